@@ -228,8 +228,8 @@ func (g *Guard) Audit(a Actor, message string, attrs ...any) {
 	g.auditFor(a).InfoContext(loglimit.Keep(), message, attrs...)
 }
 
-// Note records an event that changes nothing. Unlike with Audit, repeats may be left out.
-func (g *Guard) Note(a Actor, message string) { g.auditFor(a).Info(message) }
+// Note records an event that changes nothing, or that any user can cause. Unlike with Audit, repeats may be left out.
+func (g *Guard) Note(a Actor, message string, attrs ...any) { g.auditFor(a).Info(message, attrs...) }
 
 // Denied counts a denial and records it in the audit log.
 func (g *Guard) Denied(a Actor, reason error, attrs ...any) {

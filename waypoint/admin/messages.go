@@ -34,10 +34,13 @@ type PeekRequest struct {
 	Count uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default: 10. A page holds at most 100."`
 
 	Selector string `json:"-" query:"selector" doc:"Return only the messages that match this JMS selector."`
+
+	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are kept, instead of the backlog."`
+	DropFilter
 }
 
 // Peek returns a page of a backlog without consuming it. With a selector, one call searches about 16 MiB of the backlog.
-// A page can then be empty without being the last, so continue until Next is 0.
+// A page can then, or with Dropped, be empty without being the last, so continue until Next is 0.
 func (c *Client) Peek(ctx context.Context, req PeekRequest) (Messages, error) {
 	return call[Messages](ctx, c, http.MethodGet, PathSubscription+"/messages", req)
 }
@@ -64,12 +67,20 @@ type Message struct {
 	Expires  *time.Time `json:"expires,omitempty" doc:"When its time to live ends."`
 	Size     uint64     `json:"size" doc:"Size of the encoded message."`
 	State    string     `json:"state" doc:"Delivery state. The peek operation lists the values."`
-	Since    *time.Time `json:"since,omitempty" doc:"When a message that is in flight was delivered."`
+	Since    *time.Time `json:"since,omitempty" doc:"When a message that is in flight was delivered, or a dropped one dropped."`
 	Failures uint32     `json:"failures,omitempty" doc:"Number of failed deliveries."`
 
 	Message    json.RawMessage `json:"message" doc:"Its sections by their AMQP names, with up to 4 KiB of a text body."`
 	Text       string          `json:"text" doc:"The same as one line, with a shorter body."`
 	DeadLetter *DeadLetter     `json:"deadLetter,omitempty" doc:"Its origin, if it is a dead letter."`
+	DropInfo
+}
+
+// DropInfo describes a message that is dropped, or is the copy of one that was.
+type DropInfo struct {
+	Cause   string     `json:"cause,omitempty" doc:"Why it was dropped."`
+	Dropped *time.Time `json:"dropped,omitempty" doc:"When it was dropped, within the run of drops that it belongs to."`
+	CopyOf  uint64     `json:"copyOf,omitempty" doc:"Position of the original, if it is a redelivered copy."`
 }
 
 // ExportRequest is the request of Client.Export.
@@ -78,6 +89,9 @@ type ExportRequest struct {
 	At     uint64 `json:"-" query:"at" doc:"Position to start at. Default: the oldest message."`
 	Offset uint64 `json:"-" query:"offset" doc:"Bytes to skip of the message at that position."`
 	Count  uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default and upper bound: 100."`
+
+	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are kept, instead of the backlog."`
+	DropFilter
 }
 
 // Export returns a page of a backlog's encoded messages without consuming them.
@@ -100,12 +114,14 @@ type MessagePart struct {
 	Size    uint64    `json:"size" doc:"Size of the encoded message."`
 	Offset  uint64    `json:"offset,omitempty" doc:"Where in the message this part starts."`
 	Data    string    `json:"data" doc:"The bytes of the message's AMQP sections, in base64."`
+	DropInfo
 }
 
 // SkipRequest is the request of Client.Skip.
 type SkipRequest struct {
 	SubscriptionRef
 	Seq    uint64 `json:"-" path:"seq" minimum:"1" doc:"The message's position in the backlog."`
+	Erase  bool   `json:"-" query:"erase" doc:"Neither keep nor dead-letter the message. It may be one that was dropped earlier."`
 	DryRun bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
 }
 
@@ -118,6 +134,7 @@ func (c *Client) Skip(ctx context.Context, req SkipRequest) (DropResult, error) 
 type PurgeRequest struct {
 	SubscriptionRef
 	Through uint64 `json:"-" query:"through" minimum:"1" doc:"The last position to drop. Default: the subscription's head."`
+	Keep    bool   `json:"-" query:"keep" doc:"Keep the messages for redelivery. By default they are erased, along with earlier drops."`
 	DryRun  bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
 }
 
@@ -130,6 +147,7 @@ func (c *Client) Purge(ctx context.Context, req PurgeRequest) (DropResult, error
 type DropResult struct {
 	Name     string `json:"name" doc:"Subscription name."`
 	Messages uint64 `json:"messages" doc:"Number of messages that this request dropped, or would drop."`
+	Erased   uint64 `json:"erased,omitempty" doc:"Number of earlier drops that it erased, or would erase."`
 	NotFound bool   `json:"notFound,omitempty" doc:"The message to skip is not in the backlog."`
 	DryRun   bool   `json:"dryRun,omitempty" doc:"Nothing was dropped."`
 	Bytes    uint64 `json:"bytes,omitempty" doc:"In a dry run, the size of the messages."`

@@ -65,6 +65,11 @@ type Subscription struct {
 	Unreported   uint64            `json:"unreported" doc:"Dropped messages not yet reported to the subscriber."`
 	UnknownGap   string            `json:"unknownGap,omitempty" doc:"Cause of an unacknowledged gap of unknown size: recovered, restored, or the limit of a history."` //nolint:lll // a tag cannot be wrapped
 
+	Kept           Amount `json:"kept" doc:"The dropped messages that can be recovered."`
+	Redelivered    uint64 `json:"redelivered" doc:"Dropped messages ever redelivered."`
+	DroppedFrom    uint64 `json:"droppedFrom,omitempty" doc:"The lowest position in the drop log."`
+	DroppedThrough uint64 `json:"droppedThrough,omitempty" doc:"The highest position in the drop log."`
+
 	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"Why no messages flow, most important first."`
 	Overflowing    *OverflowState  `json:"overflowing,omitempty" doc:"Present while a limit keeps new messages out."`
 	Forecast       *Forecast       `json:"forecast,omitempty" doc:"Recent rates. Absent until they are measured."`

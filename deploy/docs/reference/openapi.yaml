@@ -1419,6 +1419,63 @@ components:
         - name
         - text
       type: object
+    DropGroup:
+      properties:
+        bytes:
+          description: Their size.
+          format: int64
+          minimum: 0
+          type: integer
+        cause:
+          description: Why the messages were dropped.
+          type: string
+        first:
+          description: Time of the first drop.
+          format: date-time
+          type: string
+        folded:
+          description: The log has only these sums left, and no longer knows the single messages.
+          type: boolean
+        from:
+          description: The lowest position.
+          format: int64
+          minimum: 0
+          type: integer
+        kept:
+          $ref: "#/components/schemas/Amount"
+          description: The part that can be recovered.
+        last:
+          description: Time of the last drop.
+          format: date-time
+          type: string
+        messages:
+          description: Number of messages.
+          format: int64
+          minimum: 0
+          type: integer
+        moved:
+          description: Number of messages that went to or from a dead-letter queue.
+          format: int64
+          minimum: 0
+          type: integer
+        redelivered:
+          description: Number of messages that were redelivered.
+          format: int64
+          minimum: 0
+          type: integer
+        through:
+          description: The highest position. Messages in between may have been acknowledged.
+          format: int64
+          minimum: 0
+          type: integer
+      required:
+        - from
+        - through
+        - kept
+        - redelivered
+        - messages
+        - bytes
+      type: object
     DropResult:
       properties:
         bytes:
@@ -1432,6 +1489,11 @@ components:
         dryRun:
           description: Nothing was dropped.
           type: boolean
+        erased:
+          description: Number of earlier drops that it erased, or would erase.
+          format: int64
+          minimum: 0
+          type: integer
         inFlight:
           description: In a dry run, how many of the messages are in flight.
           format: int64
@@ -1451,6 +1513,30 @@ components:
       required:
         - name
         - messages
+      type: object
+    Drops:
+      properties:
+        groups:
+          description: The latest 500 groups, oldest first.
+          items:
+            $ref: "#/components/schemas/DropGroup"
+          type:
+            - array
+            - "null"
+        omitted:
+          description: Number of earlier groups.
+          format: int64
+          minimum: 0
+          type: integer
+        shortage:
+          description: "Why less is kept than the limits allow: disk or quota."
+          type: string
+        total:
+          $ref: "#/components/schemas/DropGroup"
+          description: The sum of all groups, including the omitted ones.
+      required:
+        - groups
+        - total
       type: object
     Error:
       properties:
@@ -2322,9 +2408,21 @@ components:
         address:
           description: Where it was published, if the subscription has a wildcard.
           type: string
+        cause:
+          description: Why it was dropped.
+          type: string
+        copyOf:
+          description: Position of the original, if it is a redelivered copy.
+          format: int64
+          minimum: 0
+          type: integer
         deadLetter:
           $ref: "#/components/schemas/DeadLetter"
           description: Its origin, if it is a dead letter.
+        dropped:
+          description: When it was dropped, within the run of drops that it belongs to.
+          format: date-time
+          type: string
         expires:
           description: When its time to live ends.
           format: date-time
@@ -2342,7 +2440,7 @@ components:
           minimum: 0
           type: integer
         since:
-          description: When a message that is in flight was delivered.
+          description: When a message that is in flight was delivered, or a dropped one dropped.
           format: date-time
           type: string
         size:
@@ -2373,8 +2471,20 @@ components:
         address:
           description: Where it was published, if the subscription has a wildcard.
           type: string
+        cause:
+          description: Why it was dropped.
+          type: string
+        copyOf:
+          description: Position of the original, if it is a redelivered copy.
+          format: int64
+          minimum: 0
+          type: integer
         data:
           description: The bytes of the message's AMQP sections, in base64.
+          type: string
+        dropped:
+          description: When it was dropped, within the run of drops that it belongs to.
+          format: date-time
           type: string
         offset:
           description: Where in the message this part starts.
@@ -3201,6 +3311,59 @@ components:
         - messages
         - bytes
       type: object
+    RedeliverPage:
+      properties:
+        bytes:
+          description: Their size.
+          format: int64
+          minimum: 0
+          type: integer
+        full:
+          description: "Why the next message does not fit: max-messages, max-bytes, disk or suspended."
+          type: string
+        id:
+          description: The value of id for further pages.
+          format: int64
+          minimum: 0
+          type: integer
+        messages:
+          description: Number of messages.
+          format: int64
+          minimum: 0
+          type: integer
+        next:
+          description: The value of from for the next page. Absent on the last page.
+          format: int64
+          minimum: 0
+          type: integer
+        since:
+          description: The value of since for further pages, as an absolute time.
+          type: string
+        through:
+          description: The value of through for further pages, which excludes copies that are dropped again.
+          format: int64
+          minimum: 0
+          type: integer
+        tooLarge:
+          description: Messages that stay kept, because each alone exceeds max-bytes.
+          format: int64
+          minimum: 0
+          type: integer
+        total:
+          description: Messages ever redelivered to the subscription. Unlike messages, it is exact after a retry.
+          format: int64
+          minimum: 0
+          type: integer
+        until:
+          description: The value of until for further pages, as an absolute time.
+          type: string
+      required:
+        - total
+        - id
+        - through
+        - messages
+        - bytes
+      type: object
     Replica:
       properties:
         applied:
@@ -3726,6 +3889,16 @@ components:
           format: int64
           minimum: 0
           type: integer
+        droppedFrom:
+          description: The lowest position in the drop log.
+          format: int64
+          minimum: 0
+          type: integer
+        droppedThrough:
+          description: The highest position in the drop log.
+          format: int64
+          minimum: 0
+          type: integer
         durablePattern:
           description: A durable subscription's pattern that matches this undeclared queue.
           type: string
@@ -3760,6 +3933,9 @@ components:
           format: int64
           minimum: 0
           type: integer
+        kept:
+          $ref: "#/components/schemas/Amount"
+          description: The dropped messages that can be recovered.
         limitDrops:
           $ref: "#/components/schemas/LimitDrops"
           description: The part of dropped that backlog limits caused.
@@ -3803,6 +3979,11 @@ components:
         reason:
           description: Why it was, or is being, removed.
           type: string
+        redelivered:
+          description: Dropped messages ever redelivered.
+          format: int64
+          minimum: 0
+          type: integer
         seeks:
           description: Number of seeks. Each restarts the counters above.
           format: int64
@@ -3857,6 +4038,8 @@ components:
         - acknowledged
         - dropped
         - unreported
+        - kept
+        - redelivered
       type: object
     SubscriptionPreview:
       properties:
@@ -4330,6 +4513,7 @@ info:
     | `delayed` | It waits for its delivery delay or its redelivery delay. |
     | `locked` | A transaction that is being committed acknowledges or rejects the message. |
     | `in-doubt` | The leader has changed, and the client's node has not yet reported whether it has the message. |
+    | `dropped` | It was dropped, and is kept for redelivery. |
 
     ## Events
 
@@ -7070,6 +7254,96 @@ paths:
       tags:
         - subscriptions
       x-role: operator
+  /v1/subscriptions/{name}/drops:
+    get:
+      description: Drops are recorded in runs, and a run that overlaps the period is selected as a whole. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
+      operationId: list-drops
+      parameters:
+        - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+            type: string
+        - description: Needed only if several users have a subscription with this name.
+          explode: false
+          in: query
+          name: owner
+          schema:
+            description: Needed only if several users have a subscription with this name.
+            type: string
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
+          explode: false
+          in: query
+          name: id
+          schema:
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
+            format: int64
+            minimum: 1
+            type: integer
+        - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+          explode: false
+          in: query
+          name: since
+          schema:
+            description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+            type: string
+        - description: Only drops up to this time, in the same form.
+          explode: false
+          in: query
+          name: until
+          schema:
+            description: Only drops up to this time, in the same form.
+            type: string
+        - description: Only drops with one of these causes, separated by commas.
+          explode: false
+          in: query
+          name: cause
+          schema:
+            description: Only drops with one of these causes, separated by commas.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Drops"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List what a subscription has dropped
+      tags:
+        - subscriptions
+      x-role: monitor
   /v1/subscriptions/{name}/export:
     get:
       description: It also needs the receive permission on the address. A large message spans several pages. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
@@ -7125,6 +7399,34 @@ paths:
             format: int64
             minimum: 1
             type: integer
+        - description: Read the dropped messages that are kept, instead of the backlog.
+          explode: false
+          in: query
+          name: dropped
+          schema:
+            description: Read the dropped messages that are kept, instead of the backlog.
+            type: boolean
+        - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+          explode: false
+          in: query
+          name: since
+          schema:
+            description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+            type: string
+        - description: Only drops up to this time, in the same form.
+          explode: false
+          in: query
+          name: until
+          schema:
+            description: Only drops up to this time, in the same form.
+            type: string
+        - description: Only drops with one of these causes, separated by commas.
+          explode: false
+          in: query
+          name: cause
+          schema:
+            description: Only drops with one of these causes, separated by commas.
+            type: string
       responses:
         "200":
           content:
@@ -7276,6 +7578,13 @@ paths:
             format: int64
             minimum: 1
             type: integer
+        - description: Keep the messages for redelivery. By default they are erased, along with earlier drops.
+          explode: false
+          in: query
+          name: keep
+          schema:
+            description: Keep the messages for redelivery. By default they are erased, along with earlier drops.
+            type: boolean
         - description: Report what would be dropped, and drop nothing.
           explode: false
           in: query
@@ -7325,7 +7634,7 @@ paths:
         - subscriptions
       x-role: operator
     get:
-      description: It also needs the receive permission on the address. Long values are truncated. The section "Message states" of the overview lists the values of `state`. With `selector`, a page can be empty without being the last. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
+      description: It also needs the receive permission on the address. Long values are truncated. The section "Message states" of the overview lists the values of `state`. With `selector` or `dropped`, a page can be empty without being the last. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: peek-messages
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -7375,6 +7684,34 @@ paths:
           name: selector
           schema:
             description: Return only the messages that match this JMS selector.
+            type: string
+        - description: Read the dropped messages that are kept, instead of the backlog.
+          explode: false
+          in: query
+          name: dropped
+          schema:
+            description: Read the dropped messages that are kept, instead of the backlog.
+            type: boolean
+        - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+          explode: false
+          in: query
+          name: since
+          schema:
+            description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+            type: string
+        - description: Only drops up to this time, in the same form.
+          explode: false
+          in: query
+          name: until
+          schema:
+            description: Only drops up to this time, in the same form.
+            type: string
+        - description: Only drops with one of these causes, separated by commas.
+          explode: false
+          in: query
+          name: cause
+          schema:
+            description: Only drops with one of these causes, separated by commas.
             type: string
       responses:
         "200":
@@ -7454,6 +7791,13 @@ paths:
             format: int64
             minimum: 1
             type: integer
+        - description: Neither keep nor dead-letter the message. It may be one that was dropped earlier.
+          explode: false
+          in: query
+          name: erase
+          schema:
+            description: Neither keep nor dead-letter the message. It may be one that was dropped earlier.
+            type: boolean
         - description: Report what would be dropped, and drop nothing.
           explode: false
           in: query
@@ -7573,6 +7917,135 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Pause delivery
+      tags:
+        - subscriptions
+      x-role: operator
+  /v1/subscriptions/{name}/redeliver:
+    post:
+      description: One request handles one page, never evicts a message, and is safe to repeat. Continue until `next` is absent. It also needs the receive permission on the address, and for a queue or another user's subscription the send permission. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
+      operationId: redeliver-messages
+      parameters:
+        - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+            type: string
+        - description: Needed only if several users have a subscription with this name.
+          explode: false
+          in: query
+          name: owner
+          schema:
+            description: Needed only if several users have a subscription with this name.
+            type: string
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
+          explode: false
+          in: query
+          name: id
+          schema:
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
+            format: int64
+            minimum: 1
+            type: integer
+        - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+          explode: false
+          in: query
+          name: since
+          schema:
+            description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
+            type: string
+        - description: Only drops up to this time, in the same form.
+          explode: false
+          in: query
+          name: until
+          schema:
+            description: Only drops up to this time, in the same form.
+            type: string
+        - description: Only drops with one of these causes, separated by commas.
+          explode: false
+          in: query
+          name: cause
+          schema:
+            description: Only drops with one of these causes, separated by commas.
+            type: string
+        - description: Only the messages that match this JMS selector.
+          explode: false
+          in: query
+          name: selector
+          schema:
+            description: Only the messages that match this JMS selector.
+            type: string
+        - description: "The first position. Default: the oldest kept message."
+          explode: false
+          in: query
+          name: from
+          schema:
+            description: "The first position. Default: the oldest kept message."
+            format: int64
+            minimum: 0
+            type: integer
+        - description: "The last position. Default: the subscription's head."
+          explode: false
+          in: query
+          name: through
+          schema:
+            description: "The last position. Default: the subscription's head."
+            format: int64
+            minimum: 1
+            type: integer
+        - description: Fill the backlog only to half of its limits, to leave room for new messages.
+          explode: false
+          in: query
+          name: leave-room
+          schema:
+            description: Fill the backlog only to half of its limits, to leave room for new messages.
+            type: boolean
+        - description: Count the page's messages, whether or not they fit, and change nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Count the page's messages, whether or not they fit, and change nothing.
+            type: boolean
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/RedeliverPage"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Append copies of dropped messages to their backlog
       tags:
         - subscriptions
       x-role: operator

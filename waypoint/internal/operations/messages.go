@@ -32,6 +32,9 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 		return page, err
 	}
 	peek := &pb.PeekRequest{From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages)), Selector: req.Selector}
+	if peek.Dropped, err = peekFilter(req.Dropped, req.DropFilter); err != nil {
+		return page, err
+	}
 	resp, err := a.readBacklog(ctx, caller, req.SubscriptionRef, peek)
 	if err != nil {
 		return page, err
@@ -44,7 +47,7 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 		}
 		page.Messages = append(page.Messages, admin.Message{
 			Seq: m.Seq, Stored: time.UnixMilli(m.Time).UTC(), Expires: optionalTime(m.Expires), Size: m.Size,
-			State: m.State, Since: optionalTime(m.Since), Failures: m.Failed, Address: m.Address,
+			State: m.State, Since: optionalTime(m.Since), Failures: m.Failed, Address: m.Address, DropInfo: dropInfo(m),
 			Message: encoded, Text: transcript.Message(m.Payload, peekLineBytes).String(), DeadLetter: deadLetterView(m.Payload),
 		})
 	}
@@ -70,6 +73,9 @@ func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.
 	defer a.translate(ctx, &err)
 	count := min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)
 	peek := &pb.PeekRequest{From: req.At, Count: uint32(count), Whole: true, Offset: req.Offset}
+	if peek.Dropped, err = peekFilter(req.Dropped, req.DropFilter); err != nil {
+		return page, err
+	}
 	resp, err := a.readBacklog(ctx, caller, req.SubscriptionRef, peek)
 	if err != nil {
 		return page, err
@@ -78,7 +84,7 @@ func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.
 	for _, m := range resp.Messages {
 		part := admin.MessagePart{
 			Seq: m.Seq, Address: m.Address, Stored: time.UnixMilli(m.Time).UTC(), Size: m.Size,
-			Data: base64.StdEncoding.EncodeToString(m.Payload),
+			Data: base64.StdEncoding.EncodeToString(m.Payload), DropInfo: dropInfo(m),
 		}
 		if m.Seq == req.At {
 			part.Offset = min(req.Offset, m.Size)
@@ -118,40 +124,37 @@ func deadLetterView(payload []byte) *admin.DeadLetter {
 	}
 }
 
-// Skip removes one message. It is dead-lettered if the policy has an address for that.
+// Skip removes one message. Unless it is erased, it is dead-lettered if the policy has an address for that.
 func (a *Admin) Skip(ctx context.Context, req admin.SkipRequest) (result admin.DropResult, err error) {
 	defer a.translate(ctx, &err)
 	if req.Seq == 0 { // drop would purge the backlog
 		return result, invalidf("seq: a message's position is at least 1")
 	}
-	return a.drop(ctx, req.SubscriptionRef, req.Seq, 0, req.DryRun)
+	return a.drop(ctx, req.SubscriptionRef, &pb.DropMessagesRequest{Seq: req.Seq, Erase: req.Erase}, req.DryRun)
 }
 
 // Purge drops a backlog up to a position.
 func (a *Admin) Purge(ctx context.Context, req admin.PurgeRequest) (_ admin.DropResult, err error) {
 	defer a.translate(ctx, &err)
-	return a.drop(ctx, req.SubscriptionRef, 0, req.Through, req.DryRun)
+	return a.drop(ctx, req.SubscriptionRef, &pb.DropMessagesRequest{Through: req.Through, Erase: !req.Keep}, req.DryRun)
 }
 
-// drop drops the message at seq or, if seq is 0, all messages up to through. If both are 0, it drops up to the current
+// drop drops the message at req.Seq, or else all messages up to req.Through. If both are 0, it drops up to the current
 // head: a retry after a leader change must not drop messages that were published in the meantime.
-func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, through uint64, dryRun bool) (admin.DropResult, error) {
-	s, err := a.find(ctx, metaRef(ref))
+func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.DropMessagesRequest, dryRun bool) (admin.DropResult, error) {
+	s, err := a.findWithHead(ctx, ref)
 	if err != nil {
 		return admin.DropResult{}, err
 	}
-	if s.Error != "" {
-		return admin.DropResult{}, admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.Error)
+	req.Sub = s.ID
+	if req.Seq == 0 && req.Through == 0 {
+		req.Through = s.Head
 	}
-	if seq == 0 && through == 0 {
-		through = s.Head
-	}
-	req := &pb.DropMessagesRequest{Sub: s.ID, Seq: seq, Through: through}
 	if dryRun {
 		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.cfg.Leaders, s.Shard, &pb.DryRunDropRequest{Drop: req})
 		return admin.DropResult{
 			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetGone(), DryRun: true, Bytes: resp.GetBytes(),
-			InFlight: resp.GetInFlight(), DeadLetterAddress: resp.GetDeadLetterAddress(),
+			InFlight: resp.GetInFlight(), DeadLetterAddress: resp.GetDeadLetterAddress(), Erased: resp.GetErased(),
 		}, err
 	}
 	resp, err := rpc.Call[*pb.DropMessagesResponse](ctx, a.cfg.Leaders, s.Shard, req)
@@ -160,12 +163,23 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 	}
 	// The shard returns a running total, which stays correct if the request is repeated.
 	dropped := resp.Total - min(resp.Total, s.Causes[model.CauseOperator.String()])
-	if dropped > 0 {
+	if dropped > 0 || resp.Erased > 0 {
 		a.log.InfoContext(loglimit.Keep(), "operator dropped messages",
-			"subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq,
-			"through", through)
+			"subscription", s.Name, "address", s.Address, "messages", dropped, "seq", req.Seq,
+			"through", req.Through, "erase", req.Erase, "erased", resp.Erased)
 	}
-	return admin.DropResult{Name: s.Name, Messages: dropped, NotFound: resp.Gone, DeadLetterAddress: resp.DeadLetterAddress}, nil
+	return admin.DropResult{
+		Name: s.Name, Messages: dropped, Erased: resp.Erased, NotFound: resp.Gone, DeadLetterAddress: resp.DeadLetterAddress,
+	}, nil
+}
+
+// findWithHead is like find, but fails if the shard's statistics are missing.
+func (a *Admin) findWithHead(ctx context.Context, ref admin.SubscriptionRef) (admin.Subscription, error) {
+	s, err := a.find(ctx, metaRef(ref))
+	if err == nil && s.Error != "" {
+		err = admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.Error)
+	}
+	return s, err
 }
 
 // DeadLetterQueues lists the policy's dead-letter addresses with their queues.

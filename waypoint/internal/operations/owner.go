@@ -12,7 +12,7 @@ import (
 )
 
 // OwnerView is the part of Admin that needs no role. It reads a user's own subscriptions, and the queues that the user
-// may receive from. Any other subscription gets the same refusal whether or not it exists.
+// may receive from, and redelivers their drops. Any other subscription gets the same refusal whether or not it exists.
 type OwnerView struct {
 	admin *Admin
 	user  *auth.Permissions
@@ -167,4 +167,20 @@ func (v OwnerView) Export(ctx context.Context, req admin.ExportRequest) (page ad
 		return page, err
 	}
 	return v.admin.Export(ctx, v.user, req)
+}
+
+// Drops lists the drops of a visible subscription.
+func (v OwnerView) Drops(ctx context.Context, req admin.DropsRequest) (drops admin.Drops, err error) {
+	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
+		return drops, err
+	}
+	return v.admin.Drops(ctx, v.user, req)
+}
+
+// Redeliver redelivers a page of the drops of a visible subscription. It is the view's only write; the caller must audit it.
+func (v OwnerView) Redeliver(ctx context.Context, req admin.RedeliverRequest) (page admin.RedeliverPage, err error) {
+	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
+		return page, err
+	}
+	return v.admin.Redeliver(ctx, v.user, req)
 }

@@ -345,6 +345,10 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Acknowledged = x.Acked
 	s.Dropped = x.Dropped
 	s.Causes = x.Causes
+	s.Kept = admin.Amount{Messages: x.Kept.GetMessages(), Bytes: x.Kept.GetBytes()}
+	s.Redelivered = x.Redelivered
+	s.DroppedFrom = x.DroppedFrom
+	s.DroppedThrough = x.DroppedThrough
 	s.Unreported = x.Unreported
 	s.Seeks = x.Seeks
 	s.UnknownGap = x.UnknownGap

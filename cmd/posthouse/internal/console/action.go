@@ -25,6 +25,8 @@ type action struct {
 	next string
 	// stay shows the form again with its input instead, for an action that is harmless to repeat.
 	stay bool
+	// forOwners means that the API allows the action without a role, on the user's own subscriptions.
+	forOwners bool
 }
 
 // confirmation is the data of confirm.html.
@@ -52,9 +54,9 @@ func (r *request) act() {
 	switch {
 	case !ok:
 		r.Error = admin.Errorf(admin.ErrInvalid, "this page has no action %.40q", r.Form("action"))
-	case !r.Monitor():
+	case !r.Monitor() && !a.forOwners:
 		// The API would refuse the change, but only after a preview that can be costly.
-		r.Error = admin.Errorf(admin.ErrForbidden, "user %q may not change anything here: that requires the role operator", r.User)
+		r.Error = admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role operator", r.User)
 	}
 	if r.Error != nil || r.Form("confirm") == "no" {
 		r.show()

@@ -87,7 +87,7 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 	if err != nil {
 		return nil, err
 	}
-	backlog := amount(last.Messages, last.Bytes)
+	backlog := amount(last.Messages, last.Bytes) + loss.AndKept(last.Kept.Messages)
 	if last.Error != "" {
 		backlog = "an unknown number of messages"
 	}

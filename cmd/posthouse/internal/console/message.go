@@ -37,7 +37,7 @@ func openMessage(r *request) (*stored.Reader, error) {
 		return nil, err
 	}
 	r.Title = fmt.Sprintf("Message %d of %s", seq, ref.Name)
-	return stored.Open(r.ctx, r.api, ref, seq)
+	return stored.Open(r.ctx, r.api, ref, seq, r.Query("dropped") != "")
 }
 
 func loadMessage(r *request) (any, error) {

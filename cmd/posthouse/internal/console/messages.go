@@ -50,7 +50,9 @@ func loadMessages(r *request) (any, error) {
 		return nil, err
 	}
 	r.Title = "Messages of " + s.Name
-	found, err := peek(r, admin.PeekRequest{SubscriptionRef: refOf(&s), At: at, Selector: r.Query("selector")})
+	found, err := peek(r, admin.PeekRequest{
+		SubscriptionRef: refOf(&s), At: at, Selector: r.Query("selector"), Dropped: r.Query("dropped") != "", DropFilter: dropFilter(r.Query),
+	})
 	p := messagesPage{Subscription: &s, Next: found.Next, Searched: found.Searched}
 	if errors.Is(err, admin.ErrInvalid) {
 		// The page keeps the search form, so that the user can correct the selector.
@@ -112,8 +114,9 @@ func splitMessage(m admin.Message) message {
 }
 
 var messageActions = map[string]action{
-	"skip":    onSubscription(previewSkip, skip),
-	"requeue": onSubscription(previewRequeue, requeue),
+	"skip":      onSubscription(previewSkip, skip),
+	"requeue":   onSubscription(previewRequeue, requeue),
+	"redeliver": redeliverAction(),
 }
 
 func errNotInBacklog(seq uint64) error {

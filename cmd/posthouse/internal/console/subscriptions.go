@@ -93,6 +93,8 @@ type subscriptionPage struct {
 	Links        admin.Links
 	LinksError   error
 	Drops        []dropCause
+	DropLog      admin.Drops
+	DropLogError error
 	LimitRows    []limitRow
 	OverflowList []string
 	Findings     []finding
@@ -114,8 +116,8 @@ func limitRows(limits model.Limits) (rows []limitRow) {
 	return rows
 }
 
-// maxConsumers bounds the consumers on a subscription's page.
-const maxConsumers = 20
+// maxListed bounds the consumers, and the groups of drops, on a subscription's page.
+const maxListed = 20
 
 func loadSubscription(r *request) (any, error) {
 	s, err := r.subscription()
@@ -136,6 +138,12 @@ func loadSubscription(r *request) (any, error) {
 		if p.Summary.Consumers > 0 && r.Monitor() {
 			p.Links, p.LinksError = consumers(r, &s)
 		}
+	}, func() {
+		if s.DroppedThrough != 0 {
+			p.DropLog, p.DropLogError = r.api.Drops(r.ctx, admin.DropsRequest{SubscriptionRef: refOf(&s)})
+			slices.Reverse(p.DropLog.Groups)
+			p.DropLog.Groups = p.DropLog.Groups[:min(len(p.DropLog.Groups), maxListed)]
+		}
 	})
 	for _, cause := range slices.Sorted(maps.Keys(s.Causes)) {
 		p.Drops = append(p.Drops, dropCause{cause, s.Causes[cause]})
@@ -153,7 +161,7 @@ func loadSubscription(r *request) (any, error) {
 // consumers returns the links that are attached to s.
 func consumers(r *request, s *admin.Subscription) (admin.Links, error) {
 	req := admin.ListLinksRequest{Subscription: s.Name}
-	req.Limit = maxConsumers
+	req.Limit = maxListed
 	if s.Owner != admin.QueueOwner {
 		req.User = s.Owner
 	}
@@ -196,11 +204,12 @@ var subscriptionActions = map[string]action{
 		}
 		return "Delivery has resumed.", err
 	}),
-	"seek":   onSubscription(previewSeek, seek),
-	"purge":  onSubscription(previewPurge, purge),
-	"limits": onSubscription(previewLimits, setLimits),
-	"skip":   onSubscription(previewSkip, skip),
-	"delete": deleteAction(),
+	"seek":      onSubscription(previewSeek, seek),
+	"purge":     onSubscription(previewPurge, purge),
+	"limits":    onSubscription(previewLimits, setLimits),
+	"skip":      onSubscription(previewSkip, skip),
+	"delete":    deleteAction(),
+	"redeliver": redeliverAction(),
 }
 
 func amount(messages, bytes uint64) string {
@@ -245,13 +254,15 @@ func seek(r *request, s *admin.Subscription) (string, error) {
 
 func previewPurge(r *request, s *admin.Subscription) (*confirmation, error) {
 	result, err := r.api.Purge(r.ctx, admin.PurgeRequest{SubscriptionRef: refOf(s), Through: s.Head, DryRun: true})
-	if err == nil && (result.Messages == 0 || s.Head == 0) {
+	if err == nil && (result.Messages+result.Erased == 0 || s.Head == 0) {
 		err = admin.Errorf(admin.ErrConflict, "there is nothing to purge: the backlog is empty")
 	}
 	return &confirmation{
-		Question: "Purge " + s.Name + "?", Button: "Drop " + human.Plural(result.Messages, "message"), Destructive: true,
+		Question: "Purge " + s.Name + "?", Button: "Drop " + human.Plural(result.Messages, "message") + loss.AndKept(result.Erased),
+		Destructive: true,
 		Effects: []string{
 			fmt.Sprintf("Drops %s, including %s in flight.", amount(result.Messages, result.Bytes), human.Count(result.InFlight)),
+			"Erases them" + loss.AndKept(result.Erased) + ", so that they cannot be redelivered.",
 			"Keeps the messages that arrive from now on.",
 			"Notifies the subscriber of a gap with the cause operator.",
 		},
@@ -274,7 +285,7 @@ func purge(r *request, s *admin.Subscription) (string, error) {
 		return "", err
 	}
 	result, err := r.api.Purge(r.ctx, admin.PurgeRequest{SubscriptionRef: refOf(s), Through: through})
-	return "Dropped " + human.Plural(result.Messages, "message") + ".", err
+	return "Dropped " + human.Plural(result.Messages, "message") + loss.AndKept(result.Erased) + ".", err
 }
 
 // formLimits returns the limits in the form. An empty field leaves its limit unset.
@@ -335,6 +346,10 @@ func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
 		c.Effects = append(c.Effects, "Removes the subscription: it has been idle for longer than expires-after.")
 	} else if !c.Destructive {
 		c.Effects = append(c.Effects, "Drops no messages from the current backlog.")
+	}
+	if erased := loss.OfKeepingLess(p); erased != nil {
+		c.Effects = append(c.Effects, sentences(erased)...)
+		c.Destructive = true
 	}
 	return c, err
 }

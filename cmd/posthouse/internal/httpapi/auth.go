@@ -111,6 +111,7 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 	case level <= auth.Monitor:
 	case c.permissions.Level < level:
 		// An owner has read messages that it could also consume. Recording that would let any user fill the log.
+		// redeliverOwn records the only write of an owner.
 	case err != nil:
 		s.guard.Audit(c.actor, "admin action failed", append(attrs, "error", err.Error())...)
 	default:

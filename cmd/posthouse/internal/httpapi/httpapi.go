@@ -260,8 +260,10 @@ func checkQuery(r *http.Request, request reflect.Type) error {
 			return admin.Errorf(admin.ErrInvalid, "parameter %q is empty; give a number or omit it", name)
 		}
 	}
-	if query.Has("dry-run") && query.Get("dry-run") == "" {
-		query.Set("dry-run", "true") // huma would read "dry-run=" as false
+	for _, name := range []string{"dry-run", "keep"} {
+		if query.Has(name) && query.Get(name) == "" {
+			query.Set(name, "true") // huma would read "dry-run=" as false
+		}
 	}
 	r.URL.RawQuery = query.Encode()
 	for name := range query {

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ownerRoute is like route for an operation that reads subscriptions. all serves the callers that have the level. own
+// ownerRoute is like route for an operation on subscriptions. all serves the callers that have the level. own
 // serves any other user, and sees only that user's subscriptions and queues.
 func ownerRoute[Request, Response any](api *server, pattern string, level auth.Level, op operation,
 	all func(context.Context, Request) (Response, error), own func(waypoint.OwnerView, context.Context, Request) (Response, error)) {
@@ -28,4 +28,20 @@ func ownerRoute[Request, Response any](api *server, pattern string, level auth.L
 		}
 		return response, err
 	})
+}
+
+// redeliverOwn is OwnerView.Redeliver with a record in the audit log. Any user can cause such records, so their rate is
+// limited, and requests that have changed nothing must not use it up.
+func (s *server) redeliverOwn(view waypoint.OwnerView, ctx context.Context, req admin.RedeliverRequest) (admin.RedeliverPage, error) {
+	page, err := view.Redeliver(ctx, req)
+	foundNoRoom := page.Full != "" && page.Messages == 0
+	switch c := callerOf(ctx); {
+	case req.DryRun, foundNoRoom:
+	case err == nil:
+		s.guard.Note(c.actor, "owner action", "request", c.request, "messages", page.Messages)
+	case errors.Is(err, admin.ErrUnavailable):
+		// It may have taken effect.
+		s.guard.Note(c.actor, "owner action failed", "request", c.request, "error", err.Error())
+	}
+	return page, err
 }

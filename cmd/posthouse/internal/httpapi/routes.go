@@ -22,6 +22,7 @@ func addRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	addNodeRoutes(api, in)
 	addSubscriptionRoutes(api, a)
 	addMessageRoutes(api, a, in)
+	addDropRoutes(api, a)
 	addPolicyRoutes(api, a)
 	addConnectionRoutes(api, in)
 	addNetworkRoutes(api, in)
@@ -192,7 +193,7 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	ownerRoute(api, "GET "+admin.PathSubscription+"/messages", auth.Operator, operation{
 		id: "peek-messages", summary: "Read a backlog without consuming it", errors: []int{404, 503},
 		description: "It also needs the receive permission on the address. Long values are truncated. The section " +
-			"\"Message states\" of the overview lists the values of `state`. With `selector`, a page can be empty without " +
+			"\"Message states\" of the overview lists the values of `state`. With `selector` or `dropped`, a page can be empty without " +
 			"being the last.",
 	}, withCaller(a.Peek), waypoint.OwnerView.Peek)
 
@@ -222,6 +223,20 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 			"be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and " +
 			"the send permission on each destination.",
 	}, withCaller(a.Requeue))
+}
+
+func addDropRoutes(api *server, a *waypoint.Admin) {
+	ownerRoute(api, "GET "+admin.PathSubscription+"/drops", auth.Monitor, operation{
+		id: "list-drops", summary: "List what a subscription has dropped", errors: []int{404, 503},
+		description: "Drops are recorded in runs, and a run that overlaps the period is selected as a whole.",
+	}, withCaller(a.Drops), waypoint.OwnerView.Drops)
+
+	ownerRoute(api, "POST "+admin.PathSubscription+"/redeliver", auth.Operator, operation{
+		id: "redeliver-messages", summary: "Append copies of dropped messages to their backlog", errors: []int{404, 503},
+		description: "One request handles one page, never evicts a message, and is safe to repeat. Continue until `next` is " +
+			"absent. It also needs the receive permission on the address, and for a queue or another user's subscription " +
+			"the send permission.",
+	}, withCaller(a.Redeliver), api.redeliverOwn)
 }
 
 func addPolicyRoutes(api *server, a *waypoint.Admin) {

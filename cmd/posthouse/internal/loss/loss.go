@@ -231,3 +231,39 @@ func OfResuming(s *admin.Subscription) string {
 	}
 	return "the backlog is still at its limit, so new messages will suspend it again and be dropped; consume it, or raise its limits"
 }
+
+// OfRedelivery returns an error that says what a redelivery has left out and what to do, or nil if it is complete.
+func OfRedelivery(r admin.Redelivery) error {
+	left := human.Plural(r.Remaining, "message")
+	switch {
+	case r.Full == model.CauseSuspended.String():
+		return fmt.Errorf("%s left, because the subscription is suspended; consume its backlog, resume it, and redeliver again", left)
+	case r.Full == model.CauseDisk.String():
+		return fmt.Errorf("%s left, because the disks are short; free disk space, and redeliver again", left)
+	case r.Full != "":
+		return fmt.Errorf("%s left, because the backlog is full; raise %s and redeliver again, "+
+			"or use `posthouse subscription redeliver --follow` while a consumer runs", left, r.Full)
+	case r.TooLarge > 0:
+		return fmt.Errorf("%s left, each larger than max-bytes; raise it, and redeliver again", human.Plural(r.TooLarge, "message"))
+	case r.Redelivered < r.Selected.Messages:
+		return fmt.Errorf("%s ceased to be recoverable meanwhile; see `posthouse subscription drops`",
+			human.Plural(r.Selected.Messages-r.Redelivered, "message"))
+	}
+	return nil
+}
+
+// AndKept continues the description of a backlog that is lost along with n dropped messages. It returns "" for 0.
+func AndKept(n uint64) string {
+	if n == 0 {
+		return ""
+	}
+	return " and " + human.Plural(n, "recoverable drop")
+}
+
+// OfKeepingLess describes a change that lowers keep-dropped or keep-dropped-bytes.
+func OfKeepingLess(p admin.LimitsPreview) []string {
+	if p.After.KeepDroppedMS < p.Before.KeepDroppedMS || p.After.KeepDroppedBytes < p.Before.KeepDroppedBytes {
+		return []string{"erases the recoverable drops of " + p.Name + " beyond the new keep-dropped and keep-dropped-bytes"}
+	}
+	return nil
+}

@@ -19,6 +19,7 @@ type Info struct {
 	Address string    `json:"address,omitempty"` // where it was published, if the subscription has a wildcard
 	Stored  time.Time `json:"stored"`
 	Size    uint64    `json:"size"` // of the encoded message, in bytes
+	admin.DropInfo
 }
 
 // Reader reads the AMQP encoding of a message. It does not affect the message's delivery.
@@ -27,14 +28,15 @@ type Reader struct {
 	ctx      context.Context
 	api      *admin.Client
 	ref      admin.SubscriptionRef
+	dropped  bool
 	fetched  uint64 // bytes
 	buffered []byte // fetched, and not yet read
 }
 
 // Open starts to read the message at a position. Open and Read fail with admin.ErrNotFound if the message is not, or no
-// longer, in the backlog. ctx also applies to Read.
-func Open(ctx context.Context, api *admin.Client, ref admin.SubscriptionRef, seq uint64) (*Reader, error) {
-	r := &Reader{Info: Info{Seq: seq}, ctx: ctx, api: api, ref: ref}
+// longer, in the backlog or, with dropped, among the kept drops. ctx also applies to Read.
+func Open(ctx context.Context, api *admin.Client, ref admin.SubscriptionRef, seq uint64, dropped bool) (*Reader, error) {
+	r := &Reader{Info: Info{Seq: seq}, ctx: ctx, api: api, ref: ref, dropped: dropped}
 	if err := r.fetch(); err != nil {
 		return nil, err
 	}
@@ -42,16 +44,19 @@ func Open(ctx context.Context, api *admin.Client, ref admin.SubscriptionRef, seq
 }
 
 func (r *Reader) fetch() error {
-	page, err := r.api.Export(r.ctx, admin.ExportRequest{SubscriptionRef: r.ref, At: r.Seq, Offset: r.fetched, Count: 1})
+	page, err := r.api.Export(r.ctx, admin.ExportRequest{SubscriptionRef: r.ref, At: r.Seq, Offset: r.fetched, Count: 1, Dropped: r.dropped})
 	if err != nil {
 		return err
 	}
 	if len(page.Parts) == 0 || page.Parts[0].Seq != r.Seq {
+		if r.dropped {
+			return admin.Errorf(admin.ErrNotFound, "message %d is not among the recoverable drops of %s", r.Seq, r.ref.Name)
+		}
 		return admin.Errorf(admin.ErrNotFound, "message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
 			r.Seq, r.ref.Name)
 	}
 	part := page.Parts[0]
-	r.Info = Info{Seq: part.Seq, Address: part.Address, Stored: part.Stored, Size: part.Size}
+	r.Info = Info{Seq: part.Seq, Address: part.Address, Stored: part.Stored, Size: part.Size, DropInfo: part.DropInfo}
 	r.buffered, err = base64.StdEncoding.DecodeString(part.Data)
 	r.fetched += uint64(len(r.buffered))
 	return err

@@ -17,11 +17,7 @@ const PositionUsage = "earliest, latest, a sequence number, a time (2030-01-31 0
 // ParsePosition converts the value of a flag to a model.Start. It also accepts a local time, and a duration without a
 // sign.
 func ParsePosition(flag, text string) (string, error) {
-	for _, layout := range []string{time.DateTime, "2006-01-02 15:04", time.DateOnly} {
-		if at, err := time.ParseInLocation(layout, text, time.Local); err == nil {
-			return model.Start{Time: at}.String(), nil
-		}
-	}
+	text = FromLocalTime(text)
 	if strings.HasPrefix(strings.TrimPrefix(text, "-"), "+") {
 		return "", exit.Usagef("--%s: %q is not in the past; use %s", flag, text, PositionUsage)
 	}
@@ -31,4 +27,14 @@ func ParsePosition(flag, text string) (string, error) {
 		}
 	}
 	return "", exit.Usagef("--%s: %q is not a position; use %s", flag, text, PositionUsage)
+}
+
+// FromLocalTime converts a local time to RFC 3339. It returns any other text unchanged.
+func FromLocalTime(text string) string {
+	for _, layout := range []string{time.DateTime, "2006-01-02 15:04", time.DateOnly} {
+		if at, err := time.ParseInLocation(layout, text, time.Local); err == nil {
+			return model.Start{Time: at}.String()
+		}
+	}
+	return text
 }

@@ -1,8 +1,8 @@
 package target
 
 // A target can have several nodes. An admin command chooses one before it sends its first request, and stays with it. So a
-// request is never repeated at another node, where a purge could take effect a second time. Only the commands that watch the
-// cluster, which change nothing, move on when their node fails. For pub and sub, waypoint/client chooses the nodes.
+// request is never repeated at another node, where a purge could take effect a second time. Only commands whose requests are
+// safe to repeat move on when their node fails. For pub and sub, waypoint/client chooses the nodes.
 
 import (
 	"context"
@@ -61,7 +61,7 @@ func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url
 }
 
 // Roam makes client, which is from t.OpenAdmin, choose another node after a request has got no response. Only a command
-// that changes nothing may call it.
+// whose requests are safe to repeat may call it.
 func (t *Target) Roam(client *admin.Client) {
 	if len(t.nodes) < 2 {
 		return

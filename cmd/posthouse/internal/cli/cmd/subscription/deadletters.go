@@ -262,13 +262,13 @@ func newDeadLettersPurge(env *command.Env) *cobra.Command {
 		Example: "  posthouse dlq purge --dry-run\n  posthouse dlq purge failed.orders --yes",
 		Args:    cobra.MaximumNArgs(1),
 	}
-	confirm := command.NewConfirmation(cmd)
+	purge := newPurge(env, cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		address, err := deadLetterAddress(env, cmd, args, false, func(address string) any { return admin.DropResult{Name: address} })
 		if address == "" {
 			return err
 		}
-		return purge(env, cmd, subscriptionRef(address, admin.QueueOwner), confirm)
+		return purge(queueRef(address))
 	}
 	return cmd
 }

@@ -18,11 +18,12 @@ import (
 // exportedMessage is one line of subscription export.
 type exportedMessage struct {
 	message.View
+	admin.DropInfo
 	Encoded []byte `json:"encoded"`
 }
 
 func newSubscriptionExport(env *command.Env, sel *selection) *cobra.Command {
-	var at uint64
+	var req admin.ExportRequest
 	cmd := &cobra.Command{
 		Use:   "export NAME",
 		Short: "Print a whole backlog as JSON lines without consuming it",
@@ -34,7 +35,7 @@ an interrupted export, pass the last line's "sequence" plus one to --at.`,
 		Example: "  posthouse subscription export billing --owner alice > billing.jsonl",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			req := admin.ExportRequest{SubscriptionRef: sel.ref(args[0]), At: at}
+			req.SubscriptionRef = sel.ref(args[0])
 			exported, err := export(cmd.Context(), env, req, cmd.OutOrStdout(), cmd.ErrOrStderr())
 			if err != nil {
 				return fmt.Errorf("after %s: %w", human.Plural(exported, "message"), err)
@@ -43,7 +44,9 @@ an interrupted export, pass the last line's "sequence" plus one to --at.`,
 			return nil
 		},
 	}
-	cmd.Flags().Uint64Var(&at, "at", 0, "position to start at (default: the oldest message)")
+	cmd.Flags().Uint64Var(&req.At, "at", 0, "position to start at (default: the oldest message)")
+	cmd.Flags().BoolVar(&req.Dropped, "dropped", false, droppedUsage)
+	addDropFilter(cmd, &req.DropFilter)
 	return cmd
 }
 
@@ -88,5 +91,5 @@ func printExported(last admin.MessagePart, encoded []byte, out, stderr io.Writer
 	view.Sequence = last.Seq
 	view.Time = last.Stored
 	view.Redelivered = false // the header is the publisher's, and says nothing about deliveries
-	return output.JSONLine(out, exportedMessage{view.ForJSON(), encoded})
+	return output.JSONLine(out, exportedMessage{view.ForJSON(), last.DropInfo, encoded})
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -33,6 +32,7 @@ body is shown as a hex dump. "peek" and "why" show positions. Deliveries are not
 	}
 	body := cmd.Flags().Bool("body", false, "write only the body, for a file or a pipe")
 	encoded := cmd.Flags().Bool("encoded", false, "write the message in its AMQP encoding, for a file or a pipe")
+	dropped := cmd.Flags().Bool("dropped", false, droppedUsage)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		seq, err := parseSeq(args[1])
 		out := cmd.OutOrStdout()
@@ -44,7 +44,7 @@ body is shown as a hex dump. "peek" and "why" show positions. Deliveries are not
 		case raw && terminal.File(out) != nil:
 			return exit.Usagef("--body and --encoded write bytes that could control the terminal; redirect them to a file or a pipe")
 		}
-		m, err := stored.Open(cmd.Context(), env.Admin, sel.ref(args[0]), seq)
+		m, err := stored.Open(cmd.Context(), env.Admin, sel.ref(args[0]), seq, *dropped)
 		switch {
 		case err != nil:
 		case *body:
@@ -78,7 +78,7 @@ func printMessage(out output.Printer, m *stored.Reader) error {
 		whole.BodyEncoding = "base64"
 	}
 	return output.Print(out, whole, func(w io.Writer, _ wholeMessage) {
-		fmt.Fprintf(w, "message %d, %s, stored %s\n", m.Seq, config.FormatSize(int64(m.Size)), m.Stored.Local().Format(time.DateTime))
+		fmt.Fprintf(w, "message %d, %s, stored %s%s\n", m.Seq, config.FormatSize(int64(m.Size)), timeText(&m.Stored), dropInfoText(m.DropInfo))
 		if m.Address != "" {
 			fmt.Fprintf(w, "published to %s\n", human.Escape(m.Address))
 		}

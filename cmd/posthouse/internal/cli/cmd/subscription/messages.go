@@ -29,11 +29,12 @@ func newSubscriptionSkip(env *command.Env, sel *selection) *cobra.Command {
 		Use:   "skip NAME POSITION",
 		Short: "Remove one message from a backlog",
 		Long: `Remove one message, for example one that its subscriber keeps failing on. If the policy has a dead-letter address for
-it, the message is moved there. Otherwise it is dropped. The subscriber is notified of a gap with the cause "operator".
-"peek" and "why" show positions.`,
+it, the message is moved there. Otherwise it is dropped, and "redeliver" can bring it back within keep-dropped.
+The subscriber is notified of a gap with the cause "operator". "peek" and "why" show positions.`,
 		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711 --yes",
 		Args:    cobra.ExactArgs(2),
 	}
+	erase := cmd.Flags().Bool("erase", false, "neither keep nor dead-letter the message; also for one that is already dropped")
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		seq, err := parseSeq(args[1])
@@ -41,14 +42,17 @@ it, the message is moved there. Otherwise it is dropped. The subscriber is notif
 			return err
 		}
 		skip := func(dryRun bool) (admin.DropResult, error) {
-			r, err := env.Admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, DryRun: dryRun})
-			if r.NotFound {
+			r, err := env.Admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, Erase: *erase, DryRun: dryRun})
+			if r.NotFound && r.Erased == 0 {
 				err = fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
 					seq, human.Escape(r.Name))
 			}
 			return r, err
 		}
 		describe := func(r admin.DropResult, drop, move string) string {
+			if *erase {
+				drop = "permanently " + drop
+			}
 			if r.DeadLetterAddress != "" {
 				return fmt.Sprintf("%s message %d of %s to %s", move, seq, r.Name, r.DeadLetterAddress)
 			}
@@ -81,13 +85,21 @@ of a gap with the cause "operator". The subscription and later messages remain.`
 		Example: "  posthouse subscription purge billing --dry-run\n  posthouse subscription purge billing --yes",
 		Args:    cobra.ExactArgs(1),
 	}
-	confirm := command.NewConfirmation(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error { return purge(env, cmd, sel.ref(args[0]), confirm) }
+	purge := newPurge(env, cmd)
+	cmd.RunE = func(_ *cobra.Command, args []string) error { return purge(sel.ref(args[0])) }
 	return cmd
 }
 
+// newPurge adds the flags and the help that all purge commands share, and returns the function that purges.
+func newPurge(env *command.Env, cmd *cobra.Command) func(admin.SubscriptionRef) error {
+	cmd.Long += "\n\nThe messages are erased, and so are earlier drops that could still be recovered, unless you pass --keep."
+	keep := cmd.Flags().Bool("keep", false, "keep the messages and earlier drops for redelivery, within keep-dropped")
+	confirm := command.NewConfirmation(cmd)
+	return func(ref admin.SubscriptionRef) error { return purge(env, cmd, ref, *keep, confirm) }
+}
+
 // purge drops the backlog that a subscription has now. Messages that arrive while the user decides remain.
-func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, confirm *command.Confirmation) error {
+func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep bool, confirm *command.Confirmation) error {
 	s, err := env.Admin.Subscription(cmd.Context(), ref)
 	if errors.Is(err, admin.ErrForbidden) {
 		// This refusal names the role for reading, which is not enough. That of a dry run names the role for purging.
@@ -101,22 +113,30 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, conf
 		return fmt.Errorf("cannot read the backlog of %s: %s", s.Name, s.Error)
 	}
 	if ok, err := confirm.Proceed(func() (command.Preview, error) {
-		r, err := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
+		r, err := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Keep: keep, DryRun: true})
 		amount := amountText(r.Name, r.Messages, r.Bytes, r.InFlight)
 		return command.Preview{
-			Losses: []string{"drops " + amount},
-			Print:  func() error { return env.Out.Printf(r, "would drop %s\n", amount) },
+			Losses: []string{"drops " + amount + erasedText("erases", r)},
+			Print:  func() error { return env.Out.Printf(r, "would drop %s%s\n", amount, erasedText("erase", r)) },
 		}, err
 	}); !ok {
 		return err
 	}
 	done := admin.DropResult{Name: s.Name}
 	if s.Head > 0 {
-		if done, err = env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Through: s.Head}); err != nil {
+		if done, err = env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Through: s.Head, Keep: keep}); err != nil {
 			return err
 		}
 	}
-	return env.Out.Printf(done, "dropped %s of %s\n", human.Plural(done.Messages, "message"), done.Name)
+	return env.Out.Printf(done, "dropped %s of %s%s\n", human.Plural(done.Messages, "message"), done.Name, erasedText("erased", done))
+}
+
+// erasedText continues the description of a purge with the earlier drops that it erases, if any.
+func erasedText(verb string, r admin.DropResult) string {
+	if r.Erased == 0 {
+		return ""
+	}
+	return fmt.Sprintf(", and %s %s", verb, human.Plural(r.Erased, "earlier drop"))
 }
 
 func amountText(name string, messages, bytes, inFlight uint64) string {

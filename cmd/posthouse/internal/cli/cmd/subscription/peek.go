@@ -28,6 +28,7 @@ storage time, size, state, failed deliveries and the start of its content. Deliv
 "posthouse subscription message" shows one whole message.`,
 		Example: `  posthouse subscription peek billing
   posthouse subscription peek billing --selector "customer = 'acme'"
+  posthouse subscription peek billing --dropped --since 2h
   posthouse subscription peek billing --at 4711 --count 1 --output json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -38,6 +39,8 @@ storage time, size, state, failed deliveries and the start of its content. Deliv
 		},
 	}
 	p.addFlags(cmd)
+	cmd.Flags().BoolVar(&p.dropped, "dropped", false, droppedUsage)
+	addDropFilter(cmd, &p.filter)
 	return cmd
 }
 
@@ -50,6 +53,8 @@ type peek struct {
 	at       uint64
 	count    int
 	selector string
+	dropped  bool
+	filter   admin.DropFilter
 }
 
 func (p *peek) addFlags(cmd *cobra.Command) {
@@ -63,6 +68,10 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 	if err != nil {
 		return err
 	}
+	source, flag := "backlog", ""
+	if p.dropped {
+		source, flag = "recoverable drops", " --dropped"
+	}
 	return output.Print(p.env.Out, found.Messages, func(w io.Writer, all []admin.Message) {
 		if len(all) == 0 {
 			fmt.Fprintf(w, "no %s found in %s\n", p.noun, human.Escape(ref.Name))
@@ -75,12 +84,12 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 		switch searched := human.Plural(found.Searched, "message"); {
 		case p.selector == "":
 		case found.Next == 0:
-			fmt.Fprintf(w, "searched %s, to the end of the backlog\n", searched)
+			fmt.Fprintf(w, "searched %s, to the end of the %s\n", searched, source)
 		default:
 			fmt.Fprintf(w, "searched %s; continue with --at %d\n", searched, found.Next)
 		}
 		if truncated {
-			fmt.Fprintln(w, "`posthouse subscription message NAME POSITION` shows a whole message")
+			fmt.Fprintf(w, "`posthouse subscription message NAME POSITION%s` shows a whole message\n", flag)
 		}
 	})
 }
@@ -99,7 +108,9 @@ func (p *peek) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messag
 	found := admin.Messages{Messages: []admin.Message{}, Next: p.at}
 	for {
 		missing := uint64(p.count - len(found.Messages))
-		page, err := p.env.Admin.Peek(cmd.Context(), admin.PeekRequest{SubscriptionRef: ref, At: found.Next, Count: missing, Selector: p.selector})
+		page, err := p.env.Admin.Peek(cmd.Context(), admin.PeekRequest{
+			SubscriptionRef: ref, At: found.Next, Count: missing, Selector: p.selector, Dropped: p.dropped, DropFilter: p.filter,
+		})
 		if err != nil {
 			return found, err
 		}
@@ -112,11 +123,14 @@ func (p *peek) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messag
 }
 
 func messageHeading(m admin.Message) string {
-	line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)),
-		strings.ReplaceAll(m.State, "-", " "))
-	if m.Since != nil {
-		line += " for " + output.Ago(*m.Since)
+	line := fmt.Sprintf("%d  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)))
+	if m.Dropped == nil {
+		line += "  " + strings.ReplaceAll(m.State, "-", " ")
+		if m.Since != nil {
+			line += " for " + output.Ago(*m.Since)
+		}
 	}
+	line += dropInfoText(m.DropInfo)
 	if m.Address != "" {
 		line += "  to " + human.Escape(m.Address)
 	}

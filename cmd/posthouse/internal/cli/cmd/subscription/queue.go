@@ -18,6 +18,7 @@ import (
 )
 
 func newQueue(env *command.Env) *cobra.Command {
+	queues := &selection{owner: admin.QueueOwner}
 	return command.Group(&cobra.Command{
 		Use:     "queue",
 		Aliases: []string{"queues"},
@@ -25,7 +26,8 @@ func newQueue(env *command.Env) *cobra.Command {
 		Long: `List, inspect, purge and remove queues. A queue is a subscription that is named by its address, so the other
 "posthouse subscription" commands, such as set, peek, pause and why, apply to it too.`,
 		Example: "  posthouse queue ls",
-	}, newQueueList(env), newQueueShow(env), newQueuePurge(env), newQueueRemove(env))
+	}, newQueueList(env), newQueueShow(env), newQueuePurge(env), newQueueRemove(env),
+		newDrops(env, queues, "queue"), newRedeliver(env, queues, "queue"))
 }
 
 func queueRef(address string) admin.SubscriptionRef {
@@ -93,8 +95,8 @@ The queue, its consumers and later messages remain.`,
 		Example: "  posthouse queue purge jobs --dry-run\n  posthouse queue purge jobs --yes",
 		Args:    cobra.ExactArgs(1),
 	}
-	confirm := command.NewConfirmation(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error { return purge(env, cmd, queueRef(args[0]), confirm) }
+	purge := newPurge(env, cmd)
+	cmd.RunE = func(_ *cobra.Command, args []string) error { return purge(queueRef(args[0])) }
 	return cmd
 }
 

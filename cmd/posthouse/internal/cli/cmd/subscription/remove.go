@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -58,7 +59,7 @@ backlog requires --now. The command asks before it removes anything that cannot 
 		if s.DeletedUntil != nil && !now {
 			undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.DeletedUntil.Local().Format(time.TimeOnly))
 		}
-		size := human.Plural(s.Messages, "message")
+		size := human.Plural(s.Messages, "message") + loss.AndKept(s.Kept.Messages)
 		if s.Error != "" {
 			size = backlogText(&s)
 		}
@@ -80,7 +81,7 @@ func backlogText(s *admin.Subscription) string {
 	if s.Error != "" {
 		return "an unknown number of messages (" + s.Error + ")"
 	}
-	return fmt.Sprintf("%s (%s)", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes)))
+	return fmt.Sprintf("%s (%s)", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes))) + loss.AndKept(s.Kept.Messages)
 }
 
 func attachedText(s *admin.Subscription) string {

@@ -22,7 +22,7 @@ func newSubscriptionSeek(env *command.Env, sel *selection) *cobra.Command {
 		Short: "Move a subscription back to replay messages, or forward to skip them",
 		Long: `Move a subscription or queue to another position. Its consumers may stay attached. They get every message from there on,
 acknowledged or not, after those that they have already prefetched. Unacknowledged messages before the position are dropped,
-and reported as a gap with the cause "seek".
+and reported as a gap with the cause "seek". "redeliver" can bring them back within keep-dropped.
 
 Going back needs a policy with retain-age or retain-bytes; "posthouse policy retention" shows what is retained. A position
 that is older than that is refused, and so is one that would put the backlog over its limits.`,

@@ -44,7 +44,7 @@ func newSubscription(env *command.Env) *cobra.Command {
 		newSubscriptionShow(env, sel), newSubscriptionWhy(env, sel), newSubscriptionSet(env, sel), newSubscriptionRemove(env, sel),
 		newSubscriptionPeek(env, sel), newSubscriptionSkip(env, sel), newSubscriptionPurge(env, sel), newSubscriptionPause(env, sel),
 		newSubscriptionResume(env, sel), newSubscriptionUndelete(env, sel), newSubscriptionSeek(env, sel), newSubscriptionExport(env, sel),
-		newSubscriptionMessage(env, sel),
+		newSubscriptionMessage(env, sel), newDrops(env, sel, "subscription"), newRedeliver(env, sel, "subscription"),
 	}
 	for _, cmd := range existing {
 		cmd.Flags().Uint64Var(&sel.id, "id", 0, "subscription ID, if several have this name")
@@ -208,7 +208,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			p, err := env.Admin.PreviewLimits(cmd.Context(), change)
 			return command.Preview{
-				Losses: limitsLosses(p),
+				Losses: append(limitsLosses(p), loss.OfKeepingLess(p)...),
 				Print:  func() error { return output.Print(env.Out, p, printLimitsPreview) },
 				Drops:  totalDrops(p).Messages,
 				Recount: func() (uint64, error) {
@@ -277,6 +277,11 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 		t.Row("  seeks", human.Count(s.Seeks)+"; the counters start at the last one")
 	}
 	t.Row("  dropped", droppedText(&s))
+	if s.DroppedThrough != 0 {
+		t.Row("  dropped range", fmt.Sprintf("positions %d-%d; see `posthouse subscription drops %s`", s.DroppedFrom, s.DroppedThrough, s.Name))
+		t.Row("  recoverable", fmt.Sprintf("%s, %s; %s redelivered", human.Plural(s.Kept.Messages, "message"),
+			config.FormatSize(int64(s.Kept.Bytes)), human.Count(s.Redelivered)))
+	}
 	if s.UnknownGap != "" {
 		t.Row("  gap", backlog.UnknownGapText(s.UnknownGap)+"; not yet reported to the subscriber")
 	}

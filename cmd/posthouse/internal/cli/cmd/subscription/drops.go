@@ -1,0 +1,97 @@
+package subscription
+
+import (
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// addDropFilter declares the flags that select drops. The node checks their values.
+func addDropFilter(cmd *cobra.Command, filter *admin.DropFilter) {
+	timeFlag := func(name, usage string, to *string) {
+		cmd.Flags().Func(name, usage, func(text string) error {
+			*to = backlog.FromLocalTime(text)
+			return nil
+		})
+	}
+	timeFlag("since", "only drops from this `TIME` on: 2030-01-31 08:00, RFC 3339, or a duration ago (2h)", &filter.Since)
+	timeFlag("until", "only drops up to this `TIME`", &filter.Until)
+	cmd.Flags().Func("cause", "only drops with these `CAUSES`, such as max-messages,rejected", func(text string) error {
+		filter.Cause = strings.TrimPrefix(filter.Cause+","+text, ",")
+		return nil
+	})
+}
+
+const droppedUsage = "read the dropped messages that are kept, instead of the backlog"
+
+// newDrops returns the command for a group, which is subscription or queue.
+func newDrops(env *command.Env, sel *selection, group string) *cobra.Command {
+	var req admin.DropsRequest
+	cmd := &cobra.Command{
+		Use:   "drops NAME",
+		Short: "List what was dropped, when and why, and what can be recovered",
+		Long: `List the drops of a subscription or queue. Messages that overflowed, failed or were skipped are kept within the limits
+keep-dropped and keep-dropped-bytes, and "redeliver" brings them back. Those that expired or were purged are only counted.
+
+Drops are recorded in runs, and a run that overlaps --since and --until is selected as a whole.`,
+		Example: fmt.Sprintf("  posthouse %s drops billing\n  posthouse %[1]s drops billing --since 2h --cause rejected", group),
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req.SubscriptionRef = sel.ref(args[0])
+			drops, err := env.Admin.Drops(cmd.Context(), req)
+			if err != nil {
+				return err
+			}
+			return output.Print(env.Out, drops, func(w io.Writer, d admin.Drops) { printDrops(w, d, human.Escape(args[0])) })
+		},
+	}
+	addDropFilter(cmd, &req.DropFilter)
+	return cmd
+}
+
+func printDrops(w io.Writer, d admin.Drops, name string) {
+	if d.Total.Messages == 0 {
+		fmt.Fprintf(w, "no drops found in %s\n", name)
+		return
+	}
+	t := output.NewTable(w, "FIRST", "LAST", "CAUSE", "POSITIONS", "MESSAGES", "RECOVERABLE", "REDELIVERED")
+	for _, g := range d.Groups {
+		t.Row(timeText(g.First), timeText(g.Last), g.Cause, fmt.Sprintf("%d-%d", g.From, g.Through),
+			human.Count(g.Messages), human.Count(g.Kept.Messages), human.Count(g.Redelivered))
+	}
+	t.Flush()
+	fmt.Fprintf(w, "total: %s dropped, %s recoverable, %s redelivered\n",
+		human.Count(d.Total.Messages), human.Count(d.Total.Kept.Messages), human.Count(d.Total.Redelivered))
+	if d.Omitted > 0 {
+		fmt.Fprintf(w, "the total includes %s, which --until shows\n", human.Plural(d.Omitted, "earlier row"))
+	}
+	if d.Total.Moved > 0 {
+		fmt.Fprintf(w, "%s went to or from a dead-letter queue\n", human.Plural(d.Total.Moved, "message"))
+	}
+	if d.Shortage != "" {
+		fmt.Fprintf(w, "warning: less is kept than the limits allow, because the %s is short\n", d.Shortage)
+	}
+	if d.Total.Kept.Messages > 0 {
+		fmt.Fprintf(w, "read them with `posthouse subscription peek %s --dropped`\n", name)
+		fmt.Fprintf(w, "get them back with `posthouse subscription redeliver %s`\n", name)
+	}
+}
+
+// dropInfoText continues the heading of a message.
+func dropInfoText(info admin.DropInfo) (text string) {
+	if info.Dropped != nil {
+		text = fmt.Sprintf("  dropped %s (%s)", timeText(info.Dropped), info.Cause)
+	}
+	if info.CopyOf != 0 {
+		text += fmt.Sprintf("  copy of %d", info.CopyOf)
+	}
+	return text
+}

@@ -1,0 +1,70 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"strings"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// dropFilter reads a filter from the parameters of a URL, or the fields of a form.
+func dropFilter(get func(name string) string) admin.DropFilter {
+	return admin.DropFilter{Since: strings.TrimSpace(get("since")), Until: strings.TrimSpace(get("until")), Cause: get("cause")}
+}
+
+func redeliverAction() action {
+	a := onSubscription(previewRedeliver, redeliver)
+	a.forOwners = true
+	return a
+}
+
+// tryRedeliver redelivers the messages that the form selects, or only counts them. "seq" selects a single one.
+func tryRedeliver(r *request, s *admin.Subscription, dryRun bool) (done admin.Redelivery, err error) {
+	req := admin.RedeliverRequest{SubscriptionRef: refOf(s), DropFilter: dropFilter(r.Form), Selector: r.Form("selector"), DryRun: dryRun}
+	if r.Form("seq") != "" {
+		req.From, err = r.position("seq")
+		req.Through = req.From
+	} else if r.Form("confirm") == "yes" {
+		req.Through, err = r.position("through")
+	}
+	if err != nil {
+		return done, err
+	}
+	ctx, cancel := context.WithTimeout(r.ctx, requeueTime)
+	defer cancel()
+	done, err = r.api.RedeliverAll(ctx, req, nil)
+	if err != nil && ctx.Err() != nil {
+		err = errors.New("this takes too long for the console; use `posthouse subscription redeliver`")
+	}
+	return done, err
+}
+
+func previewRedeliver(r *request, s *admin.Subscription) (*confirmation, error) {
+	found, err := tryRedeliver(r, s, true)
+	if err == nil && found.Selected.Messages == 0 {
+		err = cmp.Or(loss.OfRedelivery(found), admin.Errorf(admin.ErrNotFound, "there is nothing to redeliver: no recoverable drop matches"))
+	}
+	return &confirmation{
+		Question: "Redeliver dropped messages to " + s.Name + "?", Button: "Redeliver " + human.Plural(found.Selected.Messages, "message"),
+		Effects: []string{
+			"Appends copies of " + amount(found.Selected.Messages, found.Selected.Bytes) + " to this backlog, and to no other.",
+			"Stops when the backlog is full, so that no waiting message is evicted.",
+		},
+		Fields: url.Values{"through": {fmt.Sprint(found.Through)}},
+	}, err
+}
+
+func redeliver(r *request, s *admin.Subscription) (string, error) {
+	done, err := tryRedeliver(r, s, false)
+	count := human.Plural(done.Redelivered, "message")
+	if err = cmp.Or(err, loss.OfRedelivery(done)); err != nil {
+		return "", admin.Errorf(admin.ErrConflict, "redelivered %s; %v", count, err)
+	}
+	return "Redelivered " + count + ".", nil
+}

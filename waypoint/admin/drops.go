@@ -1,0 +1,79 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// DropFilter selects some of a subscription's drops. The zero value selects all. Drops are recorded in runs, and a run that
+// overlaps the period is selected as a whole.
+type DropFilter struct {
+	Since string `json:"-" query:"since" doc:"Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."`
+	Until string `json:"-" query:"until" doc:"Only drops up to this time, in the same form."`
+	Cause string `json:"-" query:"cause" doc:"Only drops with one of these causes, separated by commas."`
+}
+
+// DropsRequest is the request of Client.Drops.
+type DropsRequest struct {
+	SubscriptionRef
+	DropFilter
+}
+
+// Drops lists what a subscription has dropped.
+func (c *Client) Drops(ctx context.Context, req DropsRequest) (Drops, error) {
+	return call[Drops](ctx, c, http.MethodGet, PathSubscription+"/drops", req)
+}
+
+// Drops summarizes a subscription's drop log.
+type Drops struct {
+	Groups   []DropGroup `json:"groups" doc:"The latest 500 groups, oldest first."`
+	Omitted  uint64      `json:"omitted,omitempty" doc:"Number of earlier groups."`
+	Total    DropGroup   `json:"total" doc:"The sum of all groups, including the omitted ones."`
+	Shortage string      `json:"shortage,omitempty" doc:"Why less is kept than the limits allow: disk or quota."`
+}
+
+// DropGroup describes drops that have one cause and are close in time.
+type DropGroup struct {
+	Cause   string     `json:"cause,omitempty" doc:"Why the messages were dropped."`
+	First   *time.Time `json:"first,omitempty" doc:"Time of the first drop."`
+	Last    *time.Time `json:"last,omitempty" doc:"Time of the last drop."`
+	From    uint64     `json:"from" doc:"The lowest position."`
+	Through uint64     `json:"through" doc:"The highest position. Messages in between may have been acknowledged."`
+	Amount
+	Kept        Amount `json:"kept" doc:"The part that can be recovered."`
+	Redelivered uint64 `json:"redelivered" doc:"Number of messages that were redelivered."`
+	Moved       uint64 `json:"moved,omitempty" doc:"Number of messages that went to or from a dead-letter queue."`
+	Folded      bool   `json:"folded,omitempty" doc:"The log has only these sums left, and no longer knows the single messages."`
+}
+
+// RedeliverRequest is the request of Client.Redeliver and Client.RedeliverAll.
+type RedeliverRequest struct {
+	SubscriptionRef
+	DropFilter
+	Selector  string `json:"-" query:"selector" doc:"Only the messages that match this JMS selector."`
+	From      uint64 `json:"-" query:"from" doc:"The first position. Default: the oldest kept message."`
+	Through   uint64 `json:"-" query:"through" minimum:"1" doc:"The last position. Default: the subscription's head."`
+	LeaveRoom bool   `json:"-" query:"leave-room" doc:"Fill the backlog only to half of its limits, to leave room for new messages."`
+	DryRun    bool   `json:"-" query:"dry-run" doc:"Count the page's messages, whether or not they fit, and change nothing."`
+}
+
+// Redeliver appends copies of one page of kept messages to their subscription's backlog. It is safe to repeat.
+// RedeliverAll handles all pages.
+func (c *Client) Redeliver(ctx context.Context, req RedeliverRequest) (RedeliverPage, error) {
+	return call[RedeliverPage](ctx, c, http.MethodPost, PathSubscription+"/redeliver", req)
+}
+
+// RedeliverPage is the result of Client.Redeliver. A page may be empty without being the last.
+type RedeliverPage struct {
+	Amount
+	Next     uint64 `json:"next,omitempty" doc:"The value of from for the next page. Absent on the last page."`
+	Full     string `json:"full,omitempty" doc:"Why the next message does not fit: max-messages, max-bytes, disk or suspended."`
+	TooLarge uint64 `json:"tooLarge,omitempty" doc:"Messages that stay kept, because each alone exceeds max-bytes."`
+	Total    uint64 `json:"total" doc:"Messages ever redelivered to the subscription. Unlike messages, it is exact after a retry."`
+
+	ID      uint64 `json:"id" doc:"The value of id for further pages."`
+	Through uint64 `json:"through" doc:"The value of through for further pages, which excludes copies that are dropped again."`
+	Since   string `json:"since,omitempty" doc:"The value of since for further pages, as an absolute time."`
+	Until   string `json:"until,omitempty" doc:"The value of until for further pages, as an absolute time."`
+}

@@ -1,0 +1,121 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"time"
+)
+
+// The wait before a request of RedeliverAll is repeated doubles between these bounds.
+const minRedeliverWait, maxRedeliverWait = 5 * time.Millisecond, time.Second
+
+// redeliverRetryTime is how long RedeliverAll waits for a failover.
+const redeliverRetryTime = time.Minute
+
+// Redelivery is the progress or the result of Client.RedeliverAll.
+type Redelivery struct {
+	DryRun      bool   `json:"dryRun,omitempty"`
+	Through     uint64 `json:"through"`            // the last position that it covers
+	Selected    Amount `json:"selected"`           // the kept messages that matched at the start
+	Redelivered uint64 `json:"redelivered"`        // includes those of a concurrent redelivery to the same subscription
+	Remaining   uint64 `json:"remaining"`          // the messages that are left, if it has stopped at a full backlog
+	Full        string `json:"full,omitempty"`     // as in RedeliverPage
+	TooLarge    uint64 `json:"tooLarge,omitempty"` // as in RedeliverPage
+}
+
+// RedeliverAll counts the kept messages that req selects and, unless req.DryRun is set, redelivers them. It continues after
+// a failover. At a full backlog it returns with Full set; with req.LeaveRoom it waits for a consumer to make room instead.
+//
+// progress may be nil, and is called after each page. With an error, the result has the progress that is known.
+func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progress func(Redelivery)) (Redelivery, error) {
+	r := redeliverer{client: c, req: req}
+	// Counting first also fixes the selection and reads the running total, before a response that matters can be lost.
+	count, err := r.count(ctx)
+	done := Redelivery{DryRun: req.DryRun, Through: r.req.Through, Selected: count.Amount}
+	if err != nil || req.DryRun || count.Messages == 0 {
+		done.TooLarge = count.TooLarge
+		return done, err
+	}
+	wait := minRedeliverWait
+	for from := req.From; ; {
+		page, err := r.page(ctx, from, false)
+		if err != nil {
+			return done, err
+		}
+		from = page.Next
+		done.Redelivered = max(done.Redelivered+page.Messages, page.Total-min(page.Total, count.Total))
+		done.TooLarge += page.TooLarge
+		done.Full = page.Full
+		if progress != nil {
+			progress(done)
+		}
+		switch {
+		case page.Next == 0:
+			return done, nil
+		case page.Full == "":
+			continue
+		case !req.LeaveRoom:
+			r.req.From = from
+			left, err := r.count(ctx)
+			done.Remaining = left.Messages
+			return done, err
+		case page.Messages > 0:
+			wait = minRedeliverWait // the consumer is working
+		}
+		backOff(ctx, &wait)
+	}
+}
+
+// redeliverer requests the pages of one redelivery.
+type redeliverer struct {
+	client    *Client
+	req       RedeliverRequest
+	connected bool // a request has succeeded
+}
+
+// count adds up the pages of a dry run.
+func (r *redeliverer) count(ctx context.Context) (sum RedeliverPage, err error) {
+	for from := r.req.From; ; {
+		page, err := r.page(ctx, from, true)
+		sum.Messages += page.Messages
+		sum.Bytes += page.Bytes
+		sum.TooLarge += page.TooLarge
+		sum.Total = page.Total
+		if err != nil || page.Next == 0 {
+			return sum, err
+		}
+		from = page.Next
+	}
+}
+
+// page requests one page, with retries, and makes later pages select the same messages.
+func (r *redeliverer) page(ctx context.Context, from uint64, dryRun bool) (RedeliverPage, error) {
+	req := r.req
+	req.From = from
+	req.DryRun = dryRun
+	wait := minRedeliverWait
+	for start := time.Now(); ; backOff(ctx, &wait) {
+		page, err := r.client.Redeliver(ctx, req)
+		if err == nil {
+			r.connected = true
+			r.req.ID, r.req.Through = page.ID, page.Through
+			r.req.Since, r.req.Until = page.Since, page.Until
+			return page, nil
+		}
+		// A node that has never responded is more likely a wrong URL than a failover.
+		_, responded := errors.AsType[*Error](err)
+		isFailover := errors.Is(err, ErrUnavailable) || (r.connected && !responded)
+		if !isFailover || ctx.Err() != nil || time.Since(start) > redeliverRetryTime {
+			return page, err
+		}
+	}
+}
+
+// backOff sleeps for *wait or until ctx ends, and doubles *wait.
+func backOff(ctx context.Context, wait *time.Duration) {
+	select {
+	case <-time.After(*wait):
+	case <-ctx.Done():
+	}
+	*wait = min(*wait*2, maxRedeliverWait)
+}

@@ -1,0 +1,165 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Drops summarizes a subscription's drop log. A caller without the role monitor needs the receive permission on its address.
+func (a *Admin) Drops(ctx context.Context, caller *auth.Permissions, req admin.DropsRequest) (drops admin.Drops, err error) {
+	defer a.translate(ctx, &err)
+	filter, err := dropFilter(req.DropFilter)
+	if err != nil {
+		return drops, err
+	}
+	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
+	if err != nil {
+		return drops, err
+	}
+	if denial := caller.Check(auth.Receive, s.Address); denial != nil && caller.Level < auth.Monitor {
+		return drops, admin.Errorf(admin.ErrForbidden, "%v", denial)
+	}
+	resp, err := rpc.Call[*pb.ListDropsResponse](ctx, a.cfg.Leaders, s.Shard, &pb.ListDropsRequest{Sub: s.ID, Filter: filter})
+	if err != nil {
+		return drops, err
+	}
+	total := dropGroupView(cmp.Or(resp.Total, new(pb.DropGroup)))
+	drops = admin.Drops{Groups: []admin.DropGroup{}, Omitted: resp.Omitted, Total: total, Shortage: resp.Shortage}
+	for _, g := range resp.Groups {
+		drops.Groups = append(drops.Groups, dropGroupView(g))
+	}
+	return drops, nil
+}
+
+func dropGroupView(g *pb.DropGroup) admin.DropGroup {
+	return admin.DropGroup{
+		Cause: g.Cause, First: optionalTime(g.First), Last: optionalTime(g.Last), From: g.From, Through: g.Through,
+		Amount: admin.Amount{Messages: g.Messages, Bytes: g.Bytes}, Kept: admin.Amount{Messages: g.Kept, Bytes: g.KeptBytes},
+		Redelivered: g.Redelivered, Moved: g.Moved, Folded: g.Folded,
+	}
+}
+
+func dropInfo(m *pb.PeekedMessage) admin.DropInfo {
+	info := admin.DropInfo{Cause: m.Cause, CopyOf: m.CopyOf}
+	if m.State == rpc.MessageDropped {
+		info.Dropped = optionalTime(m.Since)
+	}
+	return info
+}
+
+// Redeliver appends copies of a page of kept messages to their backlog. The caller needs the receive permission on its address.
+func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req admin.RedeliverRequest) (page admin.RedeliverPage, err error) {
+	defer a.translate(ctx, &err)
+	filter, err := dropFilter(req.DropFilter)
+	if err = cmp.Or(err, checkSelector(req.Selector)); err != nil {
+		return page, err
+	}
+	if req.Through != 0 && req.From > req.Through {
+		return page, invalidf("from: %d is after through (%d); swap them", req.From, req.Through)
+	}
+	s, err := a.findWithHead(ctx, req.SubscriptionRef)
+	if err != nil {
+		return page, err
+	}
+	denial := caller.Check(auth.Receive, s.Address)
+	if denial == nil && s.Owner != caller.User {
+		// In a queue or another user's subscription, the copies reach other users as a publish does.
+		denial = caller.Check(auth.Send, s.Address)
+	}
+	if denial != nil {
+		return page, admin.Errorf(admin.ErrForbidden, "%v", denial)
+	}
+	// A position beyond the head would include the copies, which could then be dropped and redelivered forever.
+	through := min(cmp.Or(req.Through, s.Head), s.Head)
+	if through == 0 {
+		return admin.RedeliverPage{ID: s.ID}, nil // nothing was ever stored
+	}
+	resp, err := rpc.Call[*pb.RedeliverResponse](ctx, a.cfg.Leaders, s.Shard, &pb.RedeliverRequest{
+		Sub: s.ID, From: req.From, Through: through, Filter: filter, Selector: req.Selector, LeaveRoom: req.LeaveRoom, DryRun: req.DryRun,
+	})
+	if err != nil {
+		return page, err
+	}
+	if !req.DryRun && resp.Messages > 0 {
+		a.log.Info("redelivered dropped messages", "user", caller.User, "subscription", s.Name, "address", s.Address, "messages", resp.Messages)
+	}
+	return admin.RedeliverPage{
+		Amount: admin.Amount{Messages: resp.Messages, Bytes: resp.Bytes}, Next: resp.Next, Full: resp.Full, TooLarge: resp.TooLarge,
+		Total: resp.Total, ID: s.ID, Through: through, Since: formatDropTime(filter.Since), Until: formatDropTime(filter.Until),
+	}, nil
+}
+
+// peekFilter returns the value of pb.PeekRequest.Dropped.
+func peekFilter(dropped bool, f admin.DropFilter) (filter *pb.DropFilter, err error) {
+	if dropped {
+		return dropFilter(f)
+	}
+	if f != (admin.DropFilter{}) {
+		err = invalidf("since, until and cause select dropped messages; also pass --dropped (API: dropped=true)")
+	}
+	return nil, err
+}
+
+func dropFilter(f admin.DropFilter) (*pb.DropFilter, error) {
+	since, sinceErr := parseDropTime("since", f.Since)
+	until, untilErr := parseDropTime("until", f.Until)
+	causes, causeErr := parseCauses(f.Cause)
+	if until != 0 && since > until {
+		return nil, invalidf("since: %.100q is after until (%.100q); swap them", f.Since, f.Until)
+	}
+	return &pb.DropFilter{Since: since, Until: until, Causes: causes}, cmp.Or(sinceErr, untilErr, causeErr)
+}
+
+// parseDropTime returns Unix milliseconds, or 0 for empty text.
+func parseDropTime(field, text string) (int64, error) {
+	if text == "" {
+		return 0, nil
+	}
+	at, err := time.Parse(time.RFC3339, text)
+	if err != nil {
+		ago, err := model.ParseDuration(strings.TrimPrefix(text, "-"))
+		if err != nil {
+			return 0, invalidf("%s: %.100q is not a time; use one such as 2030-01-31T08:00:00Z, or a duration ago such as 2h", field, text)
+		}
+		at = time.Now().Add(-ago)
+	}
+	return max(at.UnixMilli(), 1), nil
+}
+
+// formatDropTime is the inverse of parseDropTime.
+func formatDropTime(ms int64) string {
+	if ms == 0 {
+		return ""
+	}
+	return optionalTime(ms).Format(time.RFC3339Nano)
+}
+
+// parseCauses parses names that are separated by commas.
+func parseCauses(text string) (causes []uint32, err error) {
+	if text == "" {
+		return nil, nil
+	}
+	var names []string
+	for cause := range model.Cause(model.NumCauses) {
+		names = append(names, cause.String())
+	}
+	for name := range strings.SplitSeq(text, ",") {
+		cause := slices.Index(names, strings.TrimSpace(name))
+		if cause <= 0 { // 0 marks acknowledged messages
+			return nil, invalidf("cause: %.100q is not known; use %s", name, strings.Join(names[1:], ", "))
+		}
+		causes = append(causes, uint32(cause))
+	}
+	// The leader compares every drop with this list, so a caller must not make it long.
+	slices.Sort(causes)
+	return slices.Compact(causes), nil
+}
