@@ -92,12 +92,18 @@ type Gap struct {
 	Ranges   []GapRange        // oldest first
 	// UnknownCause, if not zero, is why an unknown number of further messages may be missing.
 	UnknownCause Cause
+	// UnknownVersion is the version of the latest such loss, which is numbered like a single drop.
+	UnknownVersion uint64
 }
 
 // Keep returns a part of the gap. kept says how many of the versions above after, through through, belong to it.
 //
 // The number of messages is exact. If only a part of a range with several causes is kept, the causes are an estimate.
 func (g Gap) Keep(kept func(after, through uint64) uint64) Gap {
+	if g.UnknownCause != 0 && kept(g.UnknownVersion-1, g.UnknownVersion) == 0 {
+		g.UnknownCause = 0
+		g.UnknownVersion = 0
+	}
 	all := g.Ranges
 	g.Ranges = nil
 	for _, r := range all {

@@ -245,7 +245,8 @@ func appendGap(b []byte, g *model.Gap) []byte {
 		b = codec.AppendUints(b, v.Version, v.From, v.Through, v.Messages)
 		b = append(b, byte(v.Cause))
 	}
-	return append(b, byte(g.UnknownCause))
+	b = append(b, byte(g.UnknownCause))
+	return appendUint(b, g.UnknownVersion)
 }
 
 func readGap(r *reader) *model.Gap {
@@ -261,6 +262,7 @@ func readGap(r *reader) *model.Gap {
 		g.Ranges[i] = model.GapRange{Version: r.Uint(), From: r.Uint(), Through: r.Uint(), Messages: r.Uint(), Cause: model.Cause(r.Byte())}
 	}
 	g.UnknownCause = model.Cause(r.Byte())
+	g.UnknownVersion = r.Uint()
 	return g
 }
 

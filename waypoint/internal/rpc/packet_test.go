@@ -22,7 +22,7 @@ var testHeader = header{dir: toLeader, group: 1, session: 2, seq: 3}
 // framedSamples returns one message of each framed type, with all fields set.
 func framedSamples() []Message {
 	key := &model.DedupKey{Producer: model.Digest{1}, ID: model.Digest{15: 2}, Window: model.DedupWindow{Millis: 3, Messages: 1 << 40}}
-	gap := &model.Gap{After: 7, Version: 9, Total: 8, Messages: 2,
+	gap := &model.Gap{After: 7, Version: 9, Total: 8, Messages: 2, UnknownCause: model.CauseRestored, UnknownVersion: 8,
 		Ranges: []model.GapRange{{Version: 9, From: 4, Through: 5, Messages: 6, Cause: model.CauseMaxBytes}}}
 	gap.Causes[model.CauseMaxAge] = 3
 	refusal := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: 1, Limit: 10, Used: 11, RetryAfterMs: 250}

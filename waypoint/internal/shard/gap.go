@@ -157,7 +157,7 @@ func (g *gap) rewind(seq uint64) {
 
 // describe returns what the subscriber has not acknowledged. Each range is labeled with its most frequent cause.
 func (g *gap) describe(unknown unknownGap) model.Gap {
-	t := model.Gap{UnknownCause: unknown.cause}
+	t := model.Gap{UnknownCause: unknown.cause, UnknownVersion: unknown.version}
 	for _, n := range &g.totals {
 		t.Total += n
 	}

@@ -88,7 +88,7 @@ func TestUpstreamDropsAreAddedOnceAndPassedOnOnce(t *testing.T) {
 	}
 
 	r.forward(stream, model.Stamp{Number: 9, Drops: model.Drops{Own: model.MaxStampValue - 100}})
-	if cur, _ := r.Cursor(1); cur.Gap.Messages != 10 || cur.Gap.UnknownCause != model.CauseUpstream {
+	if cur, _ := r.Cursor(1); cur.Gap.Messages != 10 || cur.Gap.UnknownCause != model.CauseUpstream || cur.Gap.UnknownVersion != 11 {
 		t.Errorf("got the gap %+v, want an absurd count to become an unknown one", cur.Gap)
 	}
 

@@ -1,7 +1,6 @@
 package storeclient
 
 import (
-	"cmp"
 	"context"
 	"math"
 
@@ -27,9 +26,8 @@ type linkGaps struct {
 	reported store.ReportedGaps
 	total    uint64 // the highest running total from the shard
 
-	// What has been reported that has no number of messages.
+	// unknownRouters is the highest store.GapReport.Unknown that has been reported.
 	unknownRouters uint64
-	unknownCause   model.Cause
 
 	// carriedLoss is the loss that an outstanding or accepted delivery acknowledges.
 	carriedLoss rpc.PartitionLoss
@@ -66,10 +64,6 @@ func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport 
 		// The shard has no new drops, but the report must still carry the running total.
 		r.Total = max(g.total, ackedTotal)
 	}
-	if r.UnknownCause == g.unknownCause {
-		// This link has reported that gap of unknown size before.
-		r.UnknownCause = 0
-	}
 	if carriesLoss {
 		d.gap.loss = g.loss
 		g.carriedLoss = g.carriedLoss.Max(g.loss)
@@ -82,7 +76,6 @@ func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport 
 		return nil
 	}
 	g.reported.Add(r.Mark)
-	g.unknownCause = cmp.Or(r.UnknownCause, g.unknownCause)
 	// r.Unknown is the number of partitioned routers that have not reported their loss yet.
 	g.unknownRouters = max(g.unknownRouters, r.Unknown)
 	d.gap.reported = &r.Mark
@@ -110,9 +103,8 @@ func (g *linkGaps) unseen(d *delivery) {
 		return
 	}
 	g.reported.Remove(*d.gap.reported)
-	// The earlier values are not kept. Resetting them may repeat a report, but never omits one.
+	// The earlier value is not kept. Resetting it may repeat a report, but never omits one.
 	g.unknownRouters = 0
-	g.unknownCause = 0
 	d.gap.reported = nil
 }
 

@@ -134,3 +134,23 @@ func TestG06LinkReportsEachDropOnce(t *testing.T) {
 	gaps.loss = rpc.PartitionLoss{AtMost: 9}
 	report(13, 14, "2 of 23, 0 max-age")
 }
+
+func TestG06LinkReportsEachGapOfUnknownSizeOnce(t *testing.T) {
+	var gaps linkGaps
+	report := func(what string, version uint64, want bool) *delivery {
+		t.Helper()
+		gap := &model.Gap{After: version - 1, Version: version, UnknownCause: model.CauseUpstream, UnknownVersion: version}
+		d := &delivery{msg: &rpc.Deliver{Gap: gap}, gap: &carriedGap{span: store.GapSpan{After: gap.After, Through: gap.Version}}}
+		r := gaps.report(d, 100, 0)
+		if got := r != nil && r.UnknownCause == model.CauseUpstream; got != want {
+			t.Fatalf("%s: reported is %v, want %v", what, got, want)
+		}
+		return d
+	}
+	report("the first loss", 1, true)
+	report("the first loss after a release", 1, false)
+	unsent := report("a second loss with the same cause", 2, true)
+	gaps.unseen(unsent)
+	report("a loss that the client never got", 2, true)
+	report("the second loss after a release", 2, false)
+}

@@ -91,3 +91,22 @@ func TestG06NewLeaderAdoptsReports(t *testing.T) {
 	f.wantAck(15)
 	f.wantReport("5 of 20, 5 max-age")
 }
+
+func TestG06OneDeliveryAtATimeReportsAGapOfUnknownSize(t *testing.T) {
+	f := &gapFixture{T: t}
+	f.cursor.Gap = model.Gap{Version: 1, UnknownCause: model.CauseUpstream, UnknownVersion: 1}
+	f.Update(&f.cursor.Gap)
+	wantCause := func(want model.Cause) *uint64 {
+		t.Helper()
+		r, ticket := f.Send(func() (shard.Cursor, bool) { return f.cursor, true })
+		if r == nil || r.UnknownCause != want {
+			t.Fatalf("the delivery reports %+v, want the unknown cause %d", r, want)
+		}
+		return &ticket
+	}
+	first := wantCause(model.CauseUpstream)
+	f.drop(5, model.CauseMaxAge)
+	wantCause(0)
+	f.Returned(first)
+	wantCause(model.CauseUpstream)
+}
