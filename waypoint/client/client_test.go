@@ -8,12 +8,14 @@ import (
 	"errors"
 	"log/slog"
 	"net"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 func TestBadInputIsNamedAndNoPasswordIsShown(t *testing.T) {
@@ -92,6 +94,35 @@ func TestOnlyARepeatedGapIsReduced(t *testing.T) {
 			t.Errorf("%s: got %+v, want %d messages", test.name, g, test.want)
 		}
 	}
+}
+
+func TestGapHasTheRangesOfItsMessages(t *testing.T) {
+	report := store.GapReport{Gap: model.Gap{Messages: 8, Ranges: []model.GapRange{
+		{From: 1, Through: 5, Messages: 5, Cause: model.CauseMaxAge},
+		{From: 10, Through: 20, Messages: 3, Cause: model.CauseExpired},
+	}}}
+	annotations := amqp.Map{{Key: amqp.Symbol(annotationGap), Value: report.Annotation()}}
+	m, err := Decode((&amqp.Message{MessageAnnotations: annotations}).Append(nil))
+	if err != nil {
+		t.Fatal(err)
+	}
+	older := GapRange{From: 1, Through: 5, Messages: 5, Cause: CauseMaxAge}
+	newer := GapRange{From: 10, Through: 20, Messages: 3, Cause: CauseExpired}
+	wantRanges := func(what string, g *Gap, want ...GapRange) {
+		t.Helper()
+		if !slices.Equal(g.Ranges, want) {
+			t.Errorf("%s: got %+v, want %+v", what, g.Ranges, want)
+		}
+	}
+	g := GapOf(m)
+	wantRanges("decoded", g, older, newer)
+	g.keepLast(4)
+	wantRanges("part of a range is repeated", g, GapRange{From: 1, Through: 5, Messages: 1, Cause: CauseMaxAge}, newer)
+	g.keepLast(3)
+	wantRanges("a whole range is repeated", g, newer)
+	wantRanges("joined", joinGaps(&Gap{Ranges: []GapRange{older}}, g), older, newer)
+	g.keepLast(0)
+	wantRanges("all is repeated", g)
 }
 
 func TestDroppedMessageDoesNotHoldThePositionOfAReplay(t *testing.T) {

@@ -23,11 +23,26 @@ type Gap struct {
 	Total uint64 `json:"total"`
 	// Causes divides Messages by cause. Just after a failover, it can also count messages of an earlier gap.
 	Causes map[Cause]uint64 `json:"causes"`
+	// Ranges says which messages were lost, in the order in which they were dropped. Those of CausePartitioned are in none.
+	Ranges []GapRange `json:"ranges,omitempty"`
 
 	// PartitionedUnknown is the number of partitioned nodes at which further messages may have bypassed the subscription.
 	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
 	// UnknownCause, if not empty, is why an unknown number of further messages may be missing. Messages can then be 0.
 	UnknownCause Cause `json:"unknownCause,omitempty"`
+}
+
+// GapRange locates some of the messages of a [Gap]. Not every number in it is that of a lost message: sequence numbers are not
+// consecutive, and a node merges ranges when it has more than 16.
+type GapRange struct {
+	// From and Through are inclusive bounds on the messages' [Delivery.Sequence]. Messages of CauseUpstream and CauseFarUpstream
+	// never had one in this cluster, so their bounds say only where the loss became known.
+	From    uint64 `json:"from"`
+	Through uint64 `json:"through"`
+	// Messages is the number of lost messages.
+	Messages uint64 `json:"messages"`
+	// Cause is the most frequent cause among them.
+	Cause Cause `json:"cause"`
 }
 
 // Cause is why messages were lost. Later versions of Posthouse may add causes.
@@ -113,7 +128,22 @@ func GapOf(m *goamqp.Message) *Gap {
 	for cause, n := range causes {
 		g.Causes[Cause(cause)] = unsigned(n)
 	}
+	ranges, _ := fields["ranges"].([]any)
+	for _, r := range ranges {
+		g.Ranges = append(g.Ranges, gapRangeOf(r))
+	}
 	return g
+}
+
+func gapRangeOf(value any) GapRange {
+	fields, _ := value.(map[string]any)
+	cause, _ := fields["cause"].(string)
+	return GapRange{
+		From:     unsigned(fields["from"]),
+		Through:  unsigned(fields["through"]),
+		Messages: unsigned(fields["messages"]),
+		Cause:    Cause(cause),
+	}
 }
 
 // gapFilter makes a consumer's gaps add up across its links. The application does not see a failover, so it could not tell
@@ -174,6 +204,15 @@ func (g *Gap) keepLast(n uint64) {
 		clear(g.Causes)
 		g.UpperBound = false
 	}
+	// A range that is partly kept has the same bounds, since it does not say how its messages are spread.
+	first := len(g.Ranges)
+	for first > 0 && n > 0 {
+		first--
+		r := &g.Ranges[first]
+		r.Messages = min(r.Messages, n)
+		n -= r.Messages
+	}
+	g.Ranges = g.Ranges[first:]
 }
 
 // joinGaps returns one gap with the losses of both. Either may be nil.
@@ -191,6 +230,7 @@ func joinGaps(earlier, later *Gap) *Gap {
 		UpperBound:         earlier.UpperBound || later.UpperBound,
 		Total:              max(earlier.Total, later.Total),
 		Causes:             causes,
+		Ranges:             slices.Concat(earlier.Ranges, later.Ranges),
 		PartitionedUnknown: max(earlier.PartitionedUnknown, later.PartitionedUnknown),
 		UnknownCause:       cmp.Or(later.UnknownCause, earlier.UnknownCause),
 	}

@@ -281,6 +281,7 @@ func printGap(w io.Writer, g *client.Gap) {
 		limits := client.Gap{Causes: maps.Clone(g.Causes)}
 		delete(limits.Causes, client.CausePartitioned)
 		fmt.Fprintf(w, "-- %s dropped before this one: %s\n", human.Plural(known, "message"), limits.Reasons())
+		printGapRanges(w, g.Ranges)
 	}
 	if partitioned > 0 {
 		fmt.Fprintf(w, "-- at most %s bypassed the subscription at nodes that were partitioned when it was created\n",
@@ -298,5 +299,26 @@ func printGap(w io.Writer, g *client.Gap) {
 		fmt.Fprintln(w, "-- the subscription was removed or expired while reconnecting, so its backlog is missing")
 	default:
 		fmt.Fprintf(w, "-- %s\n", backlog.UnknownGapText(human.Escape(string(g.UnknownCause))))
+	}
+}
+
+// printGapRanges prints a line for each run of adjacent ranges with the same cause. A steady overflow is thus one line.
+func printGapRanges(w io.Writer, ranges []client.GapRange) {
+	var runs []client.GapRange
+	for _, r := range ranges {
+		last := len(runs) - 1
+		continuesRun := last >= 0 && runs[last].Cause == r.Cause && runs[last].Through+1 == r.From
+		switch {
+		case r.Cause == client.CauseUpstream, r.Cause == client.CauseFarUpstream:
+			// Another cluster has dropped these messages, so they have no sequence numbers here.
+		case continuesRun:
+			runs[last].Through = r.Through
+			runs[last].Messages += r.Messages
+		default:
+			runs = append(runs, r)
+		}
+	}
+	for _, r := range runs {
+		fmt.Fprintf(w, "--   sequence %d to %d: %s (%s)\n", r.From, r.Through, human.Plural(r.Messages, "message"), human.Escape(string(r.Cause)))
 	}
 }

@@ -114,3 +114,22 @@ func TestEveryLimitSurvivesTheConversionToTheClient(t *testing.T) {
 func newPrintingSub(format string) *sub {
 	return &sub{connector: connector{Env: &command.Env{Out: output.Printer{Format: format}}}}
 }
+
+func TestAdjacentRangesOfAGapArePrintedAsOne(t *testing.T) {
+	var b strings.Builder
+	printGap(&b, &client.Gap{Messages: 19, Causes: map[client.Cause]uint64{"max-age": 8, "expired": 2, "upstream": 9}, Ranges: []client.GapRange{
+		{From: 1, Through: 2, Messages: 2, Cause: "max-age"},
+		{From: 3, Through: 5, Messages: 3, Cause: "max-age"},
+		{From: 7, Through: 12, Messages: 3, Cause: "max-age"},
+		{From: 13, Through: 14, Messages: 2, Cause: "expired"},
+		{From: 20, Through: 20, Messages: 9, Cause: "upstream"},
+	}})
+	const want = `-- 19 messages dropped before this one: 2 expired, 8 max-age, 9 upstream
+--   sequence 1 to 5: 5 messages (max-age)
+--   sequence 7 to 12: 3 messages (max-age)
+--   sequence 13 to 14: 2 messages (expired)
+`
+	if b.String() != want {
+		t.Errorf("got\n%swant\n%s", b.String(), want)
+	}
+}
