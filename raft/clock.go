@@ -114,6 +114,7 @@ type groupClock struct {
 	elapsed  elapsedClock
 	timeline atomic.Pointer[clustertime.Timeline] // as applied
 	writing  atomic.Bool                          // a clock entry is in flight
+	opening  atomic.Bool                          // the current epoch may have downtime to record, and is not announced yet
 
 	mu     sync.Mutex // serializes check
 	epoch  uint64     // the leadership epoch that agreed belongs to
@@ -134,11 +135,15 @@ func (c *groupClock) beginEpoch(term, n uint64) (epoch uint64) {
 		wall = c.group.cfg.Clock().UnixMilli()
 	}
 	c.mu.Lock()
+	c.opening.Store(true)
 	c.agreed = c.elapsed.lead(wall)
 	c.epoch = c.group.proposer.beginEpoch(term, n)
 	epoch = c.epoch
 	c.mu.Unlock()
 	c.check()
+	if !c.writing.Load() {
+		c.opening.Store(false) // otherwise the end of the write does this
+	}
 	return epoch
 }
 
@@ -199,6 +204,9 @@ func (c *groupClock) write(timeline *clustertime.Timeline, done chan<- struct{})
 	data, _ := json.Marshal(timeline) // integers only: cannot fail
 	finish := func(any, error) {
 		c.writing.Store(false)
+		if c.opening.Swap(false) {
+			trySend(c.group.epochChanged, struct{}{})
+		}
 		if done != nil {
 			close(done)
 		}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"reflect"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -193,7 +194,10 @@ func (f *fsm) setTimeline(data []byte) error {
 	if err := json.Unmarshal(data, &t); err != nil {
 		return err
 	}
-	f.group.clock.timeline.Store(t)
+	// A checkpoint repeats the timeline. A new pointer would make the leader work out all its deadlines again.
+	if !reflect.DeepEqual(t, f.group.Timeline()) {
+		f.group.clock.timeline.Store(t)
+	}
 	return nil
 }
 

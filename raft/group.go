@@ -61,7 +61,7 @@ type Group struct {
 	suspended      atomic.Bool        // the watchdog has disconnected the streams
 	fenced         atomic.Bool        // Raft's view of the log is wrong; no voting until the instance is reopened
 	reopening      chan string        // capacity 1; carries the reason to end the instance
-	epochEnded     chan struct{}      // capacity 1; signals the end of a leadership epoch
+	epochChanged   chan struct{}      // capacity 1; signals that a leadership epoch has ended, or may be announced
 	transferring   chan struct{}      // capacity 1; full during a leadership transfer
 	leaderGap      atomic.Int64       // see LeaderGap
 	counts         groupCounters
@@ -93,7 +93,7 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		logger:       n.logger.With("group", id),
 		streams:      stream.NewSet(),
 		reopening:    make(chan string, 1),
-		epochEnded:   make(chan struct{}, 1),
+		epochChanged: make(chan struct{}, 1),
 		transferring: make(chan struct{}, 1),
 		replica:      identity.ServerID(n.self, log.Generation()),
 		watchers:     map[*watcher]struct{}{},

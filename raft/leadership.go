@@ -47,7 +47,7 @@ func (inst *instance) watchLeadership() {
 			w.backingOff = r.err != nil
 		case <-inst.raft.LeaderCh():
 		case <-leaderChanges:
-		case <-g.epochEnded:
+		case <-g.epochChanged:
 		case <-time.After(wait):
 			w.backingOff = false
 		}
@@ -171,7 +171,7 @@ func (p *proposer) currentEpoch() uint64 {
 func (g *Group) notifyEpochEnded() {
 	l := g.Leadership()
 	g.announce(l.Term, l.LeaderNode)
-	trySend(g.epochEnded, struct{}{})
+	trySend(g.epochChanged, struct{}{})
 }
 
 // Leadership returns this replica's current view of the leader.
@@ -188,6 +188,11 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	defer g.mu.Unlock()
 	epoch = g.proposer.currentEpoch()
 	l := Leadership{Leader: epoch != 0, Term: term, Epoch: epoch, LeaderNode: leader}
+	if g.clock.opening.Load() {
+		// Until the timeline has the downtime, the leader would take expired messages for fresh ones.
+		l.Leader = false
+		l.Epoch = 0
+	}
 	if g.leadership == l {
 		return epoch
 	}

@@ -151,7 +151,12 @@ func TestElapsedTimeSurvivesRestarts(t *testing.T) {
 		time.Sleep(time.Second) // a jump ages only what precedes the leader's last comparison of the clocks
 		c.setClocks(time.Hour)
 		jumped := func() bool { return leader().Timeline().Age(before, leader().Now()) > time.Hour.Milliseconds() }
-		time.Sleep(jumpDelay * 2 / 3)
+		time.Sleep(jumpDelay / 3)
+		pending := leader().Timeline()
+		time.Sleep(jumpDelay / 3)
+		if leader().Timeline() != pending {
+			t.Error("a checkpoint signals a change of the timeline")
+		}
 		c.PowerLoss(0, 1, "a", "b")
 		c.Up("a")
 		c.Up("b")
@@ -171,6 +176,28 @@ func TestElapsedTimeSurvivesRestarts(t *testing.T) {
 			t.Errorf("after %d snapshots the timeline is %+v", g.Status().Installed, g.Timeline())
 		}
 		c.Check(1)
+	})
+}
+
+// A leader that served before it knew of the downtime would deliver messages that have expired.
+func TestLeaderIsAnnouncedAfterItHasRecordedDowntime(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, _ := startSettled(t, Options{})
+		c.PowerLoss(0, 1, c.Names()...)
+		time.Sleep(time.Hour)
+		pending := make(chan int64, 10)
+		for _, name := range c.Names() {
+			c.Up(name)
+			g := c.Node(name).Group(1)
+			defer g.Watch(func(l raft.Leadership) {
+				if l.Leader {
+					pending <- g.Timeline().PendingSize()
+				}
+			})()
+		}
+		if got := await(t, "a leader", pending); got == 0 {
+			t.Error("the new leader knows of no downtime")
+		}
 	})
 }
 
