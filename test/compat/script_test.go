@@ -111,6 +111,8 @@ func (s *script) execute(command string, args []string) error {
 		return s.receive(ctx, parseArguments(args))
 	case "peek":
 		return s.peek(ctx, args[0])
+	case "ttl":
+		return s.ttl(ctx, args[0])
 	case "export":
 		return s.export(ctx, args[0])
 	case "placement":
@@ -172,6 +174,17 @@ func (s *script) peek(ctx context.Context, name string) error {
 	page, err := s.node().API().Peek(ctx, admin.PeekRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}})
 	for _, m := range page.Messages {
 		s.println(fmt.Sprintf("%s failures=%d expires=%t", m.State, m.Failures, m.Expires != nil))
+	}
+	return err
+}
+
+// ttl prints the lifetime of each message in a backlog that has one. Unlike receive, it works however old the data is.
+func (s *script) ttl(ctx context.Context, name string) error {
+	page, err := s.node().API().Peek(ctx, admin.PeekRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}})
+	for _, m := range page.Messages {
+		if m.Expires != nil {
+			s.println(m.Expires.Sub(m.Stored))
+		}
 	}
 	return err
 }

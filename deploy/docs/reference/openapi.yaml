@@ -4491,7 +4491,7 @@ info:
     | `unselected` | No active consumer's selector matches some messages of the queue. The oldest is `seq`. |
     | `reserved` | Messages wait for particular consumers, because of their message group or of selectors. The oldest is `seq`. |
     | `backoff` | Messages wait for their `redelivery-delay`. The next one, `seq`, is due at `until`. |
-    | `delayed` | The remaining messages have a delivery delay. The next one, `seq`, is due at `until`. |
+    | `delayed` | The remaining messages have a delivery delay. The next one, `seq`, is due at `until`. For five minutes after an outage, this includes those that have expired in it. |
     | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
     | `slow-consumer` | One consumer has spent over 10 seconds on one message, and may be hung. |
     | `slow-reader` | The delivery buffer of the client's node is full. |

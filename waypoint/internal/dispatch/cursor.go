@@ -23,6 +23,9 @@ type Backlog interface {
 	Selects(x *Consumer, seq uint64) bool
 	// IsExpired reports whether the TTL or the absolute expiry time of a message has passed.
 	IsExpired(m *Message) bool
+	// InDoubtUntil returns 0 unless a message has expired by a clock that may be wrong. Then it returns the time from which
+	// IsExpired is true in any case. If the doubt ends before that, the caller must call Rescan.
+	InDoubtUntil(m *Message) int64
 	// IsLocked reports whether a transaction may settle a message. If so, the caller must call Unlock or Remove later.
 	IsLocked(seq uint64) bool
 	// HasWindow reports whether the router of x has memory for another delivery. If not, the caller must call Unstall later.
@@ -186,7 +189,7 @@ func (c *Cursor) regroup(byAddress bool) {
 	}
 }
 
-// Rescan makes the scan file all waiting messages again, because their delivery times have changed.
+// Rescan makes the scan file all waiting messages again, because their delivery or expiry times have changed.
 func (c *Cursor) Rescan() {
 	c.marks.beginRescan(c.table.next.Seq)
 	c.table.moveNext(c.packed.clear(c.table.next, &c.groups))

@@ -9,6 +9,7 @@
 // A consumer with credit and room in its window gets any message that it may take (G14). It may take a message that
 //
 //   - is due: neither its delivery delay nor its redelivery delay is running;
+//   - has not expired, even by a clock that may be wrong (such a message is delayed until that is known);
 //   - it selects, and has not refused;
 //   - is the next one of its message group; and
 //   - belongs to no group that is with another consumer.

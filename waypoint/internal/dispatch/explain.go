@@ -33,7 +33,7 @@ type Explanation struct {
 	Obstacle Obstacle
 	Ordered  bool // all messages form one group, so those that the scan has not passed wait for that group too
 
-	Delayed     Tally // their delivery delay is running
+	Delayed     Tally // their delivery delay is running, or their expiry is in doubt
 	Backoff     Tally // their redelivery delay is running, or a blocker holds their group
 	Grouped     Tally // they wait for earlier messages of their group, or for its consumer
 	Reserved    Tally // some consumers have ruled them out, and the others cannot take a message now

@@ -58,6 +58,15 @@ func (c *Cursor) park(e *Entry) {
 	c.refresh(g)
 }
 
+// delay makes a Waiting entry wait like one with a delivery delay, outside its group. A rescan ends the wait.
+func (c *Cursor) delay(e *Entry, until int64) {
+	g := c.detach(e)
+	c.groups.leave(e)
+	c.table.setState(e, Waiting) // a new entry is not in the table yet
+	c.index.file(e, listDelayed, until)
+	c.refresh(g)
+}
+
 // discard forgets an entry.
 func (c *Cursor) discard(e *Entry) {
 	g := c.detach(e)

@@ -15,7 +15,7 @@ const (
 	listRetry               // the end of its redelivery delay, which has passed: may be sent now
 	listBackoff             // the time until which it has to wait, because it or its group has failed
 	listHeld                // the end of its address's pause, which has passed: waits for the retryBudget
-	listDelayed             // the end of its delivery delay
+	listDelayed             // the end of its delivery delay, or Backlog.InDoubtUntil
 	listBehind              // the hash of its group: an earlier message of the group must go first
 	listParked              // 0: every active consumer refuses it, so it has left its group
 	numLists

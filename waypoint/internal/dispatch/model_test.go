@@ -168,6 +168,7 @@ func (h *history) randomLeaderEvent() {
 			h.cursor.SetLimits(h.limits)
 		}
 	case 5:
+		h.pendingJump = pick[int64](h.random, 0, 1500, 5000)
 		h.cursor.Rescan()
 		clear(h.loaded)
 	case 6:
@@ -228,7 +229,7 @@ func (h *history) checkedStep() bool {
 func (h *history) checkOrder(m *stored) {
 	for _, other := range h.groupOf(m) {
 		isComingBack := other.outcome != nil && other.outcome.Result == Returned
-		isWaiting := other.holder == nil && !other.withheld && other.Due <= h.Applied && h.isWanted(other, isActive)
+		isWaiting := other.holder == nil && !other.withheld && other.Due <= h.Applied && !h.isInDoubt(other) && h.isWanted(other, isActive)
 		switch {
 		case other.holder != nil && other.holder != m.holder:
 			h.t.Fatalf("%s got message %d while %s has %d of the same group", m.holder.name, m.Seq, other.holder.name, other.Seq)
@@ -283,7 +284,7 @@ func (h *history) mayBackOff(m *stored) bool {
 
 // surelyMayTake is the naive form of mayTake.
 func (h *history) surelyMayTake(c *client, m *stored) bool {
-	isDue := m.Due <= h.Now && !h.mayBackOff(m)
+	isDue := m.Due <= h.Now && !h.mayBackOff(m) && !h.isInDoubt(m)
 	if m.holder != nil || m.locked || !isDue || !c.wants(m) {
 		return false
 	}

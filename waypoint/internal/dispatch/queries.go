@@ -95,7 +95,7 @@ func (c *Cursor) Capacity(limit int) (n int) {
 	return n
 }
 
-// HasDelayed reports whether any message waits for its delivery time.
+// HasDelayed reports whether any message waits for its delivery time, or because its expiry is in doubt.
 func (c *Cursor) HasDelayed() bool { return c.index.counts[listDelayed] > 0 }
 
 // HasGroups reports whether any message group has or has had an owner.

@@ -193,7 +193,7 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 		v := c.mayTake(x, e, false)
 		askedSelector := v == verdictUnknown
 		if v == verdictTake || v == verdictUnknown {
-			// prepare may also lock or withhold e, stall x, or queue a read of the payload.
+			// prepare may also lock, withhold or delay e, stall x, or queue a read of the payload.
 			if a, ok := c.prepare(x, e); !ok {
 				return a, true
 			}

@@ -154,7 +154,7 @@ func (c *Cursor) scanKnown(m *Message, e *Entry) Action {
 
 // admit sends or files the new entry of a message that the scan for x has just passed.
 func (c *Cursor) admit(x *Consumer, e *Entry) Action {
-	// A message is not sent if a transaction has locked it, or if it has to be dropped or dead-lettered.
+	// A message is not sent if a transaction has locked it, if it may have expired, or if it has to be dropped or dead-lettered.
 	if a, intercepted := c.intercept(e); intercepted {
 		return a
 	}
@@ -204,8 +204,10 @@ func (c *Cursor) filed(e *Entry) Action {
 	return Action{Kind: Filed, Entry: e}
 }
 
-// intercept takes a Waiting entry out if it must not be sent to anyone.
+// intercept takes a Waiting entry out, or delays it, if it must not be sent to anyone.
 func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
+	// This is asked before IsExpired. Otherwise a message whose expiry is confirmed between the two calls would pass both.
+	inDoubtUntil := c.backlog.InDoubtUntil(&e.Message)
 	switch {
 	case c.backlog.IsLocked(e.Seq):
 		c.lock(e)
@@ -213,6 +215,9 @@ func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
 	case e.isDeadLetter, c.isExhausted(e, 0), c.backlog.IsExpired(&e.Message):
 		c.withhold(e)
 		return Action{Kind: Dispose, Entry: e}, true
+	case inDoubtUntil > c.applied:
+		c.delay(e, inDoubtUntil)
+		return Action{Kind: Continue}, true
 	}
 	return Action{}, false
 }

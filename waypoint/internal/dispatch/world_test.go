@@ -19,6 +19,7 @@ type world struct {
 	exclusive bool
 	limits    model.Limits
 	Conditions
+	pendingJump int64 // how far a clock that may be wrong is ahead of Now
 
 	messages []*stored // by seq minus 1
 	clients  []*client
@@ -141,6 +142,17 @@ func (w *world) Selects(x *Consumer, seq uint64) bool {
 func (w *world) IsExpired(m *Message) bool {
 	at := w.message(m.Seq).expiresAt
 	return at != 0 && at <= w.Now
+}
+
+func (w *world) InDoubtUntil(m *Message) int64 {
+	if s := w.message(m.Seq); w.isInDoubt(s) {
+		return s.expiresAt
+	}
+	return 0
+}
+
+func (w *world) isInDoubt(m *stored) bool {
+	return w.pendingJump > 0 && m.expiresAt != 0 && m.expiresAt <= w.Now+w.pendingJump
 }
 
 func (w *world) IsLocked(seq uint64) bool   { return w.message(seq).locked }
@@ -358,6 +370,8 @@ func (w *world) send(c *client, e *Entry) {
 		w.t.Fatalf("%s got message %d, but cannot take one: %+v", c.name, m.Seq, c)
 	case m.Settled || m.holder != nil || m.locked || m.withheld || m.Due > w.Applied || w.IsExpired(&m.Message) || m.RetryAt > w.Now:
 		w.t.Fatalf("%s got a message that must not be sent: %+v", c.name, m)
+	case w.isInDoubt(m):
+		w.t.Fatalf("%s got message %d, which may have expired", c.name, m.Seq)
 	case !c.wants(m):
 		w.t.Fatalf("%s got message %d, which it does not want", c.name, m.Seq)
 	case m.Seq > w.Mark, m.wasSent && !e.Redelivered, e.Attempts != m.Attempts:

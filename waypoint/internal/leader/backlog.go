@@ -106,6 +106,20 @@ func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
 
 func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool { return b.expiryCause(m) != 0 }
 
+// InDoubtUntil covers the time in which the cluster cannot tell downtime from a wrong clock. Sending the message would be
+// wrong after downtime, and dropping it would be wrong otherwise. dispatcher.timelineChanged ends the wait.
+func (b *cursorBacklog) InDoubtUntil(m *dispatch.Message) int64 {
+	if m.Expiry == (shard.Expiry{}) {
+		return 0
+	}
+	clock := b.d.cfg.Raft
+	timeline := clock.Timeline()
+	if timeline.Settled() || m.Expiry.Deadline(m.Time, timeline.Presumed()) > clock.Now() {
+		return 0
+	}
+	return m.Expiry.Deadline(m.Time, timeline)
+}
+
 // expiryCause returns why a message is too old to be sent, or 0.
 func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	cfg := b.d.cfg

@@ -272,7 +272,8 @@ func (ts *testShard) pending(sub uint64) (seqs []uint64) {
 
 // fakeRaft applies proposals at once, unless a test holds them back or makes them fail.
 type fakeRaft struct {
-	ts *testShard
+	ts       *testShard
+	timeline atomic.Pointer[clustertime.Timeline]
 
 	mu          sync.Mutex
 	epoch, term uint64
@@ -367,7 +368,7 @@ func (f *fakeRaft) applyLocked(p proposal) {
 
 func (f *fakeRaft) nowLocked() int64 { return time.Now().UnixMilli() + f.skew }
 
-func (f *fakeRaft) Timeline() *clustertime.Timeline { return nil }
+func (f *fakeRaft) Timeline() *clustertime.Timeline { return f.timeline.Load() }
 
 func (f *fakeRaft) Now() int64 {
 	f.mu.Lock()

@@ -7,8 +7,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -89,7 +91,13 @@ var scriptCommands = map[string]func(*script, *command){
 		by := c.duration()
 		s.ts.raft.set(func(f *fakeRaft) { f.skew -= by.Milliseconds() })
 	},
+	"jump": func(s *script, c *command) {
+		f := s.ts.raft
+		f.timeline.Store(f.Timeline().WithJump(clustertime.Jump{After: f.Now() - 1, Size: c.duration().Milliseconds(), Seen: f.Now()}))
+	},
+	"confirm-jump": func(s *script, _ *command) { s.ts.raft.timeline.Store(s.ts.raft.Timeline().Presumed()) },
 
+	"browse":  (*script).browse,
 	"backlog": (*script).backlog,
 	"stats":   (*script).stats,
 	"commands": func(s *script, _ *command) {
@@ -363,4 +371,15 @@ func (s *script) stats(c *command) {
 		line = append(line, fmt.Sprintf("%s=%v", name, value))
 	}
 	s.printf("%s", strings.Join(line, " "))
+}
+
+func (s *script) browse(c *command) {
+	cur := s.ts.cursor(s.sub(c))
+	page, err := inspect.NewReader(s.ts.machine, s.ts.raft, nil).BrowsePage(&cur, &pb.BrowseRequest{Count: 100})
+	c.check(err)
+	var seqs []uint64
+	for _, m := range page.Messages {
+		seqs = append(seqs, m.Seq)
+	}
+	s.printf("a browser gets %v", seqs)
 }

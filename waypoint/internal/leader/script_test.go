@@ -49,10 +49,12 @@ import (
 //	hold | commit      holds proposals back; applies them
 //	failover
 //	advance DURATION | set-clock-back DURATION
+//	jump DURATION | confirm-jump  records a pending jump of the wall clock; makes it effective
 //
 // Queries:
 //
 //	backlog [sub=NAME]        the messages in it, and the drops by cause
+//	browse [sub=NAME]         the messages that a queue browser gets
 //	stats [sub=NAME] FIELD...  see script.stats
 //	commands                  how many were applied since the last such query
 //

@@ -190,7 +190,7 @@ func (x *diagnosis) nothingToTake() []*pb.Stall {
 		}
 		stalls = append(stalls, unacked)
 	}
-	return append(stalls, x.byTime(rpc.StallDelayed, x.Delayed), x.count(rpc.StallParked, x.standbyDetail(), x.Refused))
+	return append(stalls, x.delayed(), x.count(rpc.StallParked, x.standbyDetail(), x.Refused))
 }
 
 // unacked describes the deliveries that have no committed outcome.
@@ -234,6 +234,14 @@ func (x *diagnosis) byTime(reason string, t dispatch.Tally) *pb.Stall {
 	s := x.count(reason, "", t)
 	if s != nil {
 		s.Until = x.clock.Timeline().Wall(t.Until)
+	}
+	return s
+}
+
+func (x *diagnosis) delayed() *pb.Stall {
+	s := x.byTime(rpc.StallDelayed, x.Delayed)
+	if s != nil && !x.clock.Timeline().Settled() {
+		s.Detail = rpc.DetailClock
 	}
 	return s
 }

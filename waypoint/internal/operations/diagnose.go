@@ -223,6 +223,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	case rpc.StallBackoff:
 		return fmt.Sprintf("%s to be retried, of which the next (%d) is due in %s (redelivery-delay)", count, s.Seq, remaining(s.Until))
 	case rpc.StallDelayed:
+		if s.Detail == rpc.DetailClock {
+			return count + " with a delivery delay, or expired by an outage or clock jump that takes five minutes to confirm"
+		}
 		return fmt.Sprintf("%s with a delivery delay, of which the next (%d) is due in %s", count, s.Seq, remaining(s.Until))
 	case rpc.StallAwaitingRouter:
 		return "waiting for a node that may have messages in flight to reconnect, or for its lease to expire"

@@ -38,6 +38,7 @@ const (
 	DetailSuspects = "suspects" // StallUnacked: the messages of lost links go out one at a time
 	DetailHandover = "handover" // StallUnacked: the active consumer waits for the deliveries of its predecessor
 	DetailOverdue  = "overdue"  // StallNoCredit: the router withholds credit after an ack-timeout
+	DetailClock    = "clock"    // StallDelayed: a clock jump is pending, so Count includes the messages that it would expire
 )
 
 // StallReasons lists the reasons that a shard leader can report.

@@ -20,6 +20,7 @@ func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.Brows
 	response := &pb.BrowseResponse{Next: req.From}
 	now := r.clock.Now()
 	timeline := r.clock.Timeline()
+	presumed := timeline.Presumed() // no consumer gets a message that has expired during unconfirmed downtime
 	count := int(min(max(req.Count, 1), message.MaxRead))
 	scanned := 0
 	chunk := message.NewChunk(r.machine, cur.Sub)
@@ -27,7 +28,7 @@ func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.Brows
 	atEnd, err := message.ScanBacklog(r.machine, cur.Sub, req.From, func(m *shard.Message) bool {
 		response.Next = m.Seq + 1
 		scanned++
-		expires := m.Expiry.Deadline(m.Time, timeline)
+		expires := m.Expiry.Deadline(m.Time, presumed)
 		expired := expires != 0 && expires <= now
 		delayed := m.Delay.Due(m.Time, timeline) > now
 		if expired || delayed || r.machine.DeadLetterCause(cur.Sub, m.Seq) != 0 {
