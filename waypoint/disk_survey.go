@@ -52,6 +52,7 @@ type diskSurveyor struct {
 	measured  time.Time
 	topics    int // at that time
 	reclaim   reclaimWatch
+	drops     dropAllotter
 }
 
 // comparison is the result of comparing the backlogs on one member's volume. It is immutable.
@@ -62,9 +63,10 @@ type comparison struct {
 
 // diskLimits is what the surveyor tells the leader of one shard.
 type diskLimits struct {
-	survey  atomic.Pointer[leader.DiskSurvey]  // nil while in doubt
-	share   atomic.Pointer[leader.DiskShare]   // nil unless one user is about to fill the disks
-	uploads atomic.Pointer[leader.UploadSpace] // nil without uploads, or while the free space is unknown
+	survey  atomic.Pointer[leader.DiskSurvey]    // nil while in doubt
+	share   atomic.Pointer[leader.DiskShare]     // nil unless one user is about to fill the disks
+	uploads atomic.Pointer[leader.UploadSpace]   // nil without uploads, or while the free space is unknown
+	drops   atomic.Pointer[leader.DropAllowance] // nil until the first survey
 }
 
 // surveyedShard is a replica that takes part in a survey, with the disks of its shard.
@@ -82,8 +84,10 @@ func (d *diskSurveyor) run(ctx context.Context, w *Waypoint) {
 	d.w = w
 	d.low, d.warn = w.cfg.Store.WarnRange()
 	d.full = w.cfg.Store.FullSpace()
+	d.drops = dropAllotter{warn: d.warn, runs: w.budget.dropRuns()}
 	tick.Every(ctx, surveyInterval, func() {
 		shards := d.selectShards()
+		d.drops.allot(shards, time.Now())
 		d.latest.Store(d.compare(shards, time.Now()))
 		var uploaded uint64
 		for _, s := range shards {
@@ -250,7 +254,8 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	}
 	// A share drops nothing, so it need not wait for reclaimed space.
 	c := &comparison{share: d.shareOf(majorityUser(topics), shards)}
-	if !reclaiming { // otherwise the next largest backlogs would pay for one that is gone
+	// No backlog must pay for one that is gone, or for kept messages whose space has not returned yet (G17).
+	if !reclaiming && !d.drops.mayEndShortage(shards) {
 		c.survey = &leader.DiskSurvey{Threshold: threshold}
 	}
 	return c

@@ -57,3 +57,8 @@ func divideMemory(memory int64, shards uint32) memoryBudget {
 // dedupMessages returns the largest deduplication window, in messages of one producer, that fits into the budget. A
 // shard retains up to an eighth more than the window, and one user may hold nine tenths of the budget.
 func (b *memoryBudget) dedupMessages() uint64 { return uint64(b.dedup / shard.DedupBytes(1) * 8 / 10) }
+
+// dropRuns returns how many runs the drop logs of all shards may have. They get a quarter of the memory for dispatch.
+func (b *memoryBudget) dropRuns() uint64 {
+	return uint64(b.dispatch.Usage().Limit / 4 / shard.DropRunMemory)
+}

@@ -380,6 +380,8 @@ func (w *Waypoint) openShard(id uint32) error {
 		DiskSurvey:     s.disk.survey.Load,
 		DiskShare:      s.disk.share.Load,
 		UploadSpace:    s.disk.uploads.Load,
+		DropAllowance:  s.disk.drops.Load,
+		DropQuota:      w.meta.machine.DropQuota,
 		ShortOfLog:     s.group.ShortOfLogSpace,
 		Volume:         func() uint64 { return quorumVolume(s.group.Reports()) },
 		Memory:         w.memory,

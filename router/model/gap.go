@@ -59,6 +59,16 @@ func (c Cause) IsLimit() bool {
 	return false
 }
 
+// IsRecoverable reports whether messages dropped for this cause are kept for redelivery (G17). Those that are too old must
+// not be read again, and keeping those that a short disk has dropped would free no space.
+func (c Cause) IsRecoverable() bool {
+	switch c {
+	case CauseMaxMessages, CauseMaxBytes, CauseInFlight, CauseSuspended, CauseRejected, CauseMaxDeliveries, CauseOperator, CauseSeek:
+		return true
+	}
+	return false
+}
+
 // IsUpperBound reports whether a count of this cause can include messages that the subscriber has processed.
 func (c Cause) IsUpperBound() bool {
 	switch c {

@@ -125,6 +125,7 @@ var allowedImports = map[string][]string{
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 	// The subpackages of leader, from the top down.
+	"waypoint/internal/leader/kept": leaderImports("batch", "capacity", "cond", "ingest", "limiter", "message", "timing", "trim"),
 	"waypoint/internal/leader/ingest": leaderImports(
 		"alarm", "batch", "capacity", "cond", "disk", "limiter", "message", "metrics", "peer", "pressure", "queue", "timing", "work",
 	),

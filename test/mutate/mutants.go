@@ -670,7 +670,7 @@ var mutants = []mutant{
 	{
 		name: "dedup-key-not-stored", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/apply_streams.go", `	if p.Key != nil {
-		ac.recordDedupKey(topic, p.Key, k.page)
+		ac.recordDedupKey(k.topic, p.Key, k.page)
 	}
 `, ``}},
 		pkg: "./waypoint/internal/leader", test: "TestG04DuplicateIsStoredOnce",

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
@@ -61,6 +62,12 @@ type Config struct {
 	// UploadSpace returns the space for uploads, or nil to put no bound on them, which is the default. It is called like
 	// DiskSurvey.
 	UploadSpace func() *UploadSpace
+	// DropAllowance returns what the shard's drop logs may take, or nil for no bound, which is the default. It is called like
+	// DiskSurvey.
+	DropAllowance func() *DropAllowance
+	// DropQuota returns the bytes of dropped messages that each subscription of a user may keep. It must not block. The
+	// default is no bound.
+	DropQuota func(user string) uint64
 	// ShortOfLog reports whether publishes should wait; see raft.Group.ShortOfLogSpace. It is called like DiskSurvey. The
 	// default returns false.
 	ShortOfLog func() bool
@@ -150,6 +157,12 @@ func (c Config) withDefaults() Config {
 	if c.UploadSpace == nil {
 		c.UploadSpace = func() *UploadSpace { return nil }
 	}
+	if c.DropAllowance == nil {
+		c.DropAllowance = func() *DropAllowance { return nil }
+	}
+	if c.DropQuota == nil {
+		c.DropQuota = func(string) uint64 { return model.Unlimited }
+	}
 	if c.Volume == nil {
 		c.Volume = func() uint64 { return 0 }
 	}
@@ -192,6 +205,7 @@ type (
 	DiskSurvey     = disk.Survey
 	DiskShare      = disk.Share
 	UploadSpace    = disk.UploadSpace
+	DropAllowance  = kept.Allowance
 	DispatchBudget = budget.Budget
 	Memory         = pressure.Memory
 	MovedMessage   = move.Message

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
@@ -76,22 +77,29 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 		return
 	}
 	var missing, skipping bool
+	var erased uint64
+	var readErr error
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
 		collect: func(b *batch.Batch, cur *shard.Cursor) bool {
-			skipping = req.Seq != 0 && c.skipToDeadLetters(b, cur, req.Seq, reply)
+			skipping = req.Seq != 0 && !req.Erase && c.skipToDeadLetters(b, cur, req.Seq, reply)
 			if skipping {
 				// The move replies when it has ended, and a later batch drops the message.
+				return false
+			}
+			if erased, readErr = kept.Erase(c.machine, b, cur, req); readErr != nil {
 				return false
 			}
 			var drops []shard.Drop
 			drops, missing = c.limiter.DropRequested(b, cur, req)
 			b.Cmd.Drop = append(b.Cmd.Drop, drops...)
-			return len(drops) > 0
+			return len(drops) > 0 || req.Erase
 		},
 		respond: func(cur *shard.Cursor) {
-			if !skipping {
-				reply(&pb.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: missing}, nil)
+			if readErr != nil {
+				reply(nil, &rpc.UnavailableError{Text: readErr.Error()})
+			} else if !skipping {
+				reply(&pb.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: missing, Erased: erased}, nil)
 			}
 		},
 		fail: func(err error) { reply(nil, err) },
@@ -213,7 +221,10 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 			}
 		}
 	}
-	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool { return cur.Shared && cur.Backlog.Messages == 0 && len(cur.Holders) == 0 })
+	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool {
+		isEmpty := cur.Backlog.Messages == 0 && cur.Kept.Messages == 0
+		return cur.Shared && isEmpty && len(cur.Holders) == 0
+	})
 	deleteIf(req.EndEmpty, func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 })
 	for _, update := range req.Limits {
 		// collectSettings also adds a rename, or a change of the removed flag, to the batch.

@@ -76,6 +76,7 @@ type moveState struct {
 type pendingMove struct {
 	cause   model.Cause
 	request *requeue // the operator's request that waits for it, or nil
+	stored  bool     // its destination has it; false if it has turned out to have no dead-letter address
 }
 
 func newDeadLetters(e *env, d *dispatcher, links *linkManager) *deadLetters {
@@ -172,10 +173,18 @@ func (d *deadLetters) collect(b *batch.Batch) {
 
 func (d *deadLetters) dropMoved(b *batch.Batch, s *moveState) {
 	var byCause [model.NumCauses][]shard.Range
+	var moved []shard.Range
 	s.toDrop.Scan(func(seq uint64, m pendingMove) bool {
-		byCause[m.cause] = shard.AppendRange(byCause[m.cause], s.cursor.find(seq).Range())
+		x := s.cursor.find(seq).Range()
+		byCause[m.cause] = shard.AppendRange(byCause[m.cause], x)
+		if m.stored {
+			moved = shard.AppendRange(moved, x)
+		}
 		return true
 	})
+	if len(moved) > 0 {
+		b.EditDrops(shard.EditDrops{Sub: s.cursor.sub, Ranges: moved, Moved: true})
+	}
 	for cause, ranges := range byCause {
 		if len(ranges) > 0 {
 			d.drop(b, s.cursor.sub, model.Cause(cause), ranges...)
@@ -218,10 +227,13 @@ func (d *deadLetters) collectDead(b *batch.Batch) {
 		if cause == 0 {
 			cause = c.backlog.expiryCause(&e.Message)
 		}
+		if e.ForOther {
+			cause = model.CauseElsewhere
+		}
 		switch key := (dropKey{c.sub, cause}); {
 		case cause == 0:
 			d.dispatcher.release(c, e) // its limit was raised meanwhile
-		case movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
+		case !e.ForOther && movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
 			d.begin(c, e, cause)
 		default:
 			// The message has no dead-letter address, or the subscription is a non-durable reader of a history.
@@ -388,7 +400,7 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 		}
 		d.metrics.DeadLetters.WithLabelValues(m.Cause.String()).Inc()
 		// The destination has the message. It stays withheld until the next batch drops it here.
-		s.toDrop.Set(m.Seq, pendingMove{cause: m.Cause})
+		s.toDrop.Set(m.Seq, pendingMove{cause: m.Cause, stored: !m.Discarded})
 		if !s.hasMoved {
 			s.hasMoved = true
 			d.moved = append(d.moved, s)

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
@@ -370,6 +371,9 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry, after uint64
 		// The age is at least 1, because 0 stands for a message without an expiry.
 		out.AgeMS = uint64(max(timing.Age(d.cfg.Raft, m.Time), 1))
 	}
+	if m.Copy != nil {
+		markCopy(out, m.Copy)
+	}
 	if c.core.IsForwarding() {
 		out.Stamp = new(d.machine.Stamp(c.sub))
 		out.Stamp.Number = e.Number()
@@ -384,7 +388,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry, after uint64
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
 	out.Gap, e.GapTicket = c.gaps.Send(func() (shard.Cursor, bool) { return d.machine.Cursor(c.sub) })
-	size := shard.Totals{Messages: 1, Bytes: uint64(m.Size())}
+	size := shard.Totals{Messages: 1, Bytes: uint64(len(out.Payload) + len(out.Annotations))}
 	l.sent++
 	l.session.links.sent = l.session.links.sent.Add(size)
 	l.session.Send(out)
@@ -401,5 +405,15 @@ func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 	if e.Expiry != (shard.Expiry{}) {
 		// The expiry scan skips messages in flight, so it has to look at this one again.
 		d.machine.Expiries.FrontMoved(c.sub)
+	}
+}
+
+// markCopy completes the delivery of a redelivered copy, whose payload is that of the original.
+func markCopy(out *rpc.Deliver, c *shard.Copy) {
+	out.Redelivered = true // the original may have been processed
+	out.Annotations = message.AnnotateCopy(out.Annotations, c)
+	if out.AgeMS != 0 {
+		// The router subtracts the age from the TTL in the payload.
+		out.AgeMS += c.Age
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
@@ -30,6 +31,7 @@ type inspector struct {
 	limiter      *limiter.Limiter
 	transactions *ingest.Transactions
 	ingest       *ingest.Ingest
+	keeper       *kept.Keeper
 
 	stored  *inspect.Reader
 	history inspect.History
@@ -111,6 +113,22 @@ func (in *inspector) backlogHistory(req *pb.BacklogHistoryRequest, reply replyFu
 	reply(&pb.BacklogHistoryResponse{Samples: in.history.Read(req.Sub, in.epoch.Now())}, nil)
 }
 
+// listDrops handles pb.ListDropsRequest.
+func (in *inspector) listDrops(req *pb.ListDropsRequest, reply replyFunc) {
+	cur, ok := in.machine.Cursor(req.Sub)
+	if !ok {
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	shortage := in.keeper.Shortage(&cur)
+	in.readVerified(reply, func() error {
+		response := in.stored.ListDrops(&cur, req.Filter)
+		response.Shortage = shortage
+		reply(response, nil)
+		return nil
+	})
+}
+
 // peek handles pb.PeekRequest.
 func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 	cur, ok := in.machine.Cursor(req.Sub)
@@ -119,7 +137,7 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 		return
 	}
 	in.readVerified(reply, func() error {
-		response, err := in.stored.Peek(cur.Topic, req)
+		response, err := in.stored.Peek(&cur, req)
 		if err != nil {
 			return err
 		}
@@ -140,8 +158,8 @@ func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 	inDoubt := in.dispatcher.inDoubtThrough(&cur)
 	for _, m := range response.Messages {
 		switch e := c.find(m.Seq); {
-		case m.State == rpc.MessageDelayed:
-			// Peek has found that its delivery time is still to come.
+		case m.State != "":
+			// Peek has found that it is dropped, or that its delivery time is still to come.
 		case in.dispatcher.locks.has(sub, m.Seq):
 			m.State = rpc.MessageLocked
 		case e != nil && e.Consumer() != nil:
@@ -196,7 +214,12 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	b := new(batch.Batch)
 	_, missing := in.limiter.DropRequested(b, &cur, req)
 	change := b.Change(req.Sub)
-	response := &pb.DryRunDropResponse{Gone: missing}
+	erased, err := kept.Erase(in.machine, b, &cur, req)
+	if err != nil {
+		reply(nil, &rpc.UnavailableError{Text: err.Error()})
+		return
+	}
+	response := &pb.DryRunDropResponse{Gone: missing, Erased: erased}
 	response.Messages = change.Settled.Messages
 	response.Bytes = change.Settled.Bytes
 	for e := range in.dispatcher.find(req.Sub).out {
@@ -204,7 +227,7 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 			response.InFlight++
 		}
 	}
-	if req.Seq != 0 && movesDrops(in.cfg, cur.Name, cur.Address, model.CauseOperator) {
+	if req.Seq != 0 && !req.Erase && movesDrops(in.cfg, cur.Name, cur.Address, model.CauseOperator) {
 		response.DeadLetterAddress = in.cfg.Mover.DeadLetterAddress(cur.Address, model.CauseOperator)
 	}
 	reply(response, nil)

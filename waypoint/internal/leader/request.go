@@ -34,6 +34,10 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.seeker.seek(req, reply)
 	case *pb.RequeueRequest:
 		s.deadLetters.requeue(req, reply)
+	case *pb.RedeliverRequest:
+		s.redeliverer.Redeliver(req, reply)
+	case *pb.ListDropsRequest:
+		s.inspector.listDrops(req, reply)
 	case *pb.FinishTransactionRequest:
 		s.transactions.Finish(req, reply)
 	case *pb.ResolveTransactionRequest:

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
@@ -48,6 +49,8 @@ type leaderState struct {
 	ingest       *ingest.Ingest
 	control      *control
 	seeker       *seeker
+	keeper       *kept.Keeper
+	redeliverer  *kept.Redeliverer
 	inspector    *inspector
 
 	batch       batch.Batch           // being built or in flight; reused
@@ -119,6 +122,12 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 		CommandBytes: cfg.CommandBytes, Log: s.log,
 		Cursors: cursors, DeadLetters: s.deadLetters, Alarms: s.alarms, Backpressure: s.backpressure, Trimmer: s.trimmer,
 	})
+	drops := &kept.Config{
+		Machine: s.machine, Raft: cfg.Raft, Epoch: s.epoch, Clock: cfg.Clock, CommandBytes: cfg.CommandBytes, Log: s.log,
+		Allowance: cfg.DropAllowance, Quota: cfg.DropQuota, Trimmer: s.trimmer, Limiter: s.limiter, Dispatch: cursors,
+	}
+	s.keeper = kept.NewKeeper(drops)
+	s.redeliverer = kept.NewRedeliverer(drops)
 }
 
 // wireIngest creates the components that store publishes.
@@ -147,7 +156,8 @@ func (s *leaderState) wireRequests() {
 	}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
-		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest, stored: inspect.NewReader(e.machine, e.cfg.Raft, e.rates),
+		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest, keeper: s.keeper,
+		stored: inspect.NewReader(e.machine, e.cfg.Raft, e.rates),
 	}
 }
 
@@ -164,6 +174,7 @@ func (s *leaderState) End(reason string) {
 	unknown := &rpc.UnavailableError{Text: "the leader changed: " + reason}
 	s.control.failAll(unknown)
 	s.seeker.failAll(unknown)
+	s.redeliverer.FailAll(unknown)
 	s.deadLetters.failAll(unknown)
 	s.transactions.FailAll(unknown)
 }
@@ -240,6 +251,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.limiter.CollectResumes(b)
 	s.seeker.collect(b, s.ingest.HasPublishes())
 	s.diskLimits.Collect(b)
+	s.keeper.Collect(b)
 	s.trimmer.Collect(b)
 
 	// Publishes must see which uploads and deduplication pages the command deletes. They stay out of a command that
@@ -247,7 +259,10 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.ingest.CollectCleanup(b)
 	if !s.ingest.WaitsForLogSpace() {
 		if mayDrop && !b.ChangesSubscriptions() {
-			s.ingest.CollectPublishes(b)
+			// Both predict the positions of their messages, so they take turns.
+			if !s.redeliverer.Collect(b, s.ingest.HasPublishes()) {
+				s.ingest.CollectPublishes(b)
+			}
 		}
 		s.ingest.CollectParts(b) // after publishes, because a first part takes a seq that admission has not projected
 	}
@@ -266,6 +281,8 @@ func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.seeker.applied()
 	s.dispatcher.gapsGrew(res.UpstreamGaps)
 	s.ingest.Applied(b, res)
+	s.redeliverer.Applied(res)
+	s.keeper.Applied(b)
 	s.transactions.Applied()
 	s.links.applied(b, res)
 	s.deadLetters.applied()
@@ -346,6 +363,7 @@ func (s *leaderState) tick() {
 	}
 	s.holders.tick()
 	s.limiter.Tick()
+	s.keeper.Tick()
 	s.trimmer.Tick()
 	s.transactions.Tick()
 	s.ingest.Tick()

@@ -435,6 +435,17 @@ func (m *Machine) usageOf(owner string) usage {
 	return m.accounts.byUser[owner]
 }
 
+// DropQuota returns the bytes of dropped messages that each subscription of a user may keep: an equal part of what their
+// max-bytes leave of the user's cap. It is model.Unlimited for a user without a cap.
+func (m *Machine) DropQuota(user string) uint64 {
+	policy, _ := m.Policy()
+	if policy == nil || policy.CapsFor(user).MaxBytes == model.Unlimited {
+		return model.Unlimited
+	}
+	used := m.usageOf(user)
+	return used.remaining(policy.CapsFor(user).MaxBytes) / max(used.subs, 1)
+}
+
 // totalUsage returns what all users hold.
 func (m *Machine) totalUsage() usage {
 	m.mu.RLock()

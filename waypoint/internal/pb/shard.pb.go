@@ -39,6 +39,8 @@ type ShardCommand struct {
 	EvictCount        uint32                 `protobuf:"varint,6,opt,name=evict_count,json=evictCount,proto3" json:"evict_count,omitempty"`
 	PublishCount      uint32                 `protobuf:"varint,7,opt,name=publish_count,json=publishCount,proto3" json:"publish_count,omitempty"`
 	PartCount         uint32                 `protobuf:"varint,8,opt,name=part_count,json=partCount,proto3" json:"part_count,omitempty"`
+	RedeliverCount    uint32                 `protobuf:"varint,37,opt,name=redeliver_count,json=redeliverCount,proto3" json:"redeliver_count,omitempty"`
+	EditDropsCount    uint32                 `protobuf:"varint,38,opt,name=edit_drops_count,json=editDropsCount,proto3" json:"edit_drops_count,omitempty"`
 	// One refusal for each refused publish, in order.
 	Refusals           []*Refusal                 `protobuf:"bytes,9,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	OpenStream         []*ShardOpenStream         `protobuf:"bytes,10,rep,name=open_stream,json=openStream,proto3" json:"open_stream,omitempty"`
@@ -155,6 +157,20 @@ func (x *ShardCommand) GetPublishCount() uint32 {
 func (x *ShardCommand) GetPartCount() uint32 {
 	if x != nil {
 		return x.PartCount
+	}
+	return 0
+}
+
+func (x *ShardCommand) GetRedeliverCount() uint32 {
+	if x != nil {
+		return x.RedeliverCount
+	}
+	return 0
+}
+
+func (x *ShardCommand) GetEditDropsCount() uint32 {
+	if x != nil {
+		return x.EditDropsCount
 	}
 	return 0
 }
@@ -2202,9 +2218,14 @@ type ShardLossRecord struct {
 	SuspendCause    uint32         `protobuf:"varint,2,opt,name=suspend_cause,json=suspendCause,proto3" json:"suspend_cause,omitempty"`
 	SuspendPosition *ShardPosition `protobuf:"bytes,3,opt,name=suspend_position,json=suspendPosition,proto3" json:"suspend_position,omitempty"`
 	SuspendTime     int64          `protobuf:"varint,4,opt,name=suspend_time,json=suspendTime,proto3" json:"suspend_time,omitempty"`
-	MinVersion      uint32         `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// What it has missed is in its drop log up to here.
+	Logged *ShardPosition `protobuf:"bytes,5,opt,name=logged,proto3" json:"logged,omitempty"`
+	// The messages since the suspension that were only for other subscriptions.
+	ElsewhereMessages uint64 `protobuf:"varint,6,opt,name=elsewhere_messages,json=elsewhereMessages,proto3" json:"elsewhere_messages,omitempty"`
+	ElsewhereBytes    uint64 `protobuf:"varint,7,opt,name=elsewhere_bytes,json=elsewhereBytes,proto3" json:"elsewhere_bytes,omitempty"`
+	MinVersion        uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ShardLossRecord) Reset() {
@@ -2261,6 +2282,27 @@ func (x *ShardLossRecord) GetSuspendPosition() *ShardPosition {
 func (x *ShardLossRecord) GetSuspendTime() int64 {
 	if x != nil {
 		return x.SuspendTime
+	}
+	return 0
+}
+
+func (x *ShardLossRecord) GetLogged() *ShardPosition {
+	if x != nil {
+		return x.Logged
+	}
+	return nil
+}
+
+func (x *ShardLossRecord) GetElsewhereMessages() uint64 {
+	if x != nil {
+		return x.ElsewhereMessages
+	}
+	return 0
+}
+
+func (x *ShardLossRecord) GetElsewhereBytes() uint64 {
+	if x != nil {
+		return x.ElsewhereBytes
 	}
 	return 0
 }
@@ -3006,7 +3048,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\x86\x0e\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xd9\x0e\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -3019,7 +3061,9 @@ const file_shard_proto_rawDesc = "" +
 	"evictCount\x12#\n" +
 	"\rpublish_count\x18\a \x01(\rR\fpublishCount\x12\x1d\n" +
 	"\n" +
-	"part_count\x18\b \x01(\rR\tpartCount\x12.\n" +
+	"part_count\x18\b \x01(\rR\tpartCount\x12'\n" +
+	"\x0fredeliver_count\x18% \x01(\rR\x0eredeliverCount\x12(\n" +
+	"\x10edit_drops_count\x18& \x01(\rR\x0eeditDropsCount\x12.\n" +
 	"\brefusals\x18\t \x03(\v2\x12.posthouse.RefusalR\brefusals\x12;\n" +
 	"\vopen_stream\x18\n" +
 	" \x03(\v2\x1a.posthouse.ShardOpenStreamR\n" +
@@ -3232,12 +3276,15 @@ const file_shard_proto_rawDesc = "" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12\x1c\n" +
 	"\ttruncated\x18\x03 \x01(\x03R\ttruncated\x12#\n" +
 	"\rtruncated_age\x18\x04 \x01(\x03R\ftruncatedAge\x12!\n" +
-	"\ftruncated_by\x18\x05 \x01(\rR\vtruncatedBy\"\xd5\x01\n" +
+	"\ftruncated_by\x18\x05 \x01(\rR\vtruncatedBy\"\xdf\x02\n" +
 	"\x0fShardLossRecord\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x03R\x05since\x12#\n" +
 	"\rsuspend_cause\x18\x02 \x01(\rR\fsuspendCause\x12C\n" +
 	"\x10suspend_position\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x0fsuspendPosition\x12!\n" +
-	"\fsuspend_time\x18\x04 \x01(\x03R\vsuspendTime\x12\x1f\n" +
+	"\fsuspend_time\x18\x04 \x01(\x03R\vsuspendTime\x120\n" +
+	"\x06logged\x18\x05 \x01(\v2\x18.posthouse.ShardPositionR\x06logged\x12-\n" +
+	"\x12elsewhere_messages\x18\x06 \x01(\x04R\x11elsewhereMessages\x12'\n" +
+	"\x0felsewhere_bytes\x18\a \x01(\x04R\x0eelsewhereBytes\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\x85\x01\n" +
 	"\x15ShardDeliveriesRecord\x12\x14\n" +
@@ -3364,11 +3411,12 @@ var file_shard_proto_depIdxs = []int32{
 	35, // 32: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
 	36, // 33: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
 	1,  // 34: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	1,  // 35: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
+	36, // [36:36] is the sub-list for method output_type
+	36, // [36:36] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }

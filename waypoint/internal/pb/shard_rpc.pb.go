@@ -1843,7 +1843,6 @@ type PeekRequest struct {
 	Whole  bool   `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
 	Offset uint64 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	// selector, if not empty, asks only for the messages that match. A page may then be empty without being the last.
-	// It cannot be combined with whole.
 	Selector string `protobuf:"bytes,6,opt,name=selector,proto3" json:"selector,omitempty"`
 	// dropped, if present, asks for kept messages instead of the backlog. A page may then be empty without being the last.
 	Dropped       *DropFilter `protobuf:"bytes,7,opt,name=dropped,proto3" json:"dropped,omitempty"`

@@ -77,9 +77,7 @@ func (ac *applyContext) run(c *Command) {
 		ac.drop("Drop", i, &c.Drop[i])
 	}
 	each(c.AckGap, ac.ackGap)
-	for i, sub := range c.ResumeCursor {
-		ac.resumeCursor(i, sub)
-	}
+	each(c.ResumeCursor, ac.resumeCursor)
 	for i := range c.RaiseHighWaterMark {
 		ac.raiseHighWaterMark(c.RaiseHighWaterMark[i].Sub, c.RaiseHighWaterMark[i].HighWaterMark)
 	}
@@ -108,11 +106,17 @@ func (ac *applyContext) run(c *Command) {
 	ac.endPart()
 	each(c.EndTransaction, ac.endTransaction)
 	each(c.DeleteSource, ac.deleteSource)
-	for i := range c.Evict {
-		ac.evict(i, &c.Evict[i])
+	for i := range c.Redeliver {
+		ac.redeliver(i, &c.Redeliver[i])
 	}
 	for i := range c.SuspendCursor {
 		ac.suspendCursor(i, &c.SuspendCursor[i])
+	}
+	for i := range c.Evict {
+		ac.evict(i, &c.Evict[i])
+	}
+	for i := range c.EditDrops {
+		ac.editDrops(i, &c.EditDrops[i])
 	}
 	for i := range c.Part {
 		ac.appendPart(&c.Part[i])

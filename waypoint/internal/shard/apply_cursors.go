@@ -69,6 +69,7 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 		ac.delete(keyGap, sub)
 	}
 	ac.rangesOf(c).clear()
+	ac.deleteDropLog(c)
 	if c.status != (SubscriptionStatus{}) {
 		ac.delete(keyStatus, sub)
 	}
@@ -101,6 +102,8 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	if c == nil || c.limits == x.Limits {
 		return
 	}
+	// The old limits have decided whether the missed messages are still stored.
+	ac.logMissed(c, c.topic.head)
 	// The bound depends on the old max-age, so it must be read before the limits change.
 	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
@@ -238,6 +241,12 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 		for _, piece := range ac.pieces {
 			c.count(piece, cause, ac.result.Index)
 			ac.markSettled(c, piece)
+			if cause != 0 {
+				ac.logDrop(c, piece, cause)
+			}
+		}
+		if cause == model.CauseElsewhere {
+			ac.excludeFromMissed(c, r)
 		}
 		if len(ac.pieces) > 0 && cause.IsLimit() {
 			c.recordLoss(ac.m.time)
@@ -391,6 +400,10 @@ func (ac *applyContext) writeCursor(c *cursor) {
 	}
 	if d&dirtyLoss != 0 {
 		ac.writeLoss(c)
+	}
+	if d&dirtyDropSums != 0 {
+		ac.value = c.drops.appendSums(ac.value[:0])
+		ac.set(ac.value, keyDropSums, c.sub)
 	}
 }
 

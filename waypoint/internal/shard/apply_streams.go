@@ -129,23 +129,30 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 // storeIn appends a message to one topic, at the shard's last seq. It writes nothing per cursor. parts is the message's
 // tail, and shared reports that other topics store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
-	m, topic := ac.m, k.topic
-	record := messageRecord{time: m.time, expiry: p.Expiry, delay: p.Delay, group: p.Group, tail: parts, shared: shared}
-	if topic.pattern {
-		record.address = p.Address
+	record := messageRecord{expiry: p.Expiry, delay: p.Delay, group: p.Group, tail: parts, shared: shared}
+	ac.appendMessage(k.topic, record, p.Address, payload)
+	if p.Key != nil {
+		ac.recordDedupKey(k.topic, p.Key, k.page)
 	}
-	record.after = topic.head.Totals.Add(p.Size().WithAddress(record.address))
+}
+
+// appendMessage gives a record its time, address and totals, and stores it at the shard's last seq.
+func (ac *applyContext) appendMessage(topic *topic, record messageRecord, address string, payload storage.Pointer) {
+	m := ac.m
+	record.time = m.time
+	if topic.pattern {
+		record.address = address
+	}
+	size := Size(int(payload.Length) + int(record.tail.size)).WithAddress(record.address)
+	record.after = topic.head.Totals.Add(size)
 	topic.head = Position{Seq: m.last.seq, Totals: record.after}
 	ac.value = record.append(ac.value[:0])
 	ac.setReference(payload, ac.value, keyMessage, topic.id, topic.head.Seq)
-	if parts.id != 0 {
-		ac.recordTail(topic, parts)
-	}
-	if p.Key != nil {
-		ac.recordDedupKey(topic, p.Key, k.page)
+	if record.tail.id != 0 {
+		ac.recordTail(topic, record.tail)
 	}
 	ac.stored = append(ac.stored, storedMessage{topic: topic, at: topic.head})
-	m.Expiries.messageStored(topic, p.Expiry)
+	m.Expiries.messageStored(topic, record.expiry)
 }
 
 // touchStream marks a stream as dirty, and records that its router is alive.

@@ -42,9 +42,11 @@ type Command struct {
 	Publish            []StreamPublish
 	EndTransaction     []*EndTransaction
 	DeleteSource       []uint64 // IDs in the SourceTable; one that this command has used stays
-	Evict              []Drop   // messages that this command's publishes push over a limit
+	Redeliver          []Redeliver
 	SuspendCursor      []SuspendCursor
-	Part               []Part // after Publish, because a first part takes a seq that the leader does not project
+	Evict              []Drop      // messages that this command's publishes push over a limit
+	EditDrops          []EditDrops // after all drops, so that it can apply to them
+	Part               []Part      // after Publish, because a first part takes a seq that the leader does not project
 	SetStatus          []SetStatus
 	Rename             []*Rename
 	Recover            *Recover // only while the node is offline
@@ -73,7 +75,7 @@ func (c *Command) Empty() bool {
 	return len(c.OpenStream)+len(c.DeleteStream)+len(c.CreateCursor)+len(c.Share)+len(c.DeleteCursor)+len(c.SetLimits)+
 		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+
 		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
-		len(c.Prepend)+len(c.Seek)+len(c.DeleteSource)+
+		len(c.Prepend)+len(c.Seek)+len(c.DeleteSource)+len(c.Redeliver)+len(c.EditDrops)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
 		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename)+len(c.EndTransaction) == 0 && c.MetaRequest == 0 &&
 		c.Recover == nil
@@ -151,6 +153,39 @@ func (d *Drop) Totals() (t Totals) {
 	}
 	return t
 }
+
+// EditDrops changes a subscription's drop log; see drops.go. It first records what a suspended cursor has missed.
+type EditDrops struct {
+	Sub    uint64
+	Ranges []Range // the dropped messages among these are no longer kept
+	Moved  bool    // they are in another backlog now, instead of being erased
+	Shrink uint64  // the number of runs to merge or fold
+}
+
+// Redeliver appends a copy of a kept message to the topic of Copy.Sub, and marks the original as redelivered. The command
+// must also drop the copy from the topic's other cursors. The remaining fields are as in StreamPublish.
+type Redeliver struct {
+	Original Range
+	Copy     Copy
+
+	Address       string // empty unless the topic has a pattern
+	Expiry        Expiry
+	Delay         Delay
+	Group         uint64
+	Payload       []byte
+	PayloadOffset int
+}
+
+// Copy marks a message as the redelivered copy of a dropped one. For the copy of a copy, Seq and Age refer to the message
+// that was published.
+type Copy struct {
+	Sub uint64 // the only subscription that gets it; never 0
+	Seq uint64 // of the original
+	Age uint64 // of the original when it was copied, in milliseconds
+}
+
+// IsForOther reports whether the message is a copy for another subscription than sub. c may be nil.
+func (c *Copy) IsForOther(sub uint64) bool { return c != nil && c.Sub != sub }
 
 // FailDelivery sets the two counts and the retry time of an unacknowledged message. Neither count ever decreases, and
 // the latest retry time replaces the earlier one.

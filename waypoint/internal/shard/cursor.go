@@ -27,6 +27,7 @@ type cursor struct {
 	failed          failedMessages
 	annotationBytes uint64 // the sum over failed
 	gap             gap
+	drops           *DropLog // nil until its first drop or suspension
 	unknownGap      unknownGap
 	status          SubscriptionStatus
 
@@ -71,6 +72,7 @@ const (
 	dirtyGap
 	dirtyLoss
 	dirtyStatus
+	dirtyDropSums
 )
 
 func (c *cursor) isQueue() bool { return c.shared && c.owner == model.QueueOwner }

@@ -127,6 +127,10 @@ func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 	c.Trim = readSection(d, c.Trim, h.TrimCount, func(x *Trim) { *x = Trim{Topic: d.Uint(), Range: d.oneRange()} })
 	c.Evict = readSection(d, c.Evict, h.EvictCount, d.drop)
 	c.Publish = readSection(d, c.Publish, h.PublishCount, func(p *StreamPublish) { d.publish(p, intern) })
+	c.Redeliver = readSection(d, c.Redeliver, h.RedeliverCount, d.redeliver)
+	c.EditDrops = readSection(d, c.EditDrops, h.EditDropsCount, func(x *EditDrops) {
+		*x = EditDrops{Sub: d.Uint(), Moved: d.Uint() != 0, Shrink: d.Uint(), Ranges: d.rangeList()}
+	})
 	c.Part = readSection(d, c.Part, h.PartCount, func(x *Part) {
 		x.Stream = d.Uint()
 		x.Upload = d.Uint()
@@ -151,6 +155,18 @@ func readSection[T any](d *decoder, list []T, n uint32, read func(*T)) []T {
 func (d *decoder) ack(x *Ack) { x.Sub, x.Ranges = d.Uint(), d.rangeList() }
 
 func (d *decoder) drop(x *Drop) { x.Sub, x.Cause, x.Ranges = d.Uint(), d.cause(), d.rangeList() }
+
+func (d *decoder) redeliver(x *Redeliver) {
+	x.Original = d.oneRange()
+	x.Copy = d.copy()
+	x.Address = string(d.Bytes())
+	x.Expiry = Expiry{TTL: d.Uint32(), Until: int64(d.Uint())}
+	x.Delay = Delay{Millis: int64(d.Uint()), Until: int64(d.Uint())}
+	x.Group = d.Uint()
+	x.Payload, x.PayloadOffset = d.payload()
+	// At most one field of a delay is set, and no time is negative.
+	d.Require(x.Expiry.Until >= 0 && min(x.Delay.Millis, x.Delay.Until) == 0)
+}
 
 func (d *decoder) rangeList() []Range {
 	start := len(d.ranges)

@@ -46,7 +46,7 @@ type TopicSize struct {
 	Needed  uint64 // what they keep on disk; a message that several of them share counts once
 	Largest uint64 // the largest of them
 	Payer   string // the user that is charged for the largest
-	Removed uint64 // kept in addition to Needed, for removed subscriptions that can still be restored
+	Removed uint64 // stored in addition to Needed, for removed subscriptions that can be restored and for kept drops
 }
 
 // TopicSizes returns the size of every topic, in no particular order. Like Topics, it is not a consistent snapshot.
@@ -78,7 +78,8 @@ func (t *topic) size() (s TopicSize) {
 	// Backlogs overlap, so their sum may be many times what is stored.
 	stored := t.stored().Bytes
 	s.Needed = min(s.Needed, stored)
-	s.Removed = min(s.Removed, stored-s.Needed)
+	_, kept := t.keptBytes()
+	s.Removed = min(s.Removed+kept, stored-s.Needed)
 	// Each subscription has its own annotations.
 	s.Needed += annotations.Needed
 	s.Removed += annotations.Removed

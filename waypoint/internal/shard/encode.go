@@ -45,6 +45,12 @@ func (c *Command) EncodeAt(b []byte, level uint32) []byte {
 	}
 	b = appendDrops(b, c.Evict)
 	b = appendPublishes(b, c.Publish)
+	for i := range c.Redeliver {
+		b = appendRedeliver(b, &c.Redeliver[i])
+	}
+	for i := range c.EditDrops {
+		b = appendEditDrops(b, &c.EditDrops[i])
+	}
 	for _, x := range c.Part {
 		b = codec.AppendBytes(codec.AppendUints(b, x.Stream, x.Upload, x.Offset), x.Payload)
 	}
@@ -64,6 +70,8 @@ func (c *Command) header(level uint32) *pb.ShardCommand {
 		EvictCount:        uint32(len(c.Evict)),
 		PublishCount:      uint32(len(c.Publish)),
 		PartCount:         uint32(len(c.Part)),
+		RedeliverCount:    uint32(len(c.Redeliver)),
+		EditDropsCount:    uint32(len(c.EditDrops)),
 
 		OpenStream: c.OpenStream, DeleteStream: c.DeleteStream, Share: c.Share, DeleteCursor: c.DeleteCursor,
 		Attach: c.Attach, Detach: c.Detach, JoinShared: c.JoinShared, LeaveShared: c.LeaveShared,
@@ -115,6 +123,24 @@ func appendDrops(b []byte, drops []Drop) []byte {
 		b = appendRanges(codec.AppendUints(b, drops[i].Sub, uint64(drops[i].Cause)), drops[i].Ranges)
 	}
 	return b
+}
+
+func appendRedeliver(b []byte, x *Redeliver) []byte {
+	b = appendRange(b, &x.Original)
+	b = appendCopy(b, x.Copy)
+	b = codec.AppendBytes(b, x.Address)
+	b = codec.AppendUints(b, uint64(x.Expiry.TTL), uint64(x.Expiry.Until))
+	b = appendDelay(b, x.Delay)
+	b = binary.AppendUvarint(b, x.Group)
+	return codec.AppendBytes(b, x.Payload)
+}
+
+func appendEditDrops(b []byte, x *EditDrops) []byte {
+	var moved uint64
+	if x.Moved {
+		moved = 1
+	}
+	return appendRanges(codec.AppendUints(b, x.Sub, moved, x.Shrink), x.Ranges)
 }
 
 func appendRanges(b []byte, ranges []Range) []byte {

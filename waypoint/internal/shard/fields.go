@@ -37,6 +37,13 @@ func (f *fieldReader) group() uint64 {
 	return hash
 }
 
+// copy reads a Copy, which must name a subscription.
+func (f *fieldReader) copy() Copy {
+	c := Copy{Sub: f.Uint(), Seq: f.Uint(), Age: f.Uint()}
+	f.Require(c.Sub != 0)
+	return c
+}
+
 func (f *fieldReader) cause() model.Cause { return f.checkCause(f.Uint()) }
 
 func (f *fieldReader) checkCause(v uint64) model.Cause {
@@ -62,3 +69,5 @@ func appendTotals(b []byte, t Totals) []byte {
 func appendDelay(b []byte, d Delay) []byte {
 	return codec.AppendUints(b, uint64(d.Millis), uint64(d.Until))
 }
+
+func appendCopy(b []byte, c Copy) []byte { return codec.AppendUints(b, c.Sub, c.Seq, c.Age) }

@@ -187,8 +187,7 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		ac.batch.CopyReference(ac.result.Index, ac.key, r.payload, ac.value)
 		if r.tail.id != 0 {
 			tails = append(tails, partsEntry{r.seq, r.tail})
-			// The source keeps its reference. A tail without an entry in partRefs has exactly one.
-			ac.m.partRefs[r.tail.id] = max(ac.m.partRefs[r.tail.id], 1) + 1
+			ac.shareParts(r.tail.id)
 			ac.setProto(r.tail.record(), keyTail, t.id, r.seq)
 		}
 		if r.expiry != (Expiry{}) {

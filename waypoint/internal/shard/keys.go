@@ -14,6 +14,8 @@ import "encoding/binary"
 //	p sub             progress      its floor and totals
 //	r sub page        ranges        messages settled above its floor
 //	g sub             gap           dropped messages that its subscriber has not acknowledged
+//	k sub seq         drop run      consecutive dropped messages in its drop log
+//	K sub             drop sums     the folded part of its drop log
 //	d sub seq         deliveries    the delivery and failure counts of a message
 //	n sub seq         annotations   added to a message by the subscriber
 //	s sub             status        absent if zero
@@ -53,6 +55,8 @@ const (
 	keyDedupPage   keyKind = 'o'
 	keyDedupEntry  keyKind = 'i'
 	keyLoss        keyKind = 'e'
+	keyDropRun     keyKind = 'k'
+	keyDropSums    keyKind = 'K'
 	keyPrepared    keyKind = 'P'
 	keyDecision    keyKind = 'D'
 	keySource      keyKind = 'S'
@@ -65,10 +69,10 @@ func (k keyKind) numbers() int {
 	switch k {
 	case keyHeader:
 		return 0
-	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared, keySource:
+	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared, keySource, keyDropSums:
 		return 1
 	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry, keyDecision,
-		keySourceRun, keyChecksums:
+		keySourceRun, keyChecksums, keyDropRun:
 		return 2
 	}
 	return -1

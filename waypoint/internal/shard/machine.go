@@ -53,7 +53,8 @@ type Machine struct {
 	filteredTopics model.PatternMap[[]*topic] // those with a selector or a pattern, by View.Address
 	partRefs       map[uint64]int             // reference counts of the parts that several messages share
 	cursors        map[uint64]*cursor
-	retainers      []*cursor // those that hold a history, in no particular order
+	retainers      []*cursor      // those that hold a history, in no particular order
+	droppingTopics seqMap[*topic] // by ID, the topics of the cursors that have a drop log
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
 	timeline       *clustertime.Timeline // the basis of the deadlines in Expiries
@@ -97,6 +98,7 @@ func (m *Machine) reset() {
 	m.topicsByID = make(map[uint64]*topic)
 	m.cursors = make(map[uint64]*cursor)
 	m.retainers = nil
+	m.droppingTopics = seqMap[*topic]{}
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
 	m.Expiries.reset()

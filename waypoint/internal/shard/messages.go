@@ -35,8 +35,12 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 		return Message{}, recordError(codec.ErrRange)
 	}
 	size := Size(int(pointer.Length) + int(r.tail.size)).WithAddress(r.address)
-	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Delay: r.delay, Group: r.group, Before: r.after.Sub(size), After: r.after,
-		TailSize: r.tail.size, Shared: r.shared, Address: r.address, pointer: pointer}, nil
+	m := Message{Seq: seq, Time: r.time, Expiry: r.expiry, Delay: r.delay, Group: r.group, Before: r.after.Sub(size), After: r.after,
+		TailSize: r.tail.size, Shared: r.shared, Address: r.address, pointer: pointer}
+	if r.copy.Sub != 0 {
+		m.Copy = new(r.copy)
+	}
+	return m, nil
 }
 
 // MessagesAt reads the messages at seqs, which must ascend, without their payloads. It omits deleted messages.
@@ -209,13 +213,15 @@ func (w *Iterator) Next() bool {
 	if w.err != nil {
 		return false
 	}
-	valid := false
 	if w.started {
-		valid = w.it.Next()
-	} else {
-		w.started = true
-		valid = w.it.First()
+		return w.readFrom(w.it.Next())
 	}
+	w.started = true
+	return w.readFrom(w.it.First())
+}
+
+// readFrom reads the first unsettled message from the current key on. valid reports whether there is such a key.
+func (w *Iterator) readFrom(valid bool) bool {
 	for valid {
 		if w.message, w.err = messageOf(w.it); w.err != nil {
 			return false
@@ -228,6 +234,12 @@ func (w *Iterator) Next() bool {
 		valid = w.it.SeekGE(appendKey(nil, keyMessage, w.topic, settled.Through+1))
 	}
 	return false
+}
+
+// SkipTo is like Next, but moves to the first message at or after seq.
+func (w *Iterator) SkipTo(seq uint64) bool {
+	w.started = true
+	return w.err == nil && w.readFrom(w.it.SeekGE(appendKey(nil, keyMessage, w.topic, seq)))
 }
 
 // Message returns the current message, without its payload.

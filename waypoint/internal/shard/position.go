@@ -76,3 +76,19 @@ func AppendRange(ranges []Range, x Range) []Range {
 	}
 	return append(ranges, x)
 }
+
+// cover returns the smallest range that contains two others. It ignores one that is the zero Range.
+func (r Range) cover(other Range) Range {
+	if other == (Range{}) {
+		return r
+	}
+	if r == (Range{}) || other.From < r.From {
+		r.From = other.From
+		r.Before = other.Before
+	}
+	if other.Through > r.Through {
+		r.Through = other.Through
+		r.After = other.After
+	}
+	return r
+}

@@ -173,6 +173,7 @@ func (c *cursor) describe() Cursor {
 		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition,
 		SeekAdjusted: c.seeks.adjusted}
 	d.DiskBytes = c.diskBytes()
+	d.Kept = c.kept()
 	// The cursor counts the missed messages only when it resumes, but they are lost already.
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	// These messages were meant for another subscription, so they are no loss to this one.
@@ -183,11 +184,11 @@ func (c *cursor) describe() Cursor {
 	return d
 }
 
-// EmptyQueues calls fn with each queue that has no backlog, and the seq of its topic's head. fn
+// EmptyQueues calls fn with each queue that has neither a backlog nor kept messages, and the seq of its topic's head. fn
 // runs with the lock held and must not call the Machine.
 func (m *Machine) EmptyQueues(fn func(c Cursor, head uint64)) {
 	m.eachCursor(m.Subs(), func(c *cursor) {
-		if c.isQueue() && c.backlog().Messages == 0 {
+		if c.isQueue() && c.backlog().Messages == 0 && c.kept().Messages == 0 {
 			fn(c.describe(), c.topic.head.Seq)
 		}
 	})

@@ -38,6 +38,7 @@ type messageRecord struct {
 	tail    partsRef // the bytes that follow the payload, if any
 	shared  bool     // other topics stored it too
 	address string   // only in the topic of a pattern
+	copy    Copy     // zero unless it is a redelivered copy
 }
 
 // Flags for the optional fields of a messageRecord.
@@ -48,6 +49,7 @@ const (
 	messageAddress
 	messageDelay
 	messageGroup
+	messageCopy
 	messageKnownFlags = 1<<iota - 1
 )
 
@@ -78,6 +80,10 @@ func (m *messageRecord) append(b []byte) []byte {
 		b[flags] |= messageGroup
 		b = binary.AppendUvarint(b, m.group)
 	}
+	if m.copy.Sub != 0 {
+		b[flags] |= messageCopy
+		b = appendCopy(b, m.copy)
+	}
 	return b
 }
 
@@ -105,6 +111,9 @@ func (m *messageRecord) decode(b []byte) error {
 	}
 	if flags&messageGroup != 0 {
 		m.group = f.group()
+	}
+	if flags&messageCopy != 0 {
+		m.copy = f.copy()
 	}
 	f.Require(m.after.Messages != 0)
 	return recordError(f.Finish())
@@ -228,6 +237,46 @@ func (g *gap) decode(b []byte) error {
 			After: f.Uint(), Messages: f.Uint(), Bytes: f.Uint()}
 		p.setCauses(readCauses())
 		g.appendPiece(p)
+	}
+	return recordError(f.Finish())
+}
+
+// append encodes the run. Its From is in the key.
+func (r *DropRun) append(b []byte) []byte {
+	b = append(b, pb.BaseVersion, byte(r.Cause), byte(r.Fate))
+	b = codec.AppendUints(b, uint64(r.First), uint64(r.Last), r.Through)
+	return appendTotals(appendTotals(b, r.Before), r.After)
+}
+
+func (r *DropRun) decode(b []byte) error {
+	f := openRecord(b)
+	r.Cause = f.cause()
+	r.Fate = Fate(f.Byte())
+	r.First = int64(f.Uint())
+	r.Last = int64(f.Uint())
+	r.Through = f.Uint()
+	r.Before = f.totals()
+	r.After = f.totals()
+	f.Require(r.Fate < numFates && r.end().follows(r.begin()))
+	return recordError(f.Finish())
+}
+
+// appendSums encodes what the log has apart from its runs.
+func (l *DropLog) appendSums(b []byte) []byte {
+	b = codec.AppendUints(append(b, pb.BaseVersion), l.Redelivered, uint64(len(l.Folded)))
+	for _, f := range l.Folded {
+		b = codec.AppendUints(b, uint64(f.Cause), f.From, f.Through, uint64(f.First), uint64(f.Last), f.Redelivered, f.Moved)
+		b = appendTotals(b, f.Totals)
+	}
+	return b
+}
+
+func (l *DropLog) decodeSums(b []byte) error {
+	f := openRecord(b)
+	l.Redelivered = f.Uint()
+	for range f.Count(9) {
+		l.Folded = append(l.Folded, FoldedDrops{Cause: f.cause(), From: f.Uint(), Through: f.Uint(),
+			First: int64(f.Uint()), Last: int64(f.Uint()), Redelivered: f.Uint(), Moved: f.Uint(), Totals: f.totals()})
 	}
 	return recordError(f.Finish())
 }

@@ -54,6 +54,8 @@ func (r *restorer) run() error {
 		{keyGap, ownedBy(m.cursors, r.gap)},
 		{keyStatus, ownedBy(m.cursors, r.status)},
 		{keyLoss, ownedBy(m.cursors, r.loss)},
+		{keyDropRun, ownedBy(m.cursors, r.dropRun)},
+		{keyDropSums, ownedBy(m.cursors, r.dropSums)},
 		{keyStream, r.stream},
 		{keyRefusal, ownedBy(m.streams, r.refusal)},
 		{keyUpload, ownedBy(m.streams, r.upload)},
@@ -237,8 +239,23 @@ func (r *restorer) loss(c *cursor, _ uint64, value []byte) error {
 	}
 	cause, err := parseCause(uint64(record.SuspendCause))
 	c.lostSince = record.Since
-	c.suspension = suspension{at: positionFromProto(record.SuspendPosition), cause: cause, time: record.SuspendTime}
+	c.suspension = suspension{at: positionFromProto(record.SuspendPosition), cause: cause, time: record.SuspendTime,
+		logged: positionFromProto(record.Logged), elsewhere: Totals{record.ElsewhereMessages, record.ElsewhereBytes}}
+	if cause != 0 {
+		r.m.ensureDropLog(c)
+	}
 	return err
+}
+
+func (r *restorer) dropRun(c *cursor, from uint64, value []byte) error {
+	run := DropRun{Range: Range{From: from}}
+	err := run.decode(value)
+	r.m.ensureDropLog(c).insert(run)
+	return err
+}
+
+func (r *restorer) dropSums(c *cursor, _ uint64, value []byte) error {
+	return r.m.ensureDropLog(c).decodeSums(value)
 }
 
 func (r *restorer) stream(id, _ uint64, value []byte) error {

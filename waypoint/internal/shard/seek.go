@@ -117,6 +117,10 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		ac.m.inheritCoverage(c)
 	}
 	c.gap.rewind(x.To.Seq)
+	if c.drops != nil {
+		ac.logMissed(c, c.topic.head)
+		ac.dropsOf(c).rewind(x.To)
+	}
 	// The counters restart. The high-water mark never falls here, because earlier deliveries may have been seen (G4).
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
@@ -129,6 +133,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	}
 	for _, r := range skipped {
 		drop(r, model.CauseSeek)
+		ac.logDrop(c, r, model.CauseSeek)
 	}
 	if s := c.suspension; s.cause != 0 {
 		// A seek ends the suspension. The missed messages before the target keep the suspension's cause, and those

@@ -144,6 +144,9 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 	return out, true
 }
 
+// shareParts adds a reference to a tail. One without an entry in partRefs has exactly one so far.
+func (ac *applyContext) shareParts(id uint64) { ac.m.partRefs[id] = max(ac.m.partRefs[id], 1) + 1 }
+
 // releaseParts drops a reference to a tail, and deletes the tail with the last reference.
 func (ac *applyContext) releaseParts(id uint64) {
 	switch n := ac.m.partRefs[id]; n {

@@ -7,13 +7,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// suspension is a position after which a cursor receives nothing. Later messages count as dropped for the cause, and
-// the cursor does not keep them on disk. A suspended cursor adds no cost to a publish. When it resumes, everything that
-// it missed is dropped as one range.
+// suspension is a position after which a cursor receives nothing. Later messages count as dropped for the cause.
+// A suspended cursor adds no cost to a publish. When it resumes, everything that it missed is dropped as one range.
 type suspension struct {
 	at    Position
 	cause model.Cause // 0 if the cursor is not suspended
 	time  int64
+
+	logged    Position // the drop log has the missed messages up to here
+	elsewhere Totals   // the messages after at that were only for other subscriptions
 }
 
 // end returns the last position that the cursor has received.
@@ -24,8 +26,10 @@ func (c *cursor) end() Position {
 	return c.topic.head
 }
 
-// missed returns the totals of the messages after the suspension.
-func (c *cursor) missed() Totals { return c.topic.head.Totals.Sub(c.end().Totals) }
+// missed returns the totals of the messages for c after the suspension.
+func (c *cursor) missed() Totals {
+	return c.topic.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
+}
 
 // needsNothing reports whether the cursor is suspended and has no backlog. Its floor then does not hold back trimming.
 func (c *cursor) needsNothing() bool { return c.suspension.cause != 0 && c.backlog() == (Totals{}) }
@@ -83,7 +87,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 		ac.fault("SuspendCursor", item, x.Sub, "invalid cause or position")
 		return
 	}
-	c.suspension = suspension{at: x.At, cause: x.Cause, time: ac.m.time}
+	c.suspension = suspension{at: x.At, cause: x.Cause, time: ac.m.time, logged: x.At}
+	ac.m.ensureDropLog(c)
 	c.recordLoss(ac.m.time)
 	ac.touch(c, dirtyLoss)
 	// The messages after the suspension have left the backlog.
@@ -92,24 +97,47 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	ac.m.Expiries.frontMoved(c)
 }
 
+// excludeFromMissed records that a suspended cursor has not missed the messages in r, which were for other subscriptions.
+func (ac *applyContext) excludeFromMissed(c *cursor, r Range) {
+	s := &c.suspension
+	r = c.afterSuspension(r)
+	isUnlogged := r.begin().follows(s.logged) && r.end().follows(r.begin()) && c.topic.head.follows(r.end())
+	if r.After == r.Before || !isUnlogged {
+		return
+	}
+	ac.logMissed(c, r.begin())
+	s.logged = r.end()
+	s.elsewhere = s.elsewhere.Add(r.Totals())
+	ac.touch(c, dirtyLoss)
+}
+
 // resumeCursor ends a suspension, and drops the missed messages with the suspension's cause.
-func (ac *applyContext) resumeCursor(item int, sub uint64) {
+func (ac *applyContext) resumeCursor(sub uint64) {
 	c := ac.m.cursors[sub]
 	if c == nil || c.suspension.cause == 0 {
 		return
 	}
-	x := c.afterSuspension(Range{From: c.suspension.at.Seq + 1, Through: c.topic.head.Seq,
-		Before: c.suspension.at.Totals, After: c.topic.head.Totals})
-	cause := c.suspension.cause
+	ac.logMissed(c, c.topic.head)
 	// since bounds the age of the backlog after the resume. Without a backlog, only future messages will be in it.
 	since := ac.m.time
 	if !c.needsNothing() {
 		since = ac.m.Expiries.oldestBound(c)
 	}
-	// The suspension must end first, because settle ignores the messages after it.
+	s := c.suspension
 	c.suspension = suspension{}
 	ac.touch(c, dirtyLoss)
-	ac.settle("ResumeCursor", item, sub, []Range{x}, cause)
+	if skipped := between(s.at, c.topic.head); skipped.After != skipped.Before {
+		// The counters and the gap need only the sizes of the two parts, not where each message lies.
+		missed := skipped
+		missed.Before = missed.Before.Add(s.elsewhere)
+		if missed.After != missed.Before {
+			c.count(missed, s.cause, ac.result.Index)
+		}
+		c.count(Range{After: s.elsewhere}, model.CauseElsewhere, ac.result.Index)
+		ac.markSettled(c, skipped)
+	}
+	c.topic.updateHeaps(c)
+	ac.m.Expiries.frontMoved(c)
 	ac.m.Expiries.setOldestBound(c, since)
 }
 
@@ -125,7 +153,8 @@ func (c *cursor) recordLoss(time int64) {
 func (ac *applyContext) writeLoss(c *cursor) {
 	s := &c.suspension
 	ac.setProto(&pb.ShardLossRecord{MinVersion: pb.BaseVersion, Since: c.lostSince, SuspendCause: uint32(s.cause),
-		SuspendPosition: s.at.proto(), SuspendTime: s.time}, keyLoss, c.sub)
+		SuspendPosition: s.at.proto(), SuspendTime: s.time, Logged: s.logged.proto(),
+		ElsewhereMessages: s.elsewhere.Messages, ElsewhereBytes: s.elsewhere.Bytes}, keyLoss, c.sub)
 }
 
 // Suspended returns the sorted IDs of the suspended subscriptions. It scans all cursors.

@@ -1,6 +1,6 @@
 package shard
 
-// Sweep is a search, in steps, for the stored messages of a topic that no cursor needs. It goes from the front of the
+// Sweep is a search, in steps, for the stored messages of a topic that no cursor needs or keeps. It goes from the front of the
 // topic to a given seq. Commands may be applied between the calls that advance it.
 type Sweep struct {
 	Topic   uint64
@@ -35,6 +35,8 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 			break
 		}
 		r, lookups := t.firstUnneeded(stored)
+		steps += lookups
+		r, lookups = t.beforeKept(r)
 		steps += lookups
 		s.at = r.end()
 		if r.After != r.Before {
@@ -73,6 +75,26 @@ func (t *topic) firstUnneeded(r Range) (_ Range, lookups int) {
 			return between(settled.begin(), settled.begin()), lookups
 		}
 		r = r.intersect(settled)
+	}
+	return r, lookups
+}
+
+// beforeKept narrows r to the part before its first kept message. If r starts with one, the result is an empty range at the
+// end of that message's run.
+func (t *topic) beforeKept(r Range) (_ Range, lookups int) {
+	if r.After == r.Before {
+		return r, 0
+	}
+	for _, c := range t.dropping {
+		lookups++
+		switch kept, ok := c.nextKept(r.From); {
+		case !ok || kept.Before.Messages >= r.After.Messages:
+			// The cursor keeps nothing of r.
+		case kept.Before.Messages <= r.Before.Messages:
+			return between(kept.end(), kept.end()), lookups
+		default:
+			r = between(r.begin(), kept.begin())
+		}
 	}
 	return r, lookups
 }

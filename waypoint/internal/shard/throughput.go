@@ -11,7 +11,8 @@ type Throughput struct {
 }
 
 func (c *cursor) throughput() Throughput {
-	tp := Throughput{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(c.dropped[model.CauseElsewhere]), Out: c.acked, Through: c.floor.Seq}
+	elsewhere := c.dropped[model.CauseElsewhere].Add(c.suspension.elsewhere)
+	tp := Throughput{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(elsewhere), Out: c.acked, Through: c.floor.Seq}
 	for _, cause := range [...]model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired, model.CauseRequeued} {
 		tp.Out = tp.Out.Add(c.dropped[cause])
 	}

@@ -17,6 +17,7 @@ type topic struct {
 	holes      spans     // deleted ranges after trimmed
 	tails      partsList // of the stored messages that have one
 	cursors    []*cursor // sorted by subscription ID
+	dropping   []*cursor // those that have a drop log, in no particular order
 	firstStart uint64    // the lowest start seq of the cursors
 	heaps      [byAge]cursorHeap
 

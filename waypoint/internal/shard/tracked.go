@@ -2,9 +2,13 @@ package shard
 
 // The approximate heap bytes of one entry, with its share of B-tree nodes that are half full.
 const (
-	spanBytes   = 128
-	failedBytes = 112
+	spanBytes    = 128
+	failedBytes  = 112
+	dropRunBytes = 160
 )
+
+// DropRunMemory is the approximate heap bytes that a run of a drop log costs, with the hole that may follow it.
+const DropRunMemory = dropRunBytes + spanBytes
 
 func (s *spans) heapBytes() int64 { return int64(s.len()) * spanBytes }
 
@@ -22,14 +26,14 @@ func (m *Machine) TrackedBytes(sub uint64) int64 {
 	return 0
 }
 
-// AllTrackedBytes returns the sum of TrackedBytes over all cursors, plus the heap bytes of all holes. It takes constant
-// time and does not wait for Apply, so it may reflect a part of a command.
+// AllTrackedBytes returns the sum of TrackedBytes over all cursors, plus the heap bytes of all holes and drop logs.
+// It takes constant time and does not wait for Apply, so it may reflect a part of a command.
 func (m *Machine) AllTrackedBytes() int64 { return m.trackedBytes.Load() }
 
 // countTrackedBytes computes AllTrackedBytes from scratch.
 func (m *Machine) countTrackedBytes() (sum int64) {
 	for _, c := range m.cursors {
-		sum += c.trackedBytes()
+		sum += c.trackedBytes() + int64(c.drops.len())*dropRunBytes
 	}
 	for _, t := range m.topics {
 		sum += t.holes.heapBytes()

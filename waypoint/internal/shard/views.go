@@ -50,6 +50,7 @@ type Cursor struct {
 	Backlog Totals
 	Acked   Totals
 	Dropped Totals                  // sum of ByCause
+	Kept    Totals                  // the dropped messages that can be redelivered, from any generation
 	ByCause [model.NumCauses]Totals // dropped messages, except those that were meant for another subscription
 	Gap     model.Gap
 	// GapTotals is Gap.Total by cause.
@@ -129,6 +130,7 @@ type Message struct {
 	TailSize uint64 // number of bytes after Payload; see Machine.ReadTail
 	Shared   bool   // other topics stored it too, under the same Seq
 	Address  string // where it was published; empty unless the topic's view has a pattern
+	Copy     *Copy  // nil unless it is a redelivered copy
 
 	pointer storage.Pointer
 }

@@ -142,6 +142,12 @@ func (b *Batch) Discard(sub uint64, cause model.Cause, ranges []shard.Range) {
 	b.Cmd.Drop = append(b.Cmd.Drop, shard.Drop{Sub: sub, Cause: cause, Ranges: ranges})
 }
 
+// EditDrops adds an operation that changes a drop log.
+func (b *Batch) EditDrops(op shard.EditDrops) {
+	b.Cmd.EditDrops = append(b.Cmd.EditDrops, op)
+	b.Size += RangesBytes(len(op.Ranges))
+}
+
 // ChangesSubscriptions reports whether the batch creates, deletes or moves a cursor or changes limits.
 func (b *Batch) ChangesSubscriptions() bool {
 	return b.ChangesDiskLimits || len(b.Cmd.CreateCursor)+len(b.Cmd.DeleteCursor)+len(b.Cmd.SetLimits)+len(b.Cmd.Seek) > 0
@@ -190,6 +196,9 @@ func (s *ScanBudget) AddDrops(b *Batch, drops []shard.Drop) {
 		b.Size += size
 	}
 }
+
+// Charge counts bytes that the scan has added to the batch.
+func (s *ScanBudget) Charge(bytes int) { s.bytes += bytes }
 
 // Exhausted reports whether the scan has to leave the remainder to a later batch.
 func (s *ScanBudget) Exhausted() bool {

@@ -12,49 +12,82 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Peek reads the messages for a peek. It runs off the loop.
-func (r *Reader) Peek(topic uint64, req *pb.PeekRequest) (*pb.PeekResponse, error) {
-	if req.Selector != "" {
-		return r.search(topic, req)
+// Peek reads a page of a backlog, or of its kept messages. It runs off the loop.
+func (r *Reader) Peek(cur *shard.Cursor, req *pb.PeekRequest) (*pb.PeekResponse, error) {
+	search, err := message.NewSearch(r.machine, req.Selector)
+	if err != nil {
+		return nil, err
 	}
-	response := new(pb.PeekResponse)
-	var readErr error
-	room := uint64(rpc.WholePeekBytes)
-	_, err := message.ScanBacklog(r.machine, req.Sub, req.From, func(m *shard.Message) bool {
-		if len(response.Messages) == pageSize(req) || room == 0 {
-			response.Next = m.Seq
-			return false
-		}
-		var err error
-		m.Payload, err = message.ReadPayload(r.machine, m)
-		payload := startOf(m)
-		if err == nil && req.Whole {
-			var offset uint64
-			if m.Seq == req.From {
-				// The request may continue within its first message, where the previous response ran out of room.
-				offset = req.Offset
+	p := &peekPage{reader: r, cur: cur, req: req, search: search, room: rpc.WholePeekBytes}
+	var next uint64
+	if req.Dropped != nil {
+		next, err = message.NewDrops(r.machine, r.clock, cur, req.Dropped).ScanKept(req.From, p.add)
+	} else {
+		_, err = message.ScanBacklog(r.machine, req.Sub, req.From, func(m *shard.Message) bool {
+			if !p.add(m, nil) {
+				next = m.Seq
 			}
-			payload, err = readRange(r.machine, topic, m, offset, room)
-			room -= uint64(len(payload))
-		}
-		if errors.Is(err, storage.ErrNotFound) {
-			// The message was deleted during the scan.
-			return true
-		}
-		readErr = err
-		if err != nil {
-			return false
-		}
-		response.Messages = append(response.Messages, r.peeked(req.Sub, m, payload))
+			return next == 0
+		})
+	}
+	return &pb.PeekResponse{Messages: p.messages, Next: next, Searched: search.Searched}, errors.Join(err, search.Err, p.err)
+}
+
+// peekPage collects the messages of one response.
+type peekPage struct {
+	reader *Reader
+	cur    *shard.Cursor
+	req    *pb.PeekRequest
+	search *message.Search
+
+	messages []*pb.PeekedMessage
+	room     uint64 // for whole messages, in bytes
+	err      error
+}
+
+// add adds a message if it matches, and returns false if the page ends before it. run is nil unless the message is dropped.
+func (p *peekPage) add(m *shard.Message, run *shard.DropRun) bool {
+	if len(p.messages) == pageSize(p.req) || p.room == 0 || p.search.Exhausted() {
+		return false
+	}
+	if m.Copy.IsForOther(p.cur.Sub) || !p.search.Read(m) {
 		return true
-	})
-	return response, errors.Join(err, readErr)
+	}
+	shown, err := p.shownPart(m)
+	if errors.Is(err, storage.ErrNotFound) {
+		// The message was deleted during the scan.
+		return true
+	}
+	if err != nil {
+		p.err = err
+		return false
+	}
+	peeked := p.reader.peeked(p.cur.Sub, m, shown)
+	if run != nil {
+		peeked.State = rpc.MessageDropped
+		peeked.Cause = run.Cause.String()
+		peeked.Since = p.reader.clock.Timeline().Wall(run.Last)
+	}
+	p.messages = append(p.messages, peeked)
+	return true
+}
+
+// shownPart returns the bytes of a message that belong into the response.
+func (p *peekPage) shownPart(m *shard.Message) ([]byte, error) {
+	if !p.req.Whole {
+		return m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)], nil
+	}
+	var offset uint64
+	if m.Seq == p.req.From {
+		// The request may continue within its first message, where the previous response ran out of room.
+		offset = p.req.Offset
+	}
+	part, err := readRange(p.reader.machine, p.cur.Topic, m, offset, p.room)
+	p.room -= uint64(len(part))
+	return part, err
 }
 
 func pageSize(req *pb.PeekRequest) int { return int(min(max(req.Count, 1), rpc.MaxPeekMessages)) }
-
-// startOf returns the part of a payload that a peek shows.
-func startOf(m *shard.Message) []byte { return m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)] }
 
 // peeked describes a message of a subscription. It copies shown, the part of the payload to return.
 func (r *Reader) peeked(sub uint64, m *shard.Message, shown []byte) *pb.PeekedMessage {
@@ -67,6 +100,9 @@ func (r *Reader) peeked(sub uint64, m *shard.Message, shown []byte) *pb.PeekedMe
 	}
 	if m.Delay.Due(m.Time, timeline) > r.clock.Now() {
 		peeked.State = rpc.MessageDelayed
+	}
+	if m.Copy != nil {
+		peeked.CopyOf = m.Copy.Seq
 	}
 	return peeked
 }

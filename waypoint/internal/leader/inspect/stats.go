@@ -49,6 +49,10 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	}
 	s.Floor = cur.Floor.Seq
 	s.Seeks = cur.Seeks
+	drops := r.machine.DropLog(cur.Sub)
+	s.Kept = &pb.Amount{Messages: cur.Kept.Messages, Bytes: cur.Kept.Bytes}
+	s.Redelivered = drops.Redelivered
+	s.DroppedFrom, s.DroppedThrough = drops.Bounds()
 	for cause, dropped := range cur.ByCause {
 		if dropped.Messages > 0 {
 			if s.Causes == nil {

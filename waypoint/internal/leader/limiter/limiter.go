@@ -243,34 +243,38 @@ func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor) {
 	b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
 }
 
-// dropTargeted drops each targeted message from the other subscriptions that would store it.
+// dropTargeted drops each targeted message from the other subscriptions. A suspended one would not store it, but
+// would count it as missed, and could have it redelivered.
 func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
 	ends := make(map[uint64]uint64, len(b.Cmd.SuspendCursor))
 	for _, op := range b.Cmd.SuspendCursor {
 		ends[op.Sub] = op.At.Seq
 	}
 	for _, sub := range r.cfg.Machine.Subscribers(a.ID) {
+		end, endsEarly := ends[sub]
 		if _, suspended := r.suspended[sub]; suspended && !slices.Contains(b.Cmd.ResumeCursor, sub) {
-			continue // its backlog ends before the appended messages
+			end, endsEarly = a.Head.Seq, true
 		}
-		end, suspending := ends[sub]
 		var byCause [model.NumCauses][]shard.Range
+		var inBacklog []shard.Range
 		for _, m := range a.Targeted {
-			entersBacklog := !suspending || m.At.Through <= end
-			if !m.IsFor(sub) && entersBacklog {
-				cause := cmp.Or(m.NoRoom[sub], model.CauseElsewhere)
-				byCause[cause] = shard.AppendRange(byCause[cause], m.At)
+			if m.IsFor(sub) {
+				continue
+			}
+			cause := cmp.Or(m.NoRoom[sub], model.CauseElsewhere)
+			byCause[cause] = shard.AppendRange(byCause[cause], m.At)
+			if !endsEarly || m.At.Through <= end {
+				inBacklog = shard.AppendRange(inBacklog, m.At)
 			}
 		}
 		for cause, ranges := range byCause {
-			if len(ranges) == 0 {
-				continue
+			if len(ranges) > 0 {
+				b.Cmd.Evict = append(b.Cmd.Evict, shard.Drop{Sub: sub, Cause: model.Cause(cause), Ranges: ranges})
+				b.Size += batch.RangesBytes(len(ranges))
 			}
-			b.Cmd.Evict = append(b.Cmd.Evict, shard.Drop{Sub: sub, Cause: model.Cause(cause), Ranges: ranges})
-			b.Size += batch.RangesBytes(len(ranges))
-			for _, x := range ranges {
-				b.Change(sub).Drop(x)
-			}
+		}
+		for _, x := range inBacklog {
+			b.Change(sub).Drop(x)
 		}
 	}
 }

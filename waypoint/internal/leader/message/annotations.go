@@ -18,6 +18,14 @@ type annotations struct {
 // RejectionKey stores the error of a rejected outcome among the annotations, until it is copied into the dead letter.
 const RejectionKey amqp.Symbol = "x-opt-posthouse-rejection"
 
+// copyOfKey is the annotation of a redelivered copy. Its value is the sequence number of the original.
+const copyOfKey amqp.Symbol = "x-opt-posthouse-copy-of"
+
+// AnnotateCopy adds the annotation of a redelivered copy to encoded annotations, which may be nil.
+func AnnotateCopy(encoded []byte, c *shard.Copy) []byte {
+	return MergeAnnotations(encoded, EncodeAnnotations(map[amqp.Symbol]any{copyOfKey: c.Seq}))
+}
+
 // MergeAnnotations applies the encoded annotations newer on top of older. If the result is larger than an outcome may
 // be, it returns newer alone.
 func MergeAnnotations(older, newer []byte) []byte {

@@ -27,6 +27,7 @@ type Message struct {
 	Address     string       // where it was published; empty unless the topic has a pattern
 	TailSize    uint64       // the bytes of a large message that follow Payload; they are only on disk
 	Annotations *annotations // set by the subscription that the message was read for; may be nil
+	Copy        *shard.Copy  // nil unless it is a redelivered copy
 }
 
 // Overhead is the approximate size of a message in memory, without its payload.
@@ -63,5 +64,5 @@ func (m *Message) Memory() int64 { return int64(m.Size()) + Overhead }
 // WithoutPayload converts the record of a stored message. The result has neither payload nor annotations.
 func WithoutPayload(m *shard.Message) Message {
 	return Message{Seq: m.Seq, Time: m.Time, Expiry: m.Expiry, Delay: m.Delay, Group: m.Group, Before: m.Before, After: m.After,
-		TailSize: m.TailSize, Shared: m.Shared, Address: m.Address}
+		TailSize: m.TailSize, Shared: m.Shared, Address: m.Address, Copy: m.Copy}
 }

@@ -22,10 +22,10 @@ type backlogCollector struct {
 	metrics  *Metrics
 	selector seriesSelector
 
-	messages, bytes, retained, stalled, omitted *prometheus.Desc   // totals over all subscriptions
-	perSubscription                             []*prometheus.Desc // parallel to subscriptionMetrics
-	slowConsumer                                *prometheus.Desc
-	subscriptionStalled, subscriptionDropped    *prometheus.Desc
+	messages, bytes, retained, kept, stalled, omitted *prometheus.Desc   // totals over all subscriptions
+	perSubscription                                   []*prometheus.Desc // parallel to subscriptionMetrics
+	slowConsumer                                      *prometheus.Desc
+	subscriptionStalled, subscriptionDropped          *prometheus.Desc
 }
 
 // subscriptionMetrics have one series per subscription. If value returns false, the series is omitted.
@@ -42,6 +42,8 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return b.oldestAge.Seconds(), b.exact }},
 	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return always(b.pinned) }},
+	{"kept_bytes", "Size of the dropped messages that can be redelivered; absent if there are none.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Kept.Bytes)) }},
 	{"enqueued_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) }},
 	{"acknowledged_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue,
@@ -80,6 +82,7 @@ func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *back
 		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
 		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
 		retained: desc("retained_bytes", "Total size of the messages that policies retain for replay."),
+		kept:     desc("kept_bytes", "Total size of the dropped messages that can be redelivered."),
 		stalled: desc("stalled_subscriptions",
 			"Subscriptions that get no messages, by reason. A subscription may have several reasons.", "reason"),
 		omitted:             desc("omitted_subscriptions", "Subscriptions that have no series of their own, because the shard has too many."),
@@ -97,7 +100,7 @@ func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *back
 // Describe implements prometheus.Collector.
 func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 	descs := []*prometheus.Desc{
-		b.messages, b.bytes, b.retained, b.stalled, b.omitted, b.subscriptionStalled, b.subscriptionDropped, b.slowConsumer,
+		b.messages, b.bytes, b.retained, b.kept, b.stalled, b.omitted, b.subscriptionStalled, b.subscriptionDropped, b.slowConsumer,
 	}
 	for _, desc := range append(descs, b.perSubscription...) {
 		ch <- desc
@@ -108,8 +111,12 @@ func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	var all []backlog
 	var sum, retained shard.Totals
+	var kept uint64
 	stalled := map[string]int{} // subscriptions by reason
 	if b.metrics.leading.Load() {
+		for _, u := range b.machine.DropUsages() {
+			kept += u.DiskBytes
+		}
 		heads := map[uint64]shard.Topic{}
 		cursors := 0
 		for _, t := range b.machine.Topics() {
@@ -136,6 +143,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(b.messages, prometheus.GaugeValue, float64(sum.Messages))
 	ch <- prometheus.MustNewConstMetric(b.bytes, prometheus.GaugeValue, float64(sum.Bytes))
 	ch <- prometheus.MustNewConstMetric(b.retained, prometheus.GaugeValue, float64(retained.Bytes))
+	ch <- prometheus.MustNewConstMetric(b.kept, prometheus.GaugeValue, float64(kept))
 	for _, reason := range rpc.StallReasons {
 		ch <- prometheus.MustNewConstMetric(b.stalled, prometheus.GaugeValue, float64(stalled[reason]), reason)
 	}

@@ -37,11 +37,11 @@ type Job struct {
 
 // Item is one message of a Job.
 type Item struct {
-	Seq     uint64
-	Cause   model.Cause
-	To      string // only for a requeue; "" means the subscription that the dead letter came from
-	discard bool   // the message has no dead-letter address, and is dropped without being published
-	Err     error  // the result
+	Seq       uint64
+	Cause     model.Cause
+	To        string // only for a requeue; "" means the subscription that the dead letter came from
+	Discarded bool   // the message has no dead-letter address, and is dropped without being published
+	Err       error  // the result
 }
 
 // Run publishes the messages and sets their results.
@@ -60,7 +60,7 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 	for i := range j.Moves {
 		m := &j.Moves[i]
 		msg, err := j.build(m, mover)
-		if m.discard || errors.Is(err, storage.ErrNotFound) {
+		if m.Discarded || errors.Is(err, storage.ErrNotFound) {
 			continue // nothing to publish, or dropped in the meantime
 		}
 		m.Err = err
@@ -89,7 +89,7 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 	to := m.To
 	if m.Cause != model.CauseRequeued {
 		if to = mover.DeadLetterAddress(address, m.Cause); to == "" {
-			m.discard = true // the policy has changed, or differs among the addresses of a pattern
+			m.Discarded = true // the policy has changed, or differs among the addresses of a pattern
 			return Message{}, nil
 		}
 	}

@@ -182,7 +182,10 @@ func readSource(m *shard.Machine, topic *shard.Topic, source shard.HistorySource
 	for i := range messages {
 		messages[i].Address = cmp.Or(messages[i].Address, source.Address) // only the topic of a pattern stores it
 	}
-	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool { return !model.Subscribes(topic.Address, msg.Address) })
+	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool {
+		// A redelivered copy was not published, so it is not part of a history.
+		return msg.Copy != nil || !model.Subscribes(topic.Address, msg.Address)
+	})
 	if topic.Selector == "" {
 		return messages, after, nil
 	}

@@ -1,0 +1,73 @@
+package waypoint
+
+import (
+	"math"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/internal/leader"
+)
+
+// dropAllotter divides a node's disk and memory for dropped messages among its shards (G17). A shard may take what the
+// others leave, and at least an equal part. It belongs to diskSurveyor.run.
+type dropAllotter struct {
+	warn int64  // disk.warn
+	runs uint64 // the bound on all drop logs together
+
+	next     time.Time // of the next allotment
+	peak     uint64    // the most bytes that were kept recently
+	peakTime time.Time
+}
+
+// allot measures the drop logs, and gives each shard its allowance.
+func (a *dropAllotter) allot(shards []surveyedShard, now time.Time) {
+	if now.Before(a.next) {
+		return
+	}
+	a.next = now
+	used := make([]leader.DropAllowance, len(shards))
+	var sum leader.DropAllowance
+	for i, s := range shards {
+		for _, u := range s.machine.DropUsages() {
+			used[i].Bytes += u.DiskBytes
+			used[i].Runs += u.Runs
+			a.next = a.next.Add(surveyTimePerTopic)
+		}
+		sum.Bytes += used[i].Bytes
+		sum.Runs += used[i].Runs
+	}
+	part := func(whole, others uint64) uint64 { return max(whole-min(others, whole), whole/uint64(len(shards))) }
+	for i, s := range shards {
+		s.disk.drops.Store(&leader.DropAllowance{
+			Bytes: part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes),
+			Runs:  part(a.runs, sum.Runs-used[i].Runs),
+		})
+	}
+	if sum.Bytes >= a.peak || now.Sub(a.peakTime) >= reclaimTime {
+		a.peak = sum.Bytes
+		a.peakTime = now
+	}
+}
+
+// diskSpace returns the bytes that kept messages may take on each of the disks: a tenth of the volume, and no more than
+// half of the free space above disk.warn. So they shrink as a disk fills, and are gone when it becomes short.
+func (a *dropAllotter) diskSpace(disks []raft.Report) uint64 {
+	space := int64(math.MaxInt64)
+	for _, r := range disks {
+		if r.Voter && r.Live && r.DiskTotal > 0 {
+			space = min(space, r.DiskTotal/10, (r.DiskFree-a.warn)/2)
+		}
+	}
+	return uint64(max(space, 0))
+}
+
+// mayEndShortage reports whether the messages that were kept until recently take all the space that the short shards lack.
+// That can happen when another program fills the disks at once.
+func (a *dropAllotter) mayEndShortage(shards []surveyedShard) bool {
+	for _, s := range shards {
+		if s.space == spaceShort && quorumFree(s.disks)+int64(a.peak) < a.warn {
+			return false
+		}
+	}
+	return a.peak > 0
+}

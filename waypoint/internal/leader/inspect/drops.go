@@ -1,0 +1,90 @@
+package inspect
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// groupPeriod is the time whose drops of one cause are listed together. Single runs would be too many to read.
+const groupPeriod = 10 * time.Minute
+
+// ListDrops summarizes the drop log of a subscription.
+func (r *Reader) ListDrops(cur *shard.Cursor, filter *pb.DropFilter) *pb.ListDropsResponse {
+	drops := message.NewDrops(r.machine, r.clock, cur, filter)
+	groups := groupRuns(drops)
+	for _, f := range drops.Folded {
+		if drops.Selects(f.Cause, f.First, f.Last) {
+			groups = append(groups, &pb.DropGroup{
+				Cause: f.Cause.String(), First: f.First, Last: f.Last, From: f.From, Through: f.Through,
+				Messages: f.Totals.Messages, Bytes: f.Totals.Bytes, Redelivered: f.Redelivered, Moved: f.Moved, Folded: true,
+			})
+		}
+	}
+	slices.SortFunc(groups, func(a, b *pb.DropGroup) int {
+		return cmp.Or(cmp.Compare(a.First, b.First), cmp.Compare(a.From, b.From))
+	})
+	total := new(pb.DropGroup)
+	for _, g := range groups {
+		g.First = r.clock.Timeline().Wall(g.First)
+		g.Last = r.clock.Timeline().Wall(g.Last)
+		addGroup(total, g)
+	}
+	omitted := max(len(groups)-rpc.MaxDropGroups, 0)
+	return &pb.ListDropsResponse{Groups: groups[omitted:], Omitted: uint64(omitted), Total: total}
+}
+
+// groupRuns sums up the selected runs by cause and period. The times of the result are elapsed times.
+func groupRuns(drops *message.Drops) (groups []*pb.DropGroup) {
+	type key struct {
+		cause  model.Cause
+		period int64
+	}
+	byKey := map[key]*pb.DropGroup{}
+	for run := range drops.Runs {
+		if !drops.Selects(run.Cause, run.First, run.Last) {
+			continue
+		}
+		size := run.Totals()
+		part := pb.DropGroup{First: run.First, Last: run.Last, From: run.From, Through: run.Through, Messages: size.Messages, Bytes: size.Bytes}
+		switch {
+		case drops.Keeps(&run):
+			part.Kept = size.Messages
+			part.KeptBytes = size.Bytes
+		case run.Fate == shard.FateRedelivered:
+			part.Redelivered = size.Messages
+		case run.Fate == shard.FateMoved:
+			part.Moved = size.Messages
+		}
+		k := key{run.Cause, run.First / groupPeriod.Milliseconds()}
+		if byKey[k] == nil {
+			byKey[k] = &pb.DropGroup{Cause: run.Cause.String()}
+			groups = append(groups, byKey[k])
+		}
+		addGroup(byKey[k], &part)
+	}
+	return groups
+}
+
+func addGroup(sum, part *pb.DropGroup) {
+	if sum.Messages == 0 {
+		sum.First = part.First
+		sum.From = part.From
+	}
+	sum.First = min(sum.First, part.First)
+	sum.Last = max(sum.Last, part.Last)
+	sum.From = min(sum.From, part.From)
+	sum.Through = max(sum.Through, part.Through)
+	sum.Messages += part.Messages
+	sum.Bytes += part.Bytes
+	sum.Kept += part.Kept
+	sum.KeptBytes += part.KeptBytes
+	sum.Redelivered += part.Redelivered
+	sum.Moved += part.Moved
+}

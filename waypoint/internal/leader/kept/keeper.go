@@ -1,0 +1,231 @@
+package kept
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+const (
+	// roundTimePerLog spaces out the rounds. There is one in every tick up to 2,000 drop logs, and one in 10 s with 100,000.
+	roundTimePerLog = 100 * time.Microsecond
+	// roundsPerAgeCheck is how often a round also looks for messages that are too old, which takes a read for each log.
+	roundsPerAgeCheck = 10
+)
+
+// Keeper holds the drop logs within their bounds. It works in rounds: Tick measures all logs and lists those that need a
+// change, and Collect adds the changes to as many batches as that takes.
+//
+// A subscription keeps the least of three sizes: its keep-dropped-bytes, its user's quota, and its share of the shard's
+// Allowance. It gives up its oldest overflow first, and failed messages last.
+type Keeper struct {
+	cfg *Config
+
+	pending   []task
+	rounds    int
+	nextRound time.Time
+	diskBytes uint64 // of all kept messages, in the last round
+}
+
+// task is the work of a round for one subscription.
+type task struct {
+	sub       uint64
+	keepBytes uint64 // how much it may keep
+	shrink    uint64 // how many runs it must give up
+	unlogged  bool   // see shard.DropUsage
+}
+
+// NewKeeper returns a keeper whose first round is due at once.
+func NewKeeper(cfg *Config) *Keeper { return &Keeper{cfg: cfg} }
+
+func (k *Keeper) allowance() *Allowance {
+	return cmp.Or(k.cfg.Allowance(), &Allowance{Bytes: math.MaxUint64, Runs: math.MaxUint64})
+}
+
+// Tick starts a round if one is due.
+func (k *Keeper) Tick() {
+	now := k.cfg.Epoch.Now()
+	if len(k.pending) > 0 || now.Before(k.nextRound) {
+		return
+	}
+	logs := k.cfg.Machine.DropUsages()
+	k.nextRound = now.Add(time.Duration(len(logs)) * roundTimePerLog)
+	checksAge := k.rounds%roundsPerAgeCheck == 0
+	k.rounds++
+	k.diskBytes = 0
+
+	allowance := k.allowance()
+	maxBytes := fairShares(logs, allowance.Bytes, func(u *shard.DropUsage) uint64 { return u.DiskBytes })
+	maxRuns := fairShares(logs, allowance.Runs, func(u *shard.DropUsage) uint64 { return u.Runs })
+	for _, u := range logs {
+		k.diskBytes += u.DiskBytes
+		t := task{sub: u.Sub, keepBytes: min(u.LimitBytes, k.cfg.Quota(u.Payer)), unlogged: checksAge && u.Unlogged}
+		if share := maxBytes[u.Payer]; u.DiskBytes > share {
+			fraction := float64(share) / float64(u.DiskBytes)
+			t.keepBytes = min(t.keepBytes, uint64(fraction*float64(u.KeptBytes)))
+		}
+		if share := maxRuns[u.Payer]; u.Runs > share {
+			// Shrinking visits the whole log, so it makes room for many more runs.
+			t.shrink = u.Runs - share + share/16
+		}
+		mayBeTooOld := checksAge && u.KeptBytes > 0
+		if u.KeptBytes > t.keepBytes || t.shrink > 0 || t.unlogged || mayBeTooOld {
+			k.pending = append(k.pending, t)
+		}
+	}
+}
+
+// fairShares returns, for each user, the size to which its logs must shrink so that all fit into total. The user who holds
+// the most yields first, starting with its largest log.
+func fairShares(logs []shard.DropUsage, total uint64, size func(*shard.DropUsage) uint64) map[string]uint64 {
+	sizes := map[string][]uint64{}
+	held := map[string]uint64{}
+	for i := range logs {
+		u := &logs[i]
+		sizes[u.Payer] = append(sizes[u.Payer], size(u))
+		held[u.Payer] += size(u)
+	}
+	perUser := ceiling(slices.Collect(maps.Values(held)), total)
+	shares := map[string]uint64{}
+	for user := range held {
+		shares[user] = math.MaxUint64
+		if held[user] > perUser {
+			shares[user] = ceiling(sizes[user], perUser)
+		}
+	}
+	return shares
+}
+
+// ceiling returns the highest size to which sizes can be cut so that they add up to at most total. It sorts sizes.
+func ceiling(sizes []uint64, total uint64) uint64 {
+	slices.Sort(sizes)
+	for i, size := range sizes {
+		if equalPart := total / uint64(len(sizes)-i); size > equalPart {
+			return equalPart
+		}
+		total -= size
+	}
+	return math.MaxUint64
+}
+
+// Collect continues the round.
+func (k *Keeper) Collect(b *batch.Batch) {
+	if len(k.pending) == 0 {
+		return
+	}
+	budget := batch.NewScanBudget(k.cfg.Clock, k.cfg.CommandBytes)
+	for len(k.pending) > 0 {
+		t := k.pending[0]
+		k.pending = k.pending[1:]
+		cur, ok := k.cfg.Machine.Cursor(t.sub)
+		if !ok {
+			continue
+		}
+		ranges := k.findErasable(b, &budget, &cur, t.keepBytes)
+		if len(ranges) > 0 || t.shrink > 0 || t.unlogged {
+			b.EditDrops(shard.EditDrops{Sub: t.sub, Ranges: ranges, Shrink: t.shrink})
+			budget.Charge(batch.RangesBytes(int(t.shrink))) // applying it takes as long as that many ranges
+		}
+		if budget.Exhausted() {
+			if len(ranges) > 0 {
+				// The subscription may have more to erase.
+				k.pending = append(k.pending, task{sub: t.sub, keepBytes: t.keepBytes})
+			}
+			return
+		}
+	}
+}
+
+// findErasable returns the kept messages that exceed keepBytes or are too old, as far as the budget lasts.
+func (k *Keeper) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *shard.Cursor, keepBytes uint64) (ranges []shard.Range) {
+	drops := message.NewDrops(k.cfg.Machine, k.cfg.Raft, cur, nil)
+	finder := &message.Finder{Machine: k.cfg.Machine, Log: k.cfg.Log, Cache: &b.Searches, Topic: cur.Topic, Applied: math.MaxUint64}
+	excess := drops.Kept.Bytes - min(drops.Kept.Bytes, keepBytes)
+	for _, tier := range drops.KeptTiers() {
+		for run := range tier {
+			x := run.Range
+			switch {
+			case !drops.Keeps(&run), excess >= x.Totals().Bytes:
+				// All of the run goes.
+			case excess > 0:
+				last, _ := finder.First(x, message.Target{Bytes: x.Before.Bytes + excess})
+				x = prefixThrough(x, &last)
+			default:
+				x = k.outdatedPrefix(finder, cur, x)
+			}
+			if finder.Failed || x.After == x.Before {
+				break
+			}
+			ranges = shard.AppendRange(ranges, x)
+			excess -= min(excess, x.Totals().Bytes)
+			budget.Charge(batch.RangeBytes)
+			if budget.Exhausted() {
+				return ranges
+			}
+			if x.After != run.After {
+				break // the later messages of the tier are newer than one that stays
+			}
+		}
+	}
+	return ranges
+}
+
+// outdatedPrefix returns messages at the start of x that exceed max-age or have expired. The result may be empty.
+func (k *Keeper) outdatedPrefix(finder *message.Finder, cur *shard.Cursor, x shard.Range) shard.Range {
+	now := k.cfg.Raft.Now()
+	if maxAge := cur.Limits.MaxAge().Milliseconds(); maxAge > 0 {
+		young, found := finder.First(x, message.Target{StoredAfter: k.cfg.Raft.Timeline().Cutoff(now, maxAge)})
+		if !found {
+			return x
+		}
+		if young.Before != x.Before {
+			return shard.Range{From: x.From, Through: young.Seq - 1, Before: x.Before, After: young.Before}
+		}
+	}
+	expired := finder.ExpiredPrefix(x, now, k.cfg.Raft, k.cfg.Clock)
+	if expired.Next == 0 {
+		return x
+	}
+	if expired.Next == now {
+		k.rounds = 0 // the search has stopped early, so the next round continues it
+	}
+	return prefixThrough(x, &expired.Last)
+}
+
+// prefixThrough returns the part of x that ends with last, which is empty if last is the zero Message.
+func prefixThrough(x shard.Range, last *message.Message) shard.Range {
+	if last.Seq == 0 {
+		return shard.Range{}
+	}
+	return shard.Range{From: x.From, Through: last.Seq, Before: x.Before, After: last.After}
+}
+
+// Applied has the messages trimmed that any component of the batch has stopped keeping.
+func (k *Keeper) Applied(b *batch.Batch) {
+	for i := range b.Cmd.EditDrops {
+		if topic, ok := k.cfg.Machine.TopicOf(b.Cmd.EditDrops[i].Sub); ok {
+			k.cfg.Trimmer.Watch(topic)
+		}
+	}
+}
+
+// Shortage returns what would keep a subscription from reaching its keep-dropped-bytes now: "quota", "disk" or "".
+func (k *Keeper) Shortage(cur *shard.Cursor) string {
+	wanted := cur.Limits.KeepDroppedBytes
+	others := k.diskBytes - min(k.diskBytes, cur.Kept.Bytes)
+	switch {
+	case !cur.Limits.KeepsDropped():
+		return ""
+	case k.cfg.Quota(cur.Payer) < wanted:
+		return "quota"
+	case k.allowance().Bytes < others+wanted:
+		return "disk"
+	}
+	return ""
+}

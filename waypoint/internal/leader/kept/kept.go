@@ -1,0 +1,81 @@
+// Package kept bounds the dropped messages that subscriptions keep, and redelivers them (G17).
+//
+// The state machine logs every drop, and keeps its messages unless the cause or the limits rule that out; see
+// shard/drops.go. A message stops being kept in one of three ways:
+//
+//   - The Keeper erases it, because it is too old or takes too much space.
+//   - The Redeliverer appends a copy to the backlog.
+//   - An operator purges it; see Erase.
+//
+// The trimmer then deletes it. All methods belong to the loop.
+package kept
+
+import (
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Config is what the components of one epoch need. All fields are required.
+type Config struct {
+	Machine      *shard.Machine
+	Raft         timing.Clock
+	Epoch        *loop.Epoch
+	Clock        func() time.Time // measures the time budget of scans
+	CommandBytes int              // the usual bound on the size of a command
+	Log          *slog.Logger
+
+	Allowance func() *Allowance        // nil for no bound
+	Quota     func(user string) uint64 // the bytes that each subscription of a user may keep
+
+	Trimmer  *trim.Trimmer
+	Limiter  *limiter.Limiter
+	Dispatch ingest.Dispatch
+}
+
+// Allowance is what all drop logs of a shard may take. It is immutable.
+type Allowance struct {
+	Bytes uint64 // of kept messages on disk
+	Runs  uint64 // in memory
+}
+
+// Erase makes the batch erase the messages that an operator's request names, if it asks for that. It returns how many of
+// them are kept from earlier drops. The error is that of a read.
+func Erase(m *shard.Machine, b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (earlier uint64, err error) {
+	if !req.Erase {
+		return 0, nil
+	}
+	x, err := requestedRange(m, cur, req)
+	if errors.Is(err, storage.ErrNotFound) {
+		return 0, nil // the message is deleted already
+	}
+	if err != nil {
+		return 0, err
+	}
+	b.EditDrops(shard.EditDrops{Sub: cur.Sub, Ranges: []shard.Range{x}})
+	drops := m.DropLog(cur.Sub)
+	for run, ok := drops.NextKept(x.From); ok && run.From <= x.Through; run, ok = drops.NextKept(run.Through + 1) {
+		earlier += min(run.After.Messages, x.After.Messages) - max(run.Before.Messages, x.Before.Messages)
+	}
+	return earlier, nil
+}
+
+func requestedRange(m *shard.Machine, cur *shard.Cursor, req *pb.DropMessagesRequest) (shard.Range, error) {
+	if req.Seq != 0 {
+		stored, err := m.Message(cur.Topic, req.Seq)
+		return stored.Range(), err
+	}
+	topic, _ := m.Topic(cur.Topic)
+	end, err := m.PositionAt(cur.Topic, min(max(req.Through, topic.Trimmed.Seq), topic.Head.Seq))
+	return shard.Range{From: 1, Through: end.Seq, After: end.Totals}, err
+}

@@ -1,0 +1,248 @@
+package kept
+
+import (
+	"cmp"
+	"errors"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Redeliverer appends copies of kept messages to their subscription's backlog. It reads a page off the loop. One command
+// then stores the copies that fit, marks their originals, and drops the copies from the topic's other subscriptions.
+//
+// Publishing the copies, as a requeue of dead letters does, was rejected. The originals would be marked in a later
+// command, so a failover in between would need deduplication, and a refused copy could be overtaken.
+type Redeliverer struct {
+	cfg *Config
+
+	pending  []*page // read, and waiting for a batch
+	proposed *page
+	hadTurn  bool // the last batch that could take publishes took a page instead
+}
+
+// page is one pb.RedeliverRequest in progress.
+type page struct {
+	req       *pb.RedeliverRequest
+	reply     func(proto.Message, error)
+	response  *pb.RedeliverResponse
+	originals []shard.Message
+
+	// Set when it joins a batch.
+	copies limiter.TopicAppend
+	topic  ingest.Topic
+}
+
+// NewRedeliverer returns a redeliverer without requests.
+func NewRedeliverer(cfg *Config) *Redeliverer { return &Redeliverer{cfg: cfg} }
+
+// Redeliver handles a request. It calls reply exactly once, on any goroutine.
+func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Message, error)) {
+	p := &page{req: req, reply: reply, response: new(pb.RedeliverResponse)}
+	cur, ok := r.cursorOf(p)
+	if !ok {
+		return
+	}
+	epoch := r.cfg.Epoch
+	epoch.Go(func() {
+		switch err := r.read(p, &cur); {
+		case err != nil:
+			reply(nil, &rpc.UnavailableError{Text: err.Error()})
+		case len(p.originals) == 0:
+			r.respond(p)
+		default:
+			epoch.PostOr(func() { r.pending = append(r.pending, p) }, func() { reply(nil, epoch.NotLeader()) })
+		}
+	})
+}
+
+// cursorOf returns the cursor of a page, or fails the request.
+func (r *Redeliverer) cursorOf(p *page) (shard.Cursor, bool) {
+	cur, ok := r.cfg.Machine.Cursor(p.req.Sub)
+	if !ok || cur.Status.Removed {
+		p.reply(nil, rpc.Errorf(cond.NotFound, "subscription %d has been removed", p.req.Sub))
+		return cur, false
+	}
+	return cur, true
+}
+
+// read finds the originals of a page, as far as they would fit now. A dry run only counts them. It runs off the loop.
+func (r *Redeliverer) read(p *page, cur *shard.Cursor) error {
+	search, err := message.NewSearch(r.cfg.Machine, p.req.Selector)
+	if err != nil {
+		return err
+	}
+	backlog := cur.Backlog
+	size := 0
+	needsPayload := !p.req.DryRun || p.req.Selector != ""
+	drops := message.NewDrops(r.cfg.Machine, r.cfg.Raft, cur, p.req.Filter)
+	next, err := drops.ScanKept(p.req.From, func(m *shard.Message, _ *shard.DropRun) bool {
+		totals := m.Range().Totals()
+		switch {
+		case m.Seq > p.req.Through, size >= r.cfg.CommandBytes, search.Exhausted():
+			return false
+		case needsPayload && !search.Read(m):
+			// The selector does not match.
+		case cur.Limits.MaxBytes != 0 && totals.Bytes > cur.Limits.MaxBytes:
+			// It would never fit, and must not hold up the others.
+			p.response.TooLarge++
+		case p.req.DryRun:
+			p.count(totals)
+		case !p.fits(cur, backlog, totals):
+			return false
+		default:
+			p.originals = append(p.originals, *m)
+			backlog = backlog.Add(totals)
+			size += len(m.Payload) + len(m.Address) + message.Overhead
+		}
+		return true
+	})
+	if next <= p.req.Through {
+		p.response.Next = next
+	}
+	return errors.Join(err, search.Err)
+}
+
+func (p *page) count(size shard.Totals) {
+	p.response.Messages += size.Messages
+	p.response.Bytes += size.Bytes
+}
+
+// fits reports whether a backlog has room for a copy of the given size. If not, it records why. Messages in flight count,
+// because they would push others out if they were returned.
+func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
+	filled := backlog.Add(size)
+	// An empty backlog takes any message, or one of more than half the limit would wait forever.
+	if p.req.LeaveRoom && backlog.Messages > 0 {
+		filled = filled.Add(filled)
+	}
+	var cause model.Cause
+	switch over := capacity.Excess(cur.SizeLimits(), filled); {
+	case cur.SuspendCause != 0:
+		cause = cur.SuspendCause
+	case over.Messages > 0:
+		cause = model.CauseMaxMessages
+	case over.Bytes > 0:
+		cause = cur.BytesCause()
+	default:
+		return true
+	}
+	p.response.Full = cause.String()
+	return false
+}
+
+// Collect adds the next page to the batch, and reports whether there was one. The batch must then take no publishes, and
+// must not change subscriptions. Waiting publishes get every other batch.
+func (r *Redeliverer) Collect(b *batch.Batch, publishesWait bool) bool {
+	yields := r.hadTurn && publishesWait
+	for !yields && r.proposed == nil && len(r.pending) > 0 {
+		p := r.pending[0]
+		r.pending[0] = nil // so that the array does not keep the payloads
+		r.pending = r.pending[1:]
+		if cur, ok := r.cursorOf(p); ok {
+			r.propose(b, p, &cur)
+		}
+	}
+	r.hadTurn = r.proposed != nil
+	return r.hadTurn
+}
+
+// propose adds the copies of a page to the batch, or responds if there are none.
+func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
+	topic, _ := r.cfg.Machine.Topic(cur.Topic)
+	drops := message.NewDrops(r.cfg.Machine, r.cfg.Raft, cur, nil)
+	seq := r.cfg.Machine.LastSeq()
+	a := &p.copies
+	*a = limiter.TopicAppend{ID: topic.ID, Head: topic.Head}
+	for i := range p.originals {
+		original := &p.originals[i]
+		size := original.Range().Totals()
+		// The log and the backlog may have changed since the page was read.
+		if !drops.IsKept(original.Seq) || !drops.IsReadable(original) {
+			continue
+		}
+		if !p.fits(cur, cur.Backlog.Add(a.Added), size) {
+			p.response.Next = original.Seq
+			break
+		}
+		op := r.copyOf(original, cur.Sub)
+		b.Cmd.Redeliver = append(b.Cmd.Redeliver, op)
+		b.Size += batch.RangesBytes(1) + len(op.Address) + len(op.Payload)
+
+		seq++
+		before := topic.Head.Totals.Add(a.Added)
+		a.Added = a.Added.Add(size)
+		a.Messages = append(a.Messages, message.Message{
+			Seq: seq, Before: before, After: before.Add(size), Copy: new(op.Copy), TailSize: original.TailSize,
+			Address: op.Address, Expiry: op.Expiry, Delay: op.Delay, Group: op.Group, Payload: op.Payload,
+		})
+	}
+	if len(a.Messages) == 0 {
+		r.respond(p)
+		return
+	}
+	all := shard.Range{From: a.Messages[0].Seq, Through: seq, Before: topic.Head.Totals, After: topic.Head.Totals.Add(a.Added)}
+	a.Targeted = []limiter.TargetedMessage{{Sub: cur.Sub, At: all}}
+	r.cfg.Limiter.Enforce(b, a, new(limiter.Near)) // the copies take no subscription over a limit
+	p.topic = r.cfg.Dispatch.Appending(b, topic.ID, seq)
+	r.proposed = p
+}
+
+// copyOf returns the operation that copies a message. The copy has what remains of its TTL and its delivery delay.
+func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
+	age := timing.Age(r.cfg.Raft, m.Time)
+	op := shard.Redeliver{Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload}
+	op.Copy = *cmp.Or(m.Copy, &shard.Copy{Sub: sub, Seq: m.Seq})
+	op.Copy.Age += uint64(age)
+	if m.Expiry.TTL != 0 {
+		op.Expiry.TTL = uint32(max(int64(m.Expiry.TTL)-age, 1))
+	}
+	if m.Delay.Due(m.Time, r.cfg.Raft.Timeline()) > r.cfg.Raft.Now() {
+		op.Delay = shard.Delay{Millis: max(m.Delay.Millis-age, 0), Until: m.Delay.Until}
+	}
+	return op
+}
+
+// Applied passes the batch's copies on to dispatch, and responds.
+func (r *Redeliverer) Applied(res *shard.Result) {
+	p := r.proposed
+	// A fault may have shifted the positions. It ends the epoch, which fails the request.
+	if p == nil || len(res.Faults) > 0 {
+		return
+	}
+	r.proposed = nil
+	for _, m := range p.copies.Messages {
+		m.Time = res.Time
+		p.topic.Append(m)
+	}
+	r.cfg.Dispatch.Grew(p.copies.ID)
+	r.cfg.Trimmer.Watch(p.copies.ID) // for the originals
+	p.count(p.copies.Added)
+	r.respond(p)
+}
+
+func (r *Redeliverer) respond(p *page) {
+	p.response.Total = r.cfg.Machine.DropLog(p.req.Sub).Redelivered
+	p.reply(p.response, nil)
+}
+
+// FailAll fails the waiting requests at the end of the epoch.
+func (r *Redeliverer) FailAll(err error) {
+	for _, p := range r.pending {
+		p.reply(nil, err)
+	}
+	if r.proposed != nil {
+		r.proposed.reply(nil, err)
+	}
+}

@@ -1,0 +1,79 @@
+package message
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Drops is a subscription's drop log at one moment. The leader erases kept messages some time after they have become too
+// old, so every read of them goes through Drops, which checks the time itself. It is safe to use off the loop.
+type Drops struct {
+	*shard.DropLog
+
+	machine  *shard.Machine
+	cur      *shard.Cursor
+	filter   *pb.DropFilter
+	timeline *clustertime.Timeline
+	now      int64
+}
+
+// NewDrops returns the present drop log of a cursor. filter may be nil.
+func NewDrops(m *shard.Machine, clock timing.Clock, cur *shard.Cursor, filter *pb.DropFilter) *Drops {
+	return &Drops{DropLog: m.DropLog(cur.Sub), machine: m, cur: cur, filter: filter, timeline: clock.Timeline(), now: clock.Now()}
+}
+
+// Selects reports whether the filter selects drops for a cause between two elapsed times.
+func (d *Drops) Selects(cause model.Cause, first, last int64) bool {
+	f := d.filter
+	if f == nil {
+		return true
+	}
+	tooEarly := d.timeline.Wall(last) < f.Since
+	tooLate := f.Until != 0 && d.timeline.Wall(first) > f.Until
+	hasCause := len(f.Causes) == 0 || slices.Contains(f.Causes, uint32(cause))
+	return hasCause && !tooEarly && !tooLate
+}
+
+// Keeps reports whether a run is kept, and within keep-dropped.
+func (d *Drops) Keeps(run *shard.DropRun) bool {
+	l := &d.cur.Limits
+	return run.Fate == shard.FateKept && l.KeepsDropped() && d.timeline.Age(run.Last, d.now) < l.KeepDropped().Milliseconds()
+}
+
+// IsReadable reports whether a message of a kept run is for this subscription, and within its TTL and max-age.
+func (d *Drops) IsReadable(m *shard.Message) bool {
+	deadline := m.Expiry.Deadline(m.Time, d.timeline)
+	hasExpired := deadline != 0 && deadline <= d.now
+	maxAge := d.cur.Limits.MaxAge().Milliseconds()
+	isOverAge := maxAge > 0 && d.timeline.Age(m.Time, d.now) >= maxAge
+	return !hasExpired && !isOverAge && !m.Copy.IsForOther(d.cur.Sub)
+}
+
+// ScanKept calls fn for each selected message that can be recovered, from a seq on and without its payload. It stops when
+// fn returns false, or after a page's worth of records. next is the seq of the message at which it stopped, or 0 at the end.
+func (d *Drops) ScanKept(from uint64, fn func(*shard.Message, *shard.DropRun) bool) (next uint64, err error) {
+	it, err := d.machine.Messages(d.cur.Topic, from)
+	if err != nil {
+		return 0, err
+	}
+	var m shard.Message
+	read := 0
+	for run, ok := d.NextKept(from); ok; run, ok = d.NextKept(run.Through + 1) {
+		if !d.Keeps(&run) || !d.Selects(run.Cause, run.First, run.Last) {
+			continue
+		}
+		for found := it.SkipTo(max(from, run.From)); found && it.Message().Seq <= run.Through; found = it.Next() {
+			m = it.Message()
+			read += Overhead
+			if read > maxSearchBytes || (d.IsReadable(&m) && !fn(&m, &run)) {
+				return m.Seq, it.Close()
+			}
+		}
+	}
+	return 0, it.Close()
+}

@@ -1,0 +1,68 @@
+package message
+
+import (
+	"errors"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// A page of a search ends at either of these bounds, so that the leader does little work for a caller that has gone.
+const (
+	maxSearchBytes = 16 << 20              // read from disk, with Overhead for each message
+	maxSearchWork  = 50 * time.Millisecond // see selector.Message.Work
+)
+
+// Search reads and selects the messages for one page of an operator's request. It is safe to use off the loop.
+type Search struct {
+	Searched uint64 // the messages that the selector was applied to
+	Err      error  // of a read; it ends the page
+
+	machine  *shard.Machine
+	selector *selector.Selector // nil to select all
+	read     int
+	work     time.Duration
+}
+
+// NewSearch returns a search for the messages that match a selector, which may be empty.
+func NewSearch(m *shard.Machine, expression string) (s *Search, err error) {
+	s = &Search{machine: m}
+	if expression != "" {
+		s.selector, err = selector.Parse(expression)
+	}
+	return s, err
+}
+
+// Exhausted reports whether the page must end.
+func (s *Search) Exhausted() bool {
+	return s.Err != nil || s.read >= maxSearchBytes || s.work >= maxSearchWork
+}
+
+// Read sets the payload of m, and reports whether the message still exists and is selected. A selector selects no
+// malformed message.
+func (s *Search) Read(m *shard.Message) bool {
+	payload, err := ReadPayload(s.machine, m)
+	if err != nil {
+		if !errors.Is(err, storage.ErrNotFound) {
+			s.Err = err
+		}
+		return false
+	}
+	m.Payload = payload
+	s.read += len(payload) + Overhead
+	if s.selector == nil {
+		return true
+	}
+	s.Searched++
+	var head amqp.Sections
+	if _, err := head.ScanHead(payload); err != nil {
+		return false
+	}
+	scanned := selector.NewMessage(&head)
+	selected := s.selector.Selects(&scanned)
+	s.work += scanned.Work()
+	return selected
+}

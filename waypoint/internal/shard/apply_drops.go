@@ -1,0 +1,269 @@
+package shard
+
+import (
+	"math"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// Adjacent runs merge while their drops lie within one of these periods, which is therefore the precision of their times.
+const (
+	runPeriod          = 10 * time.Second
+	compactedRunPeriod = time.Hour // once the log has had to shrink
+)
+
+// ensureDropLog returns the drop log of c, creating it if necessary.
+func (m *Machine) ensureDropLog(c *cursor) *DropLog {
+	if c.drops == nil {
+		c.drops = new(DropLog)
+		c.topic.dropping = append(c.topic.dropping, c)
+		m.droppingTopics.set(c.topic.id, c.topic)
+	}
+	return c.drops
+}
+
+func (ac *applyContext) deleteDropLog(c *cursor) {
+	if c.drops == nil {
+		return
+	}
+	// Whether an empty log exists depends on restarts, so only its contents may decide what is written.
+	if c.drops.len() > 0 {
+		ac.deleteAll(keyDropRun, c.sub)
+		ac.m.trackedBytes.Add(-int64(c.drops.len()) * dropRunBytes)
+	}
+	if len(c.drops.Folded) > 0 || c.drops.Redelivered > 0 {
+		ac.delete(keyDropSums, c.sub)
+	}
+	t := c.topic
+	t.dropping = slices.DeleteFunc(t.dropping, func(other *cursor) bool { return other == c })
+	if len(t.dropping) == 0 {
+		ac.m.droppingTopics.delete(t.id)
+	}
+}
+
+// dropWriter changes the drop log of a cursor, in memory and in storage.
+type dropWriter struct {
+	*DropLog
+	ac *applyContext
+	c  *cursor
+}
+
+func (ac *applyContext) dropsOf(c *cursor) dropWriter {
+	return dropWriter{ac.m.ensureDropLog(c), ac, c}
+}
+
+// logDrop records messages that c has just dropped.
+func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
+	// Neither the end of retention nor a message for another subscription is a loss.
+	if c.isHistory() || cause == model.CauseElsewhere || r.After == r.Before {
+		return
+	}
+	ac.dropsOf(c).add(c.newRun(r, cause, ac.m.time))
+}
+
+// logMissed records what a suspended cursor has missed up to a position. It does nothing for other cursors.
+func (ac *applyContext) logMissed(c *cursor, through Position) {
+	s := &c.suspension
+	if s.cause == 0 || s.logged.Totals == through.Totals {
+		return
+	}
+	ac.logDrop(c, between(s.logged, through), s.cause)
+	s.logged = through
+	ac.touch(c, dirtyLoss)
+}
+
+// put stores a run, unless it is empty.
+func (w dropWriter) put(run DropRun) {
+	if run.After == run.Before {
+		return
+	}
+	w.insert(run)
+	w.ac.m.trackedBytes.Add(dropRunBytes)
+	w.ac.value = run.append(w.ac.value[:0])
+	w.ac.set(w.ac.value, keyDropRun, w.c.sub, run.From)
+}
+
+func (w dropWriter) delete(run DropRun) {
+	w.remove(run)
+	w.ac.m.trackedBytes.Add(-dropRunBytes)
+	w.ac.delete(keyDropRun, w.c.sub, run.From)
+}
+
+// add stores a run, and merges it with its neighbors where it can.
+func (w dropWriter) add(run DropRun) {
+	tier := &w.tiers[run.tier()]
+	if previous, ok := tier.atOrBefore(run.From); ok && w.canMerge(previous, run, runPeriod) {
+		w.delete(previous)
+		run = mergeRuns(previous, run)
+	}
+	if next, ok := tier.atOrAfter(run.From); ok && w.canMerge(run, next, runPeriod) {
+		w.delete(next)
+		run = mergeRuns(run, next)
+	}
+	w.put(run)
+}
+
+// canMerge reports whether b continues a, and their drops lie within a period.
+func (w dropWriter) canMerge(a, b DropRun, period time.Duration) bool {
+	if a.After != b.Before || a.Cause != b.Cause || a.Fate != b.Fate {
+		return false
+	}
+	if a.Fate == FateKept {
+		// keep-dropped counts from the last drop of a run, so merging keeps the earlier ones for longer.
+		period = min(period, w.c.limits.KeepDropped()/10)
+	}
+	// The parts of a run that was split can always merge again.
+	merged := mergeRuns(a, b)
+	return merged.Last-merged.First <= max(period.Milliseconds(), a.Last-a.First, b.Last-b.First)
+}
+
+func mergeRuns(a, b DropRun) DropRun {
+	a.Range = a.cover(b.Range)
+	a.First = min(a.First, b.First)
+	a.Last = max(a.Last, b.Last)
+	return a
+}
+
+// cut removes the part of a run that overlaps r, and returns it. It changes nothing and returns false if r's totals are
+// inconsistent with the run.
+func (w dropWriter) cut(run DropRun, r Range) (DropRun, bool) {
+	before, inside, after := run, run, run
+	inside.Range = run.intersect(r)
+	if !inside.begin().follows(run.begin()) || !inside.end().follows(inside.begin()) || !run.end().follows(inside.end()) {
+		return run, false
+	}
+	before.Range = between(run.begin(), inside.begin())
+	after.Range = between(inside.end(), run.end())
+	w.delete(run)
+	w.put(before)
+	w.put(after)
+	return inside, true
+}
+
+// setFate changes the fate of the kept messages in r. It returns false if r's totals are inconsistent with the log.
+func (w dropWriter) setFate(r Range, fate Fate) bool {
+	next := w.NextKept
+	if fate == FateMoved {
+		// An expired message can be a dead letter, although it is never kept.
+		next = w.Next
+	}
+	for run, ok := next(r.From); ok && run.From <= r.Through; run, ok = next(run.Through + 1) {
+		part, consistent := w.cut(run, r)
+		if !consistent {
+			return false
+		}
+		if part.After != part.Before {
+			part.Fate = fate
+			w.add(part)
+		}
+		if run.Through >= r.Through {
+			break
+		}
+	}
+	return true
+}
+
+// rewind removes the messages after a position, because a seek has returned them to the backlog.
+func (w dropWriter) rewind(to Position) {
+	returned := between(to, w.c.topic.head)
+	for run, ok := w.Next(returned.From); ok; run, ok = w.Next(returned.From) {
+		if _, consistent := w.cut(run, returned); !consistent {
+			w.delete(run)
+		}
+	}
+}
+
+// shrink reduces the log by n runs. It first gives up the precision of times, and then whole runs.
+func (w dropWriter) shrink(n uint64) {
+	target := w.len() - int(min(n, math.MaxInt32))
+	for i := range w.tiers {
+		var previous DropRun
+		runs := w.tiers[i].snapshot()
+		for run := range runs.from(0) {
+			if w.len() > target && w.canMerge(previous, run, compactedRunPeriod) {
+				w.delete(previous)
+				w.delete(run)
+				run = mergeRuns(previous, run)
+				w.put(run)
+			}
+			previous = run
+		}
+	}
+	for i := range w.tiers {
+		for w.len() > target && w.tiers[i].len() > 0 {
+			oldest, _ := w.tiers[i].atOrAfter(0)
+			w.fold(oldest)
+		}
+	}
+}
+
+// fold replaces a run by adding it to the sum of its cause.
+func (w dropWriter) fold(run DropRun) {
+	w.delete(run)
+	w.ac.touch(w.c, dirtyDropSums)
+	i := slices.IndexFunc(w.Folded, func(f FoldedDrops) bool { return f.Cause == run.Cause })
+	if i < 0 {
+		i = len(w.Folded)
+		w.Folded = append(w.Folded, FoldedDrops{Cause: run.Cause, From: run.From, First: run.First})
+	}
+	f := &w.Folded[i]
+	f.From = min(f.From, run.From)
+	f.Through = max(f.Through, run.Through)
+	f.First = min(f.First, run.First)
+	f.Last = max(f.Last, run.Last)
+	f.Totals = f.Totals.Add(run.Totals())
+	switch run.Fate {
+	case FateRedelivered:
+		f.Redelivered += run.Totals().Messages
+	case FateMoved:
+		f.Moved += run.Totals().Messages
+	}
+}
+
+func (ac *applyContext) editDrops(item int, x *EditDrops) {
+	c := ac.m.cursors[x.Sub]
+	if c == nil || c.drops == nil {
+		return
+	}
+	ac.logMissed(c, c.topic.head)
+	fate := FateErased
+	if x.Moved {
+		fate = FateMoved
+	}
+	for _, r := range x.Ranges {
+		if !ac.dropsOf(c).setFate(r, fate) {
+			ac.fault("EditDrops", item, x.Sub, "range totals are inconsistent with the drop log")
+		}
+	}
+	if x.Shrink > 0 {
+		ac.dropsOf(c).shrink(x.Shrink)
+	}
+}
+
+// redeliver appends a copy of a kept message to its topic. It shares the tail of a large message, but not the payload,
+// because storage requires the pointers of a topic to ascend.
+func (ac *applyContext) redeliver(item int, x *Redeliver) {
+	c := ac.m.cursors[x.Copy.Sub]
+	if c == nil {
+		return
+	}
+	isOneMessage := x.Original.From == x.Original.Through && x.Original.Totals().Messages == 1
+	isKept := isOneMessage && c.drops != nil && c.drops.IsKept(x.Original.From)
+	if !isKept || !ac.dropsOf(c).setFate(x.Original, FateRedelivered) {
+		ac.fault("Redeliver", item, c.sub, "the original is not a kept message")
+		return
+	}
+	c.drops.Redelivered++
+	ac.touch(c, dirtyDropSums)
+
+	record := messageRecord{expiry: x.Expiry, delay: x.Delay, group: x.Group, copy: x.Copy}
+	if i, ok := c.topic.tails.find(x.Original.From); ok {
+		record.tail = c.topic.tails[i].partsRef
+		ac.shareParts(record.tail.id)
+	}
+	ac.m.last.seq++
+	ac.appendMessage(c.topic, record, x.Address, storage.NewPointer(ac.result.Index, x.PayloadOffset, x.Payload))
+}
