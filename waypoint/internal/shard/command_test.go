@@ -71,6 +71,12 @@ func fullCommand() Command {
 			{Seq: 4, Time: 5, Ttl: 6, Until: 7, Address: []byte("a"), Pointer: []byte{1, 2, 3, 4, 5, 6, 7}},
 		}}},
 		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
+		EditDrops:     []EditDrops{{Sub: 1, Ranges: ranges, Moved: true}, {Sub: 2, Ranges: ranges[:1], Shrink: math.MaxUint64}},
+		Redeliver: []Redeliver{
+			{Original: ranges[0], Copy: Copy{Sub: 1, Seq: 2, Age: 3}, Address: "a", Expiry: Expiry{TTL: 4, Until: 5},
+				Delay: Delay{Millis: 6}, Group: 7, Payload: []byte("copy")},
+			{Copy: Copy{Sub: math.MaxUint64}, Delay: Delay{Until: math.MaxInt64}},
+		},
 	}
 	for i := range 20 { // more addresses than addressTable.first holds
 		c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12),
@@ -133,6 +139,9 @@ func equalCommands(a, b *Command) bool {
 					op.Transaction = other.Transaction
 				}
 				x = op
+			case Redeliver:
+				op.PayloadOffset = y.(Redeliver).PayloadOffset
+				x = op
 			case Part:
 				op.PayloadOffset = y.(Part).PayloadOffset
 				x = op
@@ -179,6 +188,9 @@ func TestDecodeLeavesPayloadsInPlace(t *testing.T) {
 		}
 	}
 	for _, p := range c.Publish {
+		check(p.Payload, p.PayloadOffset)
+	}
+	for _, p := range c.Redeliver {
 		check(p.Payload, p.PayloadOffset)
 	}
 	for _, p := range c.Part {

@@ -12,7 +12,7 @@ import (
 
 var keyKinds = []keyKind{keyHeader, keyTopic, keyHole, keyMessage, keyCursor, keyProgress, keyGap, keyRange, keyDeliveries,
 	keyAnnotations, keyStream, keyRefusal, keyUpload, keyTail, keyPart, keyDedupPage, keyDedupEntry, keyStatus, keyLoss,
-	keyPrepared, keyDecision}
+	keyPrepared, keyDecision, keyDropRun, keyDropSums}
 
 // Dump writes the stored state as text, with payloads as hashes. Two replicas that run the same build
 // have the same state if and only if their dumps are equal.
@@ -20,7 +20,7 @@ func (m *Machine) Dump(w io.Writer) error {
 	out := bufio.NewWriter(w)
 	for _, kind := range keyKinds {
 		err := scan(m.config.State, kind, func(first, second uint64, value []byte) error {
-			text, err := m.formatRecord(kind, value)
+			text, err := m.formatRecord(kind, second, value)
 			if err != nil {
 				return err
 			}
@@ -34,7 +34,7 @@ func (m *Machine) Dump(w io.Writer) error {
 	return out.Flush()
 }
 
-func (m *Machine) formatRecord(kind keyKind, value []byte) (string, error) {
+func (m *Machine) formatRecord(kind keyKind, second uint64, value []byte) (string, error) {
 	if r := newProtoRecord(kind); r != nil {
 		err := unmarshalRecord(value, r)
 		return fmt.Sprint(r), err
@@ -45,6 +45,10 @@ func (m *Machine) formatRecord(kind keyKind, value []byte) (string, error) {
 		return m.formatReference(kind, value)
 	case keyGap:
 		r = &gap{}
+	case keyDropRun:
+		r = &DropRun{Range: Range{From: second}}
+	case keyDropSums:
+		r = &dropSums{}
 	case keyProgress:
 		r = &progress{}
 	case keyDedupEntry:

@@ -230,15 +230,15 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.EndTransaction {
 		m.endTransaction(x, now)
 	}
-	for _, x := range c.Evict {
-		m.settle(x.Sub, x.Ranges, x.Cause, index)
-	}
 	for _, x := range c.SuspendCursor {
 		if k := m.cursors[x.Sub]; k != nil && k.suspendCause == 0 {
 			k.suspendCause, k.suspendedAt = x.Cause, x.At.Seq
 			maps.DeleteFunc(k.failed, func(seq uint64, _ uint32) bool { return k.misses(seq) })
 			maps.DeleteFunc(k.annotations, func(seq uint64, _ modelAnnotations) bool { return k.misses(seq) })
 		}
+	}
+	for _, x := range c.Evict {
+		m.settle(x.Sub, x.Ranges, x.Cause, index)
 	}
 	for _, x := range c.Part {
 		m.part(x, now)
@@ -317,7 +317,10 @@ func (m *reference) settle(sub uint64, ranges []Range, cause model.Cause, index 
 	}
 	for _, r := range ranges {
 		for _, x := range k.topic.messages[k.start:] {
-			if _, done := k.settled[x.seq]; done || x.seq < r.From || x.seq > r.Through || k.misses(x.seq) {
+			if _, done := k.settled[x.seq]; done || x.seq < r.From || x.seq > r.Through {
+				continue
+			}
+			if k.misses(x.seq) && cause != model.CauseElsewhere {
 				continue
 			}
 			k.settled[x.seq] = cause

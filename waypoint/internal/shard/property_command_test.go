@@ -235,7 +235,12 @@ func (h *history) ack() Ack {
 
 func (h *history) drop() Drop {
 	sub := h.anySub()
-	return Drop{Sub: sub, Cause: 1 + model.Cause(h.rng.IntN(int(model.NumCauses)-1)), Ranges: h.spans(sub)}
+	cause := 1 + model.Cause(h.rng.IntN(int(model.NumCauses)-1))
+	if k := h.model.cursors[sub]; k != nil && k.suspendCause != 0 && cause == model.CauseElsewhere {
+		// A suspended cursor learns that a message is for another one only in the command that stores it.
+		cause = model.CauseOperator
+	}
+	return Drop{Sub: sub, Cause: cause, Ranges: h.spans(sub)}
 }
 
 // positions returns the seqs of the messages that a subscription has received.

@@ -21,6 +21,12 @@ type handRecord interface {
 	decode([]byte) error
 }
 
+// dropSums is the record with the sums of a drop log.
+type dropSums struct{ DropLog }
+
+func (s *dropSums) append(b []byte) []byte { return s.appendSums(b) }
+func (s *dropSums) decode(b []byte) error  { return s.decodeSums(b) }
+
 // handRecords returns minimal and full examples of each hand-encoded record.
 func handRecords() []handRecord {
 	full := progress{floor: Position{9, totals(3, 300)}, highWaterMark: 1 << 40, acked: totals(2, 200)}
@@ -44,10 +50,19 @@ func handRecords() []handRecord {
 			{From: 11, Through: 300, Before: totals(6, 600), After: totals(7, 700)},
 		}},
 		&dedupEntryRecord{}, &dedupEntryRecord{time: 1763900000000, id: model.Digest{3, 15: 4}},
+		&messageRecord{time: 1, after: totals(5, 1000), copy: Copy{Sub: 2, Seq: 3, Age: 4}},
+		&DropRun{Range: Range{From: 1, Through: 9, Before: totals(1, 100), After: totals(5, 500)}, First: 6, Last: 7,
+			Cause: model.CauseRejected, Fate: FateMoved},
+		&dropSums{}, &dropSums{DropLog{Redelivered: 9, Folded: []FoldedDrops{
+			{From: 1, Through: 20, First: 3, Last: 4, Cause: model.CauseMaxBytes, Totals: totals(15, 1500), Redelivered: 6, Moved: 7},
+		}}},
 	}
 }
 
 func emptyRecord(r handRecord) handRecord {
+	if run, ok := r.(*DropRun); ok {
+		return &DropRun{Range: Range{From: run.From}} // it is in the key
+	}
 	return reflect.New(reflect.TypeOf(r).Elem()).Interface().(handRecord)
 }
 
@@ -141,6 +156,7 @@ func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
 		{Stream: stream, Number: 7, Decision: DecisionTransaction, Transaction: &Transaction{Id: id, Participants: []uint32{2}}},
 		{Stream: stream, Number: 8, Decision: DecisionTransaction, Transaction: &Transaction{Id: id, Step: pb.ShardTransaction_PREPARE}},
 	}})
+	r.mustApply(Command{EditDrops: []EditDrops{{Sub: 1, Shrink: 1}}})
 	var records []storedRecord
 	for _, kind := range keyKinds {
 		before := len(records)
