@@ -62,7 +62,7 @@ const (
 var limitFields = []LimitField{
 	{
 		Name: "max-messages", number: 1, Unit: Count, Default: 100_000, Cap: 10_000_000,
-		Usage: "messages in the backlog",
+		Usage: "waiting messages in the backlog",
 		At:    func(l *Limits) *uint64 { return &l.MaxMessages },
 	},
 	{

@@ -81,10 +81,6 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	caps := rule.Caps.Or(p.Default.Caps).Or(fallback.Caps)
 	caps.MaxInFlight = min(caps.MaxInFlight, maxInFlight)
 
-	// By default one consumer has at most half of the backlog, so that a limit usually finds a message that it can drop safely.
-	maxMessages := min(requested.Or(defaults).MaxMessages, caps.MaxMessages)
-	defaults.MaxInFlight = min(defaults.MaxInFlight, max(1, maxMessages/2))
-
 	effective = requested.Or(defaults)
 	if min(effective.MaxDeliveries, caps.MaxDeliveries) != Unlimited {
 		effective.spreadRetries(requested.Or(rule.Defaults).Or(p.Default.Defaults), caps)

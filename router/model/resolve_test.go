@@ -32,10 +32,7 @@ func TestResolve(t *testing.T) {
 		adjusted      string // space-separated names
 	}{
 		{"nothing requested", "x", Limits{}, builtin(func(*Limits) {}), ""},
-		{"in flight follows half of max-messages", "x", Limits{MaxMessages: 100},
-			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 100, 50 }), ""},
-		{"one message, one in flight", "x", Limits{MaxMessages: 1},
-			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 1, 1 }), ""},
+		{"in flight is independent of max-messages", "x", Limits{MaxMessages: 1}, builtin(func(l *Limits) { l.MaxMessages = 1 }), ""},
 		{"in flight as requested", "x", Limits{MaxMessages: 100, MaxInFlight: 100},
 			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 100, 100 }), ""},
 		{"above the caps", "x", Limits{MaxMessages: 20_001, MaxBytes: 1 << 50, MaxAgeMS: 2 * hour, MaxInFlight: 1 << 40},
@@ -48,8 +45,8 @@ func TestResolve(t *testing.T) {
 		{"reject needs permission", "x", Limits{Overflow: OverflowReject}, builtin(func(*Limits) {}), "overflow"},
 		{"reject by default", "audit", Limits{}, builtin(func(l *Limits) { l.MaxMessages, l.Overflow = Unlimited, OverflowReject }), ""},
 		{"reject where it is the default", "audit", Limits{MaxMessages: 7, Overflow: OverflowReject},
-			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight, l.Overflow = 7, 3, OverflowReject }), ""},
-		{"a default above the cap is lowered silently", "tiny", Limits{}, builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 10, 5 }), ""},
+			builtin(func(l *Limits) { l.MaxMessages, l.Overflow = 7, OverflowReject }), ""},
+		{"a default above the cap is lowered silently", "tiny", Limits{}, builtin(func(l *Limits) { l.MaxMessages = 10 }), ""},
 		{"delivery limits by default", "jobs", Limits{}, builtin(func(l *Limits) {
 			l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = 5, hour, 2*hour
 			l.RedeliveryDelayMS, l.MaxRedeliveryDelayMS, l.promptFirstRetry = 1000, 60_000, true

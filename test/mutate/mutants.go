@@ -832,6 +832,12 @@ var mutants = []mutant{
 		assertion: `gap 5 suspended:2 seek:3`,
 	},
 	{
+		name: "returned-messages-stay-exempt", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/leader/limiter/exempt.go", `r.exempted[cur.Sub] = struct{}{}`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestG06BacklogsObeyTheirLimitsInRandomRuns",
+		assertion: `above its limits`,
+	},
+	{
 		name: "purge-reports-an-exact-gap", guarantee: "G6",
 		edits: []edit{{"router/model/gap.go", `case CauseInFlight, CauseOperator, CauseSeek:`, `case CauseInFlight, CauseSeek:`}},
 		pkg:   "./test/e2e/client", test: "TestG06GapThatCountsADeliveryIsAnUpperBound",

@@ -96,7 +96,11 @@ func (s *Subscription) nearestLimit() (limit model.Cause, share float64) {
 		}
 	}
 	oldest, _ := time.ParseDuration(s.OldestAge)
-	consider(model.CauseMaxMessages, s.Messages, s.Limits.MaxMessages)
+	counted := s.Messages
+	if s.Limits.Overflow != model.OverflowReject {
+		counted -= min(counted, s.InFlight)
+	}
+	consider(model.CauseMaxMessages, counted, s.Limits.MaxMessages)
 	consider(model.CauseMaxBytes, s.Bytes, s.Limits.MaxBytes)
 	consider(model.CauseDisk, s.Bytes, s.DiskLimit)
 	consider(model.CauseMaxAge, uint64(oldest), uint64(s.Limits.MaxAge()))

@@ -188,7 +188,8 @@ const KeepNothing = time.Millisecond
 // Limits bounds a durable subscription. A zero field leaves the limit to the policy, whose built-in default is given below.
 // Durations have a resolution of one millisecond.
 type Limits struct {
-	// MaxMessages and MaxBytes bound the backlog: 100,000 messages and 1 GiB.
+	// MaxMessages and MaxBytes bound the backlog: 100,000 messages and 1 GiB. Unless Overflow is Reject, MaxMessages
+	// counts only the messages that wait, and not those that a consumer has or is about to get.
 	MaxMessages int64
 	MaxBytes    int64
 	// Overflow says what happens at MaxMessages or MaxBytes: DropOldest.

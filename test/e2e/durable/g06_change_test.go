@@ -28,12 +28,12 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	sub.Until(10)
 
 	s.Step("lower max-messages")
-	command(t, nodes[2], "3,000", "subscription", "set", sub.Name(), "--max-messages", "2000", "--dry-run")
+	command(t, nodes[2], "2,990", "subscription", "set", sub.Name(), "--max-messages", "2000", "--dry-run")
 	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 0, 5000, nil)
 	if out, err := nodes[2].Command("subscription", "set", sub.Name(), "--max-messages", "2000", "--yes"); err != nil || !strings.Contains(out, "max-messages 2,000") {
 		t.Fatalf("%v: %s", err, out)
 	}
-	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 3000, 2000, map[string]uint64{"max-messages": 3000})
+	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 2990, 2010, map[string]uint64{"max-messages": 2990}) // 10 are in flight
 	s.Step("kill the leader, node %s, and lower max-bytes", leader.Name)
 	leader.Kill()
 	show := s.Set(others[1], sub.Name(), model.Limits{MaxBytes: 100_000})

@@ -86,8 +86,8 @@ func TestG06DropOldestKeepsTheNewestWithinMaxBytes(t *testing.T) {
 	}
 }
 
-// In-flight messages are dropped last, and with their own cause, since they may have been processed. Their late
-// outcomes change nothing.
+// max-messages leaves messages in flight alone. max-bytes drops them last, and with their own cause, since they may have
+// been processed. Their late outcomes change nothing.
 func TestG06InFlightMessagesAreDroppedLast(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
@@ -99,17 +99,40 @@ func TestG06InFlightMessagesAreDroppedLast(t *testing.T) {
 	first := s.Publish("first", nodes[1], orders, actor.Load{Count: 50})
 	first.Wait()
 	limited.Until(50)
+	size := s.MustShow(nodes[2], limited.Name()).Bytes / 50
 	s.Publish("second", nodes[1], orders, actor.Load{Count: 1000}).Wait()
-	wantCounts(t, s.MustShow(nodes[2], limited.Name()), 1050, 0, 950, 100, map[string]uint64{"max-messages": 950})
+	wantCounts(t, s.MustShow(nodes[2], limited.Name()), 1050, 0, 900, 150, map[string]uint64{"max-messages": 900})
 
 	s.Step("lower the limit below the number in flight")
 	s.Set(nodes[2], limited.Name(), model.Limits{MaxMessages: 20}) // the shard drops the excess in its next batch
-	awaitCounts(t, s, limited.Name(), 1050, 0, 1030, 20, map[string]uint64{"max-messages": 1000, "limit-in-flight": 30})
+	awaitCounts(t, s, limited.Name(), 1050, 0, 980, 70, map[string]uint64{"max-messages": 980})
+
+	s.Step("lower max-bytes to the size of 20 messages")
+	s.Set(nodes[2], limited.Name(), model.Limits{MaxBytes: 20*size + size/2})
+	causes := map[string]uint64{"max-messages": 980, "max-bytes": 20, "limit-in-flight": 30}
+	awaitCounts(t, s, limited.Name(), 1050, 0, 1030, 20, causes)
 
 	limited.CatchUp() // settles all 50, of which 20 still count
-	wantCounts(t, s.MustShow(nodes[2], limited.Name()), 1050, 20, 1030, 0, map[string]uint64{"max-messages": 1000, "limit-in-flight": 30})
+	wantCounts(t, s.MustShow(nodes[2], limited.Name()), 1050, 20, 1030, 0, causes)
 	s.Publish("third", nodes[1], orders, actor.Load{Count: 10}).Wait()
 	limited.CatchUp()
+	s.End()
+}
+
+func TestG06ConnectedSubscriberGetsABurstAboveItsLimit(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	testBurstAboveTheLimit(s, s.Cluster.Nodes[0])
+}
+
+// The burst is also larger than the credit that a router passes on before it knows the size of the messages.
+func testBurstAboveTheLimit(s *actor.Scenario, at *cluster.Node) {
+	orders := s.Name("orders")
+	live := s.Subscribe("live", at, actor.Subscription{Address: orders, Credit: 1000, Limits: map[string]any{plainamqp.PropMaxMessages: 1}})
+	s.Publish("first", s.Cluster.Nodes[1], orders, actor.Load{Count: 1}).Wait()
+	live.Until(1) // so the leader knows of the credit
+	s.Publish("burst", s.Cluster.Nodes[1], orders, actor.Load{Count: 900, Window: 900}).Wait()
+	live.CatchUp()
 	s.End()
 }
 

@@ -282,6 +282,7 @@ func TestSharedSubscriptionsWorkAtAnEdgeAndAcrossFailures(t *testing.T) {
 	edge := c.Named("edge")
 	t.Run("durable", func(t *testing.T) { testSharedDurable(t, actor.Begin(t, c), edge, edge) })
 	t.Run("volatile", func(t *testing.T) { testSharedVolatile(t, actor.Begin(t, c), edge) })
+	t.Run("burst", func(t *testing.T) { testBurstAboveTheLimit(actor.Begin(t, c), edge) })
 	t.Run("standby", func(t *testing.T) {
 		s := actor.Begin(t, c)
 		testSingleActive(t, s, s.Name("orders"), c.Nodes[1], edge, func() {})

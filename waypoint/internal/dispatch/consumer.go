@@ -27,6 +27,7 @@ type Consumer struct {
 	stalled   bool   // its router has no memory for a delivery
 	wanted    uint64 // the seq of a waiting message whose payload it waits for, or 0
 	credit    uint64
+	deferred  uint64 // see SetDeferredCredit
 
 	deliveries  deliveryList // its entries that are Sent or Settling
 	oldestSince int64        // when the first of them became the first
@@ -47,6 +48,10 @@ type Consumer struct {
 
 // Standby reports whether the consumer gets nothing, because max-active-consumers others are active.
 func (x *Consumer) Standby() bool { return x.standby }
+
+// SetDeferredCredit records further credit that the consumer's router has no room for yet. It counts only for
+// [Cursor.UsableCredit].
+func (x *Consumer) SetDeferredCredit(credit uint64) { x.deferred = credit }
 
 // Settling returns how many outcomes of the consumer are not committed yet.
 func (x *Consumer) Settling() int { return x.deliveries.len - x.unsettled }

@@ -59,6 +59,7 @@ func (c *Cursor) Leave(x *Consumer) {
 func (c *Cursor) SetConnected(x *Consumer, connected bool) {
 	x.connected = connected
 	x.stalled = false
+	x.deferred = 0
 	c.SetCredit(x, 0, false)
 }
 

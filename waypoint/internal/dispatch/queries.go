@@ -95,6 +95,17 @@ func (c *Cursor) Capacity(limit int) (n int) {
 	return n
 }
 
+// UsableCredit returns how many more messages the active consumers have credit for, if max-in-flight is window.
+func (c *Cursor) UsableCredit(window int) (n uint64) {
+	if c.paused {
+		return 0
+	}
+	for _, x := range c.consumers.active {
+		n += min(x.credit+x.deferred, uint64(max(window-x.unsettled, 0)))
+	}
+	return n
+}
+
 // HasDelayed reports whether any message waits for its delivery time, or because its expiry is in doubt.
 func (c *Cursor) HasDelayed() bool { return c.index.counts[listDelayed] > 0 }
 

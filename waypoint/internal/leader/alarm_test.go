@@ -71,16 +71,17 @@ func TestLimitChangesAreReportedOnceAndDropsAsSums(t *testing.T) {
 		p, c = ts.reconnect(p), ts.reconnect(c)
 		p.publishN("news", 5, 10)
 		want(20*time.Second, "s1 dropped 5 of 25 map[max-messages:5]")
-		c.attach(sub, 1, 100)
-		d := c.deliveries()
-		c.accept(sub, 1, d[:9]...)
+		c.attach(sub, 1, 9)
+		c.accept(sub, 1, c.deliveries()...)
 		want(3*time.Second, "")
 		p.publishN("news", 9, 10)
 		want(3*time.Second, "") // it never fell to the low mark
-		c.accept(sub, 1, d[9:19]...)
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 19})
+		c.accept(sub, 1, c.deliveries()...)
 		want(3*time.Second, "s1 limit-cleared max-messages 90/100")
 		ts.restart()
-		p = ts.reconnect(p)
+		p, c = ts.reconnect(p), ts.reconnect(c)
+		c.attach(sub, 1, 0)
 		p.publishN("news", 10, 10)
 		want(3*time.Second, "s1 limit-reached max-messages 100/100")
 		ts.setLimits(sub, model.Limits{MaxMessages: 1000})
@@ -231,5 +232,29 @@ func TestQueueThatDropsOldestWarnsOnceNearItsLimit(t *testing.T) {
 		ts.setLimits(dead, limits)
 		publish("dead", 1, "")
 		publish("dead", 69, "dead limit-near max-messages 160/200")
+	})
+}
+
+func TestMessagesInFlightRaiseNoAlarm(t *testing.T) {
+	var events eventLog
+	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.attach(sub, 1, 50)
+		p.publishN("news", 50, 10)
+		held := c.deliveries()
+		if got := events.since(ts, 3*time.Second); got != "" {
+			t.Fatalf("got events [%s] although nothing waits", got)
+		}
+		ts.restart()
+		if got := events.since(ts, 3*time.Second); got != "" {
+			t.Fatalf("got events [%s] from a leader that does not know the deliveries yet", got)
+		}
+		p, c = ts.reconnect(p), ts.reconnect(c)
+		c.attach(sub, 1, 0, unackedOf(held...)...)
+		p.publishN("news", 10, 10)
+		if got, want := events.since(ts, 3*time.Second), "s1 limit-reached max-messages 10/10"; got != want {
+			t.Fatalf("got events [%s], want [%s]", got, want)
+		}
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -129,6 +130,7 @@ func TestRemovedSubscriptionEndsItsLinkAndCanBeRestored(t *testing.T) {
 		c.receive()
 		c.attach(sub, 1, 9)
 		c.want("ended 1.1 amqp:resource-deleted")
+		time.Sleep(limiter.ReattachGrace + time.Second)
 		p = ts.reconnect(p)
 		p.receive()
 		p.publish("news", "4", "5", "6") // it drops the oldest instead of refusing

@@ -24,6 +24,8 @@ type dispatcher struct {
 	marks    *markKeeper
 	timers   wakeTimers
 
+	maybeResume func(sub uint64) // see limiter.Limiter.MaybeResume
+
 	cursors   map[uint64]*cursor // by subscription
 	ready     queue.Ring[*cursor]
 	paused    map[*cursor]struct{} // paused until a certain time
@@ -166,6 +168,7 @@ func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 		return // the link has ended, and the client is about to learn that
 	}
 	l.creditLimit = m.Limit
+	l.deferred = m.Deferred
 	l.drain = m.Drain
 	if l.state == linkAttached {
 		for _, address := range m.RetryHeld {
@@ -178,6 +181,7 @@ func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 // passCredit tells the core the credit of an attached link.
 func (d *dispatcher) passCredit(l *link) {
 	d.coreOf(l.cursor).SetCredit(l.member.consumer, l.creditLimit-min(l.sent, l.creditLimit), l.drain)
+	l.member.consumer.SetDeferredCredit(l.deferred)
 	d.wake(l.cursor)
 }
 
@@ -275,6 +279,10 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	}
 	defer d.charge(c)
 	core := d.coreOf(c)
+	if c.end != noEnd {
+		// The subscription is suspended, and new credit may have left fewer messages that count toward its limit.
+		d.maybeResume(c.sub)
+	}
 	workLimit := d.work + maxQuantumWork
 	for sent.Messages < maxQuantumMessages && sent.Bytes < maxQuantumBytes && d.work < workLimit {
 		a := core.Step()

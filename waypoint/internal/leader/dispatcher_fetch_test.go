@@ -51,7 +51,7 @@ func TestFetchReportsGoneForADroppedMessageOrUnknownLink(t *testing.T) {
 		c.send(&pb.FetchTail{Sub: sub, Gen: 2, Seq: 2, Bytes: 10})
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 10})
 		c.want("chunk 1.2 #2 gone", "chunk 1.1 #2 0+10")
-		ts.setLimits(sub, model.Limits{MaxMessages: 1, MaxInFlight: 2})
+		ts.setLimits(sub, model.Limits{MaxBytes: 1000, MaxInFlight: 2})
 		time.Sleep(5 * time.Second)
 		ts.wait()
 		c.receive()

@@ -38,16 +38,16 @@ func TestDryRunOfLimitsReportsDropsAndChangesNothing(t *testing.T) {
 		time.Sleep(time.Minute)
 		p.publishN("news", 50, 10)
 		c.attach(sub, 1, 5)
-		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4 5")[1])
+		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4 5")[1]) // 4 are in flight, and 95 wait
 		ts.wait()
 		for _, test := range []struct {
 			limits model.Limits
 			want   uint64
 		}{
-			{model.Limits{MaxMessages: 99}, 0}, {model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}, 0},
-			{model.Limits{MaxAgeMS: 30_000}, 49}, {model.Limits{MaxMessages: 80}, 19},
-			{model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}, 49},
-			{model.Limits{MaxBytes: 40 * shard.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {model.Limits{MaxMessages: 1}, 98},
+			{model.Limits{MaxMessages: 95}, 0}, {model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}, 0},
+			{model.Limits{MaxAgeMS: 30_000}, 49}, {model.Limits{MaxMessages: 76}, 19},
+			{model.Limits{MaxMessages: 76, MaxAgeMS: 30_000}, 49},
+			{model.Limits{MaxBytes: 40 * shard.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {model.Limits{MaxMessages: 1}, 94},
 		} {
 			if got := dryRun(sub, test.limits); got != test.want {
 				t.Errorf("%+v: would drop %d, want %d", test.limits, got, test.want)
@@ -55,19 +55,19 @@ func TestDryRunOfLimitsReportsDropsAndChangesNothing(t *testing.T) {
 		}
 		size := shard.MessageBytes(10)
 		if dryRun(sub,
-			model.Limits{MaxMessages: 80,
+			model.Limits{MaxMessages: 76,
 				MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]",
 			4*size, 26*size, 19*size) {
 			t.Errorf("unexpected causes: %s", causes)
 		}
-		if dryRun(sub, model.Limits{MaxMessages: 80,
+		if dryRun(sub, model.Limits{MaxMessages: 76,
 			Overflow: model.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
 			t.Errorf("unexpected causes with overflow suspend: %s", causes)
 		}
 		if s := ts.stats(sub); s.Messages != 99 || s.Dropped != 0 {
 			t.Errorf("the dry run changed the stats: %+v", s)
 		}
-		ts.setLimits(sub, model.Limits{MaxMessages: 80})
+		ts.setLimits(sub, model.Limits{MaxMessages: 76})
 		ts.wait()
 		if s := ts.stats(sub); s.Dropped != 19 {
 			t.Errorf("%+v", s)

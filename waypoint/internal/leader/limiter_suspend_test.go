@@ -29,20 +29,20 @@ func TestG06DropNewestSkipsMessagesUntilTheLowMark(t *testing.T) {
 		}
 		ts.wantPending(sub, span(1, 20))
 		c := ts.connect("r2", 1)
-		c.attach(sub, 1, 5)
-		d := wantSeqs(t, c, "1 2 3 4 5")
-		c.accept(sub, 1, d[0]) // the backlog is 19
+		c.attach(sub, 1, 1)
+		c.accept(sub, 1, wantSeqs(t, c, "1")...) // the backlog is 19
 		p.publishN("news", 1, 10)
 		ts.wantPending(sub, span(2, 20))
 		ts.restart()
 		p, c = ts.reconnect(p), ts.reconnect(c)
-		c.attach(sub, 1, 0, unackedOf(d[1:]...)...)
+		c.attach(sub, 1, 0)
 		p.publishN("news", 1, 10)
 		ts.wantPending(sub, span(2, 20)) // still above the low mark
 		if got := ts.dropCauses(sub); got != "max-messages:22" {
 			t.Fatalf("unexpected drops: %s", got)
 		}
-		c.accept(sub, 1, d[1]) // the backlog is 18
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
+		c.accept(sub, 1, wantSeqs(t, c, "2!")...) // the backlog is 18
 		p.publishN("news", 3, 10)
 		ts.wantPending(sub, append(span(3, 20), 43, 44))
 		if got := ts.dropCauses(sub); got != "max-messages:23" {
@@ -51,10 +51,9 @@ func TestG06DropNewestSkipsMessagesUntilTheLowMark(t *testing.T) {
 		if g := ts.cursor(sub).Gap; len(g.Ranges) != 1 || g.Messages != 22 || g.Ranges[0].From != 21 || g.Ranges[0].Through != 42 {
 			t.Fatalf("got gap %+v, want one range from 21 through 42", g)
 		}
-		c.accept(sub, 1, d[2:]...)
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		want := ""
-		for n := 6; n <= 20; n++ {
+		for n := 3; n <= 20; n++ {
 			want += fmt.Sprint(n, "! ") // the previous leader may have sent them
 		}
 		got := wantSeqs(t, c, want+"43 44")

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -177,10 +178,10 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 // Messages that are dropped while a reattaching link is being reconciled count as possibly processed.
 func TestDropsDuringAReattachCountAsInFlight(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
+		sub := ts.subscribe("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(10)})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
-		p.publishN("news", 10, 2)
+		p.publishN("news", 10, 10)
 		d := wantSeqs(t, c, "1 2 3")
 		ts.restart()
 		c = ts.reconnect(c)
@@ -192,9 +193,9 @@ func TestDropsDuringAReattachCountAsInFlight(t *testing.T) {
 		}
 		// Once it is reconciled, its deliveries are dropped last.
 		p = ts.reconnect(p)
-		p.publishN("news", 2, 2)
+		p.publishN("news", 2, 10)
 		ts.wantPending(sub, append(span(3, 3), span(6, 14)...))
-		if got := ts.dropCauses(sub); got != "max-messages:2 limit-in-flight:2" {
+		if got := ts.dropCauses(sub); got != "max-bytes:2 limit-in-flight:2" {
 			t.Fatalf("unexpected drops: %s", got)
 		}
 	})
@@ -260,6 +261,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		id, gen uint64
 		limits  model.Limits
 		holds   map[uint64]rpc.Deliver
+		credit  uint64
 		lost    uint64 // dropped for max-messages and max-bytes
 	}
 	limits := func() model.Limits {
@@ -298,6 +300,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 				t.Fatalf("message %d was delivered to subscription %d while it was unacknowledged", d.Seq, s.id)
 			}
 			s.holds[d.Seq] = d
+			s.credit--
 		}
 	}
 	for range 300 {
@@ -314,7 +317,8 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		case k < 10:
 			s.gen++
 			s.holds = map[uint64]rpc.Deliver{}
-			c.attach(s.id, s.gen, uint64(rnd.IntN(60)))
+			s.credit = uint64(rnd.IntN(60))
+			c.attach(s.id, s.gen, s.credit)
 		case k < 15:
 			take()
 			for seq, d := range s.holds {
@@ -342,7 +346,8 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 					for _, d := range s.holds {
 						list = append(list, d)
 					}
-					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), unackedOf(list...)...)
+					s.credit = uint64(rnd.IntN(60))
+					c.attach(s.id, s.gen, s.credit, unackedOf(list...)...)
 				}
 			}
 		case k < 20:
@@ -353,8 +358,12 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 				c.send(&pb.Detach{Sub: s.id, Gen: s.gen})
 				s.gen++
 				s.holds = map[uint64]rpc.Deliver{}
-				c.attach(s.id, s.gen, 5)
+				s.credit = 5
+				c.attach(s.id, s.gen, s.credit)
 			}
+		}
+		if !published {
+			time.Sleep(timing.TickInterval) // returned messages count again by the next tick
 		}
 		ts.wait()
 		take()
@@ -364,7 +373,16 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		for _, s := range subs {
 			cur := ts.cursor(s.id)
 			pending := ts.pending(s.id)
-			above := (s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages) ||
+			var inFlight, exempt uint64
+			for _, seq := range pending {
+				if _, found := s.holds[seq]; found {
+					inFlight++
+				}
+			}
+			if s.limits.Overflow != model.OverflowReject {
+				exempt = max(inFlight, min(inFlight+s.credit, s.limits.MaxInFlight))
+			}
+			above := (s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages+exempt) ||
 				(s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes)
 			if had := before[s.id]; above &&
 				(s.limits.Overflow != model.OverflowReject || (len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1]))) {
@@ -381,12 +399,6 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 			s.lost = lost
 			if uint64(len(pending)) != cur.Backlog.Messages {
 				t.Fatalf("subscription %d has %d messages, but its totals say %d", s.id, len(pending), cur.Backlog.Messages)
-			}
-			inFlight := 0
-			for _, seq := range pending {
-				if _, found := s.holds[seq]; found {
-					inFlight++
-				}
 			}
 			if inFlight > 20 { // the highest max-in-flight that the test sets
 				t.Fatalf("subscription %d has %d in flight", s.id, inFlight)
@@ -436,5 +448,29 @@ func TestLimitsHoldWhenUpdateReturns(t *testing.T) {
 		if left != 10 {
 			t.Errorf("got backlog %d at the time of the response, want 10", left)
 		}
+	})
+}
+
+func TestG06CreditOfAPausedSubscriptionExemptsNothing(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 2})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.attach(sub, 1, 100)
+		p.publishN("news", 1, 10)
+		ts.request(&pb.PauseRequest{Sub: sub, For: rpc.UntilResumed}, nil)
+		p.publishN("news", 9, 10)
+		ts.wantPending(sub, []uint64{1, 9, 10})
+	})
+}
+
+func TestG06DeferredCreditExemptsMessagesButSendsNone(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 1})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.attach(sub, 1, 2)
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2, Deferred: 5})
+		p.publishN("news", 10, 10)
+		wantSeqs(t, c, "3 4")
+		ts.wantPending(sub, span(3, 10))
 	})
 }

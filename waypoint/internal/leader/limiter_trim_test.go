@@ -92,7 +92,7 @@ func TestUnacknowledgedMessageDoesNotPinLaterOnes(t *testing.T) {
 		wantSeqs(t, c, "1!")
 		p.publishN("news", 10, 10)
 		ts.setLimits(stuck, model.Limits{MaxMessages: 5, MaxInFlight: 1})
-		ts.wantPending(stuck, []uint64{1, 1007, 1008, 1009, 1010})
+		ts.wantPending(stuck, []uint64{1, 1006, 1007, 1008, 1009, 1010})
 	})
 }
 
@@ -218,7 +218,7 @@ func (g *fakeMeta) CallLeader(_ context.Context, _ uint32, req proto.Message) (p
 // Stats need a quorum to confirm the leader, and omit unknown subscriptions.
 func TestStatsDescribeKnownSubscriptionsAndNeedAQuorum(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 50, MaxInFlight: 4})
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 48, MaxInFlight: 4})
 		ts.subscribe("other", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 3, 2)

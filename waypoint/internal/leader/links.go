@@ -82,6 +82,7 @@ type link struct {
 	selector *selector.Selector // of a queue's consumer; may be nil
 
 	creditLimit uint64 // the total number of deliveries allowed
+	deferred    uint64 // see pb.Credit
 	sent        uint64 // the total number of deliveries sent or drained
 	drain       bool   // as the router has last sent it
 	stalled     bool   // in sessionLinks.stalled

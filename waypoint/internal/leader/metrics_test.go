@@ -47,7 +47,7 @@ func metric(t *testing.T, from prometheus.Gatherer, name, value string) float64 
 func TestMetricsFollowTheLeaderAndAreUnregisteredOnClose(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 5, MaxInFlight: 5})
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, MaxInFlight: 5})
 		ts.subscribe("full", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
@@ -79,7 +79,7 @@ func TestMetricsFollowTheLeaderAndAreUnregisteredOnClose(t *testing.T) {
 				t.Errorf("%s{%s} = %v, want %v", x.name, x.value, got, x.want)
 			}
 		}
-		for name, want := range map[string]float64{"backlog_messages": 4, "limit_messages": 5, "dropped_messages_total": 2} {
+		for name, want := range map[string]float64{"backlog_messages": 4, "limit_messages": 2, "dropped_messages_total": 2} {
 			if got := metric(t, registry, "subscription_"+name, "s1"); got != want {
 				t.Errorf("subscription_%s = %v, want %v", name, got, want)
 			}

@@ -225,6 +225,7 @@ func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
 		*ranges = shard.AppendRange(*ranges, e.Range())
 		b.Size += (len(*ranges) - before) * batch.RangeBytes
 		change.Settled = change.Settled.Add(e.Range().Totals())
+		change.Outcomes++
 	}
 	q.dispatcher.coreOf(c).Propose(func(e *dispatch.Entry) bool {
 		if !q.hasRoom(b) {

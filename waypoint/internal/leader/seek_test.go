@@ -99,7 +99,7 @@ func TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes(t *testing.T) {
 
 func TestG06SeekForwardReportsTheSkippedMessages(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 4, Overflow: model.OverflowSuspend})
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowSuspend})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 2)
 		p.publishN("news", 6, 1)
@@ -614,7 +614,7 @@ func TestReplayIsNotPacedIfItsBacklogCouldOverflow(t *testing.T) {
 				ts.deliverLiveMessage()
 
 				replayer := ts.connect("r2", 1)
-				const credit = n / 2 // at most half of max-messages can be in flight
+				const credit = n / 2
 				replayer.attach(sub, 1, credit)
 				want := credit
 				if test.paced {

@@ -104,6 +104,7 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 	cfg := s.cfg
 	alarms := alarm.Config{
 		Shard: cfg.Shard, Machine: s.machine, Raft: cfg.Raft, Now: s.epoch.Now, Events: cfg.Events, Log: s.log, Metrics: s.metrics,
+		Counted: func(cur *shard.Cursor) (shard.Totals, bool) { return s.limiter.Counted(cur) },
 	}
 	s.alarms = alarm.New(alarms)
 	s.stallAlarms = alarm.NewStalls(alarms)
@@ -122,6 +123,7 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 		CommandBytes: cfg.CommandBytes, Log: s.log,
 		Cursors: cursors, DeadLetters: s.deadLetters, Alarms: s.alarms, Backpressure: s.backpressure, Trimmer: s.trimmer,
 	})
+	s.dispatcher.maybeResume = s.limiter.MaybeResume
 	drops := &kept.Config{
 		Machine: s.machine, Raft: cfg.Raft, Epoch: s.epoch, Clock: cfg.Clock, CommandBytes: cfg.CommandBytes, Log: s.log,
 		Allowance: cfg.DropAllowance, Quota: cfg.DropQuota, Trimmer: s.trimmer, Limiter: s.limiter, Dispatch: cursors,

@@ -153,7 +153,7 @@ func TestTransactionInOneShardIsOneEntry(t *testing.T) {
 
 // The refused part must leave no trace in the projections of the publishes around it.
 func TestRefusedTransactionHasNoEffect(t *testing.T) {
-	in, out := model.Limits{MaxMessages: 4}, model.Limits{MaxMessages: 2, Overflow: model.OverflowReject}
+	in, out := model.Limits{MaxMessages: 2}, model.Limits{MaxMessages: 2, Overflow: model.OverflowReject}
 	withTransactions(t, in, out, func(t *testing.T, x *txnTest) {
 		key := &model.DedupKey{ID: model.Digest{1}, Window: model.DedupWindow{Messages: 10, Millis: 60_000}}
 		p := part(x.held)
@@ -387,7 +387,7 @@ func TestTransactionLargerThanTheLimitIsRefusedForItsSize(t *testing.T) {
 }
 
 func TestG06TransactionAcknowledgesItsReports(t *testing.T) {
-	withTransactions(t, model.Limits{MaxMessages: 6}, model.Limits{}, func(t *testing.T, x *txnTest) {
+	withTransactions(t, model.Limits{MaxMessages: 4}, model.Limits{}, func(t *testing.T, x *txnTest) {
 		x.a.publishValues("in", "m4", "m5", "m6", "m7")
 		x.a.send(&pb.Credit{Sub: 1, Gen: 1, Limit: 3})
 		carriers := x.a.deliveries()

@@ -410,7 +410,7 @@ func TestOperatorLimitsOverrideLinkLimitsWithinTheCaps(t *testing.T) {
 		_, err := c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: ref, Limits: model.Limits{MaxMessages: 1001}.Encode()})
 		wantRefused(t, err, amqp.ErrCondInvalidField, `max-messages 1001 is not allowed: the policy of "a" caps it at 1000`)
 		info, err := c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: ref, Limits: model.Limits{MaxMessages: 10}.Encode()})
-		if err != nil || rpc.Limits(info.Limits).MaxMessages != 10 || rpc.Limits(info.Limits).MaxInFlight != 5 || !info.LimitsApplied {
+		if err != nil || rpc.Limits(info.Limits).MaxMessages != 10 || rpc.Limits(info.Limits).MaxInFlight != 1000 || !info.LimitsApplied {
 			t.Errorf("%+v %v", info, err)
 		}
 		if cur, _ := c.shards.cursor(out.Sub); cur.limits != rpc.Limits(info.Limits) {

@@ -1753,7 +1753,9 @@ type Credit struct {
 	// drain asks the leader to use up the credit or to send Drained.
 	Drain bool `protobuf:"varint,4,opt,name=drain,proto3" json:"drain,omitempty"`
 	// retry_held lists held addresses of a link that forwards, which the other cluster will now probably take.
-	RetryHeld     []string `protobuf:"bytes,5,rep,name=retry_held,json=retryHeld,proto3" json:"retry_held,omitempty"`
+	RetryHeld []string `protobuf:"bytes,5,rep,name=retry_held,json=retryHeld,proto3" json:"retry_held,omitempty"`
+	// deferred is the consumer's credit beyond limit, which the router passes on when it has room. max-messages allows for it.
+	Deferred      uint64 `protobuf:"varint,6,opt,name=deferred,proto3" json:"deferred,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1821,6 +1823,13 @@ func (x *Credit) GetRetryHeld() []string {
 		return x.RetryHeld
 	}
 	return nil
+}
+
+func (x *Credit) GetDeferred() uint64 {
+	if x != nil {
+		return x.Deferred
+	}
+	return 0
 }
 
 // Drained responds to a draining Credit when no message is left (leader to client). The credit up to limit counts as
@@ -2564,14 +2573,15 @@ const file_session_proto_rawDesc = "" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"w\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\x93\x01\n" +
 	"\x06Credit\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\x04R\x05limit\x12\x14\n" +
 	"\x05drain\x18\x04 \x01(\bR\x05drain\x12\x1d\n" +
 	"\n" +
-	"retry_held\x18\x05 \x03(\tR\tretryHeld\"C\n" +
+	"retry_held\x18\x05 \x03(\tR\tretryHeld\x12\x1a\n" +
+	"\bdeferred\x18\x06 \x01(\x04R\bdeferred\"C\n" +
 	"\aDrained\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +

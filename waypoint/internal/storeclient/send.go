@@ -12,7 +12,7 @@ import (
 
 // Credit is counted twice. The consumer's side (limit, received, delivered) counts from the start of the link, and
 // survives leader changes. The leader's side (allowed, used) restarts with each session. send derives the second from
-// the first, capped by the link's memory, so the leader never learns of credit that the router has no room for.
+// the first, capped by the link's memory, so the leader cannot use credit that the router has no room for.
 
 // maxOutcomeItems bounds the items in one Outcome message.
 const maxOutcomeItems = 1000
@@ -45,7 +45,7 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		// This must precede the outcomes, or the leader would send the same messages straight back.
 		s.allowed = s.used
 		s.draining = false
-		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.allowed})
+		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.allowed, Deferred: s.announced})
 	}
 	s.sendOutcomes(session)
 	// The detach follows the outcomes, so the leader's response confirms that they are committed.
@@ -64,10 +64,12 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	credit := s.credit()
 	limit := s.used + credit // the leader counts deliveries since the attach in this session
 	drain := s.drain && credit > 0
-	if limit != s.allowed || drain != s.draining || len(s.wanted) > 0 {
+	hasChanged := limit != s.allowed || s.deferred != s.announced || drain != s.draining
+	if hasChanged || len(s.wanted) > 0 {
 		s.allowed = limit
+		s.announced = s.deferred
 		s.draining = drain
-		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Drain: drain, RetryHeld: s.wanted})
+		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Deferred: s.deferred, Drain: drain, RetryHeld: s.wanted})
 		s.wanted = nil
 	}
 }
@@ -88,6 +90,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	s.session = session
 	s.attachSent = true
 	s.used = 0
+	s.announced = 0
 	s.detachSent = false
 	s.cancelFetches()
 	credit := s.credit()

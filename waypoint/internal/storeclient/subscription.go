@@ -57,7 +57,7 @@ type subscription struct {
 	records    int                       // see countRecords
 	bytes      int64                     // unreleased payload bytes
 	avgSize    int64                     // moving average of the payload size
-	capped     bool                      // memory allowed less credit than the consumer gave
+	deferred   uint64                    // the part of the consumer's credit that memory did not allow
 	freed      uint64                    // number of releases, which shows progress
 	lastSample memorySample
 
@@ -65,6 +65,7 @@ type subscription struct {
 	session    *rpc.Session
 	used       uint64
 	allowed    uint64 // the credit limit that was sent
+	announced  uint64 // the deferred credit that was sent
 	draining   bool   // the drain flag that was sent
 	detachSent bool
 	unsent     []*delivery       // deliveries whose outcome has not been sent in this session
@@ -239,7 +240,7 @@ func (s *subscription) free(n int64) {
 // delivery.
 func (s *subscription) refill() {
 	// The leader's unused credit is allowed - used. The min guards against credit that was lowered below used.
-	if s.capped && s.phase < deleting && s.capacity() >= 2*(s.allowed-min(s.used, s.allowed)) {
+	if s.deferred > 0 && s.phase < deleting && s.capacity() >= 2*(s.allowed-min(s.used, s.allowed)) {
 		s.shard.markDirty(s)
 	}
 }
@@ -281,13 +282,13 @@ const (
 
 // credit returns how many more deliveries the leader may send.
 func (s *subscription) credit() uint64 {
-	s.capped = false
+	s.deferred = 0
 	if s.phase >= deleting || s.limit <= s.received {
 		return 0
 	}
 	n, capacity := s.limit-s.received, s.capacity()
 	// If memory holds back some of the credit, refill passes it on later.
-	s.capped = n > capacity
+	s.deferred = n - min(n, capacity)
 	return min(n, capacity)
 }
 
@@ -398,6 +399,9 @@ func (s *subscription) endDrain() {
 	s.draining = false
 	s.pending.drained = true
 	s.shard.markReady(s)
+	if s.announced > 0 {
+		s.shard.markDirty(s) // the drain has used up the deferred credit too
+	}
 }
 
 // handleOutcomeAck forgets the deliveries whose outcomes the leader has committed or ignored.

@@ -972,3 +972,22 @@ func TestGapIsDelivered(t *testing.T) {
 		}
 	})
 }
+
+func TestLeaderLearnsOfTheCreditThatMemoryDefers(t *testing.T) {
+	run(t, Config{LinkDeliveryBytes: 4 * initialAvgSize}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		s, c := w.subscribe(request())
+		lastDefers := func(want uint64) func() bool {
+			return func() bool {
+				credits := w.shard.messages("Credit")
+				return len(credits) > 0 && credits[len(credits)-1].(*pb.Credit).Deferred == want
+			}
+		}
+		c.allow(s, 10, false)
+		w.wait("the credit that does not fit", lastDefers(6))
+		c.allow(s, 20, false)
+		w.wait("more of it", lastDefers(16))
+		c.allow(s, 20, true)
+		w.wait("its end after a drain", lastDefers(0))
+	})
+}

@@ -140,7 +140,7 @@ func TestAPICreatesChangesAndRemovesASubscription(t *testing.T) {
 		t.Fatalf("create: %d", code)
 	}
 	if s.Name != "billing" || s.Address != "orders" || s.State != "active" || s.Limits.MaxMessages != 500 ||
-		s.Limits.MaxAge() != 48*time.Hour || s.Limits.MaxInFlight != 250 || s.Limits.Overflow != model.OverflowDropOldest {
+		s.Limits.MaxAge() != 48*time.Hour || s.Limits.MaxInFlight != 1000 || s.Limits.Overflow != model.OverflowDropOldest {
 		t.Errorf("created: %+v", s)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)

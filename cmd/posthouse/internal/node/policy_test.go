@@ -50,7 +50,7 @@ func TestAPIPreviewsAppliesAndExplainsAPolicy(t *testing.T) {
 			!strings.Contains(got, "{orders/audit added [{max-messages  6}]") {
 			t.Errorf("differences: %s", got)
 		}
-		want := "[{audit anonymous orders/audit [{max-messages 5000 6} {max-in-flight 1000 3}]  false 0 } {billing anonymous orders/billing [{max-messages 5000 4} {max-in-flight 1000 2}]  false 6 }]"
+		want := "[{audit anonymous orders/audit [{max-messages 5000 6}]  false 0 } {billing anonymous orders/billing [{max-messages 5000 4}]  false 6 }]"
 		if len(c.Subscriptions) == 2 && c.Subscriptions[0].Name == "billing" {
 			c.Subscriptions[0], c.Subscriptions[1] = c.Subscriptions[1], c.Subscriptions[0]
 		}

@@ -42,6 +42,7 @@ type Config struct {
 	Events  func(rpc.Event)  // must not block
 	Log     *slog.Logger
 	Metrics *metrics.Metrics
+	Counted func(*shard.Cursor) (counted shard.Totals, isExact bool) // see limiter.Limiter.Counted
 }
 
 // Alarms emits the events and log lines with which operators learn, without asking, that a subscription has reached a
@@ -67,7 +68,7 @@ type limitAlarm struct {
 	unsaved    map[uint64]bool // flags for the next batch to persist
 
 	flag     func(*shard.SubscriptionStatus) *bool
-	cleared  func(sub uint64, limits model.Limits, backlog shard.Totals, lastRaised time.Time) bool
+	cleared  func(cur *shard.Cursor, lastRaised time.Time) bool
 	describe func(cur *shard.Cursor) (name string, limit, used uint64, overflow string)
 }
 
@@ -87,15 +88,12 @@ func New(cfg Config) *Alarms {
 	// The size alarm clears at the low mark of both limits, provided that the subscription is not suspended.
 	a.size = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
-		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
-			if capacity.AboveLowMark(limits, backlog) {
-				return false
-			}
-			cur, _ := cfg.Machine.Cursor(sub)
-			return cur.SuspendCause == 0
+		cleared: func(cur *shard.Cursor, _ time.Time) bool {
+			counted, _ := cfg.Counted(cur)
+			return cur.SuspendCause == 0 && !capacity.AboveLowMark(cur.SizeLimits(), counted)
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
-			name, limit, used := nearestLimit(cur)
+			name, limit, used := a.nearestLimit(cur)
 			return name, limit, used, cur.Limits.Overflow.String()
 		},
 	}
@@ -103,8 +101,8 @@ func New(cfg Config) *Alarms {
 	// little traffic, every message may be dropped although the next one is still young.
 	a.age = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
-		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
-			return limits.MaxAge() == 0 || cfg.Now().Sub(lastRaised) >= max(limits.MaxAge()/10, minAgeQuiet)
+		cleared: func(cur *shard.Cursor, lastRaised time.Time) bool {
+			return cur.Limits.MaxAge() == 0 || cfg.Now().Sub(lastRaised) >= max(cur.Limits.MaxAge()/10, minAgeQuiet)
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
 			return model.CauseMaxAge.String(), uint64(cur.Limits.MaxAge() / time.Second), 0, ""
@@ -138,6 +136,16 @@ func (la *limitAlarm) raise(sub uint64, now time.Time) {
 func (a *Alarms) LimitReached(sub uint64) {
 	if !a.cfg.Machine.Retains(sub) {
 		a.size.raise(sub, a.cfg.Now())
+	}
+}
+
+// RaiseIfFull calls LimitReached if a subscription of t is suspended or has no room for another message.
+func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Topic) {
+	counted, isExact := a.cfg.Counted(cur)
+	over := capacity.Excess(cur.SizeLimits(), counted.Add(capacity.AverageMessage(t)))
+	isFull := over.Bytes > 0 || (over.Messages > 0 && isExact)
+	if isFull || cur.SuspendCause != 0 {
+		a.LimitReached(cur.Sub)
 	}
 }
 
@@ -191,7 +199,9 @@ func (a *Alarms) Tick() {
 				budget--
 			}
 			for _, sub := range capacity.FullSubscriptions(a.cfg.Machine, &t) {
-				a.LimitReached(sub)
+				if cur, ok := a.cfg.Machine.Cursor(sub); ok {
+					a.RaiseIfFull(&cur, &t)
+				}
 			}
 		}
 	}
@@ -235,14 +245,13 @@ func (a *Alarms) reportRaised(la *limitAlarm, budget int) int {
 // reportCleared is like reportRaised for the alarms that have cleared.
 func (a *Alarms) reportCleared(la *limitAlarm, budget int) int {
 	for sub, state := range la.raised {
-		backlog, limits, exists := a.cfg.Machine.Usage(sub)
+		cur, exists := a.cfg.Machine.Cursor(sub)
 		// An alarm stays raised while its cause lasts, or until there is budget for its event. That of a deleted
 		// subscription needs no event, and always ends.
-		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised))) {
+		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(&cur, state.lastRaised))) {
 			continue
 		}
 		delete(la.raised, sub)
-		cur, exists := a.cfg.Machine.Cursor(sub)
 		if !exists || !state.reported {
 			// No event announced this alarm, or no subscription is left to report on.
 			continue
@@ -321,9 +330,9 @@ func Reportable(cur *shard.Cursor) bool {
 }
 
 // nearestLimit returns the size limit of which a backlog uses the larger fraction.
-func nearestLimit(cur *shard.Cursor) (name string, limit, used uint64) {
+func (a *Alarms) nearestLimit(cur *shard.Cursor) (name string, limit, used uint64) {
 	l := cur.SizeLimits()
-	backlog := cur.Backlog
+	backlog, _ := a.cfg.Counted(cur)
 	messagesAreNearer := l.MaxMessages > 0 &&
 		(l.MaxBytes == 0 || float64(backlog.Messages)/float64(l.MaxMessages) >= float64(backlog.Bytes)/float64(l.MaxBytes))
 	if messagesAreNearer {

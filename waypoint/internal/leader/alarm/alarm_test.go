@@ -10,13 +10,14 @@ import (
 
 func TestEventNamesTheLimitThatIsNearer(t *testing.T) {
 	backlog := shard.Totals{Messages: 5, Bytes: 900}
+	a := &Alarms{cfg: Config{Counted: func(*shard.Cursor) (shard.Totals, bool) { return backlog, true }}}
 	for limits, want := range map[model.Limits]string{
 		{MaxMessages: 10}:                 "max-messages 5/10",
 		{MaxBytes: 1000}:                  "max-bytes 900/1000",
 		{MaxMessages: 10, MaxBytes: 1000}: "max-bytes 900/1000",
 		{MaxMessages: 5, MaxBytes: 1000}:  "max-messages 5/5",
 	} {
-		name, limit, used := nearestLimit(&shard.Cursor{Limits: limits, Backlog: backlog})
+		name, limit, used := a.nearestLimit(&shard.Cursor{Limits: limits})
 		if got := fmt.Sprintf("%s %d/%d", name, used, limit); got != want {
 			t.Errorf("%+v: got %s, want %s", limits, got, want)
 		}

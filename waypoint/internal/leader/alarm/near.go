@@ -26,7 +26,7 @@ func (a *Alarms) warnNearLimit(t *shard.Topic) bool {
 	}
 	cur, ok := a.cfg.Machine.Cursor(sub)
 	dropsWork := ok && cur.Limits.Overflow == model.OverflowDropOldest
-	if !dropsWork || !Reportable(&cur) || fill(&cur) < nearLimitFill {
+	if !dropsWork || !Reportable(&cur) || a.fill(&cur) < nearLimitFill {
 		return false
 	}
 	a.nearLimit[sub] = struct{}{}
@@ -41,15 +41,15 @@ func (a *Alarms) warnNearLimit(t *shard.Topic) bool {
 // forgetDrainedQueues lets the queues that are no longer near their limits warn again.
 func (a *Alarms) forgetDrainedQueues() {
 	for sub := range a.nearLimit {
-		if cur, ok := a.cfg.Machine.Cursor(sub); !ok || fill(&cur) <= rearmFill {
+		if cur, ok := a.cfg.Machine.Cursor(sub); !ok || a.fill(&cur) <= rearmFill {
 			delete(a.nearLimit, sub)
 		}
 	}
 }
 
 // fill returns the fraction of its nearest size limit that a backlog uses, or 0 if it has none.
-func fill(cur *shard.Cursor) float64 {
-	_, limit, used := nearestLimit(cur)
+func (a *Alarms) fill(cur *shard.Cursor) float64 {
+	_, limit, used := a.nearestLimit(cur)
 	if limit == 0 {
 		return 0
 	}

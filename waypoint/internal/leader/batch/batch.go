@@ -33,6 +33,7 @@ type Batch struct {
 // Change is what a batch removes from one subscription's backlog.
 type Change struct {
 	Settled  shard.Totals  // acknowledged, rejected or dropped
+	Outcomes uint64        // how many messages of Settled leave by a consumer's outcome
 	Dropped  []shard.Range // dropped without an outcome
 	unsorted bool          // Dropped may be out of order
 	Evicts   bool          // Dropped includes messages that dispatch has not withheld

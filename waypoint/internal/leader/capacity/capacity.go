@@ -3,6 +3,8 @@
 package capacity
 
 import (
+	"cmp"
+
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -10,17 +12,8 @@ import (
 // defaultMaxInFlight applies if a subscription sets no max-in-flight.
 const defaultMaxInFlight = 1000
 
-// MaxInFlight returns how many deliveries of one consumer may be unsettled. By default it is at most half of
-// max-messages, so that with one consumer the limit always finds messages to drop that are not in flight.
-func MaxInFlight(l model.Limits) int {
-	switch {
-	case l.MaxInFlight > 0:
-		return int(l.MaxInFlight)
-	case l.MaxMessages > 0:
-		return int(min(defaultMaxInFlight, max(1, l.MaxMessages/2)))
-	}
-	return defaultMaxInFlight
-}
+// MaxInFlight returns how many deliveries of one consumer may be unsettled.
+func MaxInFlight(l model.Limits) int { return int(cmp.Or(l.MaxInFlight, defaultMaxInFlight)) }
 
 // LowMark returns 90% of limit. A backlog that has reached a limit counts as full until it has fallen to the low mark.
 func LowMark(limit uint64) uint64 { return limit/10*9 + limit%10*9/10 }
@@ -58,8 +51,12 @@ func AwaitsResume(cur *shard.Cursor) bool {
 	return cur.SuspendCause == model.CauseSuspended || byDiskLimit
 }
 
-// FullSubscriptions returns the subscriptions of a topic whose limits leave no capacity for a message of average size.
+// AverageMessage returns the average size of a topic's messages. A backlog is full if it has no room for that.
+func AverageMessage(t *shard.Topic) shard.Totals {
+	return shard.Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
+}
+
+// FullSubscriptions returns the subscriptions of a topic that are full if all of their messages count.
 func FullSubscriptions(m *shard.Machine, t *shard.Topic) []uint64 {
-	average := shard.Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
-	return m.Overflowing(t.ID, t.Head.Totals.Add(average))
+	return m.Overflowing(t.ID, t.Head.Totals.Add(AverageMessage(t)))
 }

@@ -29,11 +29,10 @@ func TestOnlyTheLimitsThatAreSetCanBeExceeded(t *testing.T) {
 	}
 }
 
-func TestDefaultMaxInFlightLeavesHalfOfTheBacklogToDrop(t *testing.T) {
+func TestDefaultMaxInFlightIsIndependentOfMaxMessages(t *testing.T) {
 	for limits, want := range map[model.Limits]int{
 		{}:                                 defaultMaxInFlight,
-		{MaxMessages: 1}:                   1,
-		{MaxMessages: 10}:                  5,
+		{MaxMessages: 1}:                   defaultMaxInFlight,
 		{MaxMessages: 10, MaxInFlight: 20}: 20,
 	} {
 		if got := MaxInFlight(limits); got != want {

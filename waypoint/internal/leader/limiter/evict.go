@@ -160,10 +160,10 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 		dropped = dropped.Add(x.Totals())
 		e.dropFront(cause, x)
 	}
-	if dropped.Covers(need) {
+	if dropped.Covers(need) || cause == model.CauseMaxMessages {
 		return dropped
 	}
-	// No free message is left, but the limit must hold (G6).
+	// No free message is left, and a limit on bytes also counts those in flight (G6).
 	return e.dropInFlight(e.outWhere(isSent), dropped, need)
 }
 
@@ -212,10 +212,10 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 			e.drop(cause, x)
 		}
 	}
-	if dropped.Covers(need) {
+	if dropped.Covers(need) || cause == model.CauseMaxMessages {
 		return dropped
 	}
-	// No free message is left, but the limit must hold (G6).
+	// No free message is left, and a limit on bytes also counts those in flight (G6).
 	inFlight := e.outWhere(isSent)
 	slices.Reverse(inFlight)
 	return e.dropInFlight(inFlight, dropped, need)
@@ -244,6 +244,16 @@ func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 			return
 		}
 	}
+}
+
+// spareInDoubt keeps the eviction from dropping the free messages up to inDoubt, and returns their number.
+func (e *eviction) spareInDoubt() (spared uint64) {
+	e.takeUpTo(message.Target{SeqAbove: e.inDoubt}, func(x shard.Range) bool {
+		e.free.consume(x)
+		spared += x.Totals().Messages
+		return true
+	})
+	return spared
 }
 
 // dropOlder drops the messages that were stored at or before cutoff.

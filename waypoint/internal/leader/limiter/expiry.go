@@ -16,8 +16,8 @@ const (
 	expiryPage = 64
 	// maxExpiryRanges is how many separate ranges of a backlog one check examines. Each may need a read.
 	maxExpiryRanges = 256
-	// ReattachGrace is how long a new leader waits for routers to report their deliveries before it drops expired
-	// messages that they may hold. A message that expires in flight normally stays in flight.
+	// ReattachGrace is how long a new leader waits for routers to report their deliveries before a TTL or
+	// max-messages drops what they may hold. Neither drops a message that is known to be in flight.
 	ReattachGrace = 10 * time.Second
 )
 
@@ -121,7 +121,7 @@ func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Posi
 // awaitsRouters reports whether the first free message may be with a router that has had too little time to reattach.
 func (r *Limiter) awaitsRouters(e *eviction) bool {
 	first := e.free.front()
-	return first != nil && first.From <= e.inDoubt && r.cfg.Now().Sub(r.cfg.Started) <= ReattachGrace
+	return first != nil && first.From <= e.inDoubt && r.expectsReports(e.inDoubt)
 }
 
 // dropExpired drops or moves free messages from the oldest on, up to the first one that has not expired. It returns when

@@ -1,7 +1,8 @@
 // Package limiter chooses the messages that limits, expiry and operators drop, and suspends full subscriptions.
 //
 //   - The command that stores a message also drops what the message pushes over a size limit.
-//   - A limit drops messages in flight last, with their own cause, and never drops a locked one.
+//   - max-messages counts and drops only what waits (exempt.go).
+//   - Other limits drop messages in flight last, with their own cause. No limit drops a locked message.
 //   - A search that cannot read from disk selects nothing.
 //
 // It sees dispatch only through Cursors and DeadLetters. All methods belong to the loop.
@@ -10,6 +11,7 @@ package limiter
 import (
 	"cmp"
 	"log/slog"
+	"maps"
 	"slices"
 	"sort"
 	"time"
@@ -80,7 +82,7 @@ type DeadLetters interface {
 //
 // Size limits are enforced by the batch that stores the publishes, according to the subscription's overflow:
 //
-//   - drop-oldest: the batch drops the oldest messages, those in flight last.
+//   - drop-oldest: the batch drops the oldest messages.
 //   - drop-newest and suspend: the batch suspends the cursor, whose backlog then ends at that position. Later messages
 //     count as dropped and cost nothing. drop-newest resumes at the low mark, and suspend when an operator says so.
 //   - reject: ingest refuses the publishes; see package pressure.
@@ -89,10 +91,14 @@ type DeadLetters interface {
 type Limiter struct {
 	cfg Config
 
-	recheck    []uint64          // topics whose subscriptions may exceed their limits
-	suspended  map[uint64]uint64 // the topic of each suspended subscription
-	resuming   []uint64          // subscriptions for the next batch to resume
-	nextExpiry time.Time         // the earliest time for the next expiry scan
+	recheck    []uint64            // topics whose subscriptions may exceed their limits
+	suspended  map[uint64]uint64   // the topic of each suspended subscription
+	resuming   []uint64            // subscriptions for the next batch to resume
+	mayResume  map[uint64]struct{} // see MaybeResume
+	nextExpiry time.Time           // the earliest time for the next expiry scan
+
+	exempted    map[uint64]struct{} // subscriptions that may be above max-messages by their exempt messages
+	exemptedDue bool                // the next batch checks them
 
 	proposedResumes []shard.Cursor // as they were before the batch
 }
@@ -142,7 +148,7 @@ type Near struct{ DropOldest, Suspend, Reject []shard.Cursor }
 
 // New schedules a check of all topics, because the previous leader may have left limits exceeded.
 func New(cfg Config) *Limiter {
-	r := &Limiter{cfg: cfg, suspended: map[uint64]uint64{}}
+	r := &Limiter{cfg: cfg, suspended: map[uint64]uint64{}, mayResume: map[uint64]struct{}{}, exempted: map[uint64]struct{}{}}
 	for _, topic := range cfg.Machine.Topics() {
 		r.recheck = append(r.recheck, topic.ID)
 	}
@@ -165,7 +171,9 @@ func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
 func (r *Limiter) CursorDeleted(sub uint64) { delete(r.suspended, sub) }
 
 // Tick has the topics of suspended subscriptions trimmed. Their new messages become unneeded without any outcome.
+// It also schedules a check of the exemptions.
 func (r *Limiter) Tick() {
+	r.exemptedDue = true
 	for _, topic := range r.suspended {
 		r.cfg.Trimmer.Watch(topic)
 	}
@@ -202,7 +210,8 @@ func (r *Limiter) Enforce(b *batch.Batch, a *TopicAppend, near *Near) {
 	// Suspensions come first, because dropTargeted must know where each backlog will end. Evictions come last, so that
 	// they do not count the messages for other subscriptions.
 	for i := range near.Suspend {
-		suspendIfFull(b, a, &near.Suspend[i])
+		cur := &near.Suspend[i]
+		suspendIfFull(b, a, cur, r.grantExemption(b, cur))
 	}
 	if len(a.Targeted) > 0 {
 		r.dropTargeted(b, a)
@@ -216,12 +225,13 @@ func (r *Limiter) Enforce(b *batch.Batch, a *TopicAppend, near *Near) {
 }
 
 // suspendIfFull suspends a cursor before the first appended message that exceeds its limits, if there is one.
-func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor) {
+func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor, exempt uint64) {
 	before := b.Remaining(cur.Sub, cur.Backlog)
 	l := cur.SizeLimits()
 	backlogWith := func(i int) shard.Totals {
 		m := &a.Messages[i]
-		return before.Add(m.After.Sub(a.Head.Totals)).Sub(a.ForOthers(cur.Sub, m.Seq))
+		backlog := before.Add(m.After.Sub(a.Head.Totals)).Sub(a.ForOthers(cur.Sub, m.Seq))
+		return withoutExempt(backlog, exempt)
 	}
 	// The backlog grows with each message, so a binary search finds how many of them fit.
 	fit := sort.Search(len(a.Messages), func(i int) bool { return capacity.Excess(l, backlogWith(i)) != shard.Totals{} })
@@ -283,32 +293,55 @@ func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
 // if the batch appends messages.
 func (r *Limiter) shrink(
 	b *batch.Batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message.Message,
-) []shard.Drop {
-	need := capacity.Excess(cur.SizeLimits(), backlog)
-	if need == (shard.Totals{}) {
-		return nil
-	}
-	e := r.newEviction(b, cur, end, appended)
-	drop := e.dropOldest
+) (drops []shard.Drop) {
+	need := capacity.Excess(cur.SizeLimits(), withoutExempt(backlog, r.grantExemption(b, cur)))
+	drop := (*eviction).dropOldest
 	if capacity.SuspendsAtLimit(cur.Limits) {
-		// A publish would have suspended it in time, so its limits were lowered. These modes keep the oldest messages.
-		drop = e.dropNewest
+		// A publish would have suspended it in time, so its limits were lowered or an exemption has ended. These modes keep
+		// the oldest messages.
+		drop = (*eviction).dropNewest
 	}
 	// Each limit gets its own pass, so that each drop has its true cause. The first pass also frees bytes.
 	if need.Messages > 0 {
-		dropped := drop(model.CauseMaxMessages, shard.Totals{Messages: need.Messages})
+		e := r.newEviction(b, cur, end, appended)
+		if r.expectsReports(e.inDoubt) {
+			e.spareInDoubt()
+		}
+		dropped := drop(e, model.CauseMaxMessages, shard.Totals{Messages: need.Messages})
 		need.Bytes -= min(need.Bytes, dropped.Bytes)
+		drops = e.drops
 	}
 	if need.Bytes > 0 {
-		drop(cur.BytesCause(), shard.Totals{Bytes: need.Bytes})
+		e := r.newEviction(b, cur, end, appended)
+		drop(e, cur.BytesCause(), shard.Totals{Bytes: need.Bytes})
+		drops = append(drops, e.drops...)
 	}
-	return e.drops
+	return drops
 }
 
-// CollectDrops adds the drops that no publish causes: for changed limits, and for age and expiry.
+// CollectDrops adds the drops that no publish causes: for ended exemptions, for changed limits, and for age and expiry.
 func (r *Limiter) CollectDrops(b *batch.Batch) {
+	r.recheckExempted(b)
 	r.recheckTopics(b)
 	r.collectExpired(b)
+}
+
+// recheckExempted brings the backlogs with an exemption down to their limits, once per tick.
+func (r *Limiter) recheckExempted(b *batch.Batch) {
+	if !r.exemptedDue {
+		return
+	}
+	r.exemptedDue = false
+	for _, sub := range slices.Sorted(maps.Keys(r.exempted)) {
+		delete(r.exempted, sub) // shrink adds it again if it still has an exemption
+		cur, head, ok := r.cursorAndHead(sub)
+		if !ok || cur.Limits.Overflow == model.OverflowReject {
+			continue
+		}
+		if capacity.Excess(cur.Limits, cur.Backlog).Messages > 0 {
+			b.Cmd.Drop = append(b.Cmd.Drop, r.shrink(b, &cur, b.Remaining(sub, cur.Backlog), head, nil)...)
+		}
+	}
 }
 
 // recheckTopics checks the scheduled topics. It visits each subscription at most once, however many have changed.
@@ -340,7 +373,7 @@ func (r *Limiter) recheckTopic(b *batch.Batch, id uint64, suspended []uint64) {
 		if !ok {
 			continue
 		}
-		r.cfg.Alarms.LimitReached(sub)
+		r.cfg.Alarms.RaiseIfFull(&cur, &topic)
 		if cur.Limits.Overflow == model.OverflowReject {
 			r.cfg.Backpressure.LimitReached(sub) // it never drops what it has accepted
 			continue
@@ -352,26 +385,32 @@ func (r *Limiter) recheckTopic(b *batch.Batch, id uint64, suspended []uint64) {
 // Resume schedules suspended subscriptions to resume, at an operator's request.
 func (r *Limiter) Resume(subs []uint64) { r.resuming = append(r.resuming, subs...) }
 
-// MaybeResume schedules a suspended subscription to resume if it has fallen to the low mark or its overflow has changed.
+// MaybeResume has the next batch check whether a suspended subscription can resume. Only between two commands do the state
+// machine and dispatch agree on what is in flight.
 func (r *Limiter) MaybeResume(sub uint64) {
-	if _, suspended := r.suspended[sub]; !suspended {
-		return
+	if _, suspended := r.suspended[sub]; suspended {
+		r.mayResume[sub] = struct{}{}
 	}
-	cur, ok := r.cfg.Machine.Cursor(sub)
-	switch l := cur.SizeLimits(); {
-	case !ok:
-		delete(r.suspended, sub)
-	case l.Overflow == model.OverflowSuspend:
-		// Only an operator resumes it.
-	case l.Overflow == model.OverflowDropNewest && capacity.AboveLowMark(l, cur.Backlog):
+}
+
+// canResume reports whether a suspended subscription has fallen to the low mark, or its overflow has changed.
+func (r *Limiter) canResume(cur *shard.Cursor) bool {
+	if cur.Limits.Overflow == model.OverflowDropNewest {
 		// If it resumed just below the limit, the next few messages would suspend it again.
-	case !slices.Contains(r.resuming, sub):
-		r.resuming = append(r.resuming, sub)
+		counted, _ := r.Counted(cur)
+		return !capacity.AboveLowMark(cur.SizeLimits(), counted)
 	}
+	return cur.Limits.Overflow != model.OverflowSuspend // only an operator resumes that
 }
 
 // CollectResumes adds the scheduled resumptions to the batch.
 func (r *Limiter) CollectResumes(b *batch.Batch) {
+	for sub := range r.mayResume {
+		if cur, ok := r.cfg.Machine.Cursor(sub); ok && r.canResume(&cur) {
+			r.resuming = append(r.resuming, sub)
+		}
+	}
+	clear(r.mayResume)
 	for _, sub := range r.resuming {
 		cur, head, ok := r.cursorAndHead(sub)
 		if !ok || !b.Suspended(&cur) {
@@ -472,7 +511,7 @@ func (r *Limiter) FindMessage(b *batch.Batch, cur *shard.Cursor, seq uint64) (me
 	return r.newEviction(b, cur, cur.End, nil).findForOperator(seq)
 }
 
-// DryRun returns what a subscription would drop at once if it had the given limits. It changes nothing.
+// DryRun returns what a subscription would drop at once if it had the given limits. It changes no backlog.
 func (r *Limiter) DryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
 	cur, head, ok := r.cursorAndHead(sub)
 	if !ok {
