@@ -38,8 +38,8 @@ type DropGroup struct {
 	Cause   string     `json:"cause,omitempty" doc:"Why the messages were dropped."`
 	First   *time.Time `json:"first,omitempty" doc:"Time of the first drop."`
 	Last    *time.Time `json:"last,omitempty" doc:"Time of the last drop."`
-	From    uint64     `json:"from" doc:"The lowest position."`
-	Through uint64     `json:"through" doc:"The highest position. Messages in between may have been acknowledged."`
+	From    uint64     `json:"from" doc:"Lower bound of their positions."`
+	Through uint64     `json:"through" doc:"Upper bound. The range can include other messages of the shard."`
 	Amount
 	Kept        Amount `json:"kept" doc:"The part that can be recovered."`
 	Redelivered uint64 `json:"redelivered" doc:"Number of messages that were redelivered."`

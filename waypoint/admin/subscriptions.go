@@ -67,8 +67,8 @@ type Subscription struct {
 
 	Kept           Amount `json:"kept" doc:"The dropped messages that can be recovered."`
 	Redelivered    uint64 `json:"redelivered" doc:"Dropped messages ever redelivered."`
-	DroppedFrom    uint64 `json:"droppedFrom,omitempty" doc:"The lowest position in the drop log."`
-	DroppedThrough uint64 `json:"droppedThrough,omitempty" doc:"The highest position in the drop log."`
+	DroppedFrom    uint64 `json:"droppedFrom,omitempty" doc:"Lower bound of the positions in the drop log."`
+	DroppedThrough uint64 `json:"droppedThrough,omitempty" doc:"Upper bound of the positions in the drop log."`
 
 	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"Why no messages flow, most important first."`
 	Overflowing    *OverflowState  `json:"overflowing,omitempty" doc:"Present while a limit keeps new messages out."`

@@ -1437,7 +1437,7 @@ components:
           description: The log has only these sums left, and no longer knows the single messages.
           type: boolean
         from:
-          description: The lowest position.
+          description: Lower bound of their positions.
           format: int64
           minimum: 0
           type: integer
@@ -1464,7 +1464,7 @@ components:
           minimum: 0
           type: integer
         through:
-          description: The highest position. Messages in between may have been acknowledged.
+          description: Upper bound. The range can include other messages of the shard.
           format: int64
           minimum: 0
           type: integer
@@ -3890,12 +3890,12 @@ components:
           minimum: 0
           type: integer
         droppedFrom:
-          description: The lowest position in the drop log.
+          description: Lower bound of the positions in the drop log.
           format: int64
           minimum: 0
           type: integer
         droppedThrough:
-          description: The highest position in the drop log.
+          description: Upper bound of the positions in the drop log.
           format: int64
           minimum: 0
           type: integer

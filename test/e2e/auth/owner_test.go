@@ -48,6 +48,8 @@ func TestG13ApplicationSeesOnlyItsOwnSubscriptions(t *testing.T) {
 		return []error{
 			errorOf(api.Subscription(ctx, ref)), errorOf(api.Diagnose(ctx, ref)), errorOf(api.BacklogHistory(ctx, ref)),
 			errorOf(api.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref})), errorOf(api.Export(ctx, admin.ExportRequest{SubscriptionRef: ref})),
+			errorOf(api.Drops(ctx, admin.DropsRequest{SubscriptionRef: ref})),
+			errorOf(api.Redeliver(ctx, admin.RedeliverRequest{SubscriptionRef: ref})),
 		}
 	}
 	for _, name := range []string{topic, queue} {

@@ -58,8 +58,8 @@ func TestForwardingBacklogIsNotReplacedSilently(t *testing.T) {
 	p.uplink.Disconnect()
 	p.site.run("broker forward up up.# --to hub")
 	for _, s := range []admin.Subscription{p.hub.subscription("tele"), p.site.subscription("up")} {
-		if s.Name == "" || model.Bound(s.Limits.ExpiresAfterMS) != 0 {
-			t.Errorf("the backlog %q is missing or expires: %+v", s.Name, s.Limits)
+		if s.Name == "" || model.Bound(s.Limits.ExpiresAfterMS) != 0 || s.Limits.KeepsDropped() {
+			t.Errorf("the backlog %q is missing, expires or keeps drops: %+v", s.Name, s.Limits)
 		}
 	}
 	p.hub.run("subscription rm tele --yes")
@@ -109,6 +109,7 @@ func TestHarmfulChangesToForwardingAreRefused(t *testing.T) {
 	site.refused("apply -f "+site.manifestFile(rule+"address: cmd.*, broker-subscription: other}]"), "keeps filling")
 	site.refused("apply -f "+site.manifestFile(rule+"address: cmd.#, max-messages: 1}]"), "lowers the limits")
 	site.refused("apply --prune -f "+site.manifestFile("broker-rules: []"), "keeps filling")
+	site.refused("broker forward x x --to hub --keep-dropped 1h", "keeps no dropped messages")
 	site.refused("broker forward x x --to hub --expires-after 1h", "during an outage")
 	site.refused("broker forward x x --from hub --expires-after 1h", "during an outage")
 	site.refused("broker forward x $events.# --to hub", "reserved")

@@ -139,7 +139,7 @@ func testSharedVolatile(t *testing.T, s *actor.Scenario, n *cluster.Node) {
 	}
 	name := container + "/feed|volatile"
 	first.detach(true, nil)
-	if got := s.MustShow(member, name); !got.NonDurable || got.Consumers != 1 || got.Messages != 1 {
+	if got := s.MustShow(member, name); !got.NonDurable || got.Limits.KeepsDropped() || got.Consumers != 1 || got.Messages != 1 {
 		t.Errorf("unexpected subscription %+v", got)
 	}
 	second.detach(true, nil)

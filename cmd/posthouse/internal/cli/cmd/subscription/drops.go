@@ -3,7 +3,6 @@ package subscription
 import (
 	"fmt"
 	"io"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -16,18 +15,21 @@ import (
 
 // addDropFilter declares the flags that select drops. The node checks their values.
 func addDropFilter(cmd *cobra.Command, filter *admin.DropFilter) {
-	timeFlag := func(name, usage string, to *string) {
-		cmd.Flags().Func(name, usage, func(text string) error {
-			*to = backlog.FromLocalTime(text)
-			return nil
-		})
-	}
-	timeFlag("since", "only drops from this `TIME` on: 2030-01-31 08:00, RFC 3339, or a duration ago (2h)", &filter.Since)
-	timeFlag("until", "only drops up to this `TIME`", &filter.Until)
-	cmd.Flags().Func("cause", "only drops with these `CAUSES`, such as max-messages,rejected", func(text string) error {
-		filter.Cause = strings.TrimPrefix(filter.Cause+","+text, ",")
-		return nil
-	})
+	flags := cmd.Flags()
+	flags.Var((*timeFlag)(&filter.Since), "since", "only drops from this time on: 2030-01-31 08:00, RFC 3339, or a duration ago (2h)")
+	flags.Var((*timeFlag)(&filter.Until), "until", "only drops up to this time")
+	flags.StringVar(&filter.Cause, "cause", "", "only drops with these `CAUSES`, such as max-messages,rejected")
+}
+
+// timeFlag is a pflag.Value for a time of admin.DropFilter. It also accepts a local time.
+type timeFlag string
+
+func (f *timeFlag) Type() string   { return "TIME" }
+func (f *timeFlag) String() string { return string(*f) }
+
+func (f *timeFlag) Set(text string) error {
+	*f = timeFlag(backlog.FromLocalTime(text))
+	return nil
 }
 
 const droppedUsage = "read the dropped messages that are kept, instead of the backlog"
@@ -50,14 +52,15 @@ Drops are recorded in runs, and a run that overlaps --since and --until is selec
 			if err != nil {
 				return err
 			}
-			return output.Print(env.Out, drops, func(w io.Writer, d admin.Drops) { printDrops(w, d, human.Escape(args[0])) })
+			return output.Print(env.Out, drops, func(w io.Writer, d admin.Drops) { printDrops(w, d, req) })
 		},
 	}
 	addDropFilter(cmd, &req.DropFilter)
 	return cmd
 }
 
-func printDrops(w io.Writer, d admin.Drops, name string) {
+func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
+	name := human.Escape(req.Name)
 	if d.Total.Messages == 0 {
 		fmt.Fprintf(w, "no drops found in %s\n", name)
 		return
@@ -82,6 +85,9 @@ func printDrops(w io.Writer, d admin.Drops, name string) {
 	if d.Total.Kept.Messages > 0 {
 		fmt.Fprintf(w, "read them with `posthouse subscription peek %s --dropped`\n", name)
 		fmt.Fprintf(w, "get them back with `posthouse subscription redeliver %s`\n", name)
+		if req.DropFilter != (admin.DropFilter{}) {
+			fmt.Fprintln(w, "add the same filters, or these commands apply to all drops")
+		}
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -31,6 +32,9 @@ half of its limits, which leaves room for new messages.`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.SubscriptionRef = sel.ref(args[0])
+			if cmd.Flags().Changed("selector") && req.Selector == "" {
+				return exit.Usagef("--selector: the value is empty; give one, or omit the flag")
+			}
 			if seq != 0 {
 				req.From, req.Through = seq, seq
 			}
