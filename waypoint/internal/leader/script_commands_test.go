@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/amqp"
@@ -20,6 +21,9 @@ type script struct {
 	ts      *testShard
 	variant string
 	mover   *fakeMover
+
+	allowance atomic.Pointer[DropAllowance]
+	quota     atomic.Uint64 // 0 for none
 
 	subs      map[string]uint64
 	routers   []*fakeClient // their latest sessions, in the order in which they first connected
@@ -111,6 +115,8 @@ func (s *script) run(c *command) {
 		s.settle(c, outcome)
 	} else if run, ok := scriptCommands[c.name]; ok {
 		run(s, c)
+	} else if run, ok := dropCommands[c.name]; ok {
+		run(s, c)
 	} else {
 		c.check(errors.New("unknown command"))
 	}
@@ -163,7 +169,7 @@ func (s *script) router(name string) *fakeClient {
 
 func (s *script) subscribe(c *command) {
 	s.ts.subs++
-	start := &pb.StartCursor{Sub: s.ts.subs, Name: c.text("sub", ""), Address: c.text("address", "news"), Owner: "me"}
+	start := &pb.StartCursor{Sub: s.ts.subs, Name: c.text("sub", ""), Address: c.text("address", "news"), Owner: c.text("owner", "me")}
 	start.Limits = c.limits().Encode()
 	if c.flag("shared") || s.variant == "shared" {
 		start.Shared = true

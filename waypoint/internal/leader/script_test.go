@@ -29,7 +29,7 @@ import (
 //
 // Meta and operators, where sub defaults to the first subscription and LIMIT is as in a policy file:
 //
-//	subscribe sub=NAME [address=news] [shared] [LIMIT=VALUE...]
+//	subscribe sub=NAME [address=news] [owner=me] [shared] [LIMIT=VALUE...]
 //	set-limits [sub=NAME] [LIMIT=VALUE...]      replaces all limits
 //	unsubscribe [sub=NAME]
 //	dead-letter-address [name=ADDRESS] [fails=ERROR]
@@ -58,6 +58,8 @@ import (
 //	stats [sub=NAME] FIELD...  see script.stats
 //	commands                  how many were applied since the last such query
 //
+// script_drops_test.go has the commands for dropped messages.
+//
 // -rewrite updates the output. Read the difference: it is the test.
 
 // TestScripts runs the scripts that belong to no guarantee. The name of any other starts with its guarantee, as in g04_.
@@ -68,10 +70,11 @@ func TestG04Scripts(t *testing.T) { runScripts(t, "g04_") }
 func TestG06Scripts(t *testing.T) { runScripts(t, "g06_") }
 func TestG14Scripts(t *testing.T) { runScripts(t, "g14_") }
 func TestG16Scripts(t *testing.T) { runScripts(t, "g16_") }
+func TestG17Scripts(t *testing.T) { runScripts(t, "g17_") }
 
 var (
 	// guaranteePrefix has only the guarantees with a test above, so that TestScripts runs the scripts of any other.
-	guaranteePrefix = regexp.MustCompile(`^g(03|04|06|14|16)_`)
+	guaranteePrefix = regexp.MustCompile(`^g(03|04|06|14|16|17)_`)
 	variantsLine    = regexp.MustCompile(`(?m)^variants (.*)$`)
 )
 
@@ -112,6 +115,8 @@ func runScript(t *testing.T, path, variant string) {
 	s := &script{variant: variant, mover: new(fakeMover), subs: map[string]uint64{}, consumers: map[string]*scriptConsumer{}}
 	configure := func(c *Config) {
 		c.Mover = s.mover
+		c.DropAllowance = s.allowance.Load
+		c.DropQuota = func(string) uint64 { return cmp.Or(s.quota.Load(), model.Unlimited) }
 		if variant == "uncached" {
 			c.CacheBytes = 1
 		}

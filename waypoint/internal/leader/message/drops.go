@@ -47,7 +47,7 @@ func (d *Drops) Keeps(run *shard.DropRun) bool {
 
 // IsReadable reports whether a message of a kept run is for this subscription, and within its TTL and max-age.
 func (d *Drops) IsReadable(m *shard.Message) bool {
-	deadline := m.Expiry.Deadline(m.Time, d.timeline)
+	deadline := m.Expiry.Deadline(m.Time, d.timeline.Presumed()) // as for a delivery, unconfirmed downtime counts
 	hasExpired := deadline != 0 && deadline <= d.now
 	maxAge := d.cur.Limits.MaxAge().Milliseconds()
 	isOverAge := maxAge > 0 && d.timeline.Age(m.Time, d.now) >= maxAge
