@@ -344,6 +344,30 @@ var mutants = []mutant{
 		assertion: scriptDiffers("g16_late_acceptance_counts"),
 	},
 	{
+		name: "kept-messages-are-trimmed", guarantee: "G17",
+		edits: []edit{{"waypoint/internal/shard/sweep.go", `r, lookups = t.beforeKept(r)`, `lookups = 0`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG17Scripts",
+		assertion: scriptDiffers("g17_redeliver"),
+	},
+	{
+		name: "redelivery-ignores-limits", guarantee: "G17",
+		edits: []edit{{"waypoint/internal/leader/kept/redeliver.go", `filled := backlog.Add(size)`, `filled := size`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG17Scripts",
+		assertion: scriptDiffers("g17_redeliver"),
+	},
+	{
+		name: "replay-delivers-copies-of-others", guarantee: "G17",
+		edits: []edit{{"waypoint/internal/dispatch/step.go", `case e.ForOther, `, `case `}},
+		pkg:   "./waypoint/internal/leader", test: "TestG17Scripts",
+		assertion: scriptDiffers("g17_seek"),
+	},
+	{
+		name: "expired-drops-are-readable", guarantee: "G17",
+		edits: []edit{{"waypoint/internal/leader/message/drops.go", `deadline != 0 && deadline <= d.now`, `deadline < 0`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG17Scripts",
+		assertion: scriptDiffers("g17_time_limits"),
+	},
+	{
 		name: "unknown-commit-as-rollback", guarantee: "G1",
 		edits: []edit{{"router/internal/txn/commit.go", `	case store.Rejected:
 		k.failLocked(t, ref, result.Err)`, `	case store.Rejected, store.Unknown:

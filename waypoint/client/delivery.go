@@ -26,6 +26,8 @@ type Delivery struct {
 	Address string
 	// Sequence rises with each stored message of the address, but not by one. It is 0 for a direct message.
 	Sequence uint64
+	// CopyOf is the Sequence of the original, if this message was dropped and has been recovered. Otherwise it is 0.
+	CopyOf uint64
 	// Time is when the cluster stored the message. It is zero for a direct message.
 	Time time.Time
 	// Redelivered is set if a consumer may have seen this stored message before.
@@ -69,6 +71,7 @@ type DeadLetter struct {
 const (
 	annotationAddress    = "x-opt-posthouse-address"
 	annotationSequence   = "x-opt-posthouse-sequence"
+	annotationCopyOf     = "x-opt-posthouse-copy-of"
 	annotationTime       = "x-opt-posthouse-time"
 	annotationGap        = "x-opt-posthouse-gap"
 	annotationDeadLetter = "x-opt-posthouse-dead-letter"
@@ -95,6 +98,7 @@ func newDelivery(c *Client, l *link, disguised *goamqp.Message, address string) 
 		d.Address = published
 	}
 	d.Sequence = unsigned(annotations[annotationSequence])
+	d.CopyOf = unsigned(annotations[annotationCopyOf])
 	d.Time, _ = annotations[annotationTime].(time.Time)
 	// The header of a direct message is the publisher's, and says nothing about deliveries.
 	if header := d.Raw.Header; header != nil && d.isStored() {

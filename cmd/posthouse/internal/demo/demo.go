@@ -45,7 +45,7 @@ func New() *cobra.Command {
 		Long: `Start three nodes as child processes on 127.0.0.1 and publish to a durable subscription whose subscriber is
 disconnected. Half-way through, kill -9 the leader of its shard. The publisher at that node moves to another and resends.
 Then subscribe at another node and verify that every accepted message arrives exactly once and in order.
-Finally, show a backlog limit at work.
+Finally, show a backlog limit at work, and recover the messages that it has dropped.
 
 The demo cleans up after itself. It exits with 0 if nothing was lost or duplicated.
 
@@ -89,7 +89,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 			d.cluster.stop()
 		}
 	}()
-	steps := []func(context.Context) error{d.start, d.subscribe, d.publish, d.replay, d.showLimit, d.report}
+	steps := []func(context.Context) error{d.start, d.subscribe, d.publish, d.replay, d.showLimit, d.redeliver, d.report}
 	if d.keepRunning {
 		steps = append(steps, d.keep)
 	}

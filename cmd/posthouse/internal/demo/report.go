@@ -24,6 +24,11 @@ func (d *demo) report(context.Context) error {
 	row(limited+" received", d.limitedResult.received, fmt.Sprintf("its limit is %d", limitedMaxMessages))
 	row(limited+" dropped", d.limitedResult.dropped,
 		fmt.Sprintf("as reported to it: %d + %d = %d stored", d.limitedResult.received, d.limitedResult.dropped, stored))
+	recoveryNote := "all that were dropped"
+	if d.limitedResult.redelivered < d.limitedResult.dropped {
+		recoveryNote = "the others exceeded keep-dropped-bytes, or the disk space for dropped messages"
+	}
+	row(limited+" recovered", d.limitedResult.recovered, recoveryNote)
 	row("time", time.Since(d.started).Round(100*time.Millisecond), "")
 	if err := w.Flush(); err != nil {
 		return err
@@ -34,6 +39,9 @@ func (d *demo) report(context.Context) error {
 	}
 	if d.limitedResult.received > limitedMaxMessages || d.limitedResult.received+int(d.limitedResult.dropped) != stored {
 		return fmt.Errorf("the received and dropped messages of %s do not match its limit and the %d stored messages", limited, stored)
+	}
+	if r := d.limitedResult; r.recovered != r.redelivered {
+		return fmt.Errorf("%s has received %d of the %d messages that were redelivered", limited, r.recovered, r.redelivered)
 	}
 	d.printf("Nothing lost, nothing duplicated, everything in order.")
 	return nil

@@ -104,6 +104,9 @@ func drain(ctx context.Context, n *child, name string, complete func() bool, eac
 type limitedResult struct {
 	received int
 	dropped  uint64
+
+	redelivered uint64 // the dropped messages that the cluster has copied
+	recovered   uint64 // the distinct copies that have arrived
 }
 
 // showLimit drains the subscription with the small limit.

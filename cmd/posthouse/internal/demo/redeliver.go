@@ -1,0 +1,43 @@
+package demo
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/client"
+)
+
+// redeliver passes the dropped messages of the limited subscription through its limit, while its subscriber runs.
+func (d *demo) redeliver(ctx context.Context) error {
+	d.printf("Getting the dropped messages back, as `posthouse subscription redeliver %s --follow` does", limited)
+	n := d.otherNode()
+	start := time.Now()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var result atomic.Pointer[admin.Redelivery] // nil while it runs
+	ended := make(chan error, 1)
+	go func() {
+		req := admin.RedeliverRequest{SubscriptionRef: admin.SubscriptionRef{Name: limited}, LeaveRoom: true}
+		r, err := n.client().RedeliverAll(ctx, req, nil)
+		result.Store(&r)
+		ended <- err
+	}()
+	recovered := map[string]bool{}
+	complete := func() bool {
+		r := result.Load()
+		return r != nil && uint64(len(recovered)) >= r.Redelivered
+	}
+	drainErr := drain(ctx, n, limited, complete, func(m *client.Delivery) { recovered[m.ID] = true })
+	cancel() // without its subscriber, the redelivery would wait forever
+	if err := errors.Join(drainErr, <-ended); err != nil {
+		return err
+	}
+	d.limitedResult.redelivered = result.Load().Redelivered
+	d.limitedResult.recovered = uint64(len(recovered))
+	d.printf("  %d messages, through the same limit, in %s", len(recovered), since(start.Add(idleTime)))
+	return nil
+}
