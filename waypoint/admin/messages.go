@@ -33,7 +33,8 @@ type PeekRequest struct {
 	At    uint64 `json:"-" query:"at" doc:"Position to start at. Default: the oldest message."`
 	Count uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default: 10. A page holds at most 100."`
 
-	Selector string `json:"-" query:"selector" doc:"Return only the messages that match this JMS selector."`
+	Selector  string `json:"-" query:"selector" doc:"Return only the messages that match this JMS selector."`
+	MessageID string `json:"-" query:"message-id" doc:"Return only the messages with this message-id. It searches as a selector does."`
 
 	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are kept, instead of the backlog."`
 	DropFilter

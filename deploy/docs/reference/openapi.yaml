@@ -1658,6 +1658,80 @@ components:
       required:
         - name
       type: object
+    Finding:
+      properties:
+        cause:
+          description: Why it was dropped.
+          type: string
+        conditional:
+          description: The state holds if the message was for this subscription, which is not known.
+          type: boolean
+        copyOf:
+          description: Position of the original, if it is a redelivered copy.
+          format: int64
+          minimum: 0
+          type: integer
+        dropped:
+          description: When it was dropped, within the run of drops that it belongs to.
+          format: date-time
+          type: string
+        fate:
+          description: "For a drop: recoverable, erased, redelivered, dead-lettered or requeued."
+          type: string
+        id:
+          description: Subscription ID.
+          format: int64
+          minimum: 0
+          type: integer
+        name:
+          description: Subscription name.
+          type: string
+        owner:
+          description: The user that owns the subscription; $operator for a queue.
+          type: string
+        seq:
+          description: The message's position.
+          format: int64
+          minimum: 0
+          type: integer
+        state:
+          description: One of the message states that the overview lists.
+          type: string
+      required:
+        - seq
+        - id
+        - name
+        - owner
+        - state
+      type: object
+    Findings:
+      properties:
+        findings:
+          description: One entry for each message and subscription.
+          items:
+            $ref: "#/components/schemas/Finding"
+          type:
+            - array
+            - "null"
+        next:
+          description: The value of seq for the next page. Absent on the last page.
+          format: int64
+          minimum: 0
+          type: integer
+        nextAfter:
+          description: The value of after for the next page.
+          format: int64
+          minimum: 0
+          type: integer
+        searched:
+          description: Number of messages whose message-id was compared.
+          format: int64
+          minimum: 0
+          type: integer
+      required:
+        - findings
+        - searched
+      type: object
     Flow:
       properties:
         bytes:
@@ -4513,7 +4587,10 @@ info:
     | `delayed` | It waits for its delivery delay or its redelivery delay. |
     | `locked` | A transaction that is being committed acknowledges or rejects the message. |
     | `in-doubt` | The leader has changed, and the client's node has not yet reported whether it has the message. |
-    | `dropped` | It was dropped, and is kept for redelivery. |
+    | `dropped` | It was dropped. Peek shows it only while it is kept for redelivery. |
+    | `acknowledged` | It has left the backlog without being dropped. Only find reports this state and the next two. |
+    | `not-for-it` | It is older than the subscription, or was not selected. |
+    | `unknown` | The drop log has only sums left at its position, or a recovery or restore may have lost it. |
 
     ## Events
 
@@ -6780,6 +6857,78 @@ paths:
       tags:
         - routers
       x-role: administrator
+  /v1/search/messages:
+    get:
+      description: It also needs the receive permission on the address. Continue until `next` is absent. Only stored messages are found by `message-id`, so an empty result proves nothing. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
+      operationId: find-message
+      parameters:
+        - description: The address that the message was published to.
+          explode: false
+          in: query
+          name: address
+          schema:
+            description: The address that the message was published to.
+            type: string
+        - description: Its message-id, as peek prints it.
+          explode: false
+          in: query
+          name: message-id
+          schema:
+            description: Its message-id, as peek prints it.
+            type: string
+        - description: Its position. With message-id, the position at which the search starts.
+          explode: false
+          in: query
+          name: seq
+          schema:
+            description: Its position. With message-id, the position at which the search starts.
+            format: int64
+            minimum: 0
+            type: integer
+        - description: For the message at seq, only the subscriptions with a higher ID.
+          explode: false
+          in: query
+          name: after
+          schema:
+            description: For the message at seq, only the subscriptions with a higher ID.
+            format: int64
+            minimum: 0
+            type: integer
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Findings"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Show what became of a message in each subscription
+      tags:
+        - search
+      x-role: operator
   /v1/search/subscriptions:
     get:
       description: With many subscriptions, the node responds from a snapshot that it refreshes in the background; see `time`. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
@@ -7684,6 +7833,13 @@ paths:
           name: selector
           schema:
             description: Return only the messages that match this JMS selector.
+            type: string
+        - description: Return only the messages with this message-id. It searches as a selector does.
+          explode: false
+          in: query
+          name: message-id
+          schema:
+            description: Return only the messages with this message-id. It searches as a selector does.
             type: string
         - description: Read the dropped messages that are kept, instead of the backlog.
           explode: false

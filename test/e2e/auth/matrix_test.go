@@ -67,6 +67,7 @@ var apiOperations = map[string]int{
 	"GET /v1/network/traffic":              monitor,
 	"GET /v1/brokers":                      monitor,
 
+	"GET /v1/search/messages":                        operator,
 	"POST /v1/messages":                              operator,
 	"POST /v1/subscriptions":                         operator,
 	"PATCH /v1/subscriptions/{name}":                 operator,

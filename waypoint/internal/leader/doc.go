@@ -19,7 +19,7 @@
 //	cursor_port.go  cursorPort: all of the above, as ingest and the limiter see it
 //	control*.go     control: requests from meta and operators that change subscriptions
 //	seek.go         seeker: moving cursors for replay
-//	inspector.go    inspector: statistics, peek, diagnosis and dry runs
+//	inspector.go    inspector: statistics, peek, find, diagnosis and dry runs
 //
 // # Invariants
 //

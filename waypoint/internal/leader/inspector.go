@@ -143,7 +143,24 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 		}
 		// Only the loop may look at the dispatch state.
 		in.epoch.PostOr(func() {
-			in.addMessageStates(req.Sub, response)
+			in.addMessageStates(req.Sub, response.Messages...)
+			reply(response, nil)
+		}, func() { reply(nil, in.epoch.NotLeader()) })
+		return nil
+	})
+}
+
+// find handles pb.FindRequest.
+func (in *inspector) find(req *pb.FindRequest, reply replyFunc) {
+	in.readVerified(reply, func() error {
+		response, err := in.stored.Find(req)
+		if err != nil {
+			return err
+		}
+		in.epoch.PostOr(func() {
+			for _, f := range response.Findings {
+				in.addMessageStates(f.Sub, f.Message)
+			}
 			reply(response, nil)
 		}, func() { reply(nil, in.epoch.NotLeader()) })
 		return nil
@@ -152,14 +169,14 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 
 // addMessageStates fills in where each peeked message is. The subscription may have no open cursor in this epoch. Then
 // c is nil, and so is every e.
-func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
+func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage) {
 	c := in.dispatcher.find(sub)
 	cur, _ := in.machine.Cursor(sub)
 	inDoubt := in.dispatcher.inDoubtThrough(&cur)
-	for _, m := range response.Messages {
+	for _, m := range messages {
 		switch e := c.find(m.Seq); {
 		case m.State != "":
-			// Peek has found that it is dropped, or that its delivery time is still to come.
+			// It is not in the backlog, or its delivery time is still to come.
 		case in.dispatcher.locks.has(sub, m.Seq):
 			m.State = rpc.MessageLocked
 		case e != nil && e.Consumer() != nil:

@@ -52,6 +52,8 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.inspector.browse(req, reply)
 	case *pb.PeekRequest:
 		s.inspector.peek(req, reply)
+	case *pb.FindRequest:
+		s.inspector.find(req, reply)
 	case *pb.DryRunLimitsRequest:
 		s.inspector.dryRunLimits(req, reply)
 	case *pb.DryRunDropRequest:

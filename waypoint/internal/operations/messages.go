@@ -28,7 +28,7 @@ const peekBodyBytes, peekLineBytes = 4096, 256
 // Peek returns a page of a backlog. The caller needs the receive permission on its address.
 func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.PeekRequest) (page admin.Messages, err error) {
 	defer a.translate(ctx, &err)
-	if err := checkSelector(req.Selector); err != nil {
+	if req.Selector, err = searchSelector(req.Selector, req.MessageID); err != nil {
 		return page, err
 	}
 	peek := &pb.PeekRequest{From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages)), Selector: req.Selector}

@@ -40,8 +40,13 @@ const (
 	MessageParked   = "parked"    // undeliverable to the current link, and waiting for another
 	MessageMoving   = "moving"    // about to be dropped, dead-lettered or requeued
 	MessageLocked   = "locked"    // a transaction that is being committed settles it
-	MessageDropped  = "dropped"   // dropped, and kept for redelivery
+	MessageDropped  = "dropped"   // in the drop log
 	MessageInDoubt  = "in-doubt"  // after a leader change, the consumer's node has not reported whether it has the message
+
+	// Only a pb.Finding has these.
+	MessageAcknowledged = "acknowledged"
+	MessageNotForIt     = "not-for-it" // it was never in the subscription's backlog
+	MessageUnknown      = "unknown"
 )
 
 // Limits decodes a limits field that is known to be valid: this process has encoded it, or the Hub or the decoder of a

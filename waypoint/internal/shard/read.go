@@ -279,6 +279,15 @@ func (m *Machine) IsSettled(sub, seq uint64) bool {
 	return c == nil || c.settled(seq)
 }
 
+// MayHavePassedOver reports whether a cursor may have settled a message because it was only for other subscriptions, as a
+// requeued dead letter is. Such messages are only counted, and a seek resets the count.
+func (m *Machine) MayHavePassedOver(sub, seq uint64) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	return c == nil || seq <= c.seeks.lastHead || c.dropped[model.CauseElsewhere].Add(c.suspension.elsewhere).Messages > 0
+}
+
 // LastSettled returns the seq at which the last settled range above a cursor's floor ends, or 0 if there is none.
 func (m *Machine) LastSettled(sub uint64) uint64 {
 	m.mu.RLock()

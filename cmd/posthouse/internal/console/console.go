@@ -64,6 +64,7 @@ var pages = []page{
 	{path: "subscription", section: "Subscriptions", live: true, load: loadSubscription, actions: subscriptionActions},
 	{path: "messages", section: "Subscriptions", load: loadMessages, actions: messageActions},
 	{path: "message", section: "Subscriptions", load: loadMessage},
+	{path: "find", section: "Subscriptions", load: loadFind},
 	{path: "new-subscription", section: "Subscriptions", load: loadNewSubscription, actions: creationActions},
 	{path: "deleted", section: "Subscriptions", live: true, load: loadDeleted, actions: deletedActions},
 	{path: "dead-letters", section: "Dead letters", live: true, load: loadDeadLetters},

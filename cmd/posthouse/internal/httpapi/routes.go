@@ -197,6 +197,12 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 			"being the last.",
 	}, withCaller(a.Peek), waypoint.OwnerView.Peek)
 
+	ownerRoute(api, "GET "+admin.PathFind, auth.Operator, operation{
+		id: "find-message", summary: "Show what became of a message in each subscription", errors: []int{503},
+		description: "It also needs the receive permission on the address. Continue until `next` is absent. Only stored " +
+			"messages are found by `message-id`, so an empty result proves nothing.",
+	}, withCaller(a.Find), waypoint.OwnerView.Find)
+
 	ownerRoute(api, "GET "+admin.PathSubscription+"/export", auth.Operator, operation{
 		id: "export-messages", summary: "Read a backlog's whole messages without consuming them", errors: []int{404, 503},
 		description: "It also needs the receive permission on the address. A large message spans several pages.",

@@ -41,6 +41,9 @@ func (s *Search) Exhausted() bool {
 	return s.Err != nil || s.read >= maxSearchBytes || s.work >= maxSearchWork
 }
 
+// Skip counts a record whose payload is not read.
+func (s *Search) Skip() { s.read += Overhead }
+
 // Read sets the payload of m, and reports whether the message still exists and is selected. A selector selects no
 // malformed message.
 func (s *Search) Read(m *shard.Message) bool {

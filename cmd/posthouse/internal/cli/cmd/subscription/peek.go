@@ -28,6 +28,7 @@ storage time, size, state, failed deliveries and the start of its content. Deliv
 "posthouse subscription message" shows one whole message.`,
 		Example: `  posthouse subscription peek billing
   posthouse subscription peek billing --selector "customer = 'acme'"
+  posthouse subscription peek billing --message-id order-7
   posthouse subscription peek billing --dropped --since 2h
   posthouse subscription peek billing --at 4711 --count 1 --output json`,
 		Args: cobra.ExactArgs(1),
@@ -50,18 +51,22 @@ type peek struct {
 	noun    string // names the messages
 	heading func(admin.Message) string
 
-	at       uint64
-	count    int
-	selector string
-	dropped  bool
-	filter   admin.DropFilter
+	at        uint64
+	count     int
+	selector  string
+	messageID string
+	dropped   bool
+	filter    admin.DropFilter
 }
 
 func (p *peek) addFlags(cmd *cobra.Command) {
 	cmd.Flags().Uint64Var(&p.at, "at", 0, "position to start at (default: the oldest message)")
 	cmd.Flags().IntVar(&p.count, "count", 10, "maximum number of messages")
 	cmd.Flags().StringVar(&p.selector, "selector", "", backlog.SelectorUsage)
+	cmd.Flags().StringVar(&p.messageID, "message-id", "", "only the messages with this `ID`, as this command prints it")
 }
+
+func (p *peek) isSearch() bool { return p.selector != "" || p.messageID != "" }
 
 func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 	found, err := p.read(cmd, ref)
@@ -82,7 +87,7 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 			truncated = truncated || strings.Contains(m.Text, truncationMark)
 		}
 		switch searched := human.Plural(found.Searched, "message"); {
-		case p.selector == "":
+		case !p.isSearch():
 		case found.Next == 0:
 			fmt.Fprintf(w, "searched %s, to the end of the %s\n", searched, source)
 		default:
@@ -100,7 +105,7 @@ const truncationMark = "...("
 // read joins pages until it has enough messages, or the backlog ends.
 func (p *peek) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messages, error) {
 	total := 0 // only a search takes long enough for a progress bar
-	if p.selector != "" {
+	if p.isSearch() {
 		total = -1
 	}
 	progress := terminal.Progress(cmd.ErrOrStderr(), total, "searching")
@@ -109,7 +114,8 @@ func (p *peek) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messag
 	for {
 		missing := uint64(p.count - len(found.Messages))
 		page, err := p.env.Admin.Peek(cmd.Context(), admin.PeekRequest{
-			SubscriptionRef: ref, At: found.Next, Count: missing, Selector: p.selector, Dropped: p.dropped, DropFilter: p.filter,
+			SubscriptionRef: ref, At: found.Next, Count: missing, Selector: p.selector, MessageID: p.messageID,
+			Dropped: p.dropped, DropFilter: p.filter,
 		})
 		if err != nil {
 			return found, err

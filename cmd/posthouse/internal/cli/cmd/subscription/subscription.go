@@ -25,9 +25,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns subscription, queue and dlq.
+// Commands returns subscription, queue, dlq and find.
 func Commands(env *command.Env) []*cobra.Command {
-	return env.UseAdminAPI(newSubscription(env), newQueue(env), newDeadLetters(env))
+	return env.UseAdminAPI(newSubscription(env), newQueue(env), newDeadLetters(env), newFind(env))
 }
 
 func newSubscription(env *command.Env) *cobra.Command {

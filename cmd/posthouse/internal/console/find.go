@@ -1,0 +1,29 @@
+package console
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// findPage is the data of find.html. It has its own error, so that the user can correct the form.
+type findPage struct {
+	Found admin.Findings
+	Error error
+}
+
+func loadFind(r *request) (any, error) {
+	r.Title = "Find a message"
+	seq, seqErr := parseNumber("seq", r.Query("seq"))
+	after, afterErr := parseNumber("after", r.Query("after"))
+	req := admin.FindRequest{Address: r.Query("address"), MessageID: r.Query("message-id"), Seq: seq, After: after}
+	p := findPage{Error: cmp.Or(seqErr, afterErr)}
+	if p.Error == nil && req.Address != "" {
+		start := time.Now()
+		p.Found, p.Error = r.api.FindAll(r.ctx, req, func(soFar admin.Findings) bool {
+			return len(soFar.Findings) < peekCount && time.Since(start) < searchTime
+		})
+	}
+	return p, nil
+}

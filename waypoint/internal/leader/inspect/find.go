@@ -1,0 +1,194 @@
+package inspect
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Find searches a page of an address's stored messages, and looks the first match up in each subscription. It runs off the
+// loop, so like Peek it leaves the state of a message in a backlog empty.
+func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
+	topics, _ := r.machine.FilteredTopics(req.Address)
+	if t, ok := r.machine.FindTopic(shard.Unfiltered(req.Address)); ok {
+		topics = append(topics, t)
+	}
+	subs := r.visibleSubs(topics, req)
+	response := new(pb.FindResponse)
+	if len(subs) == 0 || req.Seq > r.machine.LastSeq() {
+		return response, nil
+	}
+	m, err := r.findMessage(topics, req, response)
+	if m == nil || err != nil {
+		return response, err
+	}
+	subs = slices.DeleteFunc(subs, func(sub uint64) bool {
+		wasReported := m.Seq == req.Seq && sub <= req.AfterSub
+		return wasReported || m.Copy.IsForOther(sub)
+	})
+	if len(subs) > rpc.MaxPeekMessages {
+		subs = subs[:rpc.MaxPeekMessages]
+		response.Next = m.Seq
+		response.NextAfterSub = subs[len(subs)-1]
+	}
+	for _, sub := range subs {
+		if cur, ok := r.machine.Cursor(sub); ok {
+			f, err := r.lookUp(&cur, m)
+			if err != nil {
+				return nil, err
+			}
+			response.Findings = append(response.Findings, f)
+		}
+	}
+	return response, nil
+}
+
+// visibleSubs returns the sorted IDs of the subscriptions that the response may name.
+func (r *Reader) visibleSubs(topics []shard.Topic, req *pb.FindRequest) (subs []uint64) {
+	for _, t := range topics {
+		for _, sub := range r.machine.Subscribers(t.ID) {
+			cur, ok := r.machine.Cursor(sub)
+			isQueue := cur.Owner == model.QueueOwner && cur.Address == req.Address
+			isAllowed := req.Owner == nil || cur.Owner == *req.Owner || isQueue
+			if ok && isAllowed && !cur.IsHistory() && !cur.Status.Removed {
+				subs = append(subs, sub)
+			}
+		}
+	}
+	slices.Sort(subs)
+	return subs
+}
+
+// findMessage returns the requested message, or nil, and notes the progress in page. A deleted message has only its Seq.
+func (r *Reader) findMessage(topics []shard.Topic, req *pb.FindRequest, page *pb.FindResponse) (found *shard.Message, err error) {
+	search, err := message.NewSearch(r.machine, req.Selector)
+	if err != nil {
+		return nil, err
+	}
+	bySeq := req.Selector == ""
+	var last uint64
+	err = r.scanTopics(topics, req.Seq, func(m shard.Message) bool {
+		switch {
+		case bySeq && m.Seq != req.Seq:
+			return false
+		case found != nil && m.Seq != last, search.Exhausted():
+			page.Next = last + 1
+			return false
+		case m.Seq == last, cmp.Or(m.Address, req.Address) != req.Address:
+			// Another topic had the same message, or this topic's pattern has matched another address.
+			search.Skip()
+		case search.Read(&m):
+			found = &m
+		}
+		last = m.Seq
+		return !bySeq
+	})
+	if bySeq && last == 0 {
+		found = &shard.Message{Seq: req.Seq}
+	}
+	page.Searched = search.Searched
+	return found, errors.Join(err, search.Err)
+}
+
+// scanTopics calls fn for the records of several topics in the order of their seqs, until fn returns false.
+func (r *Reader) scanTopics(topics []shard.Topic, from uint64, fn func(shard.Message) bool) (err error) {
+	var queue []*shard.Iterator // sorted by the seq of their current records
+	advance := func(it *shard.Iterator) {
+		if it.Next() {
+			i, _ := slices.BinarySearchFunc(queue, it, func(a, b *shard.Iterator) int { return cmp.Compare(a.Message().Seq, b.Message().Seq) })
+			queue = slices.Insert(queue, i, it)
+		}
+	}
+	for _, t := range topics {
+		it, openErr := r.machine.Messages(t.ID, from)
+		if openErr != nil {
+			return openErr
+		}
+		defer func() { err = errors.Join(err, it.Close()) }()
+		advance(it)
+	}
+	for len(queue) > 0 && fn(queue[0].Message()) {
+		first := queue[0]
+		queue = slices.Delete(queue, 0, 1)
+		advance(first)
+	}
+	return nil
+}
+
+// lookUp returns the state of a message in a subscription.
+//
+// Nothing records an acknowledgement: it is inferred from a settled seq that is not in the drop log. But seqs belong to the
+// shard, so settled ranges and runs of drops also span messages that were never in the subscription's topic.
+func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error) {
+	// A message is settled and logged in one step, and deleted later. The order of these reads allows for either happening now.
+	_, err := r.machine.Message(cur.Topic, m.Seq)
+	if err != nil && !errors.Is(err, storage.ErrNotFound) {
+		return nil, err
+	}
+	inTopic := err == nil
+	topic, _ := r.machine.Topic(cur.Topic)
+	isSettled := r.machine.IsSettled(cur.Sub, m.Seq)
+	drops := message.NewDrops(r.machine, r.clock, cur, nil)
+
+	run, ok := drops.Next(m.Seq)
+	isDropped := ok && run.From <= m.Seq
+	isFolded := slices.ContainsFunc(drops.Folded, func(f shard.FoldedDrops) bool { return f.From <= m.Seq && m.Seq <= f.Through })
+	wouldBeStored := !isSettled || m.Seq > topic.Contiguous || drops.IsKept(m.Seq)
+
+	f := &pb.Finding{Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Message: r.peeked(cur.Sub, m, nil)}
+	switch {
+	case m.Seq <= cur.Start.Seq:
+		f.Message.State = rpc.MessageNotForIt
+	case m.Payload == nil && m.Seq <= r.machine.Recovery():
+		// The seq may belong to the history that the recovery has lost.
+		f.Message.State = rpc.MessageUnknown
+	case !inTopic && (wouldBeStored || isUnselected(cur, m)):
+		f.Message.State = rpc.MessageNotForIt
+	case isDropped:
+		f.Message.State = rpc.MessageDropped
+		f.Message.Cause = run.Cause.String()
+		f.Message.Since = r.clock.Timeline().Wall(run.Last)
+		f.Fate = fate(drops, &run, m)
+		f.Conditional = !inTopic
+	case isSettled && isFolded:
+		f.Message.State = rpc.MessageUnknown
+	case isSettled:
+		f.Message.State = rpc.MessageAcknowledged
+		f.Conditional = !inTopic || (m.Copy == nil && r.machine.MayHavePassedOver(cur.Sub, m.Seq))
+	}
+	return f, nil
+}
+
+// isUnselected reports whether the content of a message is known, and a subscription's selector rejects it.
+func isUnselected(cur *shard.Cursor, m *shard.Message) bool {
+	var head amqp.Sections
+	if _, err := head.ScanHead(m.Payload); err != nil || m.Payload == nil || cur.Selector == "" {
+		return false
+	}
+	parsed, err := selector.Parse(cur.Selector)
+	return err == nil && !parsed.Match(&head)
+}
+
+// fate returns the value of admin.Finding.Fate for a message of a run.
+func fate(drops *message.Drops, run *shard.DropRun, m *shard.Message) string {
+	switch {
+	case run.Cause == model.CauseRequeued:
+		return "requeued"
+	case run.Fate == shard.FateMoved:
+		return "dead-lettered"
+	case run.Fate == shard.FateRedelivered:
+		return "redelivered"
+	case drops.Keeps(run) && drops.IsReadable(m):
+		return "recoverable"
+	}
+	return "erased"
+}

@@ -1,0 +1,92 @@
+package operations
+
+import (
+	"context"
+	"regexp"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Find returns a page of the states of a message. The caller needs the receive permission on the address.
+func (a *Admin) Find(ctx context.Context, caller *auth.Permissions, req admin.FindRequest) (admin.Findings, error) {
+	return a.findMessage(ctx, caller, req, nil)
+}
+
+// Find returns a page of the states of a message in the visible subscriptions.
+func (v OwnerView) Find(ctx context.Context, req admin.FindRequest) (admin.Findings, error) {
+	return v.admin.findMessage(ctx, v.user, req, &v.user.User)
+}
+
+func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req admin.FindRequest,
+	owner *string) (page admin.Findings, err error) {
+	defer a.translate(ctx, &err)
+	address := amqp.CanonicalAddress(req.Address)
+	isValid := address != "" && !model.IsPattern(address) && utf8.ValidString(address)
+	// As on other routes, a user without the role is refused before its request is validated.
+	if err := caller.Check(auth.Receive, address); err != nil && (isValid || owner != nil) {
+		return page, admin.Errorf(admin.ErrForbidden, "%v", err)
+	}
+	if !isValid {
+		return page, invalidf("address: %.200q is not one address; name the one that the message was published to", address)
+	}
+	if req.MessageID == "" && req.Seq == 0 {
+		return page, invalidf("message-id and seq are both missing; give one of them")
+	}
+	find := &pb.FindRequest{Address: address, Seq: req.Seq, AfterSub: req.After, Owner: owner}
+	if find.Selector, err = searchSelector("", req.MessageID); err != nil {
+		return page, err
+	}
+	current, slots, err := a.policyAndSlots(ctx)
+	if err != nil {
+		return page, err
+	}
+	resp, err := rpc.Call[*pb.FindResponse](ctx, a.cfg.Leaders, slots.Shard(current.Policy.Namespace(address)), find)
+	if err != nil {
+		return page, err
+	}
+	page = admin.Findings{Findings: []admin.Finding{}, Next: resp.Next, NextAfter: resp.NextAfterSub, Searched: resp.Searched}
+	for _, f := range resp.Findings {
+		page.Findings = append(page.Findings, admin.Finding{
+			Seq: f.Message.Seq, ID: f.Sub, Name: f.Name, Owner: f.Owner,
+			State: f.Message.State, Conditional: f.Conditional, Fate: f.Fate, DropInfo: dropInfo(f.Message),
+		})
+	}
+	return page, nil
+}
+
+// truncatedID matches the end of a value that Peek has shortened.
+var truncatedID = regexp.MustCompile(`\.\.\.\(\d+[ -]bytes\)"?$`)
+
+// searchSelector checks a selector, and narrows it to a message-id as Peek prints it. Either may be empty. A shell removes
+// the quotes that tell "7" from 7, so the result matches an ID of any type with that text.
+func searchSelector(selector, id string) (string, error) {
+	if err := checkSelector(selector); err != nil || id == "" {
+		return selector, err
+	}
+	if truncatedID.MatchString(id) {
+		return "", invalidf("message-id: %.300q is truncated; `posthouse subscription message` shows the whole ID", id)
+	}
+	literal := func(text string) string { return "'" + strings.ReplaceAll(text, "'", "''") + "'" }
+	match := "amqp.message_id = " + literal(id)
+	if unquoted, err := strconv.Unquote(id); err == nil {
+		match += " OR amqp.message_id = " + literal(unquoted)
+	}
+	if digits, ok := strings.CutPrefix(id, "0x"); ok {
+		match += " OR JMSMessageID = " + literal("ID:AMQP_BINARY:"+strings.ToUpper(digits))
+	}
+	if selector != "" {
+		match = "(" + match + ") AND (" + selector + ")"
+	}
+	if err := checkSelector(match); err != nil {
+		return "", invalidf("message-id: cannot search for %.100q: %v", id, err)
+	}
+	return match, nil
+}
