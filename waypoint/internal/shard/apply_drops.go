@@ -166,14 +166,17 @@ func (w dropWriter) setFate(r Range, fate Fate) bool {
 	return true
 }
 
-// rewind removes the messages after a position, because a seek has returned them to the backlog.
-func (w dropWriter) rewind(to Position) {
+// rewind removes the messages after a position, because a seek has returned them to the backlog. It returns their totals.
+func (w dropWriter) rewind(to Position) (removed Totals) {
 	returned := between(to, w.c.topic.head)
 	for run, ok := w.Next(returned.From); ok; run, ok = w.Next(returned.From) {
-		if _, consistent := w.cut(run, returned); !consistent {
+		part, consistent := w.cut(run, returned)
+		if !consistent {
 			w.delete(run)
 		}
+		removed = removed.Add(part.Totals())
 	}
+	return removed
 }
 
 // shrink reduces the log by n runs. It first gives up the precision of times, and then whole runs.

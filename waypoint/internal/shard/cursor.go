@@ -108,7 +108,7 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 		r.From = c.floor.Seq + 1
 		r.Before = c.floor.Totals
 	}
-	if !r.begin().follows(c.floor) {
+	if !r.begin().follows(c.floor) || !c.end().follows(r.end()) {
 		return buf, false
 	}
 	return c.ranges.subtract(r, buf)

@@ -196,7 +196,7 @@ func (c *cursor) newRun(r Range, cause model.Cause, time int64) DropRun {
 // impliedRun returns what a suspended cursor has missed and not logged yet, with the given time.
 func (c *cursor) impliedRun(time int64) (DropRun, bool) {
 	s := &c.suspension
-	if s.cause == 0 || s.logged.Totals == c.topic.head.Totals {
+	if s.cause == 0 || c.isHistory() || s.logged.Totals == c.topic.head.Totals {
 		return DropRun{}, false
 	}
 	return c.newRun(between(s.logged, c.topic.head), s.cause, time), true

@@ -1,8 +1,10 @@
 package shard
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -15,22 +17,47 @@ import (
 // The test applies commands with random small values, which no leader would build. Replicas must still agree, memory
 // must match storage, and Check must pass.
 func TestInvalidCommandsPreserveInvariants(t *testing.T) {
-	s := openStore(t)
 	for n := range testenv.Seeds(*rounds) {
-		rng, group := rand.New(rand.NewPCG(n, 7)), 2*uint32(n-testenv.Seed())
-		a, b := newReplica(t, s, group), newReplica(t, s, group+1)
-		for step := range 150 {
-			c := garbage(rng, a)
-			ra, rb := a.do(c), b.do(c)
-			if fmt.Sprintf("%+v", ra) != fmt.Sprintf("%+v", rb) {
-				t.Fatalf("seed %d: results differ: %+v, %+v", n, ra, rb)
+		t.Run(fmt.Sprint("seed=", n), func(t *testing.T) {
+			t.Parallel()
+			s := openStore(t)
+			rng := rand.New(rand.NewPCG(n, 7))
+			a, b := newReplica(t, s, 1), newReplica(t, s, 2)
+			for step := range 150 {
+				c := garbage(rng, a)
+				ra, rb := a.do(c), b.do(c)
+				if fmt.Sprintf("%+v", ra) != fmt.Sprintf("%+v", rb) {
+					t.Fatalf("results differ: %+v, %+v", ra, rb)
+				}
+				a.checkDropLogs()
+				if step%10 == 0 {
+					b.checkRestore()
+				}
 			}
-			if step%10 == 0 {
-				b.checkRestore()
+			if x, y := a.dump(), b.dump(); x != y {
+				t.Fatalf("replicas differ:\n%s", difference(x, y))
+			}
+		})
+	}
+}
+
+// checkDropLogs checks that the runs of each log are disjoint and match its sum.
+func (r *replica) checkDropLogs() {
+	r.t.Helper()
+	for c := range r.Cursors() {
+		log := r.DropLog(c.Sub)
+		runs := slices.SortedFunc(log.Runs, func(a, b DropRun) int { return cmp.Compare(a.From, b.From) })
+		var kept Totals
+		for i, run := range runs {
+			if i > 0 && run.From <= runs[i-1].Through {
+				r.t.Fatalf("subscription %d: run %+v overlaps %+v", c.Sub, run, runs[i-1])
+			}
+			if run.Fate == FateKept {
+				kept = kept.Add(run.Totals())
 			}
 		}
-		if x, y := a.dump(), b.dump(); x != y {
-			t.Fatalf("seed %d: replicas differ:\n%s", n, difference(x, y))
+		if kept != c.Kept {
+			r.t.Fatalf("subscription %d keeps %v, but has the runs %+v", c.Sub, c.Kept, runs)
 		}
 	}
 }
@@ -59,6 +86,12 @@ func garbage(rng *rand.Rand, a *replica) Command {
 	sub := func() uint64 { return rng.Uint64N(4) }
 	address := func() string { return []string{"", "a", "a", "a", "a", "a", "a", "b"}[rng.IntN(8)] }
 	limits := model.Limits{MaxMessages: num(), MaxBytes: num(), MaxAgeMS: uint64((time.Duration(num()) * time.Second).Milliseconds())}
+	limits.KeepDroppedMS = 1000 * rng.Uint64N(5)
+	limits.KeepDroppedBytes = 1000
+	position := func() Position {
+		seq := last - min(last, num())
+		return Position{Seq: seq, Totals: amount(seq)}
+	}
 	var c Command
 	parts := []func(){
 		func() { c.OpenStream = append(c.OpenStream, &OpenStream{Router: address(), Incarnation: num()}) },
@@ -97,13 +130,30 @@ func garbage(rng *rand.Rand, a *replica) Command {
 			}
 		},
 		func() { c.Evict = append(c.Evict, Drop{sub(), model.Cause(rng.IntN(int(model.NumCauses))), spans()}) },
+		func() { c.Evict = append(c.Evict, Drop{sub(), model.CauseElsewhere, spans()}) },
+		func() {
+			c.SuspendCursor = append(c.SuspendCursor, SuspendCursor{Sub: sub(), Cause: model.Cause(num()) % model.NumCauses, At: position()})
+		},
+		func() { c.ResumeCursor = append(c.ResumeCursor, sub()) },
+		func() { c.Seek = append(c.Seek, Seek{Sub: sub(), To: position()}) },
+		func() {
+			c.EditDrops = append(c.EditDrops, EditDrops{Sub: sub(), Ranges: spans(), Moved: rng.IntN(2) == 0, Shrink: num() / 8})
+		},
+		func() {
+			x := Redeliver{Original: span(), Copy: Copy{Sub: max(sub(), 1)}, Payload: make([]byte, rng.IntN(10)/9)}
+			if run, ok := a.DropLog(x.Copy.Sub).NextKept(num()); ok {
+				seq := run.From + rng.Uint64N(3)
+				x.Original = Range{From: seq, Through: seq, Before: amount(seq - 1), After: amount(seq)}
+			}
+			c.Redeliver = append(c.Redeliver, x)
+		},
 		func() { c.DeleteDedupPage = append(c.DeleteDedupPage, rng.Uint64N(last+2)) },
 		func() { c.AbortUpload = append(c.AbortUpload, UploadID{num(), num()}) },
 		func() {
 			c.Part = append(c.Part, Part{Stream: 1, Upload: num(), Offset: rng.Uint64N(3), Payload: make([]byte, rng.IntN(3))})
 		},
 	}
-	for range 1 + rng.IntN(6) {
+	for range 1 + rng.IntN(8) {
 		parts[rng.IntN(len(parts))]()
 	}
 	if rng.IntN(40) == 0 {

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -175,6 +176,9 @@ func (r *replica) memory() string {
 			r.cursors[c.Sub].interruptions)
 		fmt.Fprintf(&b, "seeks %v truncation %v inherited %v\n", r.cursors[c.Sub].seeks, r.cursors[c.Sub].truncation,
 			r.cursors[c.Sub].inherited)
+		log := cmp.Or(r.cursors[c.Sub].drops, &DropLog{})
+		fmt.Fprintf(&b, "suspension %v drops %v folded %v redelivered %d\n", r.cursors[c.Sub].suspension,
+			slices.Collect(log.Runs), log.Folded, log.Redelivered)
 	}
 	for _, l := range r.Streams() {
 		fmt.Fprintf(&b, "%+v %+v %+v fence %d\n", l, r.Refusals(l.ID), r.streams[l.ID].uploads, r.streams[l.ID].fence)

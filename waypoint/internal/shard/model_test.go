@@ -10,6 +10,7 @@ import (
 
 // reference is a naive model of a shard. It records the outcome of every message for every cursor.
 type reference struct {
+	now      int64
 	page     uint64 // the last dedup page
 	seq      uint64
 	topicID  uint64
@@ -40,6 +41,7 @@ type modelMessage struct {
 	shared  bool
 	address string       // in the topic of a pattern
 	parts   *modelUpload // the tail, if any
+	copy    Copy
 	at      Totals
 	deleted bool
 }
@@ -63,6 +65,9 @@ type modelCursor struct {
 	name         string
 	suspendCause model.Cause // 0 if not suspended
 	suspendedAt  uint64      // the last seq received before the suspension
+
+	log           modelDropLog
+	missedThrough uint64 // the last seq that logMissed has seen in this suspension
 
 	retains bool
 	seeks   uint64
@@ -116,6 +121,7 @@ func newModel() *reference {
 
 // apply applies a command. Its ranges must be consistent, but may overlap settled messages.
 func (m *reference) apply(c *Command, index uint64, now int64) {
+	m.now = now
 	for _, x := range c.OpenStream {
 		m.stream(streamOwner{x.Router, x.Incarnation}).active = now
 	}
@@ -202,7 +208,9 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 		if k := m.cursors[sub]; k != nil && k.suspendCause != 0 {
 			cause, from := k.suspendCause, k.suspendedAt+1
 			k.suspendCause = 0
+			logged := maps.Clone(k.log.entries) // it has the missed messages already
 			m.settle(sub, []Range{{From: from, Through: m.seq}}, cause, index)
+			k.log.entries = logged
 		}
 	}
 	for _, x := range c.RaiseHighWaterMark {
@@ -230,9 +238,11 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.EndTransaction {
 		m.endTransaction(x, now)
 	}
+	each(c.Redeliver, m.redeliver)
 	for _, x := range c.SuspendCursor {
 		if k := m.cursors[x.Sub]; k != nil && k.suspendCause == 0 {
 			k.suspendCause, k.suspendedAt = x.Cause, x.At.Seq
+			k.missedThrough = 0
 			maps.DeleteFunc(k.failed, func(seq uint64, _ uint32) bool { return k.misses(seq) })
 			maps.DeleteFunc(k.annotations, func(seq uint64, _ modelAnnotations) bool { return k.misses(seq) })
 		}
@@ -240,6 +250,8 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.Evict {
 		m.settle(x.Sub, x.Ranges, x.Cause, index)
 	}
+	m.logMissed()
+	each(c.EditDrops, m.editDrops)
 	for _, x := range c.Part {
 		m.part(x, now)
 	}
@@ -283,7 +295,7 @@ func (m *reference) createCursor(x CreateCursor) {
 		m.topics[x.view()] = t
 	}
 	m.cursors[x.Sub] = &modelCursor{sub: x.Sub, topic: t, name: x.Name, limits: x.Limits, start: len(t.messages),
-		since: t.head(), retains: x.Owner == model.RetentionOwner,
+		since: t.head(), retains: x.Owner == model.RetentionOwner, log: modelDropLog{entries: make(map[uint64]loggedDrop)},
 		settled: make(map[uint64]model.Cause), failed: make(map[uint64]uint32), annotations: make(map[uint64]modelAnnotations)}
 }
 
@@ -324,6 +336,7 @@ func (m *reference) settle(sub uint64, ranges []Range, cause model.Cause, index 
 				continue
 			}
 			k.settled[x.seq] = cause
+			m.logDrop(k, x, cause)
 			delete(k.failed, x.seq)
 			delete(k.annotations, x.seq)
 			if cause != 0 && cause.Reported() && !k.retains {

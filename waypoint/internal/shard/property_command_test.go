@@ -80,9 +80,13 @@ func (h *history) command() Command {
 	often(20, func(c *Command) {
 		c.Rename = append(c.Rename, &Rename{Sub: h.anySub(), Name: fmt.Append(nil, "m", h.rng.IntN(9))})
 	})
-	if h.rng.IntN(4) == 0 {
+	often(5, h.editDrops)
+	switch {
+	case h.rng.IntN(2) == 0 && h.redeliver(&c):
+		// A command with copies has no publishes.
+	case h.rng.IntN(4) == 0:
 		h.transactions(&c)
-	} else {
+	default:
 		h.publish(&c)
 	}
 	for range h.rng.IntN(5) {
@@ -358,6 +362,10 @@ func (h *history) publish(c *Command) {
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
 		if h.rng.IntN(12) == 0 {
 			h.suspend(c, h.model.cursors[sub], stored[h.model.cursors[sub].topic.view])
+		}
+		// A requeued dead letter is only for one subscription. It may follow the suspension.
+		if list := stored[h.model.cursors[sub].topic.view]; len(list) > 0 && h.rng.IntN(6) == 0 {
+			c.Evict = append(c.Evict, Drop{Sub: sub, Cause: model.CauseElsewhere, Ranges: []Range{list[h.rng.IntN(len(list))]}})
 		}
 	}
 }

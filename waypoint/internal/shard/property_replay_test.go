@@ -67,6 +67,7 @@ func (m *reference) seek(x Seek, index uint64) {
 	k.skipped = [model.NumCauses]Totals{}
 	k.unacked = slices.DeleteFunc(k.unacked, func(drop modelDrop) bool { return drop.seq > x.To.Seq })
 	k.lastSeek = modelDrop{version: k.gapVersion, seq: x.To.Seq}
+	maps.DeleteFunc(k.log.entries, func(seq uint64, _ loggedDrop) bool { return seq > x.To.Seq })
 	start := 0
 	for i, y := range k.topic.messages {
 		if y.seq > x.To.Seq {
@@ -79,6 +80,8 @@ func (m *reference) seek(x Seek, index uint64) {
 			cause := model.CauseSeek
 			if k.misses(y.seq) {
 				cause = k.suspendCause
+			} else {
+				m.logDrop(k, y, cause)
 			}
 			k.skipped[cause] = k.skipped[cause].Add(Size(y.size))
 			k.gapVersion++
@@ -97,13 +100,17 @@ func (h *history) replay(c *Command) {
 		h.prepend(c, k.topic)
 	}
 	k := h.model.cursors[h.anySub()]
-	if k == nil || k.retains || h.rng.IntN(4) != 0 {
+	if k == nil || k.retains || len(c.Redeliver) > 0 || h.rng.IntN(4) != 0 {
 		return
 	}
 	t, _ := h.a.Topic(k.topic.id)
 	to, err := h.a.PositionAt(t.ID, t.Contiguous+h.rng.Uint64N(1+t.Head.Seq-t.Contiguous)*h.rng.Uint64N(3)/2)
 	if err != nil {
 		h.t.Fatal(err)
+	}
+	hasFoldedLater := slices.ContainsFunc(k.log.folded, func(drop loggedDrop) bool { return drop.seq > to.Seq })
+	if k.misses(to.Seq) && hasFoldedLater {
+		return // the count would be an upper bound; see missedBefore
 	}
 	c.Seek = append(c.Seek, Seek{Sub: k.sub, ID: h.rng.Uint64(), To: to, Delivered: h.rng.Uint64N(h.model.seq + 1)})
 	// The suspension was chosen for the old position.
@@ -128,6 +135,9 @@ func (h *history) prepend(c *Command, t *modelTopic) {
 	}
 	var size Totals
 	for _, y := range messages {
+		if y.Copy != nil {
+			continue // it is not part of the history
+		}
 		if (y.Address == "" || model.Match(t.view.Address, y.Address)) && (t.view.Selector == "" || h.rng.IntN(2) == 0) {
 			x.Messages, size = append(x.Messages, y.Prepended()), size.Add(y.Range().Totals())
 		}

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"bytes"
+	"cmp"
 	"flag"
 	"fmt"
 	"maps"
@@ -21,13 +22,11 @@ var rounds = flag.Int("rounds", 8, "random histories to try")
 // TestReplicasAgreeWithTheModelInRandomHistories applies random commands to two replicas and the model, which must agree after each one. At random
 // points a replica is restarted, or replaced by a snapshot of the other.
 func TestReplicasAgreeWithTheModelInRandomHistories(t *testing.T) {
-	s := openStore(t)
-	group := uint32(0)
 	for n := range testenv.Seeds(*rounds) {
-		h := &history{t: t, store: s, group: &group, rng: rand.New(rand.NewPCG(n, 99)), model: newModel()}
-		h.a, h.b = h.newReplica(), h.newReplica()
 		t.Run(fmt.Sprint("seed=", n), func(t *testing.T) {
-			h.t, h.a.t, h.b.t = t, t, t
+			t.Parallel()
+			h := &history{t: t, store: openStore(t), rng: rand.New(rand.NewPCG(n, 99)), model: newModel()}
+			h.a, h.b = h.newReplica(), h.newReplica()
 			h.run(120 + h.rng.IntN(120))
 		})
 	}
@@ -36,7 +35,7 @@ func TestReplicasAgreeWithTheModelInRandomHistories(t *testing.T) {
 type history struct {
 	t     *testing.T
 	store *storage.Store
-	group *uint32
+	group uint32
 	rng   *rand.Rand
 	model *reference
 	a, b  *replica
@@ -55,8 +54,8 @@ type missed struct {
 }
 
 func (h *history) newReplica() *replica {
-	*h.group++
-	return newReplica(h.t, h.store, *h.group)
+	h.group++
+	return newReplica(h.t, h.store, h.group)
 }
 
 func (h *history) run(steps int) {
@@ -64,11 +63,10 @@ func (h *history) run(steps int) {
 	for range steps {
 		now := h.a.now + h.rng.Int64N(400)
 		h.a.now, h.b.now = now, now
-		c := h.command()
-		h.a.mustApply(c)
-		h.b.mustApply(c)
-		h.missed = append(h.missed, missed{c, now})
-		h.model.apply(&c, h.a.index, now)
+		h.apply(h.command())
+		if h.rng.IntN(15) == 0 {
+			h.shrink()
+		}
 		h.compare()
 		h.disturb()
 	}
@@ -76,6 +74,13 @@ func (h *history) run(steps int) {
 		h.t.Fatalf("replicas differ:\n%s", difference(a, b))
 	}
 	h.catchUp()
+}
+
+func (h *history) apply(c Command) {
+	h.a.mustApply(c)
+	h.b.mustApply(c)
+	h.missed = append(h.missed, missed{c, h.a.now})
+	h.model.apply(&c, h.a.index, h.a.now)
 }
 
 // disturb randomly restarts, compares or replaces a replica.
@@ -229,7 +234,9 @@ func (h *history) compareTopic(t *modelTopic) {
 	}
 	if len(t.messages) > 0 {
 		if x := t.messages[h.rng.IntN(len(t.messages))]; !x.deleted {
-			if got := h.b.message(t.id, x.seq); !bytes.Equal(got.Payload, x.payload) || got.Shared != x.shared || got.Address != x.address {
+			got := h.b.message(t.id, x.seq)
+			isSameCopy := *cmp.Or(got.Copy, &Copy{}) == x.copy
+			if !isSameCopy || !bytes.Equal(got.Payload, x.payload) || got.Shared != x.shared || got.Address != x.address {
 				h.t.Fatalf("topic %v has message %+v, want %+v", t.view, got, x)
 			}
 		}
@@ -248,15 +255,17 @@ func (h *history) compareTopic(t *modelTopic) {
 		h.t.Fatalf("topic %v: overflowing %v, want %v", t.view, got, over)
 	}
 	h.compareTrimmable(t)
+	h.compareDropUsage(t)
 }
 
 func (h *history) compareTrimmable(t *modelTopic) {
 	h.t.Helper()
 	var want []uint64
+	cursors := h.model.cursorsOf(t)
 	for i, x := range t.messages {
-		needed := slices.ContainsFunc(h.model.cursorsOf(t), func(k *modelCursor) bool {
+		needed := slices.ContainsFunc(cursors, func(k *modelCursor) bool {
 			_, done := k.settled[x.seq]
-			return i >= k.start && !done && !k.misses(x.seq)
+			return k.keeps(x.seq) || (i >= k.start && !done && !k.misses(x.seq))
 		})
 		if !needed && !x.deleted {
 			want = append(want, x.seq)
@@ -296,6 +305,7 @@ func (h *history) compareCursor(k *modelCursor) {
 		h.t.Fatalf("cursor %+v, want backlog %v, acked %v, dropped %v", c, backlog, acked, by)
 	}
 	h.compareGeneration(k, c)
+	h.compareDropLog(k, c)
 	pending := k.pending()
 	if got := r.pending(k.sub, 0); !slices.Equal(got, pending) {
 		h.t.Fatalf("subscription %d: pending %v, want %v", k.sub, got, pending)
@@ -467,6 +477,10 @@ func (h *history) limits() model.Limits {
 	}
 	if h.rng.IntN(2) == 0 {
 		l.MaxDeliveries = uint64(1 + h.rng.Uint32N(5))
+	}
+	if h.rng.IntN(4) != 0 {
+		l.KeepDroppedMS = 2 + h.rng.Uint64N(50_000) // it decides which runs merge
+		l.KeepDroppedBytes = 1 << 20
 	}
 	return l
 }

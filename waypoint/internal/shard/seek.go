@@ -117,9 +117,10 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		ac.m.inheritCoverage(c)
 	}
 	c.gap.rewind(x.To.Seq)
+	var returned Totals
 	if c.drops != nil {
 		ac.logMissed(c, c.topic.head)
-		ac.dropsOf(c).rewind(x.To)
+		returned = ac.dropsOf(c).rewind(x.To)
 	}
 	// The counters restart. The high-water mark never falls here, because earlier deliveries may have been seen (G4).
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
@@ -138,8 +139,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	if s := c.suspension; s.cause != 0 {
 		// A seek ends the suspension. The missed messages before the target keep the suspension's cause, and those
 		// after it enter the backlog.
-		if x.To.Totals.Messages > s.at.Totals.Messages {
-			drop(Range{From: s.at.Seq + 1, Through: x.To.Seq, Before: s.at.Totals, After: x.To.Totals}, s.cause)
+		if missed := c.missedBefore(x.To, returned); missed.After != missed.Before {
+			drop(missed, s.cause)
 		}
 		c.suspension = suspension{}
 		c.dirty |= dirtyLoss

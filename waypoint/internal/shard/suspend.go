@@ -31,6 +31,22 @@ func (c *cursor) missed() Totals {
 	return c.topic.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
 }
 
+// missedBefore returns the range from the suspension to a position, with the totals of only the messages for c. later is
+// what the drop log had after the position. If some of that was folded, messages for other subscriptions may count too.
+func (c *cursor) missedBefore(pos Position, later Totals) Range {
+	at := c.suspension.at
+	if pos.Totals.Messages <= at.Totals.Messages {
+		return Range{}
+	}
+	all := between(at, pos)
+	own := all
+	own.Before = own.After.Add(later).Sub(c.missed())
+	if !own.Before.Covers(all.Before) || !own.end().follows(own.begin()) {
+		return all
+	}
+	return own
+}
+
 // needsNothing reports whether the cursor is suspended and has no backlog. Its floor then does not hold back trimming.
 func (c *cursor) needsNothing() bool { return c.suspension.cause != 0 && c.backlog() == (Totals{}) }
 
