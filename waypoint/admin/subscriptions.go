@@ -43,7 +43,7 @@ type Subscription struct {
 	Bytes       uint64 `json:"bytes" doc:"Size of the backlog."`
 	OldestAge   string `json:"oldestAge,omitempty" doc:"Age of the oldest message in the backlog."`
 	InFlight    uint64 `json:"inFlight" doc:"Messages that are delivered and not yet acknowledged."`
-	PinnedBytes uint64 `json:"pinnedBytes" doc:"Bytes on disk that no other subscription needs."`
+	PinnedBytes uint64 `json:"pinnedBytes" doc:"Bytes on disk from its oldest unacknowledged message on, and of its kept drops."`
 	Head        uint64 `json:"head,omitempty" doc:"Position of the newest message on its address."`
 
 	AttachedNode  string     `json:"attachedNode,omitempty" doc:"The node that its subscriber is attached to."`

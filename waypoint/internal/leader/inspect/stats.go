@@ -86,10 +86,10 @@ func LostToLimits(cur *shard.Cursor) (t shard.Totals) {
 	return t
 }
 
-// PinnedBytes returns how many of the topic's stored bytes lie above the cursor's floor.
+// PinnedBytes returns how many of the topic's stored bytes lie above the cursor's floor, or are kept after it has dropped them.
 func PinnedBytes(t shard.Topic, cur shard.Cursor) uint64 {
 	if !t.Head.Totals.Covers(cur.Floor.Totals) {
 		return 0
 	}
-	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes, t.Stored.Bytes)
+	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes+cur.Kept.Bytes, t.Stored.Bytes)
 }

@@ -40,7 +40,7 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) }},
 	{"oldest_message_age_seconds", "Age of the oldest message in the backlog; 0 if the backlog is empty.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return b.oldestAge.Seconds(), b.exact }},
-	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on.", prometheus.GaugeValue,
+	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on, and of kept drops.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return always(b.pinned) }},
 	{"kept_bytes", "Size of the dropped messages that can be redelivered; absent if there are none.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Kept.Bytes)) }},
