@@ -2,6 +2,7 @@ package waypoint
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
@@ -43,7 +44,12 @@ func (a *dropAllotter) allot(shards []surveyedShard, now time.Time) {
 			Runs:  part(a.runs, sum.Runs-used[i].Runs),
 		})
 	}
-	if sum.Bytes >= a.peak || now.Sub(a.peakTime) >= reclaimTime {
+	if now.Sub(a.peakTime) >= reclaimTime {
+		a.peak = 0
+	}
+	// A shortage does not renew the peak, or a shard that cannot erase anything would delay the disk limits forever.
+	isShort := slices.ContainsFunc(shards, func(s surveyedShard) bool { return s.space == spaceShort })
+	if sum.Bytes >= a.peak && !isShort {
 		a.peak = sum.Bytes
 		a.peakTime = now
 	}

@@ -357,7 +357,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "replay-delivers-copies-of-others", guarantee: "G17",
-		edits: []edit{{"waypoint/internal/dispatch/step.go", `case e.ForOther, `, `case `}},
+		edits: []edit{{"waypoint/internal/shard/seek.go", `c.sub, copies, model`, `c.sub, copies[:0], model`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG17Scripts",
 		assertion: scriptDiffers("g17_seek"),
 	},

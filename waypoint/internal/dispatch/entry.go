@@ -17,8 +17,6 @@ type Message struct {
 	Group  uint64 // the hash of its group-id (AMQP 3.2.4); 0 if it has none
 	// Address is a hash of its address. It may be 0 if the subscription has only one.
 	Address uint64
-	// ForOther means that it is a redelivered copy for another subscription, which a seek has put into this backlog.
-	ForOther bool
 }
 
 // Range returns the range that contains only this message.

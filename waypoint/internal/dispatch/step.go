@@ -212,7 +212,7 @@ func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
 	case c.backlog.IsLocked(e.Seq):
 		c.lock(e)
 		return Action{Kind: Continue}, true
-	case e.ForOther, e.isDeadLetter, c.isExhausted(e, 0), c.backlog.IsExpired(&e.Message):
+	case e.isDeadLetter, c.isExhausted(e, 0), c.backlog.IsExpired(&e.Message):
 		c.withhold(e)
 		return Action{Kind: Dispose, Entry: e}, true
 	case inDoubtUntil > c.applied:

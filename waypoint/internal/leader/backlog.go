@@ -41,9 +41,8 @@ func (c *cursor) hashAddress(address string) uint64 {
 }
 
 // describe returns what the core has to know of a message.
-func (d *dispatcher) describe(c *cursor, m *message.Message) dispatch.Message {
+func (d *dispatcher) describe(m *message.Message) dispatch.Message {
 	described := dispatch.Message{Seq: m.Seq, Before: m.Before, After: m.After, Time: m.Time, Expiry: m.Expiry, Group: m.Group}
-	described.ForOther = m.Copy.IsForOther(c.sub)
 	if m.Address != "" {
 		described.Address = maphash.String(addressSeed, m.Address)
 	}
@@ -65,7 +64,7 @@ func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
 		return nil, false
 	}
 	b.scanned = m
-	d.described = d.describe(c, m)
+	d.described = d.describe(m)
 	return &d.described, false
 }
 

@@ -214,18 +214,16 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	// store messages in the topic also keeps the cursor.
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
 		for _, sub := range subs {
-			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.HasReservation(cur.Topic)) {
+			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.Reserved(cur.Topic).Messages > 0) {
 				u.busy = append(u.busy, sub)
 			} else {
 				b.Cmd.DeleteCursor = append(b.Cmd.DeleteCursor, sub)
 			}
 		}
 	}
-	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool {
-		isEmpty := cur.Backlog.Messages == 0 && cur.Kept.Messages == 0
-		return cur.Shared && isEmpty && len(cur.Holders) == 0
-	})
-	deleteIf(req.EndEmpty, func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 })
+	isEmpty := func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 && cur.Kept.Messages == 0 }
+	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 })
+	deleteIf(req.EndEmpty, isEmpty)
 	for _, update := range req.Limits {
 		// collectSettings also adds a rename, or a change of the removed flag, to the batch.
 		b.Cmd.SetLimits = append(b.Cmd.SetLimits, shard.SetLimits{Sub: update.Sub, Limits: c.collectSettings(b, update)})

@@ -215,7 +215,7 @@ func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
 
 // track returns the entry of an unsettled message, which it gets if it has none.
 func (d *dispatcher) track(c *cursor, m *message.Message) *dispatch.Entry {
-	described := d.describe(c, m)
+	described := d.describe(m)
 	d.wake(c)
 	return d.coreOf(c).Track(&described)
 }

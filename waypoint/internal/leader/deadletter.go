@@ -227,13 +227,10 @@ func (d *deadLetters) collectDead(b *batch.Batch) {
 		if cause == 0 {
 			cause = c.backlog.expiryCause(&e.Message)
 		}
-		if e.ForOther {
-			cause = model.CauseElsewhere
-		}
 		switch key := (dropKey{c.sub, cause}); {
 		case cause == 0:
 			d.dispatcher.release(c, e) // its limit was raised meanwhile
-		case !e.ForOther && movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
+		case movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
 			d.begin(c, e, cause)
 		default:
 			// The message has no dead-letter address, or the subscription is a non-durable reader of a history.

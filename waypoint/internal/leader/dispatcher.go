@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
@@ -368,19 +367,13 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry, after uint64
 		Sub: l.sub, Gen: l.gen, Seq: m.Seq, Attempts: e.Attempts, Redelivered: e.Redelivered,
 		Time: d.cfg.Raft.Timeline().Wall(m.Time), Address: m.Address, Payload: m.Payload, TailSize: m.TailSize,
 		Bucket: c.core.Bucket(e), PayloadID: c.payloadID(m, m.Payload),
+		Annotations: m.DeliveredAnnotations(), AgeMS: m.DeliveredAge(d.cfg.Raft),
 	}
 	if e.Redelivered {
 		out.Interrupted = d.machine.Interruptions(c.sub, m.Seq)
 	}
-	if m.Annotations != nil {
-		out.Annotations = m.Annotations.Encoded
-	}
-	if m.Expiry != (shard.Expiry{}) {
-		// The age is at least 1, because 0 stands for a message without an expiry.
-		out.AgeMS = uint64(max(timing.Age(d.cfg.Raft, m.Time), 1))
-	}
 	if m.Copy != nil {
-		markCopy(out, m.Copy)
+		out.Redelivered = true // the original may have been processed
 	}
 	if c.core.IsForwarding() {
 		out.Stamp = new(d.machine.Stamp(c.sub))
@@ -413,15 +406,5 @@ func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 	if e.Expiry != (shard.Expiry{}) {
 		// The expiry scan skips messages in flight, so it has to look at this one again.
 		d.machine.Expiries.FrontMoved(c.sub)
-	}
-}
-
-// markCopy completes the delivery of a redelivered copy, whose payload is that of the original.
-func markCopy(out *rpc.Deliver, c *shard.Copy) {
-	out.Redelivered = true // the original may have been processed
-	out.Annotations = message.AnnotateCopy(out.Annotations, c)
-	if out.AgeMS != 0 {
-		// The router subtracts the age from the TTL in the payload.
-		out.AgeMS += c.Age
 	}
 }

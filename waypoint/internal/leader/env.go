@@ -1,12 +1,15 @@
 package leader
 
 import (
+	"context"
 	"log/slog"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -25,4 +28,21 @@ type env struct {
 	// inheritedTime is the Raft group's time when the epoch began. No earlier leader has dispatched a message that was
 	// delayed beyond it.
 	inheritedTime int64
+}
+
+// verifyTimeout bounds how long a read waits for a quorum.
+const verifyTimeout = 3 * time.Second
+
+// readVerified runs read off the loop, after a quorum has confirmed the leadership, so that a deposed leader returns no
+// stale data. read must reply unless it returns an error.
+func (e *env) readVerified(reply replyFunc, read func() error) {
+	e.epoch.Go(func() {
+		ctx, cancel := context.WithTimeout(e.epoch.Context(), verifyTimeout)
+		defer cancel()
+		if err := e.cfg.Raft.VerifyLeader(ctx); err != nil {
+			reply(nil, &rpc.UnavailableError{Text: "no quorum confirms this leader: " + err.Error()})
+		} else if err := read(); err != nil {
+			reply(nil, &rpc.UnavailableError{Text: err.Error()})
+		}
+	})
 }

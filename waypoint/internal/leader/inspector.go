@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"context"
 	"iter"
 	"maps"
 	"slices"
@@ -53,23 +52,6 @@ func (in *inspector) tick() {
 	if timing.Due(&in.nextHistory, now, inspect.HistoryInterval) {
 		in.epoch.Go(func() { in.history.Sample(in.machine.EachBacklog, now) })
 	}
-}
-
-// verifyTimeout bounds how long a read waits for a quorum.
-const verifyTimeout = 3 * time.Second
-
-// readVerified runs read off the loop, after a quorum has confirmed the leadership, so that a deposed leader returns no
-// stale data. read must reply unless it returns an error.
-func (in *inspector) readVerified(reply replyFunc, read func() error) {
-	in.epoch.Go(func() {
-		ctx, cancel := context.WithTimeout(in.epoch.Context(), verifyTimeout)
-		defer cancel()
-		if err := in.cfg.Raft.VerifyLeader(ctx); err != nil {
-			reply(nil, &rpc.UnavailableError{Text: "no quorum confirms this leader: " + err.Error()})
-		} else if err := read(); err != nil {
-			reply(nil, &rpc.UnavailableError{Text: err.Error()})
-		}
-	})
 }
 
 // stats handles pb.StatsRequest.

@@ -71,6 +71,7 @@ func newLeaderState(e *env) *leaderState {
 	cursors := s.wireDelivery()
 	s.wireLimits(cursors)
 	s.wireIngest(cursors)
+	s.wireDrops(cursors)
 	s.wireRequests()
 
 	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
@@ -124,12 +125,6 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 		Cursors: cursors, DeadLetters: s.deadLetters, Alarms: s.alarms, Backpressure: s.backpressure, Trimmer: s.trimmer,
 	})
 	s.dispatcher.maybeResume = s.limiter.MaybeResume
-	drops := &kept.Config{
-		Machine: s.machine, Raft: cfg.Raft, Epoch: s.epoch, Clock: cfg.Clock, CommandBytes: cfg.CommandBytes, Log: s.log,
-		Allowance: cfg.DropAllowance, Quota: cfg.DropQuota, Trimmer: s.trimmer, Limiter: s.limiter, Dispatch: cursors,
-	}
-	s.keeper = kept.NewKeeper(drops)
-	s.redeliverer = kept.NewRedeliverer(drops)
 }
 
 // wireIngest creates the components that store publishes.
@@ -143,6 +138,18 @@ func (s *leaderState) wireIngest(cursors *cursorPort) {
 	}
 	s.transactions = ingest.NewTransactions(cfg, s.sessions, s.settlements)
 	s.ingest = ingest.New(cfg, cursors, s.alarms, s.backpressure, s.diskLimits, s.limiter, s.transactions)
+}
+
+// wireDrops creates the components for dropped messages.
+func (s *leaderState) wireDrops(cursors *cursorPort) {
+	cfg := s.cfg
+	drops := &kept.Config{
+		Machine: s.machine, Raft: cfg.Raft, Epoch: s.epoch, Clock: cfg.Clock, CommandBytes: cfg.CommandBytes, Log: s.log,
+		Allowance: cfg.DropAllowance, Quota: cfg.DropQuota, Trimmer: s.trimmer, Limiter: s.limiter, Dispatch: cursors,
+		Reserved: s.transactions.Reserved, ReadVerified: s.readVerified,
+	}
+	s.keeper = kept.NewKeeper(drops)
+	s.redeliverer = kept.NewRedeliverer(drops)
 }
 
 // wireRequests creates the components that serve meta and the operators.

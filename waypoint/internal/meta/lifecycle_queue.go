@@ -76,7 +76,8 @@ func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, notEmpty *rpc.Error) {
 	if notEmpty != nil {
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed,
-			"queue %q has a backlog, and a removed queue cannot be restored; pass --now to remove it with its messages", s.Address))
+			"queue %q has a backlog or recoverable drops, and a removed queue cannot be restored; "+
+				"pass --now to remove it with its messages", s.Address))
 		lc.advance(s.ID) // retire returns it to service
 		return
 	}

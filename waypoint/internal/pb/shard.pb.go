@@ -1914,8 +1914,10 @@ type ShardTopicRecord struct {
 	// Everything up to here is deleted.
 	Trimmed *ShardPosition `protobuf:"bytes,3,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
 	// The head at the time of the last ShardPrepend, if any. The head may be after the last message then.
-	PrependedAt   *ShardPosition `protobuf:"bytes,4,opt,name=prepended_at,json=prependedAt,proto3" json:"prepended_at,omitempty"`
-	MinVersion    uint32         `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	PrependedAt *ShardPosition `protobuf:"bytes,4,opt,name=prepended_at,json=prependedAt,proto3" json:"prepended_at,omitempty"`
+	// The end of the last hole, apart from deleted copies; 0 if there is none.
+	BrokenThrough uint64 `protobuf:"varint,5,opt,name=broken_through,json=brokenThrough,proto3" json:"broken_through,omitempty"`
+	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1976,6 +1978,13 @@ func (x *ShardTopicRecord) GetPrependedAt() *ShardPosition {
 		return x.PrependedAt
 	}
 	return nil
+}
+
+func (x *ShardTopicRecord) GetBrokenThrough() uint64 {
+	if x != nil {
+		return x.BrokenThrough
+	}
+	return 0
 }
 
 func (x *ShardTopicRecord) GetMinVersion() uint32 {
@@ -3228,12 +3237,13 @@ const file_shard_proto_rawDesc = "" +
 	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12#\n" +
 	"\rlast_recovery\x18\a \x01(\x04R\flastRecovery\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xda\x01\n" +
+	"minVersion\"\x81\x02\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
 	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12;\n" +
-	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12\x1f\n" +
+	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12%\n" +
+	"\x0ebroken_through\x18\x05 \x01(\x04R\rbrokenThrough\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\xa7\t\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +

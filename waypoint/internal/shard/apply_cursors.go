@@ -90,6 +90,7 @@ func (ac *applyContext) removeTopic(topic *topic) {
 	ac.m.removeTopic(topic)
 	ac.delete(keyTopic, topic.id)
 	ac.holesOf(topic).clear()
+	ac.copiesOf(topic).clear()
 	if topic.head.Seq > topic.trimmed.Seq {
 		ac.deleteReferences(keyMessage, topic.id, 0, ^uint64(0))
 	}
@@ -252,7 +253,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 			c.recordLoss(ac.m.time)
 		}
 	}
-	if c.floor != floor && c.isHistory() {
+	if c.floor != floor && c.isHistory() && cause != model.CauseElsewhere {
 		// A history has no gap. It records why it no longer reaches as far back.
 		c.recordTruncation(cause, ac.m.time)
 	}

@@ -267,6 +267,8 @@ func (ac *applyContext) redeliver(item int, x *Redeliver) {
 		record.tail = c.topic.tails[i].partsRef
 		ac.shareParts(record.tail.id)
 	}
+	begin := Position{Seq: ac.m.last.seq, Totals: c.topic.head.Totals}
 	ac.m.last.seq++
 	ac.appendMessage(c.topic, record, x.Address, storage.NewPointer(ac.result.Index, x.PayloadOffset, x.Payload))
+	ac.copiesOf(c.topic).add(between(begin, c.topic.head))
 }

@@ -26,6 +26,7 @@ func (ac *applyContext) trim(i int, x *Trim) {
 		}
 		for _, r := range ac.spare {
 			ac.deleteMessages(topic, r)
+			ac.noteDeleted(topic, r)
 		}
 	}
 }

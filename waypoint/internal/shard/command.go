@@ -147,8 +147,10 @@ type Drop struct {
 }
 
 // Totals returns the sum of the ranges' totals.
-func (d *Drop) Totals() (t Totals) {
-	for _, r := range d.Ranges {
+func (d *Drop) Totals() Totals { return sumOf(d.Ranges) }
+
+func sumOf(ranges []Range) (t Totals) {
+	for _, r := range ranges {
 		t = t.Add(r.Totals())
 	}
 	return t

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-var keyKinds = []keyKind{keyHeader, keyTopic, keyHole, keyMessage, keyCursor, keyProgress, keyGap, keyRange, keyDeliveries,
+var keyKinds = []keyKind{keyHeader, keyTopic, keyHole, keyCopies, keyMessage, keyCursor, keyProgress, keyGap, keyRange, keyDeliveries,
 	keyAnnotations, keyStream, keyRefusal, keyUpload, keyTail, keyPart, keyDedupPage, keyDedupEntry, keyStatus, keyLoss,
 	keyPrepared, keyDecision, keyDropRun, keyDropSums}
 

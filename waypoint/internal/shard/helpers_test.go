@@ -163,6 +163,7 @@ func (r *replica) memory() string {
 	fmt.Fprintf(&b, "%+v\n", r.last)
 	for _, t := range r.Topics() {
 		t.Floor.Totals = Totals{} // not deterministic
+		fmt.Fprintf(&b, "copies %+v\n", slices.Collect(r.topics[t.View].copies.from(0)))
 		fmt.Fprintf(&b, "%+v holes %+v tails %+v\n", t, slices.Collect(r.topics[t.View].holes.from(0)), r.topics[t.View].tails)
 	}
 	fmt.Fprintf(&b, "part references %v\n", r.partRefs)

@@ -81,7 +81,7 @@ func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
 		if c.floor.Seq >= h.Sources[0].Floor || !newer.covers(c.topic.view) {
 			continue // c has no older messages, or newer does not cover its pattern
 		}
-		if hole, ok := newer.topic.holes.last(); ok && hole.Through > c.floor.Seq {
+		if newer.topic.brokenThrough > c.floor.Seq {
 			// A hole cannot be filled. But the topic is not held for this source, so the hole ends with the backlog before it.
 			// That can take days, and the history inherits from all sources at once, so readers must not wait for it.
 			h.Blocked = h.Blocked || isOwn
@@ -239,12 +239,4 @@ func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []prepen
 	// The topic is now complete back to x.After, even if its oldest message has a higher seq.
 	begin.Seq = x.After
 	return records, begin, nil
-}
-
-// contiguousAfter returns the seq after which the topic stores every message.
-func (t *topic) contiguousAfter() uint64 {
-	if hole, ok := t.holes.last(); ok {
-		return hole.Through
-	}
-	return t.trimmed.Seq
 }

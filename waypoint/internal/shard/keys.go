@@ -8,6 +8,7 @@ import "encoding/binary"
 //	h                 header        the shard's counters
 //	t topic           topic
 //	x topic page      holes         messages deleted from the middle of a topic
+//	y topic page      copies        ranges of redelivered copies
 //	m topic seq       message       points to its payload
 //	w topic seq       tail          the parts that follow a large message's payload
 //	c sub             cursor        a subscription's name, limits and holders
@@ -55,6 +56,7 @@ const (
 	keyDedupPage   keyKind = 'o'
 	keyDedupEntry  keyKind = 'i'
 	keyLoss        keyKind = 'e'
+	keyCopies      keyKind = 'y'
 	keyDropRun     keyKind = 'k'
 	keyDropSums    keyKind = 'K'
 	keyPrepared    keyKind = 'P'
@@ -72,7 +74,7 @@ func (k keyKind) numbers() int {
 	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared, keySource, keyDropSums:
 		return 1
 	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry, keyDecision,
-		keySourceRun, keyChecksums, keyDropRun:
+		keySourceRun, keyChecksums, keyDropRun, keyCopies:
 		return 2
 	}
 	return -1

@@ -64,6 +64,14 @@ func (m *reference) seek(x Seek, index uint64) {
 	if k == nil {
 		return
 	}
+	var settledCopies []uint64
+	for i, y := range k.topic.messages {
+		_, done := k.settled[y.seq]
+		isSettled := done || i < k.start || k.misses(y.seq)
+		if y.copy.Sub != 0 && y.seq > x.To.Seq && isSettled && !k.keeps(y.seq) {
+			settledCopies = append(settledCopies, y.seq)
+		}
+	}
 	k.skipped = [model.NumCauses]Totals{}
 	k.unacked = slices.DeleteFunc(k.unacked, func(drop modelDrop) bool { return drop.seq > x.To.Seq })
 	k.lastSeek = modelDrop{version: k.gapVersion, seq: x.To.Seq}
@@ -89,6 +97,9 @@ func (m *reference) seek(x Seek, index uint64) {
 		}
 	}
 	clear(k.settled)
+	for _, seq := range settledCopies {
+		k.settled[seq] = model.CauseElsewhere
+	}
 	clear(k.failed)
 	k.start, k.suspendCause, k.suspendedAt, k.mark = start, 0, 0, max(k.mark, x.Delivered)
 	k.seeks, k.since = k.seeks+1, min(k.since, x.To.Seq)
@@ -107,6 +118,9 @@ func (h *history) replay(c *Command) {
 	to, err := h.a.PositionAt(t.ID, t.Contiguous+h.rng.Uint64N(1+t.Head.Seq-t.Contiguous)*h.rng.Uint64N(3)/2)
 	if err != nil {
 		h.t.Fatal(err)
+	}
+	if slices.ContainsFunc(k.topic.messages, func(y modelMessage) bool { return y.seq > to.Seq && y.deleted && k.keeps(y.seq) }) {
+		return // unlike a leader, the generator also trims kept copies
 	}
 	hasFoldedLater := slices.ContainsFunc(k.log.folded, func(drop loggedDrop) bool { return drop.seq > to.Seq })
 	if k.misses(to.Seq) && hasFoldedLater {

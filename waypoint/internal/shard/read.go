@@ -111,8 +111,9 @@ func (m *Machine) eachCursor(subs []uint64, fn func(*cursor)) {
 }
 
 func (t *topic) describe() Topic {
+	hole, _ := t.holes.last()
 	return Topic{ID: t.id, View: t.view, Head: t.head, Trimmed: t.trimmed, Floor: t.floor(), Stored: t.stored(),
-		Cursors: len(t.cursors), Contiguous: t.contiguousAfter()}
+		Cursors: len(t.cursors), Contiguous: t.contiguousAfter(), LastHole: max(hole.Through, t.trimmed.Seq)}
 }
 
 // Cursor returns a subscription's cursor.

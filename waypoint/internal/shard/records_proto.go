@@ -47,7 +47,7 @@ func (p partsRef) record() *pb.ShardPartsRecord {
 
 func (t *topic) record() *pb.ShardTopicRecord {
 	r := &pb.ShardTopicRecord{MinVersion: pb.BaseVersion, Address: []byte(t.view.Address), Selector: []byte(t.view.Selector),
-		Trimmed: t.trimmed.proto()}
+		Trimmed: t.trimmed.proto(), BrokenThrough: t.brokenThrough}
 	if t.prependedAt != (Position{}) {
 		r.PrependedAt = t.prependedAt.proto()
 	}

@@ -157,6 +157,13 @@ func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
 		{Stream: stream, Number: 8, Decision: DecisionTransaction, Transaction: &Transaction{Id: id, Step: pb.ShardTransaction_PREPARE}},
 	}})
 	r.mustApply(Command{EditDrops: []EditDrops{{Sub: 1, Shrink: 1}}})
+	keeps := model.Limits{KeepDroppedMS: 1000, KeepDroppedBytes: 1000}
+	r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: 2, Address: "b", Limits: keeps}}})
+	dropped := r.publish(stream, "b", 1)
+	r.mustApply(Command{
+		Drop:      []Drop{{Sub: 2, Cause: model.CauseOperator, Ranges: dropped}},
+		Redeliver: []Redeliver{{Original: dropped[0], Copy: Copy{Sub: 2, Seq: dropped[0].From, Age: 3}, Payload: []byte("x")}},
+	})
 	var records []storedRecord
 	for _, kind := range keyKinds {
 		before := len(records)

@@ -45,6 +45,7 @@ func (r *restorer) run() error {
 		{keyHeader, r.header},
 		{keyTopic, r.topic},
 		{keyHole, ownedBy(m.topicsByID, r.holes)},
+		{keyCopies, ownedBy(m.topicsByID, r.copies)},
 		{keyTail, ownedBy(m.topicsByID, r.tail)},
 		{keyCursor, r.cursor},
 		{keyProgress, ownedBy(m.cursors, r.progress)},
@@ -150,6 +151,7 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	}
 	t := newTopic(id, view, positionFromProto(record.Trimmed))
 	t.prependedAt = positionFromProto(record.PrependedAt)
+	t.brokenThrough = record.BrokenThrough
 	r.m.addTopic(t)
 	return nil
 }
@@ -158,6 +160,11 @@ func (r *restorer) holes(t *topic, page uint64, value []byte) error {
 	last, err := t.holes.restore(page, value)
 	// The pages arrive in order, so this leaves the head at the last hole. run advances it if a message follows.
 	t.head = last.end()
+	return err
+}
+
+func (r *restorer) copies(t *topic, page uint64, value []byte) error {
+	_, err := t.copies.restore(page, value)
 	return err
 }
 

@@ -8,7 +8,7 @@ import (
 
 // A seek starts a new generation of a cursor. Its backlog is then every message after the target, whatever their
 // earlier outcomes, and its counters restart. The unsettled messages before the target are the generation's first
-// drops.
+// drops. Redelivered copies are an exception; see copies.go.
 //
 // A delivery is identified by its seq and its number of earlier attempts. A seek adds an attempt to every message that
 // may have been delivered. So every leader ignores an outcome from before the seek, and no router takes the message for
@@ -50,7 +50,7 @@ func (m *Machine) PositionAt(topic, seq uint64) (Position, error) {
 	switch next, found, err := m.firstAfter(topic, seq); {
 	case !found:
 		return t.Head, err
-	case seq < t.Contiguous:
+	case seq < t.LastHole:
 		// A hole may lie between seq and the next message. The message's totals are then valid only just before it.
 		return Position{Seq: next.Seq - 1, Totals: next.Before}, err
 	default:
@@ -67,10 +67,7 @@ func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
 		return sum, false
 	}
 	skipped, ok := c.skipped(to)
-	for _, r := range skipped {
-		sum = sum.Add(r.Totals())
-	}
-	return sum, ok
+	return sumOf(skipped), ok
 }
 
 // skipped returns the ranges of the backlog that precede to, or false if the cursor cannot seek there.
@@ -107,7 +104,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		return
 	}
 	skipped, ok := c.skipped(x.To)
-	if !ok {
+	copies, isConsistent := c.settledCopies(x.To)
+	if !ok || !isConsistent {
 		ac.fault("Seek", item, x.Sub, "the position is inconsistent with the cursor, or later messages are deleted")
 		return
 	}
@@ -146,6 +144,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		c.dirty |= dirtyLoss
 	}
 	ac.rangesOf(c).clear()
+	ac.settle("Seek", item, c.sub, copies, model.CauseElsewhere)
 
 	c.seeks.count++
 	c.seeks.lastID = x.ID

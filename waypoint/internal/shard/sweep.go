@@ -6,6 +6,8 @@ type Sweep struct {
 	Topic   uint64
 	Through uint64 // the sweep ends here; its last range may extend further
 	Done    bool
+	// OnlyCopies makes it find only redelivered copies, and continue to the head of the topic.
+	OnlyCopies bool
 
 	at Position // the messages up to here have been examined
 }
@@ -30,9 +32,15 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 	for steps < maxSteps {
 		steps++
 		stored := t.storedAfter(s.at)
-		if stored.From > min(s.Through, t.head.Seq) {
+		if stored.From > t.head.Seq || (stored.From > s.Through && !s.OnlyCopies) {
 			s.Done = true
 			break
+		}
+		if s.OnlyCopies {
+			if stored = t.firstCopies(stored); stored.After == stored.Before {
+				s.at = stored.end()
+				continue
+			}
 		}
 		r, lookups := t.firstUnneeded(stored)
 		steps += lookups

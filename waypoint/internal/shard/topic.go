@@ -21,6 +21,10 @@ type topic struct {
 	firstStart uint64    // the lowest start seq of the cursors
 	heaps      [byAge]cursorHeap
 
+	// See copies.go.
+	copies        spans  // the redelivered copies, whether or not they are deleted
+	brokenThrough uint64 // the last seq of a hole, apart from deleted copies; 0 if there is none
+
 	prependedAt Position // the head at the last Prepend, after which Restore cannot derive it from the last message
 
 	producers map[model.Digest]*producer // allocated on first use

@@ -36,7 +36,7 @@ func (m *Machine) countTrackedBytes() (sum int64) {
 		sum += c.trackedBytes() + int64(c.drops.len())*dropRunBytes
 	}
 	for _, t := range m.topics {
-		sum += t.holes.heapBytes()
+		sum += t.holes.heapBytes() + t.copies.heapBytes()
 	}
 	return sum
 }

@@ -26,7 +26,8 @@ type Topic struct {
 	Stored  Totals   // the messages on disk
 	Cursors int
 
-	Contiguous uint64 // every message after this seq is stored
+	Contiguous uint64 // every message after this seq is stored, apart from redelivered copies
+	LastHole   uint64 // the seq at which the last hole ends, or the trimmed position
 }
 
 // Cursor is a snapshot of a subscription's state. Times are elapsed milliseconds.

@@ -129,7 +129,7 @@ func (t *Transactions) remove(p *preparedPart, committed bool) {
 	t.PreparedBytes.Add(p.Transaction.User, -p.bytes())
 	for _, r := range p.Transaction.Reservations {
 		t.reserved[r.Topic] = t.reserved[r.Topic].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
-		if !t.HasReservation(r.Topic) {
+		if t.Reserved(r.Topic).Messages == 0 {
 			delete(t.reserved, r.Topic)
 		}
 	}
@@ -145,8 +145,8 @@ func (p *preparedPart) answer(err error) {
 	p.waiters = nil
 }
 
-// HasReservation reports whether a prepared part has publishes for a topic.
-func (t *Transactions) HasReservation(topic uint64) bool { return t.reserved[topic].Messages > 0 }
+// Reserved returns the messages that prepared parts will store in a topic.
+func (t *Transactions) Reserved(topic uint64) shard.Totals { return t.reserved[topic] }
 
 // admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
 func (t *Transactions) admit(s *Stream, x *shard.Transaction) *pb.Refusal {

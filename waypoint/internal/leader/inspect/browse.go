@@ -44,13 +44,7 @@ func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.Brows
 	for _, m := range messages {
 		out := &pb.BrowsedMessage{
 			Seq: m.Seq, Time: timeline.Wall(m.Time), Payload: m.Payload, TailSize: m.TailSize, Attempts: r.machine.Attempts(cur.Sub, m.Seq),
-		}
-		if m.Annotations != nil {
-			out.Annotations = m.Annotations.Encoded
-		}
-		if m.Expiry != (shard.Expiry{}) {
-			// The age is at least 1, because 0 stands for a message without an expiry.
-			out.AgeMs = uint64(max(timeline.Age(m.Time, now), 1))
+			Annotations: m.DeliveredAnnotations(), AgeMs: m.DeliveredAge(r.clock),
 		}
 		response.Messages = append(response.Messages, out)
 	}

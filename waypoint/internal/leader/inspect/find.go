@@ -142,7 +142,7 @@ func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error
 	run, ok := drops.Next(m.Seq)
 	isDropped := ok && run.From <= m.Seq
 	isFolded := slices.ContainsFunc(drops.Folded, func(f shard.FoldedDrops) bool { return f.From <= m.Seq && m.Seq <= f.Through })
-	wouldBeStored := !isSettled || m.Seq > topic.Contiguous || drops.IsKept(m.Seq)
+	wouldBeStored := !isSettled || m.Seq > topic.LastHole || drops.IsKept(m.Seq)
 
 	f := &pb.Finding{Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Message: r.peeked(cur.Sub, m, nil)}
 	switch {

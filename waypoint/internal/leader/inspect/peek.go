@@ -50,7 +50,7 @@ func (p *peekPage) add(m *shard.Message, run *shard.DropRun) bool {
 	if len(p.messages) == pageSize(p.req) || p.room == 0 || p.search.Exhausted() {
 		return false
 	}
-	if m.Copy.IsForOther(p.cur.Sub) || !p.search.Read(m) {
+	if !p.search.Read(m) {
 		return true
 	}
 	shown, err := p.shownPart(m)

@@ -15,6 +15,8 @@ import (
 	"log/slog"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
@@ -35,8 +37,12 @@ type Config struct {
 	CommandBytes int              // the usual bound on the size of a command
 	Log          *slog.Logger
 
-	Allowance func() *Allowance        // nil for no bound
-	Quota     func(user string) uint64 // the bytes that each subscription of a user may keep
+	Allowance func() *Allowance               // nil for no bound
+	Quota     func(user string) uint64        // the bytes that each subscription of a user may keep
+	Reserved  func(topic uint64) shard.Totals // what prepared transactions will store
+
+	// ReadVerified runs read off the loop once a quorum has confirmed the leadership, and passes any error to reply.
+	ReadVerified func(reply func(proto.Message, error), read func() error)
 
 	Trimmer  *trim.Trimmer
 	Limiter  *limiter.Limiter

@@ -3,6 +3,7 @@ package kept
 import (
 	"cmp"
 	"errors"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -13,7 +14,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -55,15 +55,16 @@ func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Messa
 		return
 	}
 	epoch := r.cfg.Epoch
-	epoch.Go(func() {
+	r.cfg.ReadVerified(reply, func() error {
 		switch err := r.read(p, &cur); {
 		case err != nil:
-			reply(nil, &rpc.UnavailableError{Text: err.Error()})
+			return err
 		case len(p.originals) == 0:
 			r.respond(p)
 		default:
 			epoch.PostOr(func() { r.pending = append(r.pending, p) }, func() { reply(nil, epoch.NotLeader()) })
 		}
+		return nil
 	})
 }
 
@@ -123,12 +124,19 @@ func (p *page) count(size shard.Totals) {
 // because they would push others out if they were returned.
 func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 	filled := backlog.Add(size)
-	// An empty backlog takes any message, or one of more than half the limit would wait forever.
-	if p.req.LeaveRoom && backlog.Messages > 0 {
+	limits := cur.SizeLimits()
+	switch {
+	case backlog.Messages == 0:
+		// An empty backlog takes any message, or one of more than half the limit could wait forever.
+	case p.req.LeaveRoom:
 		filled = filled.Add(filled)
+	case cur.Limits.Overflow == model.OverflowReject:
+		// Copies stop at the low mark. A full backlog would cost the publishers and all other subscribers their messages.
+		limits.MaxMessages = cmp.Or(capacity.LowMark(limits.MaxMessages), limits.MaxMessages)
+		limits.MaxBytes = capacity.LowMark(limits.MaxBytes)
 	}
 	var cause model.Cause
-	switch over := capacity.Excess(cur.SizeLimits(), filled); {
+	switch over := capacity.Excess(limits, filled); {
 	case cur.SuspendCause != 0:
 		cause = cur.SuspendCause
 	case over.Messages > 0:
@@ -163,16 +171,19 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	topic, _ := r.cfg.Machine.Topic(cur.Topic)
 	drops := message.NewDrops(r.cfg.Machine, r.cfg.Raft, cur, nil)
 	seq := r.cfg.Machine.LastSeq()
+	backlog := cur.Backlog.Add(r.cfg.Reserved(topic.ID))
+	erased := erasedBy(b, cur.Sub)
 	a := &p.copies
 	*a = limiter.TopicAppend{ID: topic.ID, Head: topic.Head}
 	for i := range p.originals {
 		original := &p.originals[i]
 		size := original.Range().Totals()
 		// The log and the backlog may have changed since the page was read.
-		if !drops.IsKept(original.Seq) || !drops.IsReadable(original) {
+		isErased := slices.ContainsFunc(erased, func(x shard.Range) bool { return x.From <= original.Seq && original.Seq <= x.Through })
+		if isErased || !drops.IsKept(original.Seq) || !drops.IsReadable(original) {
 			continue
 		}
-		if !p.fits(cur, cur.Backlog.Add(a.Added), size) {
+		if !p.fits(cur, backlog.Add(a.Added), size) {
 			p.response.Next = original.Seq
 			break
 		}
@@ -199,9 +210,20 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	r.proposed = p
 }
 
+// erasedBy returns the ranges that a batch erases from a drop log.
+func erasedBy(b *batch.Batch, sub uint64) (ranges []shard.Range) {
+	for _, op := range b.Cmd.EditDrops {
+		if op.Sub == sub {
+			ranges = append(ranges, op.Ranges...)
+		}
+	}
+	return ranges
+}
+
 // copyOf returns the operation that copies a message. The copy has what remains of its TTL and its delivery delay.
 func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
-	age := timing.Age(r.cfg.Raft, m.Time)
+	// Unconfirmed downtime must count now, because it will not count for a message that is stored after it.
+	age := r.cfg.Raft.Timeline().Presumed().Age(m.Time, r.cfg.Raft.Now())
 	op := shard.Redeliver{Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload}
 	op.Copy = *cmp.Or(m.Copy, &shard.Copy{Sub: sub, Seq: m.Seq})
 	op.Copy.Age += uint64(age)

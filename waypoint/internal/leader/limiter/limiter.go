@@ -338,8 +338,14 @@ func (r *Limiter) recheckExempted(b *batch.Batch) {
 		if !ok || cur.Limits.Overflow == model.OverflowReject {
 			continue
 		}
-		if capacity.Excess(cur.Limits, cur.Backlog).Messages > 0 {
-			b.Cmd.Drop = append(b.Cmd.Drop, r.shrink(b, &cur, b.Remaining(sub, cur.Backlog), head, nil)...)
+		if capacity.Excess(cur.Limits, cur.Backlog).Messages == 0 {
+			continue
+		}
+		drops := r.shrink(b, &cur, b.Remaining(sub, cur.Backlog), head, nil)
+		b.Cmd.Drop = append(b.Cmd.Drop, drops...)
+		if len(drops) > 0 && cur.Limits.Overflow == model.OverflowSuspend && cur.SuspendCause == 0 {
+			// In this mode, no message may follow a loss until an operator has decided.
+			b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: sub, Cause: model.CauseSuspended, At: head})
 		}
 	}
 }

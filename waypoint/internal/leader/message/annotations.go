@@ -21,9 +21,15 @@ const RejectionKey amqp.Symbol = "x-opt-posthouse-rejection"
 // copyOfKey is the annotation of a redelivered copy. Its value is the sequence number of the original.
 const copyOfKey amqp.Symbol = "x-opt-posthouse-copy-of"
 
-// AnnotateCopy adds the annotation of a redelivered copy to encoded annotations, which may be nil.
-func AnnotateCopy(encoded []byte, c *shard.Copy) []byte {
-	return MergeAnnotations(encoded, EncodeAnnotations(map[amqp.Symbol]any{copyOfKey: c.Seq}))
+// DeliveredAnnotations returns the encoded annotations that a router adds to the payload, or nil.
+func (m *Message) DeliveredAnnotations() (encoded []byte) {
+	if m.Annotations != nil {
+		encoded = m.Annotations.Encoded
+	}
+	if m.Copy != nil {
+		encoded = MergeAnnotations(encoded, EncodeAnnotations(map[amqp.Symbol]any{copyOfKey: m.Copy.Seq}))
+	}
+	return encoded
 }
 
 // MergeAnnotations applies the encoded annotations newer on top of older. If the result is larger than an outcome may

@@ -19,12 +19,17 @@ type Drops struct {
 	cur      *shard.Cursor
 	filter   *pb.DropFilter
 	timeline *clustertime.Timeline
+	presumed *clustertime.Timeline // for TTLs, against which unconfirmed downtime counts as it does for a delivery
 	now      int64
 }
 
 // NewDrops returns the present drop log of a cursor. filter may be nil.
 func NewDrops(m *shard.Machine, clock timing.Clock, cur *shard.Cursor, filter *pb.DropFilter) *Drops {
-	return &Drops{DropLog: m.DropLog(cur.Sub), machine: m, cur: cur, filter: filter, timeline: clock.Timeline(), now: clock.Now()}
+	timeline := clock.Timeline()
+	return &Drops{
+		DropLog: m.DropLog(cur.Sub), machine: m, cur: cur, filter: filter,
+		timeline: timeline, presumed: timeline.Presumed(), now: clock.Now(),
+	}
 }
 
 // Selects reports whether the filter selects drops for a cause between two elapsed times.
@@ -45,13 +50,13 @@ func (d *Drops) Keeps(run *shard.DropRun) bool {
 	return run.Fate == shard.FateKept && l.KeepsDropped() && d.timeline.Age(run.Last, d.now) < l.KeepDropped().Milliseconds()
 }
 
-// IsReadable reports whether a message of a kept run is for this subscription, and within its TTL and max-age.
+// IsReadable reports whether a message of a kept run is within its TTL and max-age.
 func (d *Drops) IsReadable(m *shard.Message) bool {
-	deadline := m.Expiry.Deadline(m.Time, d.timeline.Presumed()) // as for a delivery, unconfirmed downtime counts
+	deadline := m.Expiry.Deadline(m.Time, d.presumed)
 	hasExpired := deadline != 0 && deadline <= d.now
 	maxAge := d.cur.Limits.MaxAge().Milliseconds()
 	isOverAge := maxAge > 0 && d.timeline.Age(m.Time, d.now) >= maxAge
-	return !hasExpired && !isOverAge && !m.Copy.IsForOther(d.cur.Sub)
+	return !hasExpired && !isOverAge
 }
 
 // ScanKept calls fn for each selected message that can be recovered, from a seq on and without its payload. It stops when

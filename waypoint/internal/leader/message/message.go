@@ -9,6 +9,7 @@ package message
 
 import (
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -41,6 +42,19 @@ func (m *Message) Range() shard.Range {
 // Due returns the elapsed time from which the message may be delivered, or 0 if it was not delayed when it was stored.
 // The result is valid until the timeline changes; see shard.Delay.Due.
 func (m *Message) Due(timeline *clustertime.Timeline) int64 { return m.Delay.Due(m.Time, timeline) }
+
+// DeliveredAge returns the milliseconds that a router subtracts from the TTL in the payload. It is 0 only for a message
+// without an expiry.
+func (m *Message) DeliveredAge(clock timing.Clock) uint64 {
+	if m.Expiry == (shard.Expiry{}) {
+		return 0
+	}
+	age := uint64(max(timing.Age(clock, m.Time), 1))
+	if m.Copy != nil {
+		age += m.Copy.Age // it has the payload of the original
+	}
+	return age
+}
 
 // Size returns the bytes that the message takes of a session's delivery window.
 func (m *Message) Size() int {

@@ -233,7 +233,7 @@ func (t *Target) CheckBackfill() error {
 	if t.cursor.IsHistory() {
 		return nil
 	}
-	return t.checkSize(t.topic.Head.Totals.Sub(t.topic.Trimmed.Totals), "at least ")
+	return t.checkSize(t.machine.BacklogAfter(t.cursor.Sub, t.topic.Trimmed), "at least ")
 }
 
 // Plan returns the position after a seq that the topic has reached, and the effect of moving there. It refuses a
@@ -256,7 +256,7 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 		return to, nil, rpc.Errorf(cond.Precondition, "%d messages in the backlog of %q are older than its retained history; "+
 			"let the consumer finish them, or seek to %d to drop them", skipped.Messages, cur.Name, after+1)
 	}
-	backlog := t.topic.Head.Totals.Sub(to.Totals)
+	backlog := t.machine.BacklogAfter(cur.Sub, to)
 	response = &pb.SeekResponse{
 		Backlog: amount(backlog), Skipped: amount(skipped), Replayed: amount(backlog.Sub(cur.Backlog.Sub(skipped))),
 	}

@@ -41,8 +41,8 @@ type Config struct {
 	Trimmed      prometheus.Counter // counts the deleted bytes
 }
 
-// Trimmer deletes the messages that no subscription needs, wherever they are in a topic (G14). It deletes nothing after
-// the start of a topic's history, so that a cursor can seek back to there.
+// Trimmer deletes the messages that no subscription needs, wherever they are in a topic (G14). After the start of a
+// topic's history it deletes only redelivered copies, so that a cursor can seek back to there.
 //
 // It sweeps a topic from the front, over as many batches as that takes, and trims every unneeded range that it finds. A
 // sweep starts if messages may have become unneeded since the previous one started, and
@@ -160,6 +160,9 @@ func (t *Trimmer) Collect(b *batch.Batch) {
 		state := t.sweeping[0]
 		t.sweeping = t.sweeping[1:]
 		budget -= t.advance(b, state)
+		if s := &state.sweep; s.Done && state.history != 0 && !s.OnlyCopies {
+			*s = shard.Sweep{Topic: s.Topic, Through: s.Through, OnlyCopies: true}
+		}
 		if state.sweep.Done {
 			state.sweeping = false
 			state.ended = t.cfg.Now()
@@ -191,7 +194,7 @@ func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 	// The last range may extend beyond the end of the sweep, and so into the history.
 	topic, _ := t.cfg.Machine.Topic(id)
 	limit := uint64(math.MaxUint64)
-	if history, ok := t.cfg.Machine.History(topic.View); ok {
+	if history, ok := t.cfg.Machine.History(topic.View); ok && !state.sweep.OnlyCopies {
 		limit = history.Floor
 	}
 	for _, x := range t.found {
