@@ -4043,7 +4043,7 @@ components:
           $ref: "#/components/schemas/PartitionLoss"
           description: Messages it may have missed in a partition.
         pinnedBytes:
-          description: Bytes on disk that no other subscription needs.
+          description: Bytes on disk from its oldest unacknowledged message on, and of its kept drops.
           format: int64
           minimum: 0
           type: integer
