@@ -44,7 +44,9 @@ func (a *dropAllotter) allot(shards []surveyedShard, now time.Time) {
 			Runs:  part(a.runs, sum.Runs-used[i].Runs),
 		})
 	}
-	if now.Sub(a.peakTime) >= reclaimTime {
+	// A disk counts as short until it is well above disk.warn. It might never have become short without the kept messages.
+	isRecovering := func(s surveyedShard) bool { return s.space == spaceShort && quorumFree(s.disks) >= a.warn }
+	if now.Sub(a.peakTime) >= reclaimTime && !slices.ContainsFunc(shards, isRecovering) {
 		a.peak = 0
 	}
 	// A shortage does not renew the peak, or a shard that cannot erase anything would delay the disk limits forever.
