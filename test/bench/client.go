@@ -140,6 +140,7 @@ type subscriber struct {
 	arrived chan struct{} // if not nil, gets a value for each delivery
 	passive bool          // never settle or replenish credit
 	fails   bool          // fail each delivery instead of accepting it
+	pause   time.Duration // before each outcome
 
 	*endpointtest.Client
 	received atomic.Int64
@@ -181,6 +182,7 @@ func (s *subscriber) attach(node string, credit uint32, links ...amqp.Attach) (e
 
 func (s *subscriber) take(r *endpoint.Receiver, d *endpoint.Delivery) {
 	if !s.passive {
+		time.Sleep(s.pause)
 		b := r.Conn().Batch()
 		if !d.Settled {
 			r.Settle(d.Ref, s.outcome(), b)

@@ -29,6 +29,7 @@ var benchmarks = []benchmark{
 	{"isolation", 2, "p99 latency beside a misbehaving client, as a multiple of p99 alone; or the cost of a busy core", isolation},
 	{"replay", 2, "a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone", replayCost},
 	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
+	{"overflow", 0.8, "a lower bound: the rate beside an overflowing subscription, as a fraction of that with keep-dropped off", overflowCost},
 	{"client", 0.9, "a lower bound: the Go client's rates, as a fraction of plain go-amqp's", clientRate},
 	{"site", 5000, "a lower bound: messages per second that a forwarding rule moves over a round trip of 100 ms", siteRate},
 	{"failover", 3, "the median pause after a leader is killed, in seconds; any pause above 10 also fails", failover},
@@ -39,6 +40,8 @@ type options struct {
 	scale
 	bound float64 // 0 disables it
 	run   string  // a substring of the rows to run
+
+	baseline string // the path of a binary to compare with
 }
 
 // scale sets the size of the benchmarks.
@@ -83,7 +86,8 @@ func main() {
 // parseFlags returns the benchmarks to run, each with the bound that applies.
 func parseFlags() (selected []benchmark, o options, err error) {
 	isQuick := flag.Bool("quick", false, "run briefly and without bounds, only to check that each benchmark works")
-	flag.StringVar(&o.run, "run", "", "wildcard, isolation, waiting, client, site: run only the rows whose name contains this")
+	flag.StringVar(&o.run, "run", "", "wildcard, isolation, waiting, overflow, client, site: run only the rows whose name contains this")
+	flag.StringVar(&o.baseline, "baseline", "", "overflow: compare with this binary, instead of with keep-dropped off")
 	length := flag.Duration("time", 0, "the length of one measurement (default 3s)")
 	rounds := flag.Int("rounds", 0, "failover: how many times a leader is killed (default 30)")
 	bound := flag.Float64("bound", -1, "replaces the benchmark's bound, unless negative; 0 disables it")

@@ -15,10 +15,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+const highLimits = `
+limits:
+  default:
+    max-messages: 5000000
+    max-bytes: 20GiB
+    max-in-flight: 5000
+`
+
 // startBalanced starts three nodes, and waits until no leader is going to move during a measurement.
 func startBalanced(t testing.TB) []*cluster.Node {
-	const limits = "limits:\n  default: {max-messages: 5000000, max-bytes: 20GiB, max-in-flight: 5000}\n"
-	c := cluster.Start(t, cluster.Options{OnDisk: true, Config: limits})
+	c := cluster.Start(t, cluster.Options{OnDisk: true, Config: highLimits})
 	c.WaitBalanced(time.Minute)
 	return c.Nodes
 }
