@@ -3,11 +3,9 @@
 package chaos
 
 import (
-	"bufio"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -36,22 +34,7 @@ func driveToEnd(t testing.TB, n *cluster.Node, command string) {
 }
 
 func tryDrive(n *cluster.Node, command string) error {
-	conn, err := net.DialTimeout("unix", filepath.Join(sockets, n.Name), 5*time.Second)
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	if err := conn.SetDeadline(time.Now().Add(10 * time.Second)); err != nil {
-		return err
-	}
-	if _, err := fmt.Fprintln(conn, command); err != nil {
-		return err
-	}
-	response, err := bufio.NewReader(conn).ReadString('\n')
-	if err == nil && response != "ok\n" {
-		err = errors.New(strings.TrimSpace(response))
-	}
-	return err
+	return cluster.DriveDisk(filepath.Join(sockets, n.Name), command)
 }
 
 // atStart returns the path of the file with the disk commands that apply from startup.

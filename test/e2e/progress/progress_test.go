@@ -4,7 +4,8 @@
 //
 //	publishers -> work.jobs    queue: good jobs among blockers -> workers, two of them transacted -> results
 //	           -> ordered      queue: groups, retries, a window of 1 -> workers
-//	           -> work.events  topic -> audit, which is rewound; and lossy, which overflows
+//	           -> work.events  topic -> audit, which is rewound; lossy, which overflows;
+//	                                    and recovered, which overflows and has its drops redelivered
 //
 // Every publisher is a named producer that resends until it is answered. So each message is stored exactly once, and
 // the final counts are exact.
@@ -15,6 +16,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"testing"
@@ -64,13 +66,16 @@ func TestMain(m *testing.M) {
 
 func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	testenv.SoakOnly(t)
-	c := cluster.Start(t, cluster.Options{Config: config, Routers: []cluster.Router{
+	sockets := t.TempDir()
+	env := map[string]string{"POSTHOUSE_TEST_FAULTS": filepath.Join(sockets, "$NODE")}
+	c := cluster.Start(t, cluster.Options{Config: config, Tags: []string{"posthouse_faults"}, Env: env, Routers: []cluster.Router{
 		{Name: "interior", To: []string{"a", "b", "c"}},
 		{Name: "edge", To: []string{"interior", "c"}, Edge: true},
 	}})
 	s := actor.Begin(t, c)
 	s.Create(c.Nodes[0], "audit", eventsTopic, model.Limits{})
 	s.Create(c.Nodes[0], "lossy", eventsTopic, model.Limits{MaxMessages: 4 * lossyWindow, MaxInFlight: lossyWindow})
+	s.Create(c.Nodes[0], "recovered", eventsTopic, model.Limits{MaxMessages: 2 * recoveredWindow, MaxInFlight: recoveredWindow})
 	jobs := newQueue(s, jobsQueue, mixedJobs)
 	ordered := newQueue(s, orderedQueue, orderedJobs)
 	results := newResults(s)
@@ -90,7 +95,10 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	consumers.start(c.Nodes[1], results.consume)
 	consumers.start(edge, events.audit.consume)
 	consumers.start(edge, events.lossy.consume)
+	consumers.start(c.Nodes[2], events.recovered.consume)
 	publishers.start(c.Nodes[1], events.publisher())
+	stopOperators := startOperators(s)
+	defer stopOperators()
 
 	rng := testenv.Rand(1)
 	victims := []func() *cluster.Node{
@@ -103,7 +111,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 		func() *cluster.Node { return edge },
 	}
 	queues := []*meter{jobs.meter, ordered.meter}
-	all := append([]*meter{results.meter, events.audit.meter, events.lossy.meter}, queues...)
+	all := append([]*meter{results.meter, events.audit.meter, events.lossy.meter, events.recovered.meter}, queues...)
 	awaitProgress := func(meters []*meter) {
 		t.Helper()
 		for _, m := range meters {
@@ -138,6 +146,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 			events.audit.awaitReplay(s)
 		}
 		checkDisks(s, jobs)
+		shortenDisks(s, sockets, func() { awaitProgress(all) })
 	}
 
 	publishers.stop()
@@ -155,8 +164,8 @@ func checkDisks(s *actor.Scenario, jobs *queue) {
 	for _, n := range s.Cluster.Nodes {
 		var used, bound int64
 		s.Eventually(func() bool {
-			// The other backlogs have small messages, and the policy retains 17 MiB.
-			needed := int64(s.MustShow(n, jobsQueue).Bytes) + 17<<20
+			// The other backlogs have small messages, and the policy retains 17 MiB. Kept messages count as retained.
+			needed := int64(s.MustShow(n, jobsQueue).Bytes+s.MustShow(n, "lossy").Kept.Bytes) + 17<<20
 			bound = 2*needed + diskOverhead
 			used = n.DiskUsage("log") + n.DiskUsage("state")
 			return used <= bound
