@@ -62,7 +62,7 @@ const (
 var limitFields = []LimitField{
 	{
 		Name: "max-messages", number: 1, Unit: Count, Default: 100_000, Cap: 10_000_000,
-		Usage: "waiting messages in the backlog",
+		Usage: "waiting messages; all with overflow reject",
 		At:    func(l *Limits) *uint64 { return &l.MaxMessages },
 	},
 	{
@@ -311,7 +311,7 @@ const (
 	OverflowDropOldest Overflow = 1 // drop the oldest messages to make room
 	OverflowReject     Overflow = 2 // reject publishes to the address
 	OverflowDropNewest Overflow = 3 // drop new messages until there is room
-	OverflowSuspend    Overflow = 4 // drop new messages until the backlog has been consumed
+	OverflowSuspend    Overflow = 4 // drop new messages until an operator resumes the subscription
 )
 
 var overflowNames = [...]string{"", "drop-oldest", "reject", "drop-newest", "suspend"}

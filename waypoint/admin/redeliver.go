@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"time"
+
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // The wait before a request of RedeliverAll is repeated doubles between these bounds.
@@ -54,7 +56,7 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 			return done, nil
 		case page.Full == "":
 			continue
-		case !req.LeaveRoom:
+		case !req.LeaveRoom, page.Full == model.CauseSuspended.String(): // no consumer can end a suspension
 			r.req.From = from
 			left, err := r.count(ctx)
 			done.Remaining = left.Messages

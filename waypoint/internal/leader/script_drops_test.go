@@ -17,7 +17,7 @@ import (
 //	redeliver [sub=NAME] FILTER [from=SEQ] [through=SEQ] [leave-room] [dry-run]
 //	discard [sub=NAME] [seq=SEQ | through=SEQ] [erase]      a skip or a purge
 //	allow [bytes=N] [runs=N] [quota=N]      replaces the bounds that the node sets
-//	retain | seek [sub=NAME] to=POSITION | resume [sub=NAME]
+//	retain [LIMIT=VALUE...] | seek [sub=NAME] to=POSITION | resume [sub=NAME]
 var dropCommands = map[string]func(*script, *command){
 	"drops":     (*script).listDrops,
 	"kept":      (*script).listKept,
@@ -33,7 +33,7 @@ var dropCommands = map[string]func(*script, *command){
 		s.allowance.Store(&DropAllowance{Bytes: c.number("bytes", math.MaxUint64), Runs: c.number("runs", math.MaxUint64)})
 		s.quota.Store(c.number("quota", 0))
 	},
-	"retain": func(s *script, _ *command) { s.ts.retain("#", model.Limits{}) },
+	"retain": func(s *script, c *command) { s.ts.retain("#", c.limits()) },
 	"seek":   func(s *script, c *command) { s.ts.request(s.ts.seekRequest(s.sub(c), c.text("to", "")), nil) },
 	"resume": func(s *script, c *command) { s.ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{s.sub(c)}}, nil) },
 }

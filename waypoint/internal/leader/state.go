@@ -284,6 +284,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 // so that those find the cursors up to date, and requests are answered last.
 func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.ingest.StreamsOpened(res)
+	s.topics.applied(&b.Cmd)
 	s.dispatcher.applied(b, res.Time)
 	s.outcomes.applied(s.deadLetters.begin)
 	s.limiter.Applied(b)

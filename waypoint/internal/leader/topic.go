@@ -43,6 +43,16 @@ func (tt *topicTable) open(id uint64) *topic {
 	return t
 }
 
+// applied follows the topics that a command has extended backward. The cache may still have messages that were trimmed
+// there, which have not come back or have other totals now.
+func (tt *topicTable) applied(cmd *shard.Command) {
+	for _, op := range cmd.Prepend {
+		if recent := tt.recent(op.Topic); recent != nil {
+			recent.Invalidate(op.Through)
+		}
+	}
+}
+
 func (tt *topicTable) remove(id uint64) { delete(tt.byID, id) }
 
 // recent returns a topic's cached messages, or nil if it has no record.

@@ -166,10 +166,22 @@ func (w dropWriter) setFate(r Range, fate Fate) bool {
 	return true
 }
 
-// rewind removes the messages after a position, because a seek has returned them to the backlog. It returns their totals.
-func (w dropWriter) rewind(to Position) (removed Totals) {
-	returned := between(to, w.c.topic.head)
-	for run, ok := w.Next(returned.From); ok; run, ok = w.Next(returned.From) {
+// rewind removes the messages that a seek returns to the backlog, and returns their totals. They are all after a position,
+// except for some sorted ranges.
+func (w dropWriter) rewind(to Position, except []Range) (removed Totals) {
+	for _, r := range except {
+		removed = removed.Add(w.forget(between(to, r.begin())))
+		to = r.end()
+	}
+	return removed.Add(w.forget(between(to, w.c.topic.head)))
+}
+
+// forget removes the messages in a range, and returns their totals.
+func (w dropWriter) forget(returned Range) (removed Totals) {
+	if returned.From > returned.Through {
+		return Totals{}
+	}
+	for run, ok := w.Next(returned.From); ok && run.From <= returned.Through; run, ok = w.Next(returned.From) {
 		part, consistent := w.cut(run, returned)
 		if !consistent {
 			w.delete(run)

@@ -75,7 +75,7 @@ func (m *reference) seek(x Seek, index uint64) {
 	k.skipped = [model.NumCauses]Totals{}
 	k.unacked = slices.DeleteFunc(k.unacked, func(drop modelDrop) bool { return drop.seq > x.To.Seq })
 	k.lastSeek = modelDrop{version: k.gapVersion, seq: x.To.Seq}
-	maps.DeleteFunc(k.log.entries, func(seq uint64, _ loggedDrop) bool { return seq > x.To.Seq })
+	maps.DeleteFunc(k.log.entries, func(seq uint64, _ loggedDrop) bool { return seq > x.To.Seq && !slices.Contains(settledCopies, seq) })
 	start := 0
 	for i, y := range k.topic.messages {
 		if y.seq > x.To.Seq {

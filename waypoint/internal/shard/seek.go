@@ -118,7 +118,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	var returned Totals
 	if c.drops != nil {
 		ac.logMissed(c, c.topic.head)
-		returned = ac.dropsOf(c).rewind(x.To)
+		returned = ac.dropsOf(c).rewind(x.To, copies)
 	}
 	// The counters restart. The high-water mark never falls here, because earlier deliveries may have been seen (G4).
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}

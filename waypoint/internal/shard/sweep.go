@@ -98,7 +98,7 @@ func (t *topic) beforeKept(r Range) (_ Range, lookups int) {
 		switch kept, ok := c.nextKept(r.From); {
 		case !ok || kept.Before.Messages >= r.After.Messages:
 			// The cursor keeps nothing of r.
-		case kept.Before.Messages <= r.Before.Messages:
+		case kept.From <= r.From, kept.Before.Messages <= r.Before.Messages:
 			return between(kept.end(), kept.end()), lookups
 		default:
 			r = between(r.begin(), kept.begin())

@@ -255,14 +255,19 @@ func checkQuery(r *http.Request, request reflect.Type) error {
 			return admin.Errorf(admin.ErrInvalid, "parameter %q is given %d times", name, len(values))
 		}
 	}
-	for _, f := range reflect.VisibleFields(request) {
-		if name := f.Tag.Get("query"); f.Type.Kind() == reflect.Uint64 && query.Has(name) && query.Get(name) == "" {
-			return admin.Errorf(admin.ErrInvalid, "parameter %q is empty; give a number or omit it", name)
-		}
+	if query.Has("dry-run") && query.Get("dry-run") == "" {
+		query.Set("dry-run", "true") // also if the request has no such field
 	}
-	for _, name := range []string{"dry-run", "keep"} {
-		if query.Has(name) && query.Get(name) == "" {
-			query.Set(name, "true") // huma would read "dry-run=" as false
+	for _, f := range reflect.VisibleFields(request) {
+		switch name := f.Tag.Get("query"); {
+		case name == "" || !query.Has(name) || query.Get(name) != "":
+		case f.Type.Kind() == reflect.Bool:
+			query.Set(name, "true") // huma would read "erase=" as false
+		case f.Type.Kind() == reflect.Uint64:
+			return admin.Errorf(admin.ErrInvalid, "parameter %q is empty; give a number or omit it", name)
+		case r.Method == http.MethodPost:
+			// An empty filter would widen the request.
+			return admin.Errorf(admin.ErrInvalid, "parameter %q is empty; give a value or omit it", name)
 		}
 	}
 	r.URL.RawQuery = query.Encode()

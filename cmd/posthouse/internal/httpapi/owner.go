@@ -31,7 +31,7 @@ func ownerRoute[Request, Response any](api *server, pattern string, level auth.L
 }
 
 // redeliverOwn is OwnerView.Redeliver with a record in the audit log. Any user can cause such records, so their rate is
-// limited, and requests that have changed nothing must not use it up.
+// limited, and waiting for room must not use it up. Other empty pages are logged, because a retry inside them may have had an effect.
 func (s *server) redeliverOwn(view waypoint.OwnerView, ctx context.Context, req admin.RedeliverRequest) (admin.RedeliverPage, error) {
 	page, err := view.Redeliver(ctx, req)
 	foundNoRoom := page.Full != "" && page.Messages == 0

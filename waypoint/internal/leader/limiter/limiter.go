@@ -338,15 +338,19 @@ func (r *Limiter) recheckExempted(b *batch.Batch) {
 		if !ok || cur.Limits.Overflow == model.OverflowReject {
 			continue
 		}
-		if capacity.Excess(cur.Limits, cur.Backlog).Messages == 0 {
-			continue
+		if capacity.Excess(cur.Limits, cur.Backlog).Messages > 0 {
+			r.restoreLimits(b, &cur, head)
 		}
-		drops := r.shrink(b, &cur, b.Remaining(sub, cur.Backlog), head, nil)
-		b.Cmd.Drop = append(b.Cmd.Drop, drops...)
-		if len(drops) > 0 && cur.Limits.Overflow == model.OverflowSuspend && cur.SuspendCause == 0 {
-			// In this mode, no message may follow a loss until an operator has decided.
-			b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: sub, Cause: model.CauseSuspended, At: head})
-		}
+	}
+}
+
+// restoreLimits drops what a backlog has beyond its size limits, when no publish is the cause.
+func (r *Limiter) restoreLimits(b *batch.Batch, cur *shard.Cursor, head shard.Position) {
+	drops := r.shrink(b, cur, b.Remaining(cur.Sub, cur.Backlog), head, nil)
+	b.Cmd.Drop = append(b.Cmd.Drop, drops...)
+	if len(drops) > 0 && cur.Limits.Overflow == model.OverflowSuspend && cur.SuspendCause == 0 {
+		// In this mode, no message may follow a loss until an operator has decided.
+		b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: model.CauseSuspended, At: head})
 	}
 }
 
@@ -384,7 +388,7 @@ func (r *Limiter) recheckTopic(b *batch.Batch, id uint64, suspended []uint64) {
 			r.cfg.Backpressure.LimitReached(sub) // it never drops what it has accepted
 			continue
 		}
-		b.Cmd.Drop = append(b.Cmd.Drop, r.shrink(b, &cur, b.Remaining(sub, cur.Backlog), topic.Head, nil)...)
+		r.restoreLimits(b, &cur, topic.Head)
 	}
 }
 

@@ -35,13 +35,16 @@ func (c *Cache) Push(r *Recent, m Message) {
 		// The oldest message of the cache is the first one of its topic, which may be another topic.
 		r := c.order.Pop()
 		old := r.list.Pop()
-		r.base = old.Seq
+		r.base = max(r.base, old.Seq)
 		c.bytes -= int64(len(old.Payload)+len(old.Address)) + Overhead
 		if r.list.Len() == 0 {
 			r.list = queue.Ring[Message]{} // the buffer would take nearly as much memory as a subscription
 		}
 	}
 }
+
+// Invalidate hides the cached messages up to seq.
+func (r *Recent) Invalidate(seq uint64) { r.base = max(r.base, seq) }
 
 // Covers reports whether all messages above seq are cached.
 func (r *Recent) Covers(seq uint64) bool { return seq >= r.base }
@@ -64,7 +67,7 @@ func (r *Recent) At(seq uint64) *Message {
 
 // firstWhere returns the first cached message above seq that satisfies f, or nil. f must be monotonic.
 func (r *Recent) firstWhere(seq uint64, f func(*Message) bool) *Message {
-	i := r.list.Search(func(m *Message) bool { return m.Seq > seq && f(m) })
+	i := r.list.Search(func(m *Message) bool { return m.Seq > max(seq, r.base) && f(m) })
 	if i == r.list.Len() {
 		return nil
 	}

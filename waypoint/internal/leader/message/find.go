@@ -215,7 +215,7 @@ func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock timing.Clock, sto
 	}
 	if !ended && !f.Failed && x.Through > uncached {
 		cached := &f.Recent.list
-		i := cached.Search(func(m *Message) bool { return m.Seq >= x.From })
+		i := cached.Search(func(m *Message) bool { return m.Seq >= x.From && m.Seq > uncached })
 		for i < cached.Len() && cached.At(i).Seq <= x.Through && !ends(cached.At(i)) {
 			i++
 		}

@@ -247,6 +247,10 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	if err != nil || f.Failed {
 		return to, nil, &rpc.UnavailableError{Text: "cannot read the stored messages"}
 	}
+	if found && to.Totals.Messages > cur.End.Totals.Messages {
+		// The cursor is suspended before the target. Deleted copies may lie between the two, which need seqs of their own.
+		to.Seq = first.Seq - 1
+	}
 	skipped, ok := t.machine.Skipped(cur.Sub, to)
 	switch {
 	case !ok:

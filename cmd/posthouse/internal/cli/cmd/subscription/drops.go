@@ -83,6 +83,9 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 		fmt.Fprintf(w, "warning: less is kept than the limits allow, because the %s is short\n", d.Shortage)
 	}
 	if d.Total.Kept.Messages > 0 {
+		if req.Owner != "" {
+			name += fmt.Sprintf(" --owner '%s'", human.Escape(req.Owner))
+		}
 		fmt.Fprintf(w, "read them with `posthouse subscription peek %s --dropped`\n", name)
 		fmt.Fprintf(w, "get them back with `posthouse subscription redeliver %s`\n", name)
 		if req.DropFilter != (admin.DropFilter{}) {

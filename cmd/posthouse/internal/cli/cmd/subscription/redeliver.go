@@ -77,6 +77,9 @@ func redeliver(env *command.Env, cmd *cobra.Command, req admin.RedeliverRequest)
 	case err != nil && done.Redelivered == 0:
 		return err
 	case req.DryRun:
+		if done.TooLarge > 0 {
+			fmt.Fprintf(cmd.ErrOrStderr(), "%s would be left, each larger than max-bytes\n", human.Plural(done.TooLarge, "message"))
+		}
 		return env.Out.Printf(done, "would redeliver %s (%s) to %s\n", selected, config.FormatSize(int64(done.Selected.Bytes)), req.Name)
 	}
 	printErr := env.Out.Printf(done, "redelivered %s of %s to %s\n", human.Count(done.Redelivered), selected, req.Name)

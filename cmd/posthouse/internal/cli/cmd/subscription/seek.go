@@ -20,7 +20,7 @@ func newSubscriptionSeek(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "seek NAME --to POSITION",
 		Short: "Move a subscription back to replay messages, or forward to skip them",
-		Long: `Move a subscription or queue to another position. Its consumers may stay attached. They get every message from there on,
+		Long: `Move a subscription or queue to another position. Its consumers may stay attached. They get every message published from there on,
 acknowledged or not, after those that they have already prefetched. Unacknowledged messages before the position are dropped,
 and reported as a gap with the cause "seek". "redeliver" can bring them back within keep-dropped.
 
