@@ -1997,7 +1997,7 @@ components:
           format: int64
           type: integer
         maxMessages:
-          description: "Limit: waiting messages in the backlog. In a request, -1 turns it off."
+          description: "Limit: waiting messages; all with overflow reject. In a request, -1 turns it off."
           format: int64
           type: integer
         maxRedeliveryDelay:
@@ -3256,7 +3256,7 @@ components:
         default-max-in-flight:
           description: "Default of this limit: unacknowledged deliveries per consumer."
         default-max-messages:
-          description: "Default of this limit: waiting messages in the backlog."
+          description: "Default of this limit: waiting messages; all with overflow reject."
         default-max-redelivery-delay:
           description: "Default of this limit: wait at which redelivery-delay stops doubling."
         default-overflow:
@@ -3284,7 +3284,7 @@ components:
         max-in-flight:
           description: "Cap on this limit: unacknowledged deliveries per consumer."
         max-messages:
-          description: "Cap on this limit: waiting messages in the backlog."
+          description: "Cap on this limit: waiting messages; all with overflow reject."
         max-redelivery-delay:
           description: "Cap on this limit: wait at which redelivery-delay stops doubling."
         namespace-depth: {}
