@@ -31,17 +31,26 @@ func (a *dropAllotter) allot(shards []surveyedShard, now time.Time) {
 	for i, s := range shards {
 		for _, u := range s.machine.DropUsages() {
 			used[i].Bytes += u.DiskBytes
-			used[i].Runs += u.Runs
+			used[i].KeptRuns += u.KeptRuns
+			used[i].ClosedRuns += u.ClosedRuns
 			a.next = a.next.Add(surveyTimePerTopic)
 		}
 		sum.Bytes += used[i].Bytes
-		sum.Runs += used[i].Runs
+		sum.KeptRuns += used[i].KeptRuns
+		sum.ClosedRuns += used[i].ClosedRuns
 	}
+	// Folding a closed run loses no message, so those get what the kept ones leave. Redeliveries stop short of the bound,
+	// because these measurements lag.
+	keptRuns := a.runs / 8 * 7
+	closedRuns := a.runs - min(sum.KeptRuns, keptRuns)
+	spareRuns := keptRuns - min(sum.KeptRuns+a.runs/8, keptRuns)
 	part := func(whole, others uint64) uint64 { return max(whole-min(others, whole), whole/uint64(len(shards))) }
 	for i, s := range shards {
 		s.disk.drops.Store(&leader.DropAllowance{
-			Bytes: part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes),
-			Runs:  part(a.runs, sum.Runs-used[i].Runs),
+			Bytes:      part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes),
+			KeptRuns:   part(keptRuns, sum.KeptRuns-used[i].KeptRuns),
+			ClosedRuns: part(closedRuns, sum.ClosedRuns-used[i].ClosedRuns),
+			SpareRuns:  spareRuns,
 		})
 	}
 	// A disk counts as short until it is well above disk.warn. It might never have become short without the kept messages.

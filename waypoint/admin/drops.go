@@ -64,11 +64,14 @@ func (c *Client) Redeliver(ctx context.Context, req RedeliverRequest) (Redeliver
 	return call[RedeliverPage](ctx, c, http.MethodPost, PathSubscription+"/redeliver", req)
 }
 
+// FullOfRuns is the RedeliverPage.Full of a selection that would split the drop log into more runs than the nodes can record.
+const FullOfRuns = "memory"
+
 // RedeliverPage is the result of Client.Redeliver. A page may be empty without being the last.
 type RedeliverPage struct {
 	Amount
 	Next     uint64 `json:"next,omitempty" doc:"The value of from for the next page. Absent on the last page."`
-	Full     string `json:"full,omitempty" doc:"Why the next message does not fit: max-messages, max-bytes, disk or suspended."`
+	Full     string `json:"full,omitempty" doc:"Why the next message does not fit: max-messages, max-bytes, disk, suspended or memory."`
 	TooLarge uint64 `json:"tooLarge,omitempty" doc:"Messages that stay kept, because each alone exceeds max-bytes."`
 	Total    uint64 `json:"total" doc:"Messages ever redelivered to the subscription. Unlike messages, it is exact after a retry."`
 

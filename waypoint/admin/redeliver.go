@@ -56,7 +56,8 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 			return done, nil
 		case page.Full == "":
 			continue
-		case !req.LeaveRoom, page.Full == model.CauseSuspended.String(): // no consumer can end a suspension
+		case !req.LeaveRoom, page.Full == model.CauseSuspended.String(), page.Full == FullOfRuns:
+			// No consumer can help with the last two.
 			r.req.From = from
 			left, err := r.count(ctx)
 			done.Remaining = left.Messages

@@ -373,7 +373,9 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry, after uint64
 		out.Interrupted = d.machine.Interruptions(c.sub, m.Seq)
 	}
 	if m.Copy != nil {
-		out.Redelivered = true // the original may have been processed
+		// The original may have been processed (G4). JMS recognizes that only by the delivery-count.
+		out.Redelivered = true
+		out.Interrupted++
 	}
 	if c.core.IsForwarding() {
 		out.Stamp = new(d.machine.Stamp(c.sub))

@@ -14,9 +14,9 @@ import (
 //	drops [sub=NAME] FILTER       the groups of the drop log
 //	kept [sub=NAME] FILTER        the dropped messages that can be read
 //	on-disk [sub=NAME]            the messages that its topic stores
-//	redeliver [sub=NAME] FILTER [from=SEQ] [through=SEQ] [leave-room] [dry-run]
+//	redeliver [sub=NAME] FILTER [from=SEQ] [through=SEQ] [group=G] [leave-room] [dry-run]
 //	discard [sub=NAME] [seq=SEQ | through=SEQ] [erase]      a skip or a purge
-//	allow [bytes=N] [runs=N] [quota=N]      replaces the bounds that the node sets
+//	allow [bytes=N] [runs=N] [closed=N] [spare=N] [quota=N]      replaces the bounds that the node sets
 //	retain [LIMIT=VALUE...] | seek [sub=NAME] to=POSITION | resume [sub=NAME]
 var dropCommands = map[string]func(*script, *command){
 	"drops":     (*script).listDrops,
@@ -30,7 +30,10 @@ var dropCommands = map[string]func(*script, *command){
 		s.printf("erased %d earlier drops", response.Erased)
 	},
 	"allow": func(s *script, c *command) {
-		s.allowance.Store(&DropAllowance{Bytes: c.number("bytes", math.MaxUint64), Runs: c.number("runs", math.MaxUint64)})
+		s.allowance.Store(&DropAllowance{
+			Bytes: c.number("bytes", math.MaxUint64), KeptRuns: c.number("runs", math.MaxUint64),
+			ClosedRuns: c.number("closed", math.MaxUint64), SpareRuns: c.number("spare", math.MaxUint64),
+		})
 		s.quota.Store(c.number("quota", 0))
 	},
 	"retain": func(s *script, c *command) { s.ts.retain("#", c.limits()) },
@@ -99,6 +102,9 @@ func (s *script) redeliver(c *command) {
 	req := &pb.RedeliverRequest{
 		Sub: s.sub(c), Filter: s.dropFilter(c), From: c.number("from", 0), Through: c.number("through", uint64(len(s.stored))),
 		LeaveRoom: c.flag("leave-room"), DryRun: c.flag("dry-run"),
+	}
+	if group := c.text("group", ""); group != "" {
+		req.Selector = fmt.Sprintf("JMSXGroupID = '%s'", group)
 	}
 	r := new(pb.RedeliverResponse)
 	s.ts.request(req, r)

@@ -456,6 +456,7 @@ type RedeliverResponse struct {
 	// next is the seq to continue from, or 0 at the end. A page may be empty without being the last.
 	Next uint64 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`
 	// full names the model.Cause for which the message at next does not fit: max-messages, max-bytes, disk or suspended.
+	// It is "memory" if the drop log has no room for the runs that the selection would leave.
 	Full string `protobuf:"bytes,4,opt,name=full,proto3" json:"full,omitempty"`
 	// too_large counts the messages that were passed over because each alone exceeds max-bytes. They stay kept.
 	TooLarge uint64 `protobuf:"varint,5,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`

@@ -242,7 +242,8 @@ func (t *topic) keptBytes() (sum, onDisk uint64) {
 type DropUsage struct {
 	Sub        uint64
 	Payer      string
-	Runs       uint64
+	KeptRuns   uint64
+	ClosedRuns uint64 // those that are not kept
 	KeptBytes  uint64
 	DiskBytes  uint64 // KeptBytes, with the messages that several cursors keep divided among them
 	LimitBytes uint64 // keep-dropped-bytes, or 0 if the subscription is to keep nothing
@@ -258,7 +259,9 @@ func (m *Machine) DropUsages() (list []DropUsage) {
 		sum, onDisk := t.keptBytes()
 		diskFraction := float64(onDisk) / float64(max(sum, 1))
 		for _, c := range t.dropping {
-			u := DropUsage{Sub: c.sub, Payer: c.payer, Runs: uint64(c.drops.len()), KeptBytes: c.kept().Bytes}
+			u := DropUsage{Sub: c.sub, Payer: c.payer, KeptBytes: c.kept().Bytes}
+			u.ClosedRuns = uint64(c.drops.tiers[tierClosed].len())
+			u.KeptRuns = uint64(c.drops.len()) - u.ClosedRuns
 			u.DiskBytes = uint64(math.Ceil(float64(u.KeptBytes) * diskFraction))
 			if c.limits.KeepsDropped() {
 				u.LimitBytes = c.limits.KeepDroppedBytes

@@ -240,6 +240,9 @@ func OfRedelivery(r admin.Redelivery) error {
 		return fmt.Errorf("%s left, because the subscription is suspended; consume its backlog, resume it, and redeliver again", left)
 	case r.Full == model.CauseDisk.String():
 		return fmt.Errorf("%s left, because the disks are short; free disk space, and redeliver again", left)
+	case r.Full == admin.FullOfRuns:
+		return fmt.Errorf("%s left, because the selection is too scattered to record without losing other drops; "+
+			"redeliver without a selector, or raise memory", left)
 	case r.Full != "":
 		return fmt.Errorf("%s left, because the backlog is full; raise %s and redeliver again, "+
 			"or use `posthouse subscription redeliver --follow` while a consumer runs", left, r.Full)

@@ -1,7 +1,6 @@
 package kept
 
 import (
-	"cmp"
 	"maps"
 	"math"
 	"slices"
@@ -44,10 +43,6 @@ type task struct {
 // NewKeeper returns a keeper whose first round is due at once.
 func NewKeeper(cfg *Config) *Keeper { return &Keeper{cfg: cfg} }
 
-func (k *Keeper) allowance() *Allowance {
-	return cmp.Or(k.cfg.Allowance(), &Allowance{Bytes: math.MaxUint64, Runs: math.MaxUint64})
-}
-
 // Tick starts a round if one is due.
 func (k *Keeper) Tick() {
 	now := k.cfg.Epoch.Now()
@@ -60,9 +55,10 @@ func (k *Keeper) Tick() {
 	k.rounds++
 	k.diskBytes = 0
 
-	allowance := k.allowance()
+	allowance := k.cfg.allowance()
 	maxBytes := fairShares(logs, allowance.Bytes, func(u *shard.DropUsage) uint64 { return u.DiskBytes })
-	maxRuns := fairShares(logs, allowance.Runs, func(u *shard.DropUsage) uint64 { return u.Runs })
+	maxKept := fairShares(logs, allowance.KeptRuns, func(u *shard.DropUsage) uint64 { return u.KeptRuns })
+	maxClosed := fairShares(logs, allowance.ClosedRuns, func(u *shard.DropUsage) uint64 { return u.ClosedRuns })
 	for _, u := range logs {
 		k.diskBytes += u.DiskBytes
 		t := task{sub: u.Sub, keepBytes: min(u.LimitBytes, k.cfg.Quota(u.Payer)), unlogged: checksAge && u.Unlogged}
@@ -70,15 +66,23 @@ func (k *Keeper) Tick() {
 			fraction := float64(share) / float64(u.DiskBytes)
 			t.keepBytes = min(t.keepBytes, uint64(fraction*float64(u.KeptBytes)))
 		}
-		if share := maxRuns[u.Payer]; u.Runs > share {
-			// Shrinking visits the whole log, so it makes room for many more runs.
-			t.shrink = u.Runs - share + share/16
+		t.shrink = excessRuns(u.ClosedRuns, maxClosed[u.Payer])
+		if excess := excessRuns(u.KeptRuns, maxKept[u.Payer]); excess > 0 {
+			t.shrink = u.ClosedRuns + excess // a log folds all of its closed runs first
 		}
 		mayBeTooOld := checksAge && u.KeptBytes > 0
 		if u.KeptBytes > t.keepBytes || t.shrink > 0 || t.unlogged || mayBeTooOld {
 			k.pending = append(k.pending, t)
 		}
 	}
+}
+
+// excessRuns returns how many runs a log must give up. Shrinking visits the whole log, so it makes room for many more.
+func excessRuns(runs, share uint64) uint64 {
+	if runs <= share {
+		return 0
+	}
+	return runs - share + share/16
 }
 
 // fairShares returns, for each user, the size to which its logs must shrink so that all fit into total. The user who holds
@@ -224,7 +228,7 @@ func (k *Keeper) Shortage(cur *shard.Cursor) string {
 		return ""
 	case k.cfg.Quota(cur.Payer) < wanted:
 		return "quota"
-	case k.allowance().Bytes < others+wanted:
+	case k.cfg.allowance().Bytes < others+wanted:
 		return "disk"
 	}
 	return ""

@@ -11,8 +11,10 @@
 package kept
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
+	"math"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -51,9 +53,14 @@ type Config struct {
 
 // Allowance is what all drop logs of a shard may take. It is immutable.
 type Allowance struct {
-	Bytes uint64 // of kept messages on disk
-	Runs  uint64 // in memory
+	Bytes                uint64 // of kept messages on disk
+	KeptRuns, ClosedRuns uint64 // in memory; see shard.DropUsage
+	SpareRuns            uint64 // how many kept runs can be added before any log of the node has to fold one
 }
+
+var unbounded = &Allowance{Bytes: math.MaxUint64, KeptRuns: math.MaxUint64, ClosedRuns: math.MaxUint64, SpareRuns: math.MaxUint64}
+
+func (c *Config) allowance() *Allowance { return cmp.Or(c.Allowance(), unbounded) }
 
 // Erase makes the batch erase the messages that an operator's request names, if it asks for that. It returns how many of
 // them are kept from earlier drops. The error is that of a read.

@@ -30,6 +30,9 @@ type Redeliverer struct {
 	pending  []*page // read, and waiting for a batch
 	proposed *page
 	hadTurn  bool // the last batch that could take publishes took a page instead
+
+	allowance *Allowance // the latest
+	splits    uint64     // the runs that were split since it was measured
 }
 
 // page is one pb.RedeliverRequest in progress.
@@ -130,8 +133,8 @@ func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 		// An empty backlog takes any message, or one of more than half the limit could wait forever.
 	case p.req.LeaveRoom:
 		filled = filled.Add(filled)
-	case cur.Limits.Overflow == model.OverflowReject:
-		// Copies stop at the low mark. A full backlog would cost the publishers and all other subscribers their messages.
+	case cur.Limits.Overflow == model.OverflowReject, cur.Limits.Overflow == model.OverflowSuspend:
+		// Copies stop at the low mark. Otherwise the next publish would be refused, or would suspend the subscription.
 		limits.MaxMessages = cmp.Or(capacity.LowMark(limits.MaxMessages), limits.MaxMessages)
 		limits.MaxBytes = capacity.LowMark(limits.MaxBytes)
 	}
@@ -173,6 +176,7 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	seq := r.cfg.Machine.LastSeq()
 	backlog := cur.Backlog.Add(r.cfg.Reserved(topic.ID))
 	erased := erasedBy(b, cur.Sub)
+	var taken shard.Totals // the topic's totals after the previous original
 	a := &p.copies
 	*a = limiter.TopicAppend{ID: topic.ID, Head: topic.Head}
 	for i := range p.originals {
@@ -180,13 +184,23 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 		size := original.Range().Totals()
 		// The log and the backlog may have changed since the page was read.
 		isErased := slices.ContainsFunc(erased, func(x shard.Range) bool { return x.From <= original.Seq && original.Seq <= x.Through })
-		if isErased || !drops.IsKept(original.Seq) || !drops.IsReadable(original) {
+		run, found := drops.NextKept(original.Seq)
+		isKept := found && run.From <= original.Seq
+		if isErased || !isKept || !drops.IsReadable(original) {
 			continue
 		}
 		if !p.fits(cur, backlog.Add(a.Added), size) {
 			p.response.Next = original.Seq
 			break
 		}
+		splitsRun := original.Before != run.Before && original.Before != taken && original.After != run.After
+		// The first copy is always allowed, so that a single message or range can be recovered from a full log.
+		if splitsRun && !r.takeSpareRun() && len(a.Messages) > 0 {
+			p.response.Full = "memory"
+			p.response.Next = original.Seq
+			break
+		}
+		taken = original.After
 		op := r.copyOf(original, cur.Sub)
 		b.Cmd.Redeliver = append(b.Cmd.Redeliver, op)
 		b.Size += batch.RangesBytes(1) + len(op.Address) + len(op.Payload)
@@ -208,6 +222,16 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	r.cfg.Limiter.Enforce(b, a, new(limiter.Near)) // the copies take no subscription over a limit
 	p.topic = r.cfg.Dispatch.Appending(b, topic.ID, seq)
 	r.proposed = p
+}
+
+// takeSpareRun counts a run that is split, and reports whether that is possible without folding kept messages anywhere.
+func (r *Redeliverer) takeSpareRun() bool {
+	if latest := r.cfg.allowance(); latest != r.allowance {
+		r.allowance = latest
+		r.splits = 0
+	}
+	r.splits++
+	return r.splits <= r.allowance.SpareRuns
 }
 
 // erasedBy returns the ranges that a batch erases from a drop log.

@@ -3,6 +3,7 @@ package subscription
 import (
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -78,6 +79,12 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 	}
 	if d.Total.Moved > 0 {
 		fmt.Fprintf(w, "%s went to or from a dead-letter queue\n", human.Plural(d.Total.Moved, "message"))
+	}
+	if erased := d.Total.Messages - d.Total.Kept.Messages - d.Total.Redelivered - d.Total.Moved; erased > 0 {
+		fmt.Fprintf(w, "%s erased: too old, purged, beyond keep-dropped-bytes, or for lack of space\n", human.Count(erased))
+	}
+	if slices.ContainsFunc(d.Groups, func(g admin.DropGroup) bool { return g.Folded }) {
+		fmt.Fprintln(w, "warning: only the number of some drops is left, because the nodes' memory for recording them was full")
 	}
 	if d.Shortage != "" {
 		fmt.Fprintf(w, "warning: less is kept than the limits allow, because the %s is short\n", d.Shortage)

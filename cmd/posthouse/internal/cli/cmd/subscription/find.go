@@ -50,7 +50,7 @@ answer then holds only if the message was for that subscription.`,
 func printFindings(w io.Writer, found admin.Findings) {
 	if len(found.Findings) == 0 {
 		fmt.Fprintf(w, "unknown: not found for any subscription that you may see (searched %s)\n", human.Plural(found.Searched, "message"))
-		fmt.Fprintln(w, "this proves nothing: a message is deleted once every subscription has acknowledged or erased it")
+		fmt.Fprintln(w, "this proves nothing: a message is deleted once every subscription has acknowledged, dead-lettered or erased it")
 		return
 	}
 	t := output.NewTable(w, "POSITION", "SUBSCRIPTION", "OWNER", "STATE")

@@ -54,6 +54,9 @@ func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
 	if len(p.Drops) == 0 {
 		t.Row("  would drop", "nothing")
 	}
+	for _, text := range loss.OfKeepingLess(p) {
+		t.Row("  warning", text)
+	}
 	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
 		t.Row("  would drop", fmt.Sprintf("%s, %s: %s", human.Plural(p.Drops[cause].Messages, "message"),
 			config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
