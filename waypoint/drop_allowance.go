@@ -51,6 +51,8 @@ func (a *dropAllotter) allot(shards []surveyedShard, now time.Time) {
 			KeptRuns:   part(keptRuns, sum.KeptRuns-used[i].KeptRuns),
 			ClosedRuns: part(closedRuns, sum.ClosedRuns-used[i].ClosedRuns),
 			SpareRuns:  spareRuns,
+			// Copies take space of their own. They stop a quarter above disk.warn, because the reports of free space lag.
+			DiskIsTight: slices.ContainsFunc(s.disks, func(r raft.Report) bool { return isMeasured(r) && r.DiskFree < a.warn+a.warn/4 }),
 		})
 	}
 	// A disk counts as short until it is well above disk.warn. It might never have become short without the kept messages.
@@ -66,12 +68,15 @@ func (a *dropAllotter) allot(shards []surveyedShard, now time.Time) {
 	}
 }
 
+// isMeasured reports whether r has the present size and free space of a voter's disk.
+func isMeasured(r raft.Report) bool { return r.Voter && r.Live && r.DiskTotal > 0 }
+
 // diskSpace returns the bytes that kept messages may take on each of the disks: a tenth of the volume, and no more than
 // half of the free space above disk.warn. So they shrink as a disk fills, and are gone when it becomes short.
 func (a *dropAllotter) diskSpace(disks []raft.Report) uint64 {
 	space := int64(math.MaxInt64)
 	for _, r := range disks {
-		if r.Voter && r.Live && r.DiskTotal > 0 {
+		if isMeasured(r) {
 			space = min(space, r.DiskTotal/10, (r.DiskFree-a.warn)/2)
 		}
 	}

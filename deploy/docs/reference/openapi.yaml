@@ -3393,7 +3393,7 @@ components:
           minimum: 0
           type: integer
         full:
-          description: "Why the next message does not fit: max-messages, max-bytes, disk or suspended."
+          description: "Why the next message does not fit: max-messages, max-bytes, disk, suspended or memory."
           type: string
         id:
           description: The value of id for further pages.

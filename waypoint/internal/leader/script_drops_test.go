@@ -16,7 +16,7 @@ import (
 //	on-disk [sub=NAME]            the messages that its topic stores
 //	redeliver [sub=NAME] FILTER [from=SEQ] [through=SEQ] [group=G] [leave-room] [dry-run]
 //	discard [sub=NAME] [seq=SEQ | through=SEQ] [erase]      a skip or a purge
-//	allow [bytes=N] [runs=N] [closed=N] [spare=N] [quota=N]      replaces the bounds that the node sets
+//	allow [bytes=N] [runs=N] [closed=N] [spare=N] [tight] [quota=N]      replaces the bounds that the node sets
 //	retain [LIMIT=VALUE...] | seek [sub=NAME] to=POSITION | resume [sub=NAME]
 var dropCommands = map[string]func(*script, *command){
 	"drops":     (*script).listDrops,
@@ -32,7 +32,7 @@ var dropCommands = map[string]func(*script, *command){
 	"allow": func(s *script, c *command) {
 		s.allowance.Store(&DropAllowance{
 			Bytes: c.number("bytes", math.MaxUint64), KeptRuns: c.number("runs", math.MaxUint64),
-			ClosedRuns: c.number("closed", math.MaxUint64), SpareRuns: c.number("spare", math.MaxUint64),
+			ClosedRuns: c.number("closed", math.MaxUint64), SpareRuns: c.number("spare", math.MaxUint64), DiskIsTight: c.flag("tight"),
 		})
 		s.quota.Store(c.number("quota", 0))
 	},

@@ -239,7 +239,7 @@ func OfRedelivery(r admin.Redelivery) error {
 	case r.Full == model.CauseSuspended.String():
 		return fmt.Errorf("%s left, because the subscription is suspended; consume its backlog, resume it, and redeliver again", left)
 	case r.Full == model.CauseDisk.String():
-		return fmt.Errorf("%s left, because the disks are short; free disk space, and redeliver again", left)
+		return fmt.Errorf("%s left, because a disk is nearly short; free disk space, and redeliver again", left)
 	case r.Full == admin.FullOfRuns:
 		return fmt.Errorf("%s left, because the selection is too scattered to record without losing other drops; "+
 			"redeliver without a selector, or raise memory", left)

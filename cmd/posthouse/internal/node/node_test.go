@@ -313,7 +313,7 @@ func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 		"drop no such name": {"DELETE", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
 		"unknown parameter": {"DELETE", admin.PathSubscriptions + "/billing/messages?dryrun=true",
 			"", 400,
-			"accepts only owner, id, through, dry-run"},
+			"accepts only owner, id, through, keep, dry-run"},
 		"malformed query": {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=true;x", "", 400, "query string"},
 		"purge through 0": {"DELETE", admin.PathSubscriptions + "/billing/messages?through=0", "", 400, "through: "},
 		"large body":      {"POST", admin.PathSubscriptions, strings.Repeat(" ", 64<<10+1), 400, "64KiB"},

@@ -7,13 +7,14 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 const (
-	// roundTimePerLog spaces out the rounds. There is one in every tick up to 2,000 drop logs, and one in 10 s with 100,000.
-	roundTimePerLog = 100 * time.Microsecond
+	// roundTimePerLog spaces out the rounds. There is one in every tick up to 800 drop logs, and one in 2.5 s with 10,000.
+	roundTimePerLog = 250 * time.Microsecond
 	// roundsPerAgeCheck is how often a round also looks for messages that are too old, which takes a read for each log.
 	roundsPerAgeCheck = 10
 )
@@ -219,16 +220,14 @@ func (k *Keeper) Applied(b *batch.Batch) {
 	}
 }
 
-// Shortage returns what would keep a subscription from reaching its keep-dropped-bytes now: "quota", "disk" or "".
+// Shortage returns the bound, other than its own limits, that a subscription's kept messages have reached: "quota", "disk" or "".
 func (k *Keeper) Shortage(cur *shard.Cursor) string {
-	wanted := cur.Limits.KeepDroppedBytes
-	others := k.diskBytes - min(k.diskBytes, cur.Kept.Bytes)
-	switch {
+	switch quota := k.cfg.Quota(cur.Payer); {
 	case !cur.Limits.KeepsDropped():
 		return ""
-	case k.cfg.Quota(cur.Payer) < wanted:
+	case quota < cur.Limits.KeepDroppedBytes && cur.Kept.Bytes >= capacity.LowMark(quota):
 		return "quota"
-	case k.cfg.allowance().Bytes < others+wanted:
+	case k.diskBytes >= capacity.LowMark(k.cfg.allowance().Bytes):
 		return "disk"
 	}
 	return ""

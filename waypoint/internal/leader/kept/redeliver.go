@@ -171,6 +171,12 @@ func (r *Redeliverer) Collect(b *batch.Batch, publishesWait bool) bool {
 
 // propose adds the copies of a page to the batch, or responds if there are none.
 func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
+	if r.cfg.allowance().DiskIsTight {
+		p.response.Full = model.CauseDisk.String()
+		p.response.Next = p.originals[0].Seq
+		r.respond(p)
+		return
+	}
 	topic, _ := r.cfg.Machine.Topic(cur.Topic)
 	drops := message.NewDrops(r.cfg.Machine, r.cfg.Raft, cur, nil)
 	seq := r.cfg.Machine.LastSeq()

@@ -44,7 +44,8 @@ The subscriber is notified of a gap with the cause "operator". "peek" and "why" 
 		skip := func(dryRun bool) (admin.DropResult, error) {
 			r, err := env.Admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, Erase: *erase, DryRun: dryRun})
 			if r.NotFound && r.Erased == 0 {
-				err = fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
+				err = fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed; "+
+					"a redelivered copy has a new position",
 					seq, human.Escape(r.Name))
 			}
 			return r, err
