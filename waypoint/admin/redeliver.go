@@ -46,6 +46,7 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 		}
 		from = page.Next
 		done.Redelivered = max(done.Redelivered+page.Messages, page.Total-min(page.Total, count.Total))
+		done.Redelivered = min(done.Redelivered, count.Messages) // the total includes concurrent redeliveries
 		done.TooLarge += page.TooLarge
 		done.Full = page.Full
 		if progress != nil {

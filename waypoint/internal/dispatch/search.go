@@ -90,7 +90,7 @@ type searchSet struct {
 	// new message.
 	postponed []*Consumer
 	// leftAfterRetry is the tookRetry of the last consumer that has left, with which the next one begins. Otherwise a
-	// client that attaches anew for each message would get nothing but retries.
+	// client that attaches again for each message would get nothing but retries.
 	leftAfterRetry bool
 }
 
