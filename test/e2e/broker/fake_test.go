@@ -40,13 +40,27 @@ type fake struct {
 var malformed = []byte{0x00, 0x53, 0x75, 0xa0, 0x09, 'x'}
 
 func newFake(t *testing.T, options ...func(*fake)) *fake {
-	f := &fake{t: t, address: testenv.FreeAddress(t), queues: map[string][][]byte{}, settled: map[string][]string{}}
+	f := &fake{t: t, address: unusedAddress(t), queues: map[string][][]byte{}, settled: map[string][]string{}}
 	for _, option := range options {
 		option(f)
 	}
 	f.start()
 	t.Cleanup(func() { f.stop() })
 	return f
+}
+
+// fakeAddresses has the addresses of all fakes so far.
+var fakeAddresses sync.Map
+
+// unusedAddress returns a free address that no fake has had. The rules of finished tests stay in the shared cluster, and
+// would take the messages of a later fake at their broker's address.
+func unusedAddress(t *testing.T) string {
+	for {
+		address := testenv.FreeAddress(t)
+		if _, used := fakeAddresses.LoadOrStore(address, true); !used {
+			return address
+		}
+	}
 }
 
 func (f *fake) url() string { return "amqp://" + f.address }
