@@ -105,7 +105,8 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 	cfg := s.cfg
 	alarms := alarm.Config{
 		Shard: cfg.Shard, Machine: s.machine, Raft: cfg.Raft, Now: s.epoch.Now, Events: cfg.Events, Log: s.log, Metrics: s.metrics,
-		Counted: func(cur *shard.Cursor) (shard.Totals, bool) { return s.limiter.Counted(cur) },
+		HasSubscriber: func(sub uint64) bool { return s.dispatcher.find(sub).hasSubscriber() },
+		Counted:       func(cur *shard.Cursor) (shard.Totals, bool) { return s.limiter.Counted(cur) },
 	}
 	s.alarms = alarm.New(alarms)
 	s.stallAlarms = alarm.NewStalls(alarms)

@@ -35,14 +35,15 @@ const (
 
 // Config is what the alarms of one epoch need. All fields are required.
 type Config struct {
-	Shard   uint32
-	Machine *shard.Machine
-	Raft    timing.Clock
-	Now     func() time.Time // the loop's time
-	Events  func(rpc.Event)  // must not block
-	Log     *slog.Logger
-	Metrics *metrics.Metrics
-	Counted func(*shard.Cursor) (counted shard.Totals, isExact bool) // see limiter.Limiter.Counted
+	Shard         uint32
+	Machine       *shard.Machine
+	Raft          timing.Clock
+	Now           func() time.Time // the loop's time
+	Events        func(rpc.Event)  // must not block
+	Log           *slog.Logger
+	Metrics       *metrics.Metrics
+	Counted       func(*shard.Cursor) (counted shard.Totals, isExact bool) // see limiter.Limiter.Counted
+	HasSubscriber func(sub uint64) bool
 }
 
 // Alarms emits the events and log lines with which operators learn, without asking, that a subscription has reached a
@@ -68,7 +69,7 @@ type limitAlarm struct {
 	unsaved    map[uint64]bool // flags for the next batch to persist
 
 	flag     func(*shard.SubscriptionStatus) *bool
-	cleared  func(cur *shard.Cursor, lastRaised time.Time) bool
+	cleared  func(sub uint64, limits model.Limits, backlog shard.Totals, lastRaised time.Time) bool
 	describe func(cur *shard.Cursor) (name string, limit, used uint64, overflow string)
 }
 
@@ -88,8 +89,13 @@ func New(cfg Config) *Alarms {
 	// The size alarm clears at the low mark of both limits, provided that the subscription is not suspended.
 	a.size = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
-		cleared: func(cur *shard.Cursor, _ time.Time) bool {
-			counted, _ := cfg.Counted(cur)
+		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
+			// Thousands of abandoned subscriptions may be full, and copying their cursors in every tick would be slow.
+			if capacity.AboveLowMark(limits, backlog) && !cfg.HasSubscriber(sub) {
+				return false
+			}
+			cur, _ := cfg.Machine.Cursor(sub)
+			counted, _ := cfg.Counted(&cur)
 			return cur.SuspendCause == 0 && !capacity.AboveLowMark(cur.SizeLimits(), counted)
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
@@ -101,8 +107,8 @@ func New(cfg Config) *Alarms {
 	// little traffic, every message may be dropped although the next one is still young.
 	a.age = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
-		cleared: func(cur *shard.Cursor, lastRaised time.Time) bool {
-			return cur.Limits.MaxAge() == 0 || cfg.Now().Sub(lastRaised) >= max(cur.Limits.MaxAge()/10, minAgeQuiet)
+		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
+			return limits.MaxAge() == 0 || cfg.Now().Sub(lastRaised) >= max(limits.MaxAge()/10, minAgeQuiet)
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
 			return model.CauseMaxAge.String(), uint64(cur.Limits.MaxAge() / time.Second), 0, ""
@@ -245,13 +251,14 @@ func (a *Alarms) reportRaised(la *limitAlarm, budget int) int {
 // reportCleared is like reportRaised for the alarms that have cleared.
 func (a *Alarms) reportCleared(la *limitAlarm, budget int) int {
 	for sub, state := range la.raised {
-		cur, exists := a.cfg.Machine.Cursor(sub)
+		backlog, limits, exists := a.cfg.Machine.Usage(sub)
 		// An alarm stays raised while its cause lasts, or until there is budget for its event. That of a deleted
 		// subscription needs no event, and always ends.
-		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(&cur, state.lastRaised))) {
+		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised))) {
 			continue
 		}
 		delete(la.raised, sub)
+		cur, exists := a.cfg.Machine.Cursor(sub)
 		if !exists || !state.reported {
 			// No event announced this alarm, or no subscription is left to report on.
 			continue
