@@ -15,7 +15,7 @@ type mutant struct {
 
 // scriptDiffers returns the assertion that a block of the named datadriven script has produced the wrong output. The
 // block's commands come between its position and the complaint.
-func scriptDiffers(script string) string { return script + `:\d+:\n(.*\n){1,8}.*expected:` }
+func scriptDiffers(script string) string { return script + `:\d+:\n(.*\n){1,12}.*expected:` }
 
 var mutants = []mutant{
 	{

@@ -82,6 +82,10 @@ func (w dropWriter) put(run DropRun) {
 	}
 	w.insert(run)
 	w.ac.m.trackedBytes.Add(dropRunBytes)
+	w.write(run)
+}
+
+func (w dropWriter) write(run DropRun) {
 	w.ac.value = run.append(w.ac.value[:0])
 	w.ac.set(w.ac.value, keyDropRun, w.c.sub, run.From)
 }
@@ -95,15 +99,22 @@ func (w dropWriter) delete(run DropRun) {
 // add stores a run, and merges it with its neighbors where it can.
 func (w dropWriter) add(run DropRun) {
 	tier := &w.tiers[run.tier()]
-	if previous, ok := tier.atOrBefore(run.From); ok && w.canMerge(previous, run, runPeriod) {
-		w.delete(previous)
-		run = mergeRuns(previous, run)
-	}
 	if next, ok := tier.atOrAfter(run.From); ok && w.canMerge(run, next, runPeriod) {
 		w.delete(next)
 		run = mergeRuns(run, next)
 	}
-	w.put(run)
+	previous, ok := tier.atOrBefore(run.From)
+	if !ok || !w.canMerge(previous, run, runPeriod) {
+		w.put(run)
+		return
+	}
+	// Every full subscription extends a run with every batch of publishes, so this overwrites it without a deletion.
+	merged := mergeRuns(previous, run)
+	tier.set(merged.From, merged)
+	if run.Fate == FateKept {
+		w.Kept = w.Kept.Add(run.Totals())
+	}
+	w.write(merged)
 }
 
 // canMerge reports whether b continues a, and their drops lie within a period.
