@@ -316,8 +316,10 @@ func TestAdministratorEditsUsersAndPolicyButMonitorCannot(t *testing.T) {
 	logIn("eve", "open sesame")
 	b.click("^billing$")
 	b.see("#drops", "2 messages")
-	if b.MustHas("main form button") {
-		t.Error("a monitor sees a button")
+	// Eve owns the subscription, and redelivery is the one action of an owner.
+	b.see("#redeliver", "Redeliver")
+	if b.MustHas("main form:not(#redeliver) button") {
+		t.Error("a monitor sees an operator's button")
 	}
 	// A live page notices that its session has ended.
 	must(n.API().DeleteUser(t.Context(), admin.NameRef{Name: "eve"}))(t)
