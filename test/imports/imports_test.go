@@ -115,42 +115,42 @@ var allowedImports = map[string][]string{
 
 	"waypoint/internal/deadletter": {"router/amqp"},
 
-	"waypoint/internal/loop": {"router/model", "waypoint/internal/rpc", "raft"},
+	"waypoint/internal/queue": {},
+	"waypoint/internal/loop":  {"router/model", "waypoint/internal/rpc", "raft"},
 
 	// Of package shard it uses only value types, such as Range.
 	"waypoint/internal/dispatch": {"router/model", "waypoint/internal/shard"},
 
 	"waypoint/internal/leader": {
-		"waypoint/internal/dispatch", "waypoint/internal/loop", "router/store", "router/model", "router/auth",
+		"waypoint/internal/dispatch", "waypoint/internal/loop", "waypoint/internal/queue", "router/store", "router/model", "router/auth",
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 	// The subpackages of leader, from the top down.
 	"waypoint/internal/leader/kept": leaderImports("batch", "capacity", "cond", "ingest", "limiter", "message", "timing", "trim"),
 	"waypoint/internal/leader/ingest": leaderImports(
-		"alarm", "batch", "capacity", "cond", "disk", "limiter", "message", "metrics", "peer", "pressure", "queue", "timing", "work",
+		"alarm", "batch", "capacity", "cond", "disk", "limiter", "message", "metrics", "peer", "pressure", "timing", "work",
 	),
-	"waypoint/internal/leader/limiter":  leaderImports("alarm", "batch", "capacity", "message", "pressure", "queue", "timing", "trim"),
-	"waypoint/internal/leader/peer":     leaderImports("pressure", "queue"),
+	"waypoint/internal/leader/limiter":  leaderImports("alarm", "batch", "capacity", "message", "pressure", "timing", "trim"),
+	"waypoint/internal/leader/peer":     leaderImports("pressure"),
 	"waypoint/internal/leader/pressure": leaderImports("alarm", "capacity", "cond", "work"),
 	"waypoint/internal/leader/disk":     leaderImports("alarm", "batch", "cond"),
 	"waypoint/internal/leader/trim":     leaderImports("batch"),
 	"waypoint/internal/leader/alarm":    leaderImports("batch", "capacity", "metrics", "timing"),
-	"waypoint/internal/leader/replay":   leaderImports("batch", "capacity", "cond", "message", "queue", "timing"),
+	"waypoint/internal/leader/replay":   leaderImports("batch", "capacity", "cond", "message", "timing"),
 	"waypoint/internal/leader/move":     leaderImports("message"),
 	"waypoint/internal/leader/metrics":  leaderImports("inspect", "message", "timing"),
 	"waypoint/internal/leader/inspect":  leaderImports("capacity", "message", "timing"),
 	"waypoint/internal/leader/batch":    leaderImports("message", "timing"),
-	"waypoint/internal/leader/message":  leaderImports("queue", "timing"),
-	"waypoint/internal/leader/work":     leaderImports("queue"),
+	"waypoint/internal/leader/message":  leaderImports("timing"),
+	"waypoint/internal/leader/work":     leaderImports(),
 	"waypoint/internal/leader/budget":   leaderImports(),
 	"waypoint/internal/leader/gap":      leaderImports(),
 	"waypoint/internal/leader/capacity": leaderImports(),
 	"waypoint/internal/leader/timing":   leaderImports(),
-	"waypoint/internal/leader/queue":    leaderImports(),
 	"waypoint/internal/leader/cond":     leaderImports(),
 
 	"waypoint/internal/meta": {
-		"router/auth",
+		"router/auth", "waypoint/internal/queue",
 		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
@@ -177,7 +177,7 @@ var allowedImports = map[string][]string{
 // leaderImports returns the imports of a subpackage of the leader: what the leader is built on, and the given siblings.
 func leaderImports(siblings ...string) []string {
 	imports := []string{
-		"waypoint/internal/dispatch", "waypoint/internal/loop", "waypoint/internal/deadletter", "waypoint/internal/shard",
+		"waypoint/internal/dispatch", "waypoint/internal/loop", "waypoint/internal/queue", "waypoint/internal/deadletter", "waypoint/internal/shard",
 		"waypoint/internal/rpc", "waypoint/internal/pb",
 		"router/store", "router/model", "router/auth", "router/amqp", "raft/clustertime", "storage",
 	}

@@ -147,7 +147,7 @@ func TestDisjointPatternsDoNotAddUp(t *testing.T) {
 }
 
 func TestG15UsersTakeTurns(t *testing.T) {
-	turns := &turnQueue{byUser: map[string][]parked{}}
+	turns := new(turnQueue)
 	var served []string
 	for _, user := range []string{"bob", "bob", "bob", "alice"} {
 		turns.add(&request{user: user}, func() { served = append(served, user) })

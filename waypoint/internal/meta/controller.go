@@ -54,7 +54,7 @@ type env struct {
 // newController builds a controller. It starts serving at once, or in a new cluster as soon as the seed is committed.
 func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	e := &env{cfg: cfg, machine: cfg.Machine, log: cfg.Logger.With("term", l.Term()), metrics: metrics, loop: l}
-	e.turns = &turnQueue{byUser: map[string][]parked{}}
+	e.turns = new(turnQueue)
 	c := &controller{env: e, leases: newLeaseTable(e), quotas: newQuotaLedger(e)}
 	c.requests = &requestTable{env: e, open: map[*request]struct{}{}}
 	c.shardOps = &shardCaller{env: e, queues: map[uint32]*shardQueue{}}

@@ -3,14 +3,15 @@ package meta
 import (
 	"slices"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/queue"
 )
 
 // turnQueue lets the users take turns on the leader's goroutine, one request at a time (G15). A flood of requests
 // therefore delays only its own user. Leases do not wait here.
 type turnQueue struct {
-	byUser   map[string][]parked // oldest first; never empty
-	order    []string            // the keys of byUser, starting with the user whose turn is next
-	deferred []parked            // see afterCommand
+	ready    queue.Fair[string, parked] // by user
+	deferred []parked                   // see afterCommand
 
 	// betweenCommands is set during a turn if every command that was proposed has had its outcomes handled.
 	betweenCommands bool
@@ -21,10 +22,7 @@ const maxTurnTime = 10 * time.Millisecond
 
 // add calls fn in a turn of the request's user, unless the request is complete by then.
 func (t *turnQueue) add(q *request, fn func()) {
-	if len(t.byUser[q.user]) == 0 {
-		t.order = append(t.order, q.user)
-	}
-	t.byUser[q.user] = append(t.byUser[q.user], parked{q, fn})
+	t.ready.Push(q.user, parked{q, fn})
 }
 
 // afterCommand is like add, but first waits for the end of the command that is in flight or about to be proposed.
@@ -43,27 +41,14 @@ func (t *turnQueue) run(proposing bool) {
 	}
 	t.betweenCommands = !proposing
 	for start := time.Now(); t.hasTurns() && time.Since(start) < maxTurnTime; {
-		if p := t.next(); !p.q.answered {
+		if p := t.ready.Pop(); !p.q.answered {
 			p.retry()
 		}
 	}
 	t.betweenCommands = false
 }
 
-func (t *turnQueue) hasTurns() bool { return len(t.order) > 0 }
-
-func (t *turnQueue) next() parked {
-	user := t.order[0]
-	t.order = t.order[1:]
-	waiting := t.byUser[user]
-	if len(waiting) == 1 {
-		delete(t.byUser, user)
-	} else {
-		t.byUser[user] = waiting[1:]
-		t.order = append(t.order, user)
-	}
-	return waiting[0]
-}
+func (t *turnQueue) hasTurns() bool { return !t.ready.IsEmpty() }
 
 // dropFinished forgets the deferred requests that have timed out, because a command may stay in flight for long.
 func (t *turnQueue) dropFinished() {
