@@ -85,7 +85,7 @@ type Config struct {
 	TrailingMin   uint64 // minimum entries retained before a snapshot; default 64
 	TrailingMax   uint64 // maximum entries retained before a snapshot; default 8192
 
-	TransferRate int64         // bytes per second by which a snapshot transfer outpaces the log, < 0 for no limit; default 64 MiB
+	TransferRate int64         // bytes per second by which a snapshot transfer outpaces the log; default 64 MiB
 	TransferIdle time.Duration // idle timeout of a snapshot transfer, which is then resumed; default 10 s
 
 	StallLimit time.Duration // a slower log write or Apply disconnects the replica; default 1 s
@@ -160,6 +160,7 @@ func (c Config) Validate() error {
 	check(c.HeartbeatTimeout < 20*time.Millisecond, "HeartbeatTimeout %v is below 20 ms", c.HeartbeatTimeout)
 	check(c.RPCTimeout < c.HeartbeatTimeout, "RPCTimeout %v is below HeartbeatTimeout %v", c.RPCTimeout, c.HeartbeatTimeout)
 	check(c.MaxInFlight < 1, "MaxInFlight %d is below 1", c.MaxInFlight)
+	check(c.TransferRate < 1, "TransferRate %d is below 1", c.TransferRate)
 	check(c.MaxProposalBytes < 1, "MaxProposalBytes %d is below 1", c.MaxProposalBytes)
 	check(c.SnapshotBytes < 1 || c.TrailingBytes < 1, "SnapshotBytes and TrailingBytes must be positive")
 	check(c.TrailingMax < c.TrailingMin, "TrailingMax %d is below TrailingMin %d", c.TrailingMax, c.TrailingMin)

@@ -5,18 +5,20 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
+	"slices"
 	"syscall"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/sstable"
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"golang.org/x/time/rate"
+
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// scrubPace is the number of bytes that a scrub reads between checks of its rate.
-const scrubPace = 256 << 10
+// scrubBurst is the number of bytes that a scrub may read ahead of its rate.
+const scrubBurst = 256 << 10
 
 // scrubLoop verifies all files at startup and then once per ScrubInterval. A file can go unread for weeks, and its
 // damage would otherwise be found only when this replica is the last one left.
@@ -37,7 +39,7 @@ func (s *Store) scrubLoop() {
 // scrub verifies the checksum of every record of every segment, and of every block of every table. It bypasses the block
 // cache and is limited to ScrubRate. Damage is fatal, as it is for a normal read. It returns the number of bytes read.
 func (s *Store) scrub() (int64, error) {
-	p := &scrubPacer{s: s, ctx: s.ctx, start: time.Now(), rate: s.cfg.ScrubRate}
+	p := &scrubPass{s: s, ctx: s.ctx, limiter: rate.NewLimiter(rate.Limit(s.cfg.ScrubRate), scrubBurst)}
 	for _, l := range s.openLogs() {
 		if err := l.scrub(p, s.corrupt); err != nil {
 			return p.read, err
@@ -56,7 +58,7 @@ func (s *Store) Verify(ctx context.Context, progress func(done, total int64)) er
 			total += g.size
 		}
 	}
-	p := &scrubPacer{s: s, ctx: ctx, start: time.Now(), rate: math.MaxInt64}
+	p := &scrubPass{s: s, ctx: ctx, limiter: rate.NewLimiter(rate.Inf, 0)}
 	p.progress = func(done int64) { progress(min(done, total), total) }
 	for _, l := range s.openLogs() {
 		err := l.scrub(p, func(c *CorruptError) {
@@ -73,7 +75,7 @@ func (s *Store) Verify(ctx context.Context, progress func(done, total int64)) er
 }
 
 // scrub verifies the segments, and calls damaged for a damaged one.
-func (l *Log) scrub(p *scrubPacer, damaged func(*CorruptError)) error {
+func (l *Log) scrub(p *scrubPass, damaged func(*CorruptError)) error {
 	for _, g := range l.segments() {
 		if g.empty() || l.Damage() != nil {
 			// An empty segment may have no file after a crash. Known damage must not terminate the process again.
@@ -101,7 +103,7 @@ func (l *Log) scrub(p *scrubPacer, damaged func(*CorruptError)) error {
 
 // scrubDatabase verifies the tables of the state database. A damaged or missing table that is still in use terminates
 // the process.
-func (s *Store) scrubDatabase(p *scrubPacer) error {
+func (s *Store) scrubDatabase(p *scrubPass) error {
 	tables, err := backingTables(s.stateDB)
 	if err != nil {
 		return err
@@ -142,7 +144,7 @@ func backingTables(db *pebble.DB) (map[string]bool, error) {
 	return names, nil
 }
 
-func (s *Store) scrubTable(p *scrubPacer, path string) (err error) {
+func (s *Store) scrubTable(p *scrubPass, path string) (err error) {
 	// Bypass the guard: a scrub that finds no free descriptor is skipped, and must not end the process.
 	f, err := s.fs.FS.Open(path, vfs.SequentialReadsOption)
 	if err != nil {
@@ -164,44 +166,33 @@ func (s *Store) scrubTable(p *scrubPacer, path string) (err error) {
 	return errors.Join(r.ValidateBlockChecksums(), r.Close())
 }
 
-// scrubPacer limits the read rate of a scrub, and aborts the scrub when ctx ends or the Store stops.
-type scrubPacer struct {
+// scrubPass is one pass over all files.
+type scrubPass struct {
 	s        *Store
 	ctx      context.Context
-	rate     int64            // bytes per second
+	limiter  *rate.Limiter    // of bytes
 	progress func(read int64) // may be nil
-	start    time.Time
 	read     int64
-	paced    int64 // value of read at the last rate check
 }
 
-// take accounts for a read of n bytes, and sleeps if the scrub is ahead of its rate. It returns ErrClosed to abort.
-func (p *scrubPacer) take(n int) error {
-	p.read += int64(n)
-	if p.read-p.paced < scrubPace {
-		return nil
-	}
-	p.s.metrics.scrubBytes.Add(float64(p.read - p.paced))
-	p.paced = p.read
-	if p.progress != nil {
-		p.progress(p.read)
-	}
-	due := time.Duration(float64(p.read) / float64(p.rate) * float64(time.Second))
-	if p.ctx.Err() != nil || !p.s.sleep(due-time.Since(p.start)) {
-		return ErrClosed
-	}
-	return nil
-}
-
-// pacedFile is a file whose reads are rate limited.
+// pacedFile is a file that a scrub reads.
 type pacedFile struct {
 	vfs.File
-	p *scrubPacer
+	p *scrubPass
 }
 
+// ReadAt waits for the scrub's rate. It returns ErrClosed once the scrub's context has ended or the Store has stopped.
 func (f pacedFile) ReadAt(b []byte, off int64) (int, error) {
-	if err := f.p.take(len(b)); err != nil {
-		return 0, err
+	p := f.p
+	for part := range slices.Chunk(b, scrubBurst) {
+		if p.s.ctx.Err() != nil || p.limiter.WaitN(p.ctx, len(part)) != nil {
+			return 0, ErrClosed
+		}
+	}
+	p.read += int64(len(b))
+	p.s.metrics.scrubBytes.Add(float64(len(b)))
+	if p.progress != nil {
+		p.progress(p.read)
 	}
 	return f.File.ReadAt(b, off)
 }

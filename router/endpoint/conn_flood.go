@@ -3,6 +3,8 @@ package endpoint
 import (
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
@@ -13,9 +15,8 @@ import (
 // A peer that exceeds the rate is read more slowly, so that it cannot monopolize a core, and is eventually
 // disconnected.
 type floodLimiter struct {
-	tokens         float64   // frames allowed now; negative while throttled
-	refilled       time.Time // when tokens was last refilled
-	throttledSince time.Time // zero if not throttled
+	bucket         *rate.Limiter // nil until the first such frame
+	throttledSince time.Time     // zero if not throttled
 }
 
 const (
@@ -34,23 +35,20 @@ const (
 // spend takes one token per frame. It returns how long to wait before reading again, and whether the peer has been
 // throttled for longer than floodTimeout.
 func (f *floodLimiter) spend(frames int, now time.Time) (wait time.Duration, expired bool) {
-	if f.refilled.IsZero() {
-		f.tokens = floodBurst
+	if f.bucket == nil {
+		f.bucket = rate.NewLimiter(floodRate, floodBurst)
 	}
-	f.tokens = min(f.tokens+now.Sub(f.refilled).Seconds()*floodRate, floodBurst)
-	f.refilled = now
-	if f.tokens >= floodBurst/2 {
+	if f.bucket.TokensAt(now) >= floodBurst/2 {
 		f.throttledSince = time.Time{}
 	}
-	f.tokens -= float64(frames)
-	if f.tokens < 0 && f.throttledSince.IsZero() {
+	for ; frames > 0; frames -= floodBurst { // one reservation cannot exceed the burst
+		wait = f.bucket.ReserveN(now, min(frames, floodBurst)).DelayFrom(now)
+	}
+	if wait > 0 && f.throttledSince.IsZero() {
 		f.throttledSince = now
 	}
 	expired = !f.throttledSince.IsZero() && now.Sub(f.throttledSince) > floodTimeout
-	if f.tokens >= 0 {
-		return 0, expired
-	}
-	return time.Duration(-f.tokens / floodRate * float64(time.Second)), expired
+	return wait, expired
 }
 
 // limitFlood charges the unproductive frames just processed, and sleeps if the peer exceeds the rate.

@@ -137,7 +137,7 @@ func TestG12ReplacedNodeCatchesUpUnderLoad(t *testing.T) {
 func TestG10CopySlowsPublishersInsteadOfFillingTheDisk(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
-		r := startReplacement(t, 24<<20, 130*time.Millisecond, -1)
+		r := startReplacement(t, 24<<20, 130*time.Millisecond, 1<<40)
 		if !r.publishUntil(20*time.Second, r.ready) {
 			t.Fatalf("c is not ready after %d published bytes", r.published)
 		}
@@ -155,7 +155,7 @@ func TestG10CopySlowsPublishersInsteadOfFillingTheDisk(t *testing.T) {
 func TestG08CopyThatCannotFitCostsPublishersNothing(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
-		r := startReplacement(t, 10<<20, 130*time.Millisecond, -1)
+		r := startReplacement(t, 10<<20, 130*time.Millisecond, 1<<40)
 		if r.publishUntil(10*time.Second, r.ready) {
 			t.Fatal("bad setup: c has caught up")
 		}
@@ -170,7 +170,7 @@ func TestG08CopyThatCannotFitCostsPublishersNothing(t *testing.T) {
 func TestG08SlowCopyCostsPublishersNothing(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
-		r := startReplacement(t, 40<<20, 500*time.Millisecond, -1)
+		r := startReplacement(t, 40<<20, 500*time.Millisecond, 1<<40)
 		if r.publishUntil(25*time.Second, r.ready) {
 			t.Fatal("bad setup: c has caught up")
 		}

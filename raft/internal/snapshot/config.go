@@ -22,7 +22,7 @@ type Config struct {
 	// received.
 	Incoming *atomic.Int64
 
-	Rate        int64         // bytes per second by which a transfer outpaces the log; < 0 for no limit
+	Rate        int64         // bytes per second by which a transfer outpaces the log
 	Idle        time.Duration // idle timeout of a stream, after which the transfer is resumed on another
 	DialTimeout time.Duration
 }

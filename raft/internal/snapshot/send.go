@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -256,10 +258,11 @@ func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
 // out of room before the copy ends.
 func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream, export *storage.Export, offered offer,
 	inTerm func() bool) error {
-	pace := pacer{rate: o.cfg.Rate, start: time.Now()}
-	paced := o.cfg.Log.Last() // the entries up to this one have raised the rate
+	limiter := rate.NewLimiter(rate.Limit(o.cfg.Rate), usualChunkSize)
 	began := time.Now()
-	var served int64 // bytes since then; an earlier attempt may have sent more
+	var served int64            // bytes since then; an earlier attempt may have sent more
+	var published int64         // bytes by which the log has grown since then
+	counted := o.cfg.Log.Last() // the last entry that published includes
 	warned := false
 	for {
 		k, body, err := t.receive(maxControlSize)
@@ -295,8 +298,8 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 			return err
 		}
 		served += int64(len(chunk))
-		rate := float64(served) / max(time.Since(began), time.Millisecond).Seconds()
-		if o.needsSlowerPublishers(export, sent, offered.Size, rate) {
+		seconds := max(time.Since(began), time.Millisecond).Seconds()
+		if o.needsSlowerPublishers(export, sent, offered.Size, float64(served)/seconds) {
 			o.holdUntil.Store(new(time.Now().Add(holdTime)))
 			if !warned {
 				warned = true
@@ -305,9 +308,10 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 		}
 		// The limit is on top of the publishers' rate. Otherwise it could make the copy slower than they are.
 		last := o.cfg.Log.Last()
-		published := o.cfg.Log.BytesAfter(paced) - o.cfg.Log.BytesAfter(last)
-		paced = last
-		if err := pace.wait(ctx, int64(len(chunk))-published); err != nil {
+		published += max(o.cfg.Log.BytesAfter(counted)-o.cfg.Log.BytesAfter(last), 0)
+		counted = last
+		limiter.SetLimit(rate.Limit(float64(o.cfg.Rate) + float64(published)/seconds))
+		if err := limiter.WaitN(ctx, min(len(chunk), limiter.Burst())); err != nil {
 			return err
 		}
 		if err := t.send(messageChunk, chunk); err != nil {
@@ -341,30 +345,4 @@ func (o *Sender) countChunk(s *transfer, n uint64, size int) (sent int64, err er
 		s.lastActive = time.Now()
 	}
 	return s.sent, nil
-}
-
-// pacer limits the rate of a stream.
-type pacer struct {
-	rate  int64 // bytes per second; < 0 for no limit
-	start time.Time
-	sent  int64
-}
-
-// wait blocks until the earlier bytes are within the rate, and then counts n more. n may be negative.
-func (p *pacer) wait(ctx context.Context, n int64) error {
-	if p.rate < 0 {
-		return ctx.Err()
-	}
-	sendAt := p.start.Add(time.Duration(float64(p.sent) / float64(p.rate) * float64(time.Second)))
-	p.sent += n
-	d := time.Until(sendAt)
-	if d <= 0 {
-		return ctx.Err()
-	}
-	select {
-	case <-time.After(d):
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

@@ -33,7 +33,8 @@ const (
 
 const (
 	maxControlSize = 64 << 10
-	maxChunkSize   = 64 << 20 // a chunk is about 1 MiB, or one value
+	usualChunkSize = 1 << 20
+	maxChunkSize   = 64 << 20 // a larger value has a chunk of its own
 )
 
 var (

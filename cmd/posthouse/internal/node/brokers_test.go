@@ -75,7 +75,7 @@ func TestCopyOfAClusterHasItsBrokerRulesDisabled(t *testing.T) {
 		wantDisabled(t, cfg, report)
 	})
 	t.Run("recovered", func(t *testing.T) {
-		recovery := Recovery{Config: original, Log: log, Fatal: fatal}
+		recovery := Recovery{Config: original, Log: log, Fatal: fatal, Progress: func(string, int64, int64) {}}
 		preview, err := recovery.Preview(ctx)
 		check(t, err)
 		report, err := recovery.Run(ctx, preview)
