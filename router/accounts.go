@@ -12,12 +12,11 @@ import (
 // newLedger returns the ledger that charges this node's clients (G15).
 func (r *Router) newLedger() *account.Ledger {
 	const minReadBuffers = 32
-	buffers := r.cfg.ConnectionMemory / 5
 	bounds := account.Amounts{
 		account.Connections:      uint64(r.cfg.MaxConnections),
 		account.Links:            uint64(r.cfg.MaxLinks),
-		account.ConnectionMemory: uint64(r.cfg.ConnectionMemory - buffers),
-		account.Buffers:          max(uint64(buffers), minReadBuffers*uint64(r.cfg.MaxFrameSize)),
+		account.ConnectionMemory: uint64(r.cfg.ConnectionMemory),
+		account.Buffers:          max(uint64(r.cfg.BufferMemory), minReadBuffers*uint64(r.cfg.MaxFrameSize)),
 	}
 	return account.NewLedger(bounds, func(user string) account.Amounts {
 		caps := r.store.CapsFor(user)

@@ -86,8 +86,9 @@ type Config struct {
 	LinkCredit      int           // messages that a publisher may have without an outcome; default 1,000
 	Memory          int64         // bytes of payloads in all connections; default 512 MiB
 
-	// ConnectionMemory bounds the bytes of clients' connections, sessions, links, transactions and buffers. Default: 1 GiB.
-	ConnectionMemory int64
+	ConnectionMemory int64 // bytes of clients' connections, sessions, links and transactions; default 1 GiB
+	BufferMemory     int64 // bytes of their frame buffers; default 256 MiB, at least 32 frames
+	AddressMemory    int64 // bytes of the addresses and patterns of the network's non-durable receivers; default 16 MiB
 
 	SubscriberWindow Window // buffer for a client without credit; default 1,000 messages, 16 MiB, 10 s
 
@@ -143,8 +144,8 @@ func (c Config) Validate() error {
 			"and cannot have Peers, Connectors or Store")
 	case slices.ContainsFunc(c.Connectors, func(x Connector) bool { return x.Address == "" || x.Cost == 0 }):
 		return errors.New("router: a connector requires Address and Cost")
-	case c.MaxConnections < 0 || c.MaxLinks < 0 || c.ConnectionMemory < 0:
-		return errors.New("router: Config.MaxConnections, MaxLinks and ConnectionMemory must not be negative")
+	case c.MaxConnections < 0 || c.MaxLinks < 0 || min(c.ConnectionMemory, c.BufferMemory, c.AddressMemory) < 0:
+		return errors.New("router: Config.MaxConnections, MaxLinks, ConnectionMemory, BufferMemory and AddressMemory must not be negative")
 	case c.Drain < 0 || c.TransactionTimeout < 0:
 		return errors.New("router: Config.Drain and TransactionTimeout must not be negative")
 	case c.StreamThreshold != 0 && c.StreamThreshold < forward.MaxInline:
@@ -165,6 +166,7 @@ func (c Config) withDefaults() Config {
 	c.MaxConnections = cmp.Or(c.MaxConnections, 10_000)
 	c.MaxLinks = cmp.Or(c.MaxLinks, 50_000)
 	c.ConnectionMemory = cmp.Or(c.ConnectionMemory, 1<<30)
+	c.BufferMemory = cmp.Or(c.BufferMemory, 256<<20)
 	c.LinkCredit = cmp.Or(c.LinkCredit, 1000)
 	c.Memory = cmp.Or(c.Memory, 512<<20)
 	c.StreamReadAhead = min(cmp.Or(c.StreamReadAhead, 16<<20), c.Memory/4)

@@ -68,7 +68,7 @@ func New(cfg Config) (*Router, error) {
 	}
 	r.fwd = forward.New(forward.Config{
 		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: nodeWindow,
-		ActiveTicks: cfg.activeTicks, Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
+		AddressMemory: cfg.AddressMemory, ActiveTicks: cfg.activeTicks, Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
 	r.quorum = quorumWatch{node: cfg.Node, partitionedFor: r.partitionedFor}
 	r.ledger = r.newLedger()

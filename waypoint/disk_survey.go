@@ -84,7 +84,7 @@ func (d *diskSurveyor) run(ctx context.Context, w *Waypoint) {
 	d.w = w
 	d.low, d.warn = w.cfg.Store.WarnRange()
 	d.full = w.cfg.Store.FullSpace()
-	d.drops = dropAllotter{warn: d.warn, runs: w.budget.dropRuns()}
+	d.drops = dropAllotter{warn: d.warn, runs: w.dropRuns()}
 	tick.Every(ctx, surveyInterval, func() {
 		shards := d.selectShards()
 		d.drops.allot(shards, time.Now())

@@ -14,6 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/memory"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
@@ -66,15 +67,12 @@ type Config struct {
 	// MaxSubscriptions bounds the subscriptions in the cluster. The value of meta's current leader applies. The default
 	// is 100,000.
 	MaxSubscriptions int
-	// SubscriptionMemory bounds the bytes that subscriptions and queues take on each member. The value of meta's current
-	// leader applies. The default is no bound.
-	SubscriptionMemory uint64
 	// UndeleteWindow is how long a deleted subscription can be restored with its backlog. The value of meta's current
 	// leader applies. Zero makes deletion permanent.
 	UndeleteWindow time.Duration
-	// Memory bounds the bytes of messages that the waypoint buffers and caches; see memoryBudget. The default is 256
-	// MiB.
-	Memory int64
+	// Memory must be the result of memory.Divide for Shards. Subscriptions is bounded by the value of meta's current leader.
+	// The default is that of a node with 1 GiB.
+	Memory memory.Budgets
 	// Clock measures this node's leases. The default is storeclient.BootClock.
 	Clock storeclient.Clock
 	// TimeScale divides the lease duration, the session timeouts and the time a publish waits for a leader. It is for
@@ -106,8 +104,6 @@ func (c Config) Validate() error {
 		return fmt.Errorf("waypoint: Config.UndeleteWindow is negative: %v", c.UndeleteWindow)
 	case c.MaxSubscriptions < 0:
 		return fmt.Errorf("waypoint: Config.MaxSubscriptions is negative: %d", c.MaxSubscriptions)
-	case c.Memory < 0:
-		return fmt.Errorf("waypoint: Config.Memory is negative: %d", c.Memory)
 	case c.Shards > rpc.Slots:
 		return fmt.Errorf("waypoint: Config.Shards is %d; the maximum is %d", c.Shards, rpc.Slots)
 	}
@@ -117,13 +113,13 @@ func (c Config) Validate() error {
 // Waypoint is a node's part of the store: its replicas, if it has any, and its client. It is safe for concurrent use.
 type Waypoint struct {
 	cfg         Config
-	budget      memoryBudget
 	hub         *rpc.Hub
 	client      *storeclient.Client
 	edge        *storeclient.EdgeState
 	meta        *metaReplica
 	shards      []*shardReplica
 	memory      *leader.Memory
+	dispatch    *leader.DispatchBudget
 	disk        diskSurveyor
 	backups     *operations.Backups // nil on a node without replicas
 	clientReady chan struct{}       // closed once client is set
@@ -171,7 +167,7 @@ func Open(cfg Config) (*Waypoint, error) {
 	}
 	cfg.Shards = cmp.Or(cfg.Shards, 3)
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
-	cfg.Memory = cmp.Or(cfg.Memory, 256<<20)
+	cfg.Memory = cmp.Or(cfg.Memory, memory.Divide(1<<30, int(cfg.Shards)))
 	if cfg.Guard == nil {
 		cfg.Guard = auth.NewGuard(auth.Config{})
 	}
@@ -181,11 +177,9 @@ func Open(cfg Config) (*Waypoint, error) {
 			cfg.Network = restoredNetwork{cfg.Network, cfg.Raft.Formed()}
 		}
 	}
-	w := &Waypoint{cfg: cfg, budget: divideMemory(cfg.Memory, cfg.Shards), clientReady: make(chan struct{})}
-	w.memory = leader.NewMemory(w.budget.publishes)
-	// It does not grow with the members, because the node's memory does not (G7). Further parts are refused with a retry
-	// delay.
-	w.memory.Overshoot = 3 * rpc.MaxTransactionPartBytes
+	w := &Waypoint{cfg: cfg, clientReady: make(chan struct{})}
+	w.memory = leader.NewMemory(w.unthrottledBytes(), cfg.Memory.Publishes)
+	w.dispatch = leader.NewDispatchBudget(cfg.Memory.Dispatch)
 	if err := w.open(); err != nil {
 		w.Close(context.Background())
 		return nil, err
@@ -230,13 +224,12 @@ func (w *Waypoint) open() (err error) {
 		Shards:            cfg.Shards,
 		Policy:            cfg.Policy,
 		Guard:             cfg.Guard,
-		StreamBytes:       w.budget.publishStream,
-		UploadBytes:       w.budget.uploads,
-		DeliveryWindow:    w.budget.window,
-		PayloadCacheBytes: w.budget.payloadCache,
-		LinkDeliveryBytes: w.budget.bufferedPerLink,
-		DeliveryBytes:     w.budget.buffered,
-		MaxDedupMessages:  w.budget.dedupMessages(),
+		StreamBytes:       w.streamBytes(),
+		UploadBytes:       cfg.Memory.Uploads,
+		DeliveryWindow:    w.perShard(cfg.Memory.Windows),
+		PayloadCacheBytes: w.perShard(cfg.Memory.Payloads),
+		DeliveryBytes:     cfg.Memory.Deliveries,
+		MaxDedupMessages:  w.dedupMessages(),
 		Clock:             cfg.Clock,
 		TimeScale:         cfg.TimeScale,
 		Logger:            log,
@@ -286,7 +279,7 @@ func (w *Waypoint) openMeta() error {
 		Removed:          w.cfg.Guard.Removed,
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
 		MaxSubscriptions: w.cfg.MaxSubscriptions,
-		MaxMemory:        w.cfg.SubscriptionMemory,
+		MaxMemory:        uint64(w.cfg.Memory.Subscriptions),
 		UndeleteWindow:   w.cfg.UndeleteWindow,
 		DiskPressure:     w.hasDiskPressure,
 		Events:           w.publishEvent,
@@ -385,11 +378,11 @@ func (w *Waypoint) openShard(id uint32) error {
 		ShortOfLog:     s.group.ShortOfLogSpace,
 		Volume:         func() uint64 { return quorumVolume(s.group.Reports()) },
 		Memory:         w.memory,
-		CacheBytes:     w.budget.cache,
-		DedupBytes:     w.budget.dedup,
-		SourceBytes:    w.budget.sources,
-		DispatchBudget: w.budget.dispatch,
-		ReadBytes:      w.budget.readAhead,
+		CacheBytes:     w.perShard(w.cfg.Memory.Recent),
+		DedupBytes:     w.perShard(w.cfg.Memory.Deduplication),
+		SourceBytes:    w.perShard(w.cfg.Memory.Sites),
+		DispatchBudget: w.dispatch,
+		ReadBytes:      w.perShard(w.cfg.Memory.Reads),
 		Events:         w.publishEvent,
 		TestHook:       w.testHook(id),
 		Logger:         log,

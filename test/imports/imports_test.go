@@ -67,6 +67,7 @@ var allowedImports = map[string][]string{
 	"storage/tick":    {},
 	"router/account":  {},
 	"router/loglimit": {},
+	"router/memory":   {},
 
 	"storage": {},
 	"raft":    {"storage"},
@@ -160,7 +161,7 @@ var allowedImports = map[string][]string{
 		"waypoint/internal/deadletter", "waypoint/internal/meta", "waypoint/internal/pb", "waypoint/internal/rpc", "waypoint/internal/shard",
 	},
 
-	"waypoint": {"router/store", "router/model", "router/auth", "raft", "storage", "router/amqp"},
+	"waypoint": {"router/store", "router/memory", "router/model", "router/auth", "raft", "storage", "router/amqp"},
 
 	"cmd": {"router", "waypoint", "raft", "storage"},
 

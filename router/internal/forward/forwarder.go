@@ -26,6 +26,8 @@ type Config struct {
 	LinkCredit int
 	// Memory bounds the payloads of all connections, in bytes.
 	Memory int64
+	// AddressMemory bounds the network's interest, in bytes.
+	AddressMemory int64
 	// SubscriberWindow and NodeWindow bound the copies that wait for a client and for another router.
 	SubscriberWindow, NodeWindow Window
 	// ActiveTicks is how many ticks a subscriber stays active after it took a message.
@@ -131,7 +133,7 @@ type Forwarder struct {
 // New returns a forwarder with an empty address table.
 func New(cfg Config) *Forwarder {
 	f := &Forwarder{
-		Table:       newTable(cfg.Node, cfg.Guard, cfg.Memory),
+		Table:       newTable(cfg.Node, cfg.Guard, cfg.AddressMemory),
 		Temporaries: &Temporaries{node: cfg.Node, all: map[string]*temporary{}, remote: map[string]map[endpoint.Link]struct{}{}},
 		Budget:      endpoint.NewBudget(cfg.Memory),
 		Unrouted:    &unrouted.Log{},

@@ -18,9 +18,7 @@ import (
 // this allowance from its interior router.
 
 const (
-	// interestMemoryShare divides Config.Memory to bound the network's interest, which is not charged to the budget.
-	interestMemoryShare = 3
-	minInterestBound    = 16 << 20
+	minInterestBound = 16 << 20
 	// minInterestAllowance leaves each user about 30 addresses at each router of a very large network.
 	minInterestAllowance = 16 << 10
 )

@@ -117,7 +117,7 @@ func newTable(node string, guard *auth.Guard, memory int64) *Table {
 		flushTimeout: FlushTimeout, incarnation: strconv.FormatInt(time.Now().UnixMicro(), 36),
 	}
 	t.users = map[string]*subscribingUser{}
-	t.interest.bound = max(memory/interestMemoryShare, minInterestBound)
+	t.interest.bound = max(memory, minInterestBound)
 	t.wildcards.matched = map[*Address][2]*audience{}
 	t.transits.Store(&transitCache{})
 	t.advanceEpochLocked()

@@ -214,5 +214,5 @@ type (
 // NewDispatchBudget returns a Config.DispatchBudget of limit bytes.
 func NewDispatchBudget(limit int64) *DispatchBudget { return budget.New(limit) }
 
-// NewMemory returns a Config.Memory of limit bytes.
-func NewMemory(limit int64) *Memory { return pressure.NewMemory(limit) }
+// NewMemory returns a Config.Memory that throttles publishers above low bytes, and refuses them above full.
+func NewMemory(low, full int64) *Memory { return pressure.NewMemory(low, full) }

@@ -54,7 +54,7 @@ type testShard struct {
 // newTestShard opens a store, in memory unless configureStore changes that, and makes the replica the leader.
 func newTestShard(t testing.TB, configureStore func(*storage.Config), configure func(*Config)) *testShard {
 	t.Helper()
-	ts := &testShard{t: t, memory: pressure.NewMemory(1 << 30)}
+	ts := &testShard{t: t, memory: pressure.NewMemory(1<<29, 1<<30)}
 	fatal := func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }
 	var err error
 	config := storage.Config{Dir: "data", FS: storagetest.New().Handle(), Cluster: "c", Node: "n", Reserve: -1, Fatal: fatal}

@@ -480,7 +480,7 @@ func TestG15WindowCountsDeliveries(t *testing.T) {
 
 // While another leader of the node has a wide transaction of bob, his next ones wait, and those of alice do not.
 func TestG15WideTransactionsOfOneUserTakeTurns(t *testing.T) {
-	node := pressure.NewMemory(1 << 30)
+	node := pressure.NewMemory(1<<29, 1<<30)
 	withShard(t, func(c *Config) { c.Memory = node }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeViews("out", "color <> '%d'", 30)
 		router := ts.connect("r1", 1)

@@ -69,7 +69,7 @@ func TestNewLeaderReportsPressure(t *testing.T) {
 // Publishes that are queued at a leader without quorum count toward the node's memory, together with those of other
 // leaders. Publishers are throttled and then refused, until the queue drains.
 func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
-	withShard(t, func(c *Config) { c.Memory = pressure.NewMemory(10_000) }, func(t *testing.T, ts *testShard) {
+	withShard(t, func(c *Config) { c.Memory = pressure.NewMemory(5000, 10_000) }, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
 		a := ts.connect("r1", 1)
 		a.want("welcome stream 1 last 0")

@@ -67,7 +67,7 @@ type Config struct {
 	// all subscriptions. The default is rpc.MaxPayloadCacheBytes.
 	PayloadCacheBytes int64
 	// LinkDeliveryBytes and DeliveryBytes bound the unreleased payloads of one link and of all links; see
-	// deliveryMemory. The defaults are 4 MiB and 64 MiB.
+	// deliveryMemory. By default all have 64 MiB, and one has an eighth of that, up to 4 MiB.
 	LinkDeliveryBytes, DeliveryBytes int64
 	// OpenTimeout bounds the opening, lookup or deletion of a subscription. The default is 30 s.
 	OpenTimeout time.Duration
@@ -97,8 +97,8 @@ func (c *Config) setDefaults() {
 	setDefault(&c.MaxDedupMessages, math.MaxUint64)
 	setDefault(&c.DeliveryWindow, 8<<20)
 	setDefault(&c.PayloadCacheBytes, rpc.MaxPayloadCacheBytes)
-	setDefault(&c.LinkDeliveryBytes, 4<<20)
 	setDefault(&c.DeliveryBytes, 64<<20)
+	setDefault(&c.LinkDeliveryBytes, min(c.DeliveryBytes/8, 4<<20))
 	setDefault(&c.OpenTimeout, 30*time.Second)
 	setDefault(&c.MaxLossAddresses, 1024)
 }

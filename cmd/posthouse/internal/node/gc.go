@@ -6,11 +6,13 @@ import (
 	"runtime/debug"
 	"runtime/metrics"
 	"time"
+
+	"github.com/posthouse/posthouse/router/memory"
 )
 
 // By default the Go runtime collects whenever the garbage is as large as the live heap. A busy node has a small live
 // heap and allocates quickly, so it would collect dozens of times per second. The node instead allows as much garbage
-// as it allocates in gcInterval, up to the headroom that its memory bound provides (gcHeadroom). A busy node therefore
+// as it allocates in gcInterval, up to the headroom that its memory bound provides (memory.Garbage). A busy node therefore
 // collects rarely, and an idle node stays small. The soft limit (LimitMemory) overrides both, so the collector runs
 // more often as the node nears its bound.
 const (
@@ -32,13 +34,13 @@ func gcPercent(live, rate, headroom int64) int {
 	return int(max(100*garbage/live, minGCPercent))
 }
 
-// TuneGC adjusts GOGC after every collection for the life of the process, unless the environment sets GOGC. memory is
+// TuneGC adjusts GOGC after every collection for the life of the process, unless the environment sets GOGC. total is
 // the node's memory bound.
-func TuneGC(memory int64) {
+func TuneGC(total int64) {
 	if os.Getenv("GOGC") != "" {
 		return
 	}
-	runtime.SetFinalizer(&gcTuner{headroom: gcHeadroom(memory), last: time.Now()}, (*gcTuner).afterGC)
+	runtime.SetFinalizer(&gcTuner{headroom: memory.Garbage(total), last: time.Now()}, (*gcTuner).afterGC)
 }
 
 // gcTuner runs after each garbage collection. Nothing refers to it, so each collection runs its finalizer, which sets

@@ -6,6 +6,8 @@ import (
 	"runtime/metrics"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/router/memory"
 )
 
 func TestGCPercent(t *testing.T) {
@@ -23,7 +25,7 @@ func TestGCPercent(t *testing.T) {
 		{"busy with a large heap", 1024, 300, 500, 300},
 		{"idle with a large heap", 1024, 300, 0, 75},
 	} {
-		percent := gcPercent(c.live<<20, c.rate<<20, gcHeadroom(c.memory<<20))
+		percent := gcPercent(c.live<<20, c.rate<<20, memory.Garbage(c.memory<<20))
 		if got := c.live * int64(percent) / 100; got != c.garbage {
 			t.Errorf("%s: GOGC %d allows %d MiB of garbage, want %d", c.name, percent, got, c.garbage)
 		}

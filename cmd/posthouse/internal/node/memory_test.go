@@ -23,7 +23,9 @@ func TestLimitMemoryLeavesHeadroomAndKeepsAnExistingLimit(t *testing.T) {
 
 func TestMemtableSize(t *testing.T) {
 	for memory, want := range map[int64]int64{192 << 20: 4 << 20, 1 << 30: 4 << 20, 2 << 30: 8 << 20, 64 << 30: 16 << 20} {
-		if got := memtableSize(memory); got != want {
+		cfg := load(t)
+		cfg.Memory = memory
+		if got := storageConfig(cfg, slog.Default(), nil).StateMemory; got != want {
 			t.Errorf("memory %d: got a memtable of %d, want %d", memory, got, want)
 		}
 	}

@@ -145,8 +145,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 		Dir: n.cfg.Data, Guard: n.guard, FirstAdmin: n.cfg.Auth.AdminUser, FirstAdminPassword: adminPassword,
 		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg),
 		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, UndeleteWindow: n.cfg.Subscriptions.Undelete,
-		SubscriptionMemory: subscriptionMemory(n.cfg.Memory),
-		Events:             n.events.enqueue, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal,
+		Events: n.events.enqueue, Memory: budgetsOf(n.cfg), Logger: n.log, Registerer: registry, Fatal: fatal,
 	})
 	if err != nil {
 		return WithRemedy(err)
@@ -221,6 +220,7 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 
 func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (err error) {
 	cfg := n.cfg
+	budgets := budgetsOf(cfg)
 	rc := router.Config{
 		Node: cfg.Node, Cluster: cfg.Cluster.ID, Version: n.version, Clients: n.clientListener,
 		SecureClients:    n.tlsListener,
@@ -233,8 +233,8 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP, LoginContext: socketContext,
 		MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain, TransactionTimeout: cfg.AMQP.TxnTimeout,
-		Memory: routerMemory(cfg.Memory), ConnectionMemory: connectionMemory(cfg.Memory), TimeScale: cfg.TimeScale,
-		Logger: n.log.With("part", "router"), Registerer: registry,
+		Memory: budgets.Messages, ConnectionMemory: budgets.Connections, BufferMemory: budgets.Buffers, AddressMemory: budgets.Addresses,
+		TimeScale: cfg.TimeScale, Logger: n.log.With("part", "router"), Registerer: registry,
 	}
 	rc.Guard = n.guard
 	rc.PlainWithoutTLS = cfg.AMQP.PlainWithoutTLS

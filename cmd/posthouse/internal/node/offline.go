@@ -38,10 +38,13 @@ func openOffline(ctx context.Context, cfg *config.Config, sc storage.Config) (*s
 
 // storageConfig returns the settings of the data directory that apply whether or not the node runs.
 func storageConfig(cfg *config.Config, log *slog.Logger, fatal func(string, error)) storage.Config {
+	const memtables = 4 // any traffic fills them all eventually
+	budgets := budgetsOf(cfg)
+	groups := int64(cfg.Cluster.Shards) + 1 // with meta
 	return storage.Config{
 		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: log.With("part", "storage"), Fatal: fatal,
 		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,
-		StateMemory: memtableSize(cfg.Memory), Cache: blockCacheSize(cfg.Memory), EntryCache: entryCacheSize(cfg.Memory),
+		StateMemory: budgets.Memtables / memtables, Cache: budgets.Blocks, EntryCache: budgets.Log / groups,
 	}
 }
 

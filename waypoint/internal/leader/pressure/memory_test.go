@@ -7,7 +7,7 @@ import (
 )
 
 func TestMemoryLevelsHaveHysteresis(t *testing.T) {
-	m := NewMemory(800)
+	m := NewMemory(400, 800)
 	for _, step := range []struct {
 		used int64
 		want rpc.Level

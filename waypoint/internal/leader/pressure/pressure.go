@@ -105,7 +105,7 @@ const noticeTime = time.Second
 
 // PublishRefusal is NodeRefusal, except that it is nil for noticeTime after the disk has become full. A router can let a message wait
 // only until it has admitted it, and a later refusal costs the publisher its connection (G16). The space below disk.full takes
-// these messages, as Memory.Overshoot does for memory.
+// these messages.
 func (p *Backpressure) PublishRefusal() *pb.Refusal {
 	if p.pressure.Reason == model.ReasonDisk && time.Since(p.fullSince) < noticeTime {
 		return nil
