@@ -51,7 +51,8 @@ type diskSurveyor struct {
 	full      int64 // the free bytes below which publishes are refused
 	measured  time.Time
 	topics    int // at that time
-	reclaim   reclaimWatch
+	backlogs  reclaimWatch
+	kept      reclaimWatch // of dropped messages
 	drops     dropAllotter
 }
 
@@ -88,6 +89,7 @@ func (d *diskSurveyor) run(ctx context.Context, w *Waypoint) {
 	tick.Every(ctx, surveyInterval, func() {
 		shards := d.selectShards()
 		d.drops.allot(shards, time.Now())
+		d.watchKept(shards, time.Now())
 		d.latest.Store(d.compare(shards, time.Now()))
 		var uploaded uint64
 		for _, s := range shards {
@@ -255,7 +257,7 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	// A share drops nothing, so it need not wait for reclaimed space.
 	c := &comparison{share: d.shareOf(majorityUser(topics), shards)}
 	// No backlog must pay for one that is gone, or for kept messages whose space has not returned yet (G17).
-	if !reclaiming && !d.drops.mayEndShortage(shards) {
+	if !reclaiming && !d.keptMayEndShortage(shards) {
 		c.survey = &leader.DiskSurvey{Threshold: threshold}
 	}
 	return c
@@ -315,7 +317,7 @@ func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared 
 			}
 		}
 	}
-	return compared, d.reclaim.observe([]shard.TopicSize{total}, now)
+	return compared, d.backlogs.observe(total.Needed, total.Removed, now)
 }
 
 // largestBacklogs returns the highest size such that the backlogs of at least that size hold three quarters of the stored
@@ -340,6 +342,32 @@ func largestBacklogs(topics []shard.TopicSize, occupied, volume uint64) (thresho
 	return 0
 }
 
+// watchKept follows the size of the dropped messages that are kept.
+func (d *diskSurveyor) watchKept(shards []surveyedShard, now time.Time) {
+	bytes := d.drops.keptBytes
+	for _, s := range shards {
+		if s.space != spaceShort {
+			continue
+		}
+		if quorumFree(s.disks) >= d.warn {
+			// A disk counts as short until it is well above disk.warn. It might never have become short without the kept
+			// messages, so their peak stays.
+			return
+		}
+		bytes = 0 // they count as erased, or a shard that cannot erase them would delay the disk limits forever
+	}
+	d.kept.observe(bytes, 0, now)
+}
+
+// keptMayEndShortage reports whether the messages that were kept until recently take all the space that the short shards
+// lack. That can happen when another program fills the disks at once.
+func (d *diskSurveyor) keptMayEndShortage(shards []surveyedShard) bool {
+	staysShort := func(s surveyedShard) bool {
+		return s.space == spaceShort && quorumFree(s.disks)+int64(d.kept.peak) < d.warn
+	}
+	return d.kept.peak > 0 && !slices.ContainsFunc(shards, staysShort)
+}
+
 // reclaimWatch recognizes the time between the deletion of many messages and the return of their disk space.
 type reclaimWatch struct {
 	peak uint64    // the most bytes that were stored
@@ -348,12 +376,7 @@ type reclaimWatch struct {
 
 // observe reports whether the needed bytes have fallen a tenth below their peak within the last reclaimTime. Removed
 // subscriptions count as deleted, because meta purges them when a disk is short.
-func (r *reclaimWatch) observe(topics []shard.TopicSize, now time.Time) (reclaiming bool) {
-	var needed, removed uint64
-	for _, t := range topics {
-		needed += t.Needed
-		removed += t.Removed
-	}
+func (r *reclaimWatch) observe(needed, removed uint64, now time.Time) (reclaiming bool) {
 	if !r.fell.IsZero() && now.Sub(r.fell) >= reclaimTime {
 		*r = reclaimWatch{}
 	}

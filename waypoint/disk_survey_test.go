@@ -62,20 +62,20 @@ func TestG15NoBacklogIsChosenWhileSpaceReturns(t *testing.T) {
 	var watch reclaimWatch
 	now := time.Now()
 	for _, step := range []struct {
-		name   string
-		after  time.Duration
-		topics []shard.TopicSize
-		want   bool
+		name            string
+		after           time.Duration
+		needed, removed uint64
+		want            bool
 	}{
-		{"two backlogs", 0, topicsOf(400, 100), false},
-		{"a little is consumed", time.Second, topicsOf(390, 100), false},
-		{"the larger is removed", time.Minute, append(topicsOf(100), shard.TopicSize{Removed: 390}), true},
-		{"it is purged", time.Minute, topicsOf(100), true},
-		{"soon afterwards", reclaimTime / 2, topicsOf(100), true},
-		{"its space has returned", reclaimTime / 2, topicsOf(100), false},
+		{"two backlogs", 0, 500, 0, false},
+		{"a little is consumed", time.Second, 490, 0, false},
+		{"the larger is removed", time.Minute, 100, 390, true},
+		{"it is purged", time.Minute, 100, 0, true},
+		{"soon afterwards", reclaimTime / 2, 100, 0, true},
+		{"its space has returned", reclaimTime / 2, 100, 0, false},
 	} {
 		now = now.Add(step.after)
-		if got := watch.observe(step.topics, now); got != step.want {
+		if got := watch.observe(step.needed, step.removed, now); got != step.want {
 			t.Errorf("%s: reclaiming is %v", step.name, got)
 		}
 	}

@@ -2,6 +2,7 @@ package waypoint
 
 import (
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/raft"
 )
@@ -28,9 +29,16 @@ func TestG17KeptMessagesAreGoneBeforeAnyDiskIsShort(t *testing.T) {
 func TestG17BacklogsAreLimitedOnlyIfKeptMessagesFreeTooLittle(t *testing.T) {
 	short := []surveyedShard{{disks: voterDisks(150, 150, 150), space: spaceShort}}
 	for kept, want := range map[uint64]bool{0: false, 40: false, 60: true} {
-		a := dropAllotter{warn: 200, peak: kept}
-		if got := a.mayEndShortage(short); got != want {
+		d := diskSurveyor{warn: 200, drops: dropAllotter{keptBytes: kept}}
+		now := time.Now()
+		d.watchKept(nil, now)
+		d.watchKept(short, now)
+		if got := d.keptMayEndShortage(short); got != want {
 			t.Errorf("%d kept bytes may end a shortage of 50: got %t, want %t", kept, got, want)
+		}
+		d.watchKept(short, now.Add(reclaimTime))
+		if d.keptMayEndShortage(short) {
+			t.Errorf("%d kept bytes that are never erased still delay the limits", kept)
 		}
 	}
 }
