@@ -199,14 +199,17 @@ func TestG17KeptMessagesLeaveAShortDiskBeforeABacklogIsLimited(t *testing.T) {
 			t.Fatalf("the backlog is limited: %+v", s)
 		}
 
-		// Only the messages that are dropped from now on can be recovered.
+		// Only the messages that are dropped from now on can be recovered. Their copies need a margin above disk.warn.
+		for _, name := range c.Names() {
+			c.Node(name).FS.SetFree(warn + warn/3)
+		}
 		c.fill("events", messageSize)
 		lossy.recoverAll()
 		if s := lossy.show(); s.Redelivered != 1 || s.Acknowledged != 2 {
 			t.Errorf("got %d redelivered and %d acknowledged, want 1 and 2", s.Redelivered, s.Acknowledged)
 		}
 
-		c.fill("jobs", volume/8)
+		c.fill("jobs", volume/4)
 		c.Await("the backlog is limited when it makes the disks short itself", func() bool { return c.show("jobs").DiskLimit > 0 })
 	})
 }
