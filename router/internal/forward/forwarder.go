@@ -232,7 +232,6 @@ func (f *Forwarder) Tick(now time.Time) {
 	f.Budget.ExpireUnfinished(TickInterval)
 	for _, p := range f.relays.List() {
 		p.refundStuck(now)
-		p.announceWanted()
 	}
 	f.Temporaries.expire(now)
 	f.Unrouted.Expire(now)

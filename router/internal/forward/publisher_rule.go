@@ -27,8 +27,6 @@ type RuleLink struct {
 	// The subscription of the last message, and its model.Origin.Source.
 	subscription uint64
 	source       model.Digest
-
-	unwanted unwantedSet // guarded by Publisher.mu instead
 }
 
 // These bound wire.PropForwardReturns, which goes to the store with every message.

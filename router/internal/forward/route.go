@@ -179,7 +179,6 @@ func (r *route) admit(d *Delivery) store.Admission {
 	switch {
 	case r.p.rule != nil && a.Kind == store.Direct:
 		// Nothing would store the message, so it must stay at the cluster that forwards it.
-		r.p.rule.unwanted.add(r.address.Name, r.p.link)
 		return store.Admission{Kind: store.Reject, Err: cmp.Or(a.Err, errNotStored)}
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(d, a)
