@@ -105,10 +105,5 @@ func (d *durableLink) flow() {
 	if d.edge != nil && d.link.ReceivedFlowProperties()[wire.PropEdgeLateOutcome] != nil {
 		d.lateOutcome(store.Handle{}, nil) // the delivery came through an earlier uplink
 	}
-	if wanted := wire.WantedAddresses(d.link.ReceivedFlowProperties()); len(wanted) > 0 {
-		if sub, ok := d.subscription().(store.HeldRetrier); ok {
-			sub.RetryHeld(wanted)
-		}
-	}
 	d.credit()
 }

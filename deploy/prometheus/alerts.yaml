@@ -296,11 +296,3 @@ groups:
         annotations:
           summary: "Rule {{ $labels.rule }} of broker {{ $labels.broker }} cannot deliver its messages."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebrokerblocked
-
-      - alert: PosthouseAddressHeld
-        expr: max by (job, rule, broker) (posthouse_broker_held_addresses) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "Rule {{ $labels.rule }} holds back addresses that the other side refuses."
-          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseaddressheld

@@ -548,21 +548,6 @@ tests:
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedeadletters
       - {alertname: PosthouseDeadLetters, eval_time: 25m, exp_alerts: []}
 
-  - name: a forwarding rule holds an address back
-    interval: 1m
-    input_series:
-      - {series: 'posthouse_broker_held_addresses{job="p", instance="a", rule="up", broker="hub"}', values: 1x7 0x3}
-    alert_rule_test:
-      - {alertname: PosthouseAddressHeld, eval_time: 4m, exp_alerts: []}
-      - alertname: PosthouseAddressHeld
-        eval_time: 6m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: p, rule: up, broker: hub}
-            exp_annotations:
-              summary: Rule up holds back addresses that the other side refuses.
-              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseaddressheld
-      - {alertname: PosthouseAddressHeld, eval_time: 9m, exp_alerts: []}
-
   - name: a broker rule stays down while it moves to another node, and another is blocked
     interval: 1m
     input_series:

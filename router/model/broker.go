@@ -18,7 +18,7 @@ import (
 type Broker struct {
 	// ID is random and never changes. It marks the messages that have crossed a bridge to this broker.
 	ID string `json:"id"`
-	// Site is this cluster's name at a hub. Unlike the ID, it is no secret, and is the same if the broker is added again.
+	// Site is this cluster's name at a hub. A cluster that is installed again under that name continues its backlogs.
 	Site string `json:"site,omitempty"`
 	// URLs are the amqp:// or amqps:// URLs of the broker's nodes. A bridge uses one at a time.
 	URLs []string `json:"urls"`
@@ -47,6 +47,9 @@ func checkBrokerName(name string) error {
 func (b *Broker) Check(name string) error {
 	if err := checkBrokerName(name); err != nil {
 		return err
+	}
+	if b.Site != "" && !brokerName.MatchString(b.Site) {
+		return fmt.Errorf("site: %.200q is invalid; use up to 64 letters, digits and . _ -", b.Site)
 	}
 	if len(b.URLs) == 0 {
 		return errors.New("urls: at least one is required, such as amqps://broker.example.com")

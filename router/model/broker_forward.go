@@ -5,19 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"time"
 )
 
 // A forwarding rule is a BrokerRule between two Posthouse clusters: the site, which has the rule, and the hub, which is
 // its broker. A durable subscription at the sending side is its backlog. Its Address may be a pattern, and its
 // BrokerAddress is always Prefix followed by Address.
 
-// HeldAddress is an address whose messages stay in a forwarding rule's backlog, because the other side refuses them.
-type HeldAddress struct {
-	Address string    `json:"address" doc:"The address at the side that refuses it."`
-	Reason  string    `json:"reason" doc:"The last refusal."`
-	Since   time.Time `json:"since" doc:"When it was first refused."`
-}
+// IsForwardable reports whether a rule can forward to an address or pattern, which it cannot if that is reserved.
+func IsForwardable(address string) bool { return !strings.HasPrefix(address, "$") }
 
 // DefaultBacklog returns the default of BrokerSubscription. Sites may share a login and a manifest, but each needs its
 // own backlog.
@@ -82,7 +77,7 @@ func (r *BrokerRule) checkForward() error {
 		return fmt.Errorf("brokerAddress: %q cannot be used, because forwarded messages keep their addresses; set a prefix", r.BrokerAddress)
 	case strings.HasPrefix(r.BrokerAddress, "_temp/"):
 		return fmt.Errorf("address and prefix: %q is temporary at the hub, so nothing stores its messages; choose another", r.BrokerAddress)
-	case strings.HasPrefix(r.BrokerAddress, "$"):
+	case !IsForwardable(r.BrokerAddress):
 		return fmt.Errorf("address: %q is reserved at the hub; set a prefix, such as plant7/", r.BrokerAddress)
 	case r.Limits.ExpiresAfter() > 0:
 		return fmt.Errorf("expires-after: %s would remove the backlog during an outage; use max-age instead",

@@ -14,14 +14,17 @@ type Stamp struct {
 	Generation uint64
 	// Number counts the subscription's messages, without holes. It is 0 in a notice, and otherwise at least 1.
 	Number uint64
-	// After is the Number of the message of the same address that must be stored first, or 0. In a notice it is that of
-	// the newest message.
+	// After is the Checksum of the message of the same address that must be published first, or 0. The bridge sets it.
 	After uint64
+	// Link rises whenever a bridge attaches to the subscription.
+	Link uint64
+	// Takeover is the last Link that came from another installation of the site than the one before it, or 0.
+	Takeover uint64
 	// Floor is the Number up to which all messages have left the backlog for good.
 	Floor uint64
 	// Size is the size of the stored message in bytes.
 	Size uint64
-	// Checksum tells the message from another with the same Number, which a rolled-back or cloned source may store.
+	// Checksum identifies the message. Its Number cannot, because a rolled-back or cloned source uses that again.
 	Checksum uint64
 	// Unsettled is how many messages are sent and have no committed outcome. After a crash they are sent again.
 	Unsettled uint64
@@ -49,9 +52,9 @@ type Origin struct {
 	Stamp
 	// Source identifies the subscription, its cluster and the user who forwards from it.
 	Source Digest
-	// Backlog is like Source, but stays the same if the subscription is removed and created again. Only a notice has it.
+	// Backlog is like Source, but stays the same if the subscription or its cluster is replaced. Only a notice has it.
 	Backlog Digest
-	// Patterns cover the addresses that the dropped messages may have had. A message omits them until something is dropped.
+	// Patterns cover the addresses of the rule to which its user may forward.
 	Patterns []string
 	// Returns names the subscriptions that forward to where the message comes from, and will therefore skip it.
 	Returns []string
@@ -62,7 +65,7 @@ func (o *Origin) Bytes() int {
 	if o == nil {
 		return 0
 	}
-	const structBytes, stringBytes = 176, 16
+	const structBytes, stringBytes = 192, 16
 	n := structBytes
 	for _, list := range [...][]string{o.Patterns, o.Returns} {
 		for _, s := range list {
@@ -77,9 +80,10 @@ const MaxStampValue = 1 << 62
 
 var errInvalidStamp = errors.New("the stamp of a forwarded message is invalid")
 
-func (s *Stamp) counters() [10]*uint64 {
+func (s *Stamp) counters() [12]*uint64 {
 	return [...]*uint64{
 		&s.Generation, &s.Number, &s.After, &s.Floor, &s.Size, &s.Drops.Own, &s.Drops.Upstream, &s.Drops.Unknown, &s.Checksum, &s.Unsettled,
+		&s.Link, &s.Takeover,
 	}
 }
 

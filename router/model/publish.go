@@ -50,7 +50,7 @@ const (
 	ReasonDelay              Reason = 15 // the max-age of the queue, or of every subscription, would drop the message before it is due
 	ReasonDeferred           Reason = 16 // the router must send the message again in a later turn; publishers never see it
 	ReasonUnwanted           Reason = 17 // no one would consume a message from a broker; only broker rules see it
-	ReasonStale              Reason = 18 // a forwarded message's Stamp has a number that is used, but it is no known duplicate
+	ReasonStale              Reason = 18 // the source of a forwarded message is past its Stamp, but it is no known duplicate
 	ReasonOriginsFull        Reason = 19 // the shard has no room to remember a forwarded message
 )
 

@@ -17,6 +17,7 @@ func (NoStore) Admit(string) Admission             { return Admission{} }
 func (NoStore) AdmitQueue(QueueRequest) Admission  { return Admission{Kind: Reject, Err: errNoQueues} }
 func (NoStore) OnAdmissionChange(func())           {}
 func (NoStore) CountPartitioned(string) bool       { return true }
+func (NoStore) WatchPattern(string) func() bool    { return func() bool { return false } }
 func (NoStore) Publish(p Publish)                  { p.Receipt.Done(Result{Kind: Unmatched}) }
 func (NoStore) OnQueue(func(string))               {}
 func (NoStore) Pressure(string) Pressure           { return Pressure{} }

@@ -65,8 +65,7 @@ type Publish struct {
 	Receipt Receipt
 	// Key, if set, identifies the message for deduplication.
 	Key *model.DedupKey
-	// Origin is set, instead of Key, for a message that another cluster forwards. Its result is never Unmatched: unless a
-	// queue or a lasting subscription has room for it, it is Rejected, and stays at that cluster.
+	// Origin is set, instead of Key, for a message that another cluster forwards.
 	// A notice (model.Stamp.IsNotice) has no Address and no Payload, and must have Patterns.
 	Origin *model.Origin
 	// Client identifies the publisher, for subscriptions with the no-local filter.

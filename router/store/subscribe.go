@@ -231,10 +231,3 @@ const (
 	SessionEnd
 	ConnectionClose
 )
-
-// HeldRetrier is implemented by a Subscription that can be the backlog of a forwarding rule.
-type HeldRetrier interface {
-	// RetryHeld asks for the oldest message of each of these addresses now, if it is held. The request may get lost.
-	// The subscription keeps the slice, so the caller must bound its size.
-	RetryHeld(addresses []string)
-}

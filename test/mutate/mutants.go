@@ -116,7 +116,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "site-message-is-stored-twice", guarantee: "G5",
-		edits: []edit{{"waypoint/internal/shard/sources.go", `found.HasMessage = s.hasChecksum(&o.Stamp)`, ``}},
+		edits: []edit{{"waypoint/internal/shard/sources.go", `found.HasMessage = s.hasChecksum(&o.Stamp, &found.Compared)`, ``}},
 		pkg:   "./test/e2e/broker", test: "TestG05ForwardedMessagesAreStoredOnce",
 		assertion: `not once and in order`,
 	},
@@ -128,21 +128,21 @@ var mutants = []mutant{
 	},
 	{
 		name: "site-message-passes-a-refused-one", guarantee: "G3",
-		edits: []edit{{"waypoint/internal/dispatch/forwarding.go", `after = g.pipeline.last`, ``}},
+		edits: []edit{{"router/internal/bridge/order.go", `after = last.Checksum`, ``}},
 		pkg:   "./test/e2e/broker", test: "TestG03ForwardedMessageDoesNotPassARefusedOne",
 		assertion: `not once and in order`,
 	},
 	{
-		name: "site-retries-have-no-budget", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/dispatch/retry_budget.go", `l.cost = retryCost(e)`, ``}},
-		pkg:   "./waypoint/internal/dispatch", test: "TestG14HeldAddressesShareARetryBudget",
-		assertion: `retries take`,
+		name: "site-does-not-wait-for-a-subscription", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/storeclient/origin.go", `return found != ""`, `return true`}},
+		pkg:   "./test/e2e/broker", test: "TestG01RuleWaitsForTheFirstSubscription",
+		assertion: `the status of tele`,
 	},
 	{
-		name: "site-held-address-holds-up-the-others", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/leader/backlog.go", `maphash.String(addressSeed, m.Address)`, `0`}},
-		pkg:   "./test/e2e/broker", test: "TestG14RefusedAddressHoldsUpNoOther",
-		assertion: `the backlog of pump`,
+		name: "site-waits-for-a-forgotten-backlog", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/leader/ingest/origin.go", `case cur.AckedAt != 0 &&`, `case cur.AckedAt == 0 ||`}},
+		pkg:   "./test/e2e/broker", test: "TestG14ForwardedMessageIsALocalPublish",
+		assertion: `the backlog of tele`,
 	},
 	{
 		name: "site-upstream-drops-are-not-reported", guarantee: "G6",
@@ -153,7 +153,7 @@ var mutants = []mutant{
 	{
 		name: "site-message-returns", guarantee: "G5",
 		edits: []edit{
-			{"router/internal/forward/publisher_rule.go", `d.content.KeepVia()`, ``},
+			{"router/internal/forward/publisher_rule.go", `d.content.MarkForwarded(d.envelope.user)`, ``},
 			{"waypoint/internal/leader/ingest/selector.go", `in.offerEcho(p, t)`, ``},
 		},
 		pkg: "./test/e2e/broker", test: "TestG06DropsReachTheOtherSideOnce",

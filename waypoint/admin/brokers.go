@@ -21,6 +21,7 @@ const (
 type Broker struct {
 	Name           string   `json:"name" doc:"The broker's name."`
 	URLs           []string `json:"urls" doc:"The URLs of its nodes."`
+	Site           string   `json:"site" doc:"This cluster's name there, if the broker is a Posthouse hub."`
 	Hostname       string   `json:"hostname,omitempty" doc:"The hostname in the open frame, which selects a virtual host."`
 	User           string   `json:"user,omitempty" doc:"The user that logs in."`
 	HasCA          bool     `json:"hasCA" doc:"A CA of its own verifies the broker, instead of the system's roots."`
@@ -30,6 +31,7 @@ type Broker struct {
 // BrokerSettings are the settings of a broker. Absent fields stay as they are, and empty ones are cleared.
 type BrokerSettings struct {
 	URLs        *[]string `json:"urls,omitempty" secret:"url" doc:"amqp:// or amqps:// URLs of the broker's nodes, tried in turn."`
+	Site        *string   `json:"site,omitempty" doc:"This cluster's name at a hub, by default its first member's. Empty keeps it."`
 	Hostname    *string   `json:"hostname,omitempty" doc:"The hostname in the open frame. The default is the URL's host."`
 	User        *string   `json:"user,omitempty" doc:"The user for SASL SCRAM or PLAIN."`
 	Password    *string   `json:"password,omitempty" secret:"true" doc:"The user's password."`
@@ -108,10 +110,7 @@ type Bridge struct {
 	Looped    uint64 `json:"looped" doc:"Messages that were not forwarded, because they had passed the address before."`
 	Rate      Rate   `json:"rate" doc:"Accepted messages during the last seconds."`
 
-	HeldAddresses int                 `json:"heldAddresses,omitempty" doc:"Addresses whose forwarded messages are refused; up to 1,000."`
-	Held          []model.HeldAddress `json:"held,omitempty" doc:"The first 20 of those."`
-
-	Notes []string `json:"notes,omitempty" doc:"Says if a forwarding rule's backlog is a new one, or lacks the requested limits."`
+	Notes []string `json:"notes,omitempty" doc:"Says if a forwarding rule's backlog is new, was taken over, or has other limits."`
 }
 
 // Brokers returns the brokers and their rules, with the state of each rule. It needs no quorum.

@@ -70,6 +70,7 @@ type ManifestQueue struct {
 type ManifestBroker struct {
 	Name        string   `json:"name" doc:"The broker's name."`
 	URLs        []string `json:"urls" doc:"amqp:// or amqps:// URLs of the broker's nodes."`
+	Site        string   `json:"site,omitempty" doc:"This cluster's name at a hub."`
 	Hostname    string   `json:"hostname,omitempty" doc:"The hostname in the open frame."`
 	User        string   `json:"user,omitempty" doc:"The user that logs in."`
 	Password    Secret   `json:"password,omitzero" doc:"That user's password."`

@@ -417,17 +417,6 @@ components:
             - out
             - in
           type: string
-        held:
-          description: The first 20 of those.
-          items:
-            $ref: "#/components/schemas/HeldAddress"
-          type:
-            - array
-            - "null"
-        heldAddresses:
-          description: Addresses whose forwarded messages are refused; up to 1,000.
-          format: int64
-          type: integer
         lastError:
           description: The last failure, which may be over.
           type: string
@@ -444,7 +433,7 @@ components:
           description: The node that runs it.
           type: string
         notes:
-          description: Says if a forwarding rule's backlog is a new one, or lacks the requested limits.
+          description: Says if a forwarding rule's backlog is new, was taken over, or has other limits.
           items:
             type: string
           type:
@@ -503,6 +492,9 @@ components:
         name:
           description: The broker's name.
           type: string
+        site:
+          description: This cluster's name there, if the broker is a Posthouse hub.
+          type: string
         urls:
           description: The URLs of its nodes.
           items:
@@ -516,6 +508,7 @@ components:
       required:
         - name
         - urls
+        - site
         - hasCA
         - hasCertificate
       type: object
@@ -1119,6 +1112,9 @@ components:
           type: string
         password:
           description: The user's password.
+          type: string
+        site:
+          description: This cluster's name at a hub, by default its first member's. Empty keeps it.
           type: string
         urls:
           description: amqp:// or amqps:// URLs of the broker's nodes, tried in turn.
@@ -1904,23 +1900,6 @@ components:
       required:
         - status
       type: object
-    HeldAddress:
-      properties:
-        address:
-          description: The address at the side that refuses it.
-          type: string
-        reason:
-          description: The last refusal.
-          type: string
-        since:
-          description: When it was first refused.
-          format: date-time
-          type: string
-      required:
-        - address
-        - reason
-        - since
-      type: object
     Identity:
       properties:
         loginRequired:
@@ -2324,6 +2303,9 @@ components:
         password:
           $ref: "#/components/schemas/Secret"
           description: That user's password.
+        site:
+          description: This cluster's name at a hub.
+          type: string
         urls:
           description: amqp:// or amqps:// URLs of the broker's nodes.
           items:
@@ -4331,6 +4313,9 @@ components:
           type: string
         password:
           description: The user's password.
+          type: string
+        site:
+          description: This cluster's name at a hub, by default its first member's. Empty keeps it.
           type: string
         urls:
           description: amqp:// or amqps:// URLs of the broker's nodes, tried in turn.

@@ -22,7 +22,7 @@ func requestedLimits(rule *model.BrokerRule) model.Limits {
 type backlogNotes struct {
 	mu     sync.Mutex
 	id     uint64   // of the subscription at the last attach, or 0
-	origin string   // the note about its latest creation, or ""
+	origin string   // the note about its latest creation or takeover, or ""
 	notes  []string // replaced, never modified
 }
 
@@ -39,7 +39,13 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 	id, _ := response[wire.PropForwardBacklog].(uint64)
 	created, _ := response[wire.PropForwardCreated].(bool)
 	when := now.UTC().Format(time.RFC3339)
+	encoded, _ := response[wire.PropForwardNotice].([]byte)
+	notice, err := model.ParseStamp(encoded)
+	hasTakenOver := err == nil && notice.Takeover == notice.Link
 	switch {
+	case hasTakenOver && rule.Mode == model.BrokerIn:
+		b.origin = fmt.Sprintf("another cluster took messages from the backlog %s before %s; unless this site replaces that one, "+
+			"two sites have one name: remove the rule, and rename this site with `posthouse broker set --site`", rule.Backlog(), when)
 	case b.id != 0 && b.id != id:
 		b.origin = fmt.Sprintf("the backlog was removed or has expired, so messages from before %s may be lost", when)
 	case created:

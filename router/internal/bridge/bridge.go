@@ -188,7 +188,7 @@ func (b *bridge) config() endpoint.Config {
 	cfg := b.cfg.Limits
 	cfg.ContainerID = b.name()
 	if b.spec.Rule.Forward {
-		// Without logins, the hub tells its sites apart by this.
+		// The hub lists its sites by this.
 		cfg.ContainerID += "-" + b.spec.Broker.Site
 		// The target judges the size. A message that exceeded a limit here would end the link, again and again.
 		cfg.MaxMessageSize = math.MaxInt64
@@ -438,7 +438,6 @@ func (h *handler) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 }
 
 func (h *handler) Credit(s *endpoint.Sender) {
-	h.relay.passWanted(wire.WantedAddresses(s.ReceivedFlowProperties()), s.Conn().Batch())
 	h.relay.wake(s.Conn().Batch())
 	h.BaseHandler.Credit(s)
 }

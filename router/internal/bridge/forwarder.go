@@ -1,33 +1,30 @@
 package bridge
 
 import (
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 )
 
-// forwarder is the part of a relay that is particular to a forwarding rule; see DESIGN.md. No guarantee depends on its
-// state, which ends with the connections.
+// forwarder is the part of a relay that is particular to a forwarding rule; see DESIGN.md. Its state ends with the
+// connections.
 type forwarder struct {
 	spec           *model.Bridge
-	held           *heldSet
-	source, target side // fixed once the hub's open frame has arrived
-
-	// echoes has the last message of each address, if that was skipped. It is owned by the source's reader goroutine.
-	echoes map[string]model.Stamp
+	installation   uint64 // see wire.PropForward
+	source, target side   // fixed once the hub's open frame has arrived
 
 	// alias extends the source's name, so that the target takes it for a new one. It is empty until a relay has diverged.
 	alias string
 	// relay.mu guards the following fields.
+	chains            chains
 	generation, floor uint64 // the latest that the source has stamped
 	diverged          bool   // the target has had other messages with the source's numbers
 }
@@ -39,10 +36,12 @@ type side struct {
 	pattern string // with the prefix
 }
 
-func newForwarder(spec *model.Bridge, formation, alias string, held *heldSet) *forwarder {
+func newForwarder(spec *model.Bridge, formation, alias string) *forwarder {
 	site := side{cluster: shortHash(formation), pattern: spec.Rule.Address}
 	hub := side{prefix: spec.Rule.Prefix, pattern: spec.Rule.BrokerAddress}
-	f := &forwarder{spec: spec, held: held, alias: alias, source: site, target: hub, echoes: map[string]model.Stamp{}}
+	f := &forwarder{spec: spec, alias: alias, source: site, target: hub, chains: chains{}}
+	digest := wire.DigestOf(formation)
+	f.installation = binary.BigEndian.Uint64(digest[:]) | 1
 	if spec.Direction == model.BrokerIn {
 		f.source = hub
 		f.target = site
@@ -91,7 +90,7 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	if rule.Selector != "" {
 		a.Source.Filter = selectorFilter(rule.Selector)
 	}
-	a.Properties = map[amqp.Symbol]any{wire.PropSubscription: rule.Backlog(), wire.PropForward: true}
+	a.Properties = map[amqp.Symbol]any{wire.PropSubscription: rule.Backlog(), wire.PropForward: f.installation}
 	limits := requestedLimits(rule)
 	for _, limit := range model.LimitFields() {
 		if value := limit.Get(&limits); value != "" {
@@ -125,11 +124,10 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	m.stamp = stamp
 
 	via := clustersLeft(&s, address)
-	isEcho := slices.Contains(via, f.target.cluster)
-	f.bypassEchoes(address, &stamp, isEcho)
-	if isEcho {
+	if slices.Contains(via, f.target.cluster) {
 		return nil, nil, echo, nil
 	}
+	stamp.After = f.chains.add(m)
 	if len(via) == 0 {
 		// Drops from further up travel with the messages from there, so they do not return to where they happened.
 		stamp.Drops.Upstream = 0
@@ -161,22 +159,6 @@ func clustersLeft(s *amqp.Sections, address string) []string {
 	return entries[1:]
 }
 
-// bypassEchoes keeps a message from waiting for an echo, which the target never gets. It waits for the echo's
-// predecessor instead.
-func (f *forwarder) bypassEchoes(address string, stamp *model.Stamp, isEcho bool) {
-	if last, ok := f.echoes[address]; ok && last.Number == stamp.After && last.Generation == stamp.Generation {
-		stamp.After = last.After
-	}
-	delete(f.echoes, address)
-	if !isEcho {
-		return
-	}
-	if len(f.echoes) >= model.MaxBrokerPrefetch {
-		clear(f.echoes) // at worst a message is refused and sent again
-	}
-	f.echoes[address] = *stamp
-}
-
 // observe notes how far the source has come. f may be nil.
 func (f *forwarder) observe(stamp *model.Stamp) {
 	switch {
@@ -192,7 +174,7 @@ func (f *forwarder) observe(stamp *model.Stamp) {
 // hasDiverged reports whether the relay must end, so that the next can begin with a new alias. f may be nil.
 func (f *forwarder) hasDiverged() bool { return f != nil && f.diverged }
 
-// decideStale is decide for a message whose number the target has seen before.
+// decideStale is decide for a message that the target takes for an old one.
 func (f *forwarder) decideStale(stamp *model.Stamp) decision {
 	if stamp.Generation < f.generation || stamp.Number <= f.floor {
 		// The source has given the message up, and a later one has told the target so.
@@ -203,15 +185,14 @@ func (f *forwarder) decideStale(stamp *model.Stamp) decision {
 		"rolled back or cloned; its backlog is forwarded as a new one, and some messages may arrive twice"}
 }
 
-// decide returns the decision for an outcome other than accepted. The relay never pauses, because the source paces each
-// address by itself.
+// decide returns the decision for an outcome other than accepted.
 func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 	address := m.address
 	reason := "the other side " + describe(state)
 	if rejection, _ := state.(amqp.Rejected); rejection.Error != nil {
 		reason = rejection.Error.Description
 		switch code := rejection.Error.Info["reason"]; {
-		case isPermanent(rejection.Error):
+		case isRefusedForGood(rejection.Error):
 			return decision{outcome: state, problem: fmt.Sprintf("a message to %q cannot be forwarded, and is rejected: %s", address, reason)}
 		case code == model.ReasonOutOfOrder.String():
 			// The refusal of an earlier message has the cause.
@@ -219,25 +200,15 @@ func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 		case code == model.ReasonStale.String():
 			return f.decideStale(&m.stamp)
 		case code == model.ReasonUnwanted.String():
-			reason = "no queue or durable subscription takes it; add one at the receiving side with `posthouse subscription create`"
+			reason = fmt.Sprintf("no queue or durable subscription overlaps %q; add one at the receiving side with "+
+				"`posthouse subscription create`", f.target.pattern)
 		}
 	}
-	f.held.add(address, reason, m.fullSize, time.Now())
-	return decision{outcome: amqp.Released{}, problem: fmt.Sprintf("the messages to %q stay in the backlog: %s", address, reason)}
+	return decision{outcome: amqp.Released{}, pause: true, problem: fmt.Sprintf("the rule waits at a message to %q: %s", address, reason)}
 }
 
-// passWanted tells the source which held addresses the target wants now. It overwrites the slice.
-func (r *relay) passWanted(addresses []string, b *endpoint.Batch) {
-	f := r.forwarder
-	if f == nil || len(addresses) == 0 {
-		return
-	}
-	for i, address := range addresses {
-		addresses[i] = f.source.prefix + strings.TrimPrefix(address, f.target.prefix)
-	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.source != nil {
-		r.source.SetFlowProperties(wire.WantedProperties(addresses), b)
-	}
+// isRefusedForGood reports whether the target's rejection concerns one message or address, and waiting would not end it.
+func isRefusedForGood(err *amqp.Error) bool {
+	isBadAddress := err.Condition == amqp.ErrCondNotAllowed || err.Condition == amqp.ErrCondResourceDeleted
+	return isPermanent(err) || isBadAddress || isSubscribersRejection(err)
 }

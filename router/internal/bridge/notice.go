@@ -1,6 +1,7 @@
 package bridge
 
 import (
+	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -31,13 +32,15 @@ func (n *notifier) update(stamp model.Stamp) {
 }
 
 // send sends a notice if one is due.
-func (n *notifier) send(target *endpoint.Sender, rule *model.BrokerRule, b *endpoint.Batch) {
+func (n *notifier) send(target *endpoint.Sender, spec *model.Bridge, b *endpoint.Batch) {
 	if !n.isDue || n.inFlight || time.Now().Before(n.retryAt) {
 		return
 	}
+	// These are all names that the operator gives, so they are the same after the site is installed again.
+	backlog := strings.Join([]string{spec.Broker.Site, spec.Rule.Broker, spec.Rule.Owner, spec.Rule.Backlog()}, "\n")
 	notice := amqp.Message{DeliveryAnnotations: amqp.Map{
 		{Key: wire.AnnotationStamp, Value: n.latest.Append(nil)},
-		{Key: wire.AnnotationBacklog, Value: rule.Owner + "\n" + rule.Backlog()},
+		{Key: wire.AnnotationBacklog, Value: backlog},
 	}}
 	if _, err := target.Send(&endpoint.Outgoing{Tail: notice.Append(nil), Cookie: n}, b); err != nil {
 		return // it stays due until the link has credit, or the next relay sends its own

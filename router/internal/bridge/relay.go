@@ -40,6 +40,7 @@ type relay struct {
 	target    *endpoint.Sender
 	flowing   bool       // the source may get credit; false while nothing would receive its messages, and when stopping
 	credit    int        // given to the source and not yet used
+	draining  bool       // a rewind waits for the source to return that credit
 	window    int        // bounds credit plus unsettled; see adjustWindowLocked
 	unsettled int        // received, and not yet settled at the source
 	queue     []*message // to be sent or sent again, in the order received
@@ -76,7 +77,7 @@ type message struct {
 
 // deferredOutcome returns a message to the broker, which redelivers it at once if it has credit. So the outcome waits for
 // the next poll, or until the relay has revoked its credit. Otherwise a message whose consumer has just left would circle
-// until the credit is spent, and exceed the broker's delivery limit.
+// until the credit is spent, and exceed the broker's delivery limit. For a forwarding rule, see order.go.
 type deferredOutcome struct {
 	ref   endpoint.DeliveryRef
 	state amqp.DeliveryState
@@ -96,7 +97,8 @@ func (m *message) release() {
 func newRelay(b *bridge, url string) *relay {
 	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{b.cfg.Router, &b.spec}, url: url, window: 1, lastProgress: time.Now()}
 	if b.spec.Rule.Forward {
-		r.forwarder = newForwarder(&b.spec, b.cfg.Router.Formation(), b.alias, &b.stats.held)
+		r.forwarder = newForwarder(&b.spec, b.cfg.Router.Formation(), b.alias)
+		r.window = int(b.spec.Rule.Prefetch)
 	}
 	return r
 }
@@ -156,9 +158,11 @@ func (r *relay) poll() bool {
 		// back.
 		return r.credit+r.unsettled == 0
 	}
-	r.sendReturnsLocked()
-	if r.unsettled >= r.window && r.paused == nil && r.forwarder == nil {
-		r.adjustWindowLocked(r.window) // the target may accept only in batches
+	if r.forwarder == nil {
+		r.sendReturnsLocked()
+		if r.unsettled >= r.window && r.paused == nil {
+			r.adjustWindowLocked(r.window) // the target may accept only in batches
+		}
 	}
 	r.advanceLocked(nil)
 	// A consumer may take long over a message, so the direction in is stuck only when it can take no more.
@@ -173,9 +177,10 @@ func (r *relay) poll() bool {
 		r.stats.recordError(causeRefused, fmt.Sprintf("the rule waits, because the queues and subscriptions of %q are full, "+
 			"or its receivers accept nothing; see `posthouse subscription ls`", r.spec.Rule.Address))
 	}
-	refusedRepeatedly := r.paused != nil && r.pause > minPause
-	holdsAddresses := r.stats.held.expire(time.Now()) > 0
-	if r.parked > 0 || holdsAddresses || refusedRepeatedly || stalled {
+	// A forwarding rule still waits while it tries a message between two pauses.
+	isRetrying := r.paused != nil || (r.forwarder != nil && !unexplained)
+	refusedRepeatedly := isRetrying && r.pause > minPause
+	if r.parked > 0 || refusedRepeatedly || stalled {
 		r.stats.setState(Blocked, r.url)
 	} else {
 		r.stats.setState(Active, r.url)
@@ -224,6 +229,7 @@ func (r *relay) drained() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.credit = 0
+	r.draining = false
 	r.advanceLocked(nil)
 }
 
@@ -241,6 +247,8 @@ func (r *relay) close() {
 
 // received takes a message from the source.
 func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	payload := d.Message.Bytes()
 	head, tail, looped := []byte(nil), payload, notLooped
 	m := &message{ref: d.Ref, size: int64(len(payload))}
@@ -251,8 +259,6 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 		// Only the standard message format has annotations for the trace.
 		head, tail, looped = r.trace.forward(payload)
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
 	r.credit = max(r.credit-1, 0) // it may have been revoked
 	r.unsettled++
 	r.lastSeq++
@@ -308,9 +314,10 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	if r.source == nil || r.target == nil || r.done {
 		return
 	}
-	r.notifier.send(r.target, &r.spec.Rule, b)
+	r.notifier.send(r.target, r.spec, b)
 	for len(r.queue) > 0 && r.sendFirstLocked(b) {
 	}
+	r.finishRewindLocked()
 	// Credit counts messages, so only the session can bound their bytes.
 	if full := r.unsentBytes > maxUnsentBytes; full != r.throttled {
 		r.throttled = full
@@ -318,7 +325,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	}
 	capacity := int(r.target.Credit())
 	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are in flight, so a broker must first use it up.
-	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || !r.hasForeignSource())
+	mayGrant := r.flowing && r.paused == nil && !r.isRewinding() && (r.credit == 0 || !r.hasForeignSource())
 	// The messages of an in rule may wait indefinitely for room in a backlog, so they must leave memory for others (G15).
 	// This tests Mode, not Direction: the messages of a waypoint rule wait only for consumers.
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
@@ -351,12 +358,12 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 	if limit := r.target.MaxMessageSize(); limit != 0 && m.fullSize > limit {
 		// Send cannot know that of a streamed message.
 		err = endpoint.ErrTooLarge
-	} else if r.paused == nil {
+	} else if r.paused == nil && !r.isRewinding() {
 		_, err = r.target.Send(&m.out, b)
 	}
-	// A relay that stops does not wait for the target. It releases the message below.
+	// A relay that stops or rewinds does not wait for the target. It releases the message below.
 	cannotSendNow := errors.Is(err, endpoint.ErrNoCredit) || errors.Is(err, endpoint.ErrClosed)
-	if r.stopped == nil && cannotSendNow {
+	if r.stopped == nil && !r.isRewinding() && cannotSendNow {
 		return false
 	}
 	r.queue[0] = nil
@@ -388,7 +395,6 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	}
 	switch _, accepted := o.State.(amqp.Accepted); {
 	case accepted:
-		r.stats.held.remove(m.address)
 		r.pause = 0
 		r.lastProgress = time.Now()
 		r.adjustWindowLocked(1)
@@ -458,6 +464,10 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 	m.release()
 	switch state.(type) {
 	case amqp.Released, amqp.Modified:
+		if r.forwarder != nil {
+			r.rewindLocked(m, b)
+			return
+		}
 		if r.hasForeignSource() {
 			// The broker would redeliver the message at once; see deferredOutcome.
 			r.returns = append(r.returns, deferredOutcome{m.ref, state})
@@ -465,8 +475,7 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 		}
 	}
 	if r.forwarder != nil {
-		// The first message has gone alone. If it had shown a rollback, later ones could have passed it.
-		r.window = int(r.spec.Rule.Prefetch)
+		r.forwarder.chains.remove(m)
 	}
 	r.unsettled--
 	r.source.Settle(m.ref, state, b)

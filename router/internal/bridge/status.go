@@ -54,9 +54,6 @@ type Status struct {
 
 	MessageRate, ByteRate float64 // accepted per second, over the last rateWindow
 
-	HeldAddresses int                 // of a forwarding rule; at most maxHeld
-	Held          []model.HeldAddress // the first maxListed of them
-
 	Notes []string // about a forwarding rule's backlog; see backlogNotes
 }
 
@@ -70,9 +67,7 @@ const (
 
 // stats keeps and logs the Status of a bridge. It is safe for concurrent use.
 type stats struct {
-	log  *slog.Logger
-	held heldSet
-
+	log     *slog.Logger
 	backlog backlogNotes
 
 	mu      sync.Mutex
@@ -88,7 +83,6 @@ func (s *stats) snapshot() Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	status := s.status
-	status.Held, status.HeldAddresses = s.held.list()
 	status.Notes = s.backlog.list()
 	return status
 }
@@ -163,7 +157,6 @@ var (
 	messagesDesc  = newDesc("messages_total", "Messages by result: `accepted`, `refused` or `looped`.", "result")
 	bytesDesc     = newDesc("bytes_total", "Size of the accepted messages.")
 	unsettledDesc = newDesc("unsettled_messages", "Messages that a bridge has received and not yet settled.")
-	heldDesc      = newDesc("held_addresses", "Addresses whose messages a forwarding rule cannot deliver, counted up to 1,000.")
 )
 
 // collector is a prometheus.Collector for the running bridges.
@@ -171,7 +164,7 @@ type collector struct{ m *Manager }
 
 // Describe implements prometheus.Collector.
 func (collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{stateDesc, lastErrorDesc, messagesDesc, bytesDesc, unsettledDesc, heldDesc} {
+	for _, d := range []*prometheus.Desc{stateDesc, lastErrorDesc, messagesDesc, bytesDesc, unsettledDesc} {
 		ch <- d
 	}
 }
@@ -197,6 +190,5 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		emit(messagesDesc, prometheus.CounterValue, float64(s.Looped), "looped")
 		emit(bytesDesc, prometheus.CounterValue, float64(s.Bytes))
 		emit(unsettledDesc, prometheus.GaugeValue, float64(s.Unsettled))
-		emit(heldDesc, prometheus.GaugeValue, float64(s.HeldAddresses))
 	}
 }

@@ -26,7 +26,7 @@ func (m *Message) ForClient() (head, tail []byte) {
 	if m.head == nil {
 		return nil, m.encoded
 	}
-	return m.head, m.body
+	return m.head, m.body()
 }
 
 // MarkRedelivered changes the header that ForClient returns: the message is no longer first-acquired, and its
@@ -46,7 +46,7 @@ func (m *Message) MarkRedelivered(failures uint32) []byte {
 	}
 	header.FirstAcquirer = false
 	header.DeliveryCount += failures
-	edit := amqp.Edit{Header: &header, DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(&s)}
+	edit := amqp.Edit{Header: &header, DropDeliveryAnnotations: true, MessageAnnotations: m.reservedChanges(&s)}
 	head, err := edit.AppendHead(nil, &s)
 	if err != nil {
 		return nil
@@ -65,8 +65,8 @@ func (m *Message) AddAddress(address string) (size int) {
 		return 0 // unreachable: Scan has validated the message
 	}
 	annotation := amqp.Change{Key: wire.AnnotationAddress, Value: amqp.AppendString(make([]byte, 0, 128), address)}
-	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: append(wire.RemoveReserved(&s), annotation)}
-	room := make([]byte, 0, len(m.encoded)-len(m.body)+len(annotation.Key)+len(annotation.Value)+16)
+	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: append(m.reservedChanges(&s), annotation)}
+	room := make([]byte, 0, m.bodyAt+len(annotation.Key)+len(annotation.Value)+16)
 	if head, err := edit.AppendHead(room, &s); err == nil {
 		m.Charge(head)
 		m.addressedHead = head
@@ -80,7 +80,7 @@ func (m *Message) ForWildcard() (head, tail []byte) {
 	if m.addressedHead == nil {
 		return m.ForClient()
 	}
-	return m.addressedHead, m.body
+	return m.addressedHead, m.body()
 }
 
 // ForStore returns the message in one piece, as the store gets it. It copies only a message that was changed or is wrapped.
@@ -92,7 +92,7 @@ func (m *Message) ForStore() []byte {
 		return m.encoded
 	}
 	// The capacity limit keeps append from writing into the array of head, which the copies share.
-	return append(m.head[:len(m.head):len(m.head)], m.body...)
+	return append(m.head[:len(m.head):len(m.head)], m.body()...)
 }
 
 // minStoreHead is the minimum size in bytes of the head that SplitForStore returns, unless the message is shorter.

@@ -29,11 +29,13 @@ type Message struct {
 	buffer   *endpoint.Message
 	format   uint32
 	streamed bool // buffer holds only the first part
-	keepsVia bool // see KeepVia
+	labeled  bool // it comes from another router, which has removed the annotations that a client may not set
+
+	site *string // see MarkForwarded; nil for other messages
 
 	encoded []byte // the part of buffer that is the message, without another router's label or wrapper
 	head    []byte // the rewritten header and annotations; nil if the message needs no change
-	body    []byte // the part of encoded after the annotations
+	bodyAt  int    // the offset in encoded at which the annotations end
 
 	// Caches.
 	addressedHead []byte
@@ -50,12 +52,16 @@ func New(buffer *endpoint.Message, format uint32, streamed bool) Message {
 func (m *Message) RemoveLabel(label *wire.Label) (err error) {
 	m.encoded, err = label.Decode(m.encoded)
 	m.format = label.Format
+	m.labeled = true
 	return err
 }
 
 // Share returns a message with the same bytes, a reference of its own to the buffer, and empty caches.
 func (m *Message) Share() Message {
-	return Message{buffer: m.buffer.Retain(), format: m.format, streamed: m.streamed, encoded: m.encoded, head: m.head, body: m.body}
+	return Message{
+		buffer: m.buffer.Retain(), format: m.format, streamed: m.streamed, labeled: m.labeled, site: m.site,
+		encoded: m.encoded, head: m.head, bodyAt: m.bodyAt,
+	}
 }
 
 // Clear drops everything that refers to the bytes, and returns the buffer, which the caller must release. It writes to m.
@@ -64,7 +70,7 @@ func (m *Message) Clear() *endpoint.Message {
 	m.buffer = nil
 	m.head = nil
 	m.encoded = nil
-	m.body = nil
+	m.bodyAt = 0
 	m.addressedHead = nil
 	m.sections = nil
 	return buffer
@@ -79,6 +85,8 @@ func (m *Message) Format() uint32 { return m.format }
 // Encoded returns the message as its sender wrote it.
 func (m *Message) Encoded() []byte { return m.encoded }
 
+func (m *Message) body() []byte { return m.encoded[m.bodyAt:] }
+
 // Scan validates the sections before the body into s, which it leaves empty for a message in another format.
 // StripAnnotations must be called next. It writes to m.
 func (m *Message) Scan(s *amqp.Sections) error {
@@ -89,12 +97,31 @@ func (m *Message) Scan(s *amqp.Sections) error {
 	if err := ScanHead(s, m.encoded); err != nil {
 		return err
 	}
-	m.body = s.Tail()
+	m.bodyAt = len(m.encoded) - len(s.Tail())
 	return nil
 }
 
-// KeepVia makes StripAnnotations leave wire.AnnotationVia in the message. It writes to m.
-func (m *Message) KeepVia() { m.keepsVia = true }
+// MarkForwarded says that another cluster forwards the message. It keeps its wire.AnnotationVia, and gets login as its
+// wire.AnnotationSite unless that is empty. It must be called before StripAnnotations. It writes to m.
+func (m *Message) MarkForwarded(login string) { m.site = &login }
+
+// reservedChanges returns the changes that leave only those reserved annotations that a receiver can trust.
+func (m *Message) reservedChanges(s *amqp.Sections) []amqp.Change {
+	changes := wire.RemoveReserved(s)
+	switch {
+	case m.labeled:
+		return without(changes, wire.AnnotationSite)
+	case m.site == nil:
+		return changes
+	case *m.site != "":
+		changes = append(without(changes, wire.AnnotationSite), amqp.Set(wire.AnnotationSite, *m.site))
+	}
+	return without(changes, wire.AnnotationVia)
+}
+
+func without(changes []amqp.Change, key amqp.Symbol) []amqp.Change {
+	return slices.DeleteFunc(changes, func(c amqp.Change) bool { return c.Key == key })
+}
 
 // StripAnnotations removes the annotations that must not be passed on. s is the result of Scan. It fails if a reserved
 // annotation appears twice. It writes to m.
@@ -103,11 +130,8 @@ func (m *Message) StripAnnotations(s *amqp.Sections) error {
 		return nil
 	}
 	// Delivery annotations are for the next node only (3.2.2), which is this one.
-	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(s)}
-	if m.keepsVia {
-		edit.MessageAnnotations = slices.DeleteFunc(edit.MessageAnnotations, func(c amqp.Change) bool { return c.Key == wire.AnnotationVia })
-	}
-	if !s.Has(amqp.SectionDeliveryAnnotations) && edit.MessageAnnotations == nil {
+	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: m.reservedChanges(s)}
+	if !s.Has(amqp.SectionDeliveryAnnotations) && len(edit.MessageAnnotations) == 0 {
 		// There is nothing to remove, so the message goes out as it came in.
 		return nil
 	}
@@ -120,7 +144,7 @@ func (m *Message) StripAnnotations(s *amqp.Sections) error {
 }
 
 // KeepUnchanged replaces Scan for a message that gets no new head. All of it counts as the body. It writes to m.
-func (m *Message) KeepUnchanged() { m.body = m.encoded }
+func (m *Message) KeepUnchanged() { m.bodyAt = 0 }
 
 // Unwrap replaces a wrapper from an edge by the message inside it, and leaves any other message alone. s is the
 // result of Scan, and streamed is as in wire.Unwrap. It writes to m.
@@ -130,7 +154,7 @@ func (m *Message) Unwrap(s *amqp.Sections, streamed bool) error {
 		m.format = format
 		m.head = nil
 		m.encoded = inner
-		m.body = inner
+		m.bodyAt = 0
 	}
 	return err
 }

@@ -136,3 +136,36 @@ func TestG07LargeHeadIsChargedUntilTheLastShareIsReleased(t *testing.T) {
 		t.Errorf("%d bytes stay charged", budget.Used())
 	}
 }
+
+func TestG13OnlyTheRouterNamesTheSite(t *testing.T) {
+	claim := amqp.Message{MessageAnnotations: amqp.Map{{Key: wire.AnnotationSite, Value: "claimed"}}, Data: [][]byte{nil}}
+	for sender, test := range map[string]struct {
+		mark func(*Message)
+		want string
+	}{
+		"a client":       {func(*Message) {}, ""},
+		"a site":         {func(m *Message) { m.MarkForwarded("plant7") }, "plant7"},
+		"a hub":          {func(m *Message) { m.MarkForwarded("") }, ""},
+		"another router": {func(m *Message) { m.labeled = true }, "claimed"},
+	} {
+		m := New(endpoint.NewMessage(claim.Append(nil), nil), wire.FormatAMQP, false)
+		test.mark(&m)
+		var s amqp.Sections
+		if err := errors.Join(m.Scan(&s), m.StripAnnotations(&s)); err != nil {
+			t.Fatal(err)
+		}
+		shared := m.Share()
+		shared.AddAddress("a")
+		shared.MarkRedelivered(1)
+		head, tail := shared.ForWildcard()
+		for _, encoded := range [][]byte{m.ForStore(), shared.ForStore(), append(head, tail...)} {
+			if err := ScanHead(&s, encoded); err != nil {
+				t.Fatal(err)
+			}
+			value, err := s.MessageAnnotation(wire.AnnotationSite)
+			if got, _ := value.Text(); err != nil || string(got) != test.want {
+				t.Errorf("from %s: got the site %q (%v), want %q", sender, got, err, test.want)
+			}
+		}
+	}
+}

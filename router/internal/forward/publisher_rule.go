@@ -97,7 +97,7 @@ func (l *RuleLink) read(d *Delivery, s *amqp.Sections) (address string, _ error)
 	if d.source.posting != nil {
 		return "", errors.New("a forwarded message cannot be part of a transaction")
 	}
-	d.content.KeepVia()
+	d.content.MarkForwarded(d.envelope.user)
 	if err := d.scan(s); err != nil {
 		return "", err
 	}

@@ -9,7 +9,8 @@ import (
 const (
 	// CapabilityForward is offered in the open frame by a router that supports the links below, and by a bridge.
 	CapabilityForward amqp.Symbol = "posthouse:forward"
-	// PropForward is true for a receiver whose deliveries must have AnnotationStamp.
+	// PropForward marks a receiver whose deliveries must have AnnotationStamp. It is a ulong other than 0, which
+	// differs between the installations of a site.
 	PropForward amqp.Symbol = "posthouse:forward"
 	// PropForwardBacklog, a ulong in the response to such a receiver, is the ID of its subscription.
 	PropForwardBacklog amqp.Symbol = "posthouse:forward-backlog"
@@ -25,8 +26,6 @@ const (
 	PropForwardPattern amqp.Symbol = "posthouse:forward-pattern"
 	// PropForwardReturns is its model.Origin.Returns, as one string with a name on each line.
 	PropForwardReturns amqp.Symbol = "posthouse:forward-returns"
-	// propForwardWanted, in a flow to either sender, lists refused addresses that are worth another attempt.
-	propForwardWanted amqp.Symbol = "posthouse:forward-wanted"
 
 	// AnnotationStamp is the delivery annotation with an encoded model.Stamp.
 	AnnotationStamp amqp.Symbol = "x-opt-posthouse-stamp"
@@ -35,6 +34,8 @@ const (
 	// AnnotationVia is the message annotation that lists the clusters that a forwarded message has left. It is the only
 	// reserved annotation that such a sender may set.
 	AnnotationVia amqp.Symbol = "x-opt-posthouse-via"
+	// AnnotationSite is the message annotation with the login of such a sender, a string. The receiving router sets it.
+	AnnotationSite amqp.Symbol = "x-opt-posthouse-site"
 )
 
 // ReadStamp returns the stamp of a scanned message, or an error if it has no valid one.
@@ -42,34 +43,4 @@ func ReadStamp(s *amqp.Sections) (model.Stamp, error) {
 	value, _ := s.DeliveryAnnotation(AnnotationStamp)
 	encoded, _ := value.Binary()
 	return model.ParseStamp(encoded)
-}
-
-const (
-	// MaxWanted is how many addresses one flow can ask for. They must fit a frame, and the store keeps them for a while.
-	MaxWanted = 16
-	// maxWantedLength is the length of the longest valid address.
-	maxWantedLength = 1024
-)
-
-// WantedProperties returns the flow properties that ask for another attempt at some addresses.
-func WantedProperties(addresses []string) map[amqp.Symbol]any {
-	list := make([]any, len(addresses))
-	for i, address := range addresses {
-		list[i] = address
-	}
-	return map[amqp.Symbol]any{propForwardWanted: list}
-}
-
-// WantedAddresses is the inverse of WantedProperties. It returns nil for other properties, and omits what exceeds the bounds.
-func WantedAddresses(properties map[amqp.Symbol]any) (addresses []string) {
-	list, _ := properties[propForwardWanted].([]any)
-	for _, value := range list {
-		if address, ok := value.(string); ok && len(address) <= maxWantedLength {
-			addresses = append(addresses, address)
-		}
-		if len(addresses) == MaxWanted {
-			break
-		}
-	}
-	return addresses
 }

@@ -29,6 +29,7 @@ func TestEachSiteKeepsItsOwnBacklog(t *testing.T) {
 	const forward = "broker forward down cmd.# --from hub"
 	p.site.run("subscription create all cmd.#", forward)
 	second := newLab(t, cluster.Start(t, oneNode))
+	second.run("broker add hub --site second --url amqp://" + p.uplink.Address())
 	second.run("apply -f " + second.manifestFile(must(p.site.command("export"))(t)))
 	sites := []*lab{p.site, second}
 	backlogOf := func(l *lab) string { return must(l.via.API().Brokers(l.ctx))(t).Rules[0].Backlog() }
@@ -42,9 +43,49 @@ func TestEachSiteKeepsItsOwnBacklog(t *testing.T) {
 	p.uplink.Disconnect()
 	p.hub.fill(ids("m", 3), "cmd.valve")
 	for _, site := range sites {
-		site.run("broker rule rm down --yes", "broker rm hub --yes", "broker add hub --url amqp://"+p.hub.via.AMQP, forward)
+		name := must(site.via.API().Brokers(site.ctx))(t).Brokers[0].Site
+		site.run("broker rule rm down --yes", "broker rm hub --yes")
+		site.run("broker add hub --site "+name+" --url amqp://"+p.hub.via.AMQP, forward)
 		site.awaitBacklog("all", 3)
 	}
+}
+
+func TestG06ReinstalledSiteGetsItsCommandsAndReportsItsLoss(t *testing.T) {
+	p := startPair(t, "out", oneNode, oneNode)
+	install := func(site *lab) {
+		site.run("broker set hub --site plant7", "subscription create commands cmd.#",
+			"broker forward up tele.# --to hub", "broker forward down cmd.# --from hub")
+		site.await("down", "in", inState("active"))
+	}
+	awaitUnknownGap := func(l *lab, name string) {
+		l.until("a gap of unknown size in "+name, func() bool { return l.subscription(name).UnknownGap == "upstream" })
+	}
+	p.hub.run("subscription create readings tele.#")
+	install(p.site)
+	p.site.fill([]string{"arrives"}, "tele.pump")
+	p.hub.awaitBacklog("readings", 1)
+	if gap := p.hub.subscription("readings").UnknownGap + p.site.subscription("commands").UnknownGap; gap != "" {
+		t.Errorf("a new site causes the gap %q", gap)
+	}
+	p.uplink.Disconnect()
+	p.hub.fill(ids("m", 3), "cmd.valve")
+
+	successor := newLab(t, cluster.Start(t, oneNode))
+	successor.run("broker add hub --url amqp://" + p.hub.via.AMQP)
+	install(successor)
+	successor.awaitBacklog("commands", 3)
+	awaitUnknownGap(p.hub, "readings")
+	awaitUnknownGap(successor, "commands")
+
+	// With other addresses, a site cannot have the backlog.
+	successor.run("broker rule rm down --yes", "broker forward down cmd.# --from hub --prefix other.")
+	successor.await("down", "in", withError("down-plant7"))
+
+	// The first site still exists, so the second has taken its commands.
+	successor.via.Kill()
+	p.uplink.Heal()
+	p.site.await("down", "in", withNote("two sites have one name"))
+	awaitUnknownGap(p.site, "commands")
 }
 
 func TestForwardingBacklogIsNotReplacedSilently(t *testing.T) {
@@ -87,7 +128,7 @@ func TestG06DropsReachQuietAddresses(t *testing.T) {
 				p.target.until("the gap of "+name, func() bool { return p.target.subscription(name).Unreported == 7 })
 			}
 			p.source.run("subscription resume tele")
-			p.source.fill([]string{"next"}, "tele.pump")
+			p.source.fill([]string{"next"}, "tele.unstored", "tele.pump")
 			p.target.awaitBacklog("pump", 1)
 			_, gaps := p.target.takeAll("pump")
 			p.target.wantGaps(gaps, "upstream:7")
@@ -104,6 +145,7 @@ func TestHarmfulChangesToForwardingAreRefused(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "would stay with the old user") {
 		t.Errorf("changing the login: got %v, want a refusal", err)
 	}
+	site.refused("broker set hub --site other", "under the old name")
 	const rule = "broker-rules: [{name: down, broker: hub, forward: true, mode: in, "
 	site.refused("apply --yes -f "+site.manifestFile(rule+"address: cmd.*}]"), "without losing the backlog")
 	site.refused("apply -f "+site.manifestFile(rule+"address: cmd.*, broker-subscription: other}]"), "keeps filling")

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -15,7 +14,7 @@ import (
 )
 
 // One rule forwards to two shards of the hub, and one of them loses its quorum.
-func TestG15HubWithALostShardTakesTheOtherAddresses(t *testing.T) {
+func TestG01RuleWaitsForALostShardOfTheHub(t *testing.T) {
 	testenv.SoakOnly(t)
 	const shards = 5
 	hub := cluster.Options{Nodes: 5, Shards: shards, Replicas: 3, Config: "policies: [{pattern: tele.#, namespace-depth: 2}]"}
@@ -40,26 +39,14 @@ func TestG15HubWithALostShardTakesTheOtherAddresses(t *testing.T) {
 	p.forward("")
 
 	const perRound = 3000
-	want := ids("m", 5*perRound)
-	sent := 0
-	forwardRound := func() time.Duration {
-		p.site.fill(want[sent:sent+perRound], lost, healthy)
-		sent += perRound
-		start := time.Now()
-		p.hub.awaitBacklog("healthy", sent)
-		return time.Since(start)
-	}
-	forwardRound()
+	want := ids("m", 2*perRound)
+	p.site.fill(want[:perRound], lost, healthy)
+	p.hub.awaitBacklog("healthy", perRound)
 	for _, name := range victims {
 		p.hub.Named(name).Kill()
 	}
-	t.Logf("the messages during the failure took %v", forwardRound())
-	p.await(holding(lost, "has no quorum"))
-	for sent < len(want) {
-		if took := forwardRound(); took > 3*time.Second {
-			t.Errorf("the messages for the healthy shard took %v", took)
-		}
-	}
+	p.site.fill(want[perRound:], lost, healthy)
+	p.await(waitingAt(lost, "has no quorum"))
 
 	for _, name := range victims {
 		p.hub.Named(name).Restart()

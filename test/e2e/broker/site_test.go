@@ -58,9 +58,9 @@ func (p *pair) await(ok func(admin.Bridge) bool) admin.Bridge {
 	return p.site.await("tele", p.direction, ok)
 }
 
-func holding(address, reason string) func(admin.Bridge) bool {
+func waitingAt(address, reason string) func(admin.Bridge) bool {
 	return func(b admin.Bridge) bool {
-		return b.State == "blocked" && b.HeldAddresses == 1 && b.Held[0].Address == address && strings.Contains(b.Held[0].Reason, reason)
+		return b.State == "blocked" && strings.Contains(b.LastError, address) && strings.Contains(b.LastError, reason)
 	}
 }
 
@@ -182,13 +182,11 @@ func TestG05ForwardedMessagesAreStoredOnce(t *testing.T) {
 	})
 }
 
-// The source is rolled back, and gives the numbers of stored messages to new ones. A held address keeps the floor from
-// showing that.
+// The source is rolled back, and gives the numbers of stored messages to new ones.
 func TestG01RolledBackSourceLosesNoMessage(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
 		p.target.run("subscription create pump tele.pump")
 		p.forward("")
-		p.source.fill([]string{"held"}, "tele.valve")
 		node := p.source.via
 		snapshot := filepath.Join(t.TempDir(), "data")
 		copyData := func(to, from string) {
@@ -205,71 +203,101 @@ func TestG01RolledBackSourceLosesNoMessage(t *testing.T) {
 				copyData(node.Dir, snapshot)
 			}
 			p.source.fill(want, "tele.pump") // the same bytes in both rounds
-			p.source.awaitBacklog("tele", 1)
+			p.source.awaitBacklog("tele", 0)
 			got, _ := p.target.takeAll("pump")
 			p.target.onceInOrder(got[""], want)
 			p.target.awaitBacklog("pump", 0)
 		}
-		p.await(holding("tele.valve", "no queue"))
 	})
 }
 
-func TestG14RefusedAddressHoldsUpNoOther(t *testing.T) {
+// The backlog overflows meanwhile, and the first subscription is told.
+func TestG01RuleWaitsForTheFirstSubscription(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
-		p.target.run("subscription create pump tele.pump")
-		p.forward("")
-		want := ids("m", testenv.Size(1500, 45_000)) // more than the prefetch
+		want := ids("m", testenv.Size(600, 45_000)) // for two addresses, more than the prefetch
+		p.forward(fmt.Sprint("--max-messages ", 2*len(want)))
+		p.source.run("subscription pause tele")
+		p.source.fill(ids("dropped", 7), "tele.pump")
 		p.source.fill(want, "tele.valve", "tele.pump")
-		p.target.awaitBacklog("pump", len(want))
-		p.source.awaitBacklog("tele", len(want))
-		p.await(holding("tele.valve", "no queue or durable subscription"))
-		if held, _ := p.site.via.Metric("posthouse_broker_held_addresses"); held != 1 {
-			t.Errorf("the metric has %v held addresses, want 1", held)
-		}
+		p.source.run("subscription resume tele")
+		p.await(waitingAt("tele.valve", "no queue or durable subscription"))
 
-		p.target.run("subscription create valve tele.valve")
+		p.target.run("subscription create pump tele.pump")
 		p.source.awaitBacklog("tele", 0)
 		p.await(inState("active"))
-		got, _ := p.target.takeAll("valve")
+		got, gaps := p.target.takeAll("pump")
 		p.target.onceInOrder(got[""], want)
+		p.target.wantGaps(gaps, "upstream:7")
 	})
 }
 
-// The retries alone would take minutes to get to the address.
-func TestG14OneOfManyHeldAddressesContinuesAtOnce(t *testing.T) {
-	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
-		p.forward("")
-		const held = 200
-		s := p.source.sender(p.source.via, "")
-		for i := range held {
-			m := message("m", 8<<10)
-			m.Properties.To = new(fmt.Sprint("tele.", i))
-			p.source.check(s.Send(p.source.ctx, m, nil))
-		}
-		p.await(func(b admin.Bridge) bool { return b.HeldAddresses == held })
-		p.target.run("subscription create one tele.100")
-		p.target.awaitBacklog("one", 1)
+func TestG14ForwardedMessageIsALocalPublish(t *testing.T) {
+	p := startPair(t, "out", oneNode, cluster.Options{
+		Nodes: 1, Config: "policies: [{pattern: tele.door, unrouted: release}]", Env: map[string]string{"POSTHOUSE_LIMITS_UNDELETE": "1h"},
 	})
-}
-
-// Most of the held messages are packed, and one large message pushes hundreds of them out.
-func TestG06FullBacklogDropsTheOldestHeldMessages(t *testing.T) {
-	p := startPair(t, "out", oneNode, oneNode)
-	p.hub.run("subscription create pump tele.pump")
-	p.forward("--max-bytes 100KiB")
-	want := ids("m", 350)
-	p.site.fill(want[:1], "tele.valve")
-	p.await(holding("tele.valve", "no queue"))
-	p.site.fill(want[1:], "tele.valve", "tele.pump")
-	p.site.awaitBacklog("tele", len(want))
-	p.site.check(p.site.sender(p.site.via, "tele.pump").Send(p.site.ctx, message("large", 90<<10), nil))
-	p.hub.awaitBacklog("pump", len(want))
-
-	p.hub.run("subscription create valve tele.valve")
+	want := ids("m", 20)
+	selector := " --selector amqp.message_id='" + want[9] + "'"
+	p.hub.run("subscription create alarms tele.pump"+selector, "subscription create never tele.door --selector x=1",
+		"subscription create forgotten tele.fan --max-messages 5")
+	asQueue := &goamqp.SenderOptions{TargetCapabilities: []string{"queue"}}
+	p.hub.publish(must(p.hub.session(p.hub.via).NewSender(p.hub.ctx, "tele.gone", asQueue))(t), "creates the queue")
+	p.hub.run("queue rm tele.gone --yes")
+	live := must(p.hub.session(p.hub.via).NewReceiver(p.hub.ctx, "tele.#", &goamqp.ReceiverOptions{Credit: 100}))(t)
+	p.forward("")
+	addresses := []string{"tele.pump", "tele.fan", "tele.unstored"}
+	p.site.fill(want, addresses...)
 	p.site.awaitBacklog("tele", 0)
-	got, gaps := p.hub.takeAll("valve")
-	// The first message is spared if it is being tried at that moment.
-	p.hub.onceInOrder(got[""][1:], want[gaps["upstream"]+1:])
+	p.hub.awaitBacklog("alarms", 1)
+	p.hub.awaitBacklog("forgotten", 5)
+	got, _ := p.hub.take(live, len(want)*len(addresses))
+	for _, address := range addresses {
+		p.hub.onceInOrder(got[address], want)
+	}
+	p.hub.check(live.Close(p.hub.ctx))
+
+	// A removed queue refuses a message for good.
+	p.site.fill([]string{"refused"}, "tele.gone")
+	p.hub.until("a gap", func() bool { return p.hub.subscription("alarms").Unreported == 1 })
+
+	// A released message stops the other addresses too.
+	p.site.fill([]string{"released"}, "tele.door")
+	p.await(waitingAt("tele.door", "released"))
+	p.site.fill([]string{"behind"}, "tele.unstored")
+	p.site.awaitBacklog("tele", 2)
+	p.hub.run("subscription create all tele.#")
+	p.hub.awaitBacklog("all", 2)
+}
+
+// The hub remembers through a restart that the consumer works.
+func TestG06SiteDoesNotFloodAWorkingConsumer(t *testing.T) {
+	p := startPair(t, "out", oneNode, oneNode)
+	p.hub.run("subscription create pump tele.pump --max-messages 50")
+	p.hub.fill([]string{"first"}, "tele.pump")
+	p.hub.takeAll("pump")
+	p.hub.awaitBacklog("pump", 0)
+	p.hub.via.Kill()
+	p.hub.via.Restart()
+	p.forward("")
+	want := ids("m", 200)
+	p.site.fill(want, "tele.pump")
+	p.await(waitingAt("tele.pump", "is full"))
+	got, gaps := p.hub.take(p.hub.subscriber(p.hub.session(p.hub.via), "pump"), len(want))
+	p.hub.onceInOrder(got[""], want)
+	p.hub.wantGaps(gaps, "")
+}
+
+func TestG14RuleContinuesWhenTheConsumerHasStopped(t *testing.T) {
+	testenv.SoakOnly(t)
+	p := startPair(t, "out", oneNode, oneNode)
+	p.hub.run("subscription create pump tele.pump --max-messages 5")
+	p.forward("")
+	p.hub.fill([]string{"first"}, "tele.pump")
+	p.hub.takeAll("pump")
+	p.hub.awaitBacklog("pump", 0)
+	p.site.fill(ids("m", 20), "tele.pump")
+	p.await(waitingAt("tele.pump", "is full"))
+	cluster.Eventually(t, 30*time.Second+timeout, func() bool { return p.hub.subscription("pump").Unreported == 15 },
+		func() string { return "the subscription to overflow" })
 }
 
 // The hub has room for the small message, but not for the one before it.
@@ -277,17 +305,19 @@ func TestG03ForwardedMessageDoesNotPassARefusedOne(t *testing.T) {
 	p := startPair(t, "out", oneNode, oneNode)
 	p.hub.run("subscription create pump tele.pump --max-bytes 100KiB")
 	p.forward("")
-	p.site.fill([]string{"first"}, "tele.pump") // goes alone
+	p.site.fill([]string{"first"}, "tele.pump")
 	p.site.awaitBacklog("tele", 0)
+	p.hub.takeAll("pump") // so that the rule waits for room
+	p.hub.awaitBacklog("pump", 0)
 	p.site.run("subscription pause tele")
 	s := p.site.sender(p.site.via, "tele.pump")
 	for _, m := range []*goamqp.Message{message("fits", 60<<10), message("waits", 60<<10), message("small", 1)} {
 		p.site.check(s.Send(p.site.ctx, m, nil))
 	}
 	p.site.run("subscription resume tele")
-	p.await(holding("tele.pump", "is full"))
-	got, _ := p.hub.take(p.hub.subscriber(p.hub.session(p.hub.via), "pump"), 4)
-	p.hub.onceInOrder(got[""], []string{"first", "fits", "waits", "small"})
+	p.await(waitingAt("tele.pump", "is full"))
+	got, _ := p.hub.take(p.hub.subscriber(p.hub.session(p.hub.via), "pump"), 3)
+	p.hub.onceInOrder(got[""], []string{"fits", "waits", "small"})
 }
 
 // One pattern is forwarded both ways. Neither the messages nor the reports of drops return to where they came from.
@@ -323,11 +353,12 @@ func TestG06DropsReachTheOtherSideOnce(t *testing.T) {
 		// The backlog of the opposite rule is no subscriber.
 		p.target.run("subscription rm all --yes")
 		p.source.fill([]string{"unwanted"}, "tele.pump")
-		p.await(holding("tele.pump", "no queue or durable subscription"))
+		p.await(waitingAt("tele.pump", "no queue or durable subscription"))
 	})
 }
 
 func TestG13HubAuthorizesEachForwardedMessage(t *testing.T) {
+	const siteAnnotation = "x-opt-posthouse-site"
 	ca, _ := newCA(t)
 	secure := cluster.Options{
 		Nodes: 1, CA: ca, Users: map[string]string{"alice": password}, Env: map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
@@ -343,12 +374,13 @@ func TestG13HubAuthorizesEachForwardedMessage(t *testing.T) {
 	p.site.runWithPassword("broker set hub --broker-user site", password)
 	p.forward("--prefix p7/")
 	signed := message("signed", 1)
+	signed.Annotations = goamqp.Annotations{siteAnnotation: "another"}
 	signed.Properties.UserID = []byte("alice")
 	sender := must(asAlice(p.site).NewSender(p.site.ctx, "tele.pump", nil))(t)
 	p.site.publish(sender, "unsigned") // needs the permission too, because it could bring a gap
-	p.await(holding("p7/tele.pump", "send permission"))
+	p.await(waitingAt("p7/tele.pump", "send permission"))
 	p.hub.run("role set site --send p7/#")
-	p.await(holding("p7/tele.pump", "forward permission"))
+	p.await(waitingAt("p7/tele.pump", "forward permission"))
 	p.hub.run("role set site --forward p7/#")
 	p.site.check(sender.Send(p.site.ctx, signed, nil))
 	all := p.hub.subscriber(asAlice(p.hub), "all")
@@ -356,6 +388,13 @@ func TestG13HubAuthorizesEachForwardedMessage(t *testing.T) {
 	m := must(all.Receive(p.hub.ctx, nil))(t)
 	if address := m.Annotations["x-opt-posthouse-address"]; string(m.Properties.UserID) != "alice" || address != "p7/tele.pump" {
 		t.Errorf("got a message from %q to %v, want one from alice to p7/tele.pump", m.Properties.UserID, address)
+	}
+	if site := m.Annotations[siteAnnotation]; site != "site" {
+		t.Errorf("the message names the site %v, want its login", site)
+	}
+	p.hub.check(must(asAlice(p.hub).NewSender(p.hub.ctx, "p7/tele.pump", nil))(t).Send(p.hub.ctx, signed, nil))
+	if site := must(all.Receive(p.hub.ctx, nil))(t).Annotations[siteAnnotation]; site != nil {
+		t.Errorf("a client poses as the site %v", site)
 	}
 }
 
@@ -408,7 +447,7 @@ func TestOnlyOversizedForwardedMessagesAreDeadLettered(t *testing.T) {
 			for _, m := range []*goamqp.Message{message("large", 10<<20), message("oversized", 30<<20), message("small", 1)} {
 				p.source.check(s.Send(p.source.ctx, m, nil))
 			}
-			p.await(holding("tele.camera", "no queue"))
+			p.await(waitingAt("tele.camera", "no queue"))
 			p.target.run("subscription create all tele.#")
 			p.source.awaitBacklog("tele", 0)
 			p.source.awaitBacklog("dead", 1)
@@ -421,11 +460,11 @@ func TestOnlyOversizedForwardedMessagesAreDeadLettered(t *testing.T) {
 	}
 }
 
-// Both clusters have three members, one address is held back, and another finds its subscription full.
+// Both clusters have three members, one address is not stored, and another finds its subscription full again and again.
 func TestG05ForwardingSurvivesKillsAndCuts(t *testing.T) {
 	testenv.SoakOnly(t)
-	inBothDirections(t, cluster.Options{}, func(t *testing.T, p *pair) {
-		p.target.run("subscription create pump tele.pump", "subscription create fan tele.fan --max-messages 3000")
+	inBothDirections(t, cluster.Options{Config: "policies: [{pattern: tele.#, allow-reject: true}]"}, func(t *testing.T, p *pair) {
+		p.target.run("subscription create pump tele.pump", "subscription create fan tele.fan --max-messages 3000 --overflow reject")
 		p.forward("")
 		p.uplink.Disconnect()
 		want := ids("m", 30_000)
@@ -433,6 +472,8 @@ func TestG05ForwardingSurvivesKillsAndCuts(t *testing.T) {
 		p.uplink.Heal()
 		p.uplink.Delay(50*time.Millisecond, 20*time.Millisecond)
 		for round := range 12 {
+			p.target.WaitReady(timeout)
+			p.target.run(fmt.Sprint("subscription set fan --max-messages ", 3000+round*2400))
 			p.site.until("progress", func() bool { return p.target.subscription("pump").Messages > uint64(round)*2400 })
 			if round%2 == 0 {
 				p.uplink.Break()
@@ -444,9 +485,9 @@ func TestG05ForwardingSurvivesKillsAndCuts(t *testing.T) {
 		}
 		p.site.WaitReady(timeout)
 		p.hub.WaitReady(timeout)
-		p.target.run("subscription create valve tele.valve", "subscription set fan --max-messages 100000")
+		p.target.run("subscription set fan --max-messages 100000")
 		p.source.awaitBacklog("tele", 0)
-		for _, name := range []string{"pump", "valve", "fan"} {
+		for _, name := range []string{"pump", "fan"} {
 			got, gaps := p.target.takeAll(name)
 			p.target.onceInOrder(got[""], want)
 			p.target.wantGaps(gaps, "")

@@ -40,9 +40,6 @@ const (
 
 // An Action is the result of a Step. Its pointers are valid until the next call that changes the cursor.
 type Action struct {
-	// After is, with Send from a cursor that forwards, the model.Stamp.After of the message.
-	After uint64
-
 	Kind     Kind
 	Consumer *Consumer
 	Entry    *Entry

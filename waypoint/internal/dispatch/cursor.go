@@ -82,7 +82,6 @@ type Cursor struct {
 	marks     scanMarks
 	index     index
 	groups    groupTable
-	packed    packedSet
 	buckets   bucketTable
 	consumers consumerSet
 	searches  searchSet
@@ -112,7 +111,6 @@ func New(cfg Config) *Cursor {
 // Reset forgets all entries and starts the scan again, as after a seek. It calls removed like [Cursor.Remove].
 func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.discardWithin([]shard.Range{{Through: math.MaxUint64}}, removed)
-	c.packed.clear(start.Floor, &c.groups)
 	c.table = table{next: start.Floor}
 	c.index = index{}
 	c.earlyNext = max(start.Floor.Seq, start.MaybeSeen)
@@ -138,7 +136,7 @@ func (c *Cursor) Set(conditions Conditions) {
 func (c *Cursor) SetLimits(limits model.Limits) {
 	c.limits = limits
 	c.consumers.window = int(min(limits.MaxInFlight, math.MaxInt32))
-	c.regroup(c.groups.byAddress)
+	c.regroup()
 	for _, x := range c.consumers.all {
 		if limits.MaxActiveConsumers == 0 {
 			c.setStandby(x, false)
@@ -148,10 +146,10 @@ func (c *Cursor) SetLimits(limits model.Limits) {
 	c.elect()
 }
 
-// regroup rebuilds the groups if the limits or byAddress change which messages belong together.
-func (c *Cursor) regroup(byAddress bool) {
-	ordered := !byAddress && (c.exclusive || c.limits.MaxActiveConsumers == 1)
-	if ordered == c.groups.ordered && byAddress == c.groups.byAddress {
+// regroup rebuilds the groups if the limits change which messages belong together.
+func (c *Cursor) regroup() {
+	ordered := c.exclusive || c.limits.MaxActiveConsumers == 1
+	if ordered == c.groups.ordered {
 		return
 	}
 	// Rescan takes the waiting messages out of their groups, and the scan files them into the new ones. Only the
@@ -166,10 +164,7 @@ func (c *Cursor) regroup(byAddress bool) {
 			members = append(members, e)
 		}
 	}
-	c.groups = groupTable{ordered: ordered, byAddress: byAddress}
-	if byAddress {
-		c.groups.budget = new(retryBudget)
-	}
+	c.groups = groupTable{ordered: ordered}
 	for _, e := range members {
 		g := c.groups.join(e)
 		if g == nil {
@@ -192,7 +187,6 @@ func (c *Cursor) regroup(byAddress bool) {
 // Rescan makes the scan file all waiting messages again, because their delivery or expiry times have changed.
 func (c *Cursor) Rescan() {
 	c.marks.beginRescan(c.table.next.Seq)
-	c.table.moveNext(c.packed.clear(c.table.next, &c.groups))
 	if _, first, ok := c.table.waiting.Min(); ok {
 		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
 	}
@@ -305,17 +299,13 @@ func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
 
 // The approximate heap sizes of an entry with its slots in the table and the index, and of a group with its slot.
 const (
-	entryBytes = 240
+	entryBytes = 232
 	groupBytes = 160
 )
 
-// Bytes returns the approximate memory that the cursor's entries, groups and packed messages use.
+// Bytes returns the approximate memory that the cursor's entries and groups use.
 func (c *Cursor) Bytes() int64 {
-	perGroup := int64(groupBytes)
-	if c.groups.byAddress {
-		perGroup += pipelineBytes
-	}
-	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*perGroup + c.packed.bytes()
+	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*groupBytes
 }
 
 // Shrink frees the memory that only entries which are gone have needed.
@@ -325,7 +315,6 @@ func (c *Cursor) Shrink() {
 	}
 	if len(c.groups.byHash) == 0 {
 		c.groups.byHash = nil
-		c.packed = packedSet{}
 	}
 	if c.table.len() == 0 {
 		c.index = index{}

@@ -15,7 +15,6 @@
 //   - belongs to no group that is with another consumer.
 //
 // An exclusive subscription, or one with a single active consumer, is ordered: all its messages form one group.
-// For a forwarding rule, each address is a group instead (forwarding.go).
 //
 // The window is max-in-flight. For a bounded time it is 1, if the consumer's next message is suspected of crashing
 // consumers (trial.go).
@@ -59,8 +58,6 @@
 //	scanMarks     which messages ahead of the scan may have a history
 //	index         the lists of waiting entries
 //	groupTable    the message groups, and whose turn it is in each
-//	retryBudget   when the held addresses of a forwarding rule are tried again
-//	packedSet     the later messages of those addresses, which have no entries
 //	bucketTable   which consumer owns which groups
 //	consumerSet   the consumers, their deliveries, and whose turn it is
 //	searchSet     how far the consumers have looked through the lists
@@ -72,10 +69,10 @@
 //
 // # Invariants
 //
-//   - Each unsettled message up to next has an entry or is packed. A message after next has an entry only if an earlier
+//   - Each unsettled message up to next has an entry. A message after next has an entry only if an earlier
 //     leader has sent it, it is withheld, or the scan has started again.
 //   - A message is with at most one consumer, and so is a group.
-//   - Only the first waiting message of a group is in ready, retry, backoff or held.
+//   - Only the first waiting message of a group is in ready, retry or backoff.
 //   - No message is sent before the high-water mark covers it (G4).
 //   - No message of a group is sent before all routers have reported what they hold (G3).
 //   - With max-deliveries, a lost link counts a failure only if it had one unsettled delivery.

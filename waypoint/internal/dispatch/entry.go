@@ -15,8 +15,6 @@ type Message struct {
 	Expiry shard.Expiry
 	Due    int64  // when its delivery delay ends; 0 if it has none
 	Group  uint64 // the hash of its group-id (AMQP 3.2.4); 0 if it has none
-	// Address is a hash of its address. It may be 0 if the subscription has only one.
-	Address uint64
 }
 
 // Range returns the range that contains only this message.

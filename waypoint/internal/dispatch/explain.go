@@ -51,10 +51,7 @@ func (c *Cursor) Explain() Explanation {
 		Delayed: c.index.tallyByTime(listDelayed),
 		Backoff: c.index.tallyByTime(listBackoff),
 	}
-	if e, _, at := c.groups.budget.next(&c.index, c.now); e != nil {
-		x.Backoff = Tally{Count: x.Backoff.Count + c.index.counts[listHeld], Seq: e.Seq, Until: max(at, c.now)}
-	}
-	x.Grouped.Count = c.index.counts[listBehind] + c.packed.messages
+	x.Grouped.Count = c.index.counts[listBehind]
 	for _, consumer := range c.consumers.all {
 		x.Obstacle = max(x.Obstacle, c.consumers.obstacleOf(consumer))
 		x.HasStandbys = x.HasStandbys || consumer.standby

@@ -26,7 +26,7 @@ func (c *Cursor) handTo(x *Consumer, e *Entry) {
 		return
 	}
 	g.sent(e, c.now)
-	if c.groups.byGroupID() {
+	if !c.groups.ordered {
 		c.buckets.sent(x, e.Group)
 	}
 	c.refresh(g)
@@ -138,9 +138,6 @@ func (c *Cursor) offer(e *Entry) {
 	rank := int64(0)
 	if until := max(e.RetryAt, e.group.heldUntil(e)); until > c.now {
 		l, rank = listBackoff, until
-	} else if e.group.awaitsBudget() {
-		l = listHeld
-		rank = until
 	} else if e.RetryAt != 0 {
 		l, rank = listRetry, e.RetryAt
 	}
@@ -153,20 +150,13 @@ func (c *Cursor) offer(e *Entry) {
 
 // refresh offers the first waiting message of a group, after anything about the group has changed. g may be nil.
 func (c *Cursor) refresh(g *group) {
-	if g == nil {
-		return
-	}
-	if g.waiting == 0 {
-		c.packed.update(g, nil)
+	if g == nil || g.waiting == 0 {
 		return
 	}
 	// The head is not in listBehind. An older message that has come back is, and replaces it.
 	first := g.head
 	if behind := c.index.firstBehind(g); first == nil || (behind != nil && behind.Seq < first.Seq) {
 		first = behind
-	}
-	if packedGoesFirst := c.packed.update(g, first); packedGoesFirst {
-		first = nil
 	}
 	// A message that is out may be about to return, and no later one may pass it (G3).
 	if g.awaitsOutcomes() {
@@ -189,9 +179,6 @@ func (c *Cursor) refile() (moved bool) {
 		if e := c.index.first(listDelayed); e != nil && e.rank <= c.applied {
 			c.file(e)
 		} else if e := c.index.first(listBackoff); e != nil && e.rank <= c.now {
-			c.offer(e)
-		} else if e, lane, at := c.groups.budget.next(&c.index, c.now); e != nil && at <= c.now {
-			lane.admit(e, c.now)
 			c.offer(e)
 		} else if c.unparking && c.index.counts[listParked] > 0 {
 			// All active consumers had refused these entries, but another one has become active since.

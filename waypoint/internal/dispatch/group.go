@@ -10,7 +10,7 @@ import "slices"
 // always fails would let one prefetch overtake it, which is neither order nor progress.
 type group struct {
 	hash    uint64 // 0 for the group of an ordered cursor
-	members int    // the entries that point to it, and its packedQueue
+	members int    // the entries that point to it
 
 	waiting int    // its entries in listBehind, plus head
 	head    *Entry // the first of them, if it is its turn; nil while it awaitsOutcomes
@@ -31,7 +31,6 @@ type group struct {
 
 	polls *[audiences]poll // nil until a consumer has had to leave a message to others
 
-	pipeline *pipeline // nil unless the cursor forwards
 }
 
 type groupHolder struct {
@@ -67,11 +66,8 @@ func (g *group) countHeld(x *Consumer, n int) {
 	}
 }
 
-// heldUntil returns the time before which a blocker or a pipeline holds e back, or 0. g may be nil.
+// heldUntil returns the time before which a blocker holds e back, or 0. g may be nil.
 func (g *group) heldUntil(e *Entry) int64 {
-	if g != nil && g.pipeline != nil {
-		return g.pipeline.retryAt
-	}
 	// A message that has failed itself may follow a blocker; see group.
 	if g == nil || g.blockers == 0 || e.strikes() > 0 {
 		return 0
@@ -80,7 +76,7 @@ func (g *group) heldUntil(e *Entry) int64 {
 }
 
 // awaitsOutcomes reports whether the group sends nothing until more is known about its messages that are out.
-func (g *group) awaitsOutcomes() bool { return g.undecided > 0 || g.pipeline.isFull() }
+func (g *group) awaitsOutcomes() bool { return g.undecided > 0 }
 
 // isTurnOf reports whether e, which is in none of the lists, may go out now. g may be nil.
 func (g *group) isTurnOf(e *Entry, now int64) bool {
@@ -90,7 +86,6 @@ func (g *group) isTurnOf(e *Entry, now int64) bool {
 // sent records that e has gone to its consumer.
 func (g *group) sent(e *Entry, now int64) {
 	g.countHeld(e.consumer, 1)
-	g.pipeline.add(e)
 	if e.strikes() >= blockerStrikes {
 		e.isBlocker = true
 		g.blockers++
@@ -100,7 +95,6 @@ func (g *group) sent(e *Entry, now int64) {
 
 // answered records that e is no longer Sent.
 func (g *group) answered(e *Entry) {
-	g.pipeline.remove()
 	if e.isBlocker {
 		e.isBlocker = false
 		g.blockers--
@@ -135,23 +129,16 @@ type groupTable struct {
 	byHash  map[uint64]*group
 	failing map[*group]struct{} // the groups that have a failing message
 
-	byAddress bool         // each address is a group, and group-ids do not count; never set with ordered
-	budget    *retryBudget // nil unless byAddress
 }
 
 // isGrouped reports whether a message has to keep its order.
-func (t *groupTable) isGrouped(m *Message) bool { return !t.byGroupID() || m.Group != 0 }
-
-// byGroupID reports whether the group-ids define the groups. Only then are there buckets.
-func (t *groupTable) byGroupID() bool { return !t.ordered && !t.byAddress }
+func (t *groupTable) isGrouped(m *Message) bool { return t.ordered || m.Group != 0 }
 
 // find returns the group of a message, or nil if it has none or the group has no members.
 func (t *groupTable) find(m *Message) *group {
 	switch {
 	case t.ordered:
 		return &t.whole
-	case t.byAddress:
-		return t.byHash[m.Address]
 	case m.Group == 0:
 		return nil
 	}
@@ -169,10 +156,6 @@ func (t *groupTable) join(e *Entry) *group {
 			t.byHash = map[uint64]*group{}
 		}
 		g = &group{hash: e.Group}
-		if t.byAddress {
-			g.hash = e.Address
-			g.pipeline = new(pipeline)
-		}
 		t.byHash[g.hash] = g
 	}
 	g.members++
@@ -192,11 +175,6 @@ func (t *groupTable) leave(e *Entry) {
 		g.failing = nil
 		delete(t.failing, g)
 	}
-	t.release(g)
-}
-
-// release takes one member from g, and deletes a group that has none left.
-func (t *groupTable) release(g *group) {
 	g.members--
 	if g.members == 0 && g != &t.whole {
 		delete(t.byHash, g.hash)

@@ -14,7 +14,6 @@ const (
 	listReady               // 0: may be sent now
 	listRetry               // the end of its redelivery delay, which has passed: may be sent now
 	listBackoff             // the time until which it has to wait, because it or its group has failed
-	listHeld                // the end of its address's pause, which has passed: waits for the retryBudget
 	listDelayed             // the end of its delivery delay, or Backlog.InDoubtUntil
 	listBehind              // the hash of its group: an earlier message of the group must go first
 	listParked              // 0: every active consumer refuses it, so it has left its group
@@ -48,10 +47,6 @@ type index struct {
 	pivot  *Entry // for searching the tree without an allocation
 	counts [numLists]int
 
-	// held has the entries of listHeld again, by pipeline.heldAt. That changes only with an outcome, and an address in
-	// the list has nothing in flight. It is nil until it is needed.
-	held *btree.BTreeG[*Entry]
-
 	// hints remember the last place in each list, because most lookups are at or next to it.
 	hints *[numLists]btree.PathHint
 }
@@ -61,10 +56,6 @@ func lessInIndex(a, b *Entry) bool {
 		return a.list < b.list
 	}
 	return a.key().compare(b.key()) < 0
-}
-
-func isHeldLonger(a, b *Entry) bool {
-	return key{a.group.pipeline.heldAt, a.Seq}.compare(key{b.group.pipeline.heldAt, b.Seq}) < 0
 }
 
 // available returns the number of entries in the available lists.
@@ -82,12 +73,6 @@ func (ix *index) file(e *Entry, l list, rank int64) {
 	e.rank = rank
 	ix.tree.Load(e) // like Set, but faster for the scan, which files in ascending order
 	ix.counts[l]++
-	if l == listHeld {
-		if ix.held == nil {
-			ix.held = btree.NewBTreeGOptions(isHeldLonger, btree.Options{NoLocks: true})
-		}
-		ix.held.Set(e)
-	}
 }
 
 // unfile takes an entry out of its list, if it is in one.
@@ -96,9 +81,6 @@ func (ix *index) unfile(e *Entry) {
 		return
 	}
 	ix.tree.DeleteHint(e, &ix.hints[e.list])
-	if e.list == listHeld {
-		ix.held.Delete(e)
-	}
 	ix.counts[e.list]--
 	e.list = listNone
 }

@@ -73,7 +73,7 @@ func (c *Cursor) wants(x *Consumer, e *Entry, loaded bool) verdict {
 
 // ownerOf returns the consumer that owns the bucket of a message, or nil.
 func (c *Cursor) ownerOf(e *Entry) *Consumer {
-	if e.Group == 0 || !c.groups.byGroupID() {
+	if e.Group == 0 || c.groups.ordered {
 		return nil
 	}
 	return c.buckets.owner(e.Group)

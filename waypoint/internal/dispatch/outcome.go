@@ -60,8 +60,6 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 			e.refuse(x)
 		}
 		switch {
-		case c.groups.byAddress:
-			// Its pipeline decides when it comes again.
 		case o.Delay != 0:
 			e.RetryAt = c.now + int64(o.Delay)
 			e.acquit()
@@ -70,9 +68,6 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		default:
 			isAwaited = c.backOff(x, e, o)
 		}
-	}
-	if c.groups.byAddress {
-		c.groups.pace(e, o, c.now)
 	}
 	if !o.needsCommit() {
 		c.putBack(e)
@@ -151,7 +146,7 @@ func (c *Cursor) Oversized(e *Entry, size Oversize) {
 	c.putBack(e)
 }
 
-// Lost returns a Sent entry whose delivery has never reached its router.
+// Lost returns a Sent entry whose delivery has never reached an application. It comes again without a delay.
 func (c *Cursor) Lost(e *Entry) { c.putBack(e) }
 
 // isExhausted reports whether a message would have reached max-deliveries with extra more failures.

@@ -7,11 +7,11 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 // Find returns the entry of a message, or nil if it has none.
 func (c *Cursor) Find(seq uint64) *Entry { return c.table.find(seq) }
 
-// Scanned returns the position up to which every unsettled message has an entry or is packed.
+// Scanned returns the position up to which every unsettled message has an entry.
 func (c *Cursor) Scanned() shard.Position { return c.table.next }
 
-// HasPacked reports whether messages up to [Cursor.Scanned] wait without an entry.
-func (c *Cursor) HasPacked() bool { return c.packed.messages > 0 }
+// Unsettled returns how many messages are out.
+func (c *Cursor) Unsettled() int { return len(c.table.out) }
 
 // WaitingAfter calls yield, in order, for the Waiting entries between seq and [Cursor.Scanned], until it returns false.
 func (c *Cursor) WaitingAfter(seq uint64, yield func(*Entry) bool) {
@@ -41,7 +41,7 @@ func (c *Cursor) Out(yield func(*Entry) bool) {
 
 // Bucket returns the bucket that the consumer of e can claim after a leader change, or 0 if there is none.
 func (c *Cursor) Bucket(e *Entry) uint16 {
-	if e.Group == 0 || !c.groups.byGroupID() {
+	if e.Group == 0 || c.groups.ordered {
 		return 0
 	}
 	return bucketOf(e.Group)
@@ -50,12 +50,12 @@ func (c *Cursor) Bucket(e *Entry) uint16 {
 // Unacked returns how many messages are Sent or Settling.
 func (c *Cursor) Unacked() int { return c.consumers.unacked }
 
-// Waiting returns how many messages are filed in the index or packed.
+// Waiting returns how many messages are filed in the index.
 func (c *Cursor) Waiting() int {
 	if c.index.tree == nil {
-		return c.packed.messages
+		return 0
 	}
-	return c.index.tree.Len() + c.packed.messages
+	return c.index.tree.Len()
 }
 
 // OldestUnacked returns the Sent or Settling entry that went out first, by Entry.SentAt, or nil.

@@ -12,9 +12,6 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	if c.marks.isRescanning(c.table.next.Seq) || c.table.waiting.Len() < 2 {
 		return 0
 	}
-	if c.HasPacked() {
-		return 0 // the scan would pack those messages twice
-	}
 	// The walk goes from the newest to the oldest, and must stop before the oldest.
 	limit = min(limit, c.table.waiting.Len()-1)
 

@@ -23,7 +23,7 @@ func (c *Cursor) Step() Action {
 	if c.consumers.next() == nil {
 		return Action{Kind: Wait, Reason: WaitCredit, WakeAt: c.nextTrialEnd}
 	}
-	if c.refile() || c.unpackNext() {
+	if c.refile() {
 		return Action{Kind: Continue}
 	}
 	if c.outcomes.awaited > 0 {
@@ -38,7 +38,7 @@ func (c *Cursor) Step() Action {
 	x := c.consumers.next()
 	// Buckets move only after all routers have claimed theirs. A move changes who may take what, so the searches
 	// restart.
-	if c.reconciled && c.groups.byGroupID() && c.buckets.isOwed(x) && c.buckets.rebalance(x, c.consumers.all) {
+	if c.reconciled && !c.groups.ordered && c.buckets.isOwed(x) && c.buckets.rebalance(x, c.consumers.all) {
 		c.searches.restart(&c.consumers)
 		return Action{Kind: Continue}
 	}
@@ -70,7 +70,7 @@ func (c *Cursor) search(x *Consumer) Action {
 
 // scan takes the next message from the backlog, for x or for another consumer that may take it.
 func (c *Cursor) scan(x *Consumer) Action {
-	if !c.groups.byGroupID() && (c.groups.whole.waiting > 0 || !c.reconciled) {
+	if c.groups.ordered && (c.groups.whole.waiting > 0 || !c.reconciled) {
 		// Nothing may pass the message that waits, so reading ahead would only fill the memory.
 		// Until all routers have reported, an earlier message may also be with one of them.
 		return c.idle(WaitGroup)
@@ -102,13 +102,6 @@ func (c *Cursor) scan(x *Consumer) Action {
 		return c.idle(WaitMemory)
 	}
 	c.advance(m)
-	// A delayed message needs an entry, because it holds up no other.
-	if c.groups.byAddress && m.Due <= c.applied {
-		if g := c.groups.find(m); c.packed.takes(g) {
-			c.packed.push(g, m)
-			return Action{Kind: Continue}
-		}
-	}
 	return c.admit(x, c.newEntry(m, &history))
 }
 
@@ -268,9 +261,8 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 		e.returned.oversize = Oversize{}
 		e.returned.suspicion.isLost = false
 	}
-	after := c.groups.chain(e)
 	c.handTo(x, e)
-	return Action{Kind: Send, Consumer: x, Entry: e, After: after}
+	return Action{Kind: Send, Consumer: x, Entry: e}
 }
 
 // drainGrace is the longest redelivery delay, in milliseconds, that a drain waits for. A client that polls right after a
@@ -317,9 +309,6 @@ func (c *Cursor) wait(reason Reason) Action {
 	a := Action{Kind: Wait, Reason: reason, WakeAt: earliest(c.nextPardon, c.nextTrialEnd)}
 	if e := c.index.first(listBackoff); e != nil {
 		a.WakeAt = earliest(a.WakeAt, e.rank)
-	}
-	if e, _, at := c.groups.budget.next(&c.index, c.now); e != nil {
-		a.WakeAt = earliest(a.WakeAt, at)
 	}
 	switch e := c.index.first(listDelayed); {
 	case e == nil:

@@ -36,19 +36,6 @@ func (t *table) find(seq uint64) *Entry {
 	return e
 }
 
-// hasBefore reports whether a message before seq, which must not be after next, has an entry.
-func (t *table) hasBefore(seq uint64) bool {
-	if first, _, ok := t.waiting.Min(); ok && first < seq {
-		return true
-	}
-	for other := range t.out {
-		if other < seq {
-			return true
-		}
-	}
-	return false
-}
-
 // insert adds an entry according to its seq and state. It must not be in the table.
 func (t *table) insert(e *Entry) {
 	e.isAhead = e.Seq > t.next.Seq

@@ -1,8 +1,6 @@
 package leader
 
 import (
-	"hash/maphash"
-
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
@@ -29,23 +27,9 @@ func (b *cursorBacklog) endStep() {
 	b.loaded = nil
 }
 
-// addressSeed hashes dispatch.Message.Address, which never leaves the process.
-var addressSeed = maphash.MakeSeed()
-
-// hashAddress returns the dispatch.Message.Address of the cursor's messages to an address.
-func (c *cursor) hashAddress(address string) uint64 {
-	if address == c.topic.view.Address {
-		return 0 // only the messages of a pattern name their address
-	}
-	return maphash.String(addressSeed, address)
-}
-
 // describe returns what the core has to know of a message.
 func (d *dispatcher) describe(m *message.Message) dispatch.Message {
 	described := dispatch.Message{Seq: m.Seq, Before: m.Before, After: m.After, Time: m.Time, Expiry: m.Expiry, Group: m.Group}
-	if m.Address != "" {
-		described.Address = maphash.String(addressSeed, m.Address)
-	}
 	if m.Delay != (shard.Delay{}) {
 		described.Due = m.Due(d.cfg.Raft.Timeline())
 	}

@@ -99,8 +99,10 @@ type Config struct {
 	ReadBytes    int64 // ReadBytes bounds the messages that are read ahead from disk for dispatch. The default is 16 MiB.
 	// DedupBytes bounds the memory that each replica uses to recognize duplicates. The default is 8 MiB.
 	DedupBytes int64
-	// SourceBytes bounds each of the two parts of a replica's shard.SourceTable. The default is 8 MiB.
+	// SourceBytes bounds a replica's shard.SourceTable. The default is 8 MiB.
 	SourceBytes int64
+	// SpansShards reports whether the addresses of some patterns may belong to several shards. By default they do not.
+	SpansShards func(patterns []string) bool
 	// DispatchBudget is shared by the leaders of one node. The default is one of 128 MiB for this leader alone.
 	DispatchBudget *DispatchBudget
 	// InboxBytes bounds one session's queued publishes and upload parts; a session that exceeds it is reset. The
@@ -135,6 +137,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Clock == nil {
 		c.Clock = time.Now
+	}
+	if c.SpansShards == nil {
+		c.SpansShards = func([]string) bool { return false }
 	}
 	if c.Mover == nil {
 		c.Mover = noMover{}

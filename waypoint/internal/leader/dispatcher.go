@@ -170,9 +170,6 @@ func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 	l.deferred = m.Deferred
 	l.drain = m.Drain
 	if l.state == linkAttached {
-		for _, address := range m.RetryHeld {
-			d.coreOf(l.cursor).RetryHeld(l.cursor.hashAddress(address))
-		}
 		d.passCredit(l)
 	}
 }
@@ -286,7 +283,7 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	for sent.Messages < maxQuantumMessages && sent.Bytes < maxQuantumBytes && d.work < workLimit {
 		a := core.Step()
 		if a.Kind == dispatch.Send {
-			sent = sent.Add(d.deliver(c, memberOf(a.Consumer).link, a.Entry, a.After))
+			sent = sent.Add(d.deliver(c, memberOf(a.Consumer).link, a.Entry))
 		} else {
 			d.work += actionWork
 			d.act(c, &a)
@@ -356,8 +353,8 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 	}
 }
 
-// deliver sends a message, and returns what it takes of the session's window. after is dispatch.Action.After.
-func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry, after uint64) shard.Totals {
+// deliver sends a message, and returns what it takes of the session's window.
+func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals {
 	m := c.backlog.message(e.Seq)
 	c.maxSent = max(c.maxSent, m.Seq)
 	e.SentAt = d.epoch.Now().UnixMilli()
@@ -377,13 +374,13 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry, after uint64
 		out.Redelivered = true
 		out.Interrupted++
 	}
-	if c.core.IsForwarding() {
+	if c.forwards {
 		out.Stamp = new(d.machine.Stamp(c.sub))
-		out.Stamp.Number = e.Number()
-		out.Stamp.After = after
+		out.Stamp.Number = m.After.Messages
+		out.Stamp.Link = l.gen // the machine may have applied the attach of its successor
 		out.Stamp.Size = uint64(len(m.Payload)) + m.TailSize
 		out.Stamp.Checksum = m.Checksum()
-		out.Stamp.Unsettled = c.core.Unsettled()
+		out.Stamp.Unsettled = uint64(c.core.Unsettled())
 	}
 	if c.expiryChecked {
 		// The limiter has checked the oldest message that was not in flight. That may now be another one.

@@ -253,6 +253,7 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 			// A newer generation takes over once it is committed; see attachApplied.
 			b.Cmd.Attach = append(b.Cmd.Attach, &shard.Attach{
 				Sub: l.sub, Gen: l.gen, Router: s.Router, Incarnation: s.Incarnation, HighWaterMark: lm.dispatcher.marks.initial(c),
+				Forwarder: l.report.forwarder,
 			})
 			lm.proposedAttaches = append(lm.proposedAttaches, l)
 		default:
@@ -309,7 +310,7 @@ func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
 		m = lm.dispatcher.join(c, l, h)
 	}
 	if !l.implicit {
-		lm.dispatcher.coreOf(c).SetForwarding(l.report.forwards)
+		c.forwards = l.report.forwarder != 0 && !c.shared
 	}
 	m.link = l
 	l.member = m

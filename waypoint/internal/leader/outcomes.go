@@ -133,6 +133,12 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 		c.core.Oversized(e, dispatch.Oversize{Size: o.Size, Limit: o.Limit})
 		return false
 	}
+	if c.forwards && o.State == rpc.Released {
+		// The rule paces its own retries. A redelivery delay would keep it waiting after the cause is gone.
+		e.Redelivered = true
+		c.core.Lost(e)
+		return false
+	}
 	isModified := o.State == rpc.Modified
 	failed := isModified && o.Flags&rpc.FlagFailed != 0
 	return c.core.Settle(e, dispatch.Outcome{

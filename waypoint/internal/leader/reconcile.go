@@ -20,13 +20,13 @@ type attachReport struct {
 	unacked map[uint64]*pb.UnackedDelivery // by seq
 	refused map[uint64]bool                // undeliverable to this link
 
-	forwards bool // see pb.Attach
-	active   bool // the link was not standing by
-	buckets  []*pb.BucketClaim
+	forwarder uint64 // see pb.Attach
+	active    bool   // the link was not standing by
+	buckets   []*pb.BucketClaim
 }
 
 func newAttachReport(m *pb.Attach) attachReport {
-	r := attachReport{active: m.Active, forwards: m.Forwards, buckets: m.Buckets}
+	r := attachReport{active: m.Active, forwarder: m.Forwarder, buckets: m.Buckets}
 	if len(m.Unacked)+len(m.Parked) == 0 {
 		return r
 	}

@@ -212,7 +212,7 @@ func (x *diagnosis) unacked(reason string) *pb.Stall {
 func (x *diagnosis) slowConsumer() *pb.Stall {
 	core := x.cursor.core
 	e, since := core.SlowestDelivery()
-	if e == nil || core.IsForwarding() || x.clock.Now()-since < model.SlowAck.Milliseconds() {
+	if e == nil || x.cursor.forwards || x.clock.Now()-since < model.SlowAck.Milliseconds() {
 		return nil
 	}
 	return &pb.Stall{

@@ -135,6 +135,7 @@ func (s *leaderState) wireIngest(cursors *cursorPort) {
 		Machine: s.machine, Raft: s.cfg.Raft, Epoch: s.epoch, Reader: s.reader, Log: s.log, Metrics: s.metrics,
 		Memory: s.cfg.Memory, DiskShare: s.cfg.DiskShare, UploadSpace: s.cfg.UploadSpace,
 		ShortOfLog: s.cfg.ShortOfLog, Volume: s.cfg.Volume, SourceBytes: s.cfg.SourceBytes, IsStuck: s.deadLetters.isStuck,
+		SpansShards:  s.cfg.SpansShards,
 		CommandBytes: s.cfg.CommandBytes, DedupBytes: s.cfg.DedupBytes, StreamIdleTimeout: s.cfg.StreamIdleTimeout,
 	}
 	s.transactions = ingest.NewTransactions(cfg, s.sessions, s.settlements)

@@ -74,7 +74,7 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 	if limitsDiffer || last.PausedUntil != uint64(timing.PauseEnd(n.cfg.Raft, c.status)) {
 		return true
 	}
-	if c.core.IsForwarding() {
+	if c.forwards {
 		// A rejected message changes no gap here, but does at the other cluster.
 		cur, _ := n.machine.Cursor(c.sub)
 		return last.GapTotal != cur.Dropped.Messages
@@ -164,9 +164,8 @@ func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionS
 		UnknownGap: uint32(cur.Gap.UnknownCause), GapAcknowledged: cur.Gap.Total - cur.Gap.Messages,
 		StartAdjusted: cur.SeekAdjusted,
 	}
-	if c.core.IsForwarding() {
+	if c.forwards {
 		notice := n.machine.Stamp(c.sub)
-		notice.After = cur.End.Totals.Messages
 		status.Notice = notice.Append(nil)
 	}
 	if old.OK {

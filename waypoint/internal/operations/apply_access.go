@@ -2,7 +2,6 @@ package operations
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"maps"
@@ -22,10 +21,6 @@ func (p *plan) planAccess(ctx context.Context) error {
 		return err
 	}
 	p.planRouters()
-	if p.access.Key == nil {
-		// This is the cluster's first edit, and siteName needs the key before editAuth would create it.
-		p.access.Key = []byte(rand.Text())
-	}
 	p.planBrokers()
 	encoded := p.access.Encode()
 	p.checkAccess(hadAdministrator, len(encoded))
@@ -210,7 +205,7 @@ func brokerEntries(b, old *model.Broker) []model.Entry {
 		return secretEntry(field, value != "", value != oldValue)
 	}
 	return []model.Entry{
-		listEntry("urls", b.URLs), textEntry("hostname", b.Hostname), textEntry("user", b.User),
+		listEntry("urls", b.URLs), textEntry("site", b.Site), textEntry("hostname", b.Hostname), textEntry("user", b.User),
 		secret("password", b.Password, old.Password), secret("ca", b.CA, old.CA),
 		secret("cert", b.Certificate, old.Certificate), secret("key", b.Key, old.Key),
 	}
@@ -229,7 +224,7 @@ func (p *plan) planBrokers() {
 		var before []model.Entry
 		old := p.access.Brokers[wanted.Name]
 		if old == nil {
-			old = newBroker(p.access)
+			old = p.a.newBroker()
 		} else {
 			before = brokerEntries(old, old)
 		}
@@ -245,7 +240,7 @@ func (p *plan) planBrokers() {
 		}
 		p.access.Brokers[wanted.Name] = new(*old)
 		_, err := updateBroker(p.access, wanted.Name, admin.BrokerSettings{
-			URLs: &wanted.URLs, Hostname: &wanted.Hostname, User: &wanted.User,
+			URLs: &wanted.URLs, Site: &wanted.Site, Hostname: &wanted.Hostname, User: &wanted.User,
 			Password:    secret("password", wanted.Password, old.Password),
 			CA:          secret("ca", wanted.CA, old.CA),
 			Certificate: secret("cert", wanted.Certificate, old.Certificate),

@@ -21,7 +21,7 @@ import (
 
 func brokerView(name string, b *model.Broker) admin.Broker {
 	return admin.Broker{
-		Name: name, URLs: b.URLs, Hostname: b.Hostname, User: b.User, HasCA: b.CA != "", HasCertificate: b.Certificate != "",
+		Name: name, URLs: b.URLs, Site: b.Site, Hostname: b.Hostname, User: b.User, HasCA: b.CA != "", HasCertificate: b.Certificate != "",
 	}
 }
 
@@ -39,8 +39,8 @@ func KnownBrokers(guard *auth.Guard, rules BrokerRules) admin.BrokerList {
 	return list
 }
 
-func newBroker(s *auth.State) *model.Broker {
-	return &model.Broker{ID: rand.Text()[:16], Site: siteName(s)}
+func (a *Admin) newBroker() *model.Broker {
+	return &model.Broker{ID: rand.Text()[:16], Site: a.defaultSite()}
 }
 
 // CreateBroker adds a broker.
@@ -51,7 +51,7 @@ func (a *Admin) CreateBroker(ctx context.Context, req admin.CreateBrokerRequest)
 		} else if s.Brokers == nil {
 			s.Brokers = map[string]*model.Broker{}
 		}
-		s.Brokers[req.Name] = newBroker(s)
+		s.Brokers[req.Name] = a.newBroker()
 		return updateBroker(s, req.Name, req.BrokerSettings, nil)
 	})
 }
@@ -72,6 +72,12 @@ func updateBroker(s *auth.State, name string, to admin.BrokerSettings, rules []m
 	b := s.Brokers[name]
 	if b == nil {
 		return admin.Broker{}, errMissing("broker", name)
+	}
+	if to.Site != nil && *to.Site != "" {
+		if err := checkSiteChange(rules, name, b, *to.Site); err != nil {
+			return admin.Broker{}, err
+		}
+		b.Site = *to.Site
 	}
 	oldLogin := loginOf(b)
 	assign(&b.URLs, to.URLs)

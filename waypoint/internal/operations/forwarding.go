@@ -2,8 +2,6 @@ package operations
 
 import (
 	"cmp"
-	"crypto/sha256"
-	"encoding/hex"
 	"fmt"
 	"slices"
 
@@ -57,10 +55,22 @@ func withFeed(subs []*pb.SubscriptionInfo, feed *admin.CreateSubscriptionRequest
 	return subs, nil
 }
 
-// siteName returns model.Broker.Site. It derives from the cluster's key, which survives a restore and a recovery.
-func siteName(s *auth.State) string {
-	sum := sha256.Sum256(append([]byte("site "), s.Key...))
-	return hex.EncodeToString(sum[:6])
+// defaultSite returns the default of model.Broker.Site, which is the same at every node: the name of the first member.
+func (a *Admin) defaultSite() string {
+	if names := a.cfg.Guard.Members().Names; len(names) > 0 {
+		return slices.Min(names)
+	}
+	return a.cfg.Node
+}
+
+// checkSiteChange refuses another name for the site while a rule's backlog at the hub has the old one.
+func checkSiteChange(rules []model.BrokerRule, name string, b *model.Broker, site string) error {
+	i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Broker == name && r.BrokerSubscription == r.DefaultBacklog(b) })
+	if i < 0 || site == b.Site {
+		return nil
+	}
+	return admin.Errorf(admin.ErrConflict, "site: cannot change from %q to %q, because the rule %q has its backlog at the hub under "+
+		"the old name; remove the rule with `posthouse broker rule rm` first", b.Site, site, rules[i].Name)
 }
 
 // withoutGeneratedName returns a rule as a manifest has it. With the generated name of its backlog, another site that

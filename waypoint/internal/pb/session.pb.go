@@ -1116,8 +1116,9 @@ type Attach struct {
 	Buckets []*BucketClaim `protobuf:"bytes,10,rep,name=buckets,proto3" json:"buckets,omitempty"`
 	// selector restricts the messages that a consumer of a queue gets.
 	Selector string `protobuf:"bytes,11,opt,name=selector,proto3" json:"selector,omitempty"`
-	// forwards means that the link belongs to a forwarding rule. Its messages are ordered by address, and have a model.Stamp.
-	Forwards      bool `protobuf:"varint,12,opt,name=forwards,proto3" json:"forwards,omitempty"`
+	// forwarder is not 0 if the link belongs to a forwarding rule, whose messages have a model.Stamp. It identifies the
+	// installation of the rule's site.
+	Forwarder     uint64 `protobuf:"varint,12,opt,name=forwarder,proto3" json:"forwarder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1222,11 +1223,11 @@ func (x *Attach) GetSelector() string {
 	return ""
 }
 
-func (x *Attach) GetForwards() bool {
+func (x *Attach) GetForwarder() uint64 {
 	if x != nil {
-		return x.Forwards
+		return x.Forwarder
 	}
-	return false
+	return 0
 }
 
 // BucketClaim is the latest message of a bucket that a link has received.
@@ -1752,8 +1753,6 @@ type Credit struct {
 	Limit uint64 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	// drain asks the leader to use up the credit or to send Drained.
 	Drain bool `protobuf:"varint,4,opt,name=drain,proto3" json:"drain,omitempty"`
-	// retry_held lists held addresses of a link that forwards, which the other cluster will now probably take.
-	RetryHeld []string `protobuf:"bytes,5,rep,name=retry_held,json=retryHeld,proto3" json:"retry_held,omitempty"`
 	// deferred is the consumer's credit beyond limit, which the router passes on when it has room. max-messages allows for it.
 	Deferred      uint64 `protobuf:"varint,6,opt,name=deferred,proto3" json:"deferred,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1816,13 +1815,6 @@ func (x *Credit) GetDrain() bool {
 		return x.Drain
 	}
 	return false
-}
-
-func (x *Credit) GetRetryHeld() []string {
-	if x != nil {
-		return x.RetryHeld
-	}
-	return nil
 }
 
 func (x *Credit) GetDeferred() uint64 {
@@ -2519,7 +2511,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xbe\x02\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xc0\x02\n" +
 	"\x06Attach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2531,8 +2523,8 @@ const file_session_proto_rawDesc = "" +
 	"\x06active\x18\t \x01(\bR\x06active\x120\n" +
 	"\abuckets\x18\n" +
 	" \x03(\v2\x16.posthouse.BucketClaimR\abuckets\x12\x1a\n" +
-	"\bselector\x18\v \x01(\tR\bselector\x12\x1a\n" +
-	"\bforwards\x18\f \x01(\bR\bforwards\"7\n" +
+	"\bselector\x18\v \x01(\tR\bselector\x12\x1c\n" +
+	"\tforwarder\x18\f \x01(\x04R\tforwarder\"7\n" +
 	"\vBucketClaim\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\rR\x06bucket\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\"\x95\x01\n" +
@@ -2573,14 +2565,12 @@ const file_session_proto_rawDesc = "" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\x93\x01\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"t\n" +
 	"\x06Credit\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\x04R\x05limit\x12\x14\n" +
-	"\x05drain\x18\x04 \x01(\bR\x05drain\x12\x1d\n" +
-	"\n" +
-	"retry_held\x18\x05 \x03(\tR\tretryHeld\x12\x1a\n" +
+	"\x05drain\x18\x04 \x01(\bR\x05drain\x12\x1a\n" +
 	"\bdeferred\x18\x06 \x01(\x04R\bdeferred\"C\n" +
 	"\aDrained\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +

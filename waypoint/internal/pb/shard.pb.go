@@ -648,6 +648,8 @@ type ShardAttach struct {
 	Incarnation uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// As in ShardRaiseHighWaterMark.
 	HighWaterMark uint64 `protobuf:"varint,5,opt,name=high_water_mark,json=highWaterMark,proto3" json:"high_water_mark,omitempty"`
+	// As in Attach.
+	Forwarder     uint64 `protobuf:"varint,6,opt,name=forwarder,proto3" json:"forwarder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -713,6 +715,13 @@ func (x *ShardAttach) GetIncarnation() uint64 {
 func (x *ShardAttach) GetHighWaterMark() uint64 {
 	if x != nil {
 		return x.HighWaterMark
+	}
+	return 0
+}
+
+func (x *ShardAttach) GetForwarder() uint64 {
+	if x != nil {
+		return x.Forwarder
 	}
 	return 0
 }
@@ -2028,8 +2037,11 @@ type ShardCursorRecord struct {
 	// See shard.Seek.Adjusted.
 	LastSeekAdjusted bool `protobuf:"varint,20,opt,name=last_seek_adjusted,json=lastSeekAdjusted,proto3" json:"last_seek_adjusted,omitempty"`
 	// For a history that has inherited.
-	Inherited     []*ShardCursorRecord_Coverage `protobuf:"bytes,21,rep,name=inherited,proto3" json:"inherited,omitempty"`
-	MinVersion    uint32                        `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	Inherited []*ShardCursorRecord_Coverage `protobuf:"bytes,21,rep,name=inherited,proto3" json:"inherited,omitempty"`
+	// The last ShardAttach.forwarder, and the generation of the link that has last changed it.
+	Forwarder     uint64 `protobuf:"varint,22,opt,name=forwarder,proto3" json:"forwarder,omitempty"`
+	Takeover      uint64 `protobuf:"varint,23,opt,name=takeover,proto3" json:"takeover,omitempty"`
+	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2209,6 +2221,20 @@ func (x *ShardCursorRecord) GetInherited() []*ShardCursorRecord_Coverage {
 		return x.Inherited
 	}
 	return nil
+}
+
+func (x *ShardCursorRecord) GetForwarder() uint64 {
+	if x != nil {
+		return x.Forwarder
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetTakeover() uint64 {
+	if x != nil {
+		return x.Takeover
+	}
+	return 0
 }
 
 func (x *ShardCursorRecord) GetMinVersion() uint32 {
@@ -3127,13 +3153,14 @@ const file_shard_proto_rawDesc = "" +
 	"definition\":\n" +
 	"\x0eShardSetLimits\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x16\n" +
-	"\x06limits\x18\x02 \x01(\fR\x06limits\"\x93\x01\n" +
+	"\x06limits\x18\x02 \x01(\fR\x06limits\"\xb1\x01\n" +
 	"\vShardAttach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x16\n" +
 	"\x06router\x18\x03 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12&\n" +
-	"\x0fhigh_water_mark\x18\x05 \x01(\x04R\rhighWaterMark\"Y\n" +
+	"\x0fhigh_water_mark\x18\x05 \x01(\x04R\rhighWaterMark\x12\x1c\n" +
+	"\tforwarder\x18\x06 \x01(\x04R\tforwarder\"Y\n" +
 	"\vShardDetach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12&\n" +
@@ -3245,7 +3272,7 @@ const file_shard_proto_rawDesc = "" +
 	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12%\n" +
 	"\x0ebroken_through\x18\x05 \x01(\x04R\rbrokenThrough\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xa7\t\n" +
+	"minVersion\"\xe1\t\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -3271,7 +3298,9 @@ const file_shard_proto_rawDesc = "" +
 	"\x11unknown_gap_cause\x18\x12 \x01(\rR\x0funknownGapCause\x12!\n" +
 	"\ftruncated_by\x18\x13 \x01(\rR\vtruncatedBy\x12,\n" +
 	"\x12last_seek_adjusted\x18\x14 \x01(\bR\x10lastSeekAdjusted\x12C\n" +
-	"\tinherited\x18\x15 \x03(\v2%.posthouse.ShardCursorRecord.CoverageR\tinherited\x12\x1f\n" +
+	"\tinherited\x18\x15 \x03(\v2%.posthouse.ShardCursorRecord.CoverageR\tinherited\x12\x1c\n" +
+	"\tforwarder\x18\x16 \x01(\x04R\tforwarder\x12\x1a\n" +
+	"\btakeover\x18\x17 \x01(\x04R\btakeover\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +

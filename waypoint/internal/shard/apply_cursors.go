@@ -123,6 +123,7 @@ func (ac *applyContext) attach(x *Attach) {
 		return
 	}
 	c.gen = x.Gen
+	c.forwarder.attach(x)
 	c.holders = append(c.holders[:0], Holder{Router: x.Router, Incarnation: x.Incarnation, Gen: x.Gen})
 	ac.touch(c, dirtyCursor)
 	ac.raiseHighWaterMark(x.Sub, x.HighWaterMark)
@@ -244,6 +245,8 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 			ac.markSettled(c, piece)
 			if cause != 0 {
 				ac.logDrop(c, piece, cause)
+			} else {
+				c.ackedAt = ac.m.time
 			}
 		}
 		if cause == model.CauseElsewhere {

@@ -82,7 +82,7 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	}
 	if p.Decision == DecisionNotice {
 		ac.m.last.seq++ // it may have to identify a new source
-		ac.recordOrigin(p.Origin)
+		ac.recordOrigin(p.Origin, false)
 		return PublishResult{Status: StatusNotice}
 	}
 	// The publish ends its upload whatever the decision. A message with an incomplete tail must not be stored.
@@ -92,7 +92,7 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	if store && complete {
 		if out, stored := ac.store(p, parts); stored {
 			if p.Origin != nil {
-				ac.recordOrigin(p.Origin)
+				ac.recordOrigin(p.Origin, true)
 			}
 			return out
 		}
@@ -110,6 +110,9 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 		// The router abandoned the publish, or the message that it duplicates is not stored, or its tail is incomplete.
 		// The publisher must not see any of these as accepted (G1).
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
+	case p.Origin != nil && p.Decision == DecisionNoSubscribers:
+		ac.m.last.seq++ // it may have to identify a new source or page
+		ac.recordOrigin(p.Origin, false)
 	case p.Origin != nil:
 		// This command has deleted the last subscription, so the message must stay at its source.
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonUnwanted)})

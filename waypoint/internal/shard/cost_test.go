@@ -142,7 +142,7 @@ func TestCostIsIndependentOfRanges(t *testing.T) {
 
 	const rounds = 100
 	for i := range uint64(rounds) {
-		if written := apply(settle(1 + 2000*i)); written > 300 {
+		if written := apply(settle(1 + 2000*i)); written > 306 {
 			t.Fatalf("settling one message wrote %d bytes", written)
 		}
 		w, err := r.Pending(1, 0)

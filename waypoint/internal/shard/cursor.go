@@ -33,6 +33,7 @@ type cursor struct {
 
 	interruptions interruptions
 	seeks         seeks
+	forwarder     forwarder
 	truncation    Truncation // only for a history
 	inherited     []Coverage // only for a history; nil until it has inherited
 

@@ -30,8 +30,7 @@ import "encoding/binary"
 //	P parts           prepared      a transaction's part that waits for its decision
 //	D stream number   decision      a committed transaction with parts in other shards
 //	S source          source        a subscription of another cluster that forwards to this shard
-//	R source number   run           consecutive messages that are stored from it
-//	C source seq      checksums     of the latest of those messages
+//	C source seq      checksums     of the latest messages from it
 //
 // The letters are part of the storage format and must never be reused.
 type keyKind byte
@@ -62,7 +61,6 @@ const (
 	keyPrepared    keyKind = 'P'
 	keyDecision    keyKind = 'D'
 	keySource      keyKind = 'S'
-	keySourceRun   keyKind = 'R'
 	keyChecksums   keyKind = 'C'
 )
 
@@ -74,7 +72,7 @@ func (k keyKind) numbers() int {
 	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared, keySource, keyDropSums:
 		return 1
 	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry, keyDecision,
-		keySourceRun, keyChecksums, keyDropRun, keyCopies:
+		keyChecksums, keyDropRun, keyCopies:
 		return 2
 	}
 	return -1

@@ -169,7 +169,7 @@ func (c *cursor) describe() Cursor {
 		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark,
 		Start: c.start, Floor: c.floor, Ranges: c.ranges.len(),
 		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, LostSince: c.lostSince, Status: c.status,
-		Gap: c.gap.describe(c.unknownGap), GapTotals: c.gap.totals,
+		Gap: c.gap.describe(c.unknownGap), GapTotals: c.gap.totals, AckedAt: c.ackedAt,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
 		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition,
 		SeekAdjusted: c.seeks.adjusted}

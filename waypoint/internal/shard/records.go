@@ -124,6 +124,7 @@ type progress struct {
 	floor         Position // every message up to here is settled
 	highWaterMark uint64   // no later message has been delivered
 	acked         Totals
+	ackedAt       int64 // see Cursor.AckedAt
 	dropped       [model.NumCauses]Totals
 }
 
@@ -131,6 +132,7 @@ func (p *progress) append(b []byte) []byte {
 	b = binary.AppendUvarint(append(b, pb.BaseVersion), p.floor.Seq)
 	b = appendTotals(b, p.floor.Totals)
 	b = binary.AppendUvarint(b, p.highWaterMark)
+	b = binary.AppendUvarint(b, uint64(p.ackedAt))
 	b = append(appendTotals(b, p.acked), 0)
 	count := len(b) - 1 // of the causes that follow; a one-byte varint
 	for cause := range p.dropped {
@@ -144,7 +146,7 @@ func (p *progress) append(b []byte) []byte {
 
 func (p *progress) decode(b []byte) error {
 	f := openRecord(b)
-	*p = progress{floor: Position{Seq: f.Uint(), Totals: f.totals()}, highWaterMark: f.Uint(), acked: f.totals()}
+	*p = progress{floor: Position{Seq: f.Uint(), Totals: f.totals()}, highWaterMark: f.Uint(), ackedAt: int64(f.Uint()), acked: f.totals()}
 	for range f.Count(3) {
 		cause := f.cause()
 		p.dropped[cause] = f.totals()

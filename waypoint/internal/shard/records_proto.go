@@ -71,6 +71,8 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 		})
 	}
 	r.LastSeekAdjusted = c.seeks.adjusted
+	r.Forwarder = c.forwarder.id
+	r.Takeover = c.forwarder.takeover
 	r.Definition = []byte(c.definition)
 	r.UnknownGapVersion = c.unknownGap.version
 	r.UnknownGapCause = uint32(c.unknownGap.cause)
@@ -115,6 +117,7 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 		}
 		c.inherited = append(c.inherited, part)
 	}
+	c.forwarder = forwarder{id: r.Forwarder, takeover: r.Takeover}
 	c.definition = string(r.Definition)
 	c.unknownGap.version = r.UnknownGapVersion
 	c.payer = payerOf(c.owner, c.definition)

@@ -29,7 +29,7 @@ func (s *dropSums) decode(b []byte) error  { return s.decodeSums(b) }
 
 // handRecords returns minimal and full examples of each hand-encoded record.
 func handRecords() []handRecord {
-	full := progress{floor: Position{9, totals(3, 300)}, highWaterMark: 1 << 40, acked: totals(2, 200)}
+	full := progress{floor: Position{9, totals(3, 300)}, highWaterMark: 1 << 40, ackedAt: 7000, acked: totals(2, 200)}
 	full.dropped[model.CauseMaxMessages] = totals(1, 100)
 	full.dropped[model.CauseOperator] = totals(math.MaxUint64, math.MaxUint64)
 	piece := gapPiece{Entry: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}

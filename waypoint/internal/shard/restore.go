@@ -65,7 +65,6 @@ func (r *restorer) run() error {
 		{keyDedupPage, r.dedupPage},
 		{keyDedupEntry, ownedBy(m.Dedup.pages, r.dedupEntry)},
 		{keySource, m.Sources.restore},
-		{keySourceRun, ownedBy(m.Sources.byID, m.Sources.restoreRun)},
 		{keyChecksums, ownedBy(m.Sources.byID, m.Sources.restoreChecksums)},
 	} {
 		if err := scan(m.config.State, step.kind, step.load); err != nil {

@@ -11,9 +11,8 @@ import (
 // A source whose disk is rolled back or cloned gives old numbers to new messages. So a message is a duplicate only if
 // the shard also has its checksum.
 //
-// A source that holds an address back may store millions of messages above its floor, but it repeats only those that
-// were unsettled. The shard therefore keeps only the latest checksums. To forget one too early can cause duplicates,
-// but no loss.
+// The source's floor frees the checksums. But a delayed message keeps the floor down while millions of others pass, so
+// their number is bounded too. To forget one too early can cause duplicates, but no loss.
 
 const (
 	checksumsPerPage  = 64
@@ -22,9 +21,16 @@ const (
 	// A source gets spareChecksums, and twice its model.Stamp.Unsettled, up to maxChecksums.
 	spareChecksums = 4 << 10
 	maxChecksums   = 128 << 10
+
+	// notStored is a bit beyond any checksum. It marks a message that no subscription has selected. The next message may
+	// follow that one. But it has no duplicates, because its router may have released it.
+	notStored = model.MaxStampValue << 1
 )
 
-// checksumPage has the checksums of messages that were stored from one source in a row.
+// numberRun is an inclusive range of model.Stamp.Number.
+type numberRun struct{ first, last uint64 }
+
+// checksumPage has the checksums of messages that have come from one source in a row.
 type checksumPage struct {
 	id        uint64    // the seq of the first of them
 	numbers   numberRun // includes all their numbers
@@ -32,11 +38,28 @@ type checksumPage struct {
 	dirty     bool
 }
 
-// hasChecksum reports whether this very message is among the latest that were stored.
-func (s *source) hasChecksum(stamp *model.Stamp) bool {
+// hasChecksum reports whether this very message is among the latest that were stored. It adds its work to compared.
+func (s *source) hasChecksum(stamp *model.Stamp, compared *int) bool {
 	return slices.ContainsFunc(s.pages, func(p *checksumPage) bool {
-		return p.numbers.first <= stamp.Number && stamp.Number <= p.numbers.last && slices.Contains(p.checksums, stamp.Checksum)
+		if stamp.Number < p.numbers.first || stamp.Number > p.numbers.last {
+			return false
+		}
+		*compared += len(p.checksums)
+		return slices.Contains(p.checksums, stamp.Checksum)
 	})
+}
+
+// hasPredecessor reports whether the message that this one follows has been published. It adds its work to compared.
+func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
+	for _, p := range slices.Backward(s.pages) {
+		*compared += len(p.checksums)
+		for _, checksum := range p.checksums {
+			if checksum&^notStored == stamp.After {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // hasAllPages reports whether a new page must replace the oldest.
@@ -58,7 +81,8 @@ func (t *SourceTable) chargePages(s *source) {
 			bytes += checksumPageBytes
 		}
 	}
-	t.checksumBytes.Add(s.user, bytes-s.pageBytes)
+	bytes = max(bytes, int64(len(s.pages))*checksumPageBytes) // the oldest may have been tried often before it became that
+	t.bytes.Add(s.user, bytes-s.pageBytes)
 	s.pageBytes = bytes
 }
 
@@ -68,9 +92,17 @@ func (s *source) addPage(id uint64, numbers numberRun) *checksumPage {
 	return p
 }
 
-// addChecksum records the checksum of the message that has just been stored.
-func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp) {
+// addChecksum records the checksum of the message that has just been published.
+func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp, isStored bool) {
+	checksum := stamp.Checksum
+	if !isStored {
+		checksum |= notStored
+	}
 	if len(s.pages) == 0 || len(s.pages[len(s.pages)-1].checksums) == checksumsPerPage {
+		if oldest := max(s.floor, stamp.Floor) + 1; stamp.Number <= oldest {
+			// The oldest message has paid for one page, so its attempts must not fill one after another.
+			ac.deleteChecksums(s, func(p *checksumPage) bool { return p.numbers.last <= oldest })
+		}
 		// Only one page goes. After a crash a source has few unsettled messages, but has yet to repeat the earlier ones.
 		if s.hasAllPages(stamp) {
 			oldest := s.pages[0]
@@ -80,7 +112,7 @@ func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp) {
 	}
 	p := s.pages[len(s.pages)-1]
 	p.numbers = numberRun{min(p.numbers.first, stamp.Number), max(p.numbers.last, stamp.Number)}
-	p.checksums = append(p.checksums, stamp.Checksum)
+	p.checksums = append(p.checksums, checksum)
 	p.dirty = true
 }
 

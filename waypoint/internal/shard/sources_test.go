@@ -25,32 +25,33 @@ func TestSourceTableKnowsExactlyWhatIsStored(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
-	const messages = 60
+	const messages = 70
 	stored := map[uint64]bool{}
 	for _, i := range rand.New(rand.NewPCG(1, 2)).Perm(messages) {
-		r.forward(stream, model.Stamp{Number: uint64(i + 1)})
-		stored[uint64(i+1)] = true
+		number := uint64(i + 1)
+		r.forward(stream, model.Stamp{Number: number, Checksum: number})
+		stored[number] = true
 		if i%10 == 0 {
 			if err := r.Restore(); err != nil {
 				t.Fatal(err)
 			}
 		}
 		for n := uint64(1); n <= messages; n++ {
-			found := r.Sources.Find(originOf(model.Stamp{Number: n, After: n}))
+			found := r.Sources.Find(originOf(model.Stamp{Number: n, Checksum: n, After: n}))
 			if found.HasMessage != stored[n] || found.HasPredecessor != stored[n] {
 				t.Fatalf("message %d: got %+v, but stored is %t", n, found, stored[n])
 			}
 		}
 	}
 	r.forward(stream, model.Stamp{Number: 101, Floor: 100})
-	if runs, bytes := r.records(keySourceRun), r.Sources.bytes.Total(); runs != 1 || bytes != sourceBytes+runBytes {
-		t.Errorf("got %d runs in %d bytes, want only the one above the floor", runs, bytes)
+	if pages, bytes := r.records(keyChecksums), r.Sources.bytes.Total(); pages != 1 || bytes != sourceBytes+checksumPageBytes {
+		t.Errorf("got %d pages in %d bytes, want only the one above the floor", pages, bytes)
 	}
 	found := r.Sources.Find(originOf(model.Stamp{Number: 201, Floor: 200}))
-	if !r.Sources.Reserve("site", new(SourceGrowth), &found, false, 1) {
+	if !r.Sources.Reserve("site", new(SourceGrowth), &found, 1) {
 		t.Error("a full table would refuse the source's oldest message")
 	}
-	if !r.Sources.Find(originOf(model.Stamp{Number: 50, Floor: 49, Checksum: 1})).IsStale {
+	if !r.Sources.Find(originOf(model.Stamp{Number: 50, Floor: 49, Checksum: 999})).IsStale {
 		t.Error("a new message of a source that was rolled back counts as a duplicate")
 	}
 
@@ -63,8 +64,8 @@ func TestSourceTableKnowsExactlyWhatIsStored(t *testing.T) {
 		t.Errorf("a table with room would forget the sources %v", idle)
 	}
 	r.mustApply(Command{DeleteSource: r.Sources.Idle(model.MaxStampValue, 0)})
-	records := r.records(keySource) + r.records(keySourceRun) + r.records(keyChecksums)
-	if bytes := r.Sources.bytes.Total() + r.Sources.checksumBytes.Total(); records != 0 || bytes != 0 {
+	records := r.records(keySource) + r.records(keyChecksums)
+	if bytes := r.Sources.bytes.Total(); records != 0 || bytes != 0 {
 		t.Errorf("%d records and %d bytes remain of a deleted source", records, bytes)
 	}
 }
@@ -105,13 +106,10 @@ func (r *replica) offer(stream uint64, user string, maxBytes int64, n uint64, or
 	s, _ := r.Stream(stream)
 	var c Command
 	var growth SourceGrowth
-	var last model.Origin
 	for i := range n {
 		o := origin(i)
 		found := r.Sources.Find(o)
-		continuesRun := o.Source == last.Source && o.Number == last.Number+1
-		if r.Sources.Reserve(user, &growth, &found, continuesRun, maxBytes) {
-			last = *o
+		if r.Sources.Reserve(user, &growth, &found, maxBytes) {
 			s.Last++
 			p := StreamPublish{Stream: stream, Number: s.Last, Address: "a", Payload: []byte("m"), Origin: &Origin{*o, user}}
 			c.Publish = append(c.Publish, p)
@@ -121,13 +119,13 @@ func (r *replica) offer(stream uint64, user string, maxBytes int64, n uint64, or
 	return len(c.Publish)
 }
 
-// Message 1 is held back, so the floor stays.
+// Message 1 is delayed, so the floor stays.
 func TestOnlyAKnownChecksumMakesADuplicate(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
 	message := func(i uint64) *model.Origin {
-		return originOf(model.Stamp{Number: i + 2, Checksum: i, Unsettled: 1024})
+		return originOf(model.Stamp{Number: i + 2, Checksum: i, Link: 2, Unsettled: 1024})
 	}
 	r.offer(stream, "site", 1<<20, 10_000, message)
 	if err := r.Restore(); err != nil {
@@ -141,21 +139,24 @@ func TestOnlyAKnownChecksumMakesADuplicate(t *testing.T) {
 	}
 	other := message(9999)
 	other.Checksum++
-	for _, o := range []*model.Origin{other, message(0)} {
-		if found := r.Sources.Find(o); found.HasMessage || !found.IsStale {
-			t.Errorf("message %d with an unknown checksum: got %+v, want it stale", o.Number, found)
-		}
+	if found := r.Sources.Find(other); found.HasMessage {
+		t.Errorf("another message with a used number: got %+v, want it new", found)
+	}
+	late := message(0)
+	late.Link = 1
+	if found := r.Sources.Find(late); !found.IsStale {
+		t.Errorf("a forgotten message from a lost connection: got %+v, want it stale", found)
 	}
 }
 
 func TestG15SeveralUsersCannotFillTheSourceTable(t *testing.T) {
-	const maxBytes = 256 << 10
+	const maxBytes = 512 << 10
 	for name, attack := range map[string]func(i uint64) *model.Origin{
 		"sources": func(i uint64) *model.Origin {
 			return &model.Origin{Stamp: model.Stamp{Number: 1}, Source: digest(strconv.FormatUint(i, 10))}
 		},
-		"runs":                     func(i uint64) *model.Origin { return originOf(model.Stamp{Number: 2*i + 3}) },
-		"runs of a new generation": func(i uint64) *model.Origin { return originOf(model.Stamp{Generation: 1, Number: 2*i + 3}) },
+		"scattered numbers": func(i uint64) *model.Origin { return originOf(model.Stamp{Number: 2*i + 3}) },
+		"a new generation":  func(i uint64) *model.Origin { return originOf(model.Stamp{Generation: 1, Number: 2*i + 3}) },
 		"checksums": func(i uint64) *model.Origin {
 			return originOf(model.Stamp{Number: i + 2, Unsettled: model.MaxStampValue})
 		},
@@ -166,7 +167,7 @@ func TestG15SeveralUsersCannotFillTheSourceTable(t *testing.T) {
 			stream := r.openStream()
 			r.createCursor(1, "a", model.Limits{})
 			r.forward(stream, model.Stamp{Number: 1 << 40})
-			r.offer(stream, "site", maxBytes, 30_000, attack)
+			r.offer(stream, "site", maxBytes, 60_000, attack)
 			for _, user := range []string{"second", "third", "fourth"} {
 				r.offer(stream, user, maxBytes, 5000, func(i uint64) *model.Origin {
 					o := attack(i)
@@ -184,18 +185,7 @@ func TestG15SeveralUsersCannotFillTheSourceTable(t *testing.T) {
 	}
 }
 
-func TestSourceFloorPassesManyRuns(t *testing.T) {
-	r := newReplica(t, openStore(t), 1)
-	stream := r.openStream()
-	r.createCursor(1, "a", model.Limits{})
-	r.offer(stream, "site", 1<<20, 1000, func(i uint64) *model.Origin { return originOf(model.Stamp{Number: 2*i + 2}) })
-	r.forward(stream, model.Stamp{Number: 2001, Floor: 1980})
-	if runs, bytes := r.records(keySourceRun), r.Sources.bytes.Total(); runs != 10 || bytes != sourceBytes+10*runBytes {
-		t.Errorf("got %d runs in %d bytes, want the 10 above the floor", runs, bytes)
-	}
-}
-
-func TestG06HeldAddressGetsTheUpstreamDropsThatItMissed(t *testing.T) {
+func TestG06PermittedAddressGetsTheUpstreamDropsThatItMissed(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	forward := func(number, floor, drops uint64, patterns ...string) {
@@ -221,19 +211,14 @@ func TestG06HeldAddressGetsTheUpstreamDropsThatItMissed(t *testing.T) {
 	forward(21, 17, 17, "a.#")
 	wantGaps("with the permission", 17, 17)
 
-	r.createCursor(3, "a.held", model.Limits{})
-	forward(18, 17, 17, "a.#")
-	forward(19, 17, 17, "a.#")
-	wantGaps("after subscribing to a held address", 17, 17, 17)
-
-	r.createCursor(4, "a.later", model.Limits{})
+	r.createCursor(3, "a.later", model.Limits{})
 	forward(22, 17, 17, "a.#")
-	wantGaps("after subscribing while nothing is held", 17, 17, 17, 0)
+	wantGaps("after subscribing later", 17, 17, 0)
 
 	tooLong := strings.Repeat("x", maxPatternBytes)
 	forward(23, 22, 17, "a.#", tooLong)
 	forward(25, 24, 18, "a.#", tooLong)
-	wantGaps("with patterns that are not remembered", 18, 18, 18, 1)
+	wantGaps("with patterns that are not remembered", 18, 18, 1)
 }
 
 func TestG06NoticesReportDropsAndReplacedBacklogs(t *testing.T) {
@@ -257,13 +242,12 @@ func TestG06NoticesReportDropsAndReplacedBacklogs(t *testing.T) {
 	}
 	r.createCursor(1, "a.quiet", model.Limits{})
 	for range 2 {
-		notify("site", model.Stamp{Floor: 9, After: 10, Drops: model.Drops{Own: 9}})
+		notify("site", model.Stamp{Floor: 9, Drops: model.Drops{Own: 9}})
 		wantGap("after a notice", 1, 9, 0)
 	}
 	r.createCursor(2, "a", model.Limits{})
 	r.forward(stream, model.Stamp{Number: 10, Floor: 5, Drops: model.Drops{Own: 5}})
 	wantGap("after a message that the notice has overtaken", 1, 9, 0)
-	wantGap("for the subscription that this message has waited for", 2, 9, 0)
 	for range 2 {
 		notify("successor", model.Stamp{})
 		wantGap("after the backlog was replaced", 1, 9, 1)
@@ -272,25 +256,28 @@ func TestG06NoticesReportDropsAndReplacedBacklogs(t *testing.T) {
 
 // These messages need little or no room themselves, but begin or keep a whole page.
 func TestG15PageBoundariesDoNotOverfillTheChecksums(t *testing.T) {
-	const maxBytes, far = 64 << 10, 1 << 20
+	const maxBytes, far = 128 << 10, 1 << 20
 	type sender func(sources, each uint64, stamp func(i uint64) model.Stamp)
 	farAhead := func(i uint64) model.Stamp { return model.Stamp{Number: far + i} }
 	for name, attack := range map[string]func(sender){
 		"the oldest message of many sources": func(send sender) {
 			for i := range uint64(checksumsPerPage) {
-				send(90, 1, func(uint64) model.Stamp { return farAhead(i) })
+				send(110, 1, func(uint64) model.Stamp { return farAhead(i) })
 			}
-			send(90, 1, func(uint64) model.Stamp { return model.Stamp{Number: 1} })
+			send(110, 1, func(uint64) model.Stamp { return model.Stamp{Number: 1} })
+		},
+		"attempts of the oldest message": func(send sender) {
+			send(10, spareChecksums, func(i uint64) model.Stamp { return model.Stamp{Number: 1, Checksum: i} })
 		},
 		"one more checksum of many sources": func(send sender) {
-			send(90, 1, func(uint64) model.Stamp { return model.Stamp{Number: 1} })
+			send(110, 1, func(uint64) model.Stamp { return model.Stamp{Number: 1} })
 			for i := range uint64(checksumsPerPage) {
-				send(90, 1, func(uint64) model.Stamp { return farAhead(i) })
+				send(110, 1, func(uint64) model.Stamp { return farAhead(i) })
 			}
 		},
 		"oldest messages that ask for more pages": func(send sender) {
 			send(1, spareChecksums, farAhead)
-			for page := range uint64(60) {
+			for page := range uint64(180) {
 				send(1, checksumsPerPage, func(i uint64) model.Stamp {
 					if i == 0 {
 						return model.Stamp{Number: page + 1, Floor: page, Unsettled: maxChecksums}
@@ -309,14 +296,14 @@ func TestG15PageBoundariesDoNotOverfillTheChecksums(t *testing.T) {
 					return &model.Origin{Stamp: stamp(i % each), Source: digest(strconv.FormatUint(i/each, 10))}
 				})
 			})
-			charged := r.Sources.checksumBytes.Total()
+			charged := r.Sources.bytes.Total()
 			if used := int64(r.records(keyChecksums)) * checksumPageBytes; used > charged || charged > maxBytes {
 				t.Errorf("the pages take %d bytes and are charged %d, with a bound of %d", used, charged, maxBytes)
 			}
 			if err := r.Restore(); err != nil {
 				t.Fatal(err)
 			}
-			if restored := r.Sources.checksumBytes.Total(); restored != charged {
+			if restored := r.Sources.bytes.Total(); restored != charged {
 				t.Errorf("a restart has changed the charge from %d to %d", charged, restored)
 			}
 			if r.offer(stream, "other", maxBytes, 1, func(uint64) *model.Origin { return originOf(model.Stamp{Number: 1}) }) != 1 {

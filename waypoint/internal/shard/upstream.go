@@ -18,16 +18,10 @@ import (
 // The source does not know the addresses of what it has dropped. Every subscription that could have selected one of
 // them gets the whole number, as an upper bound.
 //
-// A subscription can miss such a report, and yet get the messages that follow the dropped ones: its address was held,
-// because the source had no permission there or the subscription did not exist. It catches up with the whole total.
+// A subscription misses such a report while the rule waits for a permission at its address. It catches up with the whole
+// total when the permitted patterns change.
 
-// audience describes the subscriptions that have been notified of a source's drops.
-type audience struct {
-	patterns  []string // they overlap one of these; see rememberedPatterns
-	lastTopic uint64   // the ID of their topic is at most this
-}
-
-// maxPatternBytes is the part of sourceBytes for audience.patterns.
+// maxPatternBytes is the part of sourceBytes for source.told.
 const maxPatternBytes = 256
 
 // rememberedPatterns returns the patterns, or a hash if they are too long. That still shows a change, after which the
@@ -41,27 +35,30 @@ func rememberedPatterns(patterns []string) []string {
 	return []string{strconv.FormatUint(xxhash.Sum64String(joined), 16)}
 }
 
-// catchesUp reports whether o may reach subscriptions that have missed earlier drops. lastTopic is the shard's.
-func (s *source) catchesUp(o *model.Origin, lastTopic uint64) bool {
-	if len(o.Patterns) == 0 {
-		return false
-	}
-	hasNewTopics := lastTopic > s.told.lastTopic && s.holdsBack(o.Floor)
-	return hasNewTopics || !slices.Equal(s.told.patterns, rememberedPatterns(o.Patterns))
-}
-
-// hasMissed reports whether the subscriptions of a topic are owed the source's earlier drops. patterns, as they are
-// remembered, and floor are those of a message that reaches the topic.
-func (s *source) hasMissed(t *topic, patterns []string, floor uint64) bool {
-	if t.id > s.told.lastTopic {
-		// Unless messages have waited for a new subscription, what came before it is not its concern (G2).
-		return s.holdsBack(floor)
-	}
-	return !slices.Equal(patterns, s.told.patterns) && !overlapsAny(s.told.patterns, t.view.Address)
+// catchesUp reports whether o may reach subscriptions that have missed earlier drops.
+func (s *source) catchesUp(o *model.Origin) bool {
+	return o.Drops != (model.Drops{}) && !slices.Equal(s.told, rememberedPatterns(o.Patterns))
 }
 
 func overlapsAny(patterns []string, address string) bool {
 	return slices.ContainsFunc(patterns, func(pattern string) bool { return model.Overlap(pattern, address) })
+}
+
+// forwarder records which installation of a site takes a subscription's messages. The shard cannot tell a site that was
+// installed again from a second one with its name. It admits both, and reports each change.
+type forwarder struct {
+	id       uint64 // Attach.Forwarder; 0 until a rule has attached
+	takeover uint64 // model.Stamp.Takeover
+}
+
+func (f *forwarder) attach(x *Attach) {
+	if x.Forwarder == 0 {
+		return
+	}
+	if f.id != 0 && f.id != x.Forwarder {
+		f.takeover = x.Gen
+	}
+	f.id = x.Forwarder
 }
 
 // Stamp returns the fields of a stamp that are the same for all messages of a subscription.
@@ -89,45 +86,69 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	if existedAtRecovery := c.gap.version >= m.last.recovery; existedAtRecovery {
 		s.Drops.Unknown = m.last.recovery
 	}
+	s.Link = c.gen
+	s.Takeover = c.forwarder.takeover
+	// What another installation has taken is missing at this one.
+	s.Drops.Unknown += s.Takeover
 	return s
 }
 
 // addUpstreamDrops adds the drops that a message is the first to tell of to the gaps. s must not include the
 // message yet.
 func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
+	if len(o.Patterns) == 0 {
+		return // the leader has found no subscription to tell, so the drops are left for the first
+	}
 	known := s.drops
 	if o.Floor > s.floor && o.Drops.Own < known.Own {
 		// A later stamp has a lower total, so the source was rolled back. Any of its drops may be new.
 		known.Own = 0
 	}
 	s.drops = model.Drops{Own: max(known.Own, o.Drops.Own), Upstream: max(known.Upstream, o.Drops.Upstream), Unknown: o.Drops.Unknown}
-	if o.Drops == (model.Drops{}) {
-		return // such a message has no patterns
+	catchesUp := s.catchesUp(&o.Origin)
+	if !o.Drops.Exceeds(known) && !catchesUp {
+		return
 	}
-	patterns := rememberedPatterns(o.Patterns)
-	if o.Drops.Exceeds(known) || s.catchesUp(&o.Origin, ac.m.last.topic) {
-		for _, c := range ac.m.cursorsOn(o.Patterns) {
-			switch {
-			case !o.reportsTo(c):
-			case s.hasMissed(c.topic, patterns, o.Floor):
-				ac.addIncrease(c, model.Drops{}, s.drops)
-			default:
-				ac.addIncrease(c, known, s.drops)
-			}
+	for _, c := range ac.m.cursorsOn(o.Patterns) {
+		switch {
+		case !c.isReachedBy(&o.Origin):
+		case catchesUp && !overlapsAny(s.told, c.topic.view.Address):
+			ac.addIncrease(c, model.Drops{}, s.drops)
+		default:
+			ac.addIncrease(c, known, s.drops)
 		}
 	}
-	s.told = audience{patterns, ac.m.last.topic}
+	s.told = rememberedPatterns(o.Patterns)
 }
 
-// reportsTo reports whether a cursor on the origin's patterns gets its gaps.
-func (o *Origin) reportsTo(c *cursor) bool {
-	isReserved := strings.HasPrefix(c.topic.view.Address, "$") // no rule can forward to such an address
-	return !isReserved && !c.isHistory() && !slices.Contains(o.Returns, c.name)
+// isReachedBy reports whether a cursor on the origin's patterns is a subscriber to its messages and gaps.
+func (c *cursor) isReachedBy(o *model.Origin) bool {
+	return model.IsForwardable(c.topic.view.Address) && !c.isHistory() && !slices.Contains(o.Returns, c.name)
+}
+
+// FindSubscription returns a queue or a lasting subscription that overlaps the patterns of a forwarding rule, or 0. It
+// tries likely first, and also returns how many others it has looked at.
+func (m *Machine) FindSubscription(o *model.Origin, likely uint64) (sub uint64, visited int) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	matches := func(c *cursor) bool {
+		isLasting := !c.status.Removed && !model.IsReaderName(c.name)
+		return isLasting && c.isReachedBy(o) && overlapsAny(o.Patterns, c.topic.view.Address)
+	}
+	if c := m.cursors[likely]; c != nil && matches(c) {
+		return likely, 0
+	}
+	for _, c := range m.cursors {
+		visited++
+		if matches(c) {
+			return c.sub, visited
+		}
+	}
+	return 0, visited
 }
 
 // recordNotice records what only a notice tells.
 func (ac *applyContext) recordNotice(s *source, o *Origin) {
-	s.newest = max(s.newest, o.After)
 	if s.backlog != (model.Digest{}) {
 		return
 	}
@@ -139,7 +160,7 @@ func (ac *applyContext) recordNotice(s *source, o *Origin) {
 	}
 	// No one has counted what the earlier subscription held, or what was published while there was none.
 	for _, c := range ac.m.cursorsOn(o.Patterns) {
-		if o.reportsTo(c) {
+		if c.isReachedBy(&o.Origin) {
 			ac.addIncrease(c, model.Drops{}, model.Drops{Unknown: 1})
 		}
 	}

@@ -66,6 +66,7 @@ type Cursor struct {
 	SeekAdjusted      bool   // Seek.Adjusted of the latest seek
 	ReplayEnd         uint64 // the last seq that was stored before the latest seek
 
+	AckedAt   int64 // time of the last acknowledgement; 0 if none
 	LostSince int64 // time of the first loss to a limit; 0 if none
 	// End is the last position that the cursor has received: the topic's head, or the point of suspension if
 	// SuspendCause is nonzero. Missed counts the messages after End. They are included in Dropped, but not yet in Gap.

@@ -101,12 +101,30 @@ func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 	stamp.Drops.Unknown += s.gaps.loss.Unknown
 }
 
-// RetryHeld implements store.HeldRetrier. A request replaces one that is not sent yet, which bounds their memory.
-func (s *subscription) RetryHeld(addresses []string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.options.forwards && s.phase == attached {
-		s.wanted = addresses
-		s.shard.markDirty(s)
+// WatchPattern implements store.Store.
+func (c *Client) WatchPattern(pattern string) func() bool {
+	var found string    // overlaps the pattern; empty if the last search has failed
+	var searched uint64 // the epoch of that search
+	return func() bool {
+		t := c.lease.table.Load()
+		if !t.interest(found).isStored() && t.epoch != searched {
+			found = t.findOverlap(pattern)
+			searched = t.epoch
+		}
+		return found != ""
 	}
+}
+
+func (in interest) isStored() bool { return in == subscriptionInterest || in == queueInterest }
+
+// findOverlap returns a stored address or pattern that overlaps pattern, or "".
+func (t *addressTable) findOverlap(pattern string) string {
+	for _, addresses := range [...]map[string]interest{t.changes, t.base} {
+		for address := range addresses {
+			if model.IsForwardable(address) && model.Overlap(pattern, address) && t.interest(address).isStored() {
+				return address
+			}
+		}
+	}
+	return ""
 }

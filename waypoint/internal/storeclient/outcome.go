@@ -129,7 +129,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 		return false
 	}
 	o.Flags |= timeoutFlags(d, &o)
-	if s.options.forwards && o.Flags&rpc.FlagFailed != 0 {
+	if s.options.forwarder != 0 && o.Flags&rpc.FlagFailed != 0 {
 		// A bad uplink is no fault of the message, and must not take it to max-deliveries.
 		o.Flags |= rpc.FlagUncounted
 	}

@@ -21,7 +21,7 @@ const (
 	PropertyOverflow     = amqp.Symbol("posthouse:overflow")     // the name of a model.Overflow
 	PropertyOnClose      = amqp.Symbol("posthouse:on-close")     // "keep" or "remove"
 	PropertyStart        = amqp.Symbol("posthouse:start")        // where a new subscription starts; see startOf
-	PropertyForward      = amqp.Symbol("posthouse:forward")      // true for the link of a forwarding rule
+	PropertyForward      = amqp.Symbol("posthouse:forward")      // marks the link of a forwarding rule
 	PropertyLowerLimits  = amqp.Symbol("posthouse:lower-limits") // "allow" or "refuse"
 	// PropertyStartIgnored replaces PropertyStart in the attach response, with the reason.
 	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
@@ -63,8 +63,8 @@ type linkOptions struct {
 	start  string // a model.Start, or empty
 	limits model.Limits
 
-	forwards          bool // see PropertyForward
-	refuseLowerLimits bool // see PropertyLowerLimits
+	forwarder         uint64 // see PropertyForward
+	refuseLowerLimits bool   // see PropertyLowerLimits
 }
 
 // parseProperties parses the link properties with the prefix "posthouse:". An error is an *amqp.Error that names the
@@ -90,9 +90,9 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 				err = fmt.Errorf("requires %s, which names the subscription to share", PropertySubscription)
 			}
 		case PropertyForward:
-			a.forwards = true
-			if value != true || props[PropertySubscription] == nil || props[PropertyShared] != nil {
-				err = fmt.Errorf("must be true, and requires %s without %s", PropertySubscription, PropertyShared)
+			a.forwarder, _ = value.(uint64)
+			if a.forwarder == 0 || props[PropertySubscription] == nil || props[PropertyShared] != nil {
+				err = fmt.Errorf("must be a ulong other than 0, and requires %s without %s", PropertySubscription, PropertyShared)
 			}
 		case PropertyOverflow:
 			var s string
@@ -184,7 +184,7 @@ func startOf(v any) (string, error) {
 // openProperties returns the properties of the attach response that come from meta. The result may be nil.
 func openProperties(options *linkOptions, r *pb.OpenResponse) map[amqp.Symbol]any {
 	start := startProperties(options.start, r)
-	if !options.forwards {
+	if options.forwarder == 0 {
 		return start
 	}
 	p := map[amqp.Symbol]any{propertyForwardBacklog: r.Sub, propertyForwardCreated: r.Created}

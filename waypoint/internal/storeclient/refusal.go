@@ -81,8 +81,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonStale:
 		e.Description = "not stored: its subscription has used this number before; forward it under a new source name"
 	case reason == model.ReasonOriginsFull:
-		e.Description = "not stored: the memory for recognizing forwarded messages is full; " +
-			"let the addresses pass that forwarding rules hold back, purge them, or raise `memory`"
+		e.Description = "not stored: the memory for recognizing forwarded messages is full; raise `memory`"
 	case reason == model.ReasonUnauthorized:
 		e.Description = "not stored: the address or the message's user-id is not granted to this router; see `posthouse router ls`"
 	case reason == model.ReasonDeliveryLost:

@@ -65,12 +65,11 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	limit := s.used + credit // the leader counts deliveries since the attach in this session
 	drain := s.drain && credit > 0
 	hasChanged := limit != s.allowed || s.deferred != s.announced || drain != s.draining
-	if hasChanged || len(s.wanted) > 0 {
+	if hasChanged {
 		s.allowed = limit
 		s.announced = s.deferred
 		s.draining = drain
-		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Deferred: s.deferred, Drain: drain, RetryHeld: s.wanted})
-		s.wanted = nil
+		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Deferred: s.deferred, Drain: drain})
 	}
 }
 
@@ -130,7 +129,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated it
 	}
 	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Selector: expression, Credit: credit, Drain: s.draining,
-		Unacked: unacked, Parked: parked, Active: s.phase != joining && !s.state.Standby, Buckets: buckets, Forwards: s.options.forwards})
+		Unacked: unacked, Parked: parked, Active: s.phase != joining && !s.state.Standby, Buckets: buckets, Forwarder: s.options.forwarder})
 }
 
 func (s *subscription) sendOutcomes(session *rpc.Session) {

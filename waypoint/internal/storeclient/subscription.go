@@ -72,7 +72,6 @@ type subscription struct {
 	unsentLate []rpc.OutcomeItem // see rpc.FlagLate
 
 	parked parkedSet
-	wanted []string // for the next pb.Credit; see RetryHeld
 
 	// buckets holds, by rpc.Deliver.Bucket, the position of the latest delivery, so that a new leader keeps the link's groups.
 	buckets map[uint16]uint64

@@ -46,8 +46,8 @@ func (s *Service) localBridges(context.Context, none) (bridgesByRule, error) {
 			Direction: b.Direction, State: string(b.State), Since: b.Since.UTC(), Node: s.name, URL: b.URL,
 			LastError: b.LastError, LastErrorTime: b.LastErrorTime.UTC(),
 			Unsettled: b.Unsettled, Accepted: b.Accepted, Refused: b.Refused, Looped: b.Looped,
-			HeldAddresses: b.HeldAddresses, Held: b.Held, Notes: b.Notes,
-			Rate: admin.Rate{Messages: math.Round(b.MessageRate*10) / 10, Bytes: math.Round(b.ByteRate)},
+			Notes: b.Notes,
+			Rate:  admin.Rate{Messages: math.Round(b.MessageRate*10) / 10, Bytes: math.Round(b.ByteRate)},
 		})
 	}
 	return all, nil

@@ -34,7 +34,7 @@ func TestTightBudgetShedsToSevenEighthsOfAShare(t *testing.T) {
 	}
 }
 
-// The held backlog of a forwarding rule sheds nothing.
+// A cursor sheds no message that has been with a consumer.
 func TestG15CursorThatNeverShedsLeavesRoomForOthers(t *testing.T) {
 	const limit = 1 << 20
 	for _, user := range []string{"site", "other"} {

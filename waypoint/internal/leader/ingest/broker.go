@@ -28,9 +28,6 @@ import (
 // refusal the rule's later messages could pass it, and non-durable receivers would get a copy of every attempt. A
 // message that no one wants is refused, because only another attempt through the router can reach a receiver that
 // attaches later.
-//
-// A forwarded message (origin.go) is safe at its cluster too, and is taken by the same rules. But it is refused instead
-// of deferred, which would hold up the rule's other addresses.
 
 // roomRetryDelay is how long a message from a broker waits before the leader looks for room again.
 const roomRetryDelay = 200 * time.Millisecond
@@ -53,15 +50,13 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 	for _, t := range p.into {
 		size := p.sizeIn(t)
 		// The subscription that took the previous message probably takes this one too, which saves the search.
-		if t.withRoom != nil && !p.returnsThrough(t.withRoom) && in.hasRoom(b, t, t.withRoom, size) {
+		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, size) {
 			return nil
 		}
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
 			switch cur, ok := in.cfg.Machine.Cursor(sub); {
 			case !ok || cur.IsHistory() || model.IsReaderName(cur.Name):
 				// Neither a history nor its reader is a reason to take the message.
-			case p.returnsThrough(&cur):
-				// Its rule will skip the message.
 			case cur.Status.Removed:
 				removed = cur.Name
 			case in.hasRoom(b, t, &cur, size):
@@ -77,8 +72,6 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 	}
 	// No lasting subscription can take the message now.
 	switch {
-	case full != nil && p.isForwarded():
-		return &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonLimit), Subscription: full.Name}
 	case full != nil:
 		p.stream.turns.StartDeferring(p.item.Publisher())
 		return work.DeferredRefusal(roomRetryDelay)

@@ -34,7 +34,8 @@ type Config struct {
 	UploadSpace func() *disk.UploadSpace
 	ShortOfLog  func() bool
 	Volume      func() uint64
-	IsStuck     func(sub uint64) bool // the subscription has dead letters that it has failed to move
+	IsStuck     func(sub uint64) bool        // the subscription has dead letters that it has failed to move
+	SpansShards func(patterns []string) bool // their addresses may belong to several shards
 
 	CommandBytes      int
 	DedupBytes        int64

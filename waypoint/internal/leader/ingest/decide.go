@@ -96,12 +96,17 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		refusal = in.setHeadFields(&op, p)
 	}
 	// This also applies to a message without subscribers, which may have to stay at its broker.
-	if refusal == nil && (p.isFromBroker() || p.isForwarded()) && op.Decision != shard.DecisionDuplicate {
+	switch {
+	case refusal != nil || op.Decision == shard.DecisionDuplicate:
+	case p.isFromBroker():
 		refusal = in.admitFromBroker(b, p, &op)
+	case p.isForwarded():
+		refusal = in.admitForwarded(b, p)
 	}
 	if refusal != nil {
 		p.refuse(&op, refusal)
 	}
+	in.noteOrigin(&op, lastSeq)
 	if op.Decision != shard.DecisionStore {
 		op.Payload = nil
 		op.FilteredTopics = nil
@@ -110,12 +115,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 			// A refused or unmatched message is not remembered, so its producer can send it again. A duplicate keeps
 			// its key, with which Apply verifies that the original was stored.
 			op.Key = nil
-			op.Origin = nil
 		}
 		return op
-	}
-	if op.Origin != nil {
-		in.sources.add(op.Origin)
 	}
 	in.project(p, &op, targetSub, lastSeq)
 	return op

@@ -64,7 +64,8 @@ type Ingest struct {
 
 	nextStreamScan, nextPageScan time.Time
 	nextSourceScan               time.Time
-	lastStored                   time.Time // when a batch with publishes or parts was last applied
+	lastSubscribed               [256]uint64 // a cache for offerSubscribed, by the first byte of the source
+	lastStored                   time.Time   // when a batch with publishes or parts was last applied
 
 	proposedOpens     []*Stream // parallel to the command's OpenStream
 	proposedPublishes []publish // in the order of the command's Publish, where a part is followed by its own publishes

@@ -14,7 +14,8 @@ import (
 )
 
 // A message that another cluster forwards has a model.Origin. The leader compares it with what the shard has stored
-// from the same source (shard.SourceTable), and with the earlier messages of the batch.
+// from the same source (shard.SourceTable), and with the earlier messages of the batch. Otherwise it is a publish like any
+// other, except that admitForwarded can make its rule wait.
 
 const (
 	// A source is forgotten only if the table is more than half full, and nothing has come from it for sourceIdleTime.
@@ -22,30 +23,22 @@ const (
 	sourceScanInterval = time.Hour
 	// checksumWork is the work of comparing a checksum, in offerOrigin, checkOrigin and Apply together.
 	checksumWork = 2 * time.Nanosecond
+	// workingTime is for how long after an acknowledgement a full subscription makes a rule wait.
+	workingTime = 30 * time.Second
 )
 
 // batchSources holds what a batch adds to the SourceTable.
 type batchSources struct {
-	stored map[forwardedID]uint64 // the checksums
-	growth shard.SourceGrowth
-	drops  map[model.Digest]*model.Origin // the last that offerOrigin has counted
+	isStored map[forwardedID]bool // of each message that is published
+	growth   shard.SourceGrowth
+	drops    map[model.Digest]*model.Origin // the last that offerOrigin has counted
+
+	isSubscribed map[model.Digest]bool // the shard has a queue or a lasting subscription on the source's patterns
 }
 
 type forwardedID struct {
-	source             model.Digest
-	generation, number uint64
-}
-
-func (s *batchSources) has(o *model.Origin, number uint64) bool {
-	_, ok := s.stored[forwardedID{o.Source, o.Generation, number}]
-	return ok
-}
-
-func (s *batchSources) add(o *shard.Origin) {
-	if s.stored == nil {
-		s.stored = map[forwardedID]uint64{}
-	}
-	s.stored[forwardedID{o.Source, o.Generation, o.Number}] = o.Checksum
+	source               model.Digest
+	generation, checksum uint64
 }
 
 func (p *publish) isForwarded() bool { return p.stream != nil && p.item.Origin != nil }
@@ -70,6 +63,7 @@ func (in *Ingest) offerOrigin(p *publish) {
 		p.item.Origin = o
 		o.Patterns = slices.DeleteFunc(slices.Clone(o.Patterns), func(pattern string) bool { return !p.stream.MayPublish(pattern, nil) })
 	}
+	in.offerSubscribed(o)
 	hasNews := known.CatchesUp || o.Drops != known.Drops
 	if previous := in.sources.drops[o.Source]; previous != nil {
 		hasNews = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
@@ -85,28 +79,105 @@ func (in *Ingest) offerOrigin(p *publish) {
 	in.work += work.Times(known.Cursors*len(o.Patterns), work.Record)
 }
 
+// offerSubscribed fills in batchSources.isSubscribed, once for each source of the batch.
+func (in *Ingest) offerSubscribed(o *model.Origin) {
+	if _, ok := in.sources.isSubscribed[o.Source]; ok {
+		return
+	}
+	if in.sources.isSubscribed == nil {
+		in.sources.isSubscribed = map[model.Digest]bool{}
+	}
+	likely := &in.lastSubscribed[o.Source[0]]
+	sub, visited := in.cfg.Machine.FindSubscription(o, *likely)
+	*likely = sub
+	in.sources.isSubscribed[o.Source] = sub != 0
+	in.work += work.Times(visited*len(o.Patterns), work.Record)
+}
+
 // checkOrigin sets the operation's origin, and reports whether a forwarded message is stored already or must be
 // refused.
 func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bool, _ *pb.Refusal) {
-	op.Origin = &shard.Origin{Origin: *p.item.Origin, User: p.payer}
+	op.Origin = in.originOf(p)
 	o := &op.Origin.Origin
 	table := &in.cfg.Machine.Sources
 	known := table.Find(o)
-	checksum, inBatch := in.sources.stored[forwardedID{o.Source, o.Generation, o.Number}]
+	_, followsInBatch := in.sources.isStored[forwardedID{o.Source, o.Generation, o.After}]
 	var reason model.Reason
 	switch {
-	case known.IsStale, inBatch && checksum != o.Checksum:
+	case known.IsStale:
 		reason = model.ReasonStale
-	case known.HasMessage, inBatch:
+	case known.HasMessage, in.sources.isStored[forwardedID{o.Source, o.Generation, o.Checksum}]:
 		return true, nil
-	case !known.HasPredecessor && !in.sources.has(o, o.After):
+	case !known.HasPredecessor && !followsInBatch:
 		reason = model.ReasonOutOfOrder
-	case !table.Reserve(p.payer, &in.sources.growth, &known, in.sources.has(o, o.Number-1), in.cfg.SourceBytes):
+	case !table.Reserve(p.payer, &in.sources.growth, &known, in.cfg.SourceBytes):
 		reason = model.ReasonOriginsFull
 	default:
 		return false, nil
 	}
 	return false, &pb.Refusal{Condition: cond.Limit, Reason: uint32(reason)}
+}
+
+// originOf returns the origin for the operation of a message or a notice.
+func (in *Ingest) originOf(p *publish) *shard.Origin {
+	o := &shard.Origin{Origin: *p.item.Origin, User: p.payer}
+	if !in.sources.isSubscribed[o.Source] {
+		o.Patterns = nil // its drops are left for the first subscription
+	}
+	return o
+}
+
+// admitForwarded returns a refusal if the rule of a message has to wait. Deferring the message instead would let the
+// waiting rules of many sites fill their router's stream.
+func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
+	// A router checks the other shards, but cannot tell a lasting subscription from a history or a removed one.
+	if o := p.item.Origin; !in.sources.isSubscribed[o.Source] && !in.cfg.SpansShards(o.Patterns) {
+		return &pb.Refusal{Condition: cond.NotFound, Reason: uint32(model.ReasonUnwanted)}
+	}
+	var flooded *pb.Refusal
+	for _, t := range p.into {
+		size := p.sizeIn(t)
+		// The subscription that took the previous message probably takes this one too, which saves the search.
+		if t.withRoom != nil && !p.returnsThrough(t.withRoom) && in.hasRoom(b, t, t.withRoom, size) {
+			return nil
+		}
+		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
+			switch cur, ok := in.cfg.Machine.Cursor(sub); {
+			case !ok || !isLasting(&cur) || p.returnsThrough(&cur):
+			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
+				// The message would not fit into an empty backlog, so waiting for this subscription cannot help.
+			case in.hasRoom(b, t, &cur, size):
+				// A full backlog must cost other subscribers nothing (G6).
+				t.withRoom = &cur
+				return nil
+			case cur.AckedAt != 0 && in.cfg.Raft.Now()-cur.AckedAt < workingTime.Milliseconds():
+				flooded = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonLimit), Subscription: cur.Name}
+			}
+		}
+	}
+	return flooded
+}
+
+func isLasting(cur *shard.Cursor) bool {
+	return !cur.IsHistory() && !model.IsReaderName(cur.Name) && !cur.Status.Removed
+}
+
+// noteOrigin records the decision on a forwarded message for the later messages of the batch.
+func (in *Ingest) noteOrigin(op *shard.StreamPublish, lastSeq *uint64) {
+	o := op.Origin
+	switch {
+	case o == nil, op.Decision == shard.DecisionDuplicate:
+		return
+	case op.Decision == shard.DecisionRefuse:
+		op.Origin = nil
+		return
+	case op.Decision == shard.DecisionNoSubscribers:
+		*lastSeq++ // as in Apply
+	}
+	if in.sources.isStored == nil {
+		in.sources.isStored = map[forwardedID]bool{}
+	}
+	in.sources.isStored[forwardedID{o.Source, o.Generation, o.Checksum}] = op.Decision == shard.DecisionStore
 }
 
 func isNotice(item *rpc.PublishItem) bool { return item.Origin != nil && item.Origin.IsNotice() }
@@ -127,11 +198,11 @@ func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refu
 	switch {
 	case nodeRefusal != nil:
 		p.refuse(&op, nodeRefusal)
-	case !table.Reserve(p.payer, &in.sources.growth, &known, false, in.cfg.SourceBytes):
+	case !table.Reserve(p.payer, &in.sources.growth, &known, in.cfg.SourceBytes):
 		p.refuse(&op, &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonOriginsFull)})
 	default:
 		op.Decision = shard.DecisionNotice
-		op.Origin = &shard.Origin{Origin: *p.item.Origin, User: p.payer}
+		op.Origin = in.originOf(p)
 		*lastSeq++
 	}
 	return op

@@ -48,15 +48,6 @@ func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Posit
 		e.finder.Applied = appended[0].Seq - 1
 	}
 	e.free.taken = slices.AppendSeq(slices.Clone(e.change.Dropped), maps.Values(e.locked))
-	if e.core != nil && e.core.HasPacked() {
-		// The core cannot list the free messages, so they are found between the others.
-		e.free.core = nil
-		for entry := range e.core.Out {
-			if e.mayDrop(entry.Seq) {
-				e.free.taken = append(e.free.taken, entry.Range())
-			}
-		}
-	}
 	batch.SortRanges(e.free.taken)
 	return e
 }

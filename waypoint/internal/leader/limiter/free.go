@@ -14,7 +14,7 @@ type freeRanges struct {
 	machine *shard.Machine
 	sub     uint64
 	core    *dispatch.Cursor // may be nil
-	taken   []shard.Range    // locked or dropped, and without a core also out; sorted
+	taken   []shard.Range    // locked or dropped; sorted
 
 	list    []shard.Range  // worked out and not yet consumed; none is empty
 	at, end shard.Position // what is left to work out

@@ -50,14 +50,15 @@ One member runs each rule, and another takes over if that member fails.`,
 
 // brokerFlags holds the flags of "broker add" and "broker set". Their names differ from those of the admin API's login.
 type brokerFlags struct {
-	urls                          []string
-	hostname, user, ca, cert, key string
-	passwordStdin                 bool
+	urls                                []string
+	site, hostname, user, ca, cert, key string
+	passwordStdin                       bool
 }
 
 func (f *brokerFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	flags.StringSliceVar(&f.urls, "url", nil, "amqp:// or amqps:// `URL` of one of the broker's nodes (repeatable)")
+	flags.StringVar(&f.site, "site", "", "this cluster's `NAME` at a Posthouse hub, unique there (default: the name of its first member)")
 	flags.StringVar(&f.hostname, "hostname", "", "`NAME` for the open frame; RabbitMQ selects a virtual host with vhost:NAME")
 	flags.StringVar(&f.user, "broker-user", "", "log in at the broker as `USER`; asks for the password")
 	flags.BoolVar(&f.passwordStdin, "password-stdin", false, "read that user's password from standard input")
@@ -70,6 +71,9 @@ func (f *brokerFlags) add(cmd *cobra.Command) {
 func (f *brokerFlags) settings(cmd *cobra.Command) (s admin.BrokerSettings, err error) {
 	given := cmd.Flags().Changed
 	s.URLs = command.Replacement(cmd, "url", f.urls)
+	if f.site != "" {
+		s.Site = &f.site
+	}
 	if given("hostname") {
 		s.Hostname = &f.hostname
 	}
@@ -205,9 +209,9 @@ func printBrokerList(w io.Writer, list admin.BrokerList) {
 		fmt.Fprintln(w, "no brokers; add one with `posthouse broker add`")
 		return
 	}
-	t := output.NewTable(w, "BROKER", "URLS", "HOSTNAME", "LOGIN")
+	t := output.NewTable(w, "BROKER", "URLS", "HOSTNAME", "LOGIN", "SITE")
 	for _, b := range list.Brokers {
-		t.Row(b.Name, strings.Join(b.URLs, ","), b.Hostname, brokerLogin(b))
+		t.Row(b.Name, strings.Join(b.URLs, ","), b.Hostname, brokerLogin(b), b.Site)
 	}
 	t.Flush()
 	if fmt.Fprintln(w); len(list.Rules) == 0 {
@@ -239,7 +243,6 @@ func printBridges(w io.Writer, rules []admin.BrokerRuleStatus) {
 		}
 	}
 	t.Flush()
-	printHeld(w, rules)
 	if len(notes) > 0 {
 		fmt.Fprint(w, "\nNotes:\n", strings.Join(notes, ""))
 	}

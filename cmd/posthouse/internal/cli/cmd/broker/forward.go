@@ -2,18 +2,13 @@ package broker
 
 import (
 	"cmp"
-	"fmt"
-	"io"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newBrokerForward(env *command.Env) *cobra.Command {
@@ -27,8 +22,9 @@ While the hub cannot be reached, they wait in a durable subscription with the gi
 it here. With --from, the rule creates it at the hub when it first connects. What it drops is reported to the
 subscribers at the other side as a gap.
 
-An address that the other side has no queue, durable subscription, room or permission for waits there too, and holds up no
-other. "posthouse broker ls" names it. "posthouse broker rule" disables and removes the rule.`,
+At the other side, each message is published like a local one. The whole rule waits while that side has no queue or durable
+subscription on the pattern, or refuses a message for lack of room or permission. "posthouse broker ls" says why.
+"posthouse broker rule" disables and removes the rule.`,
 		Example: `  posthouse broker forward up 'tele.#' --to hub --max-messages 10000000 --max-bytes 4GiB
   posthouse broker forward down 'cmd.#' --from hub --prefix plant7.`,
 		Args: cobra.ExactArgs(2),
@@ -67,21 +63,4 @@ other. "posthouse broker ls" names it. "posthouse broker rule" disables and remo
 		return addRule(cmd, env, confirm, rule)
 	}
 	return cmd
-}
-
-// printHeld lists the addresses that forwarding rules hold back.
-func printHeld(w io.Writer, rules []admin.BrokerRuleStatus) {
-	for _, r := range rules {
-		for _, b := range r.Bridges {
-			if b.HeldAddresses > 0 {
-				fmt.Fprintf(w, "\nHeld in the backlog of %s:\n", r.Name)
-			}
-			for _, held := range b.Held {
-				fmt.Fprintf(w, "  %s, for %s: %s\n", human.Escape(held.Address), human.Age(time.Since(held.Since)), human.Escape(held.Reason))
-			}
-			if more := b.HeldAddresses - len(b.Held); more > 0 {
-				fmt.Fprintf(w, "  and at least %d more\n", more)
-			}
-		}
-	}
 }
