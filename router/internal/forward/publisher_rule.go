@@ -20,6 +20,7 @@ import (
 // ../bridge/DESIGN.md describes the protocol. It is owned by the connection's reader goroutine.
 type RuleLink struct {
 	cluster   [16]byte // scoped to the link's user, so that no other user can make its messages look like duplicates
+	user      [16]byte // likewise for the name of its backlog, which outlasts the cluster
 	pattern   string
 	permitted []string // model.Origin.Patterns
 	returns   []string
@@ -27,6 +28,8 @@ type RuleLink struct {
 	// The subscription of the last message, and its model.Origin.Source.
 	subscription uint64
 	source       model.Digest
+
+	isSubscribed func() bool // see store.Store.WatchPattern; guarded by Publisher.mu instead
 }
 
 // These bound wire.PropForwardReturns, which goes to the store with every message.
@@ -36,7 +39,7 @@ const (
 )
 
 var errNotStored = &amqp.Error{
-	Condition: amqp.ErrCondNotFound, Description: "the address has no queue and no durable subscription",
+	Condition: amqp.ErrCondNotFound, Description: "no queue or durable subscription overlaps the rule's pattern",
 	Info: map[amqp.Symbol]any{"reason": model.ReasonUnwanted.String()},
 }
 
@@ -65,7 +68,8 @@ func (f *Forwarder) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*Rule
 			"forward the pattern back with fewer rules", wire.PropForwardReturns, len(returns), maxReturnsBytes)
 	}
 	return &RuleLink{
-		cluster: *f.producerDigest(l.Conn(), "cluster", cluster), pattern: pattern,
+		cluster: *f.producerDigest(l.Conn(), "cluster", cluster), user: *f.producerDigest(l.Conn(), "backlog", ""),
+		pattern: pattern, isSubscribed: f.store.WatchPattern(pattern),
 		returns: strings.FieldsFunc(returns, func(c rune) bool { return c == '\n' }),
 	}, nil
 }
@@ -92,6 +96,24 @@ func narrow(patterns []string, permissions *auth.Permissions, action auth.Action
 	return slices.Compact(narrowed)
 }
 
+// refusal returns an error if a message with this admission must stay at the cluster that forwards it. Otherwise the
+// message is a publish like any other. l may be nil.
+func (l *RuleLink) refusal(a *store.Admission) *amqp.Error {
+	if l == nil {
+		return nil
+	}
+	isDirect := a.Kind == store.Direct
+	isRemovedQueue := a.Kind == store.Reject && a.Err.Condition == amqp.ErrCondResourceDeleted
+	switch {
+	case isDirect && a.Partitioned:
+		// The address may have a subscription that this router does not know of.
+		return a.Err
+	case (isDirect || isRemovedQueue) && !l.isSubscribed():
+		return errNotStored
+	}
+	return nil
+}
+
 // read scans a message into s, sets its origin, and returns its address.
 func (l *RuleLink) read(d *Delivery, s *amqp.Sections) (address string, _ error) {
 	if d.source.posting != nil {
@@ -109,10 +131,7 @@ func (l *RuleLink) read(d *Delivery, s *amqp.Sections) (address string, _ error)
 		l.subscription = stamp.Subscription
 		l.source = model.Digest(wire.DigestOf(string(l.cluster[:]), strconv.FormatUint(stamp.Subscription, 10)))
 	}
-	d.envelope.origin = &model.Origin{Stamp: stamp, Source: l.source, Returns: l.returns}
-	if stamp.Drops != (model.Drops{}) {
-		d.envelope.origin.Patterns = l.permitted
-	}
+	d.envelope.origin = &model.Origin{Stamp: stamp, Source: l.source, Patterns: l.permitted, Returns: l.returns}
 	value, err := s.DeliveryAnnotation(wire.AnnotationAddress)
 	text, _ := value.Text()
 	return string(text), err
@@ -132,7 +151,7 @@ func (p *Publisher) relayForwarded(d *Delivery, b *endpoint.Batch) {
 		return
 	}
 	if invalid := cmp.Or(naming.CheckPublishable(address), naming.CheckAddress(address)); invalid != nil {
-		// The rule's prefix may be at fault, so the condition must not be that of a malformed message.
+		// This condition tells the rule that waiting would not help.
 		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotAllowed, "%s", invalid.Description), b)
 		return
 	}
@@ -158,7 +177,7 @@ func (p *Publisher) relayNotice(d *Delivery, s *amqp.Sections, b *endpoint.Batch
 	default:
 		origin := d.envelope.origin
 		origin.Patterns = l.permitted
-		origin.Backlog = model.Digest(wire.DigestOf(string(l.cluster[:]), l.pattern, string(name)))
+		origin.Backlog = model.Digest(wire.DigestOf(string(l.user[:]), l.pattern, string(name)))
 		p.fwd.store.Publish(store.Publish{Origin: origin, Client: d.envelope.client, User: d.envelope.user, Receipt: noticeReceipt{d}})
 	}
 }

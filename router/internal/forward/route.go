@@ -176,10 +176,10 @@ func (r *route) admit(d *Delivery) store.Admission {
 	}
 	// Partitioned means that the store cannot reach the leader that it needs. Err is also set for a timed wait.
 	r.keepsReading = a.Err != nil || a.Partitioned
+	if err := r.p.rule.refusal(&a); err != nil {
+		return store.Admission{Kind: store.Reject, Err: err}
+	}
 	switch {
-	case r.p.rule != nil && a.Kind == store.Direct:
-		// Nothing would store the message, so it must stay at the cluster that forwards it.
-		return store.Admission{Kind: store.Reject, Err: cmp.Or(a.Err, errNotStored)}
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(d, a)
 	case a.Partitioned && r.address.hasSubscriber(d):
