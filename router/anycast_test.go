@@ -5,9 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
-	"runtime"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -409,7 +407,7 @@ func TestPublisherGetsCreditAfterItsTopicBecomesBalanced(t *testing.T) {
 		st.distribution = map[string]store.Distribution{"jobs": store.Balanced}
 		st.mu.Unlock()
 		st.policyChanged()
-		r.fwd.PressureChanged() // withholds the credit, because there is no consumer
+		r.fwd.Publishers.PressureChanged() // withholds the credit, because there is no consumer
 		synctest.Wait()
 
 		worker := startWorker(t, receiver(t, r, "jobs", 10), 0)
@@ -442,28 +440,17 @@ func TestChangeFromMulticastToAnycastDuplicatesNoJob(t *testing.T) {
 		}
 		return n
 	}
-	s, a := sender(t, routers[0], "jobs", nil), routers[0].fwd.Testing().PathLock()
+	s := sender(t, routers[0], "jobs", nil)
 	changes(1)
 	changes(2)
 
-	// The publisher's node has selected the destinations and blocks on the lock that guards their paths.
-	a.Lock()
-	receipts := publishJobs(t, s, 0, 1)
-	eventually(t, "the multicast blocks", func() bool {
-		stacks := make([]byte, 1<<20)
-		for _, g := range strings.Split(string(stacks[:runtime.Stack(stacks, true)]), "\n\n") {
-			if strings.Contains(g, "RLock") && strings.Contains(g, "(*Delivery).multicast") {
-				return true
-			}
-		}
-		return false
-	})
+	// The publisher's node decides, whatever the others believe.
+	wantAllAccepted(t, publishJobs(t, s, 0, 1))
+	eventually(t, "all consumers have the first job", func() bool { return count() == len(workers) })
 	changes(0)
-	a.Unlock()
-	wantAllAccepted(t, receipts)
 	wantAllAccepted(t, publishJobs(t, s, 1, 11))
-	if n := count(); n != 11 {
-		t.Errorf("consumers received %d jobs, want 11", n)
+	if n := count() - len(workers); n != 10 {
+		t.Errorf("consumers received %d further jobs, want 10", n)
 	}
 }
 

@@ -12,7 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -71,7 +72,7 @@ func (r *Router) authChanged() {
 		x.client.reauthorizeSoon(x.conn)
 	}
 	r.forgetRemovedUsers()
-	r.fwd.UsersChanged()
+	r.fwd.Publishers.UsersChanged()
 }
 
 // reauthorizeSoon calls reauthorize, which needs the connection's locks. If they are busy, the call finishes in the
@@ -100,7 +101,7 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	} else if h.bridge != nil {
 		h.permissions = guard.Router(h.router.cfg.Node) // an administrator has added its rule
 	} else {
-		h.permissions, revoked = guard.User(forward.Owner(c)), h.login.Revoked()
+		h.permissions, revoked = guard.User(access.Owner(c)), h.login.Revoked()
 	}
 	var links []endpoint.Link
 	if !reflect.DeepEqual(before, h.permissions) {
@@ -123,7 +124,7 @@ func (h *clientConn) reauthorizeLink(l endpoint.Link) {
 			l.ForceDetach(h.deny(l, err))
 		}
 	}
-	if p, ok := l.Data().(*forward.Publisher); ok {
+	if p, ok := l.Data().(*publisher.Publisher); ok {
 		p.SetPermissions(h.permissionsOf(l))
 	}
 }
@@ -157,7 +158,7 @@ func (h *clientConn) authorize(l endpoint.Link, req attachRequest) error {
 		}
 		return nil
 	case !receives:
-		return forward.CheckSend(p, req.address)
+		return access.CheckSend(p, req.address)
 	case p.UsesMessaging() && h.router.fwd.Temporaries.CreatedBy(req.address, p.User):
 		return nil
 	}
@@ -175,5 +176,5 @@ func (h *clientConn) actor(c *endpoint.Conn) auth.Actor {
 	if h.edge != nil {
 		return auth.Actor{Via: auth.ViaRouter, Router: h.edge.Name(), Remote: remote}
 	}
-	return auth.Actor{Via: auth.ViaAMQP, User: forward.Owner(c), Remote: remote}
+	return auth.Actor{Via: auth.ViaAMQP, User: access.Owner(c), Remote: remote}
 }

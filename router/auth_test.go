@@ -6,13 +6,13 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
 )
 
 func TestG13OnlyANodeWithoutLoginsAcceptsAnyPassword(t *testing.T) {
 	open := start(t, plain)[0]
 	loggedInSession(t, open, "guest")
-	if user := forward.Owner(open.connections.from(0)[0].conn); user != auth.Anonymous {
+	if user := access.Owner(open.connections.from(0)[0].conn); user != auth.Anonymous {
 		t.Errorf("the client is %q, want anonymous", user)
 	}
 

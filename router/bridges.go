@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/bridge"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -41,7 +41,9 @@ type bridgeHost struct{ *Router }
 
 func (r bridgeHost) Formation() string { return r.cfg.Guard.Formation() }
 
-func (r bridgeHost) HasReceiver(b *model.Bridge) bool { return r.fwd.HasReceiver(bridgeTarget(b)) }
+func (r bridgeHost) HasReceiver(b *model.Bridge) bool {
+	return r.fwd.Publishers.HasReceiver(bridgeTarget(b))
+}
 
 func (r bridgeHost) Waiting(b *model.Bridge) (n int) {
 	if x := anycast.At(r.fwd.Table.Find(bridgeTarget(b))); x != nil {
@@ -90,17 +92,14 @@ func (r *Router) isWaypoint(address string) bool {
 }
 
 // detachIfWaypointChanged detaches the receivers of an address that has become a waypoint, or has stopped being one.
-func (r *Router) detachIfWaypointChanged(a *forward.Address) {
+func (r *Router) detachIfWaypointChanged(a *table.Address) {
 	address, isOutput := model.CutWaypointOutput(a.Name)
 	if isOutput == r.isWaypoint(address) {
 		return
 	}
-	for _, q := range a.Targets().Queues {
-		if q.Remote() {
-			continue
-		}
-		if _, isBridge := q.Link.Conn().NetConn().(bridgeConn); !isBridge {
-			q.Link.ForceDetach(errWaypointChanged(address))
+	for _, s := range a.Targets().Subscribers {
+		if _, isBridge := s.Link.Conn().NetConn().(bridgeConn); !isBridge {
+			s.Link.ForceDetach(errWaypointChanged(address))
 		}
 	}
 }

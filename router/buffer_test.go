@@ -59,7 +59,7 @@ func TestG07StalledSubscribersStayWithinTheMemoryBound(t *testing.T) {
 			if growth := liveHeap() - before; growth > memory {
 				t.Errorf("the heap grew by %d bytes, with a bound of %d", growth, memory)
 			}
-			r.fwd.Testing().ExpireCopies(time.Now())
+			r.fwd.Tick(time.Now())
 			if used := r.fwd.Budget.Used(); used > memory/2 {
 				t.Errorf("stalled subscribers use %d of %d bytes", used, memory)
 			}
@@ -91,7 +91,7 @@ func TestG09IdleSubscribersLeaveMemoryForActiveOnes(t *testing.T) {
 	consume(t, fast, 0, 1)
 	flood(t, s, 1, total)()
 	consume(t, fast, 1, total)
-	r.fwd.Testing().ExpireCopies(time.Now())
+	r.fwd.Tick(time.Now())
 	if metric(t, r, "dropped_total", "memory") == 0 {
 		t.Error("the idle subscribers have not used up their share")
 	}
@@ -156,7 +156,7 @@ func TestG09SelectiveSubscriberCostsOthersNothing(t *testing.T) {
 		return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Unsettled > 0 })
 	})
 	publish(smallBuffer/2, true)
-	r.fwd.Testing().ExpireCopies(time.Now())
+	r.fwd.Tick(time.Now())
 	if got := metric(t, r, "dropped_total", "window"); got != 0 {
 		t.Fatalf("%v copies were dropped", got)
 	}

@@ -11,7 +11,11 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/forward/temporary"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -20,7 +24,7 @@ import (
 )
 
 // clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
-// The data of each link is a *forward.Publisher, a *consumer, a *durableLink, a *txn.Coordinator or a *quorumLink.
+// The data of each link is a *publisher.Publisher, a *consumer, a *durableLink, a *txn.Coordinator or a *quorumLink.
 type clientConn struct {
 	endpoint.BaseHandler
 	router       *Router
@@ -80,7 +84,7 @@ func isQpidJMS(open *amqp.Open) bool { return open.Properties["product"] == "Qpi
 // memoryUser returns who is charged for the connection's messages. An edge counts as one user.
 func (h *clientConn) memoryUser(c *endpoint.Conn) string {
 	if h.edge != nil {
-		return forward.EdgeUserPrefix + h.edge.Name()
+		return access.EdgeUserPrefix + h.edge.Name()
 	}
 	return c.Identity()
 }
@@ -137,16 +141,16 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	case remote.Target == nil:
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the link has no target; set the address to publish to")
 	}
-	if err := h.checkProperties(remote.Attach, "a sender", forward.PropProducer,
+	if err := h.checkProperties(remote.Attach, "a sender", publisher.PropProducer,
 		wire.PropForwardSource, wire.PropForwardPattern, wire.PropForwardReturns); err != nil {
 		return err
 	}
 	target := directTarget(remote.Target)
-	producer, err := h.router.fwd.ProducerID(l, target)
+	producer, err := h.router.fwd.Publishers.ProducerID(l, target)
 	if err != nil {
 		return err
 	}
-	rule, err := h.router.fwd.RuleLinkOf(l, target)
+	rule, err := h.router.fwd.Publishers.RuleLinkOf(l, target)
 	if err != nil {
 		return err
 	}
@@ -163,7 +167,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 			return err
 		}
 	}
-	opts := forward.PublisherOptions{
+	opts := publisher.Options{
 		Address: target.Address, Expects: remote.expects, Producer: producer,
 		Actor: h.actor(l.Conn()), Conn: h.entry.number, Calls: &h.work.calls, WaitsInOutage: h.waits,
 		CreditIsRevocable: isQpidJMS(l.Conn().Remote()),
@@ -178,7 +182,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		opts.Bridge, opts.Address = true, bridgeTarget(h.bridge)
 		opts.DiscardUnmatched = h.bridge.Rule.DiscardUnmatched
 	}
-	p := h.router.fwd.NewPublisher(l, opts)
+	p := h.router.fwd.Publishers.New(l, opts)
 	p.SetPermissions(h.permissionsOf(l))
 	l.SetData(p)
 	l.LimitRate(&h.account.Publishes)
@@ -268,20 +272,19 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	} else if err := h.attachAddress(l, source.Address); err != nil {
 		return err
 	}
-	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, filter), address: h.consumerAddress(source.Address), client: h}
-	c.UnsettledBound = h.edge.DirectBound(remote)
-	c.Calls = &h.work.calls
+	opts := subscriber.Options{Source: source, Selector: filter, UnsettledBound: h.edge.DirectBound(remote), Calls: &h.work.calls}
 	// JMS defines no-local only for topics. Elsewhere it is left out of the response.
-	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && !h.router.fwd.Temporaries.IsQueue(source.Address) &&
+	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && h.router.fwd.Temporaries.Queue(source.Address) == nil &&
 		!h.router.store.Distribution(source.Address).Anycast() {
 		source.Filter = append(source.Filter, f)
-		c.Exclude(h.entry.number)
+		opts.NoLocal = h.entry.number
 	}
+	c := &consumer{Subscriber: h.router.fwd.Subscribers.New(l, opts), address: h.consumerAddress(source.Address), client: h}
 	if h.transactions.InUse() {
 		c.EnableRedelivery()
 	}
 	l.SetData(c)
-	if c.entry, err = h.router.fwd.Table.Subscribe(c.address, h.permissionsOf(l).User, c.SendQueue); err != nil {
+	if c.entry, err = h.router.fwd.Table.Subscribe(c.address, h.permissionsOf(l).User, c.Subscriber); err != nil {
 		h.router.fwd.Temporaries.Detach(c.address, l)
 		l.SetData(nil)
 		return err
@@ -325,13 +328,13 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 		source.DistributionMode = amqp.DistributionMove
 	}
 	if !l.Accept(response) {
-		h.router.fwd.Table.RemoveConsumer(c.address, c.SendQueue)
-		h.router.fwd.Temporaries.Detach(c.address, l)
-		c.Close(l.Conn().Batch())
+		c.close()
 		l.SetData(nil)
 		return
 	}
-	c.Attached(l.Conn().Batch())
+	if q := h.router.fwd.Temporaries.Queue(c.address); q != nil {
+		c.temporary = q.Attach(c.Subscriber)
+	}
 	h.Credit(l) // a flow may have arrived before the link was accepted
 }
 
@@ -389,7 +392,7 @@ func directTarget(requested *amqp.Target) *amqp.Target {
 // Delivered routes a published message, or handles a request to a transaction coordinator.
 func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	switch l := r.Data().(type) {
-	case *forward.Publisher:
+	case *publisher.Publisher:
 		if !h.work.takes(d) {
 			return
 		}
@@ -397,7 +400,7 @@ func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 		if state, ok := d.State.(amqp.TransactionalState); ok {
 			h.transactions.Post(state.TxnID, r, l, d)
 		} else {
-			l.Delivered(d, r.Conn().Batch())
+			l.Delivered(d, nil, r.Conn().Batch())
 		}
 	case *txn.Coordinator:
 		l.Delivered(d)
@@ -406,7 +409,7 @@ func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 
 // SenderState handles a delivery that its publisher has settled.
 func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
-	if p, ok := r.Data().(*forward.Publisher); ok && settled {
+	if p, ok := r.Data().(*publisher.Publisher); ok && settled {
 		p.Settled(ref, state, r.Conn().Batch())
 	}
 }
@@ -424,7 +427,7 @@ func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 		o.State = amqp.WithoutReserved(o.State) // an edge's store.Abandoned is not for the publisher
 		l.Outcome(o, s.Conn().Batch())
 	case *durableLink:
-		if _, ok := o.Cookie.(*forward.Delivery); ok {
+		if _, stored := o.Cookie.(store.Handle); !stored {
 			l.direct.Outcome(o, s.Conn().Batch()) // sent before the address became a queue
 		} else {
 			l.outcome(o)
@@ -437,15 +440,7 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 	b := s.Conn().Batch()
 	switch l := s.Data().(type) {
 	case *consumer:
-		l.CreditChanged(b)
-		drained := true
-		if x := anycast.At(l.entry); x != nil {
-			x.Credit(l.SendQueue, b)
-			drained = !s.Draining() || x.Drain(l.SendQueue)
-		}
-		if drained && s.Draining() && !s.Pending() {
-			s.Drained(b)
-		}
+		l.credit(b)
 	case *durableLink:
 		l.flow()
 	case *quorumLink:
@@ -465,7 +460,6 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		charge.release()
 	}
 	h.releaseName(l)
-	b := l.Conn().Batch()
 	if s, ok := l.(*endpoint.Sender); ok {
 		h.transactions.SourceDetached(s, d)
 	}
@@ -474,13 +468,11 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		x.detached()
 	case *txn.Coordinator:
 		x.Detached(d)
-	case *forward.Publisher:
+	case *publisher.Publisher:
 		x.Close(d)
 		h.orphans.remove(l)
 	case *consumer:
-		h.router.fwd.Table.RemoveConsumer(x.address, x.SendQueue)
-		h.router.fwd.Temporaries.Detach(x.address, l)
-		x.Close(b)
+		x.close()
 	case *durableLink:
 		x.detached(d)
 		if x.queue {
@@ -509,10 +501,39 @@ func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
 
 // consumer is a client's non-durable receiver.
 type consumer struct {
-	*forward.SendQueue
-	address string
-	entry   *forward.Address
-	client  *clientConn
+	*subscriber.Subscriber
+	address   string
+	entry     *table.Address
+	client    *clientConn
+	temporary *temporary.Consumer // set for a temporary queue of this router; owned by the reader goroutine
+}
+
+// credit sends what the client's credit allows, and completes a drain.
+func (c *consumer) credit(b *endpoint.Batch) {
+	c.Flush(b)
+	if c.temporary != nil {
+		c.temporary.Credit(b)
+		return
+	}
+	drained := c.Link.Draining() && !c.Link.Pending()
+	if x := anycast.At(c.entry); x != nil {
+		x.Credit(c.Subscriber, b)
+		drained = drained && x.Drain(c.Subscriber)
+	}
+	if drained {
+		c.Link.Drained(b)
+	}
+}
+
+// close removes the consumer from its address.
+func (c *consumer) close() {
+	fwd := c.client.router.fwd
+	fwd.Table.Unsubscribe(c.entry, c.Subscriber)
+	if c.temporary != nil {
+		c.temporary.Detach()
+	}
+	fwd.Temporaries.Detach(c.address, c.Link)
+	c.Close(c.Link.Conn().Batch())
 }
 
 // capabilityRelay offers links without a target address, on which each message names its own (OASIS, "Using the AMQP
@@ -524,7 +545,7 @@ const capabilityDelay amqp.Symbol = "DELAYED_DELIVERY"
 
 // StreamEnded handles the end of a large published message.
 func (h *clientConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, complete bool) {
-	if p, ok := r.Data().(*forward.Publisher); ok {
+	if p, ok := r.Data().(*publisher.Publisher); ok {
 		p.StreamEnded(st, complete, r.Conn().Batch())
 	}
 }

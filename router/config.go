@@ -18,7 +18,10 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/edge"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -103,6 +106,7 @@ type Config struct {
 	TimeScale       int           // divides the default of PeerIdleTimeout, for tests; zero means 1
 	activeTicks     int64         // overrides the package default, for tests
 	nearTimeout     time.Duration // overrides the package default, for tests
+	flushTimeout    time.Duration // overrides the package default, for tests
 	outageTimeout   time.Duration // see outageWatch and durableLink.watchCommitLocked; default 30 s
 
 	Logger     *slog.Logger          // default: discard
@@ -148,7 +152,7 @@ func (c Config) Validate() error {
 		return errors.New("router: Config.MaxConnections, MaxLinks, ConnectionMemory, BufferMemory and AddressMemory must not be negative")
 	case c.Drain < 0 || c.TransactionTimeout < 0:
 		return errors.New("router: Config.Drain and TransactionTimeout must not be negative")
-	case c.StreamThreshold != 0 && c.StreamThreshold < forward.MaxInline:
+	case c.StreamThreshold != 0 && c.StreamThreshold < delivery.MaxInline:
 		return errors.New("router: Config.StreamThreshold must be at least 1 MiB")
 	case c.LinkCredit < 0 || c.Memory < 0 || c.MaxMessageSize < 0:
 		return errors.New("router: Config.LinkCredit, Memory and MaxMessageSize must not be negative")
@@ -167,12 +171,14 @@ func (c Config) withDefaults() Config {
 	c.MaxLinks = cmp.Or(c.MaxLinks, 50_000)
 	c.ConnectionMemory = cmp.Or(c.ConnectionMemory, 1<<30)
 	c.BufferMemory = cmp.Or(c.BufferMemory, 256<<20)
+	c.AddressMemory = cmp.Or(c.AddressMemory, 16<<20)
 	c.LinkCredit = cmp.Or(c.LinkCredit, 1000)
 	c.Memory = cmp.Or(c.Memory, 512<<20)
 	c.StreamReadAhead = min(cmp.Or(c.StreamReadAhead, 16<<20), c.Memory/4)
 	c.SubscriberWindow = cmp.Or(c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
 	c.PeerIdleTimeout = cmp.Or(c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
-	c.activeTicks = cmp.Or(c.activeTicks, forward.ActiveTicks)
+	c.activeTicks = cmp.Or(c.activeTicks, subscriber.ActiveTicks)
+	c.flushTimeout = cmp.Or(c.flushTimeout, multicast.FlushTimeout)
 	c.nearTimeout = cmp.Or(c.nearTimeout, anycast.NearTimeout)
 	c.TransactionTimeout = cmp.Or(c.TransactionTimeout, 5*time.Minute)
 	c.outageTimeout = cmp.Or(c.outageTimeout, 30*time.Second)
@@ -210,7 +216,7 @@ type (
 	// Connector is the address of another interior router whose name is not configured.
 	Connector = peering.Connector
 	// Window bounds the copies of direct messages that may wait for one receiver.
-	Window = forward.Window
+	Window = buffer.Window
 	// Edge makes a router an edge router.
 	Edge = edge.Options
 	// Policies are the address policies that an edge applies itself.

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/calls"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/txn"
 )
 
@@ -182,7 +182,7 @@ func (w *connWork) survey() (s linkSurvey) {
 			s.hadJobs = s.hadJobs || l.Deliveries > 0
 		}
 		switch l.Data.(type) {
-		case *forward.Publisher:
+		case *publisher.Publisher:
 			s.publishes = true
 		case *consumer:
 			s.receivesDirect = true

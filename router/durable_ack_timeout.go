@@ -62,7 +62,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 			d.lateOutcome(h, nil) // the client never got it or has answered already, so the store must not wait for that
 		}
 	}
-	if d.router.fwd.TooManyUnsettled(d.link.Conn(), deferred) {
+	if d.router.fwd.Subscribers.TooManyUnsettled(d.link.Conn(), deferred) {
 		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
 			"%d deliveries exceeded the ack-timeout and the subscriber has still not settled them", deferred))
 		return

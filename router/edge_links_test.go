@@ -12,7 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -151,11 +151,11 @@ func TestEdgeWithNodeNameIsRefused(t *testing.T) {
 	e := buildEdgeWith(t, "x", nil, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }, a)
 	runEdge(t, e)
 	a.peers.Testing().Add("x")
-	link := &forward.SendQueue{Node: "x"}
-	a.fwd.Table.SetPeerQueue("x", link)
+	link := &neighbor.Link{Node: "x"}
+	a.fwd.Table.SetPeerLink("x", link)
 	eventually(t, "the edge is disconnected", func() bool { return edgeCount(a) == 0 && e.Parent() == "" })
 	eventually(t, "the edge logs the error", func() bool { return strings.Contains(log.text(), "names must be unique") })
-	if a.fwd.Testing().PeerQueue("x") != link {
+	if a.fwd.Paths.Link("x") != link {
 		t.Error("the node's send queue was removed")
 	}
 }

@@ -24,7 +24,7 @@ func TestG01DisconnectedEdgeRefusesQueueMessages(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the message is withheld", func() bool { return e.fwd.BlockedRoutes() == 1 })
+	eventually(t, "the message is withheld", func() bool { return e.fwd.Publishers.BlockedRoutes() == 1 })
 
 	c.set(e, a, false) // the interior router cannot create queues, so it refuses the message
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateRejected](state) {

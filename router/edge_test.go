@@ -14,7 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -64,7 +64,7 @@ func buildEdge(t testing.TB, name string, c *cutter, parents ...*Router) *Router
 // buildEdgeWith is buildEdge with a change to the configuration.
 func buildEdgeWith(t testing.TB, name string, c *cutter, change func(*Config), parents ...*Router) *Router {
 	t.Helper()
-	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: forward.MaxInline,
+	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: delivery.MaxInline,
 		Edge: &Edge{Incarnation: 1, DecodePolicies: decodeFakePolicies}, Registerer: prometheus.NewRegistry()}
 	if c != nil {
 		cfg.DialNode = c.dialer(name)
@@ -311,7 +311,7 @@ func TestEdgeWithholdsMessagesDuringFailover(t *testing.T) {
 	if err := receivers["news"].AcceptMessage(background(t), receive(t, receivers["news"])); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the other messages are withheld", func() bool { return e.fwd.BlockedRoutes() == 2 })
+	eventually(t, "the other messages are withheld", func() bool { return e.fwd.Publishers.BlockedRoutes() == 2 })
 	for _, address := range []string{"refused", "kept"} {
 		if m := receivers[address].Prefetched(); m != nil {
 			t.Errorf("%s: a client received %s", address, text(m))
@@ -342,7 +342,7 @@ func TestEdgeStopsWaitingForLostParent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it waits", func() bool { return e.fwd.BlockedRoutes() == 1 })
+	eventually(t, "it waits", func() bool { return e.fwd.Publishers.BlockedRoutes() == 1 })
 	c.set(e, a, true)
 	if err := r.AcceptMessage(background(t), receive(t, r)); err != nil {
 		t.Fatal(err)

@@ -15,6 +15,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -153,7 +154,7 @@ func TestEdgeLearnsThatRejectionEnded(t *testing.T) {
 	}
 	eventually(t, "the edge rejects the address", func() bool { return e.store.Admit("a").Kind == store.Reject })
 	eventually(t, "the large message's link is closed", func() bool {
-		return len(a.fwd.Testing().Publishers()) == 1
+		return len(publishersOf(a)) == 1
 	})
 	st.admit(store.Admission{})
 	eventually(t, "the edge hears of it", func() bool { return e.store.Admit("a").Kind == store.Durable })
@@ -456,7 +457,7 @@ func TestEdgeReconnectsWhenSessionEnds(t *testing.T) {
 		t.Fatalf("%T", state)
 	}
 	before := e.uplink.Testing().ConnID()
-	a.fwd.Testing().PeerQueue("e").Link.Session().End(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough"))
+	a.fwd.Table.EdgeLink("e").Pause(endpoint.PriorityNormal).Session().End(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough"))
 	eventually(t, "the edge has reconnected", func() bool { now := e.uplink.Testing().ConnID(); return now != "" && now != before })
 	if state := send(t, s, "y"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)

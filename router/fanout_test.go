@@ -10,8 +10,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 )
 
@@ -40,7 +40,6 @@ func TestG15WorkerKeepsOrderAndPace(t *testing.T) {
 		consume(t, rcv, 0, 1)
 		wait := flood(t, s, 1, total)
 		for i := 1; i < total; i++ {
-			n[p[1]].fwd.Testing().SetAllowanceSpent(auth.Anonymous, i%8 < 4)
 			consume(t, rcv, i, i+1)
 		}
 		wait()
@@ -53,7 +52,6 @@ func TestG15WorkerReportsEndToEndOutcomes(t *testing.T) {
 	rcv := mustReceiver(t, session(t, routers[1]), "a", withSelector("colour IS NULL", 1))
 	reaches(t, routers[0], "a", 1)
 	s := sender(t, routers[0], "a", nil)
-	routers[1].fwd.Testing().SetAllowanceSpent(auth.Anonymous, true)
 	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -110,11 +108,11 @@ func TestG15InterestIsBounded(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), "raise memory") {
 			t.Fatalf("got error %v at %s, want a refusal", err, at.cfg.Node)
 		}
-		q := new(forward.SendQueue)
+		q := new(subscriber.Subscriber)
 		if _, err := at.fwd.Table.Subscribe(name(1000), "alice", q); err != nil {
 			t.Fatalf("another user was refused: %v", err)
 		}
-		at.fwd.Table.RemoveConsumer(name(1000), q)
+		at.fwd.Table.Unsubscribe(at.fwd.Table.Find(name(1000)), q)
 	}
 	for i := range remote {
 		r.fwd.Table.SetRemoteInterest("other", name(-i), 0)
@@ -161,7 +159,7 @@ func TestG15StalledStreamsBlockOnlyTheirParty(t *testing.T) {
 		publisher := dialRaw(t, routers[0], amqp.RoleSender, address, 1<<20)
 		publisher.awaitCredit()
 		publisher.sendAllBut(large(3<<20), 100)
-		eventually(t, "the message has a link", func() bool { return peerOf(routers[0], "b").Out.TestingStreamLinks() == i+1 })
+		eventually(t, "the message has a link", func() bool { return len(lanesTo(routers[0], "b", wire.LinkStream)) == i+1 })
 	}
 	bystander := receiver(t, routers[1], "alice/films", 1)
 	reaches(t, routers[0], "alice/films", 1)

@@ -12,6 +12,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -41,14 +42,14 @@ func TestCopiesDoNotExpireDuringHandover(t *testing.T) {
 	a, b := routers[0], routers[1]
 	r := receiver(t, b, "news", 10)
 	reaches(t, a, "news", 1)
-	link := peerOf(a, "b").Direct.ByPriority()[normalPriority]
-	link.SetPaused(true)
+	link := peerOf(a, "b").Direct
+	link.Pause(endpoint.PriorityNormal)
 	if err := sendAsync(sender(t, a, "news", nil), "hello", true); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it waits", func() bool { return link.Pending() == 1 })
-	a.fwd.Testing().ExpireCopies(time.Now().Add(time.Hour))
-	link.SetPaused(false)
+	eventually(t, "it waits", link.IsBusy)
+	a.fwd.Tick(time.Now().Add(time.Hour))
+	link.Resume()
 	if m := receive(t, r); text(m) != "hello" {
 		t.Errorf("got %s", text(m))
 	}

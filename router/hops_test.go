@@ -9,7 +9,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -98,7 +98,7 @@ func TestLargeMessageDoesNotBlockAnyHop(t *testing.T) {
 	message := large(5 << 20)
 	rest := pub.sendAllBut(message, 100)
 	got := 0
-	for got < forward.MaxInline { // the start arrives before the end has been sent
+	for got < delivery.MaxInline { // the start arrives before the end has been sent
 		tr, payload := next[*amqp.Transfer](film)
 		if got += len(payload); !tr.More {
 			t.Fatalf("the message ended after %d bytes", got)

@@ -6,7 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/unrouted"
 )
@@ -54,11 +54,11 @@ func (h *clientConn) listedAddresses(l *endpoint.LinkInfo) []string {
 	if address := h.addressOf(l); address != "" {
 		return []string{naming.Listed(address)}
 	}
-	publisher, ok := l.Data.(*forward.Publisher)
+	p, ok := l.Data.(*publisher.Publisher)
 	if !ok {
 		return nil // a transaction's coordinator, or a link that is still attaching
 	}
-	addresses := publisher.RelayedAddresses()
+	addresses := p.RelayedAddresses()
 	for i, address := range addresses {
 		addresses[i] = naming.Listed(address)
 	}
@@ -70,10 +70,10 @@ func (h *clientConn) listedAddresses(l *endpoint.LinkInfo) []string {
 type UnroutedEntry = unrouted.Entry
 
 // Unrouted returns what this node remembers of its clients' messages that had no receiver, in no particular order.
-func (r *Router) Unrouted() []UnroutedEntry { return r.fwd.Unrouted.Entries() }
+func (r *Router) Unrouted() []UnroutedEntry { return r.fwd.Publishers.Unrouted.Entries() }
 
 // ReachesPatterns reports whether wildcard subscribers can get the messages of a listed address. They get none of a
 // temporary, balanced or closest one.
 func (r *Router) ReachesPatterns(address string) bool {
-	return !strings.HasPrefix(address, naming.TemporaryPrefix) && r.fwd.HasType(address)
+	return !strings.HasPrefix(address, naming.TemporaryPrefix) && r.fwd.Publishers.HasType(address)
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
 )
 
 // connectionList holds the open client connections for inspection. They are numbered from 1 since the node started.
@@ -92,7 +92,7 @@ type ConnectionInfo struct {
 
 func (e *connectionEntry) info() ConnectionInfo {
 	c := e.conn
-	i := ConnectionInfo{Number: e.number, User: forward.Owner(c), Remote: c.NetConn().RemoteAddr().String(),
+	i := ConnectionInfo{Number: e.number, User: access.Owner(c), Remote: c.NetConn().RemoteAddr().String(),
 		TLS: e.tls, Mechanism: c.Mechanism(), Since: e.since,
 		IdleTimeout: max(c.IdleTimeout(), 0), Stats: c.Stats()}
 	if remote := c.Remote(); remote != nil {
@@ -139,7 +139,7 @@ func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
 // next page, or 0 after the last.
 func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range r.connections.from(from) {
-		if (filter.User != "" && forward.Owner(x.conn) != filter.User) || (filter != (Filter{User: filter.User}) && !x.hasLink(&filter)) {
+		if (filter.User != "" && access.Owner(x.conn) != filter.User) || (filter != (Filter{User: filter.User}) && !x.hasLink(&filter)) {
 			continue
 		}
 		if len(infos) == limit {

@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 )
@@ -52,7 +53,7 @@ func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int)
 		if conn != 0 && x.number != conn {
 			break
 		}
-		if filter.User != "" && forward.Owner(x.conn) != filter.User {
+		if filter.User != "" && access.Owner(x.conn) != filter.User {
 			continue
 		}
 		role := endpoint.LinkPosition{}
@@ -90,10 +91,10 @@ func (h *clientConn) addressOf(l *endpoint.LinkInfo) string {
 }
 
 func describe(x *connectionEntry, l *endpoint.LinkInfo) LinkInfo {
-	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: forward.Owner(x.conn), Address: x.client.addressOf(l)}
+	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: access.Owner(x.conn), Address: x.client.addressOf(l)}
 	i.ContainerID = x.conn.Remote().ContainerID
 	switch data := l.Data.(type) {
-	case *forward.Publisher:
+	case *publisher.Publisher:
 		s := data.Status(l)
 		i.Waiting = s.Waiting
 		i.Withheld = s.Withheld
@@ -114,12 +115,19 @@ func (c *consumer) describe(i *LinkInfo) {
 	i.Waiting = s.Waiting
 	i.Dropped = s.Dropped
 	since, stuck := s.StalledSince, s.TooManyUnsettled
+	// A balancer or a temporary queue keeps the messages for all its consumers.
+	var shared int
+	var sharedSince time.Time
 	if x := anycast.At(c.entry); x != nil {
-		n, first := x.Backlog()
-		i.Waiting += n
-		if n > 0 && (stuck || i.Credit == 0) {
-			since = latest(first, i.NoCreditSince)
-		}
+		shared, sharedSince = x.Backlog()
+	} else if q := c.client.router.fwd.Temporaries.Queue(c.address); q != nil {
+		var dropped uint64
+		shared, sharedSince, dropped = q.Backlog()
+		i.Dropped += dropped
+	}
+	i.Waiting += shared
+	if shared > 0 && (stuck || i.Credit == 0) {
+		since = latest(sharedSince, i.NoCreditSince)
 	}
 	if !since.IsZero() {
 		i.Stalled = Stall{since, stallReason(i, stuck)}

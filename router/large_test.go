@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/content"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -71,7 +71,7 @@ func TestLargeMessagesAreStored(t *testing.T) {
 		name       string
 		sent, kept []byte
 	}{
-		{"inline", large(forward.MaxInline), large(forward.MaxInline)},
+		{"inline", large(delivery.MaxInline), large(delivery.MaxInline)},
 		{"streamed", large(5 << 20), large(5 << 20)},
 		{"with delivery annotations", annotated.Append(nil), without.Append(nil)},
 	} {
@@ -88,7 +88,7 @@ func TestLargeMessagesAreStored(t *testing.T) {
 			if !bytes.Equal(first.bytes, x.kept) || first.err != nil {
 				t.Errorf("stored %d bytes, want %d (error %v)", len(first.bytes), len(x.kept), first.err)
 			}
-			if m := receive(t, rcv); len(m.GetData()) < forward.MaxInline {
+			if m := receive(t, rcv); len(m.GetData()) < delivery.MaxInline {
 				t.Errorf("received only %d bytes", len(m.GetData()))
 			} else if err := rcv.AcceptMessage(background(t), m); err != nil {
 				t.Fatal(err)
@@ -190,13 +190,13 @@ func TestRejectedLargeMessageIsAborted(t *testing.T) {
 	awaitIdle(t, r)
 }
 
-// A stored message is rejected if the sections before its body exceed forward.MaxInline.
+// A stored message is rejected if the sections before its body exceed delivery.MaxInline.
 func TestOversizedHeadIsRejected(t *testing.T) {
 	st, _ := readingStore()
 	r := start(t, withStore(st))[0]
 	s := sender(t, r, "a", nil)
 	m := goamqp.NewMessage([]byte("x"))
-	m.ApplicationProperties = map[string]any{"k": string(make([]byte, forward.MaxInline))}
+	m.ApplicationProperties = map[string]any{"k": string(make([]byte, delivery.MaxInline))}
 	receipt, err := s.SendWithReceipt(background(t), m, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -386,7 +386,7 @@ func TestStoreGetsAnOutcomeHoweverALargeDeliveryEnds(t *testing.T) {
 func TestLargeMessageInAnotherFormatIsStoredUnchanged(t *testing.T) {
 	st, kept := readingStore()
 	r := start(t, withStore(st))[0]
-	for _, size := range []int{forward.MaxInline + 1, 4 << 20} {
+	for _, size := range []int{delivery.MaxInline + 1, 4 << 20} {
 		message := large(size)
 		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
 		pub.awaitCredit()

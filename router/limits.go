@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/model"
 )
 
@@ -35,7 +35,7 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 		h.account.Charge(account.Connections, 1) // for its socket to the broker
 		return nil
 	}
-	h.account = r.ledger.Account(forward.Owner(c))
+	h.account = r.ledger.Account(access.Owner(c))
 	if err := h.account.Take(account.Connections, 1); err != nil {
 		return r.overLimit(refusedConnections, err)
 	}

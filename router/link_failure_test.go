@@ -315,7 +315,7 @@ func TestCopiesOnBrokenLinkCountAsDropped(t *testing.T) {
 	receiver(t, routers[1], "news", 10_000)
 	reaches(t, a, "news", 1)
 	s := sender(t, a, "news", nil)
-	link := peerOf(a, "b").Direct.ByPriority()[normalPriority]
+	link := peerOf(a, "b").Direct
 	x.closed.Store(true)
 	defer x.closed.Store(false)
 	const many = 5000
@@ -324,12 +324,10 @@ func TestCopiesOnBrokenLinkCountAsDropped(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	waiting, queued := 0, 0
-	eventually(t, "all copies are queued", func() bool {
-		queued, _ = link.Link.Queued()
-		waiting = link.Pending()
-		return waiting > 0 && link.Link.Deliveries()+uint64(queued+waiting) == many
-	})
-	link.Link.Conn().Abort()
+	eventually(t, "all copies are queued", func() bool { return metric(t, a, "outcomes_total", "accepted") == many })
+	if queued := queuedTo(a, "b", endpoint.PriorityNormal); queued == 0 || queued == many {
+		t.Fatalf("the connection has %d copies, want some there and some in the buffer", queued)
+	}
+	link.Conn().Abort()
 	eventually(t, "all copies are counted as dropped", func() bool { return metric(t, a, "dropped_total", "no-path") == many })
 }

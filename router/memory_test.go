@@ -123,7 +123,7 @@ func TestG15BurstWaitsAndLetsOthersPass(t *testing.T) {
 	}
 	eventually(t, "mallory has used up her share", func() bool { return !r.fwd.Budget.For("mallory").HasRoom(4) })
 	publish(senderIn(t, loggedInSession(t, r, "alice"), "bystander"), 260_000)
-	eventually(t, "alice's message is read", func() bool { return r.fwd.BlockedAddresses()["bystander"] })
+	eventually(t, "alice's message is read", func() bool { return r.fwd.Publishers.BlockedAddresses()["bystander"] })
 	for range 6 {
 		makeRoom(2)
 		eventually(t, "the store is busy again", func() bool { return st.Admit("burst").Kind == store.Wait })

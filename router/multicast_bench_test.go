@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -37,7 +37,7 @@ func BenchmarkRerouteManyNodes(b *testing.B) {
 			r := start(b, withStore(&fakeStore{distribution: all}))[0]
 			for i := range nodes {
 				name := fmt.Sprint("n", i)
-				r.fwd.Table.SetPeerQueue(name, &forward.SendQueue{Node: name})
+				r.fwd.Table.SetPeerLink(name, &neighbor.Link{Node: name})
 			}
 			for name := range all {
 				for i := range nodes {

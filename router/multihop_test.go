@@ -12,7 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -330,7 +330,7 @@ func TestAnycastFollowsDistanceAndConsumerCountAcrossHops(t *testing.T) {
 	}
 	eventually(t, "a knows c's consumer count", func() bool {
 		x := a.fwd.Table.Find("even")
-		return x != nil && slices.Contains(x.Targets().Locations, forward.Location{Cost: 2, Consumers: 4})
+		return x != nil && slices.Contains(x.Targets().Locations, table.Location{Cost: 2, Consumers: 4})
 	})
 	const jobs = 100
 	s := sender(t, a, "even", nil)

@@ -76,7 +76,7 @@ func (h *clientConn) closeIfWaiting(cause *amqp.Error) {
 		l.Post(func() {
 			waiter, ok := l.Data().(interface{ WaitsForRecovery() bool })
 			if l.Pending() || (ok && waiter.WaitsForRecovery()) {
-				h.router.fwd.CloseForOutage(l.Conn(), cause)
+				h.router.fwd.Publishers.CloseForOutage(l.Conn(), cause)
 			}
 		})
 	}

@@ -2,6 +2,7 @@ package router
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -10,6 +11,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -65,11 +67,11 @@ func (n smallNetwork) routed(t *testing.T, at byte, address string) {
 		if local == nil || remote == nil {
 			return false
 		}
-		known := n[at] == parent
-		for _, o := range local.Targets().Queues {
-			known = known || o.Node == string(at) || local.Balancer() != nil // an edge's anycast consumer is a link at its parent
-		}
-		return known && other.fwd.Testing().Address(address).Remote
+		here, there := local.Targets(), remote.Targets()
+		hasEdge := slices.ContainsFunc(here.Edges, func(edge *neighbor.Link) bool { return edge.Node == string(at) })
+		hasConsumer := local.Balancer() != nil && local.HasConsumers() // an edge's anycast consumer is a link at its parent
+		leaves := !there.Audience().IsEmpty() || len(there.Peers)+len(there.Edges) > 0
+		return (n[at] == parent || hasEdge || hasConsumer) && leaves
 	})
 }
 
@@ -192,7 +194,7 @@ func TestG09CreditFollowsTheFastestSubscriber(t *testing.T) {
 			consume(t, fast, i, i+1)
 		}
 		eventually(t, "the slow subscriber's excess is dropped: "+p, func() bool {
-			n[p[2]].fwd.Testing().ExpireCopies(time.Now())
+			n[p[2]].fwd.Tick(time.Now())
 			return n.dropped(t)-before >= total-1-smallBuffer-smallCredit
 		})
 	}

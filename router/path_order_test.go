@@ -12,6 +12,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -85,19 +86,20 @@ func (x throttle) wrap(nc net.Conn) net.Conn {
 
 // twoRoutes starts a network in which a reaches d through c, with the returned latency. Calling join adds a shorter
 // route through b.
-func twoRoutes(t *testing.T) (a, d *Router, join func(), slow *latency) {
+func twoRoutes(t *testing.T, flushTimeout time.Duration) (a, d *Router, join func(), slow *latency) {
 	t.Helper()
 	slow = &latency{stopped: make(chan struct{})}
-	a, d, join = twoRoutesWith(t, slow.wrap)
+	a, d, join = twoRoutesWith(t, flushTimeout, slow.wrap)
 	t.Cleanup(func() { close(slow.stopped) })
 	return a, d, join, slow
 }
 
 // twoRoutesWith is like twoRoutes, with wrap applied to the connections that c dials.
-func twoRoutesWith(t *testing.T, wrap func(net.Conn) net.Conn) (a, d *Router, join func()) {
+func twoRoutesWith(t *testing.T, flushTimeout time.Duration, wrap func(net.Conn) net.Conn) (a, d *Router, join func()) {
 	t.Helper()
 	routers, cuts := network(t, 4, [][2]int{{1, 0}, {2, 0}, {3, 1}, {3, 2}}, func(cfg *Config) {
 		cfg.PeerIdleTimeout = 20 * time.Second
+		cfg.flushTimeout = flushTimeout
 		if cfg.Node == "c" {
 			dial := cfg.DialNode
 			cfg.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
@@ -121,9 +123,6 @@ func twoRoutesWith(t *testing.T, wrap func(net.Conn) net.Conn) (a, d *Router, jo
 	}
 }
 
-// setFlushTimeout sets how long r waits for the old route after a route change.
-func setFlushTimeout(r *Router, d time.Duration) { r.fwd.Testing().SetFlushTimeout(d) }
-
 // sendAsync sends a message without waiting for its outcome.
 func sendAsync(s *goamqp.Sender, body string, settled bool) (err error) {
 	if m := goamqp.NewMessage([]byte(body)); settled {
@@ -136,10 +135,9 @@ func sendAsync(s *goamqp.Sender, body string, settled bool) (err error) {
 
 // When a shorter route appears, the messages on the old route arrive first, and none is lost.
 func TestG03OrderIsKeptWhenAShorterRouteAppears(t *testing.T) {
-	a, d, join, slow := twoRoutes(t)
+	a, d, join, slow := twoRoutes(t, time.Minute)
 	r := receiver(t, d, "news", 10_000)
 	reaches(t, a, "news", 1)
-	setFlushTimeout(a, time.Minute)
 	slow.Store(int64(100 * time.Millisecond))
 	stop, publishers := make(chan struct{}), sync.WaitGroup{}
 	sent := make([]int, 2)
@@ -197,7 +195,7 @@ func TestG03OrderIsKeptWhenAShorterRouteAppears(t *testing.T) {
 func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
 	testenv.SoakOnly(t)
 	mostlyWaits(t)
-	a, d, join := twoRoutesWith(t, throttle{1000}.wrap)
+	a, d, join := twoRoutesWith(t, multicast.FlushTimeout, throttle{1000}.wrap)
 	normal, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)
 	reaches(t, a, "news", 1)
 	reaches(t, a, "alarms", 1)
@@ -244,11 +242,10 @@ func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
 // route afterwards are dropped.
 func TestG03OldRouteTimesOut(t *testing.T) {
 	mostlyWaits(t)
-	a, d, join, slow := twoRoutes(t)
+	a, d, join, slow := twoRoutes(t, 100*time.Millisecond)
 	r := receiver(t, d, "news", 10_000)
 	reaches(t, a, "news", 1)
 	s := sender(t, a, "news", nil)
-	setFlushTimeout(a, 100*time.Millisecond)
 	slow.Store(int64(500 * time.Millisecond))
 	old, joined := routedConn(a, "c"), make(chan struct{})
 	go func() {

@@ -10,7 +10,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -110,7 +110,7 @@ func TestG11PipelinedFailureIsReported(t *testing.T) {
 		}
 	}
 	st.admit(store.Admission{})
-	eventually(t, "the withheld messages are released", func() bool { return r.fwd.BlockedRoutes() == 0 })
+	eventually(t, "the withheld messages are released", func() bool { return r.fwd.Publishers.BlockedRoutes() == 0 })
 }
 
 // Qpid JMS stalls when the session window closes in the middle of a message, so its window never closes. It then writes a
@@ -156,7 +156,7 @@ func TestReservedAnnotationsAreRemoved(t *testing.T) {
 	reaches(t, routers[0], "a", 2)
 	s := sender(t, routers[0], "a", nil)
 	for i, size := range []int{1, 3 << 20} { // the second one is streamed
-		if size > forward.MaxInline {
+		if size > delivery.MaxInline {
 			st.admit(store.Admission{})
 		}
 		m := goamqp.NewMessage(make([]byte, size))

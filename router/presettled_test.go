@@ -74,9 +74,9 @@ func TestPresettledMessagesAreAdmitted(t *testing.T) {
 		}
 	}
 	publish("waits")
-	eventually(t, "the message waits", func() bool { return r.fwd.BlockedRoutes() == 1 })
+	eventually(t, "the message waits", func() bool { return r.fwd.Publishers.BlockedRoutes() == 1 })
 	st.admit(store.Admission{Kind: store.Durable})
-	eventually(t, "the route is idle", func() bool { return r.fwd.BlockedRoutes() == 0 })
+	eventually(t, "the route is idle", func() bool { return r.fwd.Publishers.BlockedRoutes() == 0 })
 	publish("stored")
 	eventually(t, "both messages are stored", func() bool { return st.len() == 2 })
 	for _, want := range []string{"waits", "stored"} {

@@ -201,7 +201,7 @@ func TestG07FullMemoryRejectsBlockedPublishes(t *testing.T) {
 	outcome := make(chan goamqp.DeliveryState, 1)
 	go func() { outcome <- send(t, early, "early") }()
 	eventually(t, "a publish waits for admission", func() bool {
-		return r.fwd.BlockedRoutes() == 1
+		return r.fwd.Publishers.BlockedRoutes() == 1
 	})
 	full := endpoint.NewMessage(make([]byte, 950<<10), r.fwd.Budget)
 	for range 2 {

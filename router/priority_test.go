@@ -10,6 +10,8 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/endpoint"
 )
 
 // valve blocks the outgoing traffic of a connection while it is closed, without buffering it.
@@ -79,10 +81,9 @@ func TestHighPriorityOvertakes(t *testing.T) {
 	if err := sendAsync(sender(t, routers[0], "alarms", nil), "fire", true); err != nil {
 		t.Fatal(err)
 	}
-	links := peerOf(routers[0], "b").Direct.ByPriority()
 	eventually(t, "all messages are queued, the alarm with high priority", func() bool {
-		normal, _ := links[normalPriority].Link.Queued()
-		urgent, _ := links[highPriority].Link.Queued()
+		normal := queuedTo(routers[0], "b", endpoint.PriorityNormal)
+		urgent := queuedTo(routers[0], "b", endpoint.PriorityHigh)
 		return normal == few && urgent == few+1
 	})
 	gate.closed.Store(false)
@@ -135,9 +136,8 @@ func TestHighPriorityOvertakesInTransit(t *testing.T) {
 	defer gate.closed.Store(false)
 	publish(1, 10_000, bulk)
 	publish(9, 10, few)
-	links := peerOf(routers[1], "c").Direct.ByPriority()
 	eventually(t, "the high-priority messages are queued at the transit router", func() bool {
-		urgent, _ := links[highPriority].Link.Queued()
+		urgent := queuedTo(routers[1], "c", endpoint.PriorityHigh)
 		return urgent == few
 	})
 	gate.closed.Store(false)

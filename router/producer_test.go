@@ -12,7 +12,8 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -159,7 +160,7 @@ func TestRelayedAndLargeMessagesGetTheSameKeyAsOthers(t *testing.T) {
 	if err := relay.Send(background(t), m, nil); err != nil {
 		t.Fatal(err)
 	}
-	for _, size := range []int{forward.MaxInline + 1, 3 << 20} {
+	for _, size := range []int{delivery.MaxInline + 1, 3 << 20} {
 		m := withID("1")
 		m.Data = [][]byte{make([]byte, size)}
 		if err := direct.Send(background(t), m, nil); err != nil {
@@ -362,7 +363,7 @@ func TestG03MessagesThatWaitForAdmissionDoNotOvertakeOneThatTheProducerResends(t
 			}
 			eventually(t, "the second message is discarded", func() bool {
 				st.admit(store.Admission{Kind: store.Wait}) // makes the router look at its waiting routes
-				return r.fwd.BlockedRoutes() == 0
+				return r.fwd.Publishers.BlockedRoutes() == 0
 			})
 			if len(publishes) > 0 {
 				t.Error("the second message has reached the store")
@@ -380,8 +381,8 @@ func TestG03RecentMessageOfAProducerDoesNotOvertakeADiscardedOne(t *testing.T) {
 	if _, err := sender.SendWithReceipt(ctx, withID(uint64(1)), nil); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the first message waits", func() bool { return r.fwd.BlockedRoutes() == 1 })
-	for range forward.ActiveTicks {
+	eventually(t, "the first message waits", func() bool { return r.fwd.Publishers.BlockedRoutes() == 1 })
+	for range subscriber.ActiveTicks {
 		r.fwd.Tick(time.Now())
 	}
 	if _, err := sender.SendWithReceipt(ctx, withID(uint64(2)), nil); err != nil {
@@ -390,5 +391,5 @@ func TestG03RecentMessageOfAProducerDoesNotOvertakeADiscardedOne(t *testing.T) {
 	if err := sender.Close(ctx); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "both messages are discarded", func() bool { return r.fwd.BlockedRoutes() == 0 })
+	eventually(t, "both messages are discarded", func() bool { return r.fwd.Publishers.BlockedRoutes() == 0 })
 }

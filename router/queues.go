@@ -4,7 +4,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -36,13 +37,13 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	proceed := func(queue bool) *amqp.Error {
 		switch {
 		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
-			return forward.ErrNotTopic(req.address)
+			return publisher.ErrNotTopic(req.address)
 		case !queue && !create && req.expects == store.QueueType && req.address != "":
 			if h.router.partitionedFor() > 0 && h.waitsInOutage(req.address) {
 				h.attachLater(l) // the queue may exist without this router's knowledge
 				return nil
 			}
-			return h.deny(l, forward.ErrNoCreate(req.address))
+			return h.deny(l, access.ErrNoCreate(req.address))
 		case clientReceives:
 			return h.attachSubscriber(sender, req, queue)
 		}
@@ -58,7 +59,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		return proceed(false)
 	}
 	if create {
-		if err := h.router.fwd.CheckNewQueue(req.address); err != nil {
+		if err := h.router.fwd.Publishers.CheckNewQueue(req.address); err != nil {
 			return err
 		}
 	}
@@ -99,17 +100,16 @@ func (r *Router) queueCreated(address string) {
 	if a == nil {
 		return
 	}
-	for _, sendQueue := range a.Targets().Queues {
-		switch {
-		case sendQueue.Edge:
-			r.edges.NotifyQueue(sendQueue.Node, address)
-		case !sendQueue.Remote():
-			sendQueue.Link.Post(func() {
-				if c, ok := sendQueue.Link.Data().(*consumer); ok {
-					c.client.joinQueue(c)
-				}
-			})
-		}
+	targets := a.Targets()
+	for _, edge := range targets.Edges {
+		r.edges.NotifyQueue(edge.Node, address)
+	}
+	for _, s := range targets.Subscribers {
+		s.Link.Post(func() {
+			if c, ok := s.Link.Data().(*consumer); ok {
+				c.client.joinQueue(c)
+			}
+		})
 	}
 }
 
@@ -117,17 +117,16 @@ func (r *Router) queueCreated(address string) {
 // have attached to a queue, it is ended with the reason. joinQueue runs on the connection's reader goroutine.
 func (h *clientConn) joinQueue(c *consumer) {
 	l := c.Link
-	h.router.fwd.Table.RemoveConsumer(c.address, c.SendQueue)
-	c.Close(l.Conn().Batch())
+	c.close()
 	req, err := h.parseAttach(l)
 	switch {
 	case err != nil:
 	case req.expects == store.TopicType:
-		err = forward.ErrNotTopic(req.address)
+		err = publisher.ErrNotTopic(req.address)
 	case l.Pending():
 		err = h.attachQueue(l, req.Attach, nil)
 	case hasNoLocal(req.Source): // the attach response has promised it
-		err = forward.ErrNotTopic(req.address)
+		err = publisher.ErrNotTopic(req.address)
 	default:
 		err = h.attachQueue(l, req.Attach, c)
 	}

@@ -3,7 +3,7 @@ package router
 import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -74,18 +74,18 @@ func (r *Router) detachStaleLinks(isFirst bool) {
 			// The address may have been a queue all along, and only this router did not know.
 			r.queueCreated(a.Name)
 		default:
-			for _, o := range a.Targets().Queues {
-				r.endDirect(o, a.Name)
-			}
+			r.endDirect(a)
 		}
 	}
 }
 
-// endDirect detaches a non-durable receiver of an address that has become a queue. An edge detaches its own.
-func (r *Router) endDirect(o *forward.SendQueue, address string) {
-	if o.Edge {
-		r.edges.NotifyQueue(o.Node, address)
-	} else if !o.Remote() {
-		o.Link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: it is now a queue; attach again", address))
+// endDirect detaches the non-durable receivers of an address that has become a queue. An edge detaches its own.
+func (r *Router) endDirect(a *table.Address) {
+	targets := a.Targets()
+	for _, edge := range targets.Edges {
+		r.edges.NotifyQueue(edge.Node, a.Name)
+	}
+	for _, s := range targets.Subscribers {
+		s.Link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: it is now a queue; attach again", a.Name))
 	}
 }

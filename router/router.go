@@ -19,6 +19,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/txn"
@@ -68,12 +70,13 @@ func New(cfg Config) (*Router, error) {
 	}
 	r.fwd = forward.New(forward.Config{
 		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: nodeWindow,
-		AddressMemory: cfg.AddressMemory, ActiveTicks: cfg.activeTicks, Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
+		AddressMemory: cfg.AddressMemory, ActiveTicks: cfg.activeTicks, FlushTimeout: cfg.flushTimeout,
+		Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
 	r.quorum = quorumWatch{node: cfg.Node, partitionedFor: r.partitionedFor}
 	r.ledger = r.newLedger()
 	registerer.MustRegister(newUsageMetrics(r.Usage))
-	r.transactions = txn.NewManager(r.fwd, cfg.TransactionTimeout, registerer)
+	r.transactions = txn.NewManager(r.fwd.Publishers, cfg.TransactionTimeout, registerer)
 	r.bridges = r.newBridges()
 	local := &wire.Local{
 		Node: cfg.Node, Cluster: cfg.Cluster, Start: uint64(time.Now().UnixMicro()), MaxClientMessage: cfg.MaxMessageSize,
@@ -90,7 +93,8 @@ func New(cfg Config) (*Router, error) {
 	r.edges = edgeserver.New(edgeserver.Config{Local: local, Forwarder: r.fwd, Peers: r.peers})
 	r.peers.Connect(r.anycast, r.edges)
 
-	h := forward.Hooks{Peers: r.peers, Upstream: r.peers, Edges: r.edges, NewBalancer: r.anycast.NewBalancer}
+	newBalancer := func(a *table.Address) table.Balancer { return r.anycast.NewBalancer(a, r.store.Distribution(a.Name)) }
+	h := forward.Hooks{Network: r.peers, Upstream: r.peers, Edges: r.edges, NewBalancer: newBalancer}
 	if cfg.Edge == nil {
 		r.SetStore(cfg.Store, nil)
 	} else {
@@ -116,7 +120,7 @@ func New(cfg Config) (*Router, error) {
 func (r *Router) SetStore(s store.Store, drain func()) {
 	r.store = s
 	r.drainStore = drain
-	r.fwd.SetStore(s)
+	r.fwd.Publishers.SetStore(s)
 	r.edges.SetStore(s)
 	r.transactions.SetStore(s)
 }
@@ -129,7 +133,7 @@ func (r *Router) SetEdgeState(s EdgeState) error { return r.uplink.SetState(s) }
 // nothing while the store makes publishes wait. A partitioned router may send the message without storing it, and count
 // it as a gap. Announce takes ownership of payload and does not block. Calls must not be concurrent.
 func (r *Router) Announce(address string, payload []byte) (sent bool, err error) {
-	return r.fwd.Announce(address, payload)
+	return r.fwd.Publishers.Announce(address, payload)
 }
 
 // Run serves until ctx is done or a listener fails, and must be called only once. It then shuts down from the outside
@@ -140,10 +144,10 @@ func (r *Router) Run(ctx context.Context) error {
 	defer stopClients()
 	internal, stopInternal := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopInternal()
-	r.store.OnAdmissionChange(r.fwd.AdmissionChanged)
-	r.store.OnPressure(r.fwd.PressureChanged)
+	r.store.OnAdmissionChange(r.fwd.Publishers.AdmissionChanged)
+	r.store.OnPressure(r.fwd.Publishers.PressureChanged)
 	r.store.OnPolicy(func() {
-		r.fwd.PolicyChanged()
+		r.fwd.Publishers.PolicyChanged()
 		r.edges.PolicyChanged()
 		r.detachStaleLinks(r.policyGate.update(r.store.PolicyOrigin()))
 		for _, a := range r.ledger.Accounts() {
@@ -163,7 +167,7 @@ func (r *Router) Run(ctx context.Context) error {
 	var outer, inner sync.WaitGroup
 	inner.Go(func() { r.policyGate.run(internal, origin, r.cfg.TimeScale) })
 	inner.Go(func() { r.tick(internal) })
-	inner.Go(func() { r.fwd.Run(internal) })
+	inner.Go(func() { r.fwd.Publishers.Run(internal) })
 	inner.Go(func() { r.inbox.run(internal, r.cfg.Node) })
 	inner.Go(func() { r.peers.Run(internal) })
 	inner.Go(func() { r.edges.Run(internal) })
@@ -334,7 +338,7 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	case endpoint.IsUnresponsive(err):
 		r.cfg.Logger.Warn("closed the connection of a client that was silent or did not read; its unacknowledged messages return. "+
 			"If a long job blocked it, run jobs outside the connection's thread, or raise amqp.idle-timeout",
-			"user", forward.Owner(conn), "container", conn.Remote().ContainerID, "remote", nc.RemoteAddr().String(), "error", err)
+			"user", access.Owner(conn), "container", conn.Remote().ContainerID, "remote", nc.RemoteAddr().String(), "error", err)
 	case err != nil:
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)
 	}
@@ -345,7 +349,7 @@ func (r *Router) clientConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
 		MaxMessageSize: uint64(r.cfg.MaxMessageSize), WindowBytes: clientWindow,
-		StreamThreshold: r.cfg.StreamThreshold, StreamReadAhead: r.cfg.StreamReadAhead, TransactionReadAhead: r.fwd.MaxPostingBytes(),
+		StreamThreshold: r.cfg.StreamThreshold, StreamReadAhead: r.cfg.StreamReadAhead, TransactionReadAhead: r.fwd.Publishers.MaxPostingBytes(),
 		IdleTimeout: r.cfg.IdleTimeout, MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, RequestCost: r.requestCost(),
 	}
 }

@@ -20,7 +20,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -83,7 +85,7 @@ func build(t testing.TB, change ...func(*Config)) []*Router {
 	configs := make([]Config, len(change))
 	for i := range configs {
 		configs[i] = Config{Node: string(rune('a' + i)), Cluster: "test", Clients: listen(t), Nodes: listen(t),
-			StreamThreshold: forward.MaxInline, StreamReadAhead: forward.MaxInline, Registerer: prometheus.NewRegistry()}
+			StreamThreshold: delivery.MaxInline, StreamReadAhead: delivery.MaxInline, Registerer: prometheus.NewRegistry()}
 	}
 	for i := range configs {
 		for j := range configs {
@@ -154,7 +156,7 @@ func converged(routers []*Router) bool {
 
 // routedConn returns r's outgoing connection to a node once the routing table uses it, and nil until then.
 func routedConn(r *Router, node string) *peering.TestingConn {
-	if p := peerOf(r, node); p.Out != nil && r.fwd.Testing().PeerQueue(node) == p.Direct {
+	if p := peerOf(r, node); p.Out != nil && r.fwd.Paths.Link(node) == p.Direct {
 		return p.Out
 	}
 	return nil
@@ -221,8 +223,14 @@ func receiver(t testing.TB, r *Router, address string, credit int32) *goamqp.Rec
 	return rcv
 }
 
+// destinationCount counts the clients, edges and reachable routers that a message would go to.
 func destinationCount(r *Router, address string) int {
-	return r.fwd.Testing().Address(address).Destinations
+	a := r.fwd.Table.Find(address)
+	if a == nil {
+		return 0
+	}
+	to := a.Targets()
+	return len(to.Subscribers) + len(to.Edges) + len(to.Peers) + r.fwd.Paths.Reachable(to.Audience(), endpoint.PriorityNormal)
 }
 
 // reaches waits until r has n destinations for an address.
@@ -445,8 +453,8 @@ func TestDetachReleasesQueuedCopies(t *testing.T) {
 				t.Fatal(err)
 			}
 			eventually(t, "the copy is queued", func() bool {
-				all := r.fwd.Table.Find("a").Targets().Queues
-				return len(all) == 1 && all[0].Pending() == 1
+				all := r.fwd.Table.Find("a").Targets().Subscribers
+				return len(all) == 1 && all[0].Status().Waiting == 1
 			})
 			leave(rcv, ses)
 			if state, err := receipt.Wait(background(t)); err != nil {
@@ -587,18 +595,44 @@ const (
 	staleLinkTimeout      = 10 * time.Second // for which an unreachable router's links keep a temporary address
 )
 
-// Indexes into SendQueue.ByPriority.
-const (
-	normalPriority = 1
-	highPriority   = 2
-)
+// lanesTo returns snapshots of r's links to another router that have the given target.
+func lanesTo(r *Router, node, target string) []endpoint.LinkInfo {
+	links, _, _ := r.fwd.Paths.Link(node).Conn().Links(endpoint.LinkPosition{})
+	return slices.DeleteFunc(links, func(l endpoint.LinkInfo) bool { return l.Target.Address != target })
+}
+
+// queuedTo returns how many copies of a class r's connection to another router has yet to write.
+func queuedTo(r *Router, node string, class endpoint.Priority) int {
+	return lanesTo(r, node, wire.DirectLinks[wire.ClassIndex(class)])[0].Queued
+}
+
+// publisherState is a snapshot of a publisher.
+type publisherState struct {
+	publisher.Status
+	Link *endpoint.Receiver
+}
+
+func publishersOf(r *Router) (all []publisherState) {
+	for _, conn := range r.connections.from(0) {
+		conn.client.mu.Lock()
+		links := slices.Collect(maps.Keys(conn.client.links))
+		conn.client.mu.Unlock()
+		for info := range conn.client.work.links {
+			i := slices.IndexFunc(links, func(l endpoint.Link) bool { return l.Name() == info.Name })
+			if p, ok := info.Data.(*publisher.Publisher); ok && i >= 0 {
+				all = append(all, publisherState{p.Status(info), links[i].(*endpoint.Receiver)})
+			}
+		}
+	}
+	return all
+}
 
 // anyPublisher returns a snapshot of one of r's publishers. It is zero if there is none.
-func anyPublisher(r *Router) forward.PublisherState {
-	if all := r.fwd.Testing().Publishers(); len(all) > 0 {
+func anyPublisher(r *Router) publisherState {
+	if all := publishersOf(r); len(all) > 0 {
 		return all[0]
 	}
-	return forward.PublisherState{}
+	return publisherState{}
 }
 
 // peerOf returns a snapshot of r's connections with another router.

@@ -81,7 +81,7 @@ func TestG15SlowPublisherHoldsUpNoOtherUser(t *testing.T) {
 	}
 	awaitStream := func(address string) {
 		eventually(t, "the message is on its way to the subscriber", func() bool {
-			return far.fwd.Table.Find(address).Targets().Queues[0].Pending() > 0
+			return far.fwd.Table.Find(address).Targets().Subscribers[0].Link.Outstanding() > 0
 		})
 	}
 
@@ -107,7 +107,7 @@ func TestG15SlowPublisherHoldsUpNoOtherUser(t *testing.T) {
 	send(t, senderIn(t, loggedInSession(t, near, "alice"), "films"), "small")
 	wantFrom(t, subscriber, "", "small")
 	finish()
-	if dropped := far.fwd.Table.Find("films").Targets().Queues[0].Status().Dropped; dropped != 1 {
+	if dropped := far.fwd.Table.Find("films").Targets().Subscribers[0].Status().Dropped; dropped != 1 {
 		t.Errorf("%d copies are counted as dropped, want 1", dropped)
 	}
 
@@ -131,9 +131,9 @@ func TestG15SlowStreamIsAbortedInFrontOfACompleteOne(t *testing.T) {
 		t.Fatal(err)
 	}
 	reaches(t, r, "films", 1)
-	queue := r.fwd.Table.Find("films").Targets().Queues[0]
+	queue := r.fwd.Table.Find("films").Targets().Subscribers[0]
 	finish := sendSlowly(t, r, "films", strings.Repeat("x", 2*readAhead))
-	eventually(t, "the slow message is on its way", func() bool { return queue.Pending() > 0 })
+	eventually(t, "the slow message is on its way", func() bool { return queue.Link.Outstanding() > 0 })
 	photo := strings.Repeat("x", readAhead/2)
 	send(t, senderIn(t, loggedInSession(t, r, "mallory"), "films"), photo)
 	send(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "small")

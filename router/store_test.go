@@ -702,7 +702,7 @@ func TestPresettledPublishesOutliveTheirLink(t *testing.T) {
 	st.admit(store.Admission{Kind: store.Durable})
 	eventually(t, "all are published", func() bool { return st.len() == 3 })
 	eventually(t, "the address is removed", func() bool {
-		return len(r.fwd.Testing().Addresses()) == 0
+		return r.fwd.Table.Len() == 0
 	})
 }
 

@@ -14,7 +14,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -122,13 +123,12 @@ func (w *rawConn) sendAllBut(message []byte, remaining int) (tail []byte) {
 	return message
 }
 
-// awaitIdle waits until the routers have released all large payloads and incoming streams.
+// awaitIdle waits until the routers have released all large payloads.
 func awaitIdle(t *testing.T, routers ...*Router) {
 	t.Helper()
 	for _, r := range routers {
 		eventually(t, "no large message is left at "+r.cfg.Node, func() bool {
-			n := r.fwd.Testing().IncomingStreams()
-			return r.fwd.Budget.Used() < 1<<20 && n == 0
+			return r.fwd.Budget.Used() < 1<<20
 		})
 	}
 }
@@ -147,7 +147,7 @@ func TestLargeMessagesAreStreamed(t *testing.T) {
 		tail := pub.sendAllBut(message, 100)
 		got := [2][]byte{}
 		for i, w := range []*rawConn{near, far} {
-			for len(got[i]) < forward.MaxInline {
+			for len(got[i]) < delivery.MaxInline {
 				tr, payload := next[*amqp.Transfer](w)
 				got[i] = append(got[i], payload...)
 				if !tr.More {
@@ -178,7 +178,7 @@ func TestLargeMessagesAreStreamed(t *testing.T) {
 		}
 	}
 	awaitIdle(t, routers...)
-	if n := peerOf(routers[0], "b").Out.TestingStreamLinks(); n != 1 {
+	if n := len(lanesTo(routers[0], "b", wire.LinkStream)); n != 1 {
 		t.Errorf("got %d stream links, want 1", n)
 	}
 }
@@ -505,7 +505,10 @@ func TestG09FrozenSubscriberDoesNotBlockALargePublish(t *testing.T) {
 
 // A large reply waits for the requester's credit like a small one, within the temporary queue's byte limit.
 func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 8 << 20, Timeout: 2 * testTimeout} })[0]
+	r := start(t, func(c *Config) {
+		withReadAhead(c)
+		c.SubscriberWindow.Bytes = 8 << 20
+	})[0]
 	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
 	if err != nil {
 		t.Fatal(err)
@@ -517,7 +520,7 @@ func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
 		}
 	}
 	eventually(t, "the second message is dropped", func() bool { return metric(t, r, "dropped_total", "window") == 1 })
-	r.fwd.Testing().ExpireCopies(time.Now().Add(time.Hour))
+	r.fwd.Tick(time.Now().Add(time.Hour))
 	if err := rcv.IssueCredit(1); err != nil {
 		t.Fatal(err)
 	}
@@ -526,8 +529,8 @@ func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
 	}
 }
 
-// A temporary queue does not keep a large message for a second delivery, so it must count one that its consumer does not take.
-func TestTemporaryQueueCountsTheLargeMessagesThatItLoses(t *testing.T) {
+// A temporary queue does not keep a stream for a second delivery, so it must count one that its consumer gives back.
+func TestTemporaryQueueCountsTheStreamsThatItLoses(t *testing.T) {
 	r := start(t, plain)[0]
 	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
 	if err != nil {
@@ -537,13 +540,13 @@ func TestTemporaryQueueCountsTheLargeMessagesThatItLoses(t *testing.T) {
 		t.Fatal(err)
 	}
 	s := sender(t, r, rcv.Address(), nil)
-	for range 4 {
+	for range 3 {
 		if state := send(t, s, string(large(3<<20))); !is[*goamqp.StateAccepted](state) {
 			t.Fatalf("got %T, want accepted", state)
 		}
 	}
 
-	// The consumer accepts one, releases one, leaves one unsettled, and never gets the last.
+	// The consumer accepts one, releases one, and leaves one unsettled.
 	if err := rcv.AcceptMessage(background(t), receive(t, rcv)); err != nil {
 		t.Fatal(err)
 	}
@@ -554,7 +557,7 @@ func TestTemporaryQueueCountsTheLargeMessagesThatItLoses(t *testing.T) {
 	if err := rcv.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "three messages are counted", func() bool { return metric(t, r, "dropped_total", "window") == 3 })
+	eventually(t, "two messages are counted", func() bool { return metric(t, r, "dropped_total", "window") == 2 })
 }
 
 func TestTemporaryQueueCountsAnUndeliverableMessage(t *testing.T) {

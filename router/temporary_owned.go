@@ -1,12 +1,9 @@
 package router
 
 import (
-	"slices"
-
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
@@ -22,7 +19,7 @@ type ownedTemporaries struct {
 	attached map[endpoint.Link]string // the addresses of the creating links that are attached
 }
 
-// create creates the temporary address for a dynamic terminus, like forward.Temporaries.Create.
+// create creates the temporary address for a dynamic terminus, like temporary.Registry.Create.
 func (o *ownedTemporaries) create(l endpoint.Link, address string, requested map[amqp.Symbol]any,
 	capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
 	name, properties, err = o.router.fwd.Temporaries.Create(l, address, requested, capabilities)
@@ -66,8 +63,7 @@ func (o *ownedTemporaries) detached(l endpoint.Link, how endpoint.Detached) {
 	if _, exists := o.creators[address]; !creator || !exists || !how.Closed || how.Response || how.Lost {
 		return
 	}
-	queues := o.router.fwd.Table.Find(address).Targets().Queues
-	if slices.ContainsFunc(queues, func(q *forward.SendQueue) bool { return !q.Remote() }) {
+	if len(o.router.fwd.Table.Find(address).Targets().Subscribers) > 0 {
 		l.Detach(true, amqp.Errorf(amqp.ErrCondResourceLocked,
 			"temporary address %q was not deleted because it has receivers; it ends with the connection", address))
 		return

@@ -118,5 +118,5 @@ func TestTemporaryDestinationLastsUntilClosedOrDisconnected(t *testing.T) {
 		t.Errorf("address %q did not outlive its session", all[3])
 	}
 	w.nc.Close()
-	eventually(t, "all is released", func() bool { return len(r.fwd.Testing().Temporaries()) == 0 && r.ledger.Total(account.Links) == 0 })
+	eventually(t, "all is released", func() bool { return r.fwd.Table.Len() == 0 && r.ledger.Total(account.Links) == 0 })
 }

@@ -3,6 +3,7 @@ package router
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"reflect"
 	"slices"
 	"strings"
@@ -56,10 +57,8 @@ func TestTemporaryAddressIsRoutedByItsNameAlone(t *testing.T) {
 			}
 		}
 		if i > 0 {
-			for _, name := range r.fwd.Testing().Addresses() {
-				if nodes, _ := r.fwd.Table.Receivers(name); slices.ContainsFunc(nodes, func(node string) bool { return node != r.cfg.Node }) {
-					t.Errorf("%s has remote interest in %s", r.cfg.Node, name)
-				}
+			if nodes, _ := r.fwd.Table.Receivers(name); len(nodes) > 0 {
+				t.Errorf("%s has remote interest in %s", r.cfg.Node, name)
 			}
 		}
 	}
@@ -82,8 +81,8 @@ func TestTemporaryAddressEnds(t *testing.T) {
 	if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotFound {
 		t.Errorf("a new subscriber: %v", err)
 	}
-	if n := len(routers[0].fwd.Testing().Temporaries()); n != 0 {
-		t.Errorf("%d temporary addresses are left", n)
+	if routers[0].fwd.Temporaries.Exists(name) {
+		t.Error("the address is left")
 	}
 }
 
@@ -173,13 +172,12 @@ func TestLifetimePoliciesHoldAcrossEdges(t *testing.T) {
 						return
 					}
 					temporaries := all[at.creator].fwd.Temporaries
-					eventually(t, "the creator's link is gone", func() bool {
-						x := all[at.creator].fwd.Testing().Temporaries()[name]
-						if x == nil {
-							t.Fatal("the address is deleted")
-						}
-						return !x.CreatorLinked
+					eventually(t, "the creator has disconnected", func() bool {
+						return !slices.ContainsFunc(all[at.creator].connections.from(0), func(c *connectionEntry) bool { return c.client.edge == nil })
 					})
+					if !temporaries.Exists(name) {
+						t.Fatal("the address is deleted")
+					}
 					if err := rcv.Close(background(t)); err != nil {
 						t.Fatal(err)
 					}
@@ -303,20 +301,11 @@ func TestTemporaryAddressEndsOnDisconnectedEdge(t *testing.T) {
 func awaitRemoteLinks(t *testing.T, r *Router, name string) {
 	t.Helper()
 	eventually(t, "the address has remote links", func() bool {
-		x := r.fwd.Testing().Temporaries()[name]
-		if x == nil || len(x.Nodes) == 0 {
-			return false
-		}
+		_, confirmed := r.fwd.Temporaries.Links(name)
 		if r.uplink != nil { // previous parents still count for a while
-			since, has := x.Nodes[r.uplink.Testing().ConnID()]
-			return has && since.IsZero()
+			return confirmed[r.uplink.Testing().ConnID()]
 		}
-		for _, since := range x.Nodes {
-			if !since.IsZero() {
-				return false
-			}
-		}
-		return true
+		return len(confirmed) > 0 && !slices.Contains(slices.Collect(maps.Values(confirmed)), false)
 	})
 }
 
@@ -324,8 +313,8 @@ func awaitRemoteLinks(t *testing.T, r *Router, name string) {
 func awaitLinkingNodes(t *testing.T, r *Router, name string, nodes int) {
 	t.Helper()
 	eventually(t, fmt.Sprint(nodes, " nodes have links"), func() bool {
-		x := r.fwd.Testing().Temporaries()[name]
-		return x != nil && len(x.Nodes) == nodes
+		_, confirmed := r.fwd.Temporaries.Links(name)
+		return len(confirmed) == nodes
 	})
 }
 
@@ -351,8 +340,8 @@ func TestDisconnectedNodeKeepsATemporaryAddressUntilTheTimeout(t *testing.T) {
 	}
 	reconnect()
 	eventually(t, "the node has reported its links", func() bool {
-		x := routers[0].fwd.Testing().Temporaries()[name]
-		return x != nil && x.Nodes["b"].IsZero() && x.Links == 0
+		local, confirmed := temporaries.Links(name)
+		return confirmed["b"] && local == 0
 	})
 	routers[0].fwd.Tick(time.Now().Add(time.Hour))
 	if !temporaries.Exists(name) {

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
@@ -87,7 +87,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	switch {
 	case dynamic || naming.TemporaryOwner(req.address) != "":
 		*capabilities = intersect(requested, capabilityTemporaryQueue, capabilityTemporaryTopic)
-	case !h.router.fwd.HasType(req.address):
+	case !h.router.fwd.Publishers.HasType(req.address):
 	case slices.Contains(requested, capabilityQueue):
 		req.expects, *capabilities = store.QueueType, []amqp.Symbol{capabilityQueue}
 	case slices.Contains(requested, capabilityTopic):
@@ -166,7 +166,7 @@ func (h *clientConn) checkProperties(a *amqp.Attach, role string, known ...amqp.
 			continue
 		}
 		err := amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: is not known for %s; a sender may set %s, and a "+
-			"receiver may set %s or %s and, with them, limits", key, role, forward.PropProducer, wire.PropSubscription, propStart)
+			"receiver may set %s or %s and, with them, limits", key, role, publisher.PropProducer, wire.PropSubscription, propStart)
 		err.Info = map[amqp.Symbol]any{"property": string(key)}
 		return err
 	}

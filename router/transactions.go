@@ -3,7 +3,6 @@ package router
 import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -38,10 +37,10 @@ func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
 	var stored *durableLink
 	switch l := s.Data().(type) {
 	case *consumer:
-		d.Queue = l.SendQueue
+		d.Subscriber = l.Subscriber
 	case *durableLink:
-		if _, direct := o.Cookie.(*forward.Delivery); direct {
-			d.Queue = l.direct.SendQueue
+		if _, isStored := o.Cookie.(store.Handle); !isStored {
+			d.Subscriber = l.direct.Subscriber
 		} else {
 			stored, d.Subscription, d.Handle = l, l.subscription(), o.Cookie.(store.Handle)
 			d.Browsed = l.request.Browse

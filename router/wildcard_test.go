@@ -124,13 +124,6 @@ func TestWildcardSubscribersGetMatchingMessagesWithTheirAddress(t *testing.T) {
 			}
 		}
 	}
-	for _, r := range n {
-		eventually(t, "the publishers' addresses hold nothing of the patterns", func() bool {
-			r.fwd.Tick(time.Now())
-			addresses, audiences := r.fwd.Testing().Matches()
-			return addresses+audiences == 0
-		})
-	}
 }
 
 // A wildcard subscriber gets a message in another format unchanged, and one without a body with its address.
@@ -189,8 +182,7 @@ func TestPatternsMatchOnlyTopicsAndQueues(t *testing.T) {
 		for _, r := range []*Router{n['e'], n['f']} {
 			eventually(t, "the edge has the policy", func() bool { return r.fwd.Table.HasWildcardConsumers("jobs") != d.Anycast() })
 		}
-		want := map[bool]int{true: 0, false: 1}[d.Anycast()]
-		eventually(t, "the edge has applied it", func() bool { return n['e'].fwd.Testing().Address("jobs").Patterns == want })
+		eventually(t, "the edge has applied it", func() bool { return n['e'].fwd.Table.Find("jobs").Targets().HasWildcards() != d.Anycast() })
 	}
 	distribute(store.Balanced)
 	worker := startWorker(t, receiver(t, n['b'], "jobs", 10), 0)

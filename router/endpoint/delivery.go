@@ -100,7 +100,7 @@ type Outcome struct {
 	Sent bool
 	// Partial reports that a lost delivery was only partly written.
 	Partial bool
-	// Aborted reports that only this delivery was lost, because its Tap failed. The link is still attached.
+	// Aborted reports that only this delivery was lost, because its Tap failed or by Sender.Abort. The link is still attached.
 	Aborted bool
 	// Revoked reports that the peer sent State for a delivery that Sender.Revoke had already ended.
 	Revoked bool

@@ -102,20 +102,3 @@ func (b *Budget) Unhold(m *Message) {
 func (h *holders) index(b *Budget) int {
 	return slices.IndexFunc(h.all, func(x holder) bool { return x.budget == b })
 }
-
-// HoldStream is Hold for the bytes that st buffers now. It keeps them until the caller calls release.
-func (b *Budget) HoldStream(st *Stream) (release func()) {
-	st.mu.Lock()
-	defer st.mu.Unlock()
-	parts := make([]*Message, st.segments.len())
-	for i := range parts {
-		parts[i] = st.segmentAt(i).m.Retain()
-		b.Hold(parts[i])
-	}
-	return func() {
-		for _, m := range parts {
-			b.Unhold(m)
-			m.Release()
-		}
-	}
-}

@@ -24,6 +24,7 @@ type Receiver struct {
 	streamThreshold uint64              // see Config.StreamThreshold
 	streamHead      uint64              // see SetStreamHead; 0 if it is not set
 	checkStreams    bool                // see CheckStreams
+	joinStreams     bool                // see JoinStreams
 	errantAfter     uint64              // highest Session.transfers that the peer can reach without having read the local detach
 
 	unsettled list[inDelivery, *inDelivery]

@@ -283,7 +283,14 @@ func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 
 // Cancel withdraws a delivery that is not completely written. A partly written delivery is aborted (2.6.14); otherwise
 // the peer never sees it. No Outcome follows. Cancel returns false if it is too late.
-func (s *Sender) Cancel(ref SendRef) bool {
+func (s *Sender) Cancel(ref SendRef) bool { return s.withdraw(ref, s.cancelLocked) }
+
+// Abort is like Cancel, but an unsettled delivery gets an Outcome with Lost and Aborted set.
+func (s *Sender) Abort(ref SendRef) bool {
+	return s.withdraw(ref, func(d *outDelivery) { s.abortTapDeliveryLocked(d, nil) })
+}
+
+func (s *Sender) withdraw(ref SendRef, endLocked func(*outDelivery)) bool {
 	c := s.session.conn
 	d := ref.d
 	if d == nil || d.conn != c {
@@ -294,7 +301,7 @@ func (s *Sender) Cancel(ref SendRef) bool {
 	if d.gen != ref.gen || d.sender != s || d.finished || d.aborted || !s.usableLocked() {
 		return false
 	}
-	s.cancelLocked(d)
+	endLocked(d)
 	return true
 }
 

@@ -1,6 +1,7 @@
 package endpoint
 
 import (
+	"bytes"
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -76,6 +77,20 @@ func (st *Stream) announce() *Message {
 	// Every Tap starts behind by what was read ahead, although the sender kept to its window.
 	st.overrunMargin += st.size - int64(len(head.data))
 	return head.Retain()
+}
+
+// join ends a Stream that has not been announced, and returns its bytes followed by last. Collecting segments and copying them once
+// needs half the memory of a buffer that grows by doubling.
+func (st *Stream) join(last []byte, budget *Budget) *Message {
+	st.mu.Lock()
+	parts := make([][]byte, st.segments.len())
+	for i := range parts {
+		parts[i] = st.segmentAt(i).b
+	}
+	whole := bytes.Join(append(parts, last), nil)
+	st.mu.Unlock()
+	st.abort() // first, so that the bytes are not charged twice
+	return NewMessage(whole, budget)
 }
 
 // Receiver returns the link on which the message arrives.

@@ -64,6 +64,14 @@ func (r *Receiver) CheckStreams() {
 	r.checkStreams = true
 }
 
+// JoinStreams makes the link deliver a message in one piece, and not as a Stream, if it ends within Config.StreamReadAhead.
+func (r *Receiver) JoinStreams() {
+	c := r.Conn()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r.joinStreams = true
+}
+
 // beginStreamLocked turns the current delivery into a Stream that is read ahead, and appends payload.
 func (r *Receiver) beginStreamLocked(payload []byte) {
 	cur := &r.cur
@@ -83,6 +91,11 @@ func (r *Receiver) beginStreamLocked(payload []byte) {
 // wait is over (see Config.StreamReadAhead).
 func (r *Receiver) readAheadLocked(payload []byte, last bool) {
 	c, st := r.session.conn, r.cur.ahead
+	if last && r.joinStreams {
+		r.cur.message = st.join(payload, c.cfg.Budget)
+		r.cur.ahead = nil
+		return
+	}
 	limit := c.cfg.StreamReadAhead
 	if _, transactional := r.cur.state.(amqp.TransactionalState); transactional {
 		limit = max(limit, c.cfg.TransactionReadAhead)

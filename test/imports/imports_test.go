@@ -31,18 +31,24 @@ var allowedImports = map[string][]string{
 	"router":                   {},
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
-	"router/internal/wire":    {"router/model", "router/auth", "router/amqp", "router/endpoint", "router/store"},
-	"router/internal/calls":   {"router/amqp"},
-	"router/internal/naming":  {"router/amqp", "router/model", "router/store"},
-	"router/internal/usermem": {"router/endpoint", "router/store"},
-	"router/internal/content": {"router/amqp", "router/endpoint", "router/store", "router/internal/wire"},
-	"router/internal/forward": {
-		"router/auth", "router/model",
-		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
-		"router/internal/calls", "router/internal/naming", "router/internal/usermem", "router/internal/content", "router/internal/unrouted",
-	},
+	"router/internal/wire":               {"router/model", "router/auth", "router/amqp", "router/endpoint", "router/store"},
+	"router/internal/calls":              {"router/amqp"},
+	"router/internal/naming":             {"router/amqp", "router/model", "router/store"},
+	"router/internal/usermem":            {"router/endpoint", "router/store"},
+	"router/internal/content":            {"router/amqp", "router/endpoint", "router/store", "router/internal/wire"},
+	"router/internal/forward/access":     forwardImports(),
+	"router/internal/forward/delivery":   forwardImports(),
+	"router/internal/forward/buffer":     forwardImports("delivery"),
+	"router/internal/forward/subscriber": forwardImports("buffer", "delivery"),
+	"router/internal/forward/neighbor":   forwardImports("buffer", "delivery"),
+	"router/internal/forward/multicast":  forwardImports("buffer", "delivery", "neighbor"),
+	"router/internal/forward/table":      forwardImports("delivery", "multicast", "neighbor", "subscriber"),
+	"router/internal/forward/temporary":  forwardImports("access", "buffer", "delivery", "subscriber", "table"),
+	"router/internal/forward/publisher":  forwardImports("access", "buffer", "delivery", "neighbor", "table", "temporary"),
+	"router/internal/forward":            forwardImports(),
+
 	"router/internal/unrouted": {},
-	"router/internal/anycast":  {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
+	"router/internal/anycast":  {"router/amqp", "router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/txn":      {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
 	"router/internal/bridge": {
 		"router/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil", "router/internal/content",
@@ -173,6 +179,19 @@ var allowedImports = map[string][]string{
 
 	"test/harness/ledger": {},
 	"test":                {"cmd", "router", "waypoint", "raft", "storage"},
+}
+
+// forwardImports returns the imports of a part of the data plane: what that is built on, and the given siblings.
+func forwardImports(siblings ...string) []string {
+	imports := []string{
+		"router/auth", "router/model",
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
+		"router/internal/calls", "router/internal/naming", "router/internal/usermem", "router/internal/content", "router/internal/unrouted",
+	}
+	for _, name := range siblings {
+		imports = append(imports, "router/internal/forward/"+name)
+	}
+	return imports
 }
 
 // leaderImports returns the imports of a subpackage of the leader: what the leader is built on, and the given siblings.

@@ -62,13 +62,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "outage-rejects-publishes", guarantee: "G16",
-		edits: []edit{{"router/internal/forward/route.go", `d.routing.wait = r.wait`, ``}},
+		edits: []edit{{"router/internal/forward/publisher/route.go", `m.wait = r.wait`, ``}},
 		pkg:   "./router", test: "TestG16PublishesWaitThroughAnOutageInOrder",
 		assertion: `was not accepted after the outage`,
 	},
 	{
 		name: "outage-never-closes-connections", guarantee: "G16",
-		edits: []edit{{"router/internal/forward/outage.go", `return !bySubscriber &&`, `return bySubscriber &&`}},
+		edits: []edit{{"router/internal/forward/publisher/outage.go", `return byStore &&`, `return !byStore &&`}},
 		pkg:   "./router", test: "TestG16MessageThatTheStoreFailsClosesItsConnection",
 		assertion: `want the connection closed`,
 	},
@@ -92,7 +92,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "slow-publisher-holds-up-others", guarantee: "G15",
-		edits: []edit{{"router/internal/forward/inbound.go", `d.envelope.remoteUser = userID(label.User)`, ``}},
+		edits: []edit{{"router/internal/forward/inbound.go", `d.User = delivery.UserID(label.User)`, ``}},
 		pkg:   "./router", test: "TestG15SlowPublisherHoldsUpNoOtherUser",
 		assertion: `an unfinished message timed out`, // only that lets the small message pass
 	},
@@ -153,7 +153,7 @@ var mutants = []mutant{
 	{
 		name: "site-message-returns", guarantee: "G5",
 		edits: []edit{
-			{"router/internal/forward/publisher_rule.go", `d.content.MarkForwarded(d.envelope.user)`, ``},
+			{"router/internal/forward/publisher/rule.go", `m.Content.MarkForwarded(m.user)`, ``},
 			{"waypoint/internal/leader/ingest/selector.go", `in.offerEcho(p, t)`, ``},
 		},
 		pkg: "./test/e2e/broker", test: "TestG06DropsReachTheOtherSideOnce",
@@ -308,8 +308,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "client-id-shared-by-users", guarantee: "G13",
-		edits: []edit{{"router/clientid.go", `peering.NewClientID(forward.Owner(c), open.ContainerID)`,
-			`peering.NewClientID(forward.Owner(c)[:0], open.ContainerID)`}},
+		edits: []edit{{"router/clientid.go", `peering.NewClientID(access.Owner(c), open.ContainerID)`,
+			`peering.NewClientID(access.Owner(c)[:0], open.ContainerID)`}},
 		pkg: "./router", test: "TestG13ClientIDsBelongToTheirUser",
 		assertion: `client ID "app" of user "bob" was refused`,
 	},
@@ -468,13 +468,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "buffered-messages-keep-their-publisher", guarantee: "G15",
-		edits: []edit{{"router/internal/forward/departed.go", `d.source.origin = noOrigin{}`, ``}},
+		edits: []edit{{"router/internal/forward/delivery/outcome.go", `d.source.origin = nil`, ``}},
 		pkg:   "./router", test: "TestG15MessagesKeepNothingUncharged",
 		assertion: `kept without a charge`,
 	},
 	{
 		name: "annotations-copied-for-each-link", guarantee: "G7",
-		edits: []edit{{"router/internal/forward/sendqueue.go", `out.SharePrefix = true`, ``}},
+		edits: []edit{{"router/internal/forward/subscriber/send.go", `out.SharePrefix = true`, ``}},
 		pkg:   "./router", test: "TestG07SubscribersShareRewrittenAnnotations",
 		assertion: `each link has a copy`,
 	},
@@ -492,13 +492,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "fan-out-without-an-allowance", guarantee: "G15",
-		edits: []edit{{"router/internal/forward/fanout.go", `offerWithin(members, allowed,`, `offerWithin(members, allowed+time.Hour,`}},
+		edits: []edit{{"router/internal/forward/subscriber/group.go", `offerWithin(g.list(), allowed,`, `offerWithin(g.list(), allowed+time.Hour,`}},
 		pkg:   "./router", test: "TestG15CostlySelectorsPayForThemselves",
 		assertion: `waited for the costly selectors`,
 	},
 	{
 		name: "one-copy-per-pattern-of-an-edge", guarantee: "G5",
-		edits: []edit{{"router/internal/forward/wildcard.go", `if overlap {`, `if overlap && false {`}},
+		edits: []edit{{"router/internal/forward/table/distribute.go", `served[edge] = true`, ``}},
 		pkg:   "./router", test: "TestG05OverlappingPatternsAddNoCopies",
 		assertion: `the subscriber of orders.eu.created got`,
 	},
@@ -702,21 +702,21 @@ var mutants = []mutant{
 	},
 	{
 		name: "refused-but-delivered", guarantee: "G6",
-		edits: []edit{{"router/internal/forward/route.go", `p.noteRejection() // before the outcome returns its credit
-		d.abort(rejected, admission.Err, b)`, `p.noteRejection()
-		r.distribute(d, b)`}},
+		edits: []edit{{"router/internal/forward/publisher/route.go", `p.noteRejection() // before the outcome returns its credit
+		m.Refuse(delivery.Rejected, admission.Err, b)`, `p.noteRejection()
+		r.distribute(m, b)`}},
 		pkg: "./router", test: "TestG06RejectedPublishIsNotDelivered",
 		assertion: `want only the message that was not rejected`,
 	},
 	{
 		name: "path-switched-without-flush", guarantee: "G3",
-		edits: []edit{{"router/internal/forward/path.go", `case c.path == "" || c.path == path:`, `case path != "":`}},
+		edits: []edit{{"router/internal/forward/multicast/switch.go", `case old.text == "" || old.text == current.text:`, `case current.text != "":`}},
 		pkg:   "./router", test: "TestG03OrderIsKeptWhenAShorterRouteAppears",
 		assertion: `out of order, want`,
 	},
 	{
 		name: "late-copies-delivered", guarantee: "G3",
-		edits: []edit{{"router/internal/forward/path.go", `if s.incarnation == g.incarnation && s.number < g.number {`, `if s.incarnation == "" && s.number < g.number {`}},
+		edits: []edit{{"router/internal/forward/multicast/transit.go", `t.epoch.incarnation == guard.newest.incarnation`, `t.epoch.incarnation == ""`}},
 		pkg:   "./router", test: "TestG03OldRouteTimesOut",
 		assertion: `arrived out of order`,
 	},
@@ -753,7 +753,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "connections-have-no-user", guarantee: "G15",
-		edits: []edit{{"router/limits.go", `r.ledger.Account(forward.Owner(c))`, `r.ledger.Account(forward.Owner(c)[:0])`}},
+		edits: []edit{{"router/limits.go", `r.ledger.Account(access.Owner(c))`, `r.ledger.Account(access.Owner(c)[:0])`}},
 		pkg:   "./router", test: "TestG15OneUserLeavesRoomForAnother",
 		assertion: `bob got only 0 links`,
 	},
@@ -765,8 +765,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "buffer-slots-not-charged", guarantee: "G7",
-		edits: []edit{{"router/internal/forward/buffer.go",
-			`ChargeSlots(int64(slots-cap(q.waiting)) *`, `ChargeSlots(0 *`}},
+		edits: []edit{{"router/internal/forward/buffer/buffer.go",
+			`ChargeSlots(int64(slots-cap(q.copies)) *`, `ChargeSlots(0 *`}},
 		pkg: "./router", test: "TestG07StalledSubscribersStayWithinTheMemoryBound",
 		assertion: `the heap grew by \d+ bytes`,
 	},
@@ -778,13 +778,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "stream-not-validated", guarantee: "G15",
-		edits: []edit{{"router/internal/forward/publisher.go", `link.CheckStreams()`, ``}},
+		edits: []edit{{"router/internal/forward/publisher/publisher.go", `link.CheckStreams()`, ``}},
 		pkg:   "./router", test: "TestG15SectionsCannotBeForged",
 		assertion: `the forged message was not refused`,
 	},
 	{
 		name: "message-not-validated", guarantee: "G11",
-		edits: []edit{{"router/internal/forward/publisher.go", `} else if !checkedByEdge {`, `} else if checkedByEdge {`}},
+		edits: []edit{{"router/internal/forward/publisher/publisher.go", `} else if !checkedByEdge {`, `} else if checkedByEdge {`}},
 		pkg:   "./router", test: "TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen",
 		assertion: `truncated body: got {Error:<nil>}`,
 	},
@@ -820,7 +820,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "relay-is-not-authorized", guarantee: "G13",
-		edits: []edit{{"router/internal/forward/relay.go", `CheckSend(permissions, address); err != nil`,
+		edits: []edit{{"router/internal/forward/publisher/relay.go", `CheckSend(permissions, address); err != nil`,
 			`CheckSend(permissions, address); false`}},
 		pkg: "./test/e2e/auth", test: "TestG13EveryAMQPOperationChecksPermissions",
 		assertion: `relay as site-stranger\d+: got <nil>, want amqp:unauthorized-access`,

@@ -7,8 +7,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -19,45 +22,45 @@ import (
 // Messages wait at the router where they were published, so the first consumer with credit gets them, wherever it is
 // (remote.go). A message from another router goes only to local consumers.
 //
-// The balancer's lock is taken before those of send queues and deliveries.
+// The balancer's lock is taken before those of receivers and deliveries.
 type balancer struct {
 	group    *Group
-	address  *forward.Address
+	address  *table.Address
 	balanced bool
 
 	mu           sync.Mutex
-	closed       bool                       // the address's distribution has changed
-	waiting      backlog                    // messages from local publishers
-	lastSeq      uint64                     // numbers them in order of arrival
-	unsettled    map[*forward.SendQueue]int // copies without an outcome, by queue
-	next         int                        // round-robin position among the local consumers
+	closed       bool                      // the address's distribution has changed
+	waiting      backlog                   // messages from local publishers
+	lastSeq      uint64                    // numbers them in order of arrival
+	unsettled    map[delivery.Receiver]int // copies without an outcome, by queue
+	next         int                       // round-robin position among the local consumers
 	turns        turns
 	sites        []site // scratch buffer of sitesLocked
 	ready        readySet
-	publishers   map[*forward.Publisher]struct{}
-	remotes      map[*forward.SendQueue]*remoteState // other routers as consumers of local messages
-	requests     map[string]pendingRequest           // other routers with messages for local consumers
-	reservations map[string]reservation              // local credit that was granted to other routers
-	drains       map[*forward.SendQueue]uint32       // consumers whose drain waits for the reservations to end, with Link.Flows
+	publishers   map[table.Publisher]struct{}
+	remotes      map[delivery.Receiver]*remoteState // other routers as consumers of local messages
+	requests     map[string]pendingRequest          // other routers with messages for local consumers
+	reservations map[string]reservation             // local credit that was granted to other routers
+	drains       map[*subscriber.Subscriber]uint32  // consumers whose drain waits for the reservations to end, with Link.Flows
 }
 
-// NewBalancer returns the balancer of an address whose distribution is Closest or Balanced.
-func (g *Group) NewBalancer(a *forward.Address, d store.Distribution) forward.Balancer {
+// NewBalancer returns the balancer of an address, or nil unless its distribution is Closest or Balanced.
+func (g *Group) NewBalancer(a *table.Address, d store.Distribution) table.Balancer {
+	if !d.Anycast() {
+		return nil
+	}
 	return &balancer{
-		group: g, address: a, balanced: d == store.Balanced, unsettled: map[*forward.SendQueue]int{},
-		ready:      readySet{index: map[*forward.SendQueue]int{}},
-		turns:      turns{due: map[*forward.SendQueue]float64{}},
-		publishers: map[*forward.Publisher]struct{}{},
-		remotes:    map[*forward.SendQueue]*remoteState{}, requests: map[string]pendingRequest{},
-		reservations: map[string]reservation{}, drains: map[*forward.SendQueue]uint32{},
+		group: g, address: a, balanced: d == store.Balanced, unsettled: map[delivery.Receiver]int{},
+		ready:      readySet{index: map[delivery.Receiver]int{}},
+		turns:      turns{due: map[delivery.Receiver]float64{}},
+		publishers: map[table.Publisher]struct{}{},
+		remotes:    map[delivery.Receiver]*remoteState{}, requests: map[string]pendingRequest{},
+		reservations: map[string]reservation{}, drains: map[*subscriber.Subscriber]uint32{},
 	}
 }
 
 // At returns the balancer of an address. It returns nil if a is nil or not anycast.
-func At(a *forward.Address) *balancer {
-	if a == nil {
-		return nil
-	}
+func At(a *table.Address) *balancer {
 	x, _ := a.Balancer().(*balancer)
 	return x
 }
@@ -70,8 +73,8 @@ func (bl *balancer) Distribution() store.Distribution {
 	return store.Closest
 }
 
-// Wake dispatches the waiting messages, and has the group retry those that remain.
-func (bl *balancer) Wake() {
+// wake dispatches the waiting messages, and has the group retry those that remain.
+func (bl *balancer) wake() {
 	bl.group.busy.Add(bl)
 	bl.retry() // a consumer may have gained credit since the last attempt
 }
@@ -90,21 +93,21 @@ type backlog struct {
 }
 
 type waitingMessage struct {
-	d      *forward.Delivery
-	since  time.Time
-	charge forward.Waiting
+	d     *delivery.Delivery
+	since time.Time
+	leave func() // ends its charge
 }
 
 func (q *backlog) len() int { return len(q.list) - q.head }
 
 func (q *backlog) first() *waitingMessage { return &q.list[q.head] }
 
-func (q *backlog) push(d *forward.Delivery) {
-	q.list = append(q.list, waitingMessage{d: d, since: time.Now(), charge: d.Wait()})
+func (q *backlog) push(d *delivery.Delivery) {
+	q.list = append(q.list, waitingMessage{d: d, since: time.Now(), leave: charge(d)})
 }
 
 func (q *backlog) pop() {
-	q.first().charge.End()
+	q.first().leave()
 	q.list[q.head] = waitingMessage{}
 	if q.head++; q.head == len(q.list) {
 		q.list = q.list[:0]
@@ -117,9 +120,9 @@ func (q *backlog) pop() {
 }
 
 // putBack inserts a delivery that has come back at its original position.
-func (q *backlog) putBack(d *forward.Delivery) {
+func (q *backlog) putBack(d *delivery.Delivery) {
 	i, _ := slices.BinarySearchFunc(q.list[q.head:], d.Seq, func(g waitingMessage, seq uint64) int { return cmp.Compare(g.d.Seq, seq) })
-	g := waitingMessage{d: d, since: time.Now(), charge: d.Wait()}
+	g := waitingMessage{d: d, since: time.Now(), leave: charge(d)}
 	if i += q.head; i < len(q.list) {
 		g.since = q.list[i].since // it has waited at least as long as its successor
 	}
@@ -132,8 +135,30 @@ func (q *backlog) putBack(d *forward.Delivery) {
 	q.list = slices.Insert(q.list, i, g)
 }
 
-// Offer implements forward.Balancer.
-func (bl *balancer) Offer(d *forward.Delivery, b *endpoint.Batch) {
+// checkBacklog returns the rejection of a message that may not wait.
+func checkBacklog(d *delivery.Delivery) *amqp.Error {
+	if payer, ok := d.Origin().(delivery.Payer); ok {
+		return payer.CheckBacklog()
+	}
+	return nil
+}
+
+// charge charges a message that enters the backlog to its publisher, if it still has one.
+func charge(d *delivery.Delivery) (leave func()) {
+	if payer, ok := d.Origin().(delivery.Payer); ok {
+		return payer.EnterBacklog()
+	}
+	return func() {}
+}
+
+// release ends a delivery that no consumer took.
+func release(d *delivery.Delivery, b *endpoint.Batch) {
+	d.Finish(delivery.Released, nil, b)
+	d.Distributed(b)
+}
+
+// Offer implements table.Balancer.
+func (bl *balancer) Offer(d *delivery.Delivery, b *endpoint.Batch) {
 	d.Assign(bl)
 	bl.mu.Lock()
 	bl.lastSeq++
@@ -141,24 +166,27 @@ func (bl *balancer) Offer(d *forward.Delivery, b *endpoint.Batch) {
 	switch {
 	case bl.closed || !bl.address.HasConsumers():
 		bl.mu.Unlock()
-		d.Undeliverable(b)
+		release(d, b)
 	case bl.waiting.len() == 0 && bl.sendLocked(d, false, b):
 		// The message is sent at once only if none is waiting, so it cannot overtake an older one.
 		bl.mu.Unlock()
 		d.Distributed(b)
-	case !d.MayWait():
-		bl.mu.Unlock()
-		d.RejectForMemory(b)
 	default:
+		if err := checkBacklog(d); err != nil {
+			bl.mu.Unlock()
+			d.Finish(delivery.Rejected, err, b)
+			d.Distributed(b)
+			return
+		}
 		bl.waiting.push(d)
 		bl.mu.Unlock()
-		bl.Wake()
+		bl.wake()
 	}
 }
 
 // sendLocked tries the consumers in order of their score, in turns among equals, and reports whether one took the
 // message. localOnly excludes other routers.
-func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.Batch) bool {
+func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint.Batch) bool {
 	for {
 		taker, again := bl.trySitesLocked(bl.sitesLocked(localOnly), d, b)
 		if again {
@@ -180,7 +208,7 @@ func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.
 
 // trySitesLocked is one attempt of sendLocked. It returns the site that took the message, if any. again reports that a
 // candidate has left the ready set. A site is this router or a peer.
-func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoint.Batch) (taker *site, again bool) {
+func (bl *balancer) trySitesLocked(sites []site, d *delivery.Delivery, b *endpoint.Batch) (taker *site, again bool) {
 	// Each pass tries the candidates with one score, and finds the next higher score on the way.
 	for score := 0; ; {
 		awaiting := false // a router with this score may still grant credit
@@ -196,7 +224,7 @@ func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoin
 					}
 				case bl.trySendLocked(q, d, b):
 					return &sites[i], false
-				case !q.Remote():
+				case !isRemote(q):
 					// trySendLocked has removed q from the ready set, which invalidates the iteration.
 					return nil, true
 				default:
@@ -216,7 +244,7 @@ func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoin
 // scoreLocked ranks a queue; lower is better. For a closest address the score is the path cost. For a balanced one it
 // is the number of unsettled messages per consumer, plus one for each unit of cost beyond the first. Neighbors count as
 // local, because otherwise a publisher with one message in flight at a time would never reach them.
-func (bl *balancer) scoreLocked(q *forward.SendQueue, at forward.Location) int {
+func (bl *balancer) scoreLocked(q delivery.Receiver, at table.Location) int {
 	if !bl.balanced {
 		return at.Cost
 	}
@@ -225,22 +253,22 @@ func (bl *balancer) scoreLocked(q *forward.SendQueue, at forward.Location) int {
 
 // trySendLocked sends d on q if q can take it now. A local consumer that cannot leaves the ready set. For another
 // router the copy is a loan that may come back, and a lack of credit may send a credit request; see remote.go.
-func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) bool {
+func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *endpoint.Batch) bool {
 	targets := bl.address.Targets()
 	switch {
-	case !q.Remote() && targets.LocalYields:
+	case !isRemote(q) && targets.LocalYields:
 		// This router is leaving, and another one has consumers.
 		bl.ready.remove(q)
 		return false
-	case q.Remote() && !slices.Contains(targets.Peers(), q):
+	case isRemote(q) && indexOf(targets.Peers, q) < 0:
 		// That router is no longer a target, for example because it is leaving or has lost its consumers. A late
 		// outcome or grant from it can still lead here.
 		return false
-	case q.Remote() && !bl.mayLendLocked(q):
+	case isRemote(q) && !bl.mayLendLocked(q):
 		return false
 	}
 	bl.unsettled[q]++ // before sending, since the outcome may arrive at once
-	if q.Remote() {
+	if isRemote(q) {
 		bl.lendLocked(q, d)
 	}
 	sent, unsettled := q.TrySend(d, b)
@@ -248,7 +276,7 @@ func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *
 		// No outcome will follow, because the copy was not sent or was sent settled.
 		bl.finishLocked(q, d)
 	}
-	if !sent && q.Remote() {
+	if !sent && isRemote(q) {
 		// The link refused the copy, so it has used none of the other router's credit.
 		bl.remotes[q].credit++
 	} else if !sent {
@@ -258,19 +286,19 @@ func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *
 }
 
 // finishLocked accounts for a copy that has ended and will not come back.
-func (bl *balancer) finishLocked(q *forward.SendQueue, d *forward.Delivery) {
+func (bl *balancer) finishLocked(q delivery.Receiver, d *delivery.Delivery) {
 	bl.decUnsettledLocked(q)
 	bl.releaseLoanLocked(q, d)
 }
 
-func (bl *balancer) decUnsettledLocked(q *forward.SendQueue) {
+func (bl *balancer) decUnsettledLocked(q delivery.Receiver) {
 	if bl.unsettled[q]--; bl.unsettled[q] <= 0 {
 		delete(bl.unsettled, q)
 	}
 }
 
-// Finished implements forward.Balancer.
-func (bl *balancer) Finished(q *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) {
+// Finished implements delivery.Balancer.
+func (bl *balancer) Finished(q delivery.Receiver, d *delivery.Delivery, b *endpoint.Batch) {
 	bl.mu.Lock()
 	bl.finishLocked(q, d)
 	bl.mu.Unlock()
@@ -279,17 +307,18 @@ func (bl *balancer) Finished(q *forward.SendQueue, d *forward.Delivery, b *endpo
 
 // Credit sends waiting messages on q, oldest first, while it takes them. It must be called when a local consumer grants
 // credit.
-func (bl *balancer) Credit(q *forward.SendQueue, b *endpoint.Batch) { bl.feed(q, !q.Remote(), b) }
+func (bl *balancer) Credit(q delivery.Receiver, b *endpoint.Batch) { bl.feed(q, !isRemote(q), b) }
 
 // feed implements Credit, and reports whether q has refused a message. enters adds q to the ready set.
-func (bl *balancer) feed(q *forward.SendQueue, enters bool, b *endpoint.Batch) (full bool) {
+func (bl *balancer) feed(q delivery.Receiver, enters bool, b *endpoint.Batch) (full bool) {
 	for {
 		bl.mu.Lock()
 		// A late outcome must not bring back a consumer that has left.
-		if _, ready := bl.ready.index[q]; enters && !ready && q.Capacity(1) > 0 {
-			bl.ready.add(q)
+		consumer, _ := q.(*subscriber.Subscriber)
+		if _, ready := bl.ready.index[q]; enters && !ready && consumer.Capacity(1) > 0 {
+			bl.ready.add(consumer)
 		}
-		if !q.Remote() {
+		if !isRemote(q) {
 			// Routers with older messages get the consumer's credit before the local backlog does.
 			bl.grantLocked()
 		}
@@ -299,7 +328,7 @@ func (bl *balancer) feed(q *forward.SendQueue, enters bool, b *endpoint.Batch) (
 		}
 		d := bl.waiting.first().d
 		// If all local credit is reserved for other routers, q has not refused anything, and so does not count as full.
-		reserved := !q.Remote() && bl.allReservedLocked()
+		reserved := !isRemote(q) && bl.allReservedLocked()
 		if reserved || bl.preferNearerLocked(q) || !bl.trySendLocked(q, d, b) {
 			bl.mu.Unlock()
 			return !reserved
@@ -310,7 +339,7 @@ func (bl *balancer) feed(q *forward.SendQueue, enters bool, b *endpoint.Batch) (
 	}
 }
 
-// ConsumersChanged implements forward.Balancer.
+// ConsumersChanged implements table.Balancer.
 func (bl *balancer) ConsumersChanged() {
 	bl.mu.Lock()
 	bl.pruneLocked()
@@ -338,7 +367,7 @@ func (bl *balancer) dispatch() bool {
 			break // the other consumers would get nothing either
 		}
 	}
-	for _, q := range bl.address.Targets().Peers() {
+	for _, q := range bl.address.Targets().Peers {
 		bl.feed(q, false, nil)
 	}
 	bl.completeDrains()
@@ -356,19 +385,19 @@ func (bl *balancer) busyLocked() bool { return bl.waiting.len() > 0 || len(bl.dr
 
 // releaseWaiting releases all waiting messages to their publishers.
 func (bl *balancer) releaseWaiting() {
-	var released []*forward.Delivery
+	var released []*delivery.Delivery
 	bl.mu.Lock()
 	for ; bl.waiting.len() > 0; bl.waiting.pop() {
 		released = append(released, bl.waiting.first().d)
 	}
 	bl.mu.Unlock()
 	for _, d := range released {
-		d.Undeliverable(nil)
+		release(d, nil)
 	}
 }
 
-// Watch implements forward.Balancer.
-func (bl *balancer) Watch(p *forward.Publisher, on bool) {
+// Watch implements table.Balancer.
+func (bl *balancer) Watch(p table.Publisher, on bool) {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
 	if on {
@@ -378,7 +407,7 @@ func (bl *balancer) Watch(p *forward.Publisher, on bool) {
 	}
 }
 
-// Close implements forward.Balancer.
+// Close implements table.Balancer.
 func (bl *balancer) Close() {
 	bl.mu.Lock()
 	bl.closed = true
@@ -390,14 +419,14 @@ func (bl *balancer) Close() {
 }
 
 // IsLent reports whether d's copy is at another node that may send it back.
-func (bl *balancer) IsLent(d *forward.Delivery) bool {
+func (bl *balancer) IsLent(d *delivery.Delivery) bool {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
 	return d.Lent
 }
 
 // Discard removes d from the messages that wait for a consumer.
-func (bl *balancer) Discard(d *forward.Delivery, b *endpoint.Batch) {
+func (bl *balancer) Discard(d *delivery.Delivery, b *endpoint.Batch) {
 	bl.mu.Lock()
 	q := &bl.waiting
 	i := slices.IndexFunc(q.list[q.head:], func(g waitingMessage) bool { return g.d == d })
@@ -410,7 +439,7 @@ func (bl *balancer) Discard(d *forward.Delivery, b *endpoint.Batch) {
 	}
 	bl.mu.Unlock()
 	if i >= 0 {
-		d.Undeliverable(b)
+		release(d, b)
 	}
 }
 

@@ -3,7 +3,9 @@ package anycast
 import (
 	"iter"
 
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
 // The work of choosing a consumer (G15).
@@ -19,13 +21,13 @@ const maxCandidates = 64
 
 // readySet holds the local consumers that may be able to take a message.
 type readySet struct {
-	list     []*forward.SendQueue
-	index    map[*forward.SendQueue]int // into list
-	filledAt int64                      // Group.ticks plus 1 when all consumers last entered
-	yields   bool                       // the last Targets.LocalYields
+	list     []*subscriber.Subscriber
+	index    map[delivery.Receiver]int // into list
+	filledAt int64                     // Group.ticks plus 1 when all consumers last entered
+	yields   bool                      // the last Targets.LocalYields
 }
 
-func (s *readySet) add(q *forward.SendQueue) {
+func (s *readySet) add(q *subscriber.Subscriber) {
 	if _, known := s.index[q]; !known {
 		s.index[q] = len(s.list)
 		s.list = append(s.list, q)
@@ -33,7 +35,7 @@ func (s *readySet) add(q *forward.SendQueue) {
 }
 
 // remove moves the last consumer into the place of q.
-func (s *readySet) remove(q *forward.SendQueue) {
+func (s *readySet) remove(q delivery.Receiver) {
 	i, known := s.index[q]
 	if !known {
 		return
@@ -53,15 +55,13 @@ func (bl *balancer) refillLocked() {
 		return
 	}
 	bl.ready.filledAt = now
-	for _, q := range bl.address.Targets().Queues {
-		if !q.Remote() {
-			bl.ready.add(q)
-		}
+	for _, q := range bl.address.Targets().Subscribers {
+		bl.ready.add(q)
 	}
 }
 
 // anyReady returns a local consumer that may be ready, or nil.
-func (bl *balancer) anyReady() *forward.SendQueue {
+func (bl *balancer) anyReady() delivery.Receiver {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
 	bl.refillLocked()
@@ -71,8 +71,8 @@ func (bl *balancer) anyReady() *forward.SendQueue {
 	return bl.ready.list[0]
 }
 
-// ConsumerLeft implements forward.Balancer.
-func (bl *balancer) ConsumerLeft(q *forward.SendQueue) {
+// ConsumerLeft implements table.Balancer.
+func (bl *balancer) ConsumerLeft(q *subscriber.Subscriber) {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
 	bl.ready.remove(q)
@@ -86,10 +86,10 @@ func (bl *balancer) sitesLocked(localOnly bool) []site {
 	sites := bl.sites[:0]
 	// Reserved credit is closed to local publishers, but a message from another router may use it.
 	if localOnly || !bl.allReservedLocked() {
-		sites = append(sites, site{location: forward.Location{Consumers: max(len(bl.ready.list), 1)}})
+		sites = append(sites, site{location: table.Location{Consumers: max(len(bl.ready.list), 1)}})
 	}
 	if targets := bl.address.Targets(); !localOnly {
-		for i, q := range targets.Peers() {
+		for i, q := range targets.Peers {
 			sites = append(sites, site{peer: q, location: targets.Locations[i]})
 		}
 		bl.turns.sort(sites)
@@ -100,15 +100,15 @@ func (bl *balancer) sitesLocked(localOnly bool) []site {
 
 // candidatesLocked iterates over the queues of a site that are compared for one message. The loop must end when the ready
 // set changes.
-func (bl *balancer) candidatesLocked(s site) iter.Seq2[*forward.SendQueue, forward.Location] {
-	return func(yield func(*forward.SendQueue, forward.Location) bool) {
+func (bl *balancer) candidatesLocked(s site) iter.Seq2[delivery.Receiver, table.Location] {
+	return func(yield func(delivery.Receiver, table.Location) bool) {
 		if s.peer != nil {
 			yield(s.peer, s.location)
 			return
 		}
 		ready := bl.ready.list
 		for i := range min(len(ready), maxCandidates) {
-			if !yield(ready[(bl.next+i)%len(ready)], forward.Location{Consumers: 1}) {
+			if !yield(ready[(bl.next+i)%len(ready)], table.Location{Consumers: 1}) {
 				return
 			}
 		}

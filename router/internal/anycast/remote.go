@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 )
 
 // Anycast between routers. A router does not know the credit of remote consumers, so it lends the first message as a
@@ -31,6 +33,18 @@ const (
 	reservationTTL  = 500 * time.Millisecond // how long granted credit is reserved
 )
 
+// isRemote reports whether a receiver is another router. Otherwise it is a *subscriber.Subscriber.
+func isRemote(q delivery.Receiver) bool {
+	_, is := q.(*neighbor.Link)
+	return is
+}
+
+// indexOf returns the index of q in peers, or -1.
+func indexOf(peers []*neighbor.Link, q delivery.Receiver) int {
+	link, _ := q.(*neighbor.Link)
+	return slices.Index(peers, link)
+}
+
 // remoteState is what a balancer knows about the consumers at another router.
 type remoteState struct {
 	credit      int       // granted and not yet used
@@ -47,7 +61,7 @@ type remoteState struct {
 const NearTimeout = 200 * time.Millisecond
 
 // awaitingGrantLocked reports whether a closest address should wait for q's router to grant credit.
-func (bl *balancer) awaitingGrantLocked(q *forward.SendQueue) bool {
+func (bl *balancer) awaitingGrantLocked(q delivery.Receiver) bool {
 	remote := bl.remotes[q]
 	if bl.balanced || remote == nil || remote.full {
 		return false
@@ -58,13 +72,13 @@ func (bl *balancer) awaitingGrantLocked(q *forward.SendQueue) bool {
 }
 
 // preferNearerLocked reports whether the oldest message should wait for a router that is nearer than q's.
-func (bl *balancer) preferNearerLocked(q *forward.SendQueue) bool {
+func (bl *balancer) preferNearerLocked(q delivery.Receiver) bool {
 	targets := bl.address.Targets()
-	if bl.balanced || !q.Remote() || targets.Locations == nil || time.Since(bl.waiting.first().since) >= bl.group.nearTimeout {
+	if bl.balanced || !isRemote(q) || targets.Locations == nil || time.Since(bl.waiting.first().since) >= bl.group.nearTimeout {
 		return false
 	}
-	at := slices.Index(targets.Peers(), q)
-	for i, other := range targets.Peers()[:max(at, 0)] {
+	at := indexOf(targets.Peers, q)
+	for i, other := range targets.Peers[:max(at, 0)] {
 		if targets.Locations[i].Cost < targets.Locations[at].Cost && bl.awaitingGrantLocked(other) {
 			return true
 		}
@@ -86,7 +100,7 @@ type reservation struct {
 }
 
 // mayLendLocked reports whether another message may be sent to q's router. If it lacks credit, it requests some.
-func (bl *balancer) mayLendLocked(q *forward.SendQueue) bool {
+func (bl *balancer) mayLendLocked(q delivery.Receiver) bool {
 	remote := bl.remotes[q]
 	if remote == nil {
 		remote = &remoteState{}
@@ -106,7 +120,7 @@ func (bl *balancer) mayLendLocked(q *forward.SendQueue) bool {
 	return false
 }
 
-func (bl *balancer) requestCreditLocked(q *forward.SendQueue, remote *remoteState) {
+func (bl *balancer) requestCreditLocked(q delivery.Receiver, remote *remoteState) {
 	now := time.Now()
 	if !remote.requestedAt.IsZero() && now.Sub(remote.requestedAt) < requestInterval {
 		return
@@ -118,11 +132,11 @@ func (bl *balancer) requestCreditLocked(q *forward.SendQueue, remote *remoteStat
 	}
 	remote.requestedAt = now
 	remote.requested = s.Waiting
-	bl.group.peers.RequestCredit(q.Node, bl.address.Name, s)
+	bl.group.peers.RequestCredit(q.(*neighbor.Link).Node, bl.address.Name, s)
 }
 
 // lendLocked records that d is being sent to another router, and retains its bytes.
-func (bl *balancer) lendLocked(q *forward.SendQueue, d *forward.Delivery) {
+func (bl *balancer) lendLocked(q delivery.Receiver, d *delivery.Delivery) {
 	d.Retain()
 	d.Lent = true
 	remote := bl.remotes[q]
@@ -131,7 +145,7 @@ func (bl *balancer) lendLocked(q *forward.SendQueue, d *forward.Delivery) {
 }
 
 // releaseLoanLocked ends the loan of a message that will not come back.
-func (bl *balancer) releaseLoanLocked(q *forward.SendQueue, d *forward.Delivery) {
+func (bl *balancer) releaseLoanLocked(q delivery.Receiver, d *delivery.Delivery) {
 	if d.Lent {
 		bl.endLoanLocked(q, d)
 		d.Release()
@@ -139,7 +153,7 @@ func (bl *balancer) releaseLoanLocked(q *forward.SendQueue, d *forward.Delivery)
 }
 
 // endLoanLocked ends the loan of d. It returns false if sending to q was waiting only for that.
-func (bl *balancer) endLoanLocked(q *forward.SendQueue, d *forward.Delivery) (wait bool) {
+func (bl *balancer) endLoanLocked(q delivery.Receiver, d *delivery.Delivery) (wait bool) {
 	d.Lent = false
 	remote := bl.remotes[q]
 	if remote == nil {
@@ -152,8 +166,8 @@ func (bl *balancer) endLoanLocked(q *forward.SendQueue, d *forward.Delivery) (wa
 	return wait
 }
 
-// Placed implements forward.Balancer.
-func (bl *balancer) Placed(q *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) {
+// Placed implements delivery.Balancer.
+func (bl *balancer) Placed(q delivery.Receiver, d *delivery.Delivery, b *endpoint.Batch) {
 	bl.mu.Lock()
 	next := false
 	if d.Lent {
@@ -166,16 +180,16 @@ func (bl *balancer) Placed(q *forward.SendQueue, d *forward.Delivery, b *endpoin
 	}
 }
 
-// TakeBack implements forward.Balancer. It fails if the loan has ended or the balancer is closed.
-func (bl *balancer) TakeBack(q *forward.SendQueue, d *forward.Delivery) bool {
+// TakeBack implements delivery.Balancer. It fails if the loan has ended or the balancer is closed.
+func (bl *balancer) TakeBack(q delivery.Receiver, d *delivery.Delivery) bool {
 	bl.mu.Lock()
-	defer bl.mu.Unlock()
 	if !d.Lent || bl.closed {
+		bl.mu.Unlock()
 		return false
 	}
 	bl.endLoanLocked(q, d)   // the loan's reference passes to the backlog
 	bl.decUnsettledLocked(q) // now, because d may be sent elsewhere as soon as it is queued
-	d.AddPending()
+	d.AddPart()
 	bl.waiting.putBack(d)
 	if remote := bl.remotes[q]; remote != nil {
 		// That router's consumers can take nothing now, so any remaining credit is stale.
@@ -183,11 +197,13 @@ func (bl *balancer) TakeBack(q *forward.SendQueue, d *forward.Delivery) bool {
 		remote.full = true
 		bl.requestCreditLocked(q, remote)
 	}
+	bl.mu.Unlock()
+	bl.wake()
 	return true
 }
 
 // HandleGrant handles credit from q's router, and sends as many messages as it allows.
-func (bl *balancer) HandleGrant(q *forward.SendQueue, credit int) {
+func (bl *balancer) HandleGrant(q delivery.Receiver, credit int) {
 	bl.mu.Lock()
 	remote := bl.remotes[q]
 	if remote == nil {
@@ -208,16 +224,16 @@ func (bl *balancer) HandleGrant(q *forward.SendQueue, credit int) {
 	unused := used < wanted && bl.waiting.len() == 0
 	bl.mu.Unlock()
 	if unused { // other consumers took the rest, so cancel the reservation
-		bl.group.peers.RequestCredit(q.Node, bl.address.Name, CreditRequest{})
+		bl.group.peers.RequestCredit(q.(*neighbor.Link).Node, bl.address.Name, CreditRequest{})
 	}
 }
 
 // pruneLocked drops the state of the routers that have left.
 func (bl *balancer) pruneLocked() {
-	queues := bl.address.Targets().Peers()
+	queues := bl.address.Targets().Peers
 	bl.turns.prune(queues)
 	for q, remote := range bl.remotes {
-		if slices.Contains(queues, q) {
+		if indexOf(queues, q) >= 0 {
 			continue
 		}
 		remote.credit = 0
@@ -230,8 +246,8 @@ func (bl *balancer) pruneLocked() {
 	}
 }
 
-// OfferRemote implements forward.Balancer. The message is sent back unless a local consumer takes it now.
-func (bl *balancer) OfferRemote(node string, d *forward.Delivery, b *endpoint.Batch) {
+// OfferRemote implements table.Balancer. The message is sent back unless a local consumer takes it now.
+func (bl *balancer) OfferRemote(node string, d *delivery.Delivery, b *endpoint.Batch) {
 	d.Assign(bl)
 	bl.mu.Lock()
 	sent := bl.sendLocked(d, true, b)
@@ -247,10 +263,12 @@ func (bl *balancer) OfferRemote(node string, d *forward.Delivery, b *endpoint.Ba
 	}
 	bl.mu.Unlock()
 	if sent {
-		d.ReportPlaced(b)
+		d.ReportProgress(b) // a consumer has it; a fast one's outcome may replace this state
 		d.Distributed(b)
 	} else {
-		d.SendBack(b)
+		// The other router takes back a copy that had no receiver.
+		d.Finish(delivery.NoReceiver, nil, b)
+		d.Refuse(delivery.NoReceiver, nil, b)
 	}
 	if last {
 		// The reservation has ended, and may have held up local messages or drains.
@@ -334,7 +352,7 @@ func (bl *balancer) freeLocked() (free int) {
 
 // Drain reports whether a consumer's drain request (2.6.7) may be completed now. If credit is reserved for another
 // router, it returns false and completes the drain later.
-func (bl *balancer) Drain(q *forward.SendQueue) bool {
+func (bl *balancer) Drain(q *subscriber.Subscriber) bool {
 	flows := q.Link.Flows()
 	bl.mu.Lock()
 	wait := len(bl.reservations) > 0
@@ -343,7 +361,7 @@ func (bl *balancer) Drain(q *forward.SendQueue) bool {
 	}
 	bl.mu.Unlock()
 	if wait {
-		bl.Wake()
+		bl.wake()
 	}
 	return !wait
 }
@@ -351,7 +369,7 @@ func (bl *balancer) Drain(q *forward.SendQueue) bool {
 // completeDrains completes the deferred drains once no reservations remain.
 func (bl *balancer) completeDrains() {
 	bl.mu.Lock()
-	var all map[*forward.SendQueue]uint32
+	var all map[*subscriber.Subscriber]uint32
 	if len(bl.drains) > 0 {
 		bl.freeLocked() // drops the expired reservations
 		if len(bl.reservations) == 0 {

@@ -5,7 +5,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -13,7 +15,7 @@ import (
 func TestJobReturnsFromForgottenNode(t *testing.T) {
 	x, q := newTestBalancer("forgotten")
 	x.unsettled[q], x.remotes[q] = 1, &remoteState{lent: 1}
-	d := &forward.Delivery{Lent: true, Seq: 1}
+	d := &delivery.Delivery{Lent: true, Seq: 1}
 	d.Assign(x)
 	q.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
 	if x.waiting.len() != 1 {
@@ -26,7 +28,7 @@ func TestJobReturnsFromForgottenNode(t *testing.T) {
 func TestReturnedJobIsCountedOnce(t *testing.T) {
 	x, q := newTestBalancer("elsewhere")
 	x.unsettled[q], x.remotes[q] = 2, &remoteState{lent: 2, requestedAt: time.Now()}
-	d := &forward.Delivery{Lent: true, Seq: 1}
+	d := &delivery.Delivery{Lent: true, Seq: 1}
 	d.Assign(x)
 	q.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
 	if x.unsettled[q] != 1 || x.remotes[q].lent != 1 || d.Lent || x.waiting.len() != 1 {
@@ -35,19 +37,21 @@ func TestReturnedJobIsCountedOnce(t *testing.T) {
 }
 
 // unreachable stands in for a network in which no other router is connected.
-type unreachable struct{ forward.Upstream }
+type unreachable struct{}
 
 func (unreachable) RequestCredit(_, _ string, _ CreditRequest) {}
 func (unreachable) GrantCredit(_, _ string, _ int) bool        { return false }
-func (unreachable) SetInterest(string, uint64)                 {}
 
-// newTestBalancer returns the balancer of an address whose only consumer is the returned queue to another router.
-func newTestBalancer(node string) (*balancer, *forward.SendQueue) {
-	f := forward.New(forward.Config{Node: "a", Memory: 1 << 20})
-	f.Connect(forward.Hooks{Upstream: unreachable{}})
-	f.SetStore(store.NoStore{})
-	q := f.NewEdgeQueue(nil, node, new(forward.StreamLinks))
-	q.SetPaused(true) // it has no link to send on
-	a := f.Table.AddConsumer("jobs", q)
-	return NewGroup(unreachable{}, NearTimeout).NewBalancer(a, store.Balanced).(*balancer), q
+// newTestBalancer returns the balancer of an address whose only consumer is the returned link, which takes no messages.
+func newTestBalancer(node string) (*balancer, *neighbor.Link) {
+	addresses := table.New(table.Config{Node: "a"})
+	addresses.Connect(table.Hooks{
+		SetInterest: func(string, uint64) {},
+		NewBalancer: func(a *table.Address) table.Balancer {
+			return NewGroup(unreachable{}, NearTimeout).NewBalancer(a, store.Balanced)
+		},
+	})
+	link := &neighbor.Link{Node: node, Edge: true}
+	addresses.SetEdgeInterest(link, "jobs", true)
+	return At(addresses.Find("jobs")), link
 }

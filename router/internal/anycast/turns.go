@@ -4,13 +4,15 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
 // site is a router with consumers, as a candidate for one message.
 type site struct {
-	peer     *forward.SendQueue // nil for this router
-	location forward.Location
+	peer     delivery.Receiver // nil for this router
+	location table.Location
 	due      float64 // see turns
 }
 
@@ -19,8 +21,8 @@ type site struct {
 // This is start-time fair queueing. A message puts its site's next turn off by one divided by its number of consumers,
 // and the site that is due first goes first. A site that was busy or absent is not owed the turns that it has missed.
 type turns struct {
-	now float64                        // when the site that got the last message was due
-	due map[*forward.SendQueue]float64 // by site.peer
+	now float64                       // when the site that got the last message was due
+	due map[delivery.Receiver]float64 // by site.peer
 }
 
 // sort puts the sites in the order of their turns.
@@ -38,9 +40,9 @@ func (t *turns) take(s site) {
 }
 
 // prune forgets the other routers that are not in peers.
-func (t *turns) prune(peers []*forward.SendQueue) {
+func (t *turns) prune(peers []*neighbor.Link) {
 	for peer := range t.due {
-		if peer != nil && !slices.Contains(peers, peer) {
+		if peer != nil && indexOf(peers, peer) < 0 {
 			delete(t.due, peer)
 		}
 	}

@@ -1,6 +1,8 @@
 package content
 
 import (
+	"math"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -29,30 +31,31 @@ func (m *Message) ForClient() (head, tail []byte) {
 	return m.head, m.body()
 }
 
-// MarkRedelivered changes the header that ForClient returns: the message is no longer first-acquired, and its
-// delivery-count is failures more than it was published with. It returns the new head without charging it, or nil if
-// nothing has changed. It writes to m.
-func (m *Message) MarkRedelivered(failures uint32) []byte {
+// Redelivered returns the message with the header of a redelivery (G4): it is no longer first-acquired, and its delivery-count is
+// failures more than it was published with. first is the head from ForClient or ForWildcard. The new head is not charged. It is nil
+// if nothing changes.
+func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte) {
 	if m.format != wire.FormatAMQP {
-		return nil
+		return nil, nil
+	}
+	if first == nil {
+		first = m.encoded[:m.bodyAt]
 	}
 	var s amqp.Sections
-	if ScanHead(&s, m.encoded) != nil {
-		return nil // unreachable: Scan has validated the message
+	if len(first) > 0 && s.Scan(first) != nil {
+		return nil, nil // unreachable: Scan has validated the message
 	}
 	header, err := s.Header()
 	if err != nil || (!header.FirstAcquirer && failures == 0) {
-		return nil
+		return nil, nil
 	}
 	header.FirstAcquirer = false
-	header.DeliveryCount += failures
-	edit := amqp.Edit{Header: &header, DropDeliveryAnnotations: true, MessageAnnotations: m.reservedChanges(&s)}
-	head, err := edit.AppendHead(nil, &s)
-	if err != nil {
-		return nil
+	header.DeliveryCount += min(failures, math.MaxUint32-header.DeliveryCount)
+	edit := amqp.Edit{Header: &header}
+	if head, err = edit.AppendHead(nil, &s); err != nil {
+		return nil, nil
 	}
-	m.head = head
-	return head
+	return head, m.body()
 }
 
 // AddAddress encodes the head for ForWildcard, unless it has done so before, and returns its size. The first call writes to m.

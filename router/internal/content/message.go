@@ -26,10 +26,9 @@ import (
 // It has no lock. The methods that say so write to it, and only one goroutine may call those. Others may use the remaining
 // methods meanwhile, on what was written before they got the message. Returned bytes are shared, and must not be changed.
 type Message struct {
-	buffer   *endpoint.Message
-	format   uint32
-	streamed bool // buffer holds only the first part
-	labeled  bool // it comes from another router, which has removed the annotations that a client may not set
+	buffer  *endpoint.Message
+	format  uint32
+	labeled bool // it comes from another router, which has removed the annotations that a client may not set
 
 	site *string // see MarkForwarded; nil for other messages
 
@@ -37,14 +36,12 @@ type Message struct {
 	head    []byte // the rewritten header and annotations; nil if the message needs no change
 	bodyAt  int    // the offset in encoded at which the annotations end
 
-	// Caches.
-	addressedHead []byte
-	sections      *amqp.Sections
+	addressedHead []byte // see AddAddress
 }
 
 // New returns a message that takes over the caller's reference to buffer. Scan or KeepUnchanged must be called next.
-func New(buffer *endpoint.Message, format uint32, streamed bool) Message {
-	return Message{buffer: buffer, format: format, streamed: streamed, encoded: buffer.Bytes()}
+func New(buffer *endpoint.Message, format uint32) Message {
+	return Message{buffer: buffer, format: format, encoded: buffer.Bytes()}
 }
 
 // RemoveLabel decodes the label of a copy from another router into label, and leaves the message that follows it. It must be
@@ -56,10 +53,10 @@ func (m *Message) RemoveLabel(label *wire.Label) (err error) {
 	return err
 }
 
-// Share returns a message with the same bytes, a reference of its own to the buffer, and empty caches.
+// Share returns a message with the same bytes, and a reference of its own to the buffer.
 func (m *Message) Share() Message {
 	return Message{
-		buffer: m.buffer.Retain(), format: m.format, streamed: m.streamed, labeled: m.labeled, site: m.site,
+		buffer: m.buffer.Retain(), format: m.format, labeled: m.labeled, site: m.site,
 		encoded: m.encoded, head: m.head, bodyAt: m.bodyAt,
 	}
 }
@@ -72,7 +69,6 @@ func (m *Message) Clear() *endpoint.Message {
 	m.encoded = nil
 	m.bodyAt = 0
 	m.addressedHead = nil
-	m.sections = nil
 	return buffer
 }
 
@@ -159,16 +155,12 @@ func (m *Message) Unwrap(s *amqp.Sections, streamed bool) error {
 	return err
 }
 
-// Sections returns the scanned sections before the body, which are empty for a message in another format. The first call
-// writes to m.
-func (m *Message) Sections() *amqp.Sections {
-	if m.sections == nil {
-		m.sections = new(amqp.Sections)
-		if m.format == wire.FormatAMQP {
-			_, _ = m.sections.ScanHead(m.encoded) // Scan has validated it
-		}
+// Sections scans the sections before the body, which are empty for a message in another format.
+func (m *Message) Sections() (s amqp.Sections) {
+	if m.format == wire.FormatAMQP {
+		_, _ = s.ScanHead(m.encoded) // Scan has validated it
 	}
-	return m.sections
+	return s
 }
 
 // Size returns the length of ForStore.
@@ -184,7 +176,7 @@ func (m *Message) Size() int {
 func (m *Message) Footprint() int { return len(m.head) + cap(m.buffer.Bytes()) }
 
 // Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods
-// that return or cache a head do that themselves, except SplitForStore and MarkRedelivered.
+// that return or cache a head do that themselves, except SplitForStore and Redelivered.
 func (m *Message) Charge(head []byte) {
 	const small = 256
 	if cap(head) > small {

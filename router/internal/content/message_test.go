@@ -15,7 +15,7 @@ import (
 // scanned returns a message as a router holds it after Scan and StripAnnotations.
 func scanned(t *testing.T, encoded []byte, format uint32, budget *endpoint.Budget) *Message {
 	t.Helper()
-	m := New(endpoint.NewMessage(encoded, budget), format, false)
+	m := New(endpoint.NewMessage(encoded, budget), format)
 	var s amqp.Sections
 	if err := errors.Join(m.Scan(&s), m.StripAnnotations(&s)); err != nil {
 		t.Fatal(err)
@@ -86,13 +86,10 @@ func TestWildcardSubscribersShareOneHead(t *testing.T) {
 	}
 }
 
-func TestRedeliveryChangesOnlyItsOwnShare(t *testing.T) {
+func TestRedeliveryLeavesTheMessageUnchanged(t *testing.T) {
 	published := amqp.Message{Header: &amqp.Header{FirstAcquirer: true, DeliveryCount: 1}, Value: "x"}
 	m := scanned(t, published.Append(nil), wire.FormatAMQP, nil)
-	again := m.Share()
-	again.MarkRedelivered(1)
-	again.MarkRedelivered(2)
-	head, tail := again.ForClient()
+	head, tail := m.Redelivered(nil, 2)
 	if got := decode(t, head, tail).Header; got.FirstAcquirer || got.DeliveryCount != 3 {
 		t.Errorf("after two failures the header is %+v", got)
 	}
@@ -104,10 +101,10 @@ func TestRedeliveryChangesOnlyItsOwnShare(t *testing.T) {
 func TestOtherFormatIsWrappedOnceAndNeverEdited(t *testing.T) {
 	const format = 7
 	m := scanned(t, []byte("opaque"), format, nil)
-	if m.AddAddress("orders") != 0 || m.MarkRedelivered(1) != nil {
+	if head, _ := m.Redelivered(nil, 1); head != nil || m.AddAddress("orders") != 0 {
 		t.Error("the message was edited")
 	}
-	next := New(endpoint.NewMessage(m.ForStore(), nil), wire.FormatAMQP, false)
+	next := New(endpoint.NewMessage(m.ForStore(), nil), wire.FormatAMQP)
 	var s amqp.Sections
 	if err := errors.Join(next.Scan(&s), next.Unwrap(&s, false)); err != nil {
 		t.Fatal(err)
@@ -148,7 +145,7 @@ func TestG13OnlyTheRouterNamesTheSite(t *testing.T) {
 		"a hub":          {func(m *Message) { m.MarkForwarded("") }, ""},
 		"another router": {func(m *Message) { m.labeled = true }, "claimed"},
 	} {
-		m := New(endpoint.NewMessage(claim.Append(nil), nil), wire.FormatAMQP, false)
+		m := New(endpoint.NewMessage(claim.Append(nil), nil), wire.FormatAMQP)
 		test.mark(&m)
 		var s amqp.Sections
 		if err := errors.Join(m.Scan(&s), m.StripAnnotations(&s)); err != nil {
@@ -156,8 +153,8 @@ func TestG13OnlyTheRouterNamesTheSite(t *testing.T) {
 		}
 		shared := m.Share()
 		shared.AddAddress("a")
-		shared.MarkRedelivered(1)
-		head, tail := shared.ForWildcard()
+		first, _ := shared.ForWildcard()
+		head, tail := shared.Redelivered(first, 1)
 		for _, encoded := range [][]byte{m.ForStore(), shared.ForStore(), append(head, tail...)} {
 			if err := ScanHead(&s, encoded); err != nil {
 				t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
@@ -75,7 +76,7 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		link, e = s.NewReceiver(amqp.Attach{Name: wire.LinkDirect, SndSettleMode: amqp.SenderMixed,
 			Source: &amqp.Source{Address: wire.LinkDirect}, Target: &amqp.Target{Address: local.Node}}, wire.InboundCredit, nil)
 		if e == nil {
-			link.SetData(uc.uplink.fwd.NewInbound(link, "", endpoint.PriorityNormal))
+			link.SetData(uc.uplink.fwd.NewInbound(link, "", false))
 		}
 	}
 	for _, link := range []string{wire.LinkWaypoint, wire.LinkEdge} {
@@ -94,7 +95,7 @@ func (uc *uplinkConn) Attached(l endpoint.Link) {
 	r, isReceiver := l.(*endpoint.Receiver)
 	opensStream := isReceiver && l.Pending() && l.Remote().Target != nil && l.Remote().Target.Address == wire.LinkStream
 	if opensStream {
-		l.SetData(uc.uplink.fwd.NewStreamInbound(r, ""))
+		l.SetData(uc.uplink.fwd.NewInbound(r, "", true))
 		r.Accept(l.AttachResponse(), wire.InboundCredit)
 		return
 	}
@@ -317,8 +318,8 @@ func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, who
 		if ref, given := st.Data().(endpoint.DeliveryRef); !whole {
 			sub.aborted(ref, given)
 		}
-	} else if d, ok := st.Data().(*forward.Delivery); ok {
-		d.StreamEnded(whole, r.Conn().Batch())
+	} else {
+		delivery.StreamEnded(st, whole, r.Conn().Batch())
 	}
 }
 
@@ -343,7 +344,7 @@ func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		l.Session().End(nil)
 	default: // the connection needs all its standard links, except those for large messages
 		in, ok := x.(*forward.Inbound)
-		if !d.Lost && !(ok && in.IsStream()) {
+		if !d.Lost && !(ok && in.IsBulk()) {
 			uc.conn.Close(nil)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
@@ -95,7 +95,7 @@ type pendingPublish struct {
 	sent      bool // it was sent on a link that was lost
 	completed bool
 	ref       endpoint.SendRef // on the current link
-	abandoned forward.Abandonment
+	abandoned delivery.Abandonment
 
 	tag       [wire.PublishTagSize]byte
 	lent      atomic.Int32 // connections that may still read the payload
@@ -157,7 +157,7 @@ func (u *Uplink) Publish(p store.Publish) {
 	up.sendLocked(nil)
 }
 
-// PublishesTo implements forward.Uplink.
+// PublishesTo implements publisher.Uplink.
 func (u *Uplink) PublishesTo(address, user string) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -316,17 +316,23 @@ func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
 		up.next++
 		// The publisher settled the message while it was queued. It no longer waits for an outcome, so the edge settles
 		// the message too, now that it is sent.
-		if !p.completed && p.abandoned != forward.NotAbandoned && up.forgetLocked(p) {
+		if !p.completed && p.abandoned != delivery.NotAbandoned && up.forgetLocked(p) {
 			up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
 		}
 	}
 }
 
-func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) bool {
-	d, ok := p.Receipt.(*forward.Delivery)
-	tag := wire.PublishTag{
-		Number: p.number, Client: p.Client, User: auth.HashUser(p.User), Expects: p.Type, Wait: p.Wait, Taken: ok && d.Taken(),
+// publishTag returns what the interior router must know about a message besides its bytes.
+func publishTag(p *store.Publish, number uint64) wire.PublishTag {
+	tag := wire.PublishTag{Number: number, Client: p.Client, User: auth.HashUser(p.User), Expects: p.Type, Wait: p.Wait}
+	if paced, ok := p.Receipt.(interface{ Taken() bool }); ok {
+		tag.Taken = paced.Taken()
 	}
+	return tag
+}
+
+func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) bool {
+	tag := publishTag(&p.Publish, p.number)
 	out := endpoint.Outgoing{Tag: tag.Append(p.tag[:0]), Cookie: p}
 	out.Prefix, out.Tail = withDedupKey(p.Key, p.Payload)
 	// The connection borrows the payload. The result is not reported until it calls p.Release.
@@ -335,7 +341,7 @@ func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) b
 	var err error
 	p.ref, err = up.link.Send(&out, b)
 	out.Message.Release()
-	return err == nil // never too large: routers accept more than forward.MaxInline from each other
+	return err == nil // never too large: routers accept more than delivery.MaxInline from each other
 }
 
 // withDedupKey returns payload as head and tail, with k in a delivery annotation. If k is nil, so is head.
@@ -594,9 +600,9 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected bool) {
 	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, unseen) }), unseen.Result)
 }
 
-// Abandon passes on to the interior router that the publisher of d has settled it. It has no effect on a message that
-// is sent as a largePublish. The result store.Unmatched ends the uplink's part of d without adding an outcome.
-func (u *Uplink) Abandon(address, user string, d *forward.Delivery, how forward.Abandonment) {
+// Abandon passes on to the interior router that the publisher of a message has settled it. It has no effect on a message that
+// is sent as a largePublish. The result store.Unmatched ends the uplink's part of the delivery without adding an outcome.
+func (u *Uplink) Abandon(address, user string, receipt store.Receipt, how delivery.Abandonment) {
 	u.mu.Lock()
 	// The secondary publisher takes precedence, as in publisherFor.
 	up := cmp.Or(u.publishers[secondaryKey(address, user)], u.publishers[primaryKey(address)])
@@ -607,11 +613,11 @@ func (u *Uplink) Abandon(address, user string, d *forward.Delivery, how forward.
 	up.mu.Lock()
 	defer up.mu.Unlock()
 	for i := up.head; i < len(up.all); i++ {
-		if p := up.all[i]; p.Receipt == store.Receipt(d) && !p.completed {
+		if p := up.all[i]; p.Receipt == receipt && !p.completed {
 			p.abandoned = how
 			// A sent message is settled on the link. If that fails, its outcome or its loss is on the way. An unsent
 			// message is dropped only if it was canceled. Otherwise sendLocked settles it after sending it.
-			if sent := up.link != nil && i < up.next; sent || how == forward.Canceled {
+			if sent := up.link != nil && i < up.next; sent || how == delivery.Canceled {
 				if !sent || up.forgetLocked(p) {
 					up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
 				}
@@ -624,7 +630,7 @@ func (u *Uplink) Abandon(address, user string, d *forward.Delivery, how forward.
 // forgetLocked settles an abandoned message on the link to the interior router.
 func (up *uplinkPublisher) forgetLocked(p *pendingPublish) bool {
 	var state amqp.DeliveryState
-	if p.abandoned == forward.Canceled {
+	if p.abandoned == delivery.Canceled {
 		state = amqp.Released{}
 	}
 	return up.link.Forget(p.ref, state, nil)

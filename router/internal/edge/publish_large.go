@@ -7,14 +7,13 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
 // largePublish sends one large message to the interior router, on its own link and session so that it does not block
-// others. Package forward holds back the publisher's later messages to the address meanwhile. The tail can be read only
+// others. Package publisher holds back the publisher's later messages to the address meanwhile. The tail can be read only
 // once, so the message is retried only if sending has not begun.
 type largePublish struct {
 	store.Publish
@@ -87,7 +86,7 @@ func (lp *largePublish) credit(conn *uplinkConn, l *endpoint.Sender) {
 	})
 	msg.Release()
 	lp.Tail.OnReadable(feed.Fill)
-	tag := wire.PublishTag{Number: u.number.Add(1), Client: lp.Client, User: auth.HashUser(lp.User), Expects: lp.Type, Wait: lp.Wait}
+	tag := publishTag(&lp.Publish, u.number.Add(1))
 	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: tag.Append(nil), Cookie: lp}, l.Conn().Batch()); err != nil {
 		feed.Close()
 		lp.Tail.Close()

@@ -8,7 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -220,7 +220,7 @@ func (sub *subscription) drained() {
 func (sub *subscription) deliver(d *endpoint.Delivery) {
 	m := store.Delivery{Payload: d.Message.Bytes(), Encoded: true, Format: d.Format}
 	if d.Stream != nil {
-		tap := d.Stream.Tap(int64(len(m.Payload)), forward.StreamBuffer)
+		tap := d.Stream.Tap(int64(len(m.Payload)), delivery.StreamBuffer)
 		if tap == nil {
 			return // already aborted, so it uses none of the client's credit
 		}

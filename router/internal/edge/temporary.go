@@ -29,7 +29,7 @@ func isAddressGone(err *amqp.Error) bool {
 	return err != nil && (err.Condition == amqp.ErrCondNotFound || err.Condition == amqp.ErrCondResourceDeleted)
 }
 
-// key names the interior router in forward.Temporaries. Each connection has its own, because during a switch both
+// key names the interior router in temporary.Registry. Each connection has its own, because during a switch both
 // report links.
 func (uc *uplinkConn) key() string { return strconv.FormatUint(uc.number, 10) }
 

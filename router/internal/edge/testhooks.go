@@ -30,7 +30,7 @@ func (h TestHooks) UpdatePartition(now time.Time) { h.u.partition.update(now) }
 // Disconnected reports whether the edge has had no uplink for at least disconnectTimeout.
 func (h TestHooks) Disconnected() bool { return h.u.partition.disconnected.Load() }
 
-// ConnID returns the name of the current connection in forward.Temporaries, or "" if there is no connection.
+// ConnID returns the name of the current connection in temporary.Registry, or "" if there is no connection.
 func (h TestHooks) ConnID() string {
 	if c := h.u.conn.Load(); c != nil {
 		return c.key()

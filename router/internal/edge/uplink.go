@@ -58,7 +58,7 @@ type Policies interface {
 	RejectsIsolated(address string) bool
 }
 
-// Uplink connects an edge router to the network. It implements store.Store, forward.Upstream and forward.Uplink. The
+// Uplink connects an edge router to the network. It implements store.Store, forward.Upstream and publisher.Uplink. The
 // lock of a publisher or a subscription is taken before the uplink's.
 type Uplink struct {
 	cfg         Config
@@ -257,7 +257,7 @@ func (u *Uplink) Tick(now time.Time) {
 	if len(publishers) > manyPublishers {
 		idle = idleTimeoutMany
 	}
-	blocked := u.fwd.BlockedAddresses()
+	blocked := u.fwd.Publishers.BlockedAddresses()
 	shared := map[string]bool{} // the addresses that have a secondary publisher
 	for _, up := range publishers {
 		if up.secondary {
@@ -297,7 +297,7 @@ func (u *Uplink) Drain() {
 		// endedUpdates holds the unsent reports that a subscriber's session or connection has ended.
 		busy := len(subs) > 0 || len(large) > 0 || len(u.endedUpdates) > 0
 		u.mu.Unlock()
-		busy = busy || u.fwd.BlockedRoutes() > 0 // presettled messages outlive their publishers
+		busy = busy || u.fwd.Publishers.BlockedRoutes() > 0 // presettled messages outlive their publishers
 		for _, up := range publishers {
 			up.mu.Lock()
 			busy = busy || up.head < len(up.all)

@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
@@ -20,9 +20,9 @@ type Conn struct {
 
 	server      *Server
 	name        string
-	grant       *auth.Grant        // when it connected
-	incarnation uint64             // from wire.PropEdgeIncarnation
-	out         *forward.SendQueue // direct messages for the edge's clients
+	grant       *auth.Grant    // when it connected
+	incarnation uint64         // from wire.PropEdgeIncarnation
+	out         *neighbor.Link // direct messages for the edge's clients
 	// registered is set once the edge has attached its standard links. Until then it may do nothing else, because it is
 	// neither listed nor disconnected when its grant changes. It is owned by the reader goroutine.
 	registered bool
@@ -49,8 +49,6 @@ type Conn struct {
 	duplicateSent  string    // the last duplicateAt sent
 
 	allowanceSent int64 // the last Server.allowance sent
-
-	streams forward.StreamLinks
 
 	interestMu sync.Mutex      // guards interest and stopped, and is held while the table is updated
 	interest   map[string]bool // the addresses that its clients receive from
@@ -116,7 +114,7 @@ func (ec *Conn) Attached(l endpoint.Link) {
 		ec.Handler.Attached(l)
 		return
 	}
-	if q, ok := l.Data().(*forward.SendQueue); ok && q.Stream {
+	if neighbor.IsBulk(l) {
 		// This router attached the link itself, for streamed messages. The edge has only responded.
 		return
 	}
@@ -161,12 +159,7 @@ func (ec *Conn) attachStandard(l endpoint.Link) {
 			if ec.out != nil {
 				break // a second direct link is refused below
 			}
-			ec.out = ec.server.fwd.NewEdgeQueue(l, ec.name, &ec.streams)
-			l.SetData(ec.out)
-			// The queue must know which copies get an outcome, so the edge has no say in the settle mode (2.7.3).
-			response := l.AttachResponse()
-			response.SndSettleMode = amqp.SenderMixed
-			l.Accept(response)
+			ec.out = ec.server.fwd.Neighbors.AcceptEdge(l, ec.name)
 			return
 		}
 	}
@@ -230,19 +223,19 @@ func (ec *Conn) updateInterest(changes map[string]bool) {
 			// Nothing changes, or the send queue is closed and must not be added to an address again.
 		case !interested:
 			delete(ec.interest, name)
-			ec.server.fwd.Table.RemoveConsumer(name, ec.out)
+			ec.server.fwd.Table.SetEdgeInterest(ec.out, name, false)
 		case ec.check(auth.Receive, name) != nil:
 			// The edge's grant does not cover the address. check has recorded the denial.
 		case naming.CheckAddress(name) == nil && ec.server.store.Distribution(name) == store.Multicast:
 			// An edge gets direct copies only of a multicast address. If it asks for another kind, its policies are
 			// stale, and it is about to get new ones.
 			ec.interest[name] = true
-			ec.server.fwd.Table.AddConsumer(name, ec.out)
+			ec.server.fwd.Table.SetEdgeInterest(ec.out, name, true)
 		}
 	}
 }
 
-// stopCopies removes the edge from all addresses and closes its send queue. It is idempotent.
+// stopCopies removes the edge from all addresses and closes its link. It is idempotent.
 func (ec *Conn) stopCopies() {
 	ec.interestMu.Lock()
 	defer ec.interestMu.Unlock()
@@ -250,11 +243,10 @@ func (ec *Conn) stopCopies() {
 		return
 	}
 	ec.stopped = true
-	ec.streams.SetPrimary(nil)
 	for name := range ec.interest {
-		ec.server.fwd.Table.RemoveConsumer(name, ec.out)
+		ec.server.fwd.Table.SetEdgeInterest(ec.out, name, false)
 	}
-	ec.out.Close(nil)
+	ec.out.Close()
 }
 
 // Closed unregisters the edge. Its detached subscriptions start to expire after reattachTimeout.
@@ -312,8 +304,8 @@ func (ec *Conn) sendPacket(header, content []byte) bool {
 // Credit sends the messages that were waiting for credit.
 func (ec *Conn) Credit(s *endpoint.Sender) {
 	switch x := s.Data().(type) {
-	case *forward.SendQueue:
-		x.Flush(s.Conn().Batch())
+	case *neighbor.Link:
+		x.Credit(s, s.Conn().Batch())
 	case string:
 		// The control and packet links have their names as data.
 		ec.mu.Lock()
@@ -324,9 +316,9 @@ func (ec *Conn) Credit(s *endpoint.Sender) {
 	}
 }
 
-// Outcome passes the outcome of a copy to its send queue, or to the client handler.
+// Outcome passes the outcome of a copy to its link, or to the client handler.
 func (ec *Conn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
-	if q, ok := s.Data().(*forward.SendQueue); ok {
+	if q, ok := s.Data().(*neighbor.Link); ok {
 		q.Outcome(o, s.Conn().Batch())
 	} else {
 		ec.Handler.Outcome(s, o)
@@ -335,11 +327,12 @@ func (ec *Conn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 
 // Detached closes the connection if a standard link has ended.
 func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
-	if ec.streams.Detached(l) {
+	if neighbor.IsBulk(l) {
+		neighbor.BulkDetached(l)
 		return
 	}
 	switch l.Data().(type) {
-	case *forward.SendQueue, string:
+	case *neighbor.Link, string:
 		ec.stopCopies()
 		if !d.Lost {
 			// The connection is still open, but is of no use without all of its standard links.
@@ -406,4 +399,8 @@ func (ec *Conn) hasUpdatesLocked() bool {
 }
 
 // Dropped counts the copies that were lost with a link.
-func (ec *Conn) Dropped(l *endpoint.Sender, copies int) { ec.server.fwd.CountUnsent(l, copies) }
+func (ec *Conn) Dropped(l *endpoint.Sender, copies int) {
+	if direct, ok := l.Data().(*neighbor.Link); ok {
+		direct.Dropped(copies)
+	}
+}

@@ -59,5 +59,5 @@ func (ec *Conn) checkGrant() {
 	}
 }
 
-// Payer implements forward.EdgeConn.
+// Payer implements publisher.EdgeConn.
 func (ec *Conn) Payer(user auth.UserHash) string { return ec.server.local.Guard.Payer(ec.name, user) }

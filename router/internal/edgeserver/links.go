@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
@@ -75,7 +75,7 @@ func (ec *Conn) boundsOf(owner string) *userBounds {
 	return bounds
 }
 
-// ReportAdmission implements forward.EdgeConn.
+// ReportAdmission implements publisher.EdgeConn.
 func (ec *Conn) ReportAdmission(address string, a store.Admission) {
 	w := wire.AddressStatus{Durable: a.Kind == store.Durable}
 	if a.Kind == store.Reject {
@@ -102,10 +102,10 @@ type publishedAddress struct {
 	wire.AddressStatus
 	unreported bool // a link was attached since then, and the edge may be waiting for the status
 	links      int
-	lastKind   atomic.Uint32 // see forward.EdgeConn.AddPublisher
+	lastKind   atomic.Uint32 // see publisher.EdgeConn.AddPublisher
 }
 
-// AddPublisher implements forward.EdgeConn.
+// AddPublisher implements publisher.EdgeConn.
 func (ec *Conn) AddPublisher(address string) *atomic.Uint32 {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
@@ -118,7 +118,7 @@ func (ec *Conn) AddPublisher(address string) *atomic.Uint32 {
 	return &t.lastKind
 }
 
-// RemovePublisher implements forward.EdgeConn. The edge forgets the address's status with its last link.
+// RemovePublisher implements publisher.EdgeConn. The edge forgets the address's status with its last link.
 func (ec *Conn) RemovePublisher(address string) {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
@@ -161,7 +161,7 @@ func (ec *Conn) resolveQueue(address, creator string) {
 	if err := ec.check(auth.CreateQueue, address); err != nil {
 		refusal = wire.Unauthorized(err)
 	} else if request.AutoCreate {
-		refusal = cmp.Or(naming.CheckPublishable(address), ec.server.fwd.CheckNewQueue(address))
+		refusal = cmp.Or(naming.CheckPublishable(address), ec.server.fwd.Publishers.CheckNewQueue(address))
 	}
 	switch {
 	case refusal != nil:
@@ -191,5 +191,5 @@ func (ec *Conn) SubscriberDetached(r *store.SubscribeRequest, sub store.Subscrip
 	ec.detached[wire.SubscriptionID(r)] = sub
 }
 
-// Queue returns the send queue for the edge's clients.
-func (ec *Conn) Queue() *forward.SendQueue { return ec.out }
+// Link implements publisher.EdgeConn.
+func (ec *Conn) Link() *neighbor.Link { return ec.out }

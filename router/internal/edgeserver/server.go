@@ -171,7 +171,7 @@ func (srv *Server) list() []*Conn {
 	return slices.Collect(maps.Values(srv.all))
 }
 
-// SetTemporaryLinked implements forward.Edges.
+// SetTemporaryLinked implements temporary.Edges.
 func (srv *Server) SetTemporaryLinked(edge, address string, linked bool) bool {
 	ec := srv.find(edge)
 	if ec != nil {
@@ -247,7 +247,7 @@ func (ec *Conn) register() bool {
 	}
 	since, _ := ec.conn.Remote().Properties[wire.PropEdgeSince].(uint64)
 	since = max(since, 1) // 0 would withdraw the announcement
-	ec.server.fwd.Table.SetEdgeQueue(ec.name, ec.out, since)
+	ec.server.fwd.Table.SetEdgeLink(ec.name, ec.out, since)
 	ec.server.fwd.Temporaries.EdgeAttached(ec.name)
 	ec.server.peers.AdvertiseEdge(ec.name, since)
 	return true
@@ -265,7 +265,7 @@ func (ec *Conn) unregister() {
 	}
 	server.mu.Unlock()
 	if last {
-		ec.server.fwd.Table.SetEdgeQueue(ec.name, ec.out, 0)
+		ec.server.fwd.Table.SetEdgeLink(ec.name, ec.out, 0)
 		ec.server.peers.AdvertiseEdge(ec.name, 0)
 		ec.server.fwd.Temporaries.EdgeDetached(ec.name)
 		ec.server.local.Logger.Warn("edge disconnected", "edge", ec.name)

@@ -1,232 +1,131 @@
 package forward
 
 import (
-	"cmp"
 	"fmt"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Inbound is a link on which another router sends copies of direct messages, for local consumers or for forwarding.
+// Inbound is a link on which another router sends copies of direct messages: the other end of a lane of a neighbor.Link.
 type Inbound struct {
-	fwd      *Forwarder
-	from     string // the sending router; empty at an edge
-	link     *endpoint.Receiver
-	streams  bool // the link carries large messages
-	priority endpoint.Priority
-	open     openDeliveries
-	denials  denialLog
+	table *table.Table
+	guard *auth.Guard
+	link  *endpoint.Receiver
+	from  string // the sending router; empty at an edge
+	bulk  bool
+	open  delivery.Index
 
-	// The last label and the last lookup in the transit cache, since consecutive copies mostly have the same ones. Owned by the
-	// connection's reader goroutine.
-	label       wire.Label
-	lastPath    string
-	lastCache   *transitCache
-	lastTransit *transit
+	// Owned by the connection's reader goroutine.
+	label   wire.Label // the last one, since consecutive copies mostly have the same strings
+	denials access.DenialLog
 }
 
-// Delivered gives a copy to the local consumers and forwards it along its path. It runs on the connection's reader
-// goroutine.
-func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
-	d := newDelivery(in, m, m.Format)
-	d.envelope.priority = in.priority
-	defer d.endRead(&in.open)
-	if err := d.parseInbound(&in.label); err != nil {
-		d.rejectMalformed(err, b)
-		return
+// NewInbound returns the state of a link on which the router named from sends copies. from is empty if the sender is this edge's
+// interior router. bulk is set if the link carries large messages.
+func (f *Forwarder) NewInbound(link *endpoint.Receiver, from string, bulk bool) *Inbound {
+	if bulk {
+		link.SetStreamThreshold(delivery.MaxInline)
+		link.JoinStreams()
+	} else {
+		link.SetStreamThreshold(0) // a stream would close the window of a session that all publishers share
 	}
-	name := in.label.Address
-	path := in.label.Path
-	if d.stream != nil {
-		d.stream.party = partyOf(d.envelope.remoteUser, name)
+	return &Inbound{table: f.Table, guard: f.guard, link: link, from: from, bulk: bulk}
+}
+
+// IsBulk reports whether the link carries large messages.
+func (in *Inbound) IsBulk() bool { return in.bulk }
+
+// Delivered gives a copy to the local receivers and forwards it along its path. It runs on the connection's reader goroutine.
+func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
+	d := delivery.NewFromRouter(in, m)
+	if err := in.parse(d); err != nil {
+		d.Refuse(delivery.Rejected, delivery.ErrMalformed(err), b)
+		return
 	}
 	if err := in.authorize(d); err != nil {
-		d.abort(rejected, in.denials.deny(in.fwd, auth.Actor{Via: auth.ViaRouter, Router: in.from}, err), b)
+		d.Refuse(delivery.Rejected, in.denials.Deny(in.guard, auth.Actor{Via: auth.ViaRouter, Router: in.from}, err), b)
 		return
 	}
-	transit := localTransit
-	if path != noPath {
-		transit = in.transit(path)
+	if in.bulk {
+		d.Throttle(in.link.Session())
 	}
-	var local *Targets
-	var queue *tempQueue
-	if transit.local {
-		// An interior router sends a copy without a path only to an anycast or temporary address. At an edge every copy
-		// counts as multicast.
-		multicast := path != noPath || in.from == ""
-		if a := in.fwd.Table.Find(name); a != nil && !a.pattern {
-			switch x := a.Balancer(); {
-			case multicast || a.tempOwner != "":
-				// The copy goes to the address's targets below.
-			case x != nil:
-				// The sender has chosen this router for an anycast message, and waits for the consumer's outcome.
-				d.routing.onEnqueue = false
-				x.OfferRemote(in.from, d, b)
-				return
-			default: // the sender treats the address as anycast but this router does not yet, and would multicast it
-				d.abort(noReceiver, nil, b)
-				return
-			}
-			local = a.Targets()
-			queue = a.queue.Load()
-			if d.routing.toQueue() {
-				// Only wildcard subscribers get the copy of a queue's message.
-				local = local.forQueue
-				queue = nil
-			}
-		} else if q := in.fwd.Table.edgeQueueFor(name); q != nil {
-			// The address is a temporary one of an attached edge, which needs no entry in the table.
-			edge := []*SendQueue{q}
-			local = &Targets{Queues: edge, routers: edge}
-		} else if multicast {
-			// The address is not in the table, but a local subscriber's pattern may match it.
-			local = in.fwd.Table.matchLocal(name)
-		}
-	}
-	// A copy without an address is a flush marker. Its origin needs progress reports while it waits here.
-	if name == "" && len(transit.hops) > 0 {
-		d.envelope.marker = true
-		in.fwd.markers.add(d, transit.hops)
-	}
-	if !d.source.settled {
-		// The sender learns from this copy's settlement when pacing has ended here (pacing.go).
-		d.pace(nil)
-	}
-	in.fwd.streaming.begin(d)
-	in.deliverLocally(d, transit, cmp.Or(local, noTargets), queue, b)
-	d.sendToHops(transit.hops, b)
-	in.fwd.streaming.end(d)
-	d.countLost(in.fwd, dropNoPath, transit.unreachable, b)
-	d.Distributed(b)
-	d.pins.passedThrough = true
+	in.table.DistributeCopy(d, table.Arrival{Router: in.from, Path: in.label.Path, Bulk: in.bulk}, b)
+	in.open.Add(d)
+	d.Unpin()
 }
 
-var noTargets = &Targets{}
-
-func (in *Inbound) transit(path string) *transit {
-	if known := in.fwd.Table.transits.Load(); in.lastCache != known || path != in.lastPath {
-		in.lastPath = path
-		in.lastCache = known
-		in.lastTransit = in.fwd.Table.transit(path)
+// parse applies the label of a copy to d, and scans the message.
+func (in *Inbound) parse(d *delivery.Delivery) error {
+	if format := d.Content.Format(); format != wire.FormatLabeled {
+		return fmt.Errorf("a copy between routers has the message-format %#x instead of %#x", format, wire.FormatLabeled)
 	}
-	return in.lastTransit
+	label := &in.label
+	if err := d.Content.RemoveLabel(label); err != nil {
+		return err
+	}
+	d.Address = label.Address
+	d.Marker = label.Address == ""
+	d.User = delivery.UserID(label.User)
+	d.Publisher = label.Publisher
+	d.Priority = label.Priority
+	d.ToQueue = label.ToQueue
+	if label.OnEnqueue {
+		// Pacing decides the settled flag of such a copy, so only the label tells how the publisher sent it.
+		d.OnEnqueue = true
+		d.Presettled = label.Presettled
+	}
+	var s amqp.Sections
+	return d.Scan(&s)
 }
 
-// deliverLocally gives a copy to the local clients and attached edges, unless a later copy has overtaken it. Large
-// messages arrive on several links and are not ordered.
-func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets, queue *tempQueue, b *endpoint.Batch) {
-	if transit.local && transit.guards != nil && !in.streams {
-		guard := &transit.guards[priorityIndex(d.envelope.priority)]
-		guard.mu.Lock()
-		defer guard.mu.Unlock()
-		if !guard.admitLocked(&transit.epoch) {
-			// A copy from a newer path has arrived first, so this one would be out of order (G3). It counts as lost
-			// only if it had a receiver here.
-			if len(local.Queues)+len(local.patterns) > 0 {
-				d.countLost(in.fwd, dropLate, 1, b)
-			}
-			return
-		}
+// authorize checks a copy from a router that is limited by a grant. No client receives a flush marker.
+func (in *Inbound) authorize(d *delivery.Delivery) error {
+	if in.from == "" || in.guard.Trusts(in.from) || d.Marker {
+		return nil
 	}
-	// queue is nil unless the address has a temporary queue. If that takes the message, it serves the clients.
-	if queued := queue.offer(d, b); !queued {
-		local.offerToClients(d, b)
+	permissions := in.guard.Router(in.from)
+	if err := access.CheckSend(permissions, d.Address); err != nil {
+		return err
 	}
-	for _, q := range local.routers {
-		// Other interior routers get their copies from the origin, and would get a duplicate from here (G5).
-		if q.Edge {
-			q.offerLastHop(d, b)
-		}
-	}
-	if len(local.patterns) > 0 {
-		local.offerToWildcardEdges(d, b)
-	}
+	return access.CheckUserID(permissions, &d.Content, nil)
 }
 
-// settle implements origin. If there was no receiver it settles without a state, or with notSelected if a selector did
-// not match. That keeps "no receiver" apart from a consumer's outcome.
-func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
-	if d.envelope.marker {
-		in.fwd.markers.remove(d)
+// Settle implements delivery.Origin.
+func (in *Inbound) Settle(result delivery.Result, b *endpoint.Batch) {
+	var state amqp.DeliveryState
+	switch {
+	case result.Kind == delivery.Aborted:
+		return // aborting has settled the copy
+	case result.Interim:
+		state = amqp.Received{}
+	case result.Buffered:
+		state = wire.StateBuffered // accepted would end the pacing for the subscribers at other routers
+	case result.Kind == delivery.NoReceiver && result.Unselected:
+		state = wire.StateNotSelected
+	case result.Kind == delivery.NoReceiver:
+		// Settling without a state keeps this apart from a consumer's outcome.
+	default:
+		state = result.State()
 	}
-	if d.source.settled {
-		return
-	}
-	if v == accepted && d.pacing.on.Load() {
-		// The copy is queued, so the publisher can be answered. It stays unsettled to keep the publisher's credit.
-		in.link.Settle(d.source.ref, amqp.Received{}, b) // called again when pacing ends
-		return
-	}
-	in.open.remove(d)
-	if v == accepted && d.routing.onEnqueue && d.stream == nil && !d.pacing.taken.Load() {
-		// No subscriber here has taken the copy. Accepted would end the pacing for the subscribers at other routers.
-		in.link.Settle(d.source.ref, wire.StateBuffered, b)
-		return
-	}
-	if v == noReceiver {
-		var state amqp.DeliveryState
-		if d.outcome.filtered { // read without d.mu, because it is no longer written
-			state = notSelected
-		}
-		in.link.Settle(d.source.ref, state, b)
-		return
-	}
-	in.link.Settle(d.source.ref, d.finalState(v, err), b)
+	in.link.Settle(result.Ref, state, b)
 }
-
-func (in *Inbound) outcomeUnknown(bool) { panic("forward: a copy from another router is never stored") }
-
-// aborted implements origin. The message's credit was returned when it began to arrive.
-func (in *Inbound) aborted(d *Delivery, _ *endpoint.Batch) { in.open.remove(d) }
 
 // SenderSettled handles a copy that the sending router has settled.
 func (in *Inbound) SenderSettled(ref endpoint.DeliveryRef, state amqp.DeliveryState, b *endpoint.Batch) {
-	switch d := in.open.find(ref); {
+	switch d := in.open.Find(ref); {
 	case d == nil:
 		// This router has settled the copy already.
-	case d.routing.onEnqueue:
+	case d.OnEnqueue:
 		// The sender settles a paced copy when a subscriber elsewhere has taken the message.
-		d.markTaken(b)
+		d.MarkTaken(b)
 	default:
-		// The publisher has settled an end-to-end message (abandon.go).
-		d.abandon(abandonmentOf(state), b)
+		// The publisher has settled an end-to-end message.
+		d.Abandon(delivery.AbandonmentOf(state), b)
 	}
 }
-
-// parseInbound decodes the label of a copy from another router into label, applies it to d, and scans the message.
-func (d *Delivery) parseInbound(label *wire.Label) error {
-	if format := d.content.Format(); format != wire.FormatLabeled {
-		return fmt.Errorf("a copy between routers has the message-format %#x instead of %#x", format, wire.FormatLabeled)
-	}
-	if err := d.content.RemoveLabel(label); err != nil {
-		return err
-	}
-	d.routing.address = label.Address
-	d.routing.admitted(label.ToQueue)
-	d.envelope.remoteUser = userID(label.User)
-	if label.OnEnqueue {
-		// Pacing decides the settled flag of such a copy, so only the label tells how the publisher sent it.
-		d.routing.onEnqueue = true
-		d.envelope.presettled = label.Presettled
-	}
-	var s amqp.Sections
-	return d.scan(&s)
-}
-
-// NewInbound returns the state of a link on which the router named from sends copies of one priority. from is empty if
-// the sender is this edge's interior router.
-func (f *Forwarder) NewInbound(link *endpoint.Receiver, from string, priority endpoint.Priority) *Inbound {
-	return &Inbound{fwd: f, from: from, link: link, priority: priority}
-}
-
-// NewStreamInbound is like NewInbound, for a link that carries large messages.
-func (f *Forwarder) NewStreamInbound(link *endpoint.Receiver, from string) *Inbound {
-	link.SetStreamThreshold(MaxInline)
-	return &Inbound{fwd: f, from: from, link: link, streams: true}
-}
-
-// IsStream reports whether the link carries large messages.
-func (in *Inbound) IsStream() bool { return in.streams }

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 )
 
 // A router can have several inbound connections at once, during a handover or after it has reconnected.
@@ -120,7 +120,7 @@ func (p *peer) addInbound(in *inbound) {
 }
 
 // afterEarlierInbounds calls accept once the router's earlier connections have been read to their end, so that nothing
-// on the new one overtakes them. An earlier connection that delivers nothing for forward.FlushTimeout counts as ended.
+// on the new one overtakes them. An earlier connection that delivers nothing for multicast.FlushTimeout counts as ended.
 // The exception is one with a different start time: either the router has restarted and it will close soon, or two
 // routers have the same name (duplicate.go).
 func (p *peer) afterEarlierInbounds(in *inbound, accept func()) {
@@ -138,10 +138,10 @@ func (p *peer) afterEarlierInbounds(in *inbound, accept func()) {
 	}
 }
 
-// waitLocked checks after forward.FlushTimeout whether the connections before in have delivered more than received
+// waitLocked checks after multicast.FlushTimeout whether the connections before in have delivered more than received
 // bytes.
 func (p *peer) waitLocked(in *inbound, received uint64) {
-	time.AfterFunc(forward.FlushTimeout, func() {
+	time.AfterFunc(multicast.FlushTimeout, func() {
 		p.mu.Lock()
 		now := p.earlierBytesLocked(in)
 		waiting := len(in.deferred) > 0
@@ -234,7 +234,7 @@ func (p *peer) sourceClosed(in *inbound) {
 	p.peers.changed()
 }
 
-// updateRoute sets the router's current send queue in the address table.
+// updateRoute sets the router's current link in the address table.
 func (p *peer) updateRoute() {
 	p.peers.routeMu.Lock()
 	defer p.peers.routeMu.Unlock()
@@ -243,7 +243,7 @@ func (p *peer) updateRoute() {
 	p.mu.Unlock()
 	if !removed { // a new peer may have the same name
 
-		p.peers.fwd.Table.SetPeerQueue(p.name, direct)
+		p.peers.fwd.Table.SetPeerLink(p.name, direct)
 	}
 }
 
@@ -257,7 +257,7 @@ func (p *peer) tryRemove() bool {
 	removed := p.removed
 	p.mu.Unlock()
 	if removed {
-		p.peers.fwd.Table.SetPeerQueue(p.name, nil) // updateRoute may not have run yet for its last connection
+		p.peers.fwd.Table.SetPeerLink(p.name, nil) // updateRoute may not have run yet for its last connection
 	}
 	return removed
 }

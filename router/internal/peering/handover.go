@@ -4,12 +4,11 @@ import (
 	"context"
 	"math/rand/v2"
 	"net"
-	"slices"
 	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 )
 
 // A connection that is tunneled through other routers is replaced as soon as a direct one is possible. Messages on the
@@ -20,7 +19,7 @@ import (
 //	new  open, attach                               |                     | copies ...
 //
 // The other router responds to the detach after it has processed everything before it, and then accepts the new links
-// (peer.afterEarlierInbounds). Meanwhile new messages wait in the send queues. The queues are paused from the lowest
+// (peer.afterEarlierInbounds). Meanwhile new messages wait in the lanes of the neighbor.Link. Those are paused from the lowest
 // priority to the highest, so high-priority messages wait least.
 
 // redialInterval is the average time between attempts to replace a tunneled connection with a direct one.
@@ -113,12 +112,12 @@ func (p *peer) handOver(x, next *outbound) bool {
 	written := func(s *endpoint.Sender) func() bool {
 		return func() bool { p, _ := s.Queued(); return p == 0 }
 	}
-	// Pause each queue, and wait until its link has written what it holds. After one wait has timed out, the later ones
-	// are skipped, but all queues are still paused.
+	// Pause each lane, and wait until its link has written what it holds. After one wait has timed out, the later ones
+	// are skipped, but all lanes are still paused.
 	progressing := true
-	for _, o := range direct.ByPriority() {
-		o.SetPaused(true)
-		progressing = progressing && x.wait(next, written(o.Link))
+	for class := endpoint.PriorityLow; class <= endpoint.PriorityHigh; class++ {
+		lane := direct.Pause(class)
+		progressing = progressing && x.wait(next, written(lane))
 	}
 	p.mu.Lock()
 	p.packets.SetPaused(p.out == x && !x.detached) // if x is already out of use, nothing would end the pause
@@ -136,9 +135,7 @@ func (p *peer) handOver(x, next *outbound) bool {
 		p.packets.SetPaused(false)
 		p.flushLocked(nil)
 		p.mu.Unlock()
-		for _, o := range direct.ByPriority() {
-			o.SetPaused(false)
-		}
+		direct.Resume()
 		return false
 	default:
 	}
@@ -165,7 +162,7 @@ func (out *outbound) wait(next *outbound, done func() bool) bool {
 	since := time.Now()
 	for !done() {
 		now := time.Now()
-		if n := out.conn.BytesAcked(); forward.Progressed(acked, n) {
+		if n := out.conn.BytesAcked(); multicast.Progressed(acked, n) {
 			// A slow link may take any time, as long as the other end keeps acknowledging bytes.
 			acked = n
 			since = now
@@ -186,7 +183,7 @@ func (out *outbound) wait(next *outbound, done func() bool) bool {
 
 // closeWhenIdle closes a replaced connection once all its copies have outcomes and its streams have finished.
 func (out *outbound) closeWhenIdle() {
-	for out.busy() {
+	for out.direct.IsBusy() {
 		select {
 		case <-out.done:
 			return
@@ -194,8 +191,4 @@ func (out *outbound) closeWhenIdle() {
 		}
 	}
 	out.conn.Close(nil)
-}
-
-func (out *outbound) busy() bool {
-	return slices.ContainsFunc(out.direct.ByPriority(), (*forward.SendQueue).HasUnsettled) || out.streams.Busy()
 }

@@ -1,12 +1,12 @@
 package peering
 
 import (
-	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -74,11 +74,8 @@ func (in *inbound) Attached(l endpoint.Link) {
 	switch name {
 	case wire.LinkControl, wire.LinkWaypoint:
 		l.SetData(name)
-	case forward.DirectLinks[0], forward.DirectLinks[1], forward.DirectLinks[2]:
-		priority := endpoint.PriorityLow + endpoint.Priority(slices.Index(forward.DirectLinks[:], name))
-		l.SetData(in.peers.fwd.NewInbound(r, in.from.name, priority))
-	case wire.LinkStream:
-		l.SetData(in.peers.fwd.NewStreamInbound(r, in.from.name))
+	case wire.DirectLinks[0], wire.DirectLinks[1], wire.DirectLinks[2], wire.LinkStream:
+		l.SetData(in.peers.fwd.NewInbound(r, in.from.name, name == wire.LinkStream))
 	default:
 		l.Refuse(amqp.Errorf(amqp.ErrCondNotFound, "unknown link %q between nodes", name))
 		return
@@ -146,7 +143,5 @@ func (in *inbound) Closed(*endpoint.Conn, error) {
 
 // StreamEnded handles the end of a streamed copy.
 func (in *inbound) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
-	if d, ok := st.Data().(*forward.Delivery); ok {
-		d.StreamEnded(whole, r.Conn().Batch())
-	}
+	delivery.StreamEnded(st, whole, r.Conn().Batch())
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/tunnel"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -22,12 +22,11 @@ type outbound struct {
 	done       chan struct{}   // closed when the connection has ended and err is set
 	ctx        context.Context // canceled when the connection ends
 	err        error
-	streams    forward.StreamLinks
 
 	// Guarded by peer.mu. The links are used once all are attached.
 	control  *endpoint.Sender
 	waypoint *endpoint.Sender
-	direct   *forward.SendQueue
+	direct   *neighbor.Link
 	missing  int  // links not attached yet
 	detached bool // a link is gone, so the connection takes no new messages
 }
@@ -80,7 +79,7 @@ func (out *outbound) attach(c *endpoint.Conn) error {
 	n := out.peer
 	n.mu.Lock()
 	n.next = out
-	out.missing = 2 + forward.NumPriorities // the control link, the waypoint link, and one for each priority
+	out.missing = 2 + wire.NumClasses // the control link, the waypoint link, and one for each priority
 	n.mu.Unlock()
 	s, err := c.Begin()
 	if err != nil {
@@ -93,7 +92,7 @@ func (out *outbound) attach(c *endpoint.Conn) error {
 			return err
 		}
 	}
-	direct, err := n.peers.fwd.OpenPeerQueues(s, n.name, &out.streams)
+	direct, err := n.peers.fwd.Neighbors.Open(s, n.name)
 	n.mu.Lock()
 	out.direct = direct
 	n.mu.Unlock()
@@ -107,8 +106,8 @@ func (out *outbound) Attached(l endpoint.Link) {
 		out.BaseHandler.Attached(l)
 		return
 	}
-	if q, ok := l.Data().(*forward.SendQueue); ok && q.Stream {
-		// Activation does not wait for stream links, so missing does not count them.
+	if neighbor.IsBulk(l) {
+		// Activation does not wait for bulk lanes, so missing does not count them.
 		return
 	}
 	if name, _ := l.Data().(string); name != wire.LinkWaypoint && wire.IsPacketLink(name) {
@@ -130,8 +129,8 @@ func (out *outbound) Attached(l endpoint.Link) {
 func (out *outbound) Credit(s *endpoint.Sender) {
 	b, n := s.Conn().Batch(), out.peer
 	switch o := s.Data().(type) {
-	case *forward.SendQueue:
-		o.Flush(b)
+	case *neighbor.Link:
+		o.Credit(s, b)
 		n.peers.anycast.Dispatch()
 	case string:
 		n.mu.Lock()
@@ -140,17 +139,18 @@ func (out *outbound) Credit(s *endpoint.Sender) {
 	}
 }
 
-// Outcome passes the outcome of a copy to its send queue.
+// Outcome passes the outcome of a copy to its link.
 func (out *outbound) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
-	if q, ok := s.Data().(*forward.SendQueue); ok {
+	if q, ok := s.Data().(*neighbor.Link); ok {
 		q.Outcome(o, s.Conn().Batch())
 	}
 }
 
-// Detached closes the connection, because its links work only together. The exceptions are stream links, and the
+// Detached closes the connection, because its links work only together. The exceptions are bulk lanes, and the
 // control link during a handover.
 func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
-	if out.streams.Detached(l) {
+	if neighbor.IsBulk(l) {
+		neighbor.BulkDetached(l)
 		return
 	}
 	out.markDetached()
@@ -163,7 +163,6 @@ func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 
 // Closed takes the connection out of use.
 func (out *outbound) Closed(*endpoint.Conn, error) {
-	out.streams.SetPrimary(nil)
 	out.markDetached()
 }
 
@@ -223,9 +222,7 @@ func (p *peer) activate(x *outbound) {
 	p.mu.Unlock()
 	if before != nil {
 		// The messages that waited in the old connection's queues move to the new ones, in order (G3).
-		for i, o := range before.ByPriority() {
-			o.HandOver(x.direct.ByPriority()[i])
-		}
+		before.HandOver(x.direct)
 	}
 	p.updateRoute() // before the routing protocol uses it as a hop
 	p.updateNeighbor()
@@ -245,9 +242,7 @@ func (p *peer) deactivate() {
 	p.updateNeighbor()
 	p.updateRoute()
 	if direct != nil {
-		for _, o := range direct.ByPriority() {
-			o.Close(nil)
-		}
+		direct.Close()
 	}
 	if wasUp {
 		p.peers.local.Logger.Warn("node is not connected", "node", p.name)
@@ -257,5 +252,7 @@ func (p *peer) deactivate() {
 
 // Dropped counts the copies that were lost with a link.
 func (out *outbound) Dropped(l *endpoint.Sender, copies int) {
-	out.peer.peers.fwd.CountUnsent(l, copies)
+	if direct, ok := l.Data().(*neighbor.Link); ok {
+		direct.Dropped(copies)
+	}
 }

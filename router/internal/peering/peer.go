@@ -12,7 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -27,7 +28,7 @@ type peer struct {
 	stop    context.CancelFunc     // ends dial; guarded by Peers.mu
 	wake    syncutil.Signal        // signals that a path, or a better one, may exist
 	addedAt time.Time
-	guards  [forward.NumPriorities]forward.OrderGuard // for copies that originate at this peer
+	guards  multicast.OrderGuards // for copies that originate at this peer
 
 	switchMu sync.Mutex // serializes activate and deactivate; taken with no other lock held
 
@@ -39,7 +40,7 @@ type peer struct {
 	out             *outbound
 	next            *outbound // will take over from out
 	control         *endpoint.Sender
-	direct          *forward.SendQueue
+	direct          *neighbor.Link
 	sentFull        bool                             // the full state has been sent on control
 	sentMembers     *auth.Members                    // the last control.Members sent
 	servesDirty     bool                             // control.Serve must be sent
@@ -177,10 +178,7 @@ func (p *peer) traffic() (messages, bytes uint64) {
 		bytes += source.conn.Stats().BytesOut
 	}
 	if direct != nil && out != nil {
-		messages = out.streams.Deliveries()
-		for _, o := range direct.ByPriority() {
-			messages += o.Link.Deliveries()
-		}
+		messages = direct.Deliveries()
 	}
 	return messages, bytes
 }

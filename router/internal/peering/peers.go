@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/tunnel"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -80,7 +81,7 @@ type Edges interface {
 	NetworkChanged()
 }
 
-// Peers is the set of the other interior routers, whether neighbors or not. It implements forward.Peers,
+// Peers is the set of the other interior routers, whether neighbors or not. It implements multicast.Network,
 // forward.Upstream, anycast.Peers and the interior network of package edgeserver.
 type Peers struct {
 	// ClientIDs keeps client IDs unique.
@@ -137,8 +138,8 @@ func (ps *Peers) all() map[string]*peer { return *ps.known.Load() }
 // find returns the peer of that name, or nil.
 func (ps *Peers) find(name string) *peer { return ps.all()[name] }
 
-// OrderGuards implements forward.Peers.
-func (ps *Peers) OrderGuards(name string) *[forward.NumPriorities]forward.OrderGuard {
+// OrderGuards implements multicast.Network.
+func (ps *Peers) OrderGuards(name string) *multicast.OrderGuards {
 	if n := ps.find(name); n != nil {
 		return &n.guards
 	}

@@ -52,7 +52,7 @@ func newTestPeers() *Peers {
 		Peers: []Peer{{Name: "b", Address: "b:1"}}, OnChange: func() {},
 	})
 	m.Connect(anycast.NewGroup(m, anycast.NearTimeout), noEdges{})
-	fwd.Connect(forward.Hooks{Peers: m, Upstream: m, Edges: noEdges{}})
-	fwd.SetStore(store.NoStore{})
+	fwd.Connect(forward.Hooks{Network: m, Upstream: m, Edges: noEdges{}})
+	fwd.Publishers.SetStore(store.NoStore{})
 	return m
 }

@@ -50,16 +50,8 @@ func (ps *Peers) SetInterest(address string, consumers uint64) {
 // AdvertiseEdge announces that an edge attached to this router at since, by the edge's clock. 0 withdraws the announcement.
 func (ps *Peers) AdvertiseEdge(edge string, since uint64) { ps.SetInterest(edgePrefix+edge, since) }
 
-// Spread implements forward.Peers.
-func (ps *Peers) Spread(to []string) ([]mesh.Branch, []string) {
-	return ps.routing.table.Load().MulticastTree(to)
-}
-
-// Cost implements forward.Peers.
-func (ps *Peers) Cost(node string) int {
-	_, cost, _ := ps.routing.table.Load().Next(node)
-	return int(cost)
-}
+// Topology implements multicast.Network.
+func (ps *Peers) Topology() *mesh.Table { return ps.routing.table.Load() }
 
 // next returns the first hop to a router.
 func (r *routing) next(node string) (neighbor string, ok bool) {
@@ -80,7 +72,7 @@ func (r *routing) post(f func(*mesh.Mesh, time.Time)) {
 	r.wake.Notify()
 }
 
-// Defer implements forward.Peers.
+// Defer implements multicast.Network.
 func (ps *Peers) Defer(f func()) { ps.routing.post(func(*mesh.Mesh, time.Time) { f() }) }
 
 // up reports a new neighbor to the protocol, and returns the ID of the link to it.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
@@ -46,7 +46,7 @@ type PeerState struct {
 	Out       *outbound
 	Switching bool
 	Control   *endpoint.Sender
-	Direct    *forward.SendQueue
+	Direct    *neighbor.Link
 	Cost      uint32
 	MeshLink  mesh.Link
 	// Synced is true if the full state and all links to temporary addresses have been sent.
@@ -128,16 +128,13 @@ func (out *outbound) TestingAbort() { out.conn.Abort() }
 func (out *outbound) TestingHandOver(next *outbound) { out.peer.handOver(out, next) }
 
 // TestingBusy reports whether outcomes or large messages are outstanding.
-func (out *outbound) TestingBusy() bool { return out.busy() }
+func (out *outbound) TestingBusy() bool { return out.direct.IsBusy() }
 
 // TestingClosed reports whether the connection has ended.
 func (out *outbound) TestingClosed() bool { return out.ctx.Err() != nil }
 
 // TestingCost returns the cost of the connection, which is 0 if it passes through other routers.
 func (out *outbound) TestingCost() uint32 { return out.cost }
-
-// TestingStreamLinks returns the number of links for large messages.
-func (out *outbound) TestingStreamLinks() int { return out.streams.TestingLen() }
 
 // HasClientID reports whether another router is known to have a connection with the ID.
 func (h TestHooks) HasClientID(node string, id ClientID) bool {

@@ -88,3 +88,9 @@ func Retry(ctx context.Context, limit time.Duration, wake Signal, connect func()
 
 // StableAfter is how long a connection must last to count as a success.
 const StableAfter = 5 * time.Second
+
+// Without returns a copy of list that lacks its element x. A list that other goroutines read may be appended to, but not changed.
+func Without[T comparable](list []T, x T) []T {
+	i := slices.Index(list, x)
+	return slices.Concat(list[:i], list[i+1:])
+}

@@ -88,7 +88,7 @@ func (k *Coordinator) declareLocked(ref endpoint.DeliveryRef, request amqp.Decla
 			return
 		}
 		id := c.nextID()
-		c.open[string(id)] = &transaction{id: id, coordinator: k, posting: c.manager.fwd.NewPosting(id, k.link.Conn(), &c.memory)}
+		c.open[string(id)] = &transaction{id: id, coordinator: k, posting: c.manager.publishers.NewPosting(id, k.link.Conn(), &c.memory)}
 		c.manager.metrics.open.Inc()
 		k.respond(ref, amqp.Declared{TxnID: id})
 	}

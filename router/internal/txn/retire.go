@@ -8,16 +8,16 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Delivery says where a message that a client has received came from: a send queue, or a subscription in the store. It
+// Delivery says where a message that a client has received came from: a non-durable subscriber, or a subscription in the store. It
 // has neither if the store has already ended the link.
 type Delivery struct {
 	Link         *endpoint.Sender
-	Queue        *forward.SendQueue
+	Subscriber   *subscriber.Subscriber
 	Subscription store.Subscription
 	Handle       store.Handle // with Subscription
 	Browsed      bool         // no outcome removes the message from Subscription
@@ -25,7 +25,7 @@ type Delivery struct {
 
 // key identifies the delivery on its link. The cookie of a stored one is its handle, but direct ones may share a cookie.
 func (d Delivery) key(o *endpoint.Outcome) any {
-	if d.Queue != nil && o.Sent {
+	if d.Subscriber != nil && o.Sent {
 		return o.ID
 	}
 	return o.Cookie
@@ -108,7 +108,7 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 		if !c.issued(state.TxnID) {
 			d.Link.Detach(true, errUnknownID(state.TxnID))
 		}
-	case d.Queue == nil && d.Subscription == nil:
+	case d.Subscriber == nil && d.Subscription == nil:
 		// The store has ended the link and taken the message back, so the outcome cannot be committed.
 		r.txn.posting.Fail(errLinkEnded(d.Link))
 	case state.Outcome == nil && !o.Final: // the outcome is still to come
@@ -230,13 +230,13 @@ func (r *retirement) undo(f failures) (acquired bool) {
 		return true
 	case isAbandoned && !removes(byDefault):
 		outcome = store.Abandoned(byDefault)
-	case r.overdue || (!removes(byDefault) && (f != failNone || r.Queue != nil)):
+	case r.overdue || (!removes(byDefault) && (f != failNone || r.Subscriber != nil)):
 		// An ack-timeout always counts as a failed attempt. Otherwise a default outcome that removes the message wins.
 		// A direct message is marked as failed regardless of f, because it may have been seen (G4).
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
 		outcome = modified
-	case r.Queue != nil:
+	case r.Subscriber != nil:
 		// The default removes the message.
 		outcome = byDefault
 	}
@@ -262,8 +262,8 @@ func (r *retirement) settle(outcome amqp.DeliveryState) {
 // failure.
 func (r *retirement) report(outcome amqp.DeliveryState) {
 	switch {
-	case r.Queue != nil:
-		r.Queue.Retire(r.cookie, outcome)
+	case r.Subscriber != nil:
+		r.Subscriber.Retire(r.cookie, outcome)
 	case r.Subscription != nil:
 		r.Subscription.Outcome(r.Handle, outcome)
 	}

@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -29,16 +29,16 @@ const (
 
 // Manager is what the transactions of one router share.
 type Manager struct {
-	fwd     *forward.Forwarder
-	store   store.Store
-	timeout time.Duration
-	metrics *metrics
+	publishers *publisher.Manager
+	store      store.Store
+	timeout    time.Duration
+	metrics    *metrics
 }
 
 // NewManager returns a manager whose transactions are rolled back if they are not discharged within timeout of their
 // first work. Call SetStore before any connection uses it.
-func NewManager(fwd *forward.Forwarder, timeout time.Duration, r prometheus.Registerer) *Manager {
-	return &Manager{fwd: fwd, timeout: timeout, metrics: newMetrics(r)}
+func NewManager(publishers *publisher.Manager, timeout time.Duration, r prometheus.Registerer) *Manager {
+	return &Manager{publishers: publishers, timeout: timeout, metrics: newMetrics(r)}
 }
 
 // SetStore sets the store that commits the stored part of transactions.
@@ -50,7 +50,7 @@ type Conn struct {
 	manager *Manager // nil until a coordinator is attached
 	prefix  [8]byte  // begins every id, so that the ids of other connections are unknown here
 	lastID  uint64
-	memory  forward.PostingAccount
+	memory  publisher.PostingAccount
 	timed   atomic.Int64 // the open transactions that hold work
 
 	// mu is taken before the locks of links, send queues and the store.
@@ -64,13 +64,13 @@ type Conn struct {
 // goroutine, and after the discharge to the goroutine that commits.
 type transaction struct {
 	id          []byte
-	coordinator *Coordinator     // that declared it
-	posting     *forward.Posting // its error is the transaction's: once it is set, the transaction can only roll back
-	retirements []*retirement    // oldest first
-	work        int              // messages and outcomes
-	stateBytes  int64            // memory of the outcomes
-	pending     int              // work that the client has begun to send and that has not arrived
-	timer       *time.Timer      // runs while the transaction holds work
+	coordinator *Coordinator       // that declared it
+	posting     *publisher.Posting // its error is the transaction's: once it is set, the transaction can only roll back
+	retirements []*retirement      // oldest first
+	work        int                // messages and outcomes
+	stateBytes  int64              // memory of the outcomes
+	pending     int                // work that the client has begun to send and that has not arrived
+	timer       *time.Timer        // runs while the transaction holds work
 }
 
 // InUse reports whether the connection has ever had a coordinator link.
@@ -99,7 +99,7 @@ func (c *Conn) PendingWork(id []byte) {
 }
 
 // Post adds a message, whose state names the transaction id, to that transaction.
-func (c *Conn) Post(id []byte, l *endpoint.Receiver, p *forward.Publisher, in *endpoint.Delivery) {
+func (c *Conn) Post(id []byte, l *endpoint.Receiver, p *publisher.Publisher, in *endpoint.Delivery) {
 	b := l.Conn().Batch()
 	t := c.open[string(id)] // only this goroutine modifies the map
 	if t == nil {
@@ -109,7 +109,7 @@ func (c *Conn) Post(id []byte, l *endpoint.Receiver, p *forward.Publisher, in *e
 	// PendingWork counted this message when its transfer began.
 	t.pending--
 	c.addWork(t)
-	p.Post(in, t.posting, b)
+	p.Delivered(in, t.posting, b)
 }
 
 var errTooMuchWork = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,

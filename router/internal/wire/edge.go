@@ -102,7 +102,7 @@ type ToEdge struct {
 	DuplicateAt    string        `json:"duplicate_at,omitempty"`
 	PartitionedFor time.Duration `json:"partitioned_for,omitempty"` // how long the interior router has had no quorum
 
-	InterestAllowance int64 `json:"interest_allowance,omitempty"` // the current forward.Table.InterestAllowance
+	InterestAllowance int64 `json:"interest_allowance,omitempty"` // the current table.Table.InterestAllowance
 
 	Queues map[string]QueueStatus `json:"queues,omitempty"` // responses to FromEdge.Resolve, and new queues
 }

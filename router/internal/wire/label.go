@@ -4,11 +4,34 @@ import (
 	"encoding/binary"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 )
 
 // FormatLabeled is the message-format (2.8.11) of a copy of a direct message between routers. Its payload is a Label, followed by
 // the message as a client gets it.
 const FormatLabeled = 0x50480100
+
+// NumClasses is the number of priority classes of copies between routers. Order is preserved only within a class.
+const NumClasses = int(endpoint.PriorityHigh-endpoint.PriorityLow) + 1
+
+// ClassIndex returns the index of a priority class in arrays such as DirectLinks.
+func ClassIndex(class endpoint.Priority) int { return int(class - endpoint.PriorityLow) }
+
+// DirectLinks holds the names of the links for direct messages, from the lowest priority to the highest.
+var DirectLinks = [NumClasses]string{LinkDirect + ".low", LinkDirect, LinkDirect + ".high"}
+
+// StateNotSelected settles a copy that matched none of the selectors at the receiving router. It counts as "no receiver", whereas
+// settling without a state means that the receivers have left.
+var StateNotSelected = amqp.Rejected{Error: &amqp.Error{Condition: "posthouse:not-selected"}}
+
+// IsNotSelected reports whether state is StateNotSelected.
+func IsNotSelected(state amqp.DeliveryState) bool {
+	r, is := state.(amqp.Rejected)
+	return is && r.Error != nil && r.Error.Condition == StateNotSelected.Error.Condition
+}
+
+// NoPath is the Label.Path of a copy that is not multicast between interior routers.
+const NoPath = ""
 
 // A Label tells the next router what to do with a copy of a direct message.
 //
@@ -20,6 +43,10 @@ type Label struct {
 	User    uint64 // a hash of the publisher's user; 0 without a login
 	Format  uint32 // the message-format that the publisher used
 
+	// Publisher tells the user's clients apart, so that one's large message does not delay the others. It need not be unique.
+	Publisher uint32
+	Priority  endpoint.Priority
+
 	ToQueue    bool // the address is a queue, so only wildcard subscribers get the copy
 	OnEnqueue  bool // the copy is accepted when it is enqueued, instead of by its subscribers
 	Presettled bool // the publisher sent the message settled
@@ -27,10 +54,12 @@ type Label struct {
 
 // The encoding of a label is its fixed fields, in big-endian order, and then the address and the path, each after its length as a uvarint.
 const (
-	labelFlagsAt   = 0
-	labelFormatAt  = 1
-	labelUserAt    = 5
-	labelFixedSize = 13
+	labelFlagsAt     = 0
+	labelFormatAt    = 1
+	labelUserAt      = 5
+	labelPublisherAt = 13
+	labelClassAt     = 17
+	labelFixedSize   = 18
 )
 
 const (
@@ -54,6 +83,8 @@ func (l *Label) Append(b []byte) []byte {
 	b = append(b, flags)
 	b = binary.BigEndian.AppendUint32(b, l.Format)
 	b = binary.BigEndian.AppendUint64(b, l.User)
+	b = binary.BigEndian.AppendUint32(b, l.Publisher)
+	b = append(b, byte(ClassIndex(l.Priority)))
 	b = append(binary.AppendUvarint(b, uint64(len(l.Address))), l.Address...)
 	return append(binary.AppendUvarint(b, uint64(len(l.Path))), l.Path...)
 }
@@ -78,6 +109,8 @@ func (l *Label) Decode(payload []byte) (message []byte, err error) {
 	l.Presettled = flags&labelPresettled != 0
 	l.Format = binary.BigEndian.Uint32(payload[labelFormatAt:])
 	l.User = binary.BigEndian.Uint64(payload[labelUserAt:])
+	l.Publisher = binary.BigEndian.Uint32(payload[labelPublisherAt:])
+	l.Priority = endpoint.PriorityLow + endpoint.Priority(min(int(payload[labelClassAt]), NumClasses-1))
 	rest, err := decodeLabelString(&l.Address, payload[labelFixedSize:], maxLabelAddress)
 	if err != nil {
 		return nil, err

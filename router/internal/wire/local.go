@@ -36,7 +36,7 @@ const (
 
 // ProtocolVersion must be equal at both ends of a connection between routers. Raising it would prevent a rolling
 // upgrade, so add only parts that an older router can ignore.
-const ProtocolVersion = 9
+const ProtocolVersion = 10
 
 // InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
 // for slow clients wait in those clients' send queues and not on this link, so that no address blocks another.
@@ -65,12 +65,14 @@ type Local struct {
 // client's window because messages share it and the round trip may be long.
 const sessionWindowBytes = 4 << 20
 
+const maxFrameSize = 256 << 10
+
 // PeerConfig returns the configuration of a connection between two interior routers.
 func (l *Local) PeerConfig() endpoint.Config {
 	return endpoint.Config{
-		ContainerID: l.Node, MaxFrameSize: 256 << 10, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
+		ContainerID: l.Node, MaxFrameSize: maxFrameSize, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
 		MaxMessageSize: l.MaxMessageSize(), IdleTimeout: l.IdleTimeout, HandshakeTimeout: l.IdleTimeout, Budget: l.Budget, Internal: true,
-		StreamReadAhead: l.StreamReadAhead,
+		StreamReadAhead: l.StreamReadAhead + maxFrameSize, // a whole message stays whole with its label
 		Properties:      map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropVersion: uint32(ProtocolVersion), PropStart: l.Start},
 	}
 }

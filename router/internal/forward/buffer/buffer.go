@@ -1,0 +1,307 @@
+// Package buffer holds the copies of direct messages that wait for a receiver, within bounds.
+//
+// A copy is either paced or counted. A paced copy holds its publisher's credit, which bounds such copies (see package delivery).
+// Any other counts against the buffer's Window, and is dropped if it does not fit.
+//
+// A Buffer has no lock and no goroutine. Its owner decides which copies are paced, and when they are sent.
+package buffer
+
+import (
+	"slices"
+	"sort"
+	"time"
+	"unsafe"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+)
+
+// Window bounds the copies that may wait for one receiver: their number, their total size, and how long each waits.
+type Window struct {
+	Copies  int
+	Bytes   int64
+	Timeout time.Duration
+}
+
+// Copy is a message in a buffer.
+type Copy struct {
+	Delivery *delivery.Delivery
+	Path     string // wire.Label.Path, for another router
+	Seq      uint64 // the order of arrival, from 1
+	Returns  uint16 // how often a client has given it back
+	Failures uint16 // those among Returns that raise its delivery-count
+	Paced    bool   // it is one of the delivery's waiters
+	Expires  bool   // it holds up its publisher, and is dropped after Window.Timeout
+
+	size  int64
+	since time.Time
+}
+
+// Config configures a buffer.
+type Config struct {
+	Window Window
+	// Memory is charged for the copies. If it has no user, the payloads stay charged to their publishers.
+	Memory *usermem.User
+	// ForRouter exempts the buffer from the bounds that keep clients from taking the last memory.
+	ForRouter bool
+	// Dropped is called for each copy that the buffer drops.
+	Dropped func(*delivery.Delivery, delivery.Cause, *endpoint.Batch)
+}
+
+// Buffer is a list of copies, ordered by Copy.Seq. It holds a reference to each.
+type Buffer struct {
+	Config
+
+	copies  []Copy // from head on; the capacity is charged to Memory
+	head    int
+	lastSeq uint64
+	stalled time.Time // see StalledSince
+
+	counted   usage
+	paced     usage
+	expiring  int
+	sweepAt   usage // see NeedsSweep
+	unsettled int64 // bytes that Retain holds
+}
+
+type usage struct {
+	copies int
+	bytes  int64
+}
+
+// Len returns the number of copies.
+func (q *Buffer) Len() int { return len(q.copies) - q.head }
+
+// Copies returns the copies, oldest first. The result is valid until the buffer changes.
+func (q *Buffer) Copies() []Copy { return q.copies[q.head:] }
+
+// Search returns the index of the first copy whose Seq is at least seq, or Len if there is none.
+func (q *Buffer) Search(seq uint64) int {
+	copies := q.Copies()
+	return sort.Search(len(copies), func(i int) bool { return copies[i].Seq >= seq })
+}
+
+// StalledSince returns since when copies have waited without any being removed, or zero if none waits.
+func (q *Buffer) StalledSince() time.Time { return q.stalled }
+
+// IsMoving reports whether the buffer has been stalled for less than Window.Timeout.
+func (q *Buffer) IsMoving(now time.Time) bool {
+	return q.stalled.IsZero() || now.Sub(q.stalled) < q.Window.Timeout
+}
+
+// NewCopy returns the next copy, which the caller sends at once or passes to Add.
+func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
+	q.lastSeq++
+	return Copy{Delivery: d, Seq: q.lastSeq, size: int64(d.Content.Size())}
+}
+
+// Fits reports whether c can be counted within the given part of the window: 1 for all of it, 2 for half. A single copy may exceed
+// the bytes of the whole window, so that no message is too large to wait.
+func (q *Buffer) Fits(c *Copy, divisor int) bool {
+	isAlone := q.counted.copies == 0 && divisor == 1
+	return isAlone || (q.counted.copies < q.Window.Copies/divisor && q.counted.bytes+c.size <= q.Window.Bytes/int64(divisor))
+}
+
+// Add appends c or drops it. c.Paced asks for pacing, which may have ended already. An idle receiver gets less memory.
+func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
+	// Credit bounds paced copies only for each publisher. Under memory pressure, their total is bounded too.
+	tooMuchPaced := !q.ForRouter && q.paced.bytes > q.Window.Bytes && q.Memory.IsLow()
+	if q.Memory.Exhausted() || tooMuchPaced {
+		q.Dropped(c.Delivery, delivery.DropMemory, b)
+		return
+	}
+	c.Paced = c.Paced && c.Delivery.AddWaiter()
+	if !c.Paced {
+		if cause := q.refusal(&c, idle); cause != delivery.NotDropped {
+			q.Dropped(c.Delivery, cause, b)
+			return
+		}
+	}
+	q.hold(c.Delivery)
+	q.insert(q.Len(), c)
+}
+
+// refusal returns the cause why c cannot be counted.
+func (q *Buffer) refusal(c *Copy, idle bool) delivery.Cause {
+	switch {
+	case !q.Fits(c, 1):
+		return delivery.DropWindow
+	case !q.ForRouter && q.Memory.SlotsExhausted(!idle):
+		return delivery.DropMemory
+	}
+	return delivery.NotDropped
+}
+
+// Remove removes the copy at an index of Copies.
+func (q *Buffer) Remove(i int, b *endpoint.Batch) {
+	copies := q.Copies()
+	c := copies[i]
+	copy(copies[1:], copies[:i]) // the gap is usually at the front
+	copies[0] = Copy{}
+	q.head++
+	q.stalled = time.Time{}
+	if q.Len() > 0 {
+		q.stalled = time.Now()
+	}
+	q.release(&c, b)
+}
+
+// Trickle returns the credit of the oldest paced copy, if it fits into the given part of the window (see Fits). The owner calls it
+// for each message that a client consumes, so that publishers keep moving while the client works through its prefetch.
+func (q *Buffer) Trickle(divisor int, b *endpoint.Batch) {
+	if q.paced.copies == 0 || q.counted.copies >= q.Window.Copies/divisor {
+		return
+	}
+	for i := q.head; ; i++ {
+		if c := &q.copies[i]; c.Paced {
+			if q.Fits(c, divisor) && q.refusal(c, false) == delivery.NotDropped {
+				q.unpace(c, b)
+			}
+			return
+		}
+	}
+}
+
+// Rules says how Sweep treats the copies.
+type Rules struct {
+	UnpaceUpTo uint64 // publishers no longer wait for the copies up to this Seq
+	Idle       bool   // as in Add; while memory is short, all copies of an idle receiver expire
+}
+
+// NeedsSweep reports whether the owner must call Sweep before Add. Pacing ends without notice to the buffer, so copies that
+// should count against the window would otherwise pile up between two ticks.
+func (q *Buffer) NeedsSweep() bool {
+	return q.paced.copies > q.sweepAt.copies || q.paced.bytes > q.sweepAt.bytes
+}
+
+// Sweep counts the copies that are no longer paced, and drops those that do not fit or have expired.
+func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
+	reclaim := rules.Idle && (q.Memory.Crowded() || q.Memory.SlotsExhausted(false))
+	if q.paced.copies == 0 && q.expiring == 0 && !reclaim {
+		return
+	}
+	moving := q.IsMoving(now)
+	remaining := q.copies[:0]
+	for _, c := range q.Copies() {
+		cause := delivery.NotDropped
+		if c.Paced && (c.Seq <= rules.UnpaceUpTo || !c.Delivery.IsPaced()) {
+			if cause = q.refusal(&c, rules.Idle); cause == delivery.NotDropped {
+				q.unpace(&c, b)
+			}
+		}
+		waitsItsTurn := c.Paced && moving // credit bounds the copy, and the receiver is still taking earlier ones
+		mayExpire := (c.Expires || reclaim) && !waitsItsTurn
+		if cause == delivery.NotDropped && mayExpire && now.Sub(c.since) >= q.Window.Timeout {
+			cause = delivery.DropTime
+		}
+		if cause == delivery.NotDropped {
+			remaining = append(remaining, c)
+			continue
+		}
+		q.release(&c, b)
+		q.Dropped(c.Delivery, cause, b)
+	}
+	clear(q.copies[len(remaining):])
+	q.copies = remaining
+	q.head = 0
+	// A sweep visits every copy. Raising the thresholds in proportion keeps its cost per added copy constant.
+	q.sweepAt = usage{q.paced.copies + len(remaining)/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.Window.Bytes/8}
+}
+
+// RestartTimeouts keeps the time until now from expiring copies, because the receiver is not at fault.
+func (q *Buffer) RestartTimeouts(now time.Time) {
+	q.stalled = time.Time{}
+	for i := q.head; i < len(q.copies); i++ {
+		q.copies[i].since = now
+		q.stalled = now
+	}
+}
+
+// EndStall records that a copy has passed an empty buffer, whose last copies may have been dropped.
+func (q *Buffer) EndStall() {
+	if !q.stalled.IsZero() {
+		q.stalled = time.Time{}
+	}
+}
+
+// Shrink frees the unused slots if they are the majority. The owner calls it periodically, and after its last Remove.
+func (q *Buffer) Shrink() {
+	if 2*q.Len() < cap(q.copies) {
+		q.resize(q.Len())
+	}
+}
+
+// insert takes over the caller's hold on c.
+func (q *Buffer) insert(i int, c Copy) {
+	c.since = time.Now()
+	if q.stalled.IsZero() {
+		q.stalled = c.since
+	}
+	q.count(&c, 1)
+	n := q.Len()
+	switch {
+	case i < n/2 && q.head > 0:
+		// A returned copy belongs near the front, where its slot is usually still free.
+		q.head--
+		copies := q.Copies()
+		copy(copies, copies[1:i+1])
+		copies[i] = c
+		return
+	case len(q.copies) < cap(q.copies):
+	case q.head > n/2:
+		// Enough slots at the front are free to be worth moving the copies down instead of growing the array.
+		q.copies = slices.Delete(q.copies, 0, q.head)
+		q.head = 0
+	default:
+		q.resize(n + n/2 + 2)
+	}
+	q.copies = slices.Insert(q.copies, q.head+i, c)
+}
+
+// resize moves the copies to a new array with the given number of slots.
+func (q *Buffer) resize(slots int) {
+	q.Memory.ChargeSlots(int64(slots-cap(q.copies)) * int64(unsafe.Sizeof(Copy{})))
+	q.copies = append(make([]Copy, 0, slots), q.Copies()...)
+	q.head = 0
+}
+
+// count adds c to the totals (1) or removes it (-1).
+func (q *Buffer) count(c *Copy, delta int) {
+	u := &q.counted
+	if c.Paced {
+		u = &q.paced
+	}
+	u.copies += delta
+	u.bytes += int64(delta) * c.size
+	if c.Expires {
+		q.expiring += delta
+	}
+}
+
+// unpace counts a paced copy against the window from now on.
+func (q *Buffer) unpace(c *Copy, b *endpoint.Batch) {
+	q.count(c, -1)
+	c.Paced = false
+	q.count(c, 1)
+	c.Delivery.RemoveWaiter(b)
+}
+
+// release ends all accounting for a copy that has left the list.
+func (q *Buffer) release(c *Copy, b *endpoint.Batch) {
+	q.count(c, -1)
+	q.unhold(c.Delivery)
+	if c.Paced {
+		c.Delivery.RemoveWaiter(b)
+	}
+}
+
+func (q *Buffer) hold(d *delivery.Delivery) {
+	d.RetainBuffered(q.Memory.Budget)
+	q.Memory.Hold(d.Content.Buffer())
+}
+
+func (q *Buffer) unhold(d *delivery.Delivery) {
+	q.Memory.Unhold(d.Content.Buffer())
+	d.Release()
+}

@@ -1,0 +1,216 @@
+// Package delivery tracks one message on its way through a router: who still needs its bytes, what its outcome is, and whether it
+// holds its publisher's credit. It does not decide where the message goes.
+//
+// No method blocks, other than on a mutex. A *endpoint.Batch may always be nil.
+package delivery
+
+import (
+	"hash/fnv"
+	"sync"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Delivery is one message between its origin and any number of receivers.
+//
+// Its distributor is the goroutine that makes the copies. That is the one that has read the message, unless the message had to
+// wait for admission, a commit or its delay.
+//
+// A delivery counts its unfinished parts, and its references to the content. The content is freed first, so a subscriber that
+// never settles keeps only this struct in memory.
+type Delivery struct {
+	// The distributor writes these before it makes the first copy. The copies then read them without a lock.
+	Envelope
+	Content  content.Message // valid only while holding a reference
+	stream   *stream         // nil if the message is whole
+	balancer Balancer        // set for an anycast message
+
+	// One lock guards these, because a single step can end pacing, decide the outcome and drop the source.
+	mu      sync.Mutex
+	source  source
+	refs    references
+	outcome outcome
+	pacing  pacing
+	copies  sentCopies
+
+	pins atomic.Int32 // see reuse.go
+
+	// These belong to the balancer, and are guarded by its lock.
+	Lent bool   // the copy is at another router, which may send it back
+	Seq  uint64 // the order of arrival
+}
+
+// Envelope is what receivers need to know about a message besides its bytes.
+type Envelope struct {
+	Address   string // valid only while holding a reference
+	User      UserID
+	Conn      uint64 // the publisher's connection to this router, for no-local; 0 for a copy from another router
+	Publisher uint32 // see wire.Label.Publisher
+	Priority  endpoint.Priority
+	CallPart  calls.Part
+
+	Presettled bool // the publisher sent it settled, whatever the last hop did
+	OnEnqueue  bool // it is accepted when a copy is enqueued, and receivers' outcomes do not count (pacing.go)
+	ToQueue    bool // the address is a queue, so only wildcard subscribers get copies
+	Marker     bool // it is a flush marker, not a message; see NewMarker
+}
+
+// UserID tells the publishers' users apart. It is a hash, so that copies between routers do not reveal user names.
+type UserID uint64
+
+// NoUser is the UserID of a publisher without a login.
+const NoUser UserID = 0
+
+// IDOf returns the ID of a user, which is the same at every router.
+func IDOf(user string) UserID {
+	if !account.IsUser(user) {
+		return NoUser
+	}
+	h := fnv.New64a()
+	h.Write([]byte(user))
+	return UserID(h.Sum64())
+}
+
+// Origin is the sender of a delivery.
+type Origin interface {
+	// Settle reports a result: any number with Result.Interim, and exactly one without. The caller may hold the lock of a receiver.
+	Settle(Result, *endpoint.Batch)
+}
+
+// Payer is an Origin that pays for its message while that waits for the consumers of an anycast address.
+type Payer interface {
+	// CheckBacklog returns the rejection of a message for which there is no memory, or nil.
+	CheckBacklog() *amqp.Error
+	// EnterBacklog charges the message. The caller must keep a reference until it has called leave.
+	EnterBacklog() (leave func())
+}
+
+// Receiver is a client or another router to which copies are sent.
+type Receiver interface {
+	// TrySend sends a copy of d if the link can take it now, and never buffers it. The caller must have added a part for the copy.
+	// unsettled reports that an outcome will follow.
+	TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled bool)
+	// Revoked reports that an unsettled copy gets no outcome, because its publisher has settled it. The caller holds no lock.
+	Revoked(*endpoint.Batch)
+}
+
+// Balancer has chosen the one receiver of an anycast message, and follows its copy. Callers hold no lock.
+type Balancer interface {
+	// IsLent reports whether d is at another router that may send it back.
+	IsLent(d *Delivery) bool
+	// Placed reports that a consumer at another router has d.
+	Placed(router Receiver, d *Delivery, b *endpoint.Batch)
+	// TakeBack requeues d, which no consumer at another router took. It returns false if the copy must end instead.
+	TakeBack(router Receiver, d *Delivery) bool
+	// Finished reports that the copy of d has its outcome.
+	Finished(to Receiver, d *Delivery, b *endpoint.Batch)
+}
+
+// source is how the sender of a delivery is answered. A receiver decides how long a delivery exists, so everything that would keep
+// the sender's connection in memory is cleared with the last result (G15).
+type source struct {
+	origin Origin               // nil if nothing is left to report
+	ref    endpoint.DeliveryRef // invalid if settled
+	index  *Index               // set while the delivery is in it
+
+	// These do not change after the first copy, and need no lock.
+	settled    bool // the sender waits for no outcome
+	fromRouter bool
+}
+
+// New returns the delivery of a message that a client or an edge has published. It has one part and one reference, which the caller
+// ends with Distributed or Refuse.
+func New(from Origin, in *endpoint.Delivery) *Delivery {
+	d := unusedDeliveries.Get().(*Delivery)
+	d.source = source{origin: from, ref: in.Ref, settled: in.Settled}
+	d.Presettled = in.Settled
+	d.Content = content.New(in.Message.Retain(), in.Format)
+	d.refs.count = 1
+	d.outcome.pending = 1
+	if in.Stream != nil {
+		d.startStream(in.Stream)
+	}
+	return d
+}
+
+// NewFromRouter is like New for a copy from another router.
+func NewFromRouter(from Origin, in *endpoint.Delivery) *Delivery {
+	d := New(from, in)
+	d.source.fromRouter = true
+	return d
+}
+
+// NewLocal is like New for a message that has no link. It takes over message. from is nil if no one waits for the outcome.
+func NewLocal(from Origin, envelope Envelope, message content.Message) *Delivery {
+	return &Delivery{
+		Envelope: envelope, Content: message,
+		source:  source{origin: from, settled: from == nil},
+		refs:    references{count: 1},
+		outcome: outcome{pending: 1},
+	}
+}
+
+// NewMarker returns a flush marker: a copy without an address, which its destination settles after everything before it.
+func NewMarker(from Origin, priority endpoint.Priority) *Delivery {
+	empty := amqp.Message{Data: [][]byte{nil}}
+	message := content.New(endpoint.NewMessage(empty.Append(nil), nil), wire.FormatAMQP)
+	message.KeepUnchanged()
+	return NewLocal(from, Envelope{Marker: true, Priority: priority}, message)
+}
+
+// Scan validates the sections before the body into s, and prepares the content for its receivers.
+func (d *Delivery) Scan(s *amqp.Sections) error {
+	if err := d.Content.Scan(s); err != nil {
+		return err
+	}
+	part := calls.PartOf(s)
+	if err := d.Content.StripAnnotations(s); err != nil {
+		return err
+	}
+	d.CallPart = part // only now, because a malformed request is not counted as a call
+	return nil
+}
+
+// ErrMalformed returns the rejection of a message that cannot be decoded.
+func ErrMalformed(err error) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
+}
+
+// Origin returns the sender, or nil if it has had its last result.
+func (d *Delivery) Origin() Origin {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.source.origin
+}
+
+// IsSettled reports whether the sender waits for no outcome.
+func (d *Delivery) IsSettled() bool { return d.source.settled }
+
+// Presettle records that the sender has been answered in advance. Only the goroutine that has read the message may call it, before
+// it passes the message on. The origin still gets its result.
+func (d *Delivery) Presettle() {
+	d.source.settled = true
+	d.source.ref = endpoint.DeliveryRef{}
+}
+
+// Assign makes x responsible for the single copy of d, and adds a part for it.
+func (d *Delivery) Assign(x Balancer) {
+	d.Pin() // the balancer may keep it
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.balancer = x
+	d.outcome.pending++
+	// An anycast message gets its consumer's outcome, so it is neither accepted on enqueue nor paced.
+	d.OnEnqueue = false
+	d.pacing.on.Store(false)
+	d.pacing.pacer = nil
+}
+
+// Balancer returns the argument of Assign, or nil.
+func (d *Delivery) Balancer() Balancer { return d.balancer }

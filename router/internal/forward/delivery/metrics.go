@@ -1,0 +1,68 @@
+package delivery
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Cause says why a copy was dropped. It is the value of a metric label.
+type Cause string
+
+// The causes of dropped copies.
+const (
+	NotDropped Cause = ""
+
+	DropWindow Cause = "window"  // the receiver's buffer is full
+	DropTime   Cause = "time"    // the copy waited too long
+	DropSize   Cause = "size"    // the message exceeds the receiver's max-message-size
+	DropMemory Cause = "memory"  // the router has no memory for buffering
+	DropNoPath Cause = "no-path" // there is no path to the receiver's router
+	DropGrant  Cause = "grant"   // the next router is not granted the address
+	DropLate   Cause = "late"    // later copies have overtaken it on a new path
+	DropShare  Cause = "share"   // the address has used up its share of an anonymous link's window
+	DropWork   Cause = "work"    // the subscribers and selectors of one user need more time than its worker has
+
+	DropSlowPublisher Cause = "slow-publisher" // a stream arrived so slowly that it held up other users
+	DropFailures      Cause = "failures"       // a subscriber has failed it too often, or a temporary queue's consumer has refused it
+)
+
+// Metrics counts the copies of one router.
+type Metrics struct {
+	sent    prometheus.Counter
+	dropped *prometheus.CounterVec
+}
+
+// NewMetrics registers the counters with r, which may be nil.
+func NewMetrics(r prometheus.Registerer) *Metrics {
+	auto := promauto.With(r)
+	m := &Metrics{
+		sent: auto.NewCounter(prometheus.CounterOpts{Name: "delivered_direct_total",
+			Help: "Copies sent to non-durable subscribers and to other routers."}),
+		dropped: auto.NewCounterVec(prometheus.CounterOpts{Name: "dropped_total",
+			Help: "Copies dropped for a single receiver, by cause."}, []string{"cause"}),
+	}
+	for _, cause := range []Cause{
+		DropWindow, DropTime, DropSize, DropMemory, DropNoPath, DropLate, DropShare, DropWork, DropSlowPublisher, DropFailures,
+	} {
+		m.Dropped(cause, 0)
+	}
+	return m
+}
+
+// Dropped counts copies.
+func (m *Metrics) Dropped(cause Cause, copies int) {
+	m.dropped.WithLabelValues(string(cause)).Add(float64(copies))
+}
+
+// Lose counts copies of d that cannot be sent. They count as released, so the message is not treated as having no receivers.
+func (m *Metrics) Lose(d *Delivery, cause Cause, copies int, b *endpoint.Batch) {
+	if copies == 0 {
+		return
+	}
+	if !d.Marker {
+		m.Dropped(cause, copies)
+	}
+	d.Record(Released, b)
+}

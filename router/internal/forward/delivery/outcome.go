@@ -1,0 +1,308 @@
+package delivery
+
+import (
+	"strings"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Kind summarizes the outcomes of a message's copies. A higher value overrides a lower one.
+type Kind uint8
+
+// The kinds of results. The last two are no outcomes, and only an Origin sees them.
+const (
+	NoReceiver Kind = iota // the address has no receivers
+	Released               // no receiver took the message
+	Modified               // a receiver may have seen it
+	Rejected
+	Accepted
+
+	Aborted // the sender has aborted the message while it was arriving
+	Unknown // the store cannot tell whether it has the message, and the sender waits for an outcome
+)
+
+// KindOf classifies an outcome, and returns the error of a rejection.
+func KindOf(state amqp.DeliveryState) (Kind, *amqp.Error) {
+	switch s := state.(type) {
+	case amqp.Accepted:
+		return Accepted, nil
+	case amqp.Rejected:
+		return Rejected, s.Error
+	case amqp.Modified:
+		return Modified, nil
+	}
+	return Released, nil
+}
+
+// Result is what an Origin learns about its message.
+type Result struct {
+	Ref   endpoint.DeliveryRef // the zero value if the sender waits for no outcome
+	Err   *amqp.Error          // with Rejected
+	exact amqp.DeliveryState   // the outcome of an anycast message's consumer, or nil
+	Kind  Kind
+
+	// Interim means that the message has made progress, and that another result follows. Only another router, or the origin of a
+	// marker, gets such results.
+	Interim    bool
+	Decided    bool // this router or the store has decided the outcome, and not a receiver
+	Unselected bool // the selector of a subscriber or of a stored subscription did not match
+	Buffered   bool // the message is accepted, but no subscriber has taken it
+}
+
+// State returns the outcome as a delivery state (3.4).
+func (r *Result) State() amqp.DeliveryState {
+	switch {
+	case r.exact != nil:
+		return r.exact
+	case r.Kind == Accepted:
+		return amqp.Accepted{}
+	case r.Kind == Rejected:
+		return amqp.Rejected{Error: r.Err}
+	case r.Kind == Modified:
+		return amqp.Modified{DeliveryFailed: true}
+	}
+	return amqp.Released{}
+}
+
+// outcome collects the results of a delivery's parts, and makes them one outcome. The parts are the distributor, the store, an
+// arriving stream, and each copy whose receiver's answer counts.
+//
+// The outcome of a stored message is the store's result. Any other message is accepted as soon as one copy is: when the copy is
+// enqueued (Envelope.OnEnqueue), or else when its receiver accepts it. If no copy is accepted, the highest Kind counts.
+type outcome struct {
+	pending int // unfinished parts
+
+	err   *amqp.Error        // belongs to best
+	exact amqp.DeliveryState // see Result
+	best  Kind
+
+	storing    bool // the store's result is outstanding
+	routed     bool // the distributor has created all copies
+	decided    bool // the outcome is final, whatever the copies report
+	reported   bool // the origin has had a result
+	unselected bool // see Result
+
+	abandoned atomic.Uint32 // an Abandonment; may be read without the lock
+}
+
+// merge adds the result of one part. Among results of the same kind, the first one counts.
+func (o *outcome) merge(kind Kind, err *amqp.Error) {
+	isOpen := !o.decided || kind == Aborted
+	if kind > o.best && isOpen {
+		o.best = kind
+		o.err = err
+	}
+}
+
+// AddPart adds a part, which the caller must end with Finish or FinishCopy.
+func (d *Delivery) AddPart() {
+	d.mu.Lock()
+	d.outcome.pending++
+	d.mu.Unlock()
+}
+
+// Finish ends a part with an outcome.
+func (d *Delivery) Finish(kind Kind, err *amqp.Error, b *endpoint.Batch) {
+	d.mu.Lock()
+	d.outcome.merge(kind, err)
+	d.finishAndUnlock(b)
+}
+
+// FinishCopy ends the part of a copy with its receiver's outcome. The caller holds no lock.
+func (d *Delivery) FinishCopy(from Receiver, state amqp.DeliveryState, b *endpoint.Batch) {
+	kind, err := KindOf(state)
+	d.mu.Lock()
+	d.outcome.merge(kind, truncateReason(err))
+	if d.balancer != nil {
+		// An anycast message has one consumer, whose exact outcome goes to the publisher.
+		d.outcome.exact = state
+	}
+	d.finishAndUnlock(b)
+	if d.balancer != nil {
+		d.balancer.Finished(from, d, b)
+	}
+}
+
+// Record adds the outcome of a copy that needs no part, because it is known at once.
+func (d *Delivery) Record(kind Kind, b *endpoint.Batch) {
+	d.mu.Lock()
+	d.outcome.merge(kind, nil)
+	d.advanceAndUnlock(b)
+}
+
+// MarkUnselected records that a subscriber's selector did not match.
+func (d *Delivery) MarkUnselected() {
+	d.mu.Lock()
+	d.outcome.unselected = true
+	d.mu.Unlock()
+}
+
+// Distributed ends the distributor's part and reference, after all copies have been created.
+func (d *Delivery) Distributed(b *endpoint.Batch) {
+	d.mu.Lock()
+	d.releaseLocked()
+	d.outcome.routed = true
+	d.finishAndUnlock(b)
+}
+
+// Refuse is like Distributed for a message that gets no copies, and decides its outcome.
+func (d *Delivery) Refuse(kind Kind, err *amqp.Error, b *endpoint.Batch) {
+	d.mu.Lock()
+	d.releaseLocked()
+	// Another router gets the outcome of a refused stream at once. A client must first send the rest (stream.go).
+	if d.source.fromRouter && d.endStreamLocked() {
+		d.outcome.pending--
+	}
+	d.outcome.merge(kind, err)
+	d.outcome.decided = true
+	d.finishAndUnlock(b)
+}
+
+// AwaitStore adds the store's part, which FinishStore ends. The store's result then decides the outcome.
+func (d *Delivery) AwaitStore() {
+	d.mu.Lock()
+	d.outcome.storing = true
+	d.outcome.pending++
+	d.mu.Unlock()
+}
+
+// FinishStore ends the store's part with its result.
+func (d *Delivery) FinishStore(result store.Result) {
+	if result.Taken {
+		d.MarkTaken(nil)
+	}
+	d.mu.Lock()
+	o := &d.outcome
+	o.storing = false
+	switch result.Kind {
+	case store.Committed:
+		o.merge(Accepted, nil)
+	case store.Rejected:
+		// The store's rejection overrides any copy that was accepted, because the message is not stored.
+		o.best = Rejected
+		o.err = result.Err
+		o.decided = true
+	case store.Unmatched:
+		// The store has kept nothing, so the direct copies decide the outcome.
+		o.unselected = true
+	case store.Forwarded:
+		// This router is an edge. The interior router's outcome competes with those of the local copies.
+		if result.Exclusive {
+			o.exact = result.State
+		}
+		o.merge(KindOf(result.State))
+	case store.Unknown:
+		// Any outcome might be wrong. If the sender has settled, the delivery ends normally and returns its credit.
+		if !d.source.settled && o.abandoned.Load() == NotAbandoned {
+			o.merge(Unknown, nil)
+		}
+		o.decided = true
+	}
+	d.finishAndUnlock(nil)
+}
+
+// ReportProgress gives the origin an interim result, unless it has had its last one.
+func (d *Delivery) ReportProgress(b *endpoint.Batch) {
+	d.mu.Lock()
+	from := d.source
+	d.mu.Unlock()
+	if from.origin != nil {
+		from.origin.Settle(Result{Ref: from.ref, Interim: true}, b)
+	}
+}
+
+func (d *Delivery) finishAndUnlock(b *endpoint.Batch) {
+	d.outcome.pending--
+	d.advanceAndUnlock(b)
+}
+
+// advanceAndUnlock ends pacing and reports to the origin, if either is due.
+func (d *Delivery) advanceAndUnlock(b *endpoint.Batch) {
+	o := &d.outcome
+	pacingEnded := d.pacing.advance(o, b)
+	d.updateThrottleLocked()
+	isFirst := !o.reported && d.isOutcomeReadyLocked()
+	o.reported = o.reported || isFirst
+	if o.reported {
+		d.pacing.withholdCredit()
+	}
+	from := d.source.origin
+	if isDue := isFirst || (o.reported && pacingEnded); !isDue || from == nil {
+		d.mu.Unlock()
+		return
+	}
+	result := d.resultLocked()
+	if !result.Interim {
+		d.source.index.remove(d.source.ref)
+		d.source.origin = nil
+		d.source.ref = endpoint.DeliveryRef{}
+		d.source.index = nil
+	}
+	d.mu.Unlock()
+	from.Settle(result, b)
+}
+
+// isOutcomeReadyLocked reports whether the origin may get its outcome now. The cases are in order of precedence.
+func (d *Delivery) isOutcomeReadyLocked() bool {
+	o := &d.outcome
+	abandoned := o.abandoned.Load()
+	switch {
+	case o.best == Aborted || o.best == Unknown:
+		// No outcome will be sent, so there is nothing to wait for.
+		return true
+	case d.stream != nil && d.stream.arriving:
+		// A client may miss an outcome that comes before it has sent the last byte (stream.go).
+		return false
+	case abandoned == Canceled:
+		// The sender wants no result. It only needs its credit back.
+		return true
+	case o.storing || d.pacing.deferred:
+		// The store's result can override those of the copies (G1). A deferred outcome holds back a publisher that has
+		// too many paced bytes (see Pacer).
+		return false
+	case o.pending == 0 || o.decided:
+		// No remaining part can change the outcome.
+		return true
+	case o.best == Accepted && !d.OnEnqueue:
+		// No outcome overrides accepted, and an end-to-end message is not paced.
+		return true
+	}
+	// The outcome returns the publisher's credit, so it waits until pacing has withheld its share.
+	needsNoMoreResults := o.best == Accepted || d.source.settled || abandoned == SettledEarly
+	return o.routed && needsNoMoreResults
+}
+
+func (d *Delivery) resultLocked() Result {
+	o := &d.outcome
+	r := Result{Ref: d.source.ref, Kind: o.best, Err: o.err, exact: o.exact, Decided: o.decided, Unselected: o.unselected}
+	if copiesInFlight := o.routed && !o.decided && o.pending > 0; copiesInFlight && r.Kind == NoReceiver {
+		// The sender does not wait for their results. The message has receivers, and must not count as unrouted.
+		r.Kind = Accepted
+	}
+	if r.Kind == Accepted {
+		// Another router's copy stays unsettled while it is paced, which keeps the publisher's credit.
+		r.Interim = d.source.fromRouter && d.pacing.on.Load()
+		r.Buffered = d.OnEnqueue && !d.Taken()
+	}
+	return r
+}
+
+// maxReasonBytes bounds the description of a subscriber's rejection, which is held until the other copies have
+// finished.
+const maxReasonBytes = 1024
+
+func truncateReason(err *amqp.Error) *amqp.Error {
+	if err == nil || (len(err.Description) <= maxReasonBytes && err.Info == nil) {
+		return err
+	}
+	short := &amqp.Error{Condition: err.Condition,
+		Description: strings.ToValidUTF8(err.Description[:min(len(err.Description), maxReasonBytes)], "")}
+	// A bridge tells from the reason that another router has rejected the copy, and not its subscriber.
+	if reason, ok := err.Info["reason"].(string); ok && len(reason) <= maxReasonBytes {
+		short.Info = map[amqp.Symbol]any{"reason": strings.Clone(reason)}
+	}
+	return short
+}

@@ -1,0 +1,144 @@
+package delivery
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Writer puts copies on one link, and follows the streams among them until they are written. Its owner's lock guards it.
+type Writer struct {
+	Link    *endpoint.Sender
+	Metrics *Metrics
+
+	streams []StreamCopy
+	frames  uint64    // Link.FramesWritten at the last check
+	since   time.Time // when frames last changed, or there was nothing to write
+	stalled bool      // a stream has timed out since then
+}
+
+// StreamCopy is a copy of a stream that a link has taken.
+type StreamCopy struct {
+	In           *endpoint.Stream
+	Tap          *endpoint.Tap
+	User         UserID
+	BlocksOthers bool // the link has taken a later message of another user
+	ref          endpoint.SendRef
+}
+
+// SendStatus is the result of Writer.Send.
+type SendStatus uint8
+
+// The values of SendStatus.
+const (
+	Sent      SendStatus = iota
+	Blocked              // the link has no credit, or it is gone
+	Withdrawn            // the publisher has canceled or aborted the message
+	TooLarge             // the message exceeds the receiver's max-message-size, which does not change
+)
+
+// ErrTooLarge is the rejection of a copy with the status TooLarge.
+var ErrTooLarge = &amqp.Error{
+	Condition:   amqp.ErrCondMessageSizeExceeded,
+	Description: "the message exceeds the subscriber's max-message-size",
+	Info:        map[amqp.Symbol]any{"reason": "size"},
+}
+
+// Send sends a copy of d. The caller holds a reference, and has filled in out except for its Message and Tap. If d is the cookie,
+// Send pins it, and the caller unpins it after the final outcome.
+func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (endpoint.SendRef, SendStatus) {
+	// A copy that is accepted on enqueue is independent of the sender.
+	if !d.OnEnqueue && d.outcome.abandoned.Load() == Canceled {
+		return endpoint.SendRef{}, Withdrawn
+	}
+	out.Message = d.Content.Buffer()
+	if d.stream != nil {
+		out.Tap = d.stream.in.Tap(int64(len(out.Message.Bytes())-len(out.Tail)), 0)
+		if out.Tap == nil {
+			return endpoint.SendRef{}, Withdrawn
+		}
+	}
+	if out.Cookie == d {
+		d.Pin()
+	}
+	ref, err := w.Link.Send(out, b)
+	if err != nil {
+		if out.Tap != nil {
+			out.Tap.Close()
+		}
+		return ref, statusOf(err)
+	}
+	if !d.Marker {
+		w.Metrics.sent.Inc()
+	}
+	for i := range w.streams {
+		c := &w.streams[i]
+		c.BlocksOthers = c.BlocksOthers || c.User != d.User
+	}
+	if out.Tap != nil {
+		if len(w.Streams()) == 0 {
+			w.since = time.Now() // the timeout starts now, because the link had no stream to write before
+		}
+		w.streams = append(w.streams, StreamCopy{In: d.stream.in, Tap: out.Tap, User: d.User, ref: ref})
+	}
+	return ref, Sent
+}
+
+func statusOf(err error) SendStatus {
+	switch {
+	case errors.Is(err, endpoint.ErrAborted):
+		return Withdrawn
+	case errors.Is(err, endpoint.ErrTooLarge):
+		return TooLarge
+	}
+	return Blocked
+}
+
+// Streams returns the streams that are not completely written, oldest first. The result is valid until the next call.
+func (w *Writer) Streams() []StreamCopy {
+	w.streams = slices.DeleteFunc(w.streams, func(c StreamCopy) bool { return c.Tap.Done() })
+	return w.streams
+}
+
+// Progressed reports whether the link has written anything since the last call.
+func (w *Writer) Progressed(now time.Time) bool {
+	frames := w.Link.FramesWritten()
+	if frames == w.frames {
+		return false
+	}
+	w.frames = frames
+	w.since = now
+	w.stalled = false
+	return true
+}
+
+// IsStalled reports whether the receiver has taken nothing since a stream timed out. Another would hold up its publisher too.
+func (w *Writer) IsStalled() bool { return w.stalled && w.Link.FramesWritten() == w.frames }
+
+// Abort ends a stream, and returns false if that is too late. An unsettled one gets an outcome with endpoint.Outcome.Aborted.
+func (w *Writer) Abort(c StreamCopy) bool { return w.Link.Abort(c.ref) }
+
+// AbortStalled aborts the streams of a receiver that has taken nothing for timeout, because they hold up their publishers. It
+// returns their number. The owner calls it periodically, after Progressed.
+func (w *Writer) AbortStalled(now time.Time, timeout time.Duration) (aborted int) {
+	lags := func(c StreamCopy) bool { return c.Tap.Lag() > 0 }
+	if !slices.ContainsFunc(w.Streams(), lags) {
+		// The receiver has all that has arrived, so this time does not count against it.
+		w.since = now
+	}
+	if now.Sub(w.since) < timeout {
+		return 0
+	}
+	w.stalled = true
+	for _, c := range w.streams {
+		if !lags(c) {
+			w.stalled = false // not the receiver's fault: this copy is waiting for its publisher, and blocks the others
+		} else if w.Abort(c) {
+			aborted++
+		}
+	}
+	return aborted
+}

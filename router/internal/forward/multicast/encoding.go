@@ -1,0 +1,55 @@
+package multicast
+
+import (
+	"strconv"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/internal/mesh"
+)
+
+// appendPath appends a subtree in preorder: the router's name, prefixed with a slash if it only forwards the copy, then
+// its children, then a slash. For example, " b c / /d e / / /" goes to b, from there to c, and through d to e. Names
+// contain neither slashes nor spaces.
+func appendPath(text []byte, b *mesh.Branch) []byte {
+	text = append(text, ' ')
+	if !b.Recipient {
+		text = append(text, '/')
+	}
+	text = append(text, b.Router...)
+	for i := range b.Next {
+		text = appendPath(text, &b.Next[i])
+	}
+	return append(text, " /"...)
+}
+
+// maxHops bounds the depth of a path.
+const maxHops = 256
+
+// parsePath parses the children of a router in the format of appendPath, and returns the remaining words.
+func parsePath(words []string, hops int) (next []mesh.Branch, rest []string) {
+	if hops > maxHops {
+		return nil, nil
+	}
+	for len(words) > 0 && words[0] != "/" {
+		name, passes := strings.CutPrefix(words[0], "/")
+		b := mesh.Branch{Router: name, Recipient: !passes}
+		b.Next, words = parsePath(words[1:], hops+1)
+		next = append(next, b)
+	}
+	return next, words[min(1, len(words)):]
+}
+
+// pathEpoch identifies the topology with which an origin routed a copy. Its text form is "origin/incarnation/number".
+type pathEpoch struct {
+	origin, incarnation string
+	number              uint64
+}
+
+func parseEpoch(word string) (s pathEpoch) {
+	origin, rest, _ := strings.Cut(word, "/")
+	incarnation, number, _ := strings.Cut(rest, "/")
+	s.origin = origin
+	s.incarnation = incarnation
+	s.number, _ = strconv.ParseUint(number, 36, 64)
+	return s
+}

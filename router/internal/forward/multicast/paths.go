@@ -1,0 +1,302 @@
+// Package multicast carries copies of a message to all routers that are interested in its address.
+//
+// Multicast is source-routed. The origin computes a tree that reaches those routers, and sends one copy to each neighbor in it,
+// labeled with that neighbor's subtree. The neighbor delivers the copy locally if it is a recipient, and forwards it as the subtree
+// says (transit.go).
+//
+// Each router appears in exactly one subtree, so it never gets a duplicate, even while routers disagree about the topology (G5). A
+// copy that cannot follow its path is dropped. A transit router never reroutes it, because that could reorder messages (switch.go).
+package multicast
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+	"unique"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
+	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Network is the view of the other interior routers. Its methods do not block.
+type Network interface {
+	// Topology returns the current topology, which is immutable.
+	Topology() *mesh.Table
+	// Defer runs f soon, on a goroutine that holds no lock of the data plane.
+	Defer(f func())
+	// OrderGuards returns the guards for copies that originate at a router, or nil if the router is unknown.
+	OrderGuards(node string) *OrderGuards
+}
+
+// Config configures Paths. All fields are required.
+type Config struct {
+	Node string // this router
+	// FlushTimeout is normally the constant of that name.
+	FlushTimeout time.Duration
+	// Window bounds the copies that wait for one path to change. Its Timeout does not apply.
+	Window  buffer.Window
+	Memory  *usermem.User // without a user
+	Guard   *auth.Guard
+	Metrics *delivery.Metrics
+}
+
+// Paths owns the ways from this router to the other interior routers. Its methods are safe for concurrent use.
+type Paths struct {
+	cfg     Config
+	network Network
+	cache   atomic.Pointer[cache] // replaced when a path changes
+	markers transitMarkers
+
+	// sending is held for reading while copies are sent, and for writing while paths change. It is taken before mu.
+	sending sync.RWMutex
+
+	mu          sync.Mutex
+	topology    *mesh.Table // as of the last Reroute, so that no copy takes a new path before the old one is flushed
+	links       map[string]*neighbor.Link
+	used        map[string]*[wire.NumClasses]path // by destination
+	incarnation string                            // identifies this run of the router
+	epoch       uint64                            // counts topology changes
+}
+
+// cache holds what has been computed from the current paths.
+type cache struct {
+	trees    sync.Map // Audience -> *[wire.NumClasses]tree
+	transits sync.Map // wire.Label.Path -> *Transit
+	bytes    atomic.Int64
+}
+
+// maxCacheBytes bounds the cache, whose keys clients and other routers choose. When it is full, it starts over.
+const maxCacheBytes = 4 << 20
+
+// chargeCache counts a new entry of c, whose size follows from that of its key.
+func (p *Paths) chargeCache(c *cache, key string) {
+	if c.bytes.Add(int64(2*len(key)+256)) > maxCacheBytes {
+		p.cache.CompareAndSwap(c, &cache{})
+	}
+}
+
+// New returns paths to no router. Connect must be called next.
+func New(cfg Config) *Paths {
+	return &Paths{
+		cfg: cfg, links: map[string]*neighbor.Link{}, used: map[string]*[wire.NumClasses]path{},
+		incarnation: strconv.FormatInt(time.Now().UnixMicro(), 36),
+	}
+}
+
+// Connect sets the network.
+func (p *Paths) Connect(network Network) {
+	p.network = network
+	p.Reroute()
+}
+
+// SetLink sets the link to another interior router, or removes it if link is nil. It reports whether that is a change.
+func (p *Paths) SetLink(node string, link *neighbor.Link) (changed bool) {
+	if p.Link(node) == link {
+		return false
+	}
+	p.change(func() {
+		p.links[node] = link
+		if link == nil {
+			delete(p.links, node)
+		}
+	})
+	return true
+}
+
+// Reroute applies a change of the topology, or of the routers' grants.
+func (p *Paths) Reroute() { p.change(func() {}) }
+
+// change calls edit under the locks, and starts a new epoch.
+func (p *Paths) change(edit func()) {
+	p.sending.Lock()
+	defer p.sending.Unlock()
+	p.mu.Lock()
+	edit()
+	p.topology = p.network.Topology()
+	switches := p.advanceEpochLocked()
+	p.cache.Store(&cache{})
+	p.mu.Unlock()
+	// A link's lock comes before mu.
+	for _, sw := range switches {
+		sw.begin()
+	}
+}
+
+// Link returns the link to another interior router, or nil.
+func (p *Paths) Link(node string) *neighbor.Link {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.links[node]
+}
+
+// NumLinks returns the number of connected interior routers.
+func (p *Paths) NumLinks() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.links)
+}
+
+// Cost returns the cost of the path to a router.
+func (p *Paths) Cost(node string) int {
+	_, cost, _ := p.network.Topology().Next(node)
+	return int(cost)
+}
+
+// Audience is a set of routers. It is comparable, and the zero value is empty. Addresses with equal audiences share their trees,
+// which are computed on first use. So a topology change costs nothing for each address.
+type Audience struct{ names unique.Handle[string] }
+
+// AudienceOf returns the set of the given routers. It may modify nodes.
+func AudienceOf(nodes []string) Audience {
+	if len(nodes) == 0 {
+		return Audience{}
+	}
+	slices.Sort(nodes)
+	return Audience{unique.Make(strings.Join(slices.Compact(nodes), " "))}
+}
+
+// IsEmpty reports whether the set has no router.
+func (a Audience) IsEmpty() bool { return a == Audience{} }
+
+// Nodes returns the routers in a new, sorted slice.
+func (a Audience) Nodes() []string {
+	if a.IsEmpty() {
+		return nil
+	}
+	return strings.Split(a.names.Value(), " ")
+}
+
+// tree says how copies reach their recipients from here. It is immutable.
+type tree struct {
+	hops        []hop
+	held        []*pathSwitch // recipients whose copies wait for a path switch
+	unreachable int           // recipients without a path
+}
+
+// hop is one copy of a message to a neighbor.
+type hop struct {
+	link *neighbor.Link
+	// path is the epoch, followed by the subtree (see appendPath). The subtree is omitted if the copy is only for the neighbor.
+	path string
+	// restricted is set if the neighbor gets only the addresses that are granted to it.
+	restricted bool
+}
+
+// Send sends copies of a message that was published at this router. The caller holds a reference.
+func (p *Paths) Send(d *delivery.Delivery, to Audience, b *endpoint.Batch) {
+	if to.IsEmpty() {
+		return // purely local traffic must not wait for a topology change
+	}
+	p.sending.RLock()
+	defer p.sending.RUnlock()
+	p.sendAlong(p.treeTo(to, d.Priority), d, b)
+}
+
+// Reachable returns how many routers of an audience have a path, or are about to get one.
+func (p *Paths) Reachable(to Audience, class endpoint.Priority) int {
+	if to.IsEmpty() {
+		return 0
+	}
+	return len(to.Nodes()) - p.treeTo(to, class).unreachable
+}
+
+func (p *Paths) sendAlong(t *tree, d *delivery.Delivery, b *endpoint.Batch) {
+	for _, h := range t.hops {
+		if h.restricted && !d.Marker && !p.cfg.Guard.Grant(h.link.Node).AllowsAddress(d.Address) {
+			p.cfg.Metrics.Lose(d, delivery.DropGrant, 1, b)
+		} else {
+			h.link.Offer(d, h.path, b)
+		}
+	}
+	for _, sw := range t.held {
+		sw.hold(d, b)
+	}
+	p.cfg.Metrics.Lose(d, delivery.DropNoPath, t.unreachable, b)
+}
+
+func (p *Paths) treeTo(to Audience, class endpoint.Priority) *tree {
+	// The cache is loaded first. If the paths change meanwhile, the result goes into the discarded cache.
+	c := p.cache.Load()
+	trees, ok := c.trees.Load(to)
+	if !ok {
+		trees = p.computeTrees(to.Nodes())
+		c.trees.Store(to, trees)
+		p.chargeCache(c, to.names.Value())
+	}
+	return &trees.(*[wire.NumClasses]tree)[wire.ClassIndex(class)]
+}
+
+func (p *Paths) computeTrees(nodes []string) *[wire.NumClasses]tree {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	whole := p.treeLocked(nodes)
+	trees := new([wire.NumClasses]tree)
+	for i := range trees {
+		var held []*pathSwitch
+		var ready []string
+		for _, node := range nodes {
+			if sw := p.usePathsLocked(node)[i].switching; sw != nil {
+				held = append(held, sw)
+			} else {
+				ready = append(ready, node)
+			}
+		}
+		trees[i] = whole
+		if len(held) > 0 {
+			trees[i] = p.treeLocked(ready)
+			trees[i].held = held
+		}
+	}
+	return trees
+}
+
+func (p *Paths) treeLocked(nodes []string) tree {
+	return p.hopsLocked(p.epochLocked(), p.branchesLocked(nodes))
+}
+
+// branchesLocked returns the branches that reach nodes. A router that is not in the topology gets a branch of its own, because the
+// connection to it may work.
+func (p *Paths) branchesLocked(nodes []string) []mesh.Branch {
+	branches, unknown := p.topology.MulticastTree(nodes)
+	for _, node := range unknown {
+		branches = append(branches, mesh.Branch{Router: node, Recipient: true})
+	}
+	return branches
+}
+
+// hopsLocked returns a tree with a hop to the root of each branch that has a link.
+func (p *Paths) hopsLocked(epoch string, branches []mesh.Branch) (t tree) {
+	for i := range branches {
+		branch := &branches[i]
+		link := p.links[branch.Router]
+		if link == nil {
+			t.unreachable += recipients(branch)
+			continue
+		}
+		h := hop{link: link, path: epoch, restricted: !p.cfg.Guard.Trusts(branch.Router)}
+		if !branch.Recipient || len(branch.Next) > 0 {
+			h.path = string(appendPath([]byte(epoch), branch))
+		}
+		t.hops = append(t.hops, h)
+	}
+	return t
+}
+
+func recipients(b *mesh.Branch) (n int) {
+	if b.Recipient {
+		n++
+	}
+	for i := range b.Next {
+		n += recipients(&b.Next[i])
+	}
+	return n
+}

@@ -1,0 +1,119 @@
+package multicast
+
+import (
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Transit is what this router does with the copies that carry one path. It is immutable.
+type Transit struct {
+	// Local reports whether this router is a recipient.
+	Local bool
+
+	epoch  pathEpoch
+	guards *OrderGuards // of the origin; nil if order is not checked
+	next   tree
+}
+
+// localTransit applies to copies without a path.
+var localTransit = &Transit{Local: true}
+
+// Transit returns the meaning of a wire.Label.Path.
+func (p *Paths) Transit(path string) *Transit {
+	if path == wire.NoPath {
+		return localTransit
+	}
+	c := p.cache.Load() // first, as in treeTo
+	if t, ok := c.transits.Load(path); ok {
+		return t.(*Transit)
+	}
+	t := &Transit{}
+	if words := strings.Fields(path); len(words) > 0 {
+		t.epoch = parseEpoch(words[0])
+		t.guards = p.network.OrderGuards(t.epoch.origin)
+		// The words are the epoch, this router, and its children. Without a subtree the copy is only for this router.
+		// In a subtree, the name of a router that only forwards has a slash and does not compare equal.
+		t.Local = len(words) == 1 || words[1] == p.cfg.Node
+		children, _ := parsePath(words[min(2, len(words)):], 0)
+		p.mu.Lock()
+		t.next = p.hopsLocked(words[0], children)
+		p.mu.Unlock()
+	}
+	c.transits.Store(path, t)
+	p.chargeCache(c, path)
+	return t
+}
+
+// Forward sends another router's copy on to the routers behind this one. The caller holds a reference.
+func (p *Paths) Forward(d *delivery.Delivery, t *Transit, b *endpoint.Batch) {
+	if d.Marker && len(t.next.hops) > 0 {
+		p.markers.add(d, t.next.hops)
+	}
+	p.sendAlong(&t.next, d, b)
+}
+
+// OrderGuards holds the newest path epoch that has arrived from one origin, for each priority class.
+type OrderGuards [wire.NumClasses]struct {
+	mu     sync.Mutex
+	newest pathEpoch
+}
+
+// InOrder calls deliver, unless a copy from a newer path has overtaken this one (G3). It reports whether it did. Calls for the same
+// origin and class exclude each other.
+func (t *Transit) InOrder(class endpoint.Priority, deliver func()) bool {
+	if t.guards != nil {
+		guard := &t.guards[wire.ClassIndex(class)]
+		guard.mu.Lock()
+		defer guard.mu.Unlock()
+		// Copies from different incarnations of the origin have no publisher in common, so they are not compared.
+		if t.epoch.incarnation == guard.newest.incarnation && t.epoch.number < guard.newest.number {
+			return false
+		}
+		guard.newest = t.epoch
+	}
+	deliver()
+	return true
+}
+
+// transitMarkers tracks the flush markers that this router is forwarding. A marker may wait here behind a long backlog on a slow
+// link. Its origin times out unless it sees progress, and it sees only the first hop, so transit routers report progress.
+type transitMarkers struct{ syncutil.Set[*transitMarker] }
+
+type transitMarker struct {
+	delivery *delivery.Delivery
+	hops     []hop
+	acked    atomic.Uint64 // bytes acknowledged on the hops' connections at the last check
+}
+
+func (all *transitMarkers) add(d *delivery.Delivery, hops []hop) {
+	d.Pin()
+	m := &transitMarker{delivery: d, hops: hops}
+	m.progressed()
+	all.Add(m)
+}
+
+// progressed reports whether the next hops have made progress since the last call.
+func (m *transitMarker) progressed() bool {
+	var acked uint64
+	for _, h := range m.hops {
+		acked += h.link.Conn().BytesAcked()
+	}
+	return Progressed(m.acked.Swap(acked), acked)
+}
+
+// Tick reports the progress of flush markers. It must be called more often than Config.FlushTimeout.
+func (p *Paths) Tick() {
+	for _, m := range p.markers.List() {
+		if m.delivery.Origin() == nil {
+			p.markers.Remove(m)
+		} else if m.progressed() {
+			m.delivery.ReportProgress(nil)
+		}
+	}
+}

@@ -1,0 +1,344 @@
+// Package neighbor sends copies of direct messages to another router or to an edge.
+//
+// A [Link] stands for one connection, and has a lane for each of its AMQP links:
+//
+//   - A shared lane for each priority class, in a session of its own, so that a class that waits for credit or for its window
+//     does not delay another. An edge has one for all classes.
+//   - Bulk lanes for large messages, which are opened on demand (bulk.go).
+//
+// Copies of one route and class arrive in order. Each copy is a part of its delivery until the other router has answered.
+package neighbor
+
+import (
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Set is what the links of one router share. The exported fields are required, and must not change.
+type Set struct {
+	Node    string        // this router
+	Window  buffer.Window // of each lane
+	Memory  *usermem.User // without a user
+	Metrics *delivery.Metrics
+
+	watched syncutil.Set[*Link] // those with buffered copies or busy bulk lanes; its lock is taken after a link's
+}
+
+// Tick applies the timeouts. It must be called periodically.
+func (set *Set) Tick(now time.Time) {
+	for _, l := range set.watched.List() {
+		l.tick(now)
+	}
+}
+
+// Link is the way to one router or edge. It is the data of each of its AMQP links, whose events the connection's handler passes
+// to Credit, Outcome, Dropped and BulkDetached. Its methods are safe for concurrent use.
+type Link struct {
+	Node string // the receiving router
+	Edge bool   // it is an edge that is attached to this router
+
+	set    *Set
+	conn   *endpoint.Conn
+	shared []*lane // by wire.ClassIndex, or one for an edge
+
+	mu        sync.Mutex
+	bulk      bulkLanes
+	successor *Link  // see HandOver
+	prefix    []byte // reused for the label of each copy
+	watched   bool   // it is in Set.watched
+	closed    bool
+}
+
+// lane is one AMQP link, and the copies that wait for it. Link.mu guards it.
+type lane struct {
+	writer delivery.Writer
+	buffer buffer.Buffer
+	paused bool // another connection is about to take over
+
+	// Only for a bulk lane.
+	party party  // that used it last
+	taken uint64 // copies that it has sent or buffered so far
+}
+
+func (set *Set) newLane(link *endpoint.Sender) *lane {
+	x := &lane{writer: delivery.Writer{Link: link, Metrics: set.Metrics}}
+	x.buffer.Config = buffer.Config{Window: set.Window, Memory: set.Memory, ForRouter: true, Dropped: set.drop}
+	return x
+}
+
+// unwritten returns the number of copies that are buffered or being written.
+func (x *lane) unwritten() int {
+	queued, _ := x.writer.Link.Queued()
+	return queued + x.buffer.Len()
+}
+
+// drop counts a copy and ends its part. The publisher of a presettled message learns nothing else about the loss.
+func (set *Set) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoint.Batch) {
+	if !d.Marker {
+		set.Metrics.Dropped(cause, 1)
+	}
+	d.Finish(delivery.Released, nil, b)
+}
+
+// Open attaches the shared lanes to another interior router. The one with normal priority uses the given session. Open must be
+// called on the connection's reader goroutine.
+func (set *Set) Open(session *endpoint.Session, node string) (*Link, error) {
+	l := &Link{Node: node, set: set, conn: session.Conn()}
+	for class := endpoint.PriorityLow; class <= endpoint.PriorityHigh; class++ {
+		s := session
+		if class != endpoint.PriorityNormal {
+			var err error
+			if s, err = l.conn.Begin(); err != nil {
+				return nil, err
+			}
+		}
+		name := wire.DirectLinks[wire.ClassIndex(class)]
+		x, err := l.attach(s, name, name)
+		if err != nil {
+			return nil, err
+		}
+		x.writer.Link.SetPriority(class)
+		l.shared = append(l.shared, x)
+	}
+	return l, nil
+}
+
+func (l *Link) attach(s *endpoint.Session, name, target string) (*lane, error) {
+	link, err := s.NewSender(amqp.Attach{
+		Name: name, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{Address: l.set.Node}, Target: &amqp.Target{Address: target},
+	}, l)
+	if err != nil {
+		return nil, err
+	}
+	return l.set.newLane(link), nil
+}
+
+// AcceptEdge accepts the AMQP link that an edge has attached for its direct messages.
+func (set *Set) AcceptEdge(link *endpoint.Sender, edge string) *Link {
+	l := &Link{Node: edge, Edge: true, set: set, conn: link.Conn(), shared: []*lane{set.newLane(link)}}
+	link.SetData(l)
+	// This end must know which copies get an outcome, so the edge has no say in the settle mode (2.7.3).
+	response := link.AttachResponse()
+	response.SndSettleMode = amqp.SenderMixed
+	link.Accept(response)
+	return l
+}
+
+// Conn returns the link's connection.
+func (l *Link) Conn() *endpoint.Conn { return l.conn }
+
+func (l *Link) sharedLane(class endpoint.Priority) *lane {
+	if l.Edge {
+		return l.shared[0]
+	}
+	return l.shared[wire.ClassIndex(class)]
+}
+
+// lanesLocked iterates over the shared lanes, and then the bulk lanes.
+func (l *Link) lanesLocked(yield func(*lane) bool) {
+	for _, lanes := range [][]*lane{l.shared, l.bulk.all} {
+		for _, x := range lanes {
+			if !yield(x) {
+				return
+			}
+		}
+	}
+}
+
+// Offer sends, buffers or drops a copy. The caller holds a reference to d. path is wire.Label.Path.
+func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
+	l.mu.Lock()
+	if successor := l.successor; successor != nil {
+		// The caller found l before HandOver.
+		l.mu.Unlock()
+		successor.Offer(d, path, b)
+		return
+	}
+	defer l.mu.Unlock()
+	d.AddPart()
+	shared := l.sharedLane(d.Priority)
+	switch x, isFirst := l.laneForLocked(d); {
+	case x == nil:
+		l.set.drop(d, delivery.DropNoPath, b)
+	case x == shared:
+		l.offerLocked(x, d, path, b)
+	case d.IsStream() && x.writer.IsStalled():
+		l.set.drop(d, delivery.DropTime, b)
+	default:
+		if isFirst && shared.unwritten() > 0 {
+			l.flushBeforeLocked(d, shared, b)
+		}
+		if l.offerLocked(x, d, path, b) {
+			l.divertLocked(d, x)
+		}
+	}
+}
+
+// offerLocked returns false if the buffer has dropped the copy.
+func (l *Link) offerLocked(x *lane, d *delivery.Delivery, path string, b *endpoint.Batch) bool {
+	if x.buffer.Len() == 0 {
+		if done, _ := l.sendLocked(x, d, path, b); done {
+			x.buffer.EndStall()
+			return true
+		}
+	}
+	if x.buffer.NeedsSweep() {
+		x.sweep(time.Now(), b)
+	}
+	c := x.buffer.NewCopy(d)
+	c.Path = path
+	c.Paced = true // the other router decides whether its subscribers are active
+	c.Expires = true
+	before := x.buffer.Len()
+	x.buffer.Add(c, false, b)
+	l.watchLocked()
+	return x.buffer.Len() > before
+}
+
+// TrySend implements delivery.Receiver.
+func (l *Link) TrySend(d *delivery.Delivery, b *endpoint.Batch) (sent, unsettled bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	x, _ := l.laneForLocked(d)
+	if x == nil || (d.IsStream() && x.writer.IsStalled()) {
+		return false, false
+	}
+	sent, unsettled = l.sendLocked(x, d, wire.NoPath, b)
+	if sent && x != l.sharedLane(d.Priority) {
+		l.divertLocked(d, x)
+	}
+	return sent, unsettled
+}
+
+// Credit sends the copies that wait for one of the AMQP links.
+func (l *Link) Credit(link *endpoint.Sender, b *endpoint.Batch) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for x := range l.lanesLocked {
+		if x.writer.Link == link {
+			l.flushLocked(x, b)
+		}
+	}
+}
+
+func (l *Link) flushLocked(x *lane, b *endpoint.Batch) {
+	for x.buffer.Len() > 0 {
+		c := &x.buffer.Copies()[0]
+		if done, _ := l.sendLocked(x, c.Delivery, c.Path, b); !done {
+			return
+		}
+		x.buffer.Remove(0, b)
+	}
+}
+
+func (x *lane) sweep(now time.Time, b *endpoint.Batch) {
+	if x.paused {
+		x.buffer.RestartTimeouts(now)
+	}
+	x.buffer.Sweep(now, buffer.Rules{}, b)
+}
+
+func (l *Link) watchLocked() {
+	if !l.watched {
+		l.watched = true
+		l.set.watched.Add(l)
+	}
+}
+
+// tick drops the copies that have waited too long.
+func (l *Link) tick(now time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.watched = l.tickBulkLocked(now)
+	for x := range l.lanesLocked {
+		x.sweep(now, nil)
+		l.flushLocked(x, nil)
+		x.buffer.Shrink()
+		l.watched = l.watched || x.buffer.Len() > 0
+	}
+	if !l.watched {
+		l.set.watched.Remove(l)
+	}
+}
+
+// Pause stops sending on the shared lane of a class, whose copies then wait without expiring. It returns the lane's AMQP link.
+func (l *Link) Pause(class endpoint.Priority) *endpoint.Sender {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	x := l.sharedLane(class)
+	x.paused = true
+	return x.writer.Link
+}
+
+// Resume undoes all calls of Pause.
+func (l *Link) Resume() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, x := range l.shared {
+		x.paused = false
+		l.flushLocked(x, nil)
+	}
+}
+
+// HandOver passes the copies of the shared lanes, and all future ones, to a link that has not been offered any yet. The bulk lanes
+// finish their messages.
+func (l *Link) HandOver(successor *Link) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	successor.mu.Lock() // the successor never locks its predecessor
+	defer successor.mu.Unlock()
+	l.successor = successor
+	for i, next := range successor.shared {
+		next.buffer, l.shared[i].buffer = l.shared[i].buffer, next.buffer
+		successor.flushLocked(next, nil)
+	}
+	successor.watchLocked()
+}
+
+// IsBusy reports whether any copy is buffered, being written or unsettled.
+func (l *Link) IsBusy() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for x := range l.lanesLocked {
+		if x.buffer.Len() > 0 || x.writer.Link.Outstanding() > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// Deliveries returns the number of copies that the current lanes have written.
+func (l *Link) Deliveries() (n uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for x := range l.lanesLocked {
+		n += x.writer.Link.Deliveries()
+	}
+	return n
+}
+
+// Close drops the buffered copies, and all future ones, because the connection is gone.
+func (l *Link) Close() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.closed = true
+	for x := range l.lanesLocked {
+		l.emptyLocked(x)
+	}
+}
+
+func (l *Link) emptyLocked(x *lane) {
+	for x.buffer.Len() > 0 {
+		l.set.drop(x.buffer.Copies()[0].Delivery, delivery.DropNoPath, nil)
+		x.buffer.Remove(0, nil)
+	}
+	x.buffer.Shrink()
+}

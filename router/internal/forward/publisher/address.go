@@ -1,0 +1,71 @@
+package publisher
+
+import (
+	"cmp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// parseTarget returns the meaning of a relayed message's address, or an error if a client cannot publish to it.
+func parseTarget(to string) (naming.ClientAddress, *amqp.Error) {
+	a, err := naming.ParseAddress(to)
+	if err != nil {
+		return a, err
+	}
+	return a, cmp.Or(a.CheckTarget(), naming.CheckPublishable(a.Name), naming.CheckAddress(a.Name))
+}
+
+// annotationJMSDest is the message annotation in which a JMS client gives the type of the message's destination.
+const annotationJMSDest amqp.Symbol = "x-opt-jms-dest"
+
+// messageType returns the address type that a relayed message expects, or linkType if the message does not say.
+func messageType(s *amqp.Sections, linkType store.AddressType) store.AddressType {
+	v, err := s.MessageAnnotation(annotationJMSDest)
+	if v == nil || err != nil {
+		return linkType
+	}
+	switch n, ok := v.Int64(); {
+	case ok && n == 0:
+		return store.QueueType
+	case ok && n == 1:
+		return store.TopicType
+	}
+	return linkType
+}
+
+// HasType reports whether address is a topic or a queue. Temporary, balanced and closest addresses are neither.
+func (mgr *Manager) HasType(address string) bool {
+	if address == "" {
+		return true // an anonymous link's type is the default for its messages
+	}
+	if naming.TemporaryOwner(address) != "" {
+		return false
+	}
+	if mgr.uplink != nil {
+		return !mgr.uplink.IsAnycast(address)
+	}
+	return !mgr.store.Distribution(address).Anycast()
+}
+
+// ErrNotTopic returns the error for a client that expects a topic at the address of a queue.
+func ErrNotTopic(address string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotAllowed,
+		"%q is a queue, but the client uses it as a topic; use it as a queue, or choose another address", address)
+}
+
+// checkReply returns an error for a JMS client's message to a deleted temporary address of this router, because JMS responders
+// expect an InvalidDestinationException. Any other such message has no receiver, and is released.
+func (r *route) checkReply(m *message, s *amqp.Sections) *amqp.Error {
+	isDeleted := r.address.TempOwner == r.p.manager.cfg.Node && !r.address.HasQueue()
+	// A rejection would end the link of a presettled message, and fail a transaction.
+	mayReject := !m.IsSettled() && m.posting == nil
+	if !isDeleted || !mayReject {
+		return nil
+	}
+	if jmsType, _ := s.MessageAnnotation(annotationJMSDest); jmsType == nil {
+		return nil
+	}
+	return naming.ErrTemporaryDeleted(r.address.Name)
+}

@@ -1,0 +1,71 @@
+package publisher
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// brokerOutcome adjusts an outcome other than accepted if the publisher is a bridge, or the address has a broker rule.
+func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState) (amqp.DeliveryState, delivery.Kind) {
+	kind := result.Kind
+	if original := wire.UnwrapBrokerOutcome(state); original != nil {
+		// The external broker has answered, and the publisher gets that outcome unchanged.
+		kind, _ = delivery.KindOf(original)
+		return original, kind
+	}
+	switch {
+	case kind == delivery.Rejected && r.p.bridge && !result.Decided:
+		// A rejection by the store or this router is final, so this one is a subscriber's.
+		return markBySubscriber(state), kind
+	case kind == delivery.Rejected:
+		// The rejection already has its own error.
+	case r.p.manager.store.Brokered(r.address.Name) != "":
+		// Some clients, such as go-amqp, report released and modified as success.
+		return amqp.Rejected{Error: errNoBroker(r.address.Name, kind == delivery.Modified)}, delivery.Rejected
+	case kind == delivery.NoReceiver && r.p.bridge && result.Unselected:
+		// The bridge holds a rejected message and retries. A released one would circle, and use up the broker's
+		// delivery limit.
+		return amqp.Rejected{Error: errUnselected}, delivery.Rejected
+	case kind == delivery.NoReceiver && r.p.bridge:
+		// The broker must keep the message, even if the policy accepts unrouted ones.
+		return amqp.Released{}, kind
+	}
+	return state, kind
+}
+
+var errUnselected = amqp.Errorf(amqp.ErrCondPreconditionFailed, "no selector matches it; add a receiver that takes it, "+
+	"or use a durable subscription and a rule with --discard-unmatched")
+
+// errNoBroker returns the rejection of a message that got no outcome from a broker. sent reports that one may have it.
+func errNoBroker(address string, sent bool) *amqp.Error {
+	err := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "not delivered: no broker of %q is connected; send it again", address)
+	err.Info = map[amqp.Symbol]any{"reason": wire.ReasonBroker, "retry-after-ms": uint32(1000)}
+	if sent {
+		err.Description = "the connection to the broker was lost, and it may or may not have the message; send it again"
+		err.Info[wire.InfoOutcomeUnknown] = uint32(1)
+	}
+	return err
+}
+
+// errBrokerTransaction returns the rejection of a message whose commit could not wait for the broker's outcome.
+func errBrokerTransaction(address string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotImplemented, "a transaction cannot send to %q, whose messages go directly to a broker; "+
+		"send outside the transaction, or feed the broker rule from a queue", address)
+}
+
+// HasReceiver reports whether a consumer, a subscriber or a reachable store wants the messages of an address. The address
+// must have a publisher at this router.
+func (mgr *Manager) HasReceiver(address string) bool {
+	a := mgr.cfg.Table.Find(address)
+	switch {
+	case a == nil:
+		return false
+	case a.Balancer() != nil:
+		return a.HasConsumers()
+	case mgr.store.Admit(address).Kind != store.Direct:
+		return mgr.store.PartitionedFor() == 0
+	}
+	return a.HasSubscriber(nil)
+}

@@ -1,0 +1,209 @@
+package publisher
+
+import (
+	"container/heap"
+	"context"
+	"log/slog"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// A message with a delivery delay is admitted and stored at once, and the store delays its deliveries. The copies for
+// non-durable subscribers are made only when the delay has ended. Until then the publisher's router keeps the message in
+// memory, provided that the address has such a subscriber when the message is published.
+//
+// A connected edge router leaves all of this to its interior router, which therefore sends the edge a copy as well.
+
+// planCopies sets message.plan for an admitted message that has a delay. It returns an error if the delay cannot be
+// honored.
+func (r *route) planCopies(m *message, admission store.Admission) *amqp.Error {
+	mgr, name := r.p.manager, r.address.Name
+	early := m.delay.Remaining(time.Now().UnixMilli()) > 0
+	m.exclude = nil // a connected edge makes no copies of a message with a delay, so it needs one from here
+	refuse := func(reason string) *amqp.Error {
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "cannot delay a message to %q: %s; use a queue", name, reason)
+	}
+	switch {
+	case early && mgr.store.Brokered(name) != "":
+		return refuse("its broker rule makes the publisher wait for the broker's outcome")
+	case early && (r.address.Balancer() != nil || (mgr.uplink != nil && mgr.uplink.IsAnycast(name))):
+		return refuse("its policy (distribution) gives each message to a live consumer")
+	case m.resent:
+		// An edge has sent the message before, so subscribers may have it. route.send makes no copies.
+	case mgr.uplink != nil && admission.Kind == store.Durable:
+		// This edge passes the message to its interior router, which sends a copy back when it is due.
+		m.plan = copyNever
+	case !early:
+		// The delay has already ended, so the copies are made now.
+	case admission.Kind == store.Direct && mgr.store.EndToEnd(name): // r.endToEnd belongs to the reader goroutine
+		return refuse("its policy (settlement) makes the publisher wait for a subscriber's outcome")
+	case !r.address.HasSubscriber(m.Delivery) && !r.address.HasQueue(), admission.Queue && !r.address.Targets().HasWildcards():
+		// The message would wait for no receiver. A temporary queue counts as one. Of a queue's message, only wildcard
+		// subscribers get copies.
+		m.plan = copyNever
+	case !m.IsStream() && r.p.memory.Delayed.Fits(delayedSize(m.Delivery)) && !r.p.memory.IsFull():
+		m.plan = copyLater
+	case admission.Kind == store.Durable: // a non-durable subscriber must not keep a message from being stored (G9)
+		m.plan = copyNever
+		mgr.cfg.Copies.Dropped(delivery.DropMemory, 1)
+	case m.IsStream():
+		return refuse("the message is too large to wait in memory")
+	default:
+		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"node %s has no more memory for delayed messages to the non-durable subscribers of %q; use a queue or durable subscriptions",
+			mgr.cfg.Node, name)
+	}
+	return nil
+}
+
+// delayedMessages holds the messages whose copies are made later.
+type delayedMessages struct {
+	table  *table.Table
+	logger *slog.Logger
+	added  syncutil.Signal
+
+	mu    sync.Mutex
+	heap  delayedHeap
+	count uint64 // of all messages ever added
+}
+
+type delayedMessage struct {
+	delivery  *delivery.Delivery
+	publisher *usermem.User
+	address   *table.Address
+	due       int64  // in Unix milliseconds
+	number    uint64 // orders messages with the same due time
+}
+
+type delayedHeap []delayedMessage
+
+func (h delayedHeap) Len() int { return len(h) }
+func (h delayedHeap) Less(i, j int) bool {
+	return h[i].due < h[j].due || (h[i].due == h[j].due && h[i].number < h[j].number)
+}
+func (h delayedHeap) Swap(i, j int) { h[i], h[j] = h[j], h[i] }
+func (h *delayedHeap) Push(x any)   { *h = append(*h, x.(delayedMessage)) }
+func (h *delayedHeap) Pop() any {
+	n := len(*h) - 1
+	last := (*h)[n]
+	(*h)[n], *h = delayedMessage{}, (*h)[:n]
+	return last
+}
+
+func delayedSize(d *delivery.Delivery) int64 {
+	return int64(d.Content.Footprint()) + delivery.BufferedOverhead
+}
+
+// maxDelay keeps a delay within the range of a time.Duration.
+const maxDelay = 100 * 365 * 24 * time.Hour
+
+// add keeps a presettled twin of d until its delay ends, and counts that as an accepted copy of m.
+func (q *delayedMessages) add(m *message, address string, publisher *usermem.User) {
+	twin := delivery.NewLocal(nil, m.Envelope, m.Content.Share())
+	twin.OnEnqueue = true
+	twin.RetainBuffered(publisher.Budget)
+	twin.Release() // the distributor's reference is now the buffered one
+	now := time.Now().UnixMilli()
+	due := now + 1 + min(m.delay.Remaining(now), maxDelay.Milliseconds()) // now is rounded down
+	a := q.table.Acquire(address)
+	q.mu.Lock()
+	q.count++
+	publisher.Delayed.Add(delayedSize(twin))
+	heap.Push(&q.heap, delayedMessage{twin, publisher, a, due, q.count})
+	q.mu.Unlock()
+	q.added.Notify()
+	m.Record(delivery.Accepted, nil)
+}
+
+// take removes the first message if it is due at now. Otherwise it returns how long to wait.
+func (q *delayedMessages) take(now time.Time) (next delayedMessage, wait time.Duration) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.heap) == 0 {
+		q.heap = nil
+		return next, maxDelay
+	}
+	if wait = time.UnixMilli(q.heap[0].due).Sub(now); wait > 0 {
+		return next, min(wait, time.Second) // the wall clock may change
+	}
+	next = heap.Pop(&q.heap).(delayedMessage)
+	next.publisher.Delayed.Add(-delayedSize(next.delivery))
+	return next, 0
+}
+
+// run gives each message to the subscribers that its address has when it is due, until ctx is done.
+func (q *delayedMessages) run(ctx context.Context) {
+	for ctx.Err() == nil {
+		next, wait := q.take(time.Now())
+		if wait == 0 {
+			q.table.Distribute(next.delivery, next.address, table.Source{}, nil)
+			q.table.Release(next.address)
+			continue
+		}
+		select {
+		case <-ctx.Done():
+		case <-q.added:
+		case <-time.After(wait):
+		}
+	}
+}
+
+// discard frees the messages that still wait when the router has stopped.
+func (q *delayedMessages) discard() { q.dropUser(nil) }
+
+// dropUser frees the messages of one publisher, or of all if publisher is nil.
+func (q *delayedMessages) dropUser(publisher *usermem.User) {
+	var waiting, kept delayedHeap
+	q.mu.Lock()
+	for _, x := range q.heap {
+		if publisher == nil || x.publisher == publisher {
+			waiting = append(waiting, x)
+		} else {
+			kept = append(kept, x)
+		}
+	}
+	q.heap = kept
+	heap.Init(&q.heap)
+	q.mu.Unlock()
+	if len(waiting) > 0 {
+		q.logger.Warn("dropping delayed messages for non-durable subscribers", "messages", len(waiting))
+	}
+	for _, x := range waiting {
+		x.publisher.Delayed.Add(-delayedSize(x.delivery))
+		x.delivery.Distributed(nil)
+		q.table.Release(x.address)
+	}
+}
+
+// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. Their other messages
+// end with their connections, or belong to the receivers.
+func (mgr *Manager) UsersChanged() {
+	state := mgr.cfg.Guard.State()
+	if state == nil {
+		return
+	}
+	for _, user := range mgr.cfg.Memory.Users() {
+		isLogin := user.User() != "" && !strings.HasPrefix(user.User(), access.EdgeUserPrefix)
+		if isLogin && state.Users[user.User()] == nil && user.Delayed.Held() > 0 {
+			mgr.delayed.dropUser(user)
+		}
+	}
+}
+
+// copyPlan says when a message's non-durable subscribers get their copies.
+type copyPlan uint8
+
+const (
+	copyNow copyPlan = iota
+	copyLater
+	copyNever
+)

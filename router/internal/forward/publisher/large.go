@@ -1,0 +1,112 @@
+package publisher
+
+import (
+	"io"
+	"sync"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// A message larger than MaxInline goes to the store in two parts: a head with every section that the store must read,
+// and a tail that the store reads at its own pace while it arrives. The store delivers it in the same two parts.
+
+// storeBuffer is how many bytes a streamed message may arrive ahead of the store, which also has buffers of its own.
+const storeBuffer = 256 << 10
+
+// receivedSize returns how many bytes of the message have arrived. The caller must hold a reference.
+func (m *message) receivedSize() int64 {
+	if m.IsStream() {
+		return m.Stream().Size()
+	}
+	return int64(len(m.Content.Buffer().Bytes()))
+}
+
+// storeLarge passes a large message to the store and gives direct subscribers their copies. To preserve order, later
+// messages on the route wait until the store has returned a result.
+func (r *route) storeLarge(m *message, b *endpoint.Batch) {
+	head, from := m.Content.SplitForStore()
+	if len(head) > delivery.MaxInline {
+		m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+			"the header, annotations and properties exceed %d bytes, the limit for messages stored for %q", delivery.MaxInline, r.address.Name), b)
+		return
+	}
+	r.p.mu.Lock()
+	r.large = m
+	r.largeHead = int64(cap(head))
+	r.p.memory.Charge(r.largeHead)
+	r.p.mu.Unlock()
+	tail := m.tailFrom(from)
+	if aborted := m.Origin() == nil; aborted || tail == nil { // aborted while it waited for admission
+		if tail != nil {
+			tail.Close()
+		}
+		r.largeDone(m)
+		m.Refuse(delivery.Released, nil, b)
+		return
+	}
+	m.storedInParts = true
+	m.AwaitStore()
+	m.exemptStored()
+	publish := r.storePublish(m, head)
+	publish.Tail = tail
+	publish.Receipt = m
+	r.distribute(m, b)
+	r.p.manager.store.Publish(publish)
+}
+
+// tailFrom returns the message from an offset on, or nil if it was aborted. The caller must hold a reference.
+func (m *message) tailFrom(from int) store.Tail {
+	if !m.IsStream() {
+		m.Retain()
+		return &bufferedTail{delivery: m.Delivery, b: m.Content.Buffer().Bytes()[from:]}
+	}
+	if t := m.Stream().Tap(int64(from), storeBuffer); t != nil {
+		return t
+	}
+	return nil
+}
+
+// bufferedTail is the store.Tail of a message that is entirely in memory.
+type bufferedTail struct {
+	delivery *delivery.Delivery
+	b        []byte
+	once     sync.Once
+}
+
+func (t *bufferedTail) Read(b []byte) (int, error) {
+	n := copy(b, t.b)
+	if t.b = t.b[n:]; len(t.b) == 0 {
+		return n, io.EOF
+	}
+	return n, nil
+}
+
+func (t *bufferedTail) OnReadable(func()) {}
+
+func (t *bufferedTail) Close() {
+	t.once.Do(func() {
+		t.b = nil
+		t.delivery.Release()
+	})
+}
+
+// largeDone unblocks the messages that wait behind the large message m.
+func (r *route) largeDone(m *message) {
+	p := r.p
+	p.mu.Lock()
+	blocked := false
+	// An aborted message can get here from both message.aborted and the store's receipt, and only the first call counts.
+	if r.large == m {
+		r.large = nil
+		p.memory.Release(r.largeHead)
+		blocked = len(r.blocked) > 0
+		r.releaseAddressLocked()
+	}
+	p.mu.Unlock()
+	if blocked {
+		p.manager.block(r)
+	}
+}

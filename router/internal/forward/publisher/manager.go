@@ -1,0 +1,163 @@
+// Package publisher serves the links on which clients and edges publish.
+//
+// A [Publisher] checks each message, and passes it to its route for the message's address. The route asks the store for admission,
+// and keeps the message while it must wait. It then gives the message to the store and to the address table. The result comes back
+// through the message, which is the origin of its delivery, and returns a credit to the link.
+package publisher
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/forward/temporary"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/unrouted"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Config configures a Manager. All fields except Registerer are required.
+type Config struct {
+	Node string // this router
+	// LinkCredit is how many messages a publisher may have without an outcome.
+	LinkCredit int
+	// SubscriberWindow also bounds a publisher's paced bytes, and how long it may pause within a stream.
+	SubscriberWindow buffer.Window
+
+	Table       *table.Table
+	Temporaries *temporary.Registry
+	Budget      *endpoint.Budget
+	Memory      *usermem.Monitor // of Budget
+	Copies      *delivery.Metrics
+	Guard       *auth.Guard
+	Logger      *slog.Logger
+	Registerer  prometheus.Registerer
+}
+
+// Uplink is what the publishers of an edge router need from the uplink beyond store.Store.
+type Uplink interface {
+	// Abandon reports that the publisher of a message has settled it before it had an outcome.
+	Abandon(address, user string, receipt store.Receipt, how delivery.Abandonment)
+	// IsAnycast reports whether an address is Closest or Balanced, which the uplink's Distribution reports as Queue.
+	IsAnycast(address string) bool
+	// NeedsInterior reports whether an address is or may be durable, or has consumers that compete at the interior router.
+	NeedsInterior(address string) bool
+	// RequestStatus asks the interior router whether an address is durable, and does not wait for the answer.
+	RequestStatus(address string)
+	// PublishesTo reports whether the uplink has a link for a user's messages to address, or is attaching one.
+	PublishesTo(address, user string) bool
+}
+
+// Manager is what the publishers of one router share. Call SetStore before anything else.
+type Manager struct {
+	// Unrouted remembers where the messages without a receiver were sent.
+	Unrouted unrouted.Log
+
+	cfg     Config
+	store   store.Store
+	uplink  Uplink // nil at an interior router
+	metrics *metrics
+
+	publishers syncutil.Set[*Publisher]
+	relays     syncutil.Set[*Publisher] // the anonymous publishers
+	departed   syncutil.Set[*Publisher] // see departed.go
+	admission  admissionQueue
+	incoming   incomingStreams
+	delayed    delayedMessages
+
+	admissionChanged syncutil.Signal // wakes Run
+	pressureChanged  syncutil.Signal // wakes watchPressure
+
+	policies atomic.Uint64 // counts policy changes
+	ticks    atomic.Int64  // a coarse clock: counts calls of Tick
+}
+
+// NewManager returns a manager without publishers.
+func NewManager(cfg Config) *Manager {
+	return &Manager{
+		cfg:      cfg,
+		metrics:  newMetrics(cfg.Registerer, func() float64 { return float64(cfg.Budget.Used()) }),
+		incoming: incomingStreams{all: map[*endpoint.Stream]progress{}},
+		delayed:  delayedMessages{table: cfg.Table, logger: cfg.Logger, added: syncutil.NewSignal()},
+
+		admissionChanged: syncutil.NewSignal(),
+		pressureChanged:  syncutil.NewSignal(),
+	}
+}
+
+// SetUplink sets the uplink of an edge router. It must not be called once links exist.
+func (mgr *Manager) SetUplink(u Uplink) { mgr.uplink = u }
+
+// SetStore sets the store that admits publishes. It must not be called once links exist.
+func (mgr *Manager) SetStore(s store.Store) { mgr.store = s }
+
+// AdmissionChanged retries the publishes that wait for the store. It never blocks.
+func (mgr *Manager) AdmissionChanged() { mgr.admissionChanged.Notify() }
+
+// PressureChanged recomputes the credit of all publishers. It never blocks.
+func (mgr *Manager) PressureChanged() { mgr.pressureChanged.Notify() }
+
+// PolicyChanged applies the store's new policies to the addresses in use.
+func (mgr *Manager) PolicyChanged() {
+	mgr.policies.Add(1)
+	if !mgr.cfg.Table.Redistribute() {
+		return
+	}
+	// A publisher's credit depends on the consumers of its address's balancer, which may be new or gone.
+	for _, p := range mgr.publishers.List() {
+		p.watch(true)
+		if !mgr.publishers.Contains(p) {
+			p.watch(false) // it has closed meanwhile, perhaps before the line above
+		}
+		p.UpdateCredit()
+	}
+}
+
+// Run retries waiting publishes, sends delayed messages and watches memory until ctx is done.
+func (mgr *Manager) Run(ctx context.Context) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { mgr.watchPressure(ctx) })
+	wg.Go(func() { mgr.delayed.run(ctx) })
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-mgr.admissionChanged:
+			if mgr.admission.retry() {
+				mgr.AdmissionChanged() // the next round includes the routes that have begun to wait meanwhile
+			}
+		}
+	}
+}
+
+// Tick applies the timeouts. It must be called every half second.
+func (mgr *Manager) Tick(now time.Time) {
+	mgr.AdmissionChanged() // Admission.Timeout may have passed
+	mgr.ticks.Add(1)
+	mgr.boundHeldMessages(now)
+	mgr.incoming.detachStalled(now, mgr.cfg.SubscriberWindow.Timeout)
+	mgr.incoming.relieveEdges()
+	for _, p := range mgr.relays.List() {
+		p.refundStuck(now)
+	}
+	mgr.Unrouted.Expire(now)
+	mgr.sweepDeparted()
+}
+
+// Close frees the waiting messages. It must be called after Run has returned and all connections are closed.
+func (mgr *Manager) Close() {
+	mgr.discardBlocked()
+	mgr.delayed.discard()
+	mgr.sweepDeparted()
+}

@@ -1,0 +1,224 @@
+package publisher
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// An outage is back-pressure (G16).
+//
+// To a client, rejected means that the message is invalid (3.4.3), and many discard it. Many also stop for good when a link ends
+// with an error. The one failure that they all recover from is a restart. So:
+//
+//  1. A message that the store cannot take because of an outage waits in its route, and keeps its credit (holdForOutage).
+//  2. If it cannot wait, its connection is closed as in a restart, and it gets no outcome (closesInsteadOfRejecting).
+//
+// A message cannot wait if the store had taken it before the outage showed and then fails it, or if waiting messages use too much
+// memory (boundHeldMessages). Giving it to the store a second time could let later messages overtake it (G3).
+//
+// Some clients do not resend after such a close, so the router takes as few of their messages as it can (PauseCredit).
+//
+// An edge passes each message's store.OutageWait to its interior router. That router does reject a message that cannot wait, and
+// the edge closes the connection of the one client.
+
+// outageDivisor gives the part of the message memory that messages may hold through an outage. It stays below the level at which
+// consumers are slowed down, whose acknowledgements may be what ends the outage.
+const outageDivisor = 3
+
+// linkOutage is how a publisher's link deals with outages.
+type linkOutage struct {
+	waits             bool        // see Options.WaitsInOutage
+	creditIsRevocable bool        // see Options.CreditIsRevocable
+	lackedQuorum      atomic.Bool // one of the link's messages was rejected for lack of a quorum
+	closeOnce         sync.Once   // see closeConnection
+}
+
+// noteLackOfQuorum records a rejection if its reason is that this router cannot reach a quorum. err can be nil.
+func (o *linkOutage) noteLackOfQuorum(err *amqp.Error) {
+	if err == nil {
+		return
+	}
+	if reason := err.Info["reason"]; reason == model.ReasonNoQuorum.String() || reason == model.ReasonPartitioned.String() {
+		o.lackedQuorum.Store(true)
+	}
+}
+
+// routeOutage is the outage that a route's messages have met. The zero value means none.
+type routeOutage struct {
+	err      *amqp.Error
+	began    time.Time
+	lastSeen time.Time
+}
+
+// observe records that the store has just refused a message with err.
+func (o *routeOutage) observe(err *amqp.Error, now time.Time) {
+	// An idle route does not see an outage end, so after a pause it assumes a new one.
+	if now.Sub(o.lastSeen) > store.FailoverTime {
+		o.began = now
+	}
+	o.err = err
+	o.lastSeen = now
+}
+
+// outlastsFailover reports whether the outage is more than the loss of one node.
+func (o *routeOutage) outlastsFailover() bool { return o.lastSeen.Sub(o.began) >= store.FailoverTime }
+
+// mayPauseReads reports whether a publisher that fills the memory is slowed down at its connection, as for a busy store. That hides
+// a failover (G4). A longer pause would stop direct traffic (G9), and one at a full disk the acknowledgements that free it.
+func (o *routeOutage) mayPauseReads() bool {
+	return o.err == nil || (!o.outlastsFailover() && o.err.Info["reason"] != model.ReasonDisk.String())
+}
+
+// policyWait returns how long the route's unsettled messages wait, unless they come from an edge or belong to a transaction.
+func (r *route) policyWait() store.OutageWait {
+	st, address := r.p.manager.store, r.address.Name
+	neverStored := !r.typed || st.Brokered(address) != ""
+	switch {
+	case !r.p.outage.waits || neverStored || st.RejectsInOutage(address):
+		return store.NoWait
+	case r.p.relay != nil:
+		// The link's credit also serves other addresses, which may need no store (G9).
+		return store.WaitForFailover
+	}
+	return store.WaitForRecovery
+}
+
+// holdForOutage reports whether m must wait, whatever its admission says. p.mu is held.
+func (r *route) holdForOutage(m *message, a store.Admission) bool {
+	if a.Kind == store.Direct {
+		// No known subscription needs the message, so the rules for partitions apply (admitPartitioned).
+		m.wait = store.NoWait
+	}
+	if a.Kind == store.Direct || !store.IsOutage(a.Err) {
+		r.outage = routeOutage{}
+		return false
+	}
+	r.outage.observe(a.Err, time.Now())
+	if m.wait == store.WaitForFailover && r.outage.outlastsFailover() {
+		m.wait = store.NoWait
+	}
+	if waitsForRecovery(m) && r.p.outage.creditIsRevocable {
+		r.p.link.PauseCredit()
+	}
+	return m.wait != store.NoWait
+}
+
+// prepareForOutage is called for the route of a new link.
+func (r *route) prepareForOutage() {
+	mgr := r.p.manager
+	switch {
+	case r.wait != store.WaitForRecovery:
+	case mgr.uplink != nil:
+		// Without its uplink, an edge lets messages wait only if it knows that they are stored. The first may come only then.
+		mgr.uplink.RequestStatus(r.address.Name)
+	case mgr.store.PartitionedFor() > 0 && r.isStored():
+		// The link gets a single credit. With none, nothing would wait, and the client would never be sent to another node.
+		r.p.link.PauseCredit()
+	}
+}
+
+// isStored reports whether the address is, or may be, a queue or has a durable subscription.
+func (r *route) isStored() bool {
+	if uplink := r.p.manager.uplink; uplink != nil {
+		return uplink.NeedsInterior(r.address.Name) // the uplink admits direct messages as durable too
+	}
+	return r.p.manager.store.Admit(r.address.Name).Kind != store.Direct
+}
+
+// closesInsteadOfRejecting reports whether the result of m is a rejection that its client must not see.
+func (r *route) closesInsteadOfRejecting(m *message, result *delivery.Result) bool {
+	byStore := result.Kind == delivery.Rejected && result.Decided // a subscriber can state any reason
+	return byStore && waitsForRecovery(m) && store.IsOutage(result.Err) && (m.toQueue() || r.isStored())
+}
+
+// closeConnection ends the wait of all messages on the publisher's connection.
+func (p *Publisher) closeConnection(cause *amqp.Error) {
+	p.outage.lackedQuorum.Store(true)
+	p.outage.closeOnce.Do(func() { p.manager.CloseForOutage(p.link.Conn(), cause) })
+}
+
+// CloseForOutage closes a client's connection with amqp:connection:forced, because its requests can wait no longer.
+func (mgr *Manager) CloseForOutage(c *endpoint.Conn, cause *amqp.Error) {
+	mgr.cfg.Logger.Warn("closing a connection that cannot wait for the end of an outage",
+		"user", access.Owner(c), "remote", c.NetConn().RemoteAddr().String(), "cause", cause.Description)
+	err := amqp.Errorf(amqp.ErrCondConnectionForced, "%s; connect again, and resend the unsettled messages", cause.Description)
+	err.Info = cause.Info
+	c.Close(err)
+}
+
+// WaitsForRecovery reports whether a message of the link waits for an outage to end, without a timeout of its own.
+func (p *Publisher) WaitsForRecovery() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.route != nil && p.route.outage.err != nil && slices.ContainsFunc(p.route.blocked, waitsForRecovery)
+}
+
+func waitsForRecovery(m *message) bool { return m.wait == store.WaitForRecovery }
+
+// heldMessages are the messages of one connection that wait for a long outage to end.
+type heldMessages struct {
+	user   *endpoint.Budget
+	routes []*route
+	bytes  int64
+}
+
+// boundHeldMessages keeps the messages that wait for a long outage within their part of the memory. It ends the wait of the largest
+// connections of the user who holds the most (G15).
+func (mgr *Manager) boundHeldMessages(now time.Time) {
+	var total int64
+	byUser := map[*endpoint.Budget]int64{}
+	byConn := map[*endpoint.Conn]heldMessages{}
+	for _, r := range mgr.admission.routes.List() {
+		bytes, cause := r.heldBytes()
+		if bytes == 0 {
+			continue
+		}
+		// Only the first message of a route is offered to the store, so the store's timeouts do not reach these.
+		isOverdue := func(m *message) bool { return !waitsForRecovery(m) && now.Sub(m.blockedAt) >= store.FailoverTime }
+		r.refuseBlocked(delivery.Rejected, cause, isOverdue)
+
+		conn := r.p.link.Conn()
+		held := byConn[conn]
+		byConn[conn] = heldMessages{user: conn.Budget(), routes: append(held.routes, r), bytes: held.bytes + bytes}
+		byUser[conn.Budget()] += bytes
+		total += bytes
+	}
+	largestFirst := slices.SortedFunc(maps.Values(byConn), func(a, b heldMessages) int {
+		return cmp.Or(cmp.Compare(byUser[b.user], byUser[a.user]), cmp.Compare(b.bytes, a.bytes))
+	})
+	for _, held := range largestFirst {
+		if total <= mgr.cfg.Budget.Limit()/outageDivisor {
+			return
+		}
+		total -= held.bytes
+		for _, r := range held.routes {
+			r.refuseBlocked(delivery.Rejected, errNoMemory, waitsForRecovery)
+		}
+	}
+}
+
+// heldBytes returns the memory of the messages that wait for a long outage to end, and the store's error.
+func (r *route) heldBytes() (bytes int64, cause *amqp.Error) {
+	r.p.mu.Lock()
+	defer r.p.mu.Unlock()
+	if r.outage.mayPauseReads() {
+		return 0, nil
+	}
+	for _, m := range r.blocked {
+		if waitsForRecovery(m) {
+			bytes += m.receivedSize() + delivery.StoringOverhead
+		}
+	}
+	return bytes, r.outage.err
+}

@@ -1,0 +1,201 @@
+package publisher
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Settle implements delivery.Origin.
+func (m *message) Settle(result delivery.Result, b *endpoint.Batch) {
+	p, r := m.publisher, m.route
+	switch {
+	case m.posted:
+		m.settleCommitted(result.Kind, b)
+	case result.Kind == delivery.Aborted:
+		m.aborted(b)
+	case result.Kind == delivery.Unknown:
+		r.releaseSlot()
+		p.endUnknown(r.address.Name)
+	case r == nil:
+		p.sendOutcome(m, result.State(), result.Kind, true, b)
+	default:
+		r.settle(m, &result, b)
+	}
+	m.answered.Store(true)
+}
+
+// aborted returns the credit of a stream that its sender has aborted.
+func (m *message) aborted(b *endpoint.Batch) {
+	p := m.publisher
+	p.mu.Lock()
+	delete(p.settledEarly, m.ref)
+	p.mu.Unlock()
+	if m.route == nil || m.route.releaseSlot() {
+		p.link.Grant(1, b)
+	}
+	if m.route != nil {
+		m.route.largeDone(m)
+	}
+}
+
+// settle applies the address's policy to the result of a message, and answers the sender.
+func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
+	if m.noQuorum != nil && result.Kind == delivery.NoReceiver {
+		// The message was admitted without a quorum only for a live subscriber, and none got it (admitPartitioned).
+		result.Kind = delivery.Rejected
+		result.Err = m.noQuorum
+	}
+	if r.p.edge != nil {
+		// The edge may have receivers of its own, so it decides whether the message is unrouted.
+		r.p.sendOutcome(m, outcomeForEdge(m, result), result.Kind, r.releaseSlot(), b)
+		return
+	}
+	if r.closesInsteadOfRejecting(m, result) {
+		r.p.closeConnection(result.Err)
+		r.releaseSlot()
+		return
+	}
+	state, kind := result.State(), result.Kind
+	if kind == delivery.NoReceiver {
+		r.countUnrouted()
+		// The policy (unrouted) does not apply to temporary and anycast addresses.
+		if !r.address.IsTemporary() && r.address.Balancer() == nil && r.p.manager.store.Unrouted(r.address.Name) == store.UnroutedAccept {
+			state = amqp.Accepted{}
+		}
+	}
+	if kind != delivery.Accepted {
+		// This changes the outcome only for a bridge, or for an address that an external broker serves.
+		state, kind = r.brokerOutcome(result, state)
+	}
+	r.p.sendOutcome(m, state, kind, r.releaseSlot(), b)
+}
+
+// Settled handles a delivery that the client has settled. It runs on the connection's reader goroutine.
+func (p *Publisher) Settled(ref endpoint.DeliveryRef, state amqp.DeliveryState, b *endpoint.Batch) {
+	p.clientSettled(ref, b)
+	if d := p.open.Find(ref); d != nil {
+		// The outcome may have been sent meanwhile.
+		if m, waits := d.Origin().(*message); waits {
+			m.abandon(delivery.AbandonmentOf(state), b)
+		}
+	}
+}
+
+// abandon handles a message that its sender has settled before it had an outcome.
+func (m *message) abandon(how delivery.Abandonment, b *endpoint.Batch) {
+	p, r := m.publisher, m.route
+	// A client that settles an older message has timed out, which cancels it. There are two exceptions.
+	// A stream may be settled by its last transfer, long after it began. An edge has classified it already.
+	if !m.IsStream() && p.edge == nil && !m.isRecent() {
+		how = delivery.Canceled
+	}
+	m.Abandon(how, b)
+	if r == nil {
+		return
+	}
+	if uplink := p.manager.uplink; uplink != nil {
+		// The interior router has the message too, and must settle the copies there.
+		uplink.Abandon(r.address.Name, m.user, m, how)
+	}
+	if how != delivery.Canceled {
+		return
+	}
+	// A canceled message is discarded wherever it still waits: for an anycast consumer, or for admission.
+	if x := r.address.Balancer(); x != nil {
+		x.Discard(m.Delivery, b)
+	}
+	r.refuseBlocked(delivery.Released, nil, func(other *message) bool { return other == m })
+}
+
+// sendOutcome sends the outcome of a message to the client. If refund is set, it also returns the message's credit.
+func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind delivery.Kind, refund bool, b *endpoint.Batch) {
+	p.manager.metrics.outcomes[kind].Inc()
+	if kind != delivery.Accepted {
+		p.calls.Failed(m.CallPart)
+	}
+	sent := state
+	if m.posting != nil {
+		// The outcome of a transaction's message is wrapped in a transactional state (4.4.1).
+		sent = m.posting.outcome(state)
+	}
+	if !m.IsSettled() {
+		// In mode second the credit returns when the client settles, so awaitSettlement may take over the refund.
+		refund = (p.awaiting == nil || p.awaitSettlement(m, refund)) && refund
+		p.link.Settle(m.ref, sent, b)
+	}
+	// An edge's link serves all its clients, so one message must not end it.
+	if kind == delivery.Rejected && p.edge == nil {
+		p.reportRoutingError(m, state)
+	}
+	if refund {
+		p.link.Grant(1, b)
+	}
+}
+
+// awaitSettlement records that a delivery on a link in mode second has its outcome. It returns true if no settlement by
+// the client is outstanding.
+func (p *Publisher) awaitSettlement(m *message, refund bool) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	_, settled := p.settledEarly[m.ref]
+	delete(p.settledEarly, m.ref)
+	if settled || !m.settleSecond {
+		return true
+	}
+	p.awaiting[m.ref] = refund
+	return false
+}
+
+// clientSettled records that the client has settled a delivery. In mode second that returns its credit.
+func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
+	if p.awaiting == nil {
+		return // mode first
+	}
+	p.mu.Lock()
+	refund, answered := p.awaiting[ref]
+	delete(p.awaiting, ref)
+	if !answered {
+		p.settledEarly[ref] = struct{}{} // the outcome is still to come
+	}
+	p.mu.Unlock()
+	if refund {
+		p.link.Grant(1, b)
+	}
+}
+
+// endUnknown ends the connection or the link because a message's outcome is unknown. AMQP has no such outcome, and any other
+// might be wrong.
+func (p *Publisher) endUnknown(address string) {
+	p.mu.Lock()
+	p.unknown++
+	n, first := p.unknown, !p.ended
+	p.ended = true
+	p.mu.Unlock()
+	if !first {
+		return
+	}
+	err := amqp.Errorf(amqp.ErrCondDetachForced,
+		"the outcome of at least %d messages to %q is unknown: their shard cannot be reached, or an edge lost its uplink",
+		n, address)
+	err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(n)}
+	if p.outage.waits && !p.manager.store.RejectsInOutage(address) {
+		p.closeConnection(err)
+	} else {
+		p.link.Detach(true, err)
+	}
+}
+
+// countUnrouted records a message of a client that had no receiver.
+func (r *route) countUnrouted() {
+	r.p.manager.metrics.unrouted.Inc()
+	address, _ := model.CutWaypointOutput(r.address.Name)
+	r.p.manager.Unrouted.Add(access.Owner(r.p.link.Conn()), naming.Listed(address), r.p.containerID, time.Now())
+}

@@ -1,0 +1,370 @@
+package publisher
+
+import (
+	"cmp"
+	"sync"
+	"sync/atomic"
+	"time"
+	"unsafe"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// maxInlinePosting bounds the bytes that a transaction commits in one piece: its messages, without the tails of large ones.
+const maxInlinePosting = 8 << 20
+
+// connectionShare divides the memory for transactions (usermem.PostingDivisor), so that one connection cannot make the
+// transactions of the others fail.
+const connectionShare = 4
+
+// MaxPostingBytes returns the bound on the messages of one transaction, and of all open transactions of one connection.
+func (mgr *Manager) MaxPostingBytes() int64 {
+	return max(mgr.cfg.Budget.Limit()/usermem.PostingDivisor/connectionShare, maxInlinePosting)
+}
+
+// PostingAccount is the memory that the postings of one connection use. The zero value is ready to use.
+type PostingAccount struct{ charged atomic.Int64 }
+
+// Posting holds the messages of one transaction (4.4.1) until it ends.
+//
+// A message gets the checks of any other publish when it arrives. Its publisher then gets the presumptive outcome and
+// the credit back. The store admits the messages only at the commit, because a subscription that is created in between
+// must get them (G2). Until then it is not known whether a message is stored at all, so a large one stays in memory too,
+// and the commit uploads it.
+//
+// A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
+type Posting struct {
+	manager     *Manager
+	memory      *usermem.User
+	account     *PostingAccount
+	id          []byte
+	messages    []posted
+	addresses   map[*table.Address]struct{} // acquired, because a link may close before the commit
+	bytes       int64                       // of the payloads
+	inlineBytes int64                       // see maxInlinePosting
+	commitBytes int64                       // estimates the memory that the store needs to commit the messages
+	charged     int64                       // added to memory.Posted and to account
+	err         *amqp.Error
+	commit      commitAdmission
+}
+
+type posted struct {
+	*message
+
+	// Set for a large message; see content.Message.SplitForStore.
+	head       []byte
+	tailOffset int
+}
+
+// NewPosting returns an empty posting for the transaction with the given id.
+func (mgr *Manager) NewPosting(id []byte, client *endpoint.Conn, account *PostingAccount) *Posting {
+	return &Posting{manager: mgr, memory: mgr.cfg.Memory.Of(client.Budget()), account: account, id: id}
+}
+
+// Err returns why the transaction cannot commit, or nil.
+func (t *Posting) Err() *amqp.Error { return t.err }
+
+// Fail discards the messages, and has later ones rejected with the first error that it is given.
+func (t *Posting) Fail(err *amqp.Error) {
+	t.err = cmp.Or(t.err, err)
+	t.Discard()
+}
+
+// Discard frees the messages. No subscriber gets them.
+func (t *Posting) Discard() {
+	for _, m := range t.messages {
+		m.Release()
+	}
+	t.reset()
+}
+
+func (t *Posting) reset() {
+	for _, m := range t.messages {
+		m.route.p.kept.Add(-1)
+	}
+	for a := range t.addresses {
+		t.manager.cfg.Table.Release(a)
+	}
+	t.charge(-t.charged)
+	if reserved := t.commit.reserved; reserved > 0 {
+		t.commit.reserved = 0
+		t.memory.ReleaseCommit(reserved)
+		t.manager.AdmissionChanged()
+	}
+	t.messages = nil
+	t.addresses = nil
+	t.bytes = 0
+	t.inlineBytes = 0
+	t.commitBytes = 0
+}
+
+func (t *Posting) charge(n int64) {
+	t.charged += n
+	t.account.charged.Add(n)
+	t.memory.Posted.Add(n)
+}
+
+// check returns an error if the transaction cannot take a message that has just begun to arrive. An error fails
+// the whole transaction, and discards its earlier messages.
+func (t *Posting) check(m *message) *amqp.Error {
+	size := m.receivedSize()
+	total := t.manager.cfg.Budget.Limit() / usermem.PostingDivisor
+	share := t.manager.MaxPostingBytes()
+	switch used := t.account.charged.Load(); {
+	case t.err != nil:
+		// The transaction has failed already, and the message gets the first error.
+	case size > share:
+		t.Fail(amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+			"a message in a transaction may have at most %d MiB; send it outside of transactions, or raise the node's memory", share>>20))
+	case t.bytes+size > share:
+		t.Fail(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"the messages of a transaction may have at most %d MiB; commit more often, or raise the node's memory", share>>20))
+	case m.IsStream():
+		// The connection reads a transaction's message to its end (TransactionReadAhead), unless memory is short.
+		t.Fail(errPostingMemory("the node is short of memory for a message of over %d bytes in a transaction; try again later", size))
+	case used > t.charged && used+size > share: // a single transaction may exceed the share by its overhead
+		t.Fail(errPostingMemory("the open transactions of this connection use its %d bytes of memory; commit or roll back some first", share))
+	case !t.memory.Posted.Fits(size):
+		t.Fail(errPostingMemory("open transactions use the %d bytes that the node has for them; try again later, or raise its memory", total))
+	}
+	return t.err
+}
+
+var (
+	errPostedHeadTooLarge = amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+		"the header, annotations and properties exceed %d bytes, the limit for messages in a transaction", delivery.MaxInline)
+	errPostingTooLarge = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+		"the messages of a transaction may have at most 8 MiB, not counting the bodies of those over 1 MiB; commit more often")
+)
+
+func errPostingMemory(format string, limit int64) *amqp.Error {
+	err := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, format, limit)
+	err.Info = errNoMemory.Info
+	return err
+}
+
+// add takes over a checked message and answers its publisher. From then on the message is like a presettled one.
+func (t *Posting) add(r *route, m *message, b *endpoint.Batch) {
+	entry := posted{message: m}
+	size := int64(m.Content.Size())
+	inline := size
+	if m.IsLarge() {
+		entry.head, entry.tailOffset = m.Content.SplitForStore()
+		m.Content.Charge(entry.head)
+		inline = int64(len(entry.head))
+		size = m.receivedSize() + inline
+	}
+	switch {
+	case inline > delivery.MaxInline:
+		m.Refuse(delivery.Rejected, errPostedHeadTooLarge, b)
+		return
+	case t.inlineBytes+inline > maxInlinePosting:
+		m.Refuse(delivery.Rejected, errPostingTooLarge, b)
+		return
+	}
+	if _, known := t.addresses[r.address]; !known {
+		if t.addresses == nil {
+			t.addresses = map[*table.Address]struct{}{}
+		}
+		t.addresses[t.manager.cfg.Table.Acquire(r.address.Name)] = struct{}{}
+	}
+	t.messages = append(t.messages, entry)
+	t.bytes += m.receivedSize()
+	t.inlineBytes += inline
+	t.commitBytes += size + int64(len(r.address.Name)) + delivery.BufferedOverhead // the store copies the address for each message
+	t.charge(size + delivery.BufferedOverhead + int64(unsafe.Sizeof(*m)))
+	r.p.sendOutcome(m, amqp.Accepted{}, delivery.Accepted, r.releaseSlot(), b)
+	r.p.kept.Add(1)
+	m.RetainBuffered(t.memory.Budget)
+	m.Release() // the distributor's reference, which Distribute uses, is now the buffered one
+	m.Presettle()
+	m.posting = nil
+	m.posted = true
+	m.OnEnqueue = true
+}
+
+// outcome returns the state that reports a message's outcome to its publisher. Any outcome but accepted fails the
+// transaction.
+func (t *Posting) outcome(state amqp.DeliveryState) amqp.DeliveryState {
+	if kind, err := delivery.KindOf(state); kind != delivery.Accepted && t.err == nil {
+		t.Fail(cmp.Or(err, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "a message was not accepted; try again later")))
+	}
+	return amqp.TransactionalState{TxnID: t.id, Outcome: state}
+}
+
+// Admit has the store admit all messages, and returns those that it must store. Their payloads are valid until
+// Distribute or Discard, and the caller must pass them to Store.Commit, which closes their tails. Admit blocks while a
+// message must wait, but not beyond the deadline or the closing of cancel.
+func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Publish, *amqp.Error) {
+	if len(t.messages) == 0 {
+		return nil, nil
+	}
+	c := &t.commit
+	c.deadline = deadline
+	c.done = make(chan struct{})
+	if !t.retry() {
+		t.manager.admission.commits.Add(t)
+		defer t.manager.admission.commits.Remove(t)
+		t.manager.AdmissionChanged() // it may have changed since it was checked
+	}
+	select {
+	case <-c.done:
+	case <-cancel:
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.ended {
+		// The caller has canceled. Ending the admission keeps a concurrent retry away from the messages.
+		c.ended = true
+		c.err = errStoreBusy
+	}
+	// From here on the store decides how long the messages stay, so they make room for open transactions. Until now they
+	// had to count, or a client that does not wait for its commits could fill the message memory with them.
+	t.charge(-t.charged)
+	if c.err != nil {
+		return nil, c.err
+	}
+	publishes := make([]store.Publish, len(c.stored))
+	for i, m := range c.stored {
+		publishes[i] = m.storePublish()
+		publishes[i].Cancel = nil // a commit stores all of its messages or none, whatever becomes of their links
+	}
+	return publishes, nil
+}
+
+// storePublish returns the request to store an admitted message.
+func (m *posted) storePublish() store.Publish {
+	if m.head == nil {
+		return m.route.storePublish(m.message, m.Content.ForStore())
+	}
+	publish := m.route.storePublish(m.message, m.head)
+	publish.Tail = m.tailFrom(m.tailOffset) // not nil, because a whole message cannot be aborted
+	return publish
+}
+
+var errStoreBusy = amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the store is not accepting messages; try again later")
+
+// commitAdmission is the progress of Posting.Admit.
+type commitAdmission struct {
+	deadline time.Time
+	done     chan struct{} // closed when retry has ended the admission
+
+	mu       sync.Mutex
+	next     int // the first message that is not admitted yet
+	stored   []*posted
+	reserved int64 // see usermem.User.ReserveCommit
+	ended    bool
+	err      *amqp.Error
+}
+
+// retry continues the admission, and reports whether it has ended.
+func (t *Posting) retry() bool {
+	c := &t.commit
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.ended {
+		return true
+	}
+	waits, err := t.admitRemaining()
+	if waits && time.Now().Before(c.deadline) {
+		return false
+	}
+	c.ended = true
+	c.err = err
+	close(c.done)
+	return true
+}
+
+// admitRemaining admits messages until one must wait. err is then the error in case it waits too long.
+func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
+	c := &t.commit
+	for ; c.next < len(t.messages); c.next++ {
+		m := &t.messages[c.next]
+		r := m.route
+		a := m.admit()
+		if a.Kind == store.Wait {
+			if m.blockedAt.IsZero() {
+				// route.admit counts the store's timeout from the first wait.
+				m.blockedAt = time.Now()
+			}
+			return true, cmp.Or(a.Err, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+				"%q is not accepting messages; try again later", r.address.Name))
+		}
+		if a.Kind == store.Durable && !t.reserve() {
+			// The user's other commits fill its window.
+			return true, errStoreBusy
+		}
+		switch a = r.checkAdmitted(m.message, a); {
+		case a.Kind == store.Reject:
+			return false, a.Err
+		case a.Kind == store.Durable:
+			m.ChargeStoring(r.p.memory.Budget)
+			m.exemptStored()
+			m.storedByCommit = true
+			c.stored = append(c.stored, m)
+		case m.wouldBeReleased():
+			// The publisher already has the outcome accepted, so only a failed commit can report this.
+			return false, amqp.Errorf(amqp.ErrCondPreconditionFailed,
+				"%q has no receiver, and its policy (distribution or unrouted) requires one", r.address.Name)
+		}
+	}
+	return false, nil
+}
+
+// reserve takes room in the user's window for commits, unless the transaction has it already. The store gets a
+// transaction some time after its admission, so the store's own bound would let any number of them through at once.
+// Small transactions are exempt, so that a shard without a leader does not hold up those to other shards.
+func (t *Posting) reserve() bool {
+	if t.commit.reserved > 0 || t.commitBytes <= turnBytes {
+		return true
+	}
+	if !t.memory.ReserveCommit(t.commitBytes) {
+		return false
+	}
+	t.commit.reserved = t.commitBytes
+	return true
+}
+
+func (m *posted) admit() store.Admission {
+	m.route.p.mu.Lock()
+	defer m.route.p.mu.Unlock()
+	return m.route.admit(m.message)
+}
+
+// wouldBeReleased reports whether a direct message has no receiver at an address whose publishers must learn that. A
+// temporary address is not one: its owner may leave at any time, and a reply to it must not fail the transaction that
+// acknowledges the request.
+func (m *posted) wouldBeReleased() bool {
+	switch a := m.route.address; {
+	case a.TempOwner != "":
+		return false
+	case a.Balancer() != nil:
+		return !a.HasConsumers()
+	default:
+		return m.route.p.manager.store.Unrouted(a.Name) == store.UnroutedRelease && !a.HasSubscriber(m.Delivery)
+	}
+}
+
+// Distribute gives the messages of a committed transaction to the direct subscribers.
+func (t *Posting) Distribute(b *endpoint.Batch) {
+	for _, m := range t.messages {
+		// settleCommitted returns this credit.
+		m.route.p.link.Withhold(1)
+		m.route.distribute(m.message, b)
+	}
+	t.reset()
+}
+
+// settleCommitted handles the result of a committed message's direct copies. Its publisher has its outcome already, but lends it a
+// credit until now, because only credit bounds the messages that wait for the consumers of an anycast address.
+func (m *message) settleCommitted(kind delivery.Kind, b *endpoint.Batch) {
+	if kind == delivery.NoReceiver && !m.storedByCommit {
+		m.route.countUnrouted()
+	}
+	m.publisher.link.Grant(1, b)
+}

@@ -1,0 +1,151 @@
+package publisher
+
+import (
+	"context"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/tick"
+)
+
+// noConsumers is the pressure reason of an anycast address without consumers.
+const noConsumers = "no-consumers"
+
+// lowShare divides a publisher's credit window at store.PressureLow.
+const lowShare = 64
+
+// propPressure is the flow property that tells a publisher the pressure level and its reason, or "ok".
+const propPressure amqp.Symbol = "posthouse:pressure"
+
+var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not stored: the node is out of memory",
+	Info: map[amqp.Symbol]any{"reason": "memory", "retry-after-ms": uint32(1000)}}
+
+// memoryPollInterval is how often the memory level is recomputed. The budget has no change notification.
+const memoryPollInterval = 100 * time.Millisecond
+
+// idleMemoryPollInterval applies while there is no pressure and the usage does not change. A burst may then be noticed one
+// poll later, which is safe because it is the budget that bounds the memory.
+const idleMemoryPollInterval = 2 * memoryPollInterval
+
+const pressureLogInterval = 30 * time.Second
+
+// watchPressure updates the credit of all publishers whenever memory or store pressure changes, until ctx is done.
+func (mgr *Manager) watchPressure(ctx context.Context) {
+	t := time.NewTimer(tick.Until(memoryPollInterval))
+	defer t.Stop()
+	logged := store.PressureNone
+	var loggedAt time.Time
+	var lastUsed int64
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.C:
+			// Poll signals pressureChanged if the level changes, so this case updates no credit itself.
+			mgr.cfg.Memory.Poll()
+			// A burst changes the level many times a second, so a fall is logged only after a while.
+			level := mgr.cfg.Memory.Level()
+			if level > logged || (level < logged && time.Since(loggedAt) >= pressureLogInterval) {
+				logged = level
+				loggedAt = time.Now()
+				mgr.cfg.Logger.Warn("memory pressure changed", "to", level.String(), "used", mgr.cfg.Budget.Used(), "limit", mgr.cfg.Budget.Limit())
+			}
+			interval := memoryPollInterval
+			used := mgr.cfg.Budget.Used()
+			if isIdle := level == store.PressureNone && used == lastUsed; isIdle {
+				interval = idleMemoryPollInterval
+			}
+			lastUsed = used
+			t.Reset(tick.Until(interval))
+			continue
+		case <-mgr.pressureChanged:
+		}
+		mgr.metrics.memory.Set(float64(mgr.cfg.Memory.Level()))
+		for _, p := range mgr.publishers.List() {
+			p.UpdateCredit()
+		}
+	}
+}
+
+// currentPressure returns the higher of the memory pressure and the store's pressure for the address. An anonymous link
+// is subject only to the former: its messages to an address under pressure are rejected individually.
+func (p *Publisher) currentPressure() store.Pressure {
+	var pressure store.Pressure
+	if p.route != nil && p.route.address.TempOwner == "" {
+		pressure = p.manager.store.Pressure(p.route.address.Name)
+	}
+	if level := p.memory.Level(); level > pressure.Level {
+		return store.Pressure{Level: level, Reason: "memory"}
+	}
+	return pressure
+}
+
+// UpdateCredit resizes the publisher's credit window to match the current pressure.
+func (p *Publisher) UpdateCredit() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.updateCreditLocked()
+}
+
+func (p *Publisher) updateCreditLocked() {
+	whole := uint32(p.manager.cfg.LinkCredit)
+	pressure := p.currentPressure()
+	share := whole
+	if p.route != nil {
+		if a := p.route.address; a.Balancer() != nil && !a.HasConsumers() {
+			// A message would only be released, so the link gets no credit, not even the one that draws a rejection.
+			pressure = store.Pressure{Level: store.PressureFull, Reason: noConsumers}
+			p.rejectedOnce = true
+		}
+	}
+	// Each period of full pressure allows one new message.
+	// noteRejection sets rejectedOnce when a message is rejected in that period.
+	p.rejectedOnce = p.rejectedOnce && pressure.Level == store.PressureFull
+	switch {
+	case pressure.Level == store.PressureLow:
+		share = max(whole/lowShare, 1)
+	case p.rejectedOnce:
+		// The publisher knows the reason, and further messages would fail too.
+		share = 0
+	case pressure.Level == store.PressureFull:
+		share = 1 // allow one message, which waits, or whose rejection tells the publisher why
+	}
+	// Messages in flight hold part of the window, so only the difference is applied to the link.
+	before := whole - p.withheld
+	p.withheld = whole - share
+	switch {
+	case share < before:
+		p.link.Withhold(before - share)
+	case share > before:
+		p.link.Grant(share-before, nil)
+	}
+	if pressure == p.pressure {
+		return
+	}
+	p.pressure = pressure
+	p.pressureSince = time.Now()
+	if pressure.Level >= store.PressureLow {
+		p.manager.metrics.creditReduced.WithLabelValues(pressure.Reason).Inc()
+	}
+	p.sendPressureLocked()
+}
+
+// sendPressureLocked sends the current pressure to the client in a flow frame.
+func (p *Publisher) sendPressureLocked() {
+	text := p.pressure.Level.String()
+	if p.pressure.Reason != "" {
+		text += ": " + p.pressure.Reason
+	}
+	p.link.SetFlowProperties(map[amqp.Symbol]any{propPressure: text}, nil)
+}
+
+// noteRejection records that a message is being rejected. Under full pressure the publisher then gets no more credit.
+func (p *Publisher) noteRejection() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.pressure.Level == store.PressureFull && !p.rejectedOnce {
+		p.rejectedOnce = true
+		p.updateCreditLocked()
+	}
+}

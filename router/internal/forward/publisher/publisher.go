@@ -1,0 +1,364 @@
+package publisher
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Publisher is a link on which a client or an edge publishes: to one address, or, on an anonymous link, to the address
+// in each message. It has a window of Config.LinkCredit messages, and regains a credit with each outcome.
+type Publisher struct {
+	manager    *Manager
+	link       *endpoint.Receiver
+	route      *route            // nil for an anonymous link
+	relay      map[string]*route // set for an anonymous link; its entries are guarded by mu
+	paidRoutes int               // idle routes that relay may keep besides the first; guarded by mu
+	edge       *edgePublisher    // nil for a client's link
+	rule       *RuleLink         // nil unless the link is a forwarding rule's
+
+	memory  *usermem.User
+	expects store.AddressType // from the target's capabilities
+	bridge  bool              // see Options.Bridge
+
+	// withdrawn is closed when the link is gone, if its messages that wait in the store must not be stored any more. It is nil
+	// unless the link is a bridge's or names a producer. See withdrawsWaitingMessages.
+	withdrawn chan struct{}
+	outage    linkOutage
+
+	discardsUnmatched bool // see Options.DiscardUnmatched
+	access            publisherAccess
+	calls             *calls.Counter      // of the link's connection; may be nil
+	orphaned          func(endpoint.Link) // see Options.Orphaned
+	conn              uint64              // see Options.Conn
+	client            selector.ClientHash // an edge sends its own with each message
+	containerID       string              // of the link's connection, which would have to be locked to read it
+
+	producer  *[16]byte // from the link property (producer.go); may be nil
+	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
+
+	mu            sync.Mutex
+	unknown       int // messages whose outcome is unknown
+	ended         bool
+	closed        bool   // the link is gone; each route releases its address once it is idle
+	withheld      uint32 // credit withheld because of pressure
+	pressure      store.Pressure
+	pressureSince time.Time
+	rejectedOnce  bool // under full pressure, the client has been told why and gets no credit
+
+	// Both maps are nil unless the link uses receiver settle mode second. awaiting holds the deliveries that have an
+	// outcome but are not settled, and whether settling returns a credit. settledEarly holds those that the client
+	// settled before they had an outcome.
+	awaiting     map[endpoint.DeliveryRef]bool
+	settledEarly map[endpoint.DeliveryRef]struct{}
+
+	open  delivery.Index
+	pacer delivery.Pacer
+	kept  atomic.Int32 // messages in open transactions and anycast backlogs, and streamed ones whose bytes are needed
+}
+
+// Options describes the link of a new publisher.
+type Options struct {
+	// Address is the canonical target address. It is empty for an anonymous link.
+	Address string
+	// Expects is the address type that the target's capabilities ask for.
+	Expects store.AddressType
+	// Producer is the result of Manager.ProducerID.
+	Producer *[16]byte
+	// Edge is the connection of the edge router that the link belongs to; nil for a client's link.
+	Edge EdgeConn
+	// RuleLink is the result of Manager.RuleLinkOf.
+	RuleLink *RuleLink
+	// Bridge marks the link of a bridge from an external broker. Whatever the policy says, its messages are accepted only
+	// by the store or a subscriber, and a subscriber's rejection has wire.InfoBySubscriber.
+	Bridge bool
+	// DiscardUnmatched is the model.BrokerRule.DiscardUnmatched of a bridge.
+	DiscardUnmatched bool
+	// WaitsInOutage makes the link's messages wait during an outage, unless the policy says otherwise (outage.go).
+	WaitsInOutage bool
+	// CreditIsRevocable is set for a client that is known to tolerate the withdrawal of credit.
+	CreditIsRevocable bool
+	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
+	Actor auth.Actor
+	// Conn is the number of the link's connection at this router, for subscriber.Options.NoLocal.
+	Conn uint64
+	// Calls counts the requests and replies of the link's connection. It may be nil.
+	Calls *calls.Counter
+	// Orphaned is called on the reader goroutine when the link's temporary address is deleted. If it is nil, the link ends.
+	Orphaned func(endpoint.Link)
+}
+
+// New returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
+// and Close when the link is gone.
+func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
+	p := &Publisher{manager: mgr, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, bridge: opts.Bridge}
+	p.memory = mgr.cfg.Memory.Of(link.Conn().Budget())
+	link.Pin() // until depart
+	if opts.Bridge {
+		p.discardsUnmatched = opts.DiscardUnmatched
+	}
+	if opts.Bridge || opts.Producer != nil {
+		p.withdrawn = make(chan struct{})
+	}
+	p.access.actor = opts.Actor
+	p.rule = opts.RuleLink
+	p.outage.waits = opts.WaitsInOutage && p.rule == nil // a rule has its own retries
+	p.outage.creditIsRevocable = opts.CreditIsRevocable
+	p.calls = opts.Calls
+	p.orphaned = opts.Orphaned
+	p.containerID = link.Conn().Remote().ContainerID
+	p.client = selector.HashClient(access.Owner(link.Conn()), p.containerID)
+	if opts.Edge != nil {
+		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
+	} else {
+		link.CheckStreams() // an edge does this for its own clients, and may then wrap the message; see wire.Unwrap
+	}
+	link.JoinStreams()
+	p.pacer = delivery.Pacer{Link: link, Limit: min(mgr.cfg.SubscriberWindow.Bytes, mgr.cfg.Budget.Limit()/32), MayThrottle: p.edge == nil}
+	if p.edge != nil && p.edge.large {
+		// The link carries a single message, so only a late outcome can pace the edge's client.
+		p.pacer.Limit = 0
+	}
+	if opts.Address == "" {
+		p.relay = map[string]*route{}
+		mgr.relays.Add(p)
+	} else {
+		p.route = &route{p: p, address: mgr.cfg.Table.Acquire(opts.Address)}
+		p.route.wasQueue = p.keepsToQueue() && mgr.store.Distribution(opts.Address) == store.Queue
+		if p.edge != nil {
+			p.route.admitAddress()
+		}
+		p.route.refreshPolicy()
+		p.route.prepareForOutage()
+	}
+	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
+		p.awaiting = map[endpoint.DeliveryRef]bool{}
+		p.settledEarly = map[endpoint.DeliveryRef]struct{}{}
+	}
+	return p
+}
+
+// Start registers the publisher and sizes its credit window.
+func (p *Publisher) Start() {
+	p.manager.publishers.Add(p)
+	p.watch(true)
+	p.UpdateCredit()
+}
+
+// Close unregisters a publisher whose link is gone.
+func (p *Publisher) Close(how endpoint.Detached) {
+	mgr := p.manager
+	mgr.publishers.Remove(p)
+	if p.withdrawsWaitingMessages() {
+		close(p.withdrawn)
+	}
+	if p.relay != nil {
+		mgr.relays.Remove(p)
+	} else {
+		name := p.route.address.Name
+		p.watch(false)
+		if p.edge != nil && how.Lost {
+			// The edge's clients may still use the address, and the edge may reconnect.
+			mgr.cfg.Temporaries.DetachLater(name, p.link)
+		} else {
+			mgr.cfg.Temporaries.Detach(name, p.link)
+		}
+		if p.edge != nil {
+			p.edge.conn.RemovePublisher(name)
+		}
+	}
+	p.discardBlocked(how.Orderly, p.link.Conn().Batch())
+	p.depart()
+}
+
+// withdrawsWaitingMessages reports whether the messages that wait in the store are withdrawn when the link ends.
+//
+// A bridge's messages may wait for room indefinitely, and the broker delivers them again. A producer that leaves after a
+// rejection for lack of a quorum sends everything again from the rejected message on. If the later ones still waited here, they
+// would overtake it when the quorum returns (G3). Other publishers may leave without waiting for their outcomes.
+func (p *Publisher) withdrawsWaitingMessages() bool {
+	return p.bridge || (p.producer != nil && p.outage.lackedQuorum.Load())
+}
+
+// StreamEnded handles the end of a stream. complete is false if the client has aborted it.
+func (p *Publisher) StreamEnded(st *endpoint.Stream, complete bool, b *endpoint.Batch) {
+	p.manager.incoming.remove(st)
+	delivery.StreamEnded(st, complete, b)
+}
+
+// SurviveDeletion implements temporary.Survivor.
+func (p *Publisher) SurviveDeletion() bool {
+	if p.orphaned != nil {
+		p.orphaned(p.link)
+	}
+	return p.orphaned != nil
+}
+
+// Refuse rejects a message unseen. A presettled one has no outcome that could carry the error, so its link is ended instead.
+func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.Batch) {
+	if in.Settled {
+		defer p.link.Detach(true, err)
+	}
+	p.newMessage(in).Refuse(delivery.Rejected, err, b)
+}
+
+// Delivered validates and routes a message. posting is that of its transaction, or nil. It runs on the connection's reader goroutine.
+func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
+	m := p.newMessage(in)
+	m.posting = posting
+	defer m.endRead()
+	if m.IsStream() {
+		p.manager.incoming.add(in.Stream, "")
+		p.kept.Add(1)
+		m.OnStreamRelease(func() { p.kept.Add(-1) })
+	}
+	if posting != nil && posting.check(m) != nil {
+		m.Refuse(delivery.Rejected, posting.err, b)
+		return
+	}
+	if in.Format != wire.FormatAMQP && p.relay != nil {
+		m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondNotImplemented,
+			"cannot read the address of a message with format %#x; publish it on a link with a target address", in.Format), b)
+		return
+	}
+	if err := p.validate(in); err != nil {
+		m.Refuse(delivery.Rejected, err, b)
+		return
+	}
+	if p.rule != nil {
+		p.relayForwarded(m, b)
+		return
+	}
+	var s amqp.Sections
+	if err := m.Scan(&s); err != nil {
+		m.rejectMalformed(err, b)
+		return
+	}
+	p.calls.Published(m.CallPart)
+	// The cap applies where a message is first published. An edge has applied it, and what a rule relays was accepted
+	// elsewhere and may have grown since, for example as a dead letter.
+	if err := content.CheckHeadSize(&s); err != nil && p.edge == nil && !p.bridge {
+		m.Refuse(delivery.Rejected, err, b)
+		if in.Settled {
+			p.link.Detach(true, err) // no outcome can carry the error
+		}
+		return
+	}
+	if p.edge != nil {
+		if err := p.edge.read(m, &s, in.Tag); err != nil {
+			m.rejectMalformed(err, b)
+			return
+		}
+		if m.IsStream() {
+			p.manager.incoming.add(in.Stream, m.user)
+		}
+	}
+	if err := access.CheckUserID(p.access.permissions, &m.Content, &s); err != nil {
+		p.deny(m, err, b)
+		return
+	}
+	if p.relay != nil {
+		// The link is anonymous, so the message carries its address.
+		p.relayMessage(m, &s, b)
+		return
+	}
+	p.route.delivered(m, &s, b)
+}
+
+// validate returns an error unless a message, or the first part of a streamed one, is well-formed. That holds for every
+// message format, because most clients ignore the format and would read forged sections in a malformed message.
+func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
+	if len(in.Message.Bytes()) == 0 {
+		return errNoSections // a missing body is tolerated, because Proton sends such messages
+	}
+	var err error
+	// An edge validates its clients' messages, but this router relies on that only if no grant limits the edge.
+	checkedByEdge := p.edge != nil && p.access.permissions.Unlimited()
+	if in.Stream != nil && p.edge == nil {
+		// The link checks a client's stream frame by frame; see New.
+		err = in.Stream.Malformed()
+	} else if !checkedByEdge {
+		err = amqp.CheckMessage(in.Message.Bytes(), in.Stream == nil)
+	}
+	if err != nil {
+		return delivery.ErrMalformed(err)
+	}
+	if in.Format == wire.FormatAMQP {
+		return nil
+	}
+	var s amqp.Sections
+	if err := content.ScanHead(&s, in.Message.Bytes()); err != nil {
+		return delivery.ErrMalformed(err)
+	}
+	// The router cannot remove reserved annotations from a message in another format, so it rejects the message.
+	return wire.CheckOpaque(&s)
+}
+
+var errNoSections = amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: the transfer has no payload; send at least one section")
+
+// discardBlocked discards the unsettled messages that wait for admission, which the client will send again. The
+// exception is a client that leaves in an orderly way right after sending: it pipelines, and wants no outcome. Its
+// messages, like all presettled ones, continue when the store admits them.
+func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
+	var discarded []*message
+	p.mu.Lock()
+	p.ended = true
+	p.closed = true
+	for r := range p.routesLocked {
+		var remaining []*message
+		// A producer resends from its first message that was not stored. Later ones must not overtake that (G3).
+		resends := p.producer != nil && p.outage.lackedQuorum.Load()
+		for _, m := range r.blocked {
+			pipelined := orderly && p.edge == nil && !m.IsStream() && m.isRecent()
+			if m.IsSettled() || (pipelined && !resends) {
+				// No connection is left whose close could end a longer wait.
+				m.wait = min(m.wait, store.WaitForFailover)
+				remaining = append(remaining, m)
+			} else {
+				discarded = append(discarded, m)
+				resends = p.producer != nil
+			}
+		}
+		r.blocked = remaining
+		r.releaseAddressLocked()
+	}
+	p.mu.Unlock()
+	for _, m := range discarded {
+		m.Refuse(delivery.Released, nil, b)
+	}
+}
+
+// watch starts or stops following whether an anycast address has consumers.
+func (p *Publisher) watch(on bool) {
+	if p.route == nil {
+		return
+	}
+	if x := p.route.address.Balancer(); x != nil {
+		x.Watch(p, on)
+	}
+}
+
+// routesLocked iterates over the link's routes.
+func (p *Publisher) routesLocked(yield func(*route) bool) {
+	if p.route != nil {
+		yield(p.route)
+		return
+	}
+	for _, r := range p.relay {
+		if !yield(r) {
+			return
+		}
+	}
+}

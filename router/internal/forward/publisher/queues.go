@@ -1,0 +1,73 @@
+package publisher
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// CheckNewQueue returns an error if an address that is not a queue has non-durable subscribers by its exact name, at any
+// reachable router or edge. A queue would make them compete for its messages. The store checks for durable subscriptions.
+func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
+	if mgr.uplink != nil {
+		return nil // an edge does not know the queues, and leaves this to its interior router
+	}
+	// In this order, a receiver that is about to join a queue that has just been created causes no refusal.
+	if !mgr.cfg.Table.HasExactSubscribers(address) || mgr.store.Distribution(address) != store.Multicast {
+		return nil
+	}
+	return amqp.Errorf(amqp.ErrCondNotAllowed, "%.200q is not a queue: it is a topic with subscribers; "+
+		"use it as a topic, detach its subscribers, or set type: queue in the policy", address)
+}
+
+// admitToQueue returns the store's admission for a message that needs a queue, and has a missing one created for its
+// publisher. p.mu is held.
+func (r *route) admitToQueue(m *message) store.Admission {
+	request := store.QueueRequest{Address: r.address.Name, User: m.user, AutoCreate: m.toQueue() && !m.noCreate}
+	a := r.p.manager.admitQueue(request)
+	// An edge applies a refusal to all its publishers, so it must not get one that concerns the creation of the queue.
+	queueHasOutage := store.IsOutage(a.Err) && r.p.manager.store.Distribution(request.Address) == store.Queue
+	if a.Kind != store.Reject || queueHasOutage {
+		r.p.edge.reportAdmission(request.Address, a)
+	}
+	return a
+}
+
+// admitQueue is Store.AdmitQueue with CheckNewQueue.
+func (mgr *Manager) admitQueue(request store.QueueRequest) store.Admission {
+	if request.AutoCreate && mgr.uplink == nil {
+		if a := mgr.store.Admit(request.Address); a.Queue {
+			return a // the usual case must not take the table's lock
+		}
+		if err := mgr.CheckNewQueue(request.Address); err != nil {
+			return store.Admission{Kind: store.Reject, Err: err}
+		}
+	}
+	return mgr.store.AdmitQueue(request)
+}
+
+// reasonRemoved is the reason in the rejection of a message whose queue has been removed.
+var reasonRemoved = model.ReasonRemoved.String()
+
+// keepsToQueue reports whether route.keepToQueue applies to the link. The link of an edge serves all its clients, an
+// edge does not know the queues, and a bridge's messages are never accepted and discarded.
+func (p *Publisher) keepsToQueue() bool {
+	return p.relay == nil && p.edge == nil && p.manager.uplink == nil && !p.bridge
+}
+
+// keepToQueue returns a, or a rejection if the link's target was a queue and has become a topic that stores nothing. The
+// store rejects publishes to a removed queue only for a while, and a publisher can be idle for longer. p.mu is held.
+func (r *route) keepToQueue(a store.Admission) store.Admission {
+	if a.Queue {
+		r.wasQueue = r.p.keepsToQueue()
+		return a
+	}
+	// The publishers of a topic with a durable subscription must outlast a queue that was created there by mistake.
+	if a.Kind != store.Direct || !r.wasQueue || r.p.manager.store.Distribution(r.address.Name) != store.Multicast {
+		return a
+	}
+	err := amqp.Errorf(amqp.ErrCondResourceDeleted, "not stored: %.200q is no longer a queue; "+
+		"create the queue again, or attach a new link to use the address as a topic", r.address.Name)
+	err.Info = map[amqp.Symbol]any{"reason": reasonRemoved}
+	return store.Admission{Kind: store.Reject, Err: err}
+}

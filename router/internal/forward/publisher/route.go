@@ -1,0 +1,453 @@
+package publisher
+
+import (
+	"cmp"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// route carries one publisher's messages to one address. It asks the store to admit each message, and queues them in
+// order while the store says store.Wait.
+type route struct {
+	p       *Publisher
+	address *table.Address
+
+	atUplink          atomic.Int32 // messages that count in usermem.User.AtUplink
+	nextTurn, turnEnd uint64       // see admissionQueue.clock
+
+	// Guarded by p.mu.
+	blocked         []*message // waiting for admission; later messages queue behind them
+	since           time.Time  // when blocked became non-empty
+	retrying        bool       // a message from blocked is being sent
+	outage          routeOutage
+	keepsReading    bool // the waiting messages must not hold back their connection, because the store is not just busy
+	backlogged      bool // as last reported to the link
+	addressReleased bool
+	wasQueue        bool        // the link has had a queue at its target; see keepToQueue
+	large           *message    // a large message that is being stored; later messages wait
+	largeHead       int64       // what is charged for the copy of its head
+	share           windowShare // used only on an anonymous link
+
+	// The address's cached policy. Owned by the reader goroutine.
+	dedup              store.Deduplication
+	endToEnd           bool  // publishers wait for subscribers' outcomes
+	priority           uint8 // of all messages, unless perMessagePriority
+	perMessagePriority bool
+	typed              bool             // Manager.HasType
+	wait               store.OutageWait // see policyWait
+	policyVersion      uint64           // Manager.policies plus 1 at the time of caching
+}
+
+// delivered admits and sends a scanned message, or queues it.
+func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
+	m.route = r
+	r.refreshPolicy()
+	if !r.typed {
+		// A temporary or anycast address is neither a topic nor a queue, so it meets any expectation.
+		m.expects = store.AnyType
+	}
+	// An edge does not know the queues, and leaves this check to its interior router.
+	needsExistingQueue := m.noCreate && m.toQueue()
+	if needsExistingQueue && r.p.manager.uplink == nil && r.p.manager.store.Distribution(r.address.Name) != store.Queue {
+		r.p.deny(m, access.ErrNoCreate(r.address.Name), b)
+		return
+	}
+	if m.Content.Format() == wire.FormatAMQP {
+		var err error
+		if m.delay, err = s.Delay(); err != nil {
+			m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondInvalidField, "%v", err), b)
+			return
+		}
+	}
+	if err := cmp.Or(r.checkReply(m, s), r.assignKey(m, s)); err != nil {
+		m.Refuse(delivery.Rejected, err, b)
+		return
+	}
+	m.Priority = r.priorityOf(s)
+	m.OnEnqueue = !r.endToEnd
+	// posting is set for a message in a transaction. Brokered is set if publishers must wait for an external broker.
+	if m.posting != nil && r.p.manager.store.Brokered(r.address.Name) != "" {
+		m.Refuse(delivery.Rejected, errBrokerTransaction(r.address.Name), b)
+		return
+	}
+	if m.posting != nil {
+		// The store admits a transaction's messages only at the commit.
+		m.posting.add(r, m, b)
+		return
+	}
+	p := r.p
+	if p.edge == nil && !m.IsSettled() {
+		m.wait = r.wait
+	}
+	m.Throttle(p.link.Session())
+	var admission store.Admission
+	p.mu.Lock()
+	r.share.waitsForFailover = r.wait == store.WaitForFailover
+	// A message must not overtake those that wait (G3), so the store is asked only if the route is idle.
+	queued := !r.idleLocked()
+	if !queued {
+		admission = r.admit(m)
+	}
+	if admission.Kind == store.Durable {
+		// If other readers are already bringing the store too much, this message waits for a turn
+		// (admissionQueue.entering).
+		if size := int64(m.Content.Size()); p.manager.admission.enter(size) {
+			defer p.manager.admission.leave(size)
+		} else {
+			admission.Kind = store.Wait
+		}
+	}
+	if queued || admission.Kind == store.Wait {
+		full := r.noRoomToWaitLocked()
+		if !full {
+			m.blockedAt = time.Now()
+			if len(r.blocked) == 0 {
+				r.since = m.blockedAt
+			}
+			m.ChargeStoring(p.memory.Budget)
+			r.blocked = append(r.blocked, m)
+			r.reportBacklogLocked()
+		}
+		p.mu.Unlock()
+		switch {
+		case full:
+			p.noteRejection()
+			m.Refuse(delivery.Rejected, errNoMemory, b)
+		case !queued:
+			// This is the first message to wait. Otherwise the route is registered, or largeDone will register it.
+			p.manager.metrics.blocked.Inc()
+			p.manager.block(r)
+		}
+		return
+	}
+	p.mu.Unlock()
+	r.send(m, admission, b)
+	m.passedThrough = admission.Kind == store.Direct
+}
+
+// noRoomToWaitLocked reports whether a message that would have to wait is rejected instead.
+func (r *route) noRoomToWaitLocked() bool {
+	switch {
+	case r.keepsReading:
+		// Holding the client back would stop the direct traffic of its connection (G9).
+		return r.p.memory.IsFull()
+	case r.p.edge == nil:
+		return false // the client is held back at its connection
+	case len(r.blocked) == 0:
+		// Holding an edge back would stop all its users. Its quiet addresses should not pay for the busy ones.
+		return r.p.manager.cfg.Budget.Exhausted()
+	}
+	return r.p.memory.IsFull()
+}
+
+// refreshPolicy reloads the cached policy if the policies have changed.
+func (r *route) refreshPolicy() {
+	// Adding 1 makes the zero policyVersion of a new route stale.
+	version, st := r.p.manager.policies.Load()+1, r.p.manager.store
+	if r.policyVersion == version {
+		return
+	}
+	r.policyVersion = version
+	r.dedup = st.Deduplication(r.address.Name)
+	priority, all := st.Priority(r.address.Name)
+	r.priority = priority
+	r.perMessagePriority = !all
+	r.typed = r.p.manager.HasType(r.address.Name)
+	r.endToEnd = r.p.bridge || st.EndToEnd(r.address.Name)
+	r.wait = r.policyWait()
+	// This includes direct topics, which can gain a durable subscription at any time.
+	r.p.link.SetCloseWhenOutOfMemory(r.wait == store.WaitForRecovery)
+}
+
+// admit decides what to do with a message. p.mu is held.
+func (r *route) admit(m *message) store.Admission {
+	a := r.expect(m)
+	if r.holdForOutage(m, a) {
+		r.keepsReading = !r.outage.mayPauseReads()
+		return store.Admission{Kind: store.Wait}
+	}
+	// Partitioned means that the store cannot reach the leader that it needs. Err is also set for a timed wait.
+	r.keepsReading = a.Err != nil || a.Partitioned
+	if err := r.p.rule.refusal(&a); err != nil {
+		return store.Admission{Kind: store.Reject, Err: err}
+	}
+	switch {
+	case a.Partitioned && a.Kind == store.Direct:
+		return r.admitPartitioned(m, a)
+	case a.Partitioned && r.address.HasSubscriber(m.Delivery):
+		a.Kind = store.Wait // the store will probably reject it, and a rejected message is delivered to no one
+	}
+	throttled := a.Throttle != nil && a.Throttle.Holds(m.user, m.client)
+	if a.Kind == store.Durable && (throttled || r.uplinkWindowClosed(m)) {
+		// The address has room, but this publisher has used its share of the store or of the uplink.
+		return store.Admission{Kind: store.Wait}
+	}
+	mayTimeOut := a.Kind == store.Wait && a.Timeout > 0 && !m.blockedAt.IsZero()
+	if mayTimeOut && time.Since(m.blockedAt) >= a.Timeout {
+		a.Kind = store.Reject
+		// An edge applies a report to all its publishers, so a refusal that concerns a queue is not reported
+		// (admitToQueue).
+		if !m.toQueue() {
+			r.p.edge.reportAdmission(r.address.Name, a)
+		}
+	}
+	return a
+}
+
+// admitAddress returns the store's admission for the address. If the publisher is an edge, it also forwards the admission.
+func (r *route) admitAddress() (a store.Admission) {
+	if r.mayBeStored() {
+		a = r.p.manager.store.Admit(r.address.Name)
+	}
+	r.p.edge.reportAdmission(r.address.Name, a)
+	return a
+}
+
+// expect returns the store's admission for the type of address that m expects.
+func (r *route) expect(m *message) store.Admission {
+	if m.toQueue() && r.mayBeStored() {
+		return r.admitToQueue(m)
+	}
+	a := r.admitAddress()
+	if a.MissingQueue {
+		// The policy declares a queue that does not exist yet. The first message creates it.
+		a = r.admitToQueue(m)
+	}
+	if a.Queue && m.expects == store.TopicType {
+		return store.Admission{Kind: store.Reject, Err: ErrNotTopic(r.address.Name)}
+	}
+	return r.keepToQueue(a)
+}
+
+// admitPartitioned decides on a topic publish while the store cannot tell whether the address has a durable
+// subscription. With a live subscriber the message is delivered and counted, so that such a subscription gets a gap.
+// Without one it is rejected, but not while a.Timeout is set: the cluster may only be changing its leader.
+func (r *route) admitPartitioned(m *message, a store.Admission) store.Admission {
+	switch {
+	case m.resent: // it gets no second copy
+	case r.address.HasSubscriber(m.Delivery):
+		if !r.p.manager.store.CountPartitioned(r.address.Name) {
+			// The store cannot count the message yet. Delivering it uncounted could cause a loss that no gap reports
+			// (G2).
+			return store.Admission{Kind: store.Wait}
+		}
+		if a.Timeout == 0 {
+			// If no subscriber gets the message after all, settle rejects it as if there had been none.
+			m.noQuorum = a.Err
+		}
+	case a.Timeout > 0:
+		a.Kind = store.Wait
+	default:
+		a.Kind = store.Reject
+	}
+	return a
+}
+
+// mayBeStored reports whether the store must be asked about the address. At an edge the store is the uplink, which gets
+// everything except messages to the edge's own temporary addresses.
+func (r *route) mayBeStored() bool {
+	if up := r.p.manager.uplink; up != nil {
+		return r.address.TempOwner != r.p.manager.cfg.Node
+	}
+	return r.address.TempOwner == "" && r.address.Balancer() == nil
+}
+
+// retry sends one turn's worth of the blocked messages that the store now admits, and returns their cost.
+// Only Manager.Run calls it.
+func (r *route) retry() (bytes int) {
+	p := r.p
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	defer r.reportBacklogLocked()
+	for len(r.blocked) > 0 {
+		if r.large != nil || bytes >= turnBytes {
+			// The route must wait for the result of a large message, or its turn is over.
+			return bytes
+		}
+		admission := r.admit(r.blocked[0])
+		if admission.Kind == store.Wait {
+			return bytes
+		}
+		m := r.blocked[0]
+		bytes += m.Content.Size() + int(delivery.BufferedOverhead)
+		r.blocked[0] = nil
+		r.blocked = r.blocked[1:]
+		// The message is sent without the lock, and new messages must not overtake it.
+		r.retrying = true
+		p.mu.Unlock()
+		r.send(m, admission, nil)
+		p.mu.Lock()
+		r.retrying = false
+	}
+	r.blocked = nil
+	r.releaseAddressLocked()
+	return bytes
+}
+
+// reportBacklogLocked tells the link whether messages queue up for a working store.
+func (r *route) reportBacklogLocked() {
+	if backlogged := len(r.blocked) > 0 && !r.keepsReading; backlogged != r.backlogged {
+		r.backlogged = backlogged
+		r.p.link.SetBacklogged(backlogged)
+	}
+}
+
+// checkAdmitted applies an admission other than store.Wait to m, and returns it or a rejection of this one message.
+func (r *route) checkAdmitted(m *message, admission store.Admission) store.Admission {
+	m.admitted(admission.Queue)
+	if admission.Check != nil && !m.resent {
+		sections := m.Content.Sections()
+		if err := admission.Check(m.client, &sections); err != nil {
+			return store.Admission{Kind: store.Reject, Err: err}
+		}
+	}
+	if m.delay != (amqp.Delay{}) && admission.Kind != store.Reject {
+		if err := r.planCopies(m, admission); err != nil {
+			return store.Admission{Kind: store.Reject, Err: err}
+		}
+	}
+	return admission
+}
+
+// send acts on an admission other than store.Wait.
+func (r *route) send(m *message, admission store.Admission, b *endpoint.Batch) {
+	p := r.p
+	admission = r.checkAdmitted(m, admission)
+	switch {
+	case admission.Kind == store.Reject:
+		p.outage.noteLackOfQuorum(admission.Err)
+		p.noteRejection() // before the outcome returns its credit
+		m.Refuse(delivery.Rejected, admission.Err, b)
+	case admission.Kind != store.Durable && m.resent:
+		// Only the store can recognize a duplicate. Direct subscribers may have the message from the edge's first
+		// attempt, so they get no copy, and the outcome says that it may have been seen.
+		m.Refuse(delivery.Modified, nil, b)
+	case admission.Kind == store.Durable && m.IsLarge():
+		r.storeLarge(m, b)
+	case admission.Kind == store.Durable:
+		publish := r.storePublish(m, m.Content.ForStore())
+		publish.Receipt = m
+		r.enterUplinkWindow(m)
+		m.AwaitStore()
+		m.Retain() // for the payload, until Done
+		m.ChargeStoring(p.memory.Budget)
+		m.exemptStored()
+		r.distribute(m, b)
+		p.manager.store.Publish(publish)
+	default:
+		r.distribute(m, b)
+	}
+}
+
+// storePublish returns the request to store an admitted message, without a receipt.
+func (r *route) storePublish(m *message, payload []byte) store.Publish {
+	publish := store.Publish{
+		Address: r.address.Name, Type: r.publishType(m), Payload: payload, Admitted: true, Wait: m.wait,
+		Key: m.key, Origin: m.origin, Client: m.client, User: m.user,
+	}
+	// A client does not send a presettled message again.
+	if r.p.bridge || !m.IsSettled() {
+		publish.Cancel = r.p.withdrawn
+	}
+	if r.p.bridge {
+		publish.User = store.BridgeUser
+		publish.DiscardUnmatched = r.p.discardsUnmatched
+		publish.HasReceiver = r.address.HasSubscriber(m.Delivery)
+	}
+	return publish
+}
+
+// publishType returns the store.Publish.Type of an admitted message.
+func (r *route) publishType(m *message) store.AddressType {
+	if m.noCreate && m.toQueue() && r.p.manager.uplink != nil {
+		// An edge cannot tell whether the queue exists, so it asks its interior router not to create one.
+		return store.ExistingQueueType
+	}
+	return m.expects
+}
+
+// distribute gives the message to the direct subscribers, or to the balancer of an anycast address. The copies of a
+// message with a delay may be made later or not at all (planCopies). A message that an edge has resent gets none.
+func (r *route) distribute(m *message, b *endpoint.Batch) {
+	if m.plan == copyLater {
+		r.p.manager.delayed.add(m, r.address.Name, r.p.memory)
+	}
+	// Only wildcard subscribers get copies of a queue's message. Those at an edge get them from the interior router, which
+	// may yet refuse the message.
+	queue := m.toQueue()
+	noCopiesNow := m.resent || m.plan != copyNow
+	if noCopiesNow || (queue && (r.p.manager.uplink != nil || !r.address.Targets().HasWildcards())) {
+		m.Distributed(b)
+		return
+	}
+	if queue {
+		m.SkipPacing() // a wildcard subscriber must not slow the queue down
+	}
+	from := table.Source{Edge: m.exclude}
+	// Only reader goroutines pass a batch. The one that retries blocked messages does not, and is shared.
+	if b != nil && r.p.edge == nil && !m.posted {
+		from.Reader = r.p.access.actor.User
+	}
+	m.Publisher = uint32(m.Conn) ^ uint32(m.client)
+	m.Pace(&r.p.pacer)
+	r.p.manager.cfg.Table.Distribute(m.Delivery, r.address, from, b)
+}
+
+// idleLocked reports whether a new message may be sent at once.
+func (r *route) idleLocked() bool { return len(r.blocked) == 0 && !r.retrying && r.large == nil }
+
+// releaseAddressLocked releases the address once the link is gone and the route is idle.
+func (r *route) releaseAddressLocked() {
+	if r.p.closed && r.idleLocked() && !r.addressReleased {
+		r.addressReleased = true
+		r.p.manager.cfg.Table.Release(r.address)
+	}
+}
+
+// priorityClass returns the class of an AMQP message priority (3.2.1), whose default is 4.
+func priorityClass(priority uint8) endpoint.Priority {
+	switch {
+	case priority < amqp.DefaultPriority:
+		return endpoint.PriorityLow
+	case priority > amqp.DefaultPriority:
+		return endpoint.PriorityHigh
+	}
+	return endpoint.PriorityNormal
+}
+
+// priorityOf returns the class of a message, from the address's policy or else from its header.
+func (r *route) priorityOf(s *amqp.Sections) endpoint.Priority {
+	if !r.perMessagePriority {
+		return priorityClass(r.priority)
+	}
+	if h, err := s.Header(); err == nil {
+		return priorityClass(h.Priority)
+	}
+	return endpoint.PriorityNormal // unreachable: scan has validated the header
+}
+
+// refuseBlocked ends the waiting messages that match.
+func (r *route) refuseBlocked(kind delivery.Kind, err *amqp.Error, match func(*message) bool) {
+	var removed []*message
+	r.p.mu.Lock()
+	r.blocked = slices.DeleteFunc(r.blocked, func(m *message) bool {
+		if !match(m) {
+			return false
+		}
+		removed = append(removed, m)
+		return true
+	})
+	r.p.mu.Unlock()
+	for _, m := range removed {
+		m.Refuse(kind, err, nil)
+	}
+}

@@ -1,0 +1,195 @@
+package publisher
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// RuleLink is the additional state of a publisher that is a forwarding rule, and brings messages from another cluster.
+// ../bridge/DESIGN.md describes the protocol. It is owned by the connection's reader goroutine.
+type RuleLink struct {
+	cluster   [16]byte // scoped to the link's user, so that no other user can make its messages look like duplicates
+	user      [16]byte // likewise for the name of its backlog, which outlasts the cluster
+	pattern   string
+	permitted []string // model.Origin.Patterns
+	returns   []string
+
+	// The subscription of the last message, and its model.Origin.Source.
+	subscription uint64
+	source       model.Digest
+
+	isSubscribed func() bool // see store.Store.WatchPattern; guarded by Publisher.mu instead
+}
+
+// These bound wire.PropForwardReturns, which goes to the store with every message.
+const (
+	maxReturns      = 32
+	maxReturnsBytes = 2 << 10
+)
+
+var errNotStored = &amqp.Error{
+	Condition: amqp.ErrCondNotFound, Description: "no queue or durable subscription overlaps the rule's pattern",
+	Info: map[amqp.Symbol]any{"reason": model.ReasonUnwanted.String()},
+}
+
+// RuleLinkOf returns the state for the link of a forwarding rule, or nil if the link is another one.
+func (mgr *Manager) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*RuleLink, *amqp.Error) {
+	properties := l.Remote().Properties
+	if properties[wire.PropForwardSource] == nil && properties[wire.PropForwardPattern] == nil && properties[wire.PropForwardReturns] == nil {
+		return nil, nil
+	}
+	cluster, _ := properties[wire.PropForwardSource].(string)
+	pattern, _ := properties[wire.PropForwardPattern].(string)
+	returns, _ := properties[wire.PropForwardReturns].(string)
+	_, patternErr := model.ParsePattern(pattern)
+	switch {
+	case mgr.uplink != nil:
+		return nil, amqp.Errorf(amqp.ErrCondNotImplemented, "an edge router takes no forwarded messages; connect to a member of its cluster")
+	case cluster == "" || target.Address != "" || target.Dynamic:
+		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: must be a name, on an anonymous link", wire.PropForwardSource)
+	case patternErr != nil:
+		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %v", wire.PropForwardPattern, patternErr)
+	case strings.Count(returns, "\n") >= maxReturns:
+		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has more than %d names; "+
+			"forward the pattern back with fewer rules", wire.PropForwardReturns, maxReturns)
+	case len(returns) > maxReturnsBytes:
+		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has %d bytes, but at most %d are allowed; "+
+			"forward the pattern back with fewer rules", wire.PropForwardReturns, len(returns), maxReturnsBytes)
+	}
+	return &RuleLink{
+		cluster: *mgr.producerDigest(l.Conn(), "cluster", cluster), user: *mgr.producerDigest(l.Conn(), "backlog", ""),
+		pattern: pattern, isSubscribed: mgr.store.WatchPattern(pattern),
+		returns: strings.FieldsFunc(returns, func(c rune) bool { return c == '\n' }),
+	}, nil
+}
+
+// setPermissions limits the reports of drops to the addresses that the user may forward to (G13).
+func (l *RuleLink) setPermissions(permissions *auth.Permissions) {
+	l.permitted = narrow(narrow([]string{l.pattern}, permissions, auth.Send), permissions, auth.Forward)
+}
+
+// narrow replaces each pattern on which an action is not wholly permitted with its permitted parts.
+func narrow(patterns []string, permissions *auth.Permissions, action auth.Action) (narrowed []string) {
+	for _, pattern := range patterns {
+		if permissions.Check(action, pattern) == nil {
+			narrowed = append(narrowed, pattern)
+			continue
+		}
+		for _, permitted := range permissions.Patterns(action) {
+			if part, ok := model.Intersect(permitted, pattern); ok {
+				narrowed = append(narrowed, part)
+			}
+		}
+	}
+	slices.Sort(narrowed)
+	return slices.Compact(narrowed)
+}
+
+// refusal returns an error if a message with this admission must stay at the cluster that forwards it. Otherwise the
+// message is a publish like any other. l may be nil.
+func (l *RuleLink) refusal(a *store.Admission) *amqp.Error {
+	if l == nil {
+		return nil
+	}
+	isDirect := a.Kind == store.Direct
+	isRemovedQueue := a.Kind == store.Reject && a.Err.Condition == amqp.ErrCondResourceDeleted
+	switch {
+	case isDirect && a.Partitioned:
+		// The address may have a subscription that this router does not know of.
+		return a.Err
+	case (isDirect || isRemovedQueue) && !l.isSubscribed():
+		return errNotStored
+	}
+	return nil
+}
+
+// read scans a message into s, sets its origin, and returns its address.
+func (l *RuleLink) read(m *message, s *amqp.Sections) (address string, _ error) {
+	if m.posting != nil {
+		return "", errors.New("a forwarded message cannot be part of a transaction")
+	}
+	m.Content.MarkForwarded(m.user)
+	if err := m.Scan(s); err != nil {
+		return "", err
+	}
+	stamp, err := wire.ReadStamp(s)
+	if err != nil {
+		return "", err
+	}
+	if stamp.Subscription != l.subscription || l.source == (model.Digest{}) {
+		l.subscription = stamp.Subscription
+		l.source = model.Digest(wire.DigestOf(string(l.cluster[:]), strconv.FormatUint(stamp.Subscription, 10)))
+	}
+	m.origin = &model.Origin{Stamp: stamp, Source: l.source, Patterns: l.permitted, Returns: l.returns}
+	value, err := s.DeliveryAnnotation(wire.AnnotationAddress)
+	text, _ := value.Text()
+	return string(text), err
+}
+
+// relayForwarded checks and routes a validated message of a forwarding rule.
+func (p *Publisher) relayForwarded(m *message, b *endpoint.Batch) {
+	var s amqp.Sections
+	address, err := p.rule.read(m, &s)
+	p.calls.Published(m.CallPart)
+	if err != nil {
+		m.rejectMalformed(err, b)
+		return
+	}
+	if m.origin.IsNotice() {
+		p.relayNotice(m, &s, b)
+		return
+	}
+	if invalid := cmp.Or(naming.CheckPublishable(address), naming.CheckAddress(address)); invalid != nil {
+		// This condition tells the rule that waiting would not help.
+		m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondNotAllowed, "%s", invalid.Description), b)
+		return
+	}
+	if err := p.access.permissions.CheckForwarded(address, &s); err != nil {
+		p.deny(m, err, b)
+		return
+	}
+	m.noCreate = true
+	p.relayTo(address, m, &s, b)
+}
+
+// relayNotice passes a notice to the store. It has no address, and no subscriber gets a copy.
+func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch) {
+	l := p.rule
+	value, err := s.DeliveryAnnotation(wire.AnnotationBacklog)
+	name, isText := value.Text()
+	switch {
+	case err != nil || !isText || m.IsStream():
+		m.rejectMalformed(errors.New("a notice must name its backlog, and needs no body"), b)
+	case len(l.permitted) == 0:
+		m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"the user may forward to no address of %q; give it the permissions send and forward", l.pattern), b)
+	default:
+		origin := m.origin
+		origin.Patterns = l.permitted
+		origin.Backlog = model.Digest(wire.DigestOf(string(l.user[:]), l.pattern, string(name)))
+		p.manager.store.Publish(store.Publish{Origin: origin, Client: m.client, User: m.user, Receipt: noticeReceipt{m}})
+	}
+}
+
+// noticeReceipt settles a notice. Repeating one is harmless, so an unknown result need not end the link.
+type noticeReceipt struct{ notice *message }
+
+func (r noticeReceipt) Done(result store.Result) {
+	if result.Kind == store.Committed {
+		r.notice.Refuse(delivery.Accepted, nil, nil)
+	} else {
+		r.notice.Refuse(delivery.Released, nil, nil)
+	}
+}

@@ -1,0 +1,93 @@
+package publisher
+
+import (
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// incomingStreams tracks the progress of the streamed messages that clients are sending.
+type incomingStreams struct {
+	mu  sync.Mutex
+	all map[*endpoint.Stream]progress
+
+	fullEdges map[*endpoint.Budget]bool // those that had no memory at the last tick; see relieveEdges
+}
+
+type progress struct {
+	size  int64
+	since time.Time
+	user  string // set only for a message from an edge
+}
+
+func (s *incomingStreams) add(in *endpoint.Stream, user string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.all[in] = progress{since: time.Now(), user: user}
+}
+
+func (s *incomingStreams) remove(in *endpoint.Stream) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.all, in)
+}
+
+// detachStalled detaches publishers that have stopped in the middle of a message, because the message blocks every link
+// on which it is being sent. Time during which the router itself applies backpressure does not count.
+func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for in, was := range s.all {
+		link := in.Receiver()
+		if size := in.Size(); size != was.size || link.Session().Backpressured() {
+			s.all[in] = progress{size, now, was.user}
+		} else if now.Sub(was.since) >= timeout {
+			link.Detach(true, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no data received for %v in the middle of a message", timeout))
+		}
+	}
+}
+
+// relieveEdges frees memory for each edge that has had none for two ticks in a row. All users of an edge share its
+// connection, which is not read meanwhile (G15). The user with the most unfinished messages loses all of them but one.
+func (s *incomingStreams) relieveEdges() {
+	type edgeUser struct {
+		edge *endpoint.Budget
+		user string
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	links := map[edgeUser][]*endpoint.Receiver{}
+	heaviest := map[*endpoint.Budget]edgeUser{}
+	for in, p := range s.all {
+		if !account.IsUser(p.user) {
+			// Only a message that a logged-in user has sent through an edge has a user here.
+			continue
+		}
+		link := in.Receiver()
+		key := edgeUser{link.Conn().Budget(), p.user}
+		links[key] = append(links[key], link)
+		if len(links[key]) > len(links[heaviest[key.edge]]) {
+			heaviest[key.edge] = key
+		}
+	}
+	wasFull := s.fullEdges
+	s.fullEdges = map[*endpoint.Budget]bool{}
+	for edge, key := range heaviest {
+		const margin = 2 // percent; the reader resumes for a moment whenever a little is freed
+		if edge.HasRoom(margin) {
+			continue
+		}
+		s.fullEdges[edge] = true
+		if wasFull[edge] {
+			for _, link := range links[key][1:] {
+				link.Detach(true, errTooManyUnfinished)
+			}
+		}
+	}
+}
+
+var errTooManyUnfinished = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+	"the interior router has no memory for so many unfinished large messages of one user; send fewer at a time")

@@ -1,0 +1,58 @@
+package subscriber
+
+import (
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+)
+
+// visitWork is the least time that it takes to consider a client.
+const visitWork = 100 * time.Nanosecond
+
+// messageFilter applies the filters of several clients to one message, which it scans at most once. Its user holds a reference to
+// the message, and must release the filter.
+type messageFilter struct {
+	d       *delivery.Delivery
+	message *selector.Message // nil until a client has a selector
+}
+
+// selectorMessages spares the messages that meet no selector the cost of clearing a selector.Message.
+var selectorMessages = sync.Pool{New: func() any { return new(selector.Message) }}
+
+// passes reports whether the message passes a client's filters, and estimates how long that took.
+func (f *messageFilter) passes(s *Subscriber) (passes bool, work time.Duration) {
+	if s.opts.NoLocal != 0 && s.opts.NoLocal == f.d.Conn {
+		return false, visitWork
+	}
+	if !s.HasSelector() {
+		return true, 0
+	}
+	if f.message == nil {
+		sections := f.d.Content.Sections()
+		f.message = selectorMessages.Get().(*selector.Message)
+		*f.message = selector.NewMessage(&sections)
+	}
+	before := f.message.Work()
+	passes = s.opts.Selector.Selects(f.message)
+	return passes, max(f.message.Work()-before, visitWork)
+}
+
+func (f *messageFilter) release() {
+	if f.message != nil {
+		*f.message = selector.Message{} // the pool must not keep the payload alive
+		selectorMessages.Put(f.message)
+	}
+}
+
+// HasSelector reports whether Selects can be costly.
+func (s *Subscriber) HasSelector() bool { return s.opts.Selector != nil }
+
+// Selects reports whether d passes the client's filters. The caller must hold a reference.
+func (s *Subscriber) Selects(d *delivery.Delivery) bool {
+	filter := messageFilter{d: d}
+	defer filter.release()
+	passes, _ := filter.passes(s)
+	return passes
+}

@@ -1,0 +1,97 @@
+package subscriber
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+)
+
+// A link carries one message at a time, so a streamed message that arrives slowly holds up everything behind it. Most
+// messages cannot do that, because the publisher's router reads them ahead and forwards them when they are complete.
+//
+// A larger one may keep another user's messages waiting for maxSlowTicks (G15). Then the subscriber's copy is aborted and
+// counted as dropped. Time counts only while the subscriber has everything that has arrived, so a subscriber that is
+// itself the bottleneck loses nothing. Neither does one that waits only for messages of the same user.
+//
+// The publisher is not detached, because its message may also go to the store and to other subscribers.
+
+// maxSlowTicks is for how many router ticks a slow stream may hold up other users: between 1.5 and 2 seconds.
+const maxSlowTicks = 4
+
+// slowStreams is what a subscriber knows about slow publishers.
+type slowStreams struct {
+	ticks int // for which other users have waited behind a stream that had nothing to send
+	// barredUntil holds the users whose stream was aborted. For a while their unfinished streams are not started, because
+	// each would hold up the others again.
+	barredUntil map[delivery.UserID]time.Time
+}
+
+// bars reports whether d is an unfinished stream of a user whose last one was too slow.
+func (s *slowStreams) bars(d *delivery.Delivery) bool {
+	if !d.IsStream() || len(s.barredUntil) == 0 {
+		return false
+	}
+	return time.Now().Before(s.barredUntil[d.User]) && !d.Stream().Complete()
+}
+
+// checkLargeLocked follows the large messages that the link is writing. It is called once per tick.
+func (s *Subscriber) checkLargeLocked(now time.Time) {
+	progressed := s.writer.Progressed(now)
+	streams := s.writer.Streams()
+	waitsForPublisher := len(streams) > 0 && streams[0].Tap.Lag() == 0
+	if progressed || waitsForPublisher {
+		// Reading one message can take longer than a subscriber stays active. Publishers must wait instead of overflowing its buffer.
+		s.touchLocked()
+	}
+	if progressed && len(streams) == 0 {
+		s.buffer.RestartTimeouts(now)
+	}
+	switch {
+	case len(streams) == 0 || !s.othersWaitLocked(streams[0]):
+		s.slow.ticks = 0
+	case waitsForPublisher:
+		s.abortIfSlowLocked(streams, now)
+	}
+	s.countDropped(delivery.DropTime, s.writer.AbortStalled(now, s.buffer.Window.Timeout))
+	_, unwritten := s.Link.Queued()
+	s.readsLarge = unwritten > 0 || len(s.writer.Streams()) > 0
+}
+
+// abortIfSlowLocked counts a tick in which the first stream has held up other users, and aborts its user's streams after too many.
+func (s *Subscriber) abortIfSlowLocked(streams []delivery.StreamCopy, now time.Time) {
+	s.slow.ticks++
+	// Publishers do not wait for every subscriber, so the buffer may not last for the full time.
+	bufferIsFilling := !s.buffer.Fits(&buffer.Copy{}, 4)
+	if s.slow.ticks < maxSlowTicks && !bufferIsFilling {
+		return
+	}
+	user := streams[0].User
+	s.slow.ticks = 0
+	if s.slow.barredUntil == nil {
+		s.slow.barredUntil = map[delivery.UserID]time.Time{}
+	}
+	maps.DeleteFunc(s.slow.barredUntil, func(_ delivery.UserID, end time.Time) bool { return end.Before(now) })
+	s.slow.barredUntil[user] = now.Add(s.buffer.Window.Timeout)
+	// The last copy goes first, or the link would start on it when the current one is aborted.
+	for _, c := range slices.Backward(streams) {
+		if unfinished := c.User == user && !c.In.Complete(); unfinished && s.writer.Abort(c) {
+			s.countDropped(delivery.DropSlowPublisher, 1)
+		}
+	}
+}
+
+// othersWaitLocked reports whether a message of another user waits behind c, on the link or in the buffer.
+func (s *Subscriber) othersWaitLocked(c delivery.StreamCopy) bool {
+	isOther := func(waiting buffer.Copy) bool { return waiting.Delivery.User != c.User }
+	return c.BlocksOthers || slices.ContainsFunc(s.buffer.Copies(), isOther)
+}
+
+// ReadsLarge reports whether the client is active, and in the middle of a large message.
+func (s *Subscriber) ReadsLarge() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.readsLarge && s.set.IsActive(&s.activity)
+}

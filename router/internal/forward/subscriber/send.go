@@ -1,0 +1,232 @@
+package subscriber
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Receipt gets the outcome of a copy that can be delivered again.
+type Receipt interface {
+	// Settled is called once, with no lock held. lost reports that the link has ended instead.
+	Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Batch)
+}
+
+// TrySend implements delivery.Receiver.
+func (s *Subscriber) TrySend(d *delivery.Delivery, b *endpoint.Batch) (sent, unsettled bool) {
+	if s.opts.Calls.Refuses(d.CallPart) || !s.buffer.Memory.MayHold(d.Content.Buffer()) {
+		return false, false
+	}
+	return s.TrySendCopy(&buffer.Copy{Delivery: d}, nil, b)
+}
+
+// TrySendCopy is like TrySend for a copy from the caller's buffer. If it is unsettled, receipt gets its outcome.
+func (s *Subscriber) TrySendCopy(c *buffer.Copy, receipt Receipt, b *endpoint.Batch) (sent, unsettled bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.closed || (c.Delivery.IsStream() && s.writer.IsStalled()) {
+		return false, false
+	}
+	return s.sendLocked(c, receipt, b)
+}
+
+// Capacity returns how many more copies the client can take now, up to limit.
+func (s *Subscriber) Capacity(limit int) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.closed || s.opts.Calls.RefusesAll() || s.tooManyUnsettledLocked() || s.writer.IsStalled() {
+		return 0
+	}
+	return int(min(s.Link.Credit(), uint32(limit)))
+}
+
+// presettles reports whether the client gets d settled. If the link leaves the choice, it gets d as it was published.
+func (s *Subscriber) presettles(d *delivery.Delivery) bool {
+	return s.mode == amqp.SenderSettled || (s.mode == amqp.SenderMixed && d.Presettled)
+}
+
+// sendLocked sends a copy. done is false if the copy must wait, and true if it was sent or has ended unsent.
+func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Batch) (done, unsettled bool) {
+	d := c.Delivery
+	if s.slow.bars(d) {
+		s.drop(d, delivery.DropSlowPublisher, b)
+		return true, false
+	}
+	out := endpoint.Outgoing{Settled: s.presettles(d), Format: d.Content.Format()}
+	if !out.Settled {
+		if s.tooManyUnsettledLocked() {
+			return false, false
+		}
+		s.setCookieLocked(&out, d, receipt)
+	}
+	s.setPayload(&out, c)
+	ref, status := s.writer.Send(d, &out, b)
+	switch status {
+	case delivery.Blocked:
+		return false, false
+	case delivery.Withdrawn:
+		finish(d, delivery.Released, nil, b)
+		return true, false
+	case delivery.TooLarge:
+		s.countDropped(delivery.DropSize, 1)
+		finish(d, delivery.Rejected, delivery.ErrTooLarge, b)
+		return true, false
+	}
+
+	if c.Returns == 0 {
+		s.opts.Calls.Received(d.CallPart) // a redelivery has been counted already
+	}
+	if d.IsLarge() {
+		s.readsLarge = true
+		s.watchLocked()
+	}
+	unsettled = !out.Settled && (d.OnEnqueue || d.Track(s, s.Link, ref, false, b))
+	if unsettled {
+		s.addUnsettledLocked(1)
+	} else {
+		finish(d, delivery.Accepted, nil, b)
+	}
+	if d.OnEnqueue {
+		s.paceLocked(d, unsettled, b)
+	}
+	return true, unsettled
+}
+
+func (s *Subscriber) setPayload(out *endpoint.Outgoing, c *buffer.Copy) {
+	message := &c.Delivery.Content
+	out.Prefix, out.Tail = message.ForClient()
+	if s.wildcard {
+		out.Prefix, out.Tail = message.ForWildcard()
+	}
+	out.SharePrefix = true
+	if c.Returns == 0 {
+		return
+	}
+	head, tail := message.Redelivered(out.Prefix, uint32(c.Failures))
+	// A message that the new header would make too large goes out unchanged.
+	if limit := s.Link.MaxMessageSize(); head != nil && (limit == 0 || uint64(len(head)+len(tail)) <= limit) {
+		out.Prefix = head
+		out.Tail = tail
+		out.SharePrefix = false
+	}
+}
+
+// maxPrefetch is how many unsettled copies in a row count as taken when they are sent. Later ones count when they are settled.
+const maxPrefetch = 250
+
+// setCookieLocked says what the outcome of a copy concerns. A client may never settle, so its copy either pays for the Delivery or
+// does not keep it in memory.
+func (s *Subscriber) setCookieLocked(out *endpoint.Outgoing, d *delivery.Delivery, receipt Receipt) {
+	// A client that has settled nothing for even longer is not the fastest subscriber.
+	prefetches := s.sinceOutcome >= maxPrefetch && s.sinceOutcome < 4*maxPrefetch
+	switch {
+	case receipt != nil:
+		out.Cookie = receipt
+	case !d.OnEnqueue, prefetches && !s.observer && d.AddLateTaker():
+		out.Cookie = d
+	default:
+		return
+	}
+	out.CookieSize = int(delivery.BufferedOverhead)
+}
+
+// paceLocked updates the pacing for a copy that has been sent.
+func (s *Subscriber) paceLocked(d *delivery.Delivery, unsettled bool, b *endpoint.Batch) {
+	s.touchLocked()
+	if unsettled {
+		s.sinceOutcome++
+	}
+	// A client that only fills its prefetch and settles nothing must not set the pace for subscribers that do read.
+	if reads := !unsettled || s.sinceOutcome <= maxPrefetch; reads {
+		s.markTaken(d, b)
+	}
+}
+
+func (s *Subscriber) markTaken(d *delivery.Delivery, b *endpoint.Batch) {
+	if !s.observer {
+		d.MarkTaken(b)
+	}
+}
+
+// tooManyUnsettledLocked reports whether sending must wait until the client settles a delivery.
+func (s *Subscriber) tooManyUnsettledLocked() bool {
+	return tooManyUnsettled(s.buffer.Memory, s.unsettled) || (s.unsettled > 0 && s.opts.UnsettledBound.Reached())
+}
+
+func (s *Subscriber) addUnsettledLocked(n int) {
+	s.unsettled += n
+	s.opts.UnsettledBound.Add(int64(n)) // other subscribers notice a change at their next outcome, or at the next tick
+}
+
+// Outcome handles a state change of a copy that was sent unsettled.
+func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
+	if !out.Final {
+		return
+	}
+	d, _ := out.Cookie.(*delivery.Delivery)
+	endToEnd := d != nil && !d.OnEnqueue
+
+	s.mu.Lock()
+	wasStopped := s.tooManyUnsettledLocked()
+	s.addUnsettledLocked(-1)
+	// A real outcome, unlike a lost link, shows that the client is reading.
+	if !out.Lost && !endToEnd {
+		s.sinceOutcome = 0
+		s.touchLocked()
+		s.buffer.Trickle(trickleDivisor, b)
+	}
+	s.mu.Unlock()
+
+	switch receipt, _ := out.Cookie.(Receipt); {
+	case receipt != nil && out.Aborted:
+		// Either the publisher has aborted the stream, or its loss has been counted. It cannot come again.
+		receipt.Settled(amqp.Rejected{}, true, b)
+	case receipt != nil:
+		receipt.Settled(s.outcomeOf(out), out.Lost, b)
+	case endToEnd:
+		d.FinishCopy(s, s.outcomeOf(out), b)
+	case d != nil && !out.Lost:
+		s.markTaken(d, b)
+	}
+	if d != nil {
+		d.Unpin()
+	}
+	if wasStopped {
+		s.Flush(b) // no flow frame announces that the client is below the bound again
+	}
+}
+
+// Retire applies the outcome that a transaction has kept for the copy with the given cookie.
+func (s *Subscriber) Retire(cookie any, outcome amqp.DeliveryState) {
+	if d, ok := cookie.(*delivery.Delivery); ok {
+		d.Pin() // the transaction may go on using the cookie as a key
+	}
+	s.Outcome(&endpoint.Outcome{Cookie: cookie, State: outcome, Final: true, Sent: true}, nil)
+}
+
+// Revoked implements delivery.Receiver.
+func (s *Subscriber) Revoked(b *endpoint.Batch) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.addUnsettledLocked(-1)
+	s.flushLocked(b)
+}
+
+// outcomeOf returns the effective outcome of a settled or lost copy.
+func (s *Subscriber) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
+	switch {
+	case wire.IsOutcome(out.State):
+		return out.State
+	case out.Lost && !out.Sent:
+		return amqp.Released{} // the copy was never written
+	case s.opts.Source.DefaultOutcome != nil && !out.Aborted:
+		return s.opts.Source.DefaultOutcome // the client has chosen what a missing outcome means (3.5.3)
+	case out.Lost:
+		return amqp.Modified{DeliveryFailed: true} // the client may have seen it
+	case out.State != nil:
+		return amqp.Released{} // not a valid outcome for a subscriber
+	}
+	return amqp.Accepted{} // settled without a state: the client has it
+}

@@ -1,0 +1,73 @@
+package subscriber
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+)
+
+// TickInterval is how often Set.Tick must be called.
+const TickInterval = 500 * time.Millisecond
+
+// ActiveTicks is how many ticks a subscriber stays active after it took a message: between 1 and 1.5 seconds.
+const ActiveTicks = 3
+
+// Set is what the subscribers of one router share. The exported fields are required, and must not change.
+type Set struct {
+	Window      buffer.Window // of each subscriber
+	ActiveTicks int64
+	Memory      *usermem.Monitor
+	Metrics     *delivery.Metrics
+
+	ticks   atomic.Int64              // a coarse clock: counts calls of Tick
+	watched syncutil.Set[*Subscriber] // those with buffered or large copies; its lock is taken after a subscriber's
+	workers sync.WaitGroup
+}
+
+// Tick advances the clock by which subscribers become idle, and applies their timeouts.
+func (set *Set) Tick(now time.Time) {
+	set.ticks.Add(1)
+	for _, s := range set.watched.List() {
+		s.tick(now)
+	}
+}
+
+// Go runs work for subscribers on a new goroutine. f must return soon after they have left.
+func (set *Set) Go(f func()) { set.workers.Go(f) }
+
+// Wait waits for all functions that were passed to Go.
+func (set *Set) Wait() { set.workers.Wait() }
+
+// Activity records when a receiver last took or settled a message. The zero value is idle. It is safe for concurrent use.
+type Activity struct{ until atomic.Int64 }
+
+// Touch makes a receiver active for ActiveTicks.
+func (set *Set) Touch(a *Activity) {
+	if until := set.ticks.Load() + set.ActiveTicks; a.until.Load() != until {
+		a.until.Store(until)
+	}
+}
+
+// IsActive reports whether publishers wait for a receiver.
+func (set *Set) IsActive(a *Activity) bool { return set.ticks.Load() < a.until.Load() }
+
+// Each unsettled copy costs memory, so a client with this many is treated as having no credit.
+const (
+	maxUnsettled          = 16384
+	maxUnsettledLowMemory = 1024
+)
+
+// TooManyUnsettled reports whether a client with n unsettled deliveries must get no more.
+func (set *Set) TooManyUnsettled(client *endpoint.Conn, n int) bool {
+	return tooManyUnsettled(set.Memory.Of(client.Budget()), n)
+}
+
+func tooManyUnsettled(u *usermem.User, n int) bool {
+	return n >= maxUnsettled || (n >= maxUnsettledLowMemory && u.IsLow())
+}

@@ -1,0 +1,233 @@
+// Package subscriber sends direct messages to the non-durable receivers of clients.
+//
+// A [Subscriber] gets messages in two ways. A topic offers it copies, through its [Group], and those for which the client has no
+// credit wait in its buffer. A temporary queue or an anycast balancer keeps its messages, and sends one only if the client takes
+// it at once.
+package subscriber
+
+import (
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Options describes a client's receiver.
+type Options struct {
+	// Source is the terminus in force.
+	Source *amqp.Source
+	// Selector may be nil. For a message that it does not match, the client does not count as a receiver.
+	Selector *selector.Selector
+	// NoLocal is the delivery.Envelope.Conn whose messages are filtered likewise, or 0.
+	NoLocal uint64
+	// UnsettledBound is shared by the receivers of an edge's client. It may be nil.
+	UnsettledBound *store.UnsettledBound
+	// Calls counts the requests and replies of the client's connection. It may be nil.
+	Calls *calls.Counter
+}
+
+// Subscriber is the link to one non-durable receiver, and the copies that wait for it. Its methods are safe for concurrent use.
+type Subscriber struct {
+	Link *endpoint.Sender
+
+	set      *Set
+	opts     Options
+	mode     amqp.SenderSettleMode
+	wildcard bool // the client has subscribed to a pattern, so each copy names its address
+	observer bool // the pattern begins with a wildcard, so the client has no part in pacing
+	activity Activity
+	dropped  atomic.Uint64
+
+	mu           sync.Mutex
+	membership   // written once, by Group.Add
+	buffer       buffer.Buffer
+	writer       delivery.Writer
+	slow         slowStreams
+	unsettled    int  // copies sent and without an outcome
+	sinceOutcome int  // unsettled copies sent since the client's last outcome
+	redelivers   bool // see EnableRedelivery
+	readsLarge   bool // the link may still be writing a large message
+	watched      bool // it is in Set.watched
+	closed       bool
+}
+
+// New returns the subscriber of a link. The caller passes it the link's credit (Flush) and outcomes, and closes it.
+func (set *Set) New(link *endpoint.Sender, opts Options) *Subscriber {
+	s := &Subscriber{
+		Link: link, set: set, opts: opts, mode: link.Remote().SndSettleMode,
+		wildcard: model.IsPattern(opts.Source.Address), observer: model.BeginsWithWildcard(opts.Source.Address),
+		writer: delivery.Writer{Link: link, Metrics: set.Metrics},
+	}
+	s.buffer.Config = buffer.Config{Window: set.Window, Memory: set.Memory.Of(link.Conn().Budget()), Dropped: s.drop}
+	return s
+}
+
+// offer sends, buffers or drops a copy of a topic's message. The caller holds a reference, and has applied the filters.
+func (s *Subscriber) offer(d *delivery.Delivery, b *endpoint.Batch) {
+	if s.wildcard {
+		d.Content.AddAddress(d.Address)
+	}
+	if !d.OnEnqueue {
+		d.AddPart()
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.buffer.NewCopy(d)
+	switch {
+	case s.closed:
+		finish(d, delivery.Released, nil, b)
+	case d.IsStream() && s.writer.IsStalled():
+		s.drop(d, delivery.DropTime, b)
+	case s.buffer.Len() == 0 && s.buffer.Memory.MayHold(d.Content.Buffer()) && s.sendOwnLocked(&c, b):
+		// The copy has overtaken no other, and the client's user has memory for it.
+		s.buffer.EndStall()
+	default:
+		s.enqueueLocked(c, b)
+	}
+}
+
+func (s *Subscriber) enqueueLocked(c buffer.Copy, b *endpoint.Batch) {
+	if s.buffer.NeedsSweep() {
+		s.sweepLocked(time.Now(), b)
+	}
+	d := c.Delivery
+	active := s.set.IsActive(&s.activity)
+	idle := !active && d.OnEnqueue // end-to-end messages do not make a subscriber active
+	switch {
+	case idle && s.buffer.Memory.Crowded():
+		// An idle subscriber stops buffering early, which leaves the memory to the active ones.
+		s.drop(d, delivery.DropMemory, b)
+	case idle && d.IsStream() && !s.buffer.IsMoving(time.Now()):
+		// The client has taken nothing for a whole timeout. Each stream would cost its publisher another.
+		s.drop(d, delivery.DropTime, b)
+	default:
+		c.Paced = active && !s.observer
+		c.Expires = !d.OnEnqueue || d.IsStream()
+		s.buffer.Add(c, idle, b)
+		s.watchLocked()
+	}
+}
+
+// Flush sends buffered copies while the link has credit.
+func (s *Subscriber) Flush(b *endpoint.Batch) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.flushLocked(b)
+}
+
+// trickleDivisor lets buffer.Buffer.Trickle fill half of the window. The rest is for the copies that another subscriber takes
+// first, which one with a selector does even if this subscriber is the fastest for all other messages.
+const trickleDivisor = 2
+
+func (s *Subscriber) flushLocked(b *endpoint.Batch) {
+	for s.buffer.Len() > 0 {
+		c := s.buffer.Copies()[0]
+		if !s.sendOwnLocked(&c, b) {
+			return
+		}
+		s.buffer.Remove(0, b)
+		// The copy has freed room in the window. An outcome lets a paced copy use such room, but a settled copy has none.
+		if !c.Paced && s.presettles(c.Delivery) {
+			s.buffer.Trickle(trickleDivisor, b)
+		}
+	}
+}
+
+func (s *Subscriber) sweepLocked(now time.Time, b *endpoint.Batch) {
+	var rules buffer.Rules
+	if !s.set.IsActive(&s.activity) {
+		rules = buffer.Rules{Idle: true, UnpaceUpTo: math.MaxUint64}
+	}
+	s.buffer.Sweep(now, rules, b)
+}
+
+func (s *Subscriber) watchLocked() {
+	if !s.watched {
+		s.watched = true
+		s.set.watched.Add(s)
+	}
+}
+
+// tick drops the copies that have waited too long.
+func (s *Subscriber) tick(now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.readsLarge {
+		s.checkLargeLocked(now)
+	}
+	s.sweepLocked(now, nil)
+	s.flushLocked(nil) // copies may have been waiting for memory, which sends no notification
+	s.buffer.Shrink()
+	if s.buffer.Len() == 0 && !s.readsLarge {
+		s.watched = false
+		s.set.watched.Remove(s)
+	}
+}
+
+// Close releases the buffered copies because the link is gone. Outcomes may still follow.
+func (s *Subscriber) Close(b *endpoint.Batch) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.closed = true
+	for s.buffer.Len() > 0 {
+		finish(s.buffer.Copies()[0].Delivery, delivery.Released, nil, b)
+		s.buffer.Remove(0, b)
+	}
+	s.buffer.Shrink()
+}
+
+// finish ends the part of a copy. One that is accepted on enqueue has none.
+func finish(d *delivery.Delivery, kind delivery.Kind, err *amqp.Error, b *endpoint.Batch) {
+	if !d.OnEnqueue {
+		d.Finish(kind, err, b)
+	}
+}
+
+func (s *Subscriber) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoint.Batch) {
+	s.countDropped(cause, 1)
+	finish(d, delivery.Released, nil, b)
+}
+
+func (s *Subscriber) countDropped(cause delivery.Cause, copies int) {
+	s.dropped.Add(uint64(copies))
+	s.set.Metrics.Dropped(cause, copies)
+}
+
+// touchLocked records that the client has taken or settled a message.
+func (s *Subscriber) touchLocked() {
+	s.set.Touch(&s.activity)
+	if s.group != nil {
+		s.set.Touch(&s.group.activity)
+	}
+}
+
+// Status is a snapshot of a subscriber.
+type Status struct {
+	Waiting int    // copies that wait for credit
+	Dropped uint64 // copies dropped so far
+	// StalledSince is when copies began to wait without any being sent, or zero.
+	StalledSince time.Time
+	// TooManyUnsettled reports that nothing is sent until the client settles a delivery.
+	TooManyUnsettled bool
+}
+
+// Status returns a snapshot of the subscriber.
+func (s *Subscriber) Status() Status {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	dropped := s.dropped.Load()
+	if s.group != nil {
+		// Add the messages that the worker has dropped for the whole group since this subscriber joined it.
+		dropped += s.group.dropped.Load() - s.droppedBefore
+	}
+	return Status{Waiting: s.buffer.Len(), Dropped: dropped, StalledSince: s.buffer.StalledSince(), TooManyUnsettled: s.tooManyUnsettledLocked()}
+}

@@ -1,0 +1,221 @@
+package subscriber
+
+import (
+	"runtime"
+	"slices"
+	"sync"
+	"time"
+	"unsafe"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+)
+
+// worker serves those subscribers of one user that exceed a distributor's allowance (group.go). It has one goroutine
+// while it has jobs. To a publisher, its backlog is like a subscriber's buffer: a message in it is accepted, paces the
+// publisher while the subscribers are active, and is dropped for them alone if it does not fit or waits too long.
+type worker struct {
+	set *Set
+
+	mu       sync.Mutex
+	incoming []*fanoutJob // not yet seen by the goroutine
+	bytes    int64        // of all unfinished jobs
+	running  bool
+}
+
+// fanoutJob is a message that some members of a group have yet to be offered. It holds a reference to the bytes.
+type fanoutJob struct {
+	d           *delivery.Delivery
+	group       *Group
+	first, last uint64 // see Group.between; a list would keep detached links in memory
+	size        int64
+	budget      *endpoint.Budget // of the group's user
+	added       int64            // in Set.ticks
+	paced       bool             // the job is one of the delivery's waiters
+	work        time.Duration    // so far
+}
+
+const (
+	// workerMemoryShare divides the memory budget to bound one worker's backlog. Messages that hold their publisher's
+	// credit may take twice as much.
+	workerMemoryShare = 8
+	// jobOverhead is the memory that a job holds beside the payload.
+	jobOverhead = delivery.BufferedOverhead + int64(unsafe.Sizeof(fanoutJob{}))
+	// workSlice is how long a worker runs before it applies timeouts and lets other goroutines run.
+	workSlice = time.Millisecond
+)
+
+// holds reports whether the worker has a message from a connection for a group.
+func (w *worker) holds(g *Group, conn uint64) bool {
+	if g.jobs.Load() == 0 {
+		return false
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return g.jobsByConn[conn] > 0
+}
+
+// add takes over the members that d's distributor has left after doing some work. Only the distributor may call it.
+func (w *worker) add(g *Group, left []*Subscriber, work time.Duration, d *delivery.Delivery, b *endpoint.Batch) {
+	job := &fanoutJob{
+		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,
+		size: int64(d.Content.Size()) + jobOverhead, added: w.set.ticks.Load(), work: work,
+	}
+	if g.wildcard {
+		// The head is encoded now, so that workers only read it.
+		job.size += int64(d.Content.AddAddress(d.Address))
+	}
+	job.budget = left[0].buffer.Memory.Budget
+	d.RetainBuffered(job.budget)
+	job.budget.Hold(d.Content.Buffer())
+	if d.OnEnqueue {
+		// The job stands in for the copies that it will make, as one buffered copy would.
+		d.Record(delivery.Accepted, b)
+		job.paced = job.mayPace(job.added) && d.AddWaiter()
+	} else {
+		d.AddPart()
+	}
+	if cause := w.push(job); cause != delivery.NotDropped {
+		w.drop(job, cause, b)
+	}
+}
+
+// push queues a job. It returns the cause if the job must be dropped instead.
+func (w *worker) push(job *fanoutJob) delivery.Cause {
+	limit := job.budget.Limit() / workerMemoryShare
+	if job.paced || !job.d.OnEnqueue {
+		limit *= 2
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.bytes >= limit {
+		return delivery.DropWork
+	}
+	if job.budget.Exhausted() {
+		return delivery.DropMemory
+	}
+	g := job.group
+	if g.jobsByConn == nil {
+		g.jobsByConn = map[uint64]int{}
+	}
+	g.jobsByConn[job.d.Conn]++
+	g.jobs.Add(1)
+	w.bytes += job.size
+	w.incoming = append(w.incoming, job)
+	if !w.running {
+		w.running = true
+		w.set.Go(w.run)
+	}
+	return delivery.NotDropped
+}
+
+// remove undoes the accounting of push.
+func (w *worker) remove(job *fanoutJob) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.bytes -= job.size
+	g := job.group
+	g.jobsByConn[job.d.Conn]--
+	if g.jobsByConn[job.d.Conn] == 0 {
+		delete(g.jobsByConn, job.d.Conn)
+	}
+	if g.jobs.Add(-1) == 0 {
+		g.jobsByConn = nil
+	}
+}
+
+// take appends the incoming jobs. If the result is empty, the goroutine must end.
+func (w *worker) take(jobs []*fanoutJob) []*fanoutJob {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	jobs = append(jobs, w.incoming...)
+	w.incoming = nil
+	w.running = len(jobs) > 0
+	return jobs
+}
+
+func (w *worker) run() {
+	var batch endpoint.Batch
+	defer batch.Flush()
+	var meter workMeter
+	swept := w.set.ticks.Load()
+	for jobs := w.take(nil); len(jobs) > 0; jobs = w.take(jobs) {
+		if now := w.set.ticks.Load(); now != swept {
+			// Apply the timeouts once per tick. That may drop every job, so the loop checks again.
+			swept = now
+			jobs = slices.DeleteFunc(jobs, func(job *fanoutJob) bool { return w.expire(job, now, &batch) })
+			batch.Flush()
+			continue
+		}
+		job := jobs[0]
+		left, work := offerWithin(job.group.between(job.first, job.last), workSlice, job.d, &batch)
+		job.work += work
+		meter.record(work, false, &batch)
+		if len(left) > 0 {
+			// The slice is used up. The job stays first, which keeps the order, and resumes at the next member.
+			job.first = left[0].joined
+			runtime.Gosched()
+			continue
+		}
+		job.group.servedAt.Store(swept)
+		job.group.lastWork.Store(int64(job.work))
+		w.remove(job)
+		job.finish(delivery.NoReceiver, &batch) // the copies have outcomes of their own
+		jobs[0] = nil
+		jobs = jobs[1:]
+	}
+}
+
+// expire applies the timeouts to a job, and reports whether it has dropped the job.
+func (w *worker) expire(job *fanoutJob, now int64, b *endpoint.Batch) bool {
+	if job.paced && job.d.IsPaced() && job.mayPace(now) {
+		// A job that holds its publisher's credit does not expire.
+		return false
+	}
+	job.unpace(b)
+	if time.Duration(now-job.added)*TickInterval <= w.set.Window.Timeout {
+		return false
+	}
+	w.remove(job)
+	w.drop(job, delivery.DropWork, b)
+	return true
+}
+
+// drop counts a copy for each remaining member. That is an upper bound, because their selectors are not evaluated.
+func (w *worker) drop(job *fanoutJob, cause delivery.Cause, b *endpoint.Batch) {
+	copies := len(job.group.between(job.first, job.last))
+	w.set.Metrics.Dropped(cause, copies)
+	job.group.dropped.Add(1)
+	job.finish(delivery.Released, b)
+}
+
+// mayPace reports whether the publisher should wait for the job.
+func (job *fanoutJob) mayPace(now int64) bool {
+	g := job.group
+	set := g.user.worker.set
+	// A worker that finishes no job for the group is like an idle subscriber, which must not block a publisher (G9).
+	stuck := now-max(job.added, g.servedAt.Load()) >= set.ActiveTicks
+	if g.observer || stuck {
+		return false
+	}
+	if set.IsActive(&g.activity) {
+		return true
+	}
+	// Plain selectors that rarely match look idle, but must not lose their few messages in a flood of others.
+	return time.Duration(g.lastWork.Load()) < guestAllowance
+}
+
+func (job *fanoutJob) unpace(b *endpoint.Batch) {
+	if job.paced {
+		job.paced = false
+		job.d.RemoveWaiter(b)
+	}
+}
+
+// finish releases what the job holds of its delivery.
+func (job *fanoutJob) finish(kind delivery.Kind, b *endpoint.Batch) {
+	job.budget.Unhold(job.d.Content.Buffer())
+	job.d.Release()
+	job.unpace(b)
+	finish(job.d, kind, nil, b)
+}

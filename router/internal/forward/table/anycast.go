@@ -1,0 +1,154 @@
+package table
+
+import (
+	"cmp"
+	"math"
+	"math/bits"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Balancer gives each message of an anycast address to one consumer. Package anycast implements it. Callers hold no lock.
+type Balancer interface {
+	// Distribution returns Closest or Balanced. It takes no lock.
+	Distribution() store.Distribution
+
+	// Offer takes a message from a local publisher, and ends the distributor's part.
+	Offer(d *delivery.Delivery, b *endpoint.Batch)
+	// OfferRemote is like Offer for a message from another router, which goes to a local consumer only.
+	OfferRemote(node string, d *delivery.Delivery, b *endpoint.Batch)
+	// Discard removes d if it still waits for a consumer.
+	Discard(d *delivery.Delivery, b *endpoint.Batch)
+
+	// ConsumerLeft precedes ConsumersChanged when a local consumer has left.
+	ConsumerLeft(*subscriber.Subscriber)
+	// ConsumersChanged reports that a consumer has come or left.
+	ConsumersChanged()
+	// Watch adds or removes a publisher.
+	Watch(p Publisher, on bool)
+	// Close releases the waiting messages because the distribution has changed.
+	Close()
+}
+
+// Publisher is a link whose credit depends on whether an anycast address has consumers.
+type Publisher interface{ UpdateCredit() }
+
+// Location describes the anycast consumers at one router.
+type Location struct {
+	Cost      int // of the path to their router
+	Consumers int // approximate number
+}
+
+// Balancer returns the balancer of an anycast address, or nil. a may be nil.
+func (a *Address) Balancer() Balancer {
+	if a == nil {
+		return nil
+	}
+	return a.exact.Load().balancer
+}
+
+// HasConsumers reports whether a client, an edge or a reachable router consumes from an anycast address.
+func (a *Address) HasConsumers() bool {
+	targets := a.exact.Load()
+	return targets.hasLocal() || len(targets.Peers) > 0
+}
+
+// notifyBalancer reports a change of consumers. Table.mu must not be held.
+func (a *Address) notifyBalancer() {
+	if x := a.Balancer(); x != nil {
+		x.ConsumersChanged()
+	}
+}
+
+// Redistribute replaces the balancers of the addresses whose distribution has changed, and reports whether there are any.
+func (t *Table) Redistribute() (changed bool) {
+	var replaced []Balancer
+	t.mu.Lock()
+	t.wildcards.invalidate() // an edge has no balancers, but its patterns must not match anycast addresses either
+	for _, a := range t.addresses {
+		before := a.Balancer()
+		if a.TempOwner != "" || a.pattern {
+			continue
+		}
+		after := t.hooks.NewBalancer(a)
+		unchanged := (before == nil) == (after == nil) && (before == nil || before.Distribution() == after.Distribution())
+		if unchanged {
+			continue
+		}
+		a.balancer = after
+		t.consumersChangedLocked(a)
+		changed = true
+		if before != nil {
+			replaced = append(replaced, before)
+		}
+	}
+	t.mu.Unlock()
+	for _, x := range replaced {
+		x.Close()
+	}
+	return changed
+}
+
+// interestLeaving is what a router that is drained or stopping announces instead of its number of anycast consumers.
+const interestLeaving = math.MaxUint32
+
+// anycastInterest returns what a router announces for an anycast address with that many local consumers, at least one.
+func anycastInterest(consumers int, leaving bool) uint64 {
+	if leaving {
+		return interestLeaving
+	}
+	// Rounding limits the updates while many consumers come or go. The count is exact up to 32, and then within a sixteenth.
+	const significantBits = 5
+	dropped := max(bits.Len(uint(consumers))-significantBits, 0)
+	return uint64(consumers >> dropped << dropped)
+}
+
+// SetLeaving says whether this router is drained or stopping. Its consumers of balanced and closest addresses then get
+// messages only while no router that stays has a consumer.
+func (t *Table) SetLeaving(leaving bool) {
+	var changed []*Address
+	t.mu.Lock()
+	t.leaving = leaving
+	for _, a := range t.addresses {
+		if a.Balancer() != nil && a.localConsumers() > 0 {
+			t.consumersChangedLocked(a)
+			changed = append(changed, a)
+		}
+	}
+	t.mu.Unlock()
+	for _, a := range changed {
+		a.notifyBalancer()
+	}
+}
+
+// routeAnycastLocked adds the other routers to which the messages of an anycast address may go.
+func (t *Table) routeAnycastLocked(a *Address, targets *Targets) {
+	var staying, leaving []*neighbor.Link
+	for _, link := range t.interestedPeers(a) {
+		if a.remoteConsumers[link.Node] == interestLeaving {
+			leaving = append(leaving, link)
+		} else {
+			staying = append(staying, link)
+		}
+	}
+	// The consumers at leaving routers get messages only if no router that stays has one, including this router.
+	targets.Peers = staying
+	targets.LocalYields = t.leaving && len(staying) > 0
+	if localStays := a.localConsumers() > 0 && !t.leaving; len(staying) == 0 && !localStays {
+		targets.Peers = leaving
+	}
+	cost := t.cfg.Paths.Cost
+	slices.SortStableFunc(targets.Peers, func(a, b *neighbor.Link) int { return cmp.Compare(cost(a.Node), cost(b.Node)) })
+	for _, link := range targets.Peers {
+		location := Location{Cost: cost(link.Node), Consumers: 1}
+		if n := a.remoteConsumers[link.Node]; n > 1 && n < interestLeaving {
+			location.Consumers = int(min(n, math.MaxInt32))
+		}
+		targets.Locations = append(targets.Locations, location)
+	}
+}

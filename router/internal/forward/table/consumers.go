@@ -1,0 +1,198 @@
+package table
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+)
+
+// user is what one user's subscribers hold in the table.
+type user struct {
+	*subscriber.User
+	groups   map[*Address]*subscriber.Group
+	interest userInterest
+}
+
+// Subscribe adds a user's subscriber to an address, and returns the address. It fails if the user may not add to the network's
+// interest (interest.go).
+func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Address, *amqp.Error) {
+	t.mu.Lock()
+	a := t.acquireLocked(name)
+	g, err := t.groupLocked(a, userName)
+	if err != nil {
+		t.releaseLocked(a)
+		t.mu.Unlock()
+		return nil, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "cannot receive from %.200q: %v", name, err)
+	}
+	g.Add(s)
+	a.subscribers = append(a.subscribers, s) // earlier snapshots end before the new element
+	t.consumersChangedLocked(a)
+	t.mu.Unlock()
+	a.notifyBalancer()
+	return a, nil
+}
+
+// groupLocked returns a user's group at an address, creating it if necessary.
+func (t *Table) groupLocked(a *Address, userName string) (*subscriber.Group, error) {
+	u := t.users[userName]
+	if u == nil {
+		u = &user{User: t.cfg.Subscribers.NewUser(userName), groups: map[*Address]*subscriber.Group{}}
+		t.users[userName] = u
+	}
+	if g := u.groups[a]; g != nil {
+		return g, nil
+	}
+	if err := u.interest.take(userName, a, t.interestAllowanceLocked()); err != nil {
+		return nil, err
+	}
+	g := u.NewGroup(a.Name)
+	u.groups[a] = g
+	a.groups = append(a.groups, g)
+	return g, nil
+}
+
+// Unsubscribe undoes Subscribe. It does nothing if that has been done.
+func (t *Table) Unsubscribe(a *Address, s *subscriber.Subscriber) {
+	t.mu.Lock()
+	if !slices.Contains(a.subscribers, s) {
+		t.mu.Unlock()
+		return
+	}
+	a.subscribers = syncutil.Without(a.subscribers, s)
+	u := t.users[s.User().Name()]
+	if g := u.groups[a]; g.Remove(s) {
+		a.groups = syncutil.Without(a.groups, g)
+		delete(u.groups, a)
+		u.interest.release(a)
+	}
+	t.consumersChangedLocked(a)
+	t.releaseLocked(a)
+	t.mu.Unlock()
+	if x := a.Balancer(); x != nil {
+		x.ConsumerLeft(s)
+		x.ConsumersChanged()
+	}
+}
+
+// SetEdgeInterest records whether an attached edge has receivers of an address.
+func (t *Table) SetEdgeInterest(edge *neighbor.Link, name string, interested bool) {
+	t.mu.Lock()
+	a := t.acquireLocked(name)
+	// Each interested edge holds one reference to the address.
+	switch had := slices.Contains(a.edges, edge); {
+	case interested && !had:
+		a.refs++
+		a.edges = append(a.edges, edge)
+	case had && !interested:
+		a.refs--
+		a.edges = syncutil.Without(a.edges, edge)
+	}
+	t.consumersChangedLocked(a)
+	t.releaseLocked(a)
+	t.mu.Unlock()
+	a.notifyBalancer()
+}
+
+// localConsumers counts the subscribers and edges of an address. Table.mu is held.
+func (a *Address) localConsumers() int { return len(a.subscribers) + len(a.edges) }
+
+// consumersChangedLocked recomputes the targets of an address, and announces the local interest in it if that has changed.
+func (t *Table) consumersChangedLocked(a *Address) {
+	t.routeLocked(a)
+	consumers := uint64(min(a.localConsumers(), 1))
+	if a.TempOwner == t.cfg.Node {
+		consumers = 0 // other routers route a temporary address by its name
+	} else if a.balancer != nil && consumers > 0 {
+		consumers = anycastInterest(a.localConsumers(), t.leaving)
+	}
+	if consumers != a.announced {
+		a.announced = consumers
+		t.hooks.SetInterest(a.Name, consumers)
+	}
+}
+
+// SetRemoteInterest records the approximate number of consumers of an address at another router. 0 removes its
+// interest. The value is 1 unless the address is anycast, and may then be interestLeaving (anycastInterest).
+func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
+	interested := consumers > 0
+	t.mu.Lock()
+	a := t.addresses[name]
+	had := a != nil && slices.Contains(a.remote.Nodes(), node)
+	// remoteConsumers has no entry for a count of 1.
+	unchanged := had == interested && (!had || max(a.remoteConsumers[node], 1) == consumers)
+	if unchanged {
+		t.mu.Unlock()
+		return
+	}
+	if interested && !had {
+		// Each interested router holds one reference to the address.
+		a = t.acquireLocked(name)
+	}
+	delete(a.remoteConsumers, node)
+	if consumers > 1 {
+		if a.remoteConsumers == nil {
+			a.remoteConsumers = map[string]uint64{}
+		}
+		a.remoteConsumers[node] = consumers
+	}
+	if interested {
+		a.remote = multicast.AudienceOf(append(a.remote.Nodes(), node))
+	} else {
+		a.remote = multicast.AudienceOf(syncutil.Without(a.remote.Nodes(), node))
+	}
+	t.routeLocked(a)
+	if !interested {
+		t.releaseLocked(a)
+	}
+	t.mu.Unlock()
+	a.notifyBalancer()
+}
+
+// WithConsumers returns the addresses that have local consumers, except temporary ones and patterns.
+func (t *Table) WithConsumers() (list []*Address) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, a := range t.addresses {
+		if a.localConsumers() > 0 && a.TempOwner == "" && !a.pattern {
+			list = append(list, a)
+		}
+	}
+	return list
+}
+
+// HasExactSubscribers reports whether an address has non-durable receivers by its exact name, at any reachable router or edge.
+func (t *Table) HasExactSubscribers(address string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	a := t.addresses[address]
+	return a != nil && (a.localConsumers() > 0 || !a.remote.IsEmpty())
+}
+
+// Receivers returns the routers that have consumers of an address, sorted, and the number of local consumers. Both
+// include the subscribers of matching patterns.
+func (t *Table) Receivers(address string) (nodes []string, local int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	entries := t.match(nil, address)
+	if a := t.addresses[address]; a != nil {
+		entries = append(entries, a)
+	}
+	edges := map[*neighbor.Link]struct{}{}
+	for _, a := range entries {
+		nodes = append(nodes, a.remote.Nodes()...)
+		local += len(a.subscribers)
+		for _, edge := range a.edges {
+			edges[edge] = struct{}{}
+		}
+	}
+	local += len(edges)
+	if local > 0 {
+		nodes = append(nodes, t.cfg.Node)
+	}
+	slices.Sort(nodes)
+	return slices.Compact(nodes), local
+}

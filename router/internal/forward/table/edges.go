@@ -1,0 +1,122 @@
+package table
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
+)
+
+// parent is an interior router that claims an edge.
+type parent struct {
+	node  string
+	since uint64 // attach time by the edge's clock; routers with earlier claims have not noticed yet that it left
+}
+
+// SetParent records that an edge attached to another router at since. If since is 0, it removes that router's claim.
+func (t *Table) SetParent(edge, node string, since uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.setParentLocked(edge, node, since)
+	t.redirectLocked(edge)
+}
+
+func (t *Table) setParentLocked(edge, node string, since uint64) {
+	all := slices.DeleteFunc(slices.Clone(t.parents[edge]), func(p parent) bool { return p.node == node })
+	if since != 0 {
+		all = append(all, parent{node, since})
+		slices.SortFunc(all, func(a, b parent) int { return cmp.Compare(a.since, b.since) })
+	}
+	t.parents[edge] = all
+	if len(all) == 0 {
+		delete(t.parents, edge)
+	}
+}
+
+// SetEdgeLink records that an edge attached to this router at since. If since is 0, it removes this router's claim, and the link
+// unless another has since been registered under that name.
+func (t *Table) SetEdgeLink(edge string, link *neighbor.Link, since uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.setParentLocked(edge, t.cfg.Node, since)
+	if since != 0 {
+		t.edges[edge] = link
+	} else if t.edges[edge] == link {
+		delete(t.edges, edge)
+	}
+	t.redirectLocked(edge)
+}
+
+// redirectLocked reroutes the temporary addresses of an edge.
+func (t *Table) redirectLocked(edge string) {
+	for a := range t.peerLinked {
+		if a.TempOwner == edge {
+			t.routeLocked(a)
+		}
+	}
+}
+
+// linkLocked returns the link to a router, or to its parent if it is an edge attached elsewhere. It may return nil.
+func (t *Table) linkLocked(node string) *neighbor.Link {
+	return cmp.Or(t.cfg.Paths.Link(node), t.edges[node], t.cfg.Paths.Link(t.parentLocked(node)))
+}
+
+// ParentOf returns the interior router that an edge is attached to, or "" if none is known.
+func (t *Table) ParentOf(edge string) string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.parentLocked(edge)
+}
+
+// EdgesByParent returns the sorted names of the network's edges, by interior router.
+func (t *Table) EdgesByParent() map[string][]string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	by := map[string][]string{}
+	for edge := range t.parents {
+		node := t.parentLocked(edge)
+		by[node] = append(by[node], edge)
+	}
+	for _, edges := range by {
+		slices.Sort(edges)
+	}
+	return by
+}
+
+// DuplicateEdges returns the edges that several reachable routers claim, with those routers. Either the edge is failing
+// over, or two edges have the same name.
+func (t *Table) DuplicateEdges() map[string][]string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	all := map[string][]string{}
+	for edge, parents := range t.parents {
+		var nodes []string
+		for _, p := range parents {
+			if p.node == t.cfg.Node || t.cfg.Paths.Link(p.node) != nil {
+				nodes = append(nodes, p.node)
+			}
+		}
+		if len(nodes) > 1 {
+			slices.Sort(nodes)
+			all[edge] = nodes
+		}
+	}
+	return all
+}
+
+func (t *Table) parentLocked(edge string) string {
+	if all := t.parents[edge]; len(all) > 0 {
+		return all[len(all)-1].node
+	}
+	return ""
+}
+
+// EdgeLink returns the link to an attached edge, or nil.
+func (t *Table) EdgeLink(edge string) *neighbor.Link {
+	if edge == "" {
+		return nil // the owner of an ordinary address must not cost the lock
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.edges[edge]
+}

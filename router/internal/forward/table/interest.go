@@ -1,0 +1,119 @@
+package table
+
+import (
+	"fmt"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// Bounds on interest (G15).
+//
+// Every interior router holds each address and pattern that any client in the network receives from. A router cannot
+// discard another's interest, because subscribers would then miss messages silently. So the bound is enforced where a
+// client attaches, by a refusal: that router holds the same interest as all others, and knows when it is too much.
+//
+// Interest does not name its users, so a router cannot tell who holds the majority. Instead the last tenth of the bound
+// is divided by the number of routers, and only a user who holds less than that at this router may use it. An edge gets
+// this allowance from its interior router.
+
+// minInterestAllowance leaves each user about 30 addresses at each router of a very large network.
+const minInterestAllowance = 16 << 10
+
+// Estimates of memory in bytes, without the name.
+const (
+	addressOverhead = 450 // an Address with its Targets
+	patternOverhead = 300 // its nodes in the index
+	holderOverhead  = 100 // the record that one router or edge is interested
+)
+
+var resourceShapes = account.Resource{Name: "segments in patterns that differ in length or in the positions of their wildcards"}
+
+// networkInterest is the memory that the table's interest takes. Table.mu guards it.
+type networkInterest struct {
+	bytes   int64
+	bound   int64
+	imposed int64 // at an edge, the interior router's InterestAllowance
+}
+
+// interestBytes returns the memory that an interior router needs if so many routers and edges are interested in a.
+func (a *Address) interestBytes(holders int) int64 {
+	if holders == 0 || a.TempOwner == a.table.cfg.Node { // a router does not announce its own temporary addresses
+		return 0
+	}
+	size := addressOverhead + len(a.Name) + holders*(holderOverhead+len(a.Name))
+	if a.pattern {
+		size += patternOverhead + len(a.Name)
+	}
+	return int64(size)
+}
+
+// recount updates the total after the consumers of a have changed.
+func (n *networkInterest) recount(a *Address) {
+	size := a.interestBytes(len(a.remote.Nodes()) + len(a.edges) + min(len(a.groups), 1))
+	n.bytes += size - a.interest
+	a.interest = size
+}
+
+// InterestAllowance returns how many bytes of interest a user may hold at one router. It is 0, for any amount, until
+// the network's interest nears its bound.
+func (t *Table) InterestAllowance() int64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.interestAllowanceLocked()
+}
+
+func (t *Table) interestAllowanceLocked() int64 {
+	reserve := t.interest.bound / 10
+	if t.interest.imposed > 0 || t.interest.bytes < t.interest.bound-reserve {
+		return t.interest.imposed
+	}
+	routers := 1 + t.cfg.Paths.NumLinks() + len(t.parents)
+	return max(reserve/int64(routers), minInterestAllowance)
+}
+
+// ImposeInterestAllowance applies an interior router's InterestAllowance to the clients of this edge.
+func (t *Table) ImposeInterestAllowance(bytes int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.interest.imposed = bytes
+}
+
+// userInterest is the interest that one user holds at this router.
+type userInterest struct {
+	bytes int64
+	// The shapes of its patterns bound the time that any router needs to match an address against them.
+	shapes model.ShapeSet
+}
+
+// take charges the user for receiving from a, or refuses. allowance is as in Table.InterestAllowance.
+func (u *userInterest) take(user string, a *Address, allowance int64) error {
+	size := a.interestBytes(1)
+	// If this router already announces the address, another receiver adds nothing to the network's interest.
+	isNew := size > 0 && a.localConsumers() == 0
+	if isNew && allowance > 0 && u.bytes+size > allowance {
+		return fmt.Errorf("the addresses of non-durable receivers have nearly filled their share of the routers' memory; "+
+			"user %q holds %d bytes of it at this node, and the remainder is reserved for users who hold less than %d; "+
+			"close some receivers, or raise memory", user, u.bytes, allowance)
+	}
+	if a.pattern {
+		claim := account.Claim{
+			Resource: resourceShapes, Bound: model.MaxShapeSegments,
+			Amount: uint64(u.shapes.Growth(a.Name)), Total: uint64(u.shapes.Segments()),
+		}
+		if err := claim.Check(); err != nil {
+			return err
+		}
+		u.shapes.Add(a.Name)
+	}
+	u.bytes += size
+	return nil
+}
+
+// release undoes take.
+func (u *userInterest) release(a *Address) {
+	u.bytes -= a.interestBytes(1)
+	if a.pattern {
+		u.shapes.Remove(a.Name)
+	}
+}

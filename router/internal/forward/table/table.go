@@ -1,0 +1,315 @@
+// Package table maps the addresses in use at a router to their receivers, and gives each message to those of its address.
+//
+// A publisher holds its [Address], whose [Targets] are an immutable snapshot, so publishing needs no lookup and no lock.
+package table
+
+import (
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
+	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// Config configures a table. All fields are required.
+type Config struct {
+	Node string // this router
+	// AddressMemory bounds the network's interest, in bytes (interest.go).
+	AddressMemory int64
+	Paths         *multicast.Paths
+	Subscribers   *subscriber.Set
+	Guard         *auth.Guard
+	Metrics       *delivery.Metrics
+}
+
+// Hooks are the components above a table. They are called under its lock, and must not block.
+type Hooks struct {
+	// SetInterest announces the approximate number of local consumers of an address to the network. 0 withdraws the interest.
+	SetInterest func(address string, consumers uint64)
+	// NewBalancer returns a new balancer for an address, or nil if the address is not anycast.
+	NewBalancer func(*Address) Balancer
+	// IsMatchable reports whether the policy lets patterns match an address.
+	IsMatchable func(address string) bool
+	// Defer is multicast.Network.Defer.
+	Defer func(func())
+}
+
+// Table is the address table of one router. Its methods are safe for concurrent use.
+type Table struct {
+	cfg   Config
+	hooks Hooks
+
+	// streamOrder is held while a stream is distributed, so that all links of this router have streams in the same order. Two
+	// streams that two links had in opposite orders would each wait for the other to end. There is no such order between routers,
+	// where only a timeout breaks the deadlock. That is one reason to stream only what is too large to hold.
+	streamOrder sync.Mutex
+
+	// indexMu lets messages read addresses and wildcards.patterns without waiting for mu, which every attach takes. A
+	// writer of either holds mu, and then indexMu for the one change.
+	indexMu sync.RWMutex
+
+	mu         sync.Mutex
+	addresses  map[string]*Address
+	peerLinked map[*Address]struct{}     // the addresses to reroute individually; see usesPeerLinks
+	stale      []*Address                // anycast addresses that refresh has yet to reroute
+	edges      map[string]*neighbor.Link // the attached ones
+	parents    map[string][]parent       // by edge name; the most recent is last
+	users      map[string]*user
+	wildcards  wildcards
+	interest   networkInterest
+	leaving    bool // see SetLeaving
+}
+
+// Address is an entry of the table.
+type Address struct {
+	Name string
+	// TempOwner is the router that has created the address, if it is temporary.
+	TempOwner string
+
+	table   *Table
+	pattern bool                    // Name has wildcards (wildcard.go)
+	exact   atomic.Pointer[Targets] // without the patterns that match it
+	matched atomic.Pointer[Targets] // with them; may be nil or stale
+
+	// Guarded by Table.mu.
+	refs            int // publishers, consumers and interested routers
+	subscribers     []*subscriber.Subscriber
+	groups          []*subscriber.Group
+	edges           []*neighbor.Link
+	balancer        Balancer
+	queue           Queue
+	interest        int64              // its part of networkInterest.bytes
+	remote          multicast.Audience // interested routers
+	remoteConsumers map[string]uint64  // by router, the announcements other than 1; see anycastInterest
+	announced       uint64             // the last value passed to Hooks.SetInterest
+}
+
+// Targets is an immutable snapshot of where the direct messages of an address go.
+type Targets struct {
+	Subscribers []*subscriber.Subscriber
+	Edges       []*neighbor.Link
+	// Peers holds the other routers with consumers of an anycast or temporary address. For anycast, the nearest is first.
+	Peers []*neighbor.Link
+	// Locations is parallel to Peers, for an anycast address.
+	Locations []Location
+	// LocalYields is set if the local consumers of an anycast address get nothing, because this router is leaving and
+	// another has consumers.
+	LocalYields bool
+
+	balancer Balancer            // nil for multicast
+	queue    Queue               // set for a temporary address of this router
+	groups   []*subscriber.Group // Subscribers, by user
+	audience multicast.Audience  // the other routers, for multicast
+	matches  *matches            // nil in Address.exact
+}
+
+// New returns an empty table. Connect must be called next.
+func New(cfg Config) *Table {
+	return &Table{
+		cfg: cfg, addresses: map[string]*Address{}, peerLinked: map[*Address]struct{}{}, edges: map[string]*neighbor.Link{},
+		parents: map[string][]parent{}, users: map[string]*user{}, interest: networkInterest{bound: cfg.AddressMemory},
+	}
+}
+
+// Connect attaches the components that were built on top of t.
+func (t *Table) Connect(h Hooks) { t.hooks = h }
+
+// Tick must be called every subscriber.TickInterval.
+func (t *Table) Tick() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.wildcards.sweep()
+	for name, u := range t.users {
+		u.RenewAllowance()
+		// A user is forgotten only here, so that attaching again renews nothing.
+		if len(u.groups) == 0 {
+			delete(t.users, name)
+		}
+	}
+}
+
+// Find returns the address of that name, or nil if it is not in use.
+func (t *Table) Find(name string) *Address {
+	t.indexMu.RLock()
+	defer t.indexMu.RUnlock()
+	return t.addresses[name]
+}
+
+// IsTemporary reports whether a is a temporary address of any router.
+func (a *Address) IsTemporary() bool { return a.TempOwner != "" }
+
+// Len returns the number of addresses and patterns in use.
+func (t *Table) Len() int {
+	t.indexMu.RLock()
+	defer t.indexMu.RUnlock()
+	return len(t.addresses)
+}
+
+// Acquire returns the address of that name, creating it if necessary. It stays in the table until Release.
+func (t *Table) Acquire(name string) *Address {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.acquireLocked(name)
+}
+
+func (t *Table) acquireLocked(name string) *Address {
+	a := t.addresses[name]
+	if a == nil {
+		a = &Address{Name: name, table: t, TempOwner: naming.TemporaryOwner(name)}
+		a.pattern = a.TempOwner == "" && model.IsPattern(name)
+		if a.TempOwner == "" && !a.pattern {
+			a.balancer = t.hooks.NewBalancer(a)
+		}
+		t.routeLocked(a) // readers of the index expect targets
+		t.indexMu.Lock()
+		t.addresses[name] = a
+		if a.pattern {
+			t.wildcards.patterns.Set(name, a)
+		}
+		t.indexMu.Unlock()
+	}
+	a.refs++
+	return a
+}
+
+// Release undoes Acquire.
+func (t *Table) Release(a *Address) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.releaseLocked(a)
+}
+
+func (t *Table) releaseLocked(a *Address) {
+	if a.refs--; a.refs == 0 {
+		delete(t.peerLinked, a)
+		t.wildcards.matched.Remove(a)
+		t.indexMu.Lock()
+		defer t.indexMu.Unlock()
+		delete(t.addresses, a.Name)
+		if a.pattern {
+			t.wildcards.patterns.Delete(a.Name)
+		}
+	}
+}
+
+// routeLocked recomputes the exact targets of an address.
+func (t *Table) routeLocked(a *Address) {
+	targets := &Targets{Subscribers: slices.Clip(a.subscribers), Edges: slices.Clip(a.edges), groups: a.groups, balancer: a.balancer, queue: a.queue}
+	switch {
+	case a.balancer != nil:
+		t.routeAnycastLocked(a, targets)
+	case a.IsTemporary():
+		t.routeTemporaryLocked(a, targets)
+	default:
+		targets.audience = a.remote
+	}
+	if a.usesPeerLinks() {
+		t.peerLinked[a] = struct{}{}
+	} else {
+		delete(t.peerLinked, a)
+	}
+	t.interest.recount(a)
+	old := a.exact.Swap(targets)
+	a.matched.Store(nil)
+	if a.pattern && changesMatches(old, targets) {
+		t.wildcards.invalidate()
+	}
+}
+
+// usesPeerLinks reports whether messages go end to end on the link to each router, instead of along a multicast tree. Those links
+// must be looked up again when the topology changes. Table.mu is held.
+func (a *Address) usesPeerLinks() bool {
+	return a.IsTemporary() || (a.balancer != nil && !a.remote.IsEmpty())
+}
+
+func (t *Table) routeTemporaryLocked(a *Address, targets *Targets) {
+	// The owner announces no interest, because its name is in the address.
+	switch owner := t.linkLocked(a.TempOwner); {
+	case owner == nil:
+	case owner.Edge:
+		targets.Edges = append(targets.Edges, owner)
+	default:
+		targets.Peers = append(targets.Peers, owner)
+	}
+	for _, link := range t.interestedPeers(a) {
+		// The parent of an owning edge may have consumers of its own, and gets one copy for both (G5).
+		if !slices.Contains(targets.Peers, link) {
+			targets.Peers = append(targets.Peers, link)
+		}
+	}
+}
+
+// interestedPeers returns the links to the routers that have consumers of an address, and are granted it. Table.mu is held.
+func (t *Table) interestedPeers(a *Address) (links []*neighbor.Link) {
+	for _, node := range a.remote.Nodes() {
+		if link := t.cfg.Paths.Link(node); link != nil && t.cfg.Guard.Grant(node).AllowsAddress(a.Name) {
+			links = append(links, link)
+		}
+	}
+	return links
+}
+
+// SetPeerLink sets the link to another interior router. nil removes it.
+func (t *Table) SetPeerLink(node string, link *neighbor.Link) {
+	if t.cfg.Paths.SetLink(node, link) {
+		t.rerouteAddresses()
+	}
+}
+
+// Reroute recomputes all paths after the topology or the routers' grants have changed.
+func (t *Table) Reroute() {
+	t.cfg.Paths.Reroute()
+	t.rerouteAddresses()
+}
+
+func (t *Table) rerouteAddresses() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.wildcards.invalidate() // the grants may have changed
+	// If addresses are still stale, a call of refresh is already scheduled, and it will work through the new list.
+	scheduled := len(t.stale) > 0
+	t.stale = t.stale[:0]
+	for a := range t.peerLinked {
+		if a.IsTemporary() {
+			t.routeLocked(a)
+		} else {
+			t.stale = append(t.stale, a)
+		}
+	}
+	if !scheduled && len(t.stale) > 0 {
+		t.hooks.Defer(t.refresh)
+	}
+}
+
+// refresh reroutes the stale anycast addresses in small batches, because others need the table, and the routing
+// protocol needs the goroutine. Until an address is refreshed, its messages use the old links, and wait if those are
+// closed.
+func (t *Table) refresh() {
+	const batchSize = 50
+	t.mu.Lock()
+	batch := t.stale[max(len(t.stale)-batchSize, 0):]
+	for _, a := range batch {
+		// The address may have left the table since it became stale.
+		if a.refs > 0 {
+			t.routeLocked(a)
+		}
+	}
+	// The balancers are notified without the lock, when rerouteAddresses may reuse the array.
+	batch = slices.Clone(batch)
+	clear(t.stale[len(t.stale)-len(batch):])
+	t.stale = t.stale[:len(t.stale)-len(batch)]
+	more := len(t.stale) > 0
+	t.mu.Unlock()
+	for _, a := range batch {
+		a.notifyBalancer()
+	}
+	if more {
+		t.hooks.Defer(t.refresh)
+	}
+}

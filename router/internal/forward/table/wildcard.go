@@ -1,0 +1,153 @@
+package table
+
+import (
+	"slices"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/internal/forward/multicast"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// A pattern is an entry of the Table like any address: it has local consumers and interested routers, and is announced by
+// its name. Nothing is published to it. Instead, the Targets of an address refer to the patterns that match
+// it, and their audience is the union of all, so a router gets one copy however many of its patterns match (G5).
+//
+// Patterns are matched lazily. A change to any pattern only increments a version, and Address.Targets matches again when
+// it finds its snapshot older than that. Updating the matching addresses at once would cost each attach a time proportional
+// to the number of addresses. Matching does not take Table.mu, so a client that keeps attaching and detaching does not hold up
+// the publishers of other addresses.
+
+// maxCachedMatches bounds the patterns that an address remembers, or memory would grow with addresses times patterns. An
+// address with more is matched for each message, which costs less than the copies for them.
+const maxCachedMatches = 16
+
+// wildcards indexes the patterns of a Table.
+type wildcards struct {
+	version  atomic.Uint64              // incremented when the matches of any address may have changed; 0 before the first pattern
+	patterns model.PatternMap[*Address] // see Table.indexMu
+	matched  syncutil.Set[*Address]     // the addresses that remember a pattern
+	swept    uint64                     // the version at the last sweep; guarded by Table.mu
+}
+
+// invalidate makes all addresses match again before their next message.
+func (w *wildcards) invalidate() {
+	if w.patterns.Len() > 0 {
+		w.version.Add(1)
+	}
+}
+
+// sweep discards the remembered matches after a change, so that an idle address does not keep former patterns in memory.
+func (w *wildcards) sweep() {
+	version := w.version.Load()
+	if w.swept == version {
+		return
+	}
+	w.swept = version
+	for _, a := range w.matched.List() {
+		w.matched.Remove(a)
+		a.matched.Store(nil)
+	}
+}
+
+// matches is what the patterns contribute to the targets of an address.
+type matches struct {
+	version  uint64
+	exact    *Targets           // to which they were added
+	patterns []*Address         // those with local consumers
+	audience multicast.Audience // the routers that are interested in any pattern
+}
+
+func (t *Targets) patterns() []*Address {
+	if t.matches == nil {
+		return nil
+	}
+	return t.matches.patterns
+}
+
+// HasWildcards reports whether the pattern of a receiver at any router matches the address.
+func (t *Targets) HasWildcards() bool {
+	return t.matches != nil && (len(t.matches.patterns) > 0 || !t.matches.audience.IsEmpty())
+}
+
+// Audience returns the other routers to which messages are multicast.
+func (t *Targets) Audience() multicast.Audience { return t.audience }
+
+// Targets returns the current targets. It takes no lock unless it must match the patterns again.
+func (a *Address) Targets() *Targets {
+	w := &a.table.wildcards
+	exact := a.exact.Load()
+	version := w.version.Load()
+	// Patterns match neither other patterns nor anycast or temporary addresses.
+	if version == 0 || a.pattern || a.IsTemporary() || exact.balancer != nil {
+		return exact
+	}
+	if t := a.matched.Load(); t != nil && t.matches.exact == exact && t.matches.version == version {
+		return t
+	}
+	t := a.table.withMatches(a.Name, exact)
+	if n := len(t.patterns()); n <= maxCachedMatches {
+		a.matched.Store(t)
+		if n > 0 {
+			w.matched.Add(a)
+		}
+	}
+	return t
+}
+
+// withMatches adds the patterns that match an address to its exact targets. The cost depends on the shapes of the patterns, and not
+// on their number.
+func (t *Table) withMatches(address string, exact *Targets) *Targets {
+	m := &matches{exact: exact, version: t.wildcards.version.Load()} // first, so that a concurrent change leaves the result stale
+	var nodes []string
+	for _, p := range t.match(make([]*Address, 0, 8), address) {
+		targets := p.exact.Load()
+		if targets.hasLocal() {
+			m.patterns = append(m.patterns, p)
+		}
+		for _, node := range targets.audience.Nodes() {
+			// Another router's pattern counts only if that router's grant covers it (G13).
+			if i, known := slices.BinarySearch(nodes, node); !known && t.cfg.Guard.Grant(node).AllowsAddress(p.Name) {
+				nodes = slices.Insert(nodes, i, node)
+			}
+		}
+	}
+	targets := *exact
+	targets.matches = m
+	if len(nodes) > 0 {
+		m.audience = multicast.AudienceOf(nodes)
+		targets.audience = multicast.AudienceOf(append(nodes, exact.audience.Nodes()...))
+	}
+	return &targets
+}
+
+// match returns the patterns that match an address, appended to found.
+func (t *Table) match(found []*Address, address string) []*Address {
+	w := &t.wildcards
+	t.indexMu.RLock()
+	w.patterns.Each(address, func(p *Address) bool {
+		found = append(found, p)
+		return true
+	})
+	t.indexMu.RUnlock()
+	// An empty address is a flush marker's. The policy is asked only after a match, which spares most addresses the
+	// cost.
+	if len(found) > 0 && (address == "" || model.IsPattern(address) || !t.hooks.IsMatchable(address)) {
+		return nil
+	}
+	return found
+}
+
+// changesMatches reports whether the addresses that a pattern matches must learn of its new targets. They read its
+// consumers for each message, so only the first and the last one matter. old is nil for a new pattern, which has none.
+func changesMatches(old, next *Targets) bool {
+	if old == nil {
+		return false
+	}
+	return old.audience != next.audience || old.hasLocal() != next.hasLocal()
+}
+
+// HasWildcardConsumers reports whether a local consumer's pattern matches an address.
+func (t *Table) HasWildcardConsumers(address string) bool {
+	return slices.ContainsFunc(t.match(nil, address), func(p *Address) bool { return p.exact.Load().hasLocal() })
+}

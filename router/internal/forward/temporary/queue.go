@@ -1,0 +1,392 @@
+package temporary
+
+import (
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// A temporary queue is one list of messages, from which its consumers pull. Each consumer has a position in the list, and takes the
+// next message that it selects whenever it has credit. A message that it gives back returns to its place.
+//
+// One dispatcher serves the consumers in turn. For a few consumers without selectors, that is the goroutine that brings a message or
+// credit. Anything else could keep a goroutine busy that other users share (G15), so a goroutine of the queue does it.
+
+const (
+	// queueFactor is how many times more messages a queue buffers than a topic subscriber. The byte limit is the same.
+	queueFactor = 10
+	// maxInlineConsumers is how many consumers are served without a goroutine.
+	maxInlineConsumers = 16
+	// maxPromptReturns is how often a message that its consumer gives back comes again at once. Applications expect a rollback to
+	// keep the order. After that the message waits for the next tick, and the others pass it. So one that always fails causes no
+	// busy loop, and does not block the queue.
+	maxPromptReturns = 5
+)
+
+// Queue holds the messages of a temporary queue at the router that created it. Each message goes to one local consumer. Consumers
+// at other routers get a copy of each message, like topic subscribers. Its methods are safe for concurrent use.
+type Queue struct {
+	address     *table.Address
+	subscribers *subscriber.Set
+	activity    subscriber.Activity // of any consumer
+
+	mu        sync.Mutex
+	messages  buffer.Buffer      // charged to the queue's creator
+	postponed []buffer.Unsettled // see maxPromptReturns
+	passed    uint64             // the newest buffer.Copy.Seq that a consumer has taken or skipped
+	returns   uint64             // counts the messages that have returned to the list
+	dropped   uint64
+	consumers []*Consumer
+	selective int  // consumers with a selector
+	turn      int  // the index of the consumer that is served next
+	unserved  int  // how many consumers in a row must take nothing before the dispatcher stops
+	running   bool // the queue's goroutine is the dispatcher
+	closed    bool
+}
+
+// Consumer is a subscriber's place in a queue.
+type Consumer struct {
+	queue      *Queue
+	subscriber *subscriber.Subscriber
+
+	// Guarded by Queue.mu.
+	next     uint64 // it does not select the messages before this buffer.Copy.Seq
+	returns  uint64 // Queue.returns when next was last reset
+	draining bool
+	flows    uint32 // endpoint.Sender.Flows at the drain request
+}
+
+func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endpoint.Budget) *Queue {
+	q := &Queue{address: address, subscribers: subscribers}
+	q.messages.Config = buffer.Config{Window: subscribers.Window, Memory: subscribers.Memory.Of(creator), Dropped: q.dropLocked}
+	q.messages.Window.Copies *= queueFactor
+	return q
+}
+
+func (q *Queue) dropLocked(_ *delivery.Delivery, cause delivery.Cause, _ *endpoint.Batch) {
+	q.dropped++
+	q.subscribers.Metrics.Dropped(cause, 1)
+}
+
+// Offer implements table.Queue.
+func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	// A stream cannot wait for a consumer that has yet to attach, because its publisher would wait too.
+	if q.closed || (d.IsStream() && len(q.consumers) == 0) {
+		return true
+	}
+	d.Record(delivery.Accepted, b)
+	if q.yieldLocked(b) {
+		return true // the caller sends the other routers their copies
+	}
+	m := q.messages.NewCopy(d)
+	if q.messages.Len() == 0 && q.dispatchesInlineLocked() {
+		for range q.consumers {
+			if c := q.nextTurnLocked(); c.fits(d) && c.sendLocked(m, b) {
+				q.messages.EndStall()
+				return true
+			}
+		}
+	}
+	q.enqueueLocked(m, b)
+	q.dispatchLocked(b)
+	return true
+}
+
+func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
+	active := q.subscribers.IsActive(&q.activity)
+	if !active && q.dispatchesInlineLocked() && q.messages.Memory.Crowded() {
+		// No consumer takes messages, so the memory is left to active receivers.
+		q.dropLocked(m.Delivery, delivery.DropMemory, b)
+		return
+	}
+	if m.Delivery.IsStream() && !q.messages.IsMoving(time.Now()) {
+		// The consumers have taken nothing for a whole timeout. Each stream would cost its publisher another.
+		q.dropLocked(m.Delivery, delivery.DropTime, b)
+		return
+	}
+	if q.messages.NeedsSweep() {
+		q.sweepLocked(time.Now(), b)
+	}
+	// Messages that no selector has matched, such as late replies, must not keep a wanted one out.
+	for !q.messages.Fits(&m, 1) && q.isUnwantedLocked(&q.messages.Copies()[0]) {
+		q.dropLocked(nil, delivery.DropWindow, b)
+		q.messages.Remove(0, b)
+	}
+	// A responder serves many temporary queues, so one of them paces it only when it is half full.
+	m.Paced = active && !q.messages.Fits(&m, 2)
+	m.Expires = m.Delivery.IsStream()
+	q.messages.Add(m, false, b)
+}
+
+// isUnwantedLocked reports whether a consumer has skipped m, and none has ever taken it.
+func (q *Queue) isUnwantedLocked(m *buffer.Copy) bool { return m.Seq <= q.passed && m.Returns == 0 }
+
+// yieldLocked reports whether only other routers have consumers, and then sends them the waiting messages.
+func (q *Queue) yieldLocked(b *endpoint.Batch) bool {
+	targets := q.address.Targets()
+	if len(targets.Subscribers) > 0 || len(targets.Edges)+len(targets.Peers) == 0 {
+		return false
+	}
+	for q.messages.Len() > 0 {
+		for _, link := range slices.Concat(targets.Edges, targets.Peers) {
+			link.Offer(q.messages.Copies()[0].Delivery, wire.NoPath, b)
+		}
+		q.messages.Remove(0, b)
+	}
+	return true
+}
+
+func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
+	// As on a topic, publishers wait only for the fastest consumer, and for none that is idle (G9).
+	rules := buffer.Rules{UnpaceUpTo: q.passed}
+	if !q.subscribers.IsActive(&q.activity) {
+		rules.UnpaceUpTo = math.MaxUint64
+	}
+	q.messages.Sweep(now, rules, b)
+}
+
+func (q *Queue) tick(now time.Time) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, m := range q.postponed {
+		q.returnLocked(m, nil)
+	}
+	q.postponed = nil
+	if slices.ContainsFunc(q.consumers, func(c *Consumer) bool { return c.subscriber.ReadsLarge() }) {
+		q.subscribers.Touch(&q.activity)
+	}
+	if q.messages.Len() > 0 && !q.yieldLocked(nil) {
+		q.sweepLocked(now, nil)
+		q.dispatchLocked(nil) // a consumer may have been waiting for memory, which sends no notification
+	}
+	q.messages.Shrink()
+}
+
+func (q *Queue) returnLocked(m buffer.Unsettled, b *endpoint.Batch) {
+	q.messages.Return(m, b)
+	q.returns++
+}
+
+// close discards the messages because the address has ended.
+func (q *Queue) close() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.closed = true
+	for _, m := range q.postponed {
+		q.messages.Forget(m)
+	}
+	q.postponed = nil
+	for q.messages.Len() > 0 {
+		q.messages.Remove(0, nil)
+	}
+	q.messages.Shrink()
+}
+
+// Attach adds a subscriber of the queue's address, whose link has been accepted.
+func (q *Queue) Attach(s *subscriber.Subscriber) *Consumer {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	c := &Consumer{queue: q, subscriber: s}
+	q.consumers = append(q.consumers, c)
+	if s.HasSelector() {
+		q.selective++
+	}
+	return c
+}
+
+// Detach undoes Attach. The consumer's unsettled messages return with their outcomes.
+func (c *Consumer) Detach() {
+	q := c.queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.consumers = syncutil.Without(q.consumers, c)
+	q.unserved = len(q.consumers) // the turns have shifted
+	if c.subscriber.HasSelector() {
+		q.selective--
+	}
+}
+
+// Credit sends the consumer what its credit allows, and then completes its drain (2.6.7).
+func (c *Consumer) Credit(b *endpoint.Batch) {
+	q := c.queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	c.flows = c.subscriber.Link.Flows()
+	c.draining = c.subscriber.Link.Draining()
+	q.dispatchLocked(b)
+}
+
+// Backlog returns how many messages wait, since when none has left, and how many it has dropped.
+func (q *Queue) Backlog() (waiting int, since time.Time, dropped uint64) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.messages.Len(), q.messages.StalledSince(), q.dropped
+}
+
+func (q *Queue) dispatchesInlineLocked() bool {
+	return q.selective == 0 && len(q.consumers) <= maxInlineConsumers && !q.running
+}
+
+func (q *Queue) nextTurnLocked() *Consumer {
+	i := q.turn % len(q.consumers)
+	q.turn = i + 1
+	return q.consumers[i]
+}
+
+// dispatchLocked serves the consumers until none takes a message, or has the queue's goroutine do that.
+func (q *Queue) dispatchLocked(b *endpoint.Batch) {
+	q.unserved = len(q.consumers)
+	switch {
+	case q.dispatchesInlineLocked():
+		for q.unserved > 0 {
+			q.serveNextLocked(b)
+		}
+	case !q.running:
+		q.running = true
+		user := q.consumers[0].subscriber.User()
+		q.subscribers.Go(func() { q.run(user) })
+	}
+}
+
+// run is the queue's goroutine.
+func (q *Queue) run(user *subscriber.User) {
+	for running := true; running; {
+		user.Background.Lock()
+		q.mu.Lock()
+		if q.unserved > 0 {
+			q.serveNextLocked(nil)
+		}
+		running = q.unserved > 0
+		q.running = running
+		q.mu.Unlock()
+		user.Background.Unlock()
+	}
+}
+
+// serveNextLocked gives one consumer its turn.
+func (q *Queue) serveNextLocked(b *endpoint.Batch) {
+	q.unserved--
+	c := q.nextTurnLocked()
+	if c.pullLocked(b) {
+		q.unserved = len(q.consumers)
+	} else if c.draining {
+		c.draining = false
+		c.subscriber.Link.DrainedAt(c.flows, b)
+	}
+}
+
+// pullLocked takes or skips the consumer's next message. It returns false if there is none, or if the consumer must wait.
+func (c *Consumer) pullLocked(b *endpoint.Batch) bool {
+	q := c.queue
+	if c.returns != q.returns {
+		// A message may have returned behind the consumer's position.
+		c.returns = q.returns
+		c.next = 0
+	}
+	i := q.messages.Search(c.next)
+	if i == q.messages.Len() || c.subscriber.Link.Credit() == 0 {
+		return false
+	}
+	m := q.messages.Copies()[i]
+	selected := c.fits(m.Delivery)
+	if selected && c.subscriber.HasSelector() {
+		selected = c.selectsUnlocking(m.Delivery)
+		i = q.messages.Search(c.next)
+		if changed := i == q.messages.Len() || q.messages.Copies()[i].Seq != m.Seq || c.returns != q.returns; changed {
+			return true // the next turn looks again
+		}
+	}
+	if selected {
+		if !c.sendLocked(m, b) {
+			return false
+		}
+		q.messages.Remove(i, b)
+		q.messages.Trickle(1, b)
+	}
+	c.next = m.Seq + 1
+	q.passed = max(q.passed, m.Seq)
+	return true
+}
+
+// selectsUnlocking evaluates the consumer's selector. Meanwhile it releases the queue's lock, for which publishers wait.
+func (c *Consumer) selectsUnlocking(d *delivery.Delivery) bool {
+	d.Retain()
+	defer d.Release()
+	c.queue.mu.Unlock()
+	defer c.queue.mu.Lock()
+	return c.subscriber.Selects(d)
+}
+
+// fits reports whether the consumer accepts a message of d's size.
+func (c *Consumer) fits(d *delivery.Delivery) bool {
+	limit := c.subscriber.Link.Remote().MaxMessageSize
+	return limit == 0 || uint64(d.Content.Size()) <= limit
+}
+
+// sendLocked reports whether the consumer has taken m.
+func (c *Consumer) sendLocked(m buffer.Copy, b *endpoint.Batch) bool {
+	q := c.queue
+	if !q.messages.Memory.MayHold(m.Delivery.Content.Buffer()) {
+		return false
+	}
+	r := &receipt{queue: q}
+	sent, unsettled := c.subscriber.TrySendCopy(&m, r, b)
+	if unsettled {
+		r.message = q.messages.Retain(m)
+	}
+	if sent {
+		q.subscribers.Touch(&q.activity)
+	}
+	return sent
+}
+
+// receipt implements subscriber.Receipt.
+type receipt struct {
+	queue   *Queue
+	message buffer.Unsettled // guarded by Queue.mu
+}
+
+func (r *receipt) Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Batch) {
+	q, m := r.queue, &r.message
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if modified, ok := outcome.(amqp.Modified); ok && modified.UndeliverableHere {
+		// The queue usually has no other consumer, so keeping the message would only fill it.
+		q.dropLocked(m.Delivery, delivery.DropFailures, b)
+	}
+	switch givenBack := m.Settle(outcome); {
+	case !givenBack || q.closed:
+		q.messages.Forget(*m)
+	case m.Returns > maxPromptReturns && !lost:
+		q.postponed = append(q.postponed, *m)
+	default:
+		q.returnLocked(*m, b)
+	}
+	if !lost {
+		q.subscribers.Touch(&q.activity)
+		q.messages.Trickle(1, b)
+	}
+	if q.messages.Len() > 0 {
+		q.dispatchLocked(b)
+	}
+}
+
+// topic is the table.Queue of a temporary topic. It accepts messages even without subscribers, and keeps none.
+type topic struct{}
+
+func (topic) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
+	d.Record(delivery.Accepted, b)
+	return false
+}

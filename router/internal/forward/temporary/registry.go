@@ -1,0 +1,463 @@
+// Package temporary implements temporary addresses: their lifetime across routers ([Registry]), and their messages ([Queue]).
+//
+// The name _temp/<node>/<random> includes the owner, so a reply can be routed before any announcement could arrive.
+package temporary
+
+import (
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/naming"
+)
+
+// Upstream passes local state on to the peers at an interior router, and to the interior router at an edge. Its methods are called
+// under the registry's lock, and must not block.
+type Upstream interface {
+	// SetTemporaryLinked tells owner, the router that created a temporary address, whether this router has links to it.
+	// It returns true instead if owner is an edge that is attached to this router.
+	SetTemporaryLinked(owner, address string, linked bool) (localEdge bool)
+	// TemporaryDeleted tells a router that has links to a temporary address that the address is gone.
+	TemporaryDeleted(node, address string)
+}
+
+// Edges is like Upstream for the edge routers that are attached to this router.
+type Edges interface {
+	// SetTemporaryLinked tells an edge whether there are links elsewhere to one of its temporary addresses. It returns
+	// false if the edge is not attached.
+	SetTemporaryLinked(edge, address string, linked bool) bool
+}
+
+// Survivor is the data of a link that may outlive its address.
+type Survivor interface {
+	// SurviveDeletion is called on the link's reader goroutine. If it returns false, the link is detached.
+	SurviveDeletion() bool
+}
+
+// Registry implements the lifetime of temporary addresses (3.5.10 to 3.5.13). It tracks the addresses that this
+// router owns, and the local links to those of other routers. Each router tells an address's owner whether it has links
+// to it, and the owner tells those routers when the address is deleted. An interior router does both on behalf of its
+// edges.
+type Registry struct {
+	node        string
+	table       *table.Table
+	subscribers *subscriber.Set
+	upstream    Upstream
+	edges       Edges
+
+	mu       sync.Mutex
+	all      map[string]*entry
+	remote   map[string]map[endpoint.Link]struct{}
+	anyStale bool // some router in an entry's nodes is unconfirmed
+}
+
+// NewRegistry returns the empty registry of the named router. Connect must be called next.
+func NewRegistry(node string, addresses *table.Table, subscribers *subscriber.Set) *Registry {
+	return &Registry{node: node, table: addresses, subscribers: subscribers, all: map[string]*entry{}, remote: map[string]map[endpoint.Link]struct{}{}}
+}
+
+// Connect attaches the components that were built on top of the registry.
+func (r *Registry) Connect(upstream Upstream, edges Edges) {
+	r.upstream = upstream
+	r.edges = edges
+}
+
+// Tick applies the timeouts. It must be called after each subscriber.Set.Tick.
+func (r *Registry) Tick(now time.Time) {
+	for _, q := range r.queues() {
+		q.tick(now)
+	}
+	r.expire(now)
+}
+
+// Close frees the messages of the remaining queues when the router has stopped.
+func (r *Registry) Close() {
+	for _, q := range r.queues() {
+		q.close()
+	}
+}
+
+// entry is a temporary address of this router. It can also be a proxy for the address of an attached edge, for as
+// long as other routers have links to that.
+type entry struct {
+	creator endpoint.Link
+	address *table.Address // nil for a proxy
+	queue   *Queue         // nil for a proxy or a topic
+	noLinks bool           // it is deleted with its last link, and not with creator (3.5.11, 3.5.13)
+	links   map[endpoint.Link]struct{}
+	nodes   map[string]time.Time // routers that have links to it, and since when that is unconfirmed
+}
+
+// staleLinkTimeout is how long the links of an unreachable router keep an address alive.
+const staleLinkTimeout = 10 * time.Second
+
+// lifetimePolicy is a key of dynamic-node-properties (3.5.9).
+const lifetimePolicy amqp.Symbol = "lifetime-policy"
+
+// Create creates a temporary address for a link, given the address, dynamic-node-properties and capabilities of its
+// dynamic terminus. It returns the name and the properties for the attach response. An exclusive address exists until
+// Delete is called.
+func (r *Registry) Create(l endpoint.Link, address string, requested map[amqp.Symbol]any,
+	capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
+	if address != "" {
+		return "", nil, amqp.Errorf(amqp.ErrCondInvalidField, "a dynamic terminus must not have an address, but has %q", address)
+	}
+	policy := amqp.CodeDeleteOnClose
+	if v, ok := requested[lifetimePolicy]; ok {
+		if policy = lifetime(v); policy == 0 {
+			return "", nil,
+				amqp.Errorf(amqp.ErrCondInvalidField,
+					"invalid lifetime-policy: want delete-on-close, delete-on-no-links, "+
+						"delete-on-no-messages or delete-on-no-links-or-messages")
+		}
+	}
+	isTopic := slices.Contains(capabilities, "temporary-topic")
+	exclusive := isTopic || slices.Contains(capabilities, "temporary-queue")
+	if exclusive {
+		// The address belongs to the connection, so the requested policy does not apply.
+		policy = amqp.CodeDeleteOnClose
+	}
+	name = naming.NewTemporary(r.node, exclusive)
+	noLinks := policy == amqp.CodeDeleteOnNoLinks || policy == amqp.CodeDeleteOnNoLinksOrMessages
+	x := &entry{creator: l, address: r.table.Acquire(name), noLinks: noLinks, links: map[endpoint.Link]struct{}{l: {}}, nodes: map[string]time.Time{}}
+	if isTopic {
+		r.table.SetQueue(x.address, topic{})
+	} else {
+		x.queue = newQueue(x.address, r.subscribers, l.Conn().Budget())
+		r.table.SetQueue(x.address, x.queue)
+	}
+	r.mu.Lock()
+	r.all[name] = x
+	r.mu.Unlock()
+	return name, map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: policy, Value: []any{}}}, nil
+}
+
+// lifetime returns the descriptor code of a lifetime policy, or 0 if v is not one. Buffered messages do not keep an
+// address alive, so the two policies that mention messages behave like the other two.
+func lifetime(v any) uint64 {
+	d, ok := v.(amqp.Described)
+	for code, name := range map[uint64]amqp.Symbol{
+		amqp.CodeDeleteOnClose: "amqp:delete-on-close:list", amqp.CodeDeleteOnNoLinks: "amqp:delete-on-no-links:list",
+		amqp.CodeDeleteOnNoMessages:        "amqp:delete-on-no-messages:list",
+		amqp.CodeDeleteOnNoLinksOrMessages: "amqp:delete-on-no-links-or-messages:list",
+	} {
+		if ok && d.Is(code, name) {
+			return code
+		}
+	}
+	return 0
+}
+
+// Exists returns false if name is a temporary address of this router that does not exist. Any other name is assumed to
+// exist.
+func (r *Registry) Exists(name string) bool {
+	if naming.TemporaryOwner(name) != r.node {
+		return true
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.all[name] != nil
+}
+
+// Links returns what keeps an address of this router alive: the number of local links, and for each other router that has links
+// whether it has confirmed them.
+func (r *Registry) Links(name string) (local int, confirmed map[string]bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	x := r.all[name]
+	if x == nil {
+		return 0, nil
+	}
+	confirmed = map[string]bool{}
+	for node, since := range x.nodes {
+		confirmed[node] = since.IsZero()
+	}
+	return len(x.links), confirmed
+}
+
+// CreatedBy reports whether name is a temporary address that user has created at this router.
+func (r *Registry) CreatedBy(name, user string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	x := r.all[name]
+	return x != nil && x.creator != nil && access.Owner(x.creator.Conn()) == user
+}
+
+// Attach registers a link to an address, and reports whether the address exists. If another router's address does not,
+// that router says so later.
+func (r *Registry) Attach(name string, l endpoint.Link) bool {
+	node := naming.TemporaryOwner(name)
+	if node == "" {
+		return true
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if node != r.node {
+		if r.remote[name] == nil {
+			// The owner hears only of the first link and of the last.
+			r.remote[name] = map[endpoint.Link]struct{}{}
+			r.notifyLinkedLocked(node, name, true)
+		}
+		r.remote[name][l] = struct{}{}
+		return true
+	}
+	x := r.all[name]
+	if x != nil {
+		x.links[l] = struct{}{}
+	}
+	return x != nil
+}
+
+// Detach unregisters a link, and deletes the address if its lifetime ends with that link.
+func (r *Registry) Detach(name string, l endpoint.Link) {
+	node := naming.TemporaryOwner(name)
+	if node == "" {
+		return
+	}
+	r.mu.Lock()
+	if node != r.node {
+		if _, had := r.remote[name][l]; had {
+			delete(r.remote[name], l)
+			if len(r.remote[name]) == 0 {
+				delete(r.remote, name)
+				r.notifyLinkedLocked(node, name, false)
+			}
+		}
+		r.mu.Unlock()
+		return
+	}
+	x := r.all[name]
+	if x == nil {
+		r.mu.Unlock()
+		return
+	}
+	delete(x.links, l)
+	// With delete-on-close the address ends with the link that created it. An exclusive one ends with its connection.
+	endsWithLink := l == x.creator && !x.noLinks && !naming.IsExclusive(name)
+	orphans := r.deleteLocked(name, x, endsWithLink)
+	r.mu.Unlock()
+	detachDeleted(name, orphans)
+}
+
+// Delete deletes an address of this router, and detaches its links.
+func (r *Registry) Delete(name string) {
+	var orphans map[endpoint.Link]struct{}
+	r.mu.Lock()
+	if x := r.all[name]; x != nil {
+		orphans = r.deleteLocked(name, x, true)
+	}
+	r.mu.Unlock()
+	detachDeleted(name, orphans)
+}
+
+// deleteLocked deletes an address if force is set, or if it has no links left and no connection owns it. It returns the
+// links that must be detached.
+func (r *Registry) deleteLocked(name string, x *entry, force bool) map[endpoint.Link]struct{} {
+	// noLinks needs no check: a delete-on-close address counts its creator as a link until Detach forces the deletion.
+	hasLinks := len(x.links)+len(x.nodes) > 0
+	ownedByConnection := x.creator != nil && naming.IsExclusive(name)
+	if !force && (hasLinks || ownedByConnection) {
+		return nil
+	}
+	delete(r.all, name)
+	if x.queue != nil {
+		x.queue.close()
+	}
+	if x.address != nil {
+		r.table.SetQueue(x.address, nil)
+		r.table.Release(x.address)
+	}
+	if edge := naming.TemporaryOwner(name); edge != r.node && !force {
+		// x was a proxy that has lost its last link. The edge owns the address and decides whether it ends.
+		r.edges.SetTemporaryLinked(edge, name, false)
+	}
+	for node := range x.nodes {
+		r.upstream.TemporaryDeleted(node, name)
+	}
+	return x.links
+}
+
+// detachDeleted ends the links of a deleted address, except for survivors.
+func detachDeleted(name string, links map[endpoint.Link]struct{}) {
+	for l := range links {
+		l.Post(func() {
+			if s, ok := l.Data().(Survivor); ok && s.SurviveDeletion() {
+				return
+			}
+			l.Detach(true, amqp.Errorf(amqp.ErrCondResourceDeleted, "temporary address %q no longer exists", name))
+		})
+	}
+}
+
+// SetRemoteLinked records whether another router has links to an address of this router or of an attached edge.
+func (r *Registry) SetRemoteLinked(node, name string, linked bool) {
+	r.mu.Lock()
+	orphans := r.setRemoteLinkedLocked(node, name, linked)
+	r.mu.Unlock()
+	detachDeleted(name, orphans)
+}
+
+// setRemoteLinkedLocked implements SetRemoteLinked, and returns the links that must be detached. node is this router
+// itself for local links to the address of an attached edge (notifyLinkedLocked).
+func (r *Registry) setRemoteLinkedLocked(node, name string, linked bool) (orphans map[endpoint.Link]struct{}) {
+	x := r.all[name]
+	switch edge := naming.TemporaryOwner(name); {
+	case x == nil && linked && edge != r.node:
+		// This is the first link to an edge's address. A proxy collects the links of all routers on the edge's behalf.
+		// If the edge has moved, the routers report their links to its new parent instead.
+		if r.edges.SetTemporaryLinked(edge, name, true) {
+			r.all[name] = &entry{noLinks: true, nodes: map[string]time.Time{node: {}}}
+		}
+	case x == nil && linked:
+		// The other router has attached a link to an address that does not exist, and must detach it.
+		r.upstream.TemporaryDeleted(node, name)
+	case x == nil:
+		// The address is gone already.
+	case linked:
+		// The zero time marks the router's links as confirmed.
+		x.nodes[node] = time.Time{}
+	default:
+		delete(x.nodes, node)
+		orphans = r.deleteLocked(name, x, false)
+	}
+	return orphans
+}
+
+// RemoteDeleted detaches the local links to another router's address, which has been deleted.
+func (r *Registry) RemoteDeleted(name string) {
+	r.mu.Lock()
+	links := r.remote[name]
+	delete(r.remote, name)
+	r.mu.Unlock()
+	detachDeleted(name, links)
+}
+
+// MarkStale marks the links of a router as unconfirmed. They expire unless the router reports them again.
+func (r *Registry) MarkStale(node string, now time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, x := range r.all {
+		if since, has := x.nodes[node]; has && since.IsZero() {
+			x.nodes[node] = now
+			r.anyStale = true
+		}
+	}
+}
+
+// expire drops the links that have been unconfirmed for staleLinkTimeout, and deletes the addresses that have no
+// others.
+func (r *Registry) expire(now time.Time) {
+	ended := map[string]map[endpoint.Link]struct{}{}
+	r.mu.Lock()
+	if !r.anyStale {
+		r.mu.Unlock()
+		return
+	}
+	r.anyStale = false
+	for name, x := range r.all {
+		for node, since := range x.nodes {
+			switch {
+			case since.IsZero():
+			case now.Sub(since) < staleLinkTimeout:
+				r.anyStale = true
+			default:
+				delete(x.nodes, node)
+				ended[name] = r.deleteLocked(name, x, false)
+			}
+		}
+	}
+	r.mu.Unlock()
+	for name, links := range ended {
+		detachDeleted(name, links)
+	}
+}
+
+// WithLinksTo calls f with the addresses of a router and its edges to which there are local links. The set does not
+// change until f returns.
+func (r *Registry) WithLinksTo(node string, f func(names []string)) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var names []string
+	for name := range r.remote {
+		if at := naming.TemporaryOwner(name); at == node || r.table.ParentOf(at) == node {
+			names = append(names, name)
+		}
+	}
+	f(names)
+}
+
+// Queue returns the temporary queue of this node that has this name, or nil.
+func (r *Registry) Queue(name string) *Queue {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if x := r.all[name]; x != nil {
+		return x.queue
+	}
+	return nil
+}
+
+// queues lists the queues of this node's temporary addresses.
+func (r *Registry) queues() (list []*Queue) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, x := range r.all {
+		if x.queue != nil {
+			list = append(list, x.queue)
+		}
+	}
+	return list
+}
+
+// DetachLater calls Detach after staleLinkTimeout. It is for the lost link of an edge, whose clients may still use the
+// address.
+func (r *Registry) DetachLater(name string, l endpoint.Link) {
+	if naming.TemporaryOwner(name) != "" {
+		time.AfterFunc(staleLinkTimeout, func() { r.Detach(name, l) })
+	}
+}
+
+// EdgeDeleted handles the deletion of an attached edge's address.
+func (r *Registry) EdgeDeleted(name string) {
+	r.Delete(name)
+	r.RemoteDeleted(name)
+}
+
+// EdgeAttached reports the links to an edge's addresses again, after the edge has attached to this or another router.
+func (r *Registry) EdgeAttached(edge string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for name := range r.remote {
+		if naming.TemporaryOwner(name) == edge {
+			r.notifyLinkedLocked(edge, name, true)
+		}
+	}
+	for name := range r.all {
+		if naming.TemporaryOwner(name) == edge {
+			r.edges.SetTemporaryLinked(edge, name, true)
+		}
+	}
+}
+
+// EdgeDetached drops the proxies for the addresses of an edge that has left. Other routers report their links to its
+// next parent.
+func (r *Registry) EdgeDetached(edge string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for name := range r.all {
+		if naming.TemporaryOwner(name) == edge {
+			delete(r.all, name)
+		}
+	}
+}
+
+// notifyLinkedLocked tells owner, another router, whether this router has links to its temporary address.
+func (r *Registry) notifyLinkedLocked(owner, name string, linked bool) {
+	if r.upstream.SetTemporaryLinked(owner, name, linked) {
+		r.setRemoteLinkedLocked(r.node, name, linked)
+	}
+}

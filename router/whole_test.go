@@ -1,0 +1,180 @@
+package router
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// withReadAhead sets the default sizes for large messages. No copy times out, so a publisher that waits for one fails
+// the test.
+func withReadAhead(c *Config) {
+	c.StreamReadAhead = 16 << 20
+	c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
+}
+
+// sixMiB returns a body that exceeds delivery.StreamBuffer. Two of them fit into a subscriber's buffer.
+func sixMiB(letter string) string { return strings.Repeat(letter, 6<<20) }
+
+// sendSixMiB publishes one message for each letter, and waits until it is accepted.
+func sendSixMiB(t *testing.T, s *goamqp.Sender, letters ...string) {
+	t.Helper()
+	for _, letter := range letters {
+		if state := send(t, s, sixMiB(letter)); !is[*goamqp.StateAccepted](state) {
+			t.Fatalf("message %s: got %T, want accepted", letter, state)
+		}
+	}
+}
+
+// receiveSixMiB gives credit for one message at a time, and expects one for each letter.
+func receiveSixMiB(t *testing.T, rcv *goamqp.Receiver, letters ...string) {
+	t.Helper()
+	for _, letter := range letters {
+		if err := rcv.IssueCredit(1); err != nil {
+			t.Fatal(err)
+		}
+		if got := text(receive(t, rcv)); got != sixMiB(letter) {
+			t.Fatalf("received %d bytes of %.1q, want message %s", len(got), got, letter)
+		}
+	}
+}
+
+// A subscriber without credit buffers the large messages that fit into its window, and loses the others.
+func TestG09IdleSubscriberDoesNotBlockLargeMessages(t *testing.T) {
+	routers := start(t, withReadAhead, withReadAhead)
+	for address, at := range map[string]*Router{"local": routers[0], "remote": routers[1]} {
+		t.Run(address, func(t *testing.T) {
+			idle := receiver(t, at, address, -1)
+			reaches(t, routers[0], address, 1)
+			sendSixMiB(t, sender(t, routers[0], address, nil), "a", "b", "c", "d")
+			if n := metric(t, at, "dropped_total", "window"); n != 2 {
+				t.Errorf("%v copies were dropped, want 2", n)
+			}
+			receiveSixMiB(t, idle, "a", "b")
+		})
+	}
+	awaitIdle(t, routers...)
+}
+
+func TestG09BufferedLargeMessagesAreChargedToTheIdleSubscriber(t *testing.T) {
+	r := start(t, func(c *Config) {
+		withReadAhead(c)
+		c.Guard = guardWithUsers(t, "alice", "mallory")
+		c.PlainWithoutTLS = true
+	})[0]
+	if _, err := loggedInSession(t, r, "mallory").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+		t.Fatal(err)
+	}
+	reaches(t, r, "films", 1)
+	sendSixMiB(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "a", "b", "c")
+	eventually(t, "mallory pays for two messages, and alice for none", func() bool {
+		return r.fwd.Budget.For("mallory").Held() >= 12<<20 && r.fwd.Budget.For("alice").Held() < 1<<20
+	})
+}
+
+// A subscriber with credit stops reading in the middle of a message. It keeps that message, and buffers two more.
+func TestG09SubscriberThatStopsReadingDoesNotBlockLargeMessages(t *testing.T) {
+	r := start(t, func(c *Config) {
+		withReadAhead(c)
+		c.activeTicks = 1
+	})[0]
+	dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames
+	reaches(t, r, "films", 1)
+	sendSixMiB(t, sender(t, r, "films", nil), "a", "b", "c", "d", "e")
+	if n := metric(t, r, "dropped_total", "window"); n < 1 {
+		t.Errorf("%v copies were dropped, want those that exceed the buffer", n)
+	}
+}
+
+// A message that is forwarded while it arrives does not wait for a subscriber that has taken nothing for a whole
+// timeout.
+func TestG09LongIdleSubscriberDoesNotDelayAnUnfinishedMessage(t *testing.T) {
+	const timeout = time.Second
+	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout} })[0]
+	receiver(t, r, "films", -1)
+	reaches(t, r, "films", 1)
+	send(t, sender(t, r, "films", nil), "small")
+	queue := r.fwd.Table.Find("films").Targets().Subscribers[0]
+	eventually(t, "the small message has waited for the timeout", func() bool { return time.Since(queue.Status().StalledSince) > timeout })
+
+	pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+	pub.awaitCredit()
+	pub.sendAllBut(large(2<<20), 100_000)
+	eventually(t, "the copy is dropped or buffered", func() bool { return queue.Status().Dropped == 1 || queue.Status().Waiting == 2 })
+	if status := queue.Status(); status.Waiting != 1 {
+		t.Errorf("%d copies wait, want only the small one", status.Waiting)
+	}
+	pub.write(&amqp.Transfer{Aborted: true})
+}
+
+// An active subscriber paces the publisher, so it loses nothing of a burst that exceeds its buffer.
+func TestActiveSubscriberGetsEveryLargeMessageBesideAnIdleOne(t *testing.T) {
+	r := start(t, func(c *Config) {
+		withReadAhead(c)
+		neverIdle(c)
+	})[0]
+	receiver(t, r, "films", -1) // it has never taken a message, so it is idle
+	active := receiver(t, r, "films", -1)
+	reaches(t, r, "films", 2)
+	s := sender(t, r, "films", nil)
+	sendSixMiB(t, s, "a")
+	receiveSixMiB(t, active, "a")
+
+	// The third message exceeds the buffer, so it is answered only when the subscriber takes it.
+	sendSixMiB(t, s, "b", "c")
+	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(sixMiB("d"))), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	waiting := r.fwd.Table.Find("films").Targets().Subscribers[1]
+	eventually(t, "three messages wait", func() bool { return waiting.Status().Waiting == 3 })
+	if !anyPublisher(r).Link.Session().Backpressured() {
+		t.Error("the publisher does not wait for the active subscriber")
+	}
+	receiveSixMiB(t, active, "b", "c", "d")
+	wantAllAccepted(t, []goamqp.SendReceipt{receipt})
+}
+
+// Large and small messages take different links between routers, and also to and from an edge.
+func TestG03LargeAndSmallMessagesStayInOrder(t *testing.T) {
+	n := startSmall(t, noPolicy, func(c *Config) {
+		withReadAhead(c)
+		neverIdle(c)
+	})
+	for _, p := range []string{"ab", "ef"} {
+		rcv := n.subscribe(t, p[1], p, 100)
+		s := sender(t, n[p[0]], p, nil)
+		sizes := []int{1, 3 << 20, 2, 3, 5 << 20, 3<<20 + 1, 4, 1 << 19, 3<<20 + 2, 5}
+		for _, size := range sizes {
+			if err := sendAsync(s, strings.Repeat("x", size), false); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for i, size := range sizes {
+			if got := len(receive(t, rcv).GetData()); got != size {
+				t.Fatalf("from %c to %c, message %d has %d bytes, want %d", p[0], p[1], i, got, size)
+			}
+		}
+	}
+}
+
+func TestTemporaryQueueKeepsAndRedeliversALargeMessage(t *testing.T) {
+	routers := start(t, withReadAhead, withReadAhead)
+	ses := session(t, routers[0])
+	creator, err := ses.NewSender(background(t), "", &goamqp.SenderOptions{DynamicAddress: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	sendSixMiB(t, sender(t, routers[1], creator.Address(), nil), "a")
+	rcv := mustReceiver(t, ses, creator.Address(), nil)
+	if err := rcv.ModifyMessage(background(t), receive(t, rcv), &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
+		t.Fatal(err)
+	}
+	if m := receive(t, rcv); text(m) != sixMiB("a") || m.Header.DeliveryCount != 1 {
+		t.Errorf("the second delivery has %d bytes and the header %+v", len(text(m)), m.Header)
+	}
+}
