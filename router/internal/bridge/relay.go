@@ -120,10 +120,12 @@ func (r *relay) adjustWindowLocked(n int) {
 	if r.hasForeignSource() {
 		waiting = r.cfg.Router.Waiting(r.spec)
 	}
+	// Over a long round trip, a hub has used the credit that still seems to be left.
+	isInUse := r.credit < r.unsettled || r.forwarder != nil
 	switch {
 	case waiting > 1:
 		r.window = max(r.window-1, 1)
-	case waiting == 0 && r.credit < r.unsettled:
+	case waiting == 0 && isInUse:
 		// The consumers keep up, and more messages are in flight than the source has credit left.
 		r.window = min(r.window+n, int(r.spec.Rule.Prefetch))
 	}
