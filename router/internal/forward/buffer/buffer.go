@@ -190,7 +190,8 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 				q.unpace(&c, b)
 			}
 		}
-		waitsItsTurn := c.Paced && moving // credit bounds the copy, and the receiver is still taking earlier ones
+		// Credit bounds a paced copy, so it may wait while the receiver takes earlier ones. A marker must outlast those (G3).
+		waitsItsTurn := moving && (c.Paced || c.Delivery.Marker)
 		mayExpire := (c.Expires || reclaim) && !waitsItsTurn
 		if cause == delivery.NotDropped && mayExpire && now.Sub(c.since) >= q.Window.Timeout {
 			cause = delivery.DropTime

@@ -104,8 +104,9 @@ func (l *Link) divertLocked(d *delivery.Delivery, x *lane) {
 	l.watchLocked()
 }
 
-// flushBeforeLocked keeps d from being sent until the copies that are now on a shared lane have arrived or are lost.
-func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint.Batch) {
+// flushBeforeLocked keeps d from being sent until the copies that are now on a shared lane have arrived or are lost. It returns false
+// if the lane has no room for a marker.
+func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint.Batch) bool {
 	if l.bulk.awaitsFlush == nil {
 		l.bulk.awaitsFlush = map[*delivery.Delivery]bool{}
 	}
@@ -113,8 +114,8 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	l.bulk.awaitsFlush[d] = true
 	marker := delivery.NewMarker(flushed{l, d}, d.Priority)
 	marker.AddPart()
-	l.offerLocked(shared, marker, wire.NoPath, b)
-	marker.Distributed(b)
+	defer marker.Distributed(b)
+	return l.offerLocked(shared, marker, wire.NoPath, b)
 }
 
 // flushed is the origin of the marker for which a copy waits.

@@ -173,8 +173,10 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	case d.IsStream() && x.writer.IsStalled():
 		l.set.drop(d, delivery.DropTime, b)
 	default:
-		if isFirst && shared.unwritten() > 0 {
-			l.flushBeforeLocked(d, shared, b)
+		mayOvertake := isFirst && shared.unwritten() > 0
+		if mayOvertake && !l.flushBeforeLocked(d, shared, b) {
+			l.set.drop(d, delivery.DropWindow, b) // without a marker, nothing would keep it in order (G3)
+			return
 		}
 		if l.offerLocked(x, d, path, b) {
 			l.divertLocked(d, x)
