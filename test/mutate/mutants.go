@@ -91,6 +91,18 @@ var mutants = []mutant{
 		assertion: `good jobs are done`,
 	},
 	{
+		name: "small-copy-overtakes-a-large-one", guarantee: "G3",
+		edits: []edit{{"router/internal/forward/neighbor/bulk.go", `l.bulk.diverted[routeOf(d)] = diversion{x, x.taken}`, ``}},
+		pkg:   "./router/internal/forward/neighbor", test: "TestG03SmallCopyDoesNotOvertakeALargeOne",
+		assertion: `received \[small\], want \[\]`,
+	},
+	{
+		name: "large-copy-overtakes-small-ones", guarantee: "G3",
+		edits: []edit{{"router/internal/forward/neighbor/bulk.go", `l.bulk.awaitsFlush[d] = true`, ``}},
+		pkg:   "./router/internal/forward/neighbor", test: "TestG03LargeCopyDoesNotOvertakeSmallOnes",
+		assertion: `received \[large after\], want \[\]`,
+	},
+	{
 		name: "slow-publisher-holds-up-others", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/inbound.go", `d.User = delivery.UserID(label.User)`, ``}},
 		pkg:   "./router", test: "TestG15SlowPublisherHoldsUpNoOtherUser",

@@ -1,0 +1,89 @@
+package forwardtest
+
+import (
+	"strconv"
+	"testing"
+	"testing/synctest"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Encode returns a message with a body of size bytes. Selectors see its name as the property "name".
+func Encode(name string, size int) []byte {
+	m := amqp.Message{ApplicationProperties: amqp.Map{{Key: "name", Value: name}}, Data: [][]byte{make([]byte, size)}}
+	return m.Append(nil)
+}
+
+// Numbers returns the names of the messages from first to last.
+func Numbers(first, last int) (names []string) {
+	for i := first; i <= last; i++ {
+		names = append(names, strconv.Itoa(i))
+	}
+	return names
+}
+
+// Message is a delivery that is its own origin.
+type Message struct {
+	*delivery.Delivery
+
+	t       *testing.T
+	results events[delivery.Kind]
+}
+
+// NewMessage returns an end-to-end message to the address "news". The caller is its distributor.
+func (r *Router) NewMessage(name string, size int) *Message {
+	m := &Message{t: r.t}
+	payload := endpoint.NewMessage(Encode(name, size), r.Budget)
+	envelope := delivery.Envelope{Address: "news", Priority: endpoint.PriorityNormal}
+	m.Delivery = delivery.NewLocal(m, envelope, content.New(payload, wire.FormatAMQP))
+	must(r.t, m.Scan(new(amqp.Sections)))
+	return m
+}
+
+// Paced makes m a topic's message that holds credit, and returns it.
+func (m *Message) Paced() *Message {
+	m.OnEnqueue = true
+	m.Pace(nil)
+	return m
+}
+
+// Settle implements delivery.Origin.
+func (m *Message) Settle(result delivery.Result, _ *endpoint.Batch) { m.results.add(result.Kind) }
+
+// WantResults checks the results since the last call.
+func (m *Message) WantResults(want ...delivery.Kind) {
+	m.t.Helper()
+	equalLists(m.t, "the origin got the results", m.results.take(), want)
+}
+
+// Distribute gives m to the receivers of an address, and returns it.
+func (r *Router) Distribute(address string, m *Message) *Message {
+	a := r.Table.Acquire(address)
+	defer r.Table.Release(a)
+	r.Table.Distribute(m.Delivery, a, table.Source{}, nil)
+	synctest.Wait()
+	return m
+}
+
+// Publish distributes a small, paced message for each name.
+func (r *Router) Publish(address string, names ...string) (all []*Message) {
+	for _, name := range names {
+		all = append(all, r.Distribute(address, r.NewMessage(name, 0).Paced()))
+	}
+	return all
+}
+
+// CountPaced returns how many of the messages hold credit.
+func CountPaced(all []*Message) (n int) {
+	for _, m := range all {
+		if m.IsPaced() {
+			n++
+		}
+	}
+	return n
+}
