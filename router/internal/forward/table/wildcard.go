@@ -86,9 +86,9 @@ func (a *Address) Targets() *Targets {
 		return t
 	}
 	t := a.table.withMatches(a.Name, exact)
-	if n := len(t.patterns()); n <= maxCachedMatches {
+	if len(t.patterns()) <= maxCachedMatches {
 		a.matched.Store(t)
-		if n > 0 {
+		if t.HasWildcards() {
 			w.matched.Add(a)
 		}
 	}
