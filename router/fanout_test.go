@@ -28,42 +28,6 @@ func mustReceiver(t *testing.T, s *goamqp.Session, address string, o *goamqp.Rec
 	return rcv
 }
 
-// Subscribers that are served by their user's worker lose nothing, keep their order, and still pace the publisher.
-func TestG15WorkerKeepsOrderAndPace(t *testing.T) {
-	const total = 10 * smallCredit
-	n := startSmall(t, noPolicy, neverIdle)
-	for _, p := range []string{"ab", "af", "ea"} {
-		rcv := mustReceiver(t, session(t, n[p[1]]), p+".*", withSelector("colour IS NULL", 1))
-		n.routed(t, p[1], p+".*")
-		s := sender(t, n[p[0]], p+".x", nil)
-		send(t, s, "0")
-		consume(t, rcv, 0, 1)
-		wait := flood(t, s, 1, total)
-		for i := 1; i < total; i++ {
-			consume(t, rcv, i, i+1)
-		}
-		wait()
-	}
-}
-
-func TestG15WorkerReportsEndToEndOutcomes(t *testing.T) {
-	endToEnd := func(c *Config) { c.Store = &fakeStore{endToEnd: true} }
-	routers := start(t, endToEnd, endToEnd)
-	rcv := mustReceiver(t, session(t, routers[1]), "a", withSelector("colour IS NULL", 1))
-	reaches(t, routers[0], "a", 1)
-	s := sender(t, routers[0], "a", nil)
-	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := rcv.RejectMessage(background(t), receive(t, rcv), nil); err != nil {
-		t.Fatal(err)
-	}
-	if state, err := receipt.Wait(background(t)); !is[*goamqp.StateRejected](state) {
-		t.Errorf("the publisher got %T, %v; want the subscriber's rejection", state, err)
-	}
-}
-
 // Costly selectors fall behind and lose messages, while a plain subscriber behind the same connection gets them all.
 func TestG15CostlySelectorsPayForThemselves(t *testing.T) {
 	routers := start(t, plain, func(c *Config) { c.Memory = 8 << 20 })

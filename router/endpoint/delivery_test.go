@@ -487,6 +487,47 @@ func TestCancelDropsAQueuedDeliveryAndAbortsAStartedOne(t *testing.T) {
 	}
 }
 
+func TestAbortGivesAnUnsettledDeliveryAnOutcome(t *testing.T) {
+	h := &recorder{}
+	budget := NewBudget(1 << 30)
+	runScript(t, Config{Budget: budget}, false, h, func(peer *testPeer) {
+		peer.hello(&amqp.Open{ContainerID: "them", MaxFrameSize: 1024, ChannelMax: 1})
+		peer.begin(0)
+		peer.attachAs(amqp.RoleReceiver, 0, "l")
+		oneFrame := credits(0, 0, 10)
+		oneFrame.IncomingWindow = 1
+		peer.write(0, oneFrame)
+		h.clearCalls()
+		s := h.snd[0]
+		long := strings.Repeat("x", 2000)
+		begun := peer.send(s, long, false)
+		waiting := peer.send(s, "waiting", false)
+		kept := peer.send(s, "kept", false)
+		next[*amqp.Transfer](peer)
+
+		for _, ref := range []SendRef{waiting, begun} {
+			if !s.Abort(ref) || s.Abort(ref) {
+				t.Error("Abort must succeed exactly once")
+			}
+		}
+		h.wantCalls("outcome waiting <nil> final true lost true sent false", "outcome "+long+" <nil> final true lost true sent true")
+		if !h.outcomes[0].Aborted || !h.outcomes[1].Aborted {
+			t.Error("the outcomes do not say that the deliveries were aborted")
+		}
+
+		peer.write(0, &amqp.Flow{NextIncomingID: some(1), IncomingWindow: 10})
+		peer.want(0, &amqp.Transfer{Aborted: true})
+		peer.wantTransfer(1, "kept")
+		if s.Abort(kept) {
+			t.Error("a written delivery was aborted")
+		}
+		h.wantCalls()
+	})
+	if budget.Used() != 0 {
+		t.Errorf("%d bytes left", budget.Used())
+	}
+}
+
 func TestEveryUnsettledSendGetsOneFinalOutcome(t *testing.T) {
 	ends := map[string]func(peer *testPeer){
 		"peer detaches": func(peer *testPeer) { peer.write(0, &amqp.Detach{Handle: 0}) },

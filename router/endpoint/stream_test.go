@@ -968,3 +968,39 @@ func TestOnlyIncompleteDeliveriesAboveTheThresholdAreStreamed(t *testing.T) {
 		}
 	})
 }
+
+func TestJoinStreamsDeliversAMessageWholeWithinTheReadAhead(t *testing.T) {
+	for name, test := range map[string]struct {
+		frames []string
+		last   amqp.Transfer
+		want   []string
+	}{
+		"whole":            {frames: []string{"abc", "def", "gh", "i"}, want: []string{`delivered "abcdefghi"`}},
+		"empty last frame": {frames: []string{"abc", "def", ""}, want: []string{`delivered "abcdef"`}},
+		"settled last":     {frames: []string{"abc", "def"}, last: amqp.Transfer{Settled: amqp.Some(true)}, want: []string{`delivered "abcdef" settled`}},
+		"aborted":          {frames: []string{"abc", "def", ""}, last: amqp.Transfer{Aborted: true}},
+		"unfinished":       {frames: []string{"abc", "def"}, last: amqp.Transfer{More: true}},
+		"too large":        {frames: []string{"abc", "defghijk", "l"}, want: []string{`delivered "abc"`, "streamed 12 complete true"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := &recorder{credit: 10}
+			budget := NewBudget(1 << 30)
+			runScript(t, Config{Budget: budget, StreamThreshold: 2, StreamReadAhead: 10}, false, h, func(peer *testPeer) {
+				peer.helloSession()
+				peer.attachAs(amqp.RoleSender, 0, "l")
+				h.clearCalls()
+				h.rcv[0].JoinStreams()
+
+				last := len(test.frames) - 1
+				for _, payload := range test.frames[:last] {
+					peer.write(0, firstTransfer(0), []byte(payload)...)
+				}
+				peer.write(0, &test.last, []byte(test.frames[last])...)
+				h.wantCalls(test.want...)
+			})
+			if budget.Used() != 0 {
+				t.Errorf("%d bytes left", budget.Used())
+			}
+		})
+	}
+}

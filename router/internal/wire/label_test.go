@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 )
 
 func TestLabelDecodesToWhatWasEncoded(t *testing.T) {
@@ -12,6 +13,8 @@ func TestLabelDecodesToWhatWasEncoded(t *testing.T) {
 	for _, want := range []Label{
 		{Address: "orders", Path: "a/x/1", User: 1 << 63, Format: 7, ToQueue: true},
 		{Address: strings.Repeat("x", 300), OnEnqueue: true},
+		{Publisher: 0x80010203, Priority: endpoint.PriorityHigh},
+		{User: 1, Publisher: 2, Priority: endpoint.PriorityLow},
 		{Presettled: true},
 	} {
 		encoded := want.Append(nil)
@@ -24,6 +27,16 @@ func TestLabelDecodesToWhatWasEncoded(t *testing.T) {
 				t.Errorf("the first %d bytes of %+v decode without an error", size, want)
 			}
 		}
+	}
+}
+
+// The class is used as an index, and another router chooses it.
+func TestUnknownClassDecodesToTheHighest(t *testing.T) {
+	var label Label
+	encoded := label.Append(nil)
+	encoded[labelClassAt] = 0xff
+	if _, err := label.Decode(encoded); err != nil || label.Priority != endpoint.PriorityHigh {
+		t.Errorf("got the priority %v, and the error %v", label.Priority, err)
 	}
 }
 

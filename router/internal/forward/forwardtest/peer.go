@@ -76,7 +76,7 @@ func (r *Router) connect(h endpoint.Handler) *Peer {
 	p := &Peer{t: r.t}
 	near, far := net.Pipe()
 	own := endpoint.Accept(near, endpoint.Config{
-		ContainerID: "a", Budget: r.Budget, StreamThreshold: delivery.MaxInline, StreamReadAhead: ReadAhead,
+		ContainerID: "a", Budget: r.Budget, StreamThreshold: delivery.MaxInline, StreamReadAhead: ReadAhead, WindowBytes: 1 << 20,
 	}, h)
 	p.conn = endpoint.Client(far, endpoint.Config{ContainerID: "peer", Internal: true}, peerHandler{peer: p})
 	r.running.Go(func() { _ = own.Run(context.Background()) })

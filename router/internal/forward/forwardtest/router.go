@@ -27,7 +27,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// The default configuration. The window applies to subscribers and to neighbors.
+// The configuration. The window applies to subscribers and to neighbors.
 const (
 	LinkCredit   = 40
 	WindowCopies = 10
@@ -47,16 +47,13 @@ type Router struct {
 }
 
 // New starts a router without a store, which runs until the test ends.
-func New(t *testing.T, changes ...func(*forward.Config)) *Router {
+func New(t *testing.T) *Router {
 	r := &Router{t: t, metrics: prometheus.NewRegistry()}
 	window := buffer.Window{Copies: WindowCopies, Bytes: 16 << 20, Timeout: TimeoutTicks * forward.TickInterval}
 	r.Config = forward.Config{
 		Node: "a", LinkCredit: LinkCredit, Memory: 1 << 30, AddressMemory: 1 << 20, SubscriberWindow: window, NodeWindow: window,
 		ActiveTicks: subscriber.ActiveTicks, FlushTimeout: multicast.FlushTimeout,
 		Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler), Registerer: r.metrics,
-	}
-	for _, change := range changes {
-		change(&r.Config)
 	}
 	r.Forwarder = forward.New(r.Config)
 	r.network.topology.Store(topologyOf(t))

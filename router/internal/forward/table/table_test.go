@@ -1,0 +1,147 @@
+package table_test
+
+import (
+	"runtime"
+	"testing"
+	"weak"
+
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+func TestInterestFollowsTheFirstSubscriberAndTheLast(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		first, second := r.Subscribe("news", 0), r.Subscribe("news", 0)
+		first.Disconnect()
+		r.WantAnnounced("news consumers=1")
+		second.Disconnect()
+		r.WantAnnounced("news consumers=0")
+
+		r.Subscribe("", 0)
+		r.WantAnnounced() // a temporary address is routed by its name
+	})
+}
+
+func TestG07AddressEndsWithItsLastUse(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		edge := r.NewNeighbor("e").Link
+		a := r.Table.Acquire("news")
+		c := r.Subscribe("news", 0)
+		for range 2 { // a repeated announcement adds nothing
+			r.Table.SetRemoteInterest("b", "news", 1)
+			r.Table.SetEdgeInterest(edge, "news", true)
+		}
+		r.Table.Unsubscribe(a, c.Subscriber)
+		c.Disconnect()
+		r.Table.SetRemoteInterest("b", "news", 0)
+		r.Table.SetEdgeInterest(edge, "news", false)
+		forwardtest.Equal(t, "the publisher's address", r.Table.Find("news"), a)
+		r.Table.Release(a)
+		forwardtest.Equal(t, "addresses", r.Table.Len(), 0)
+	})
+}
+
+func TestPublisherSeesPatternsComeAndGo(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		a := r.Table.Acquire("orders.eu")
+		r.Subscribe("invoices.*", 0)
+		forwardtest.Equal(t, "subscribed before", a.HasSubscriber(nil), false)
+		c := r.Subscribe("orders.*", 10)
+		r.Publish("orders.eu", "x")
+		c.Want("x")
+		c.Disconnect()
+		forwardtest.Equal(t, "matched afterwards", a.Targets().HasWildcards(), false)
+	})
+}
+
+func TestG07IdleAddressKeepsNoFormerPattern(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		r.Table.Acquire("orders.eu")
+		r.Table.SetEdgeInterest(r.NewNeighbor("e").Link, "orders.*", true)
+		pattern := weak.Make(r.Table.Find("orders.*"))
+		r.Publish("orders.eu", "x")
+
+		r.Table.SetEdgeInterest(r.Paths.Link("e"), "orders.*", false)
+		r.Tick(1)
+		runtime.GC()
+		forwardtest.Equal(t, "the pattern is in memory", pattern.Value() != nil, false)
+	})
+}
+
+func TestG07IdleAddressKeepsNoAudienceOfAFormerPattern(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		a := r.Table.Acquire("orders.eu")
+		r.Table.SetRemoteInterest("b", "orders.*", 1)
+		matched := weak.Make(a.Targets())
+
+		r.Table.SetRemoteInterest("b", "orders.*", 0)
+		r.Tick(1)
+		runtime.GC()
+		forwardtest.Equal(t, "the audience is in memory", matched.Value() != nil, false)
+	})
+}
+
+func TestG05RoutersAndEdgesGetOneCopyForAllTheirPatterns(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		b, edge := r.NewNeighbor("b").Open(), r.NewNeighbor("e").Open()
+		for _, name := range []string{"orders.eu", "orders.*", "#"} {
+			r.Table.SetRemoteInterest("b", name, 1)
+			r.Table.SetEdgeInterest(edge.Link, name, true)
+		}
+		r.Publish("orders.eu", "x")
+		r.Table.Distribute(r.NewMessage("from the edge", 0).Delivery, r.Table.Find("orders.eu"), table.Source{Edge: edge.Link}, nil)
+		b.Want("x", "from the edge")
+		edge.Want("x")
+	})
+}
+
+func TestOnlyPatternsGetCopiesOfAQueuesMessage(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		exact, wildcard := r.Subscribe("jobs", 10), r.Subscribe("#", 10)
+		b := r.NewNeighbor("b").Open()
+		r.Table.SetRemoteInterest("b", "jobs", 1)
+		m := r.NewMessage("x", 0)
+		m.ToQueue = true
+		r.Distribute("jobs", m)
+		wildcard.Want("x")
+		exact.Want()
+		b.Want()
+	})
+}
+
+func TestG05AnycastCopyIsNotMulticast(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		c := r.Subscribe("news", 10)
+		m := r.NewMessage("x", 0)
+		r.Table.DistributeCopy(m.Delivery, table.Arrival{Router: "b", Path: wire.NoPath}, nil)
+		m.WantResults(delivery.NoReceiver)
+		c.Want()
+	})
+}
+
+func TestRepliesFollowAnEdgeToItsLatestParent(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		b, c := r.NewNeighbor("b").Open(), r.NewNeighbor("c").Open()
+		address := r.Table.Acquire(naming.NewTemporary("e", false)).Name
+		r.Table.SetParent("e", "b", 1)
+		r.Publish(address, "1")
+		r.Table.SetParent("e", "c", 2)
+		r.Table.SetParent("e", "b", 1) // b has not noticed that the edge left
+		r.Publish(address, "2")
+		b.Want("1")
+		c.Want("2")
+	})
+}
