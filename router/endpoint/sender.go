@@ -25,6 +25,7 @@ type Sender struct {
 	queuedBytes   int64
 	unsettled     list[outDelivery, *outDelivery]
 	nextTag       uint32
+	tagScratch    [4]byte // a local variable would be allocated for each delivery
 	framesWritten uint64
 	priority      Priority
 	ready         bool // in Conn.ready

@@ -47,7 +47,6 @@ func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 // pre-settled delivery, which needs no record.
 func (s *Sender) encodeLocked(o *Outgoing, size int) (ref SendRef) {
 	session, c := s.session, s.session.conn
-	var tag [4]byte
 	t := amqp.Transfer{Handle: s.handle, DeliveryID: amqp.Some(session.nextID), DeliveryTag: o.Tag, MessageFormat: amqp.Some(o.Format)}
 	if s.presettleLocked(o.Settled) {
 		t.Settled = amqp.Some(true)
@@ -60,7 +59,7 @@ func (s *Sender) encodeLocked(o *Outgoing, size int) (ref SendRef) {
 		ref = SendRef{d, d.gen}
 	}
 	if o.Tag == nil {
-		t.DeliveryTag = s.appendNextTagLocked(tag[:0])
+		t.DeliveryTag = s.appendNextTagLocked(s.tagScratch[:0])
 	}
 	if frame := size + maxTransferOverhead; c.encoded == nil {
 		c.encoded = allocMessage(frame, c.cfg.Budget)

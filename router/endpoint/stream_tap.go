@@ -37,19 +37,6 @@ func (t *Tap) Lag() int64 {
 	return st.size - t.pos
 }
 
-// SetMaxLag replaces the number of bytes by which t may lag before it causes backpressure. [Sender.Send] resets it.
-// SetMaxLag must not be called from a callback that runs under a connection's lock.
-func (t *Tap) SetMaxLag(n int64) {
-	st := t.stream
-	st.mu.Lock()
-	t.maxLag = n
-	unblocked := t.updateLagLocked()
-	st.mu.Unlock()
-	if unblocked {
-		st.source.resume()
-	}
-}
-
 // Done reports whether t is completely written, closed or canceled, or its message was aborted.
 func (t *Tap) Done() bool {
 	st := t.stream

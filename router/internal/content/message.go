@@ -26,9 +26,10 @@ import (
 // It has no lock. The methods that say so write to it, and only one goroutine may call those. Others may use the remaining
 // methods meanwhile, on what was written before they got the message. Returned bytes are shared, and must not be changed.
 type Message struct {
-	buffer  *endpoint.Message
-	format  uint32
-	labeled bool // it comes from another router, which has removed the annotations that a client may not set
+	buffer   *endpoint.Message
+	format   uint32
+	priority uint8 // see Priority
+	labeled  bool  // it comes from another router, which has removed the annotations that a client may not set
 
 	site *string // see MarkForwarded; nil for other messages
 
@@ -41,7 +42,7 @@ type Message struct {
 
 // New returns a message that takes over the caller's reference to buffer. Scan or KeepUnchanged must be called next.
 func New(buffer *endpoint.Message, format uint32) Message {
-	return Message{buffer: buffer, format: format, encoded: buffer.Bytes()}
+	return Message{buffer: buffer, format: format, priority: amqp.DefaultPriority, encoded: buffer.Bytes()}
 }
 
 // RemoveLabel decodes the label of a copy from another router into label, and leaves the message that follows it. It must be
@@ -78,6 +79,9 @@ func (m *Message) Buffer() *endpoint.Message { return m.buffer }
 // Format returns the message format that clients get (2.8.11).
 func (m *Message) Format() uint32 { return m.format }
 
+// Priority returns the priority that Scan has found in the header (3.2.1).
+func (m *Message) Priority() uint8 { return m.priority }
+
 // Encoded returns the message as its sender wrote it.
 func (m *Message) Encoded() []byte { return m.encoded }
 
@@ -90,9 +94,11 @@ func (m *Message) Scan(s *amqp.Sections) error {
 		m.KeepUnchanged()
 		return nil
 	}
-	if err := ScanHead(s, m.encoded); err != nil {
+	header, err := scanHead(s, m.encoded)
+	if err != nil {
 		return err
 	}
+	m.priority = header.Priority
 	m.bodyAt = len(m.encoded) - len(s.Tail())
 	return nil
 }
@@ -187,15 +193,21 @@ func (m *Message) Charge(head []byte) {
 // ScanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be
 // able to read and edit them. amqp.CheckMessage validates the bare message where it enters the network.
 func ScanHead(s *amqp.Sections, payload []byte) error {
+	_, err := scanHead(s, payload)
+	return err
+}
+
+func scanHead(s *amqp.Sections, payload []byte) (amqp.Header, error) {
 	complete, err := s.ScanHead(payload)
 	if err == nil && !complete {
 		err = s.Scan(payload) // there is no body, or the head is truncated
 	}
 	if err != nil {
-		return err
+		return amqp.Header{}, err
 	}
-	if _, err := s.Header(); err != nil {
-		return err
+	header, err := s.Header()
+	if err != nil {
+		return amqp.Header{}, err
 	}
 	for _, x := range []amqp.Section{amqp.SectionDeliveryAnnotations, amqp.SectionMessageAnnotations} {
 		if !s.Has(x) {
@@ -206,8 +218,8 @@ func ScanHead(s *amqp.Sections, payload []byte) error {
 		for entries.Next() {
 		}
 		if err := entries.Err(); err != nil {
-			return err
+			return amqp.Header{}, err
 		}
 	}
-	return nil
+	return header, nil
 }

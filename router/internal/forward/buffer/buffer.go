@@ -33,6 +33,7 @@ type Copy struct {
 	Failures uint16 // those among Returns that raise its delivery-count
 	Paced    bool   // it is one of the delivery's waiters
 	Expires  bool   // it holds up its publisher, and is dropped after Window.Timeout
+	Copied   bool   // in a temporary queue: consumers at other routers have it too
 
 	size  int64
 	since time.Time
@@ -220,11 +221,7 @@ func (q *Buffer) RestartTimeouts(now time.Time) {
 }
 
 // EndStall records that a copy has passed an empty buffer, whose last copies may have been dropped.
-func (q *Buffer) EndStall() {
-	if !q.stalled.IsZero() {
-		q.stalled = time.Time{}
-	}
-}
+func (q *Buffer) EndStall() { q.stalled = time.Time{} }
 
 // Shrink frees the unused slots if they are the majority. The owner calls it periodically, and after its last Remove.
 func (q *Buffer) Shrink() {

@@ -118,6 +118,7 @@ type source struct {
 	origin Origin               // nil if nothing is left to report
 	ref    endpoint.DeliveryRef // invalid if settled
 	index  *Index               // set while the delivery is in it
+	shared bool                 // see Result.OriginShared
 
 	// These do not change after the first copy, and need no lock.
 	settled    bool // the sender waits for no outcome
@@ -186,6 +187,7 @@ func ErrMalformed(err error) *amqp.Error {
 func (d *Delivery) Origin() Origin {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	d.source.shared = true
 	return d.source.origin
 }
 

@@ -30,7 +30,7 @@ const (
 
 // Metrics counts the copies of one router.
 type Metrics struct {
-	sent    prometheus.Counter
+	Sent    prometheus.Counter
 	dropped *prometheus.CounterVec
 }
 
@@ -38,7 +38,7 @@ type Metrics struct {
 func NewMetrics(r prometheus.Registerer) *Metrics {
 	auto := promauto.With(r)
 	m := &Metrics{
-		sent: auto.NewCounter(prometheus.CounterOpts{Name: "delivered_direct_total",
+		Sent: auto.NewCounter(prometheus.CounterOpts{Name: "delivered_direct_total",
 			Help: "Copies sent to non-durable subscribers and to other routers."}),
 		dropped: auto.NewCounterVec(prometheus.CounterOpts{Name: "dropped_total",
 			Help: "Copies dropped for a single receiver, by cause."}, []string{"cause"}),

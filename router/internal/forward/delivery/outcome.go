@@ -50,6 +50,9 @@ type Result struct {
 	Decided    bool // this router or the store has decided the outcome, and not a receiver
 	Unselected bool // the selector of a subscriber or of a stored subscription did not match
 	Buffered   bool // the message is accepted, but no subscriber has taken it
+
+	// OriginShared means that Delivery.Origin has been called, so the origin may have other users.
+	OriginShared bool
 }
 
 // State returns the outcome as a delivery state (3.4).
@@ -278,6 +281,7 @@ func (d *Delivery) isOutcomeReadyLocked() bool {
 func (d *Delivery) resultLocked() Result {
 	o := &d.outcome
 	r := Result{Ref: d.source.ref, Kind: o.best, Err: o.err, exact: o.exact, Decided: o.decided, Unselected: o.unselected}
+	r.OriginShared = d.source.shared
 	if copiesInFlight := o.routed && !o.decided && o.pending > 0; copiesInFlight && r.Kind == NoReceiver {
 		// The sender does not wait for their results. The message has receivers, and must not count as unrouted.
 		r.Kind = Accepted

@@ -7,7 +7,7 @@ import "github.com/posthouse/posthouse/router/endpoint"
 // at its start: go-amqp does not look for an outcome before it has sent everything, and would wait forever. If the publisher
 // aborts the message, it gets no outcome and the copies are aborted too.
 
-// MaxInline is the size in bytes of the largest message that is never a stream, and that the store gets in one piece.
+// MaxInline is the size in bytes of the largest message that the store gets in one piece.
 const MaxInline = 1 << 20
 
 // StreamBuffer is how many bytes of a message may wait before its sender's session window closes.

@@ -72,7 +72,7 @@ func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (e
 		return ref, statusOf(err)
 	}
 	if !d.Marker {
-		w.Metrics.sent.Inc()
+		w.Metrics.Sent.Inc()
 	}
 	for i := range w.streams {
 		c := &w.streams[i]

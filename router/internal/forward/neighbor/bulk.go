@@ -22,6 +22,8 @@ import (
 //   - Later copies of the route follow the large one on its lane, until that has written them all.
 //   - If the shared lane has a backlog, the large copy waits until a flush marker has passed through that.
 //
+// A change of the connection or the path does not wait for the bulk lanes, so later copies can then overtake those on them.
+//
 // A stream occupies its lane for as long as its slowest subscriber, or its publisher, likes. So messages queue only behind those
 // of their own party (G15).
 
@@ -113,6 +115,9 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	d.Pin()
 	l.bulk.awaitsFlush[d] = true
 	marker := delivery.NewMarker(flushed{l, d}, d.Priority)
+	// As a paced copy, the marker neither counts against the window nor expires while the lane moves.
+	marker.OnEnqueue = true
+	marker.Pace(nil)
 	marker.AddPart()
 	defer marker.Distributed(b)
 	return l.offerLocked(shared, marker, wire.NoPath, b)

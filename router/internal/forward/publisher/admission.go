@@ -130,15 +130,20 @@ const uplinkWindow = 8 << 20
 // usesUplinkWindow leaves out the messages whose outcome a consumer may delay for as long as it likes.
 func (r *route) usesUplinkWindow(m *message) bool {
 	uplink := r.p.manager.uplink
-	return uplink != nil && m.Content.Size() > smallMessage && m.OnEnqueue && !uplink.IsAnycast(r.address.Name)
+	return uplink != nil && m.OnEnqueue && !uplink.IsAnycast(r.address.Name)
 }
 
 // uplinkWindowClosed reports whether m must wait. Up to three windows, each route may have one message, so that one
 // slow address does not stop the user's others.
 func (r *route) uplinkWindowClosed(m *message) bool {
 	limit := int64(uplinkWindow)
-	if r.atUplink.Load() == 0 {
+	switch {
+	case m.Content.Size() <= smallMessage && !m.IsStream():
+		return false
+	case r.atUplink.Load() == 0:
 		limit *= 3
+	case m.IsLarge():
+		return true // it gets a link of its own, on which it could overtake the earlier messages (G3)
 	}
 	return r.p.memory.AtUplink.Load() >= limit && r.usesUplinkWindow(m)
 }
@@ -152,11 +157,13 @@ func (r *route) enterUplinkWindow(m *message) {
 }
 
 func (m *message) leaveUplinkWindow() {
-	if m.atUplink {
-		r := m.route
-		r.atUplink.Add(-1)
-		r.p.memory.AtUplink.Add(-int64(m.Content.Size()))
-		r.p.manager.AdmissionChanged()
+	if !m.atUplink {
+		return
+	}
+	size := m.Content.Size()
+	m.publisher.memory.AtUplink.Add(-int64(size))
+	if isLast := m.route.atUplink.Add(-1) == 0; isLast || size > smallMessage {
+		m.publisher.manager.AdmissionChanged()
 	}
 }
 

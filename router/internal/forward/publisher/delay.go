@@ -106,7 +106,7 @@ func delayedSize(d *delivery.Delivery) int64 {
 // maxDelay keeps a delay within the range of a time.Duration.
 const maxDelay = 100 * 365 * 24 * time.Hour
 
-// add keeps a presettled twin of d until its delay ends, and counts that as an accepted copy of m.
+// add keeps a presettled twin of m until its delay ends, and counts that as an accepted copy of m.
 func (q *delayedMessages) add(m *message, address string, publisher *usermem.User) {
 	twin := delivery.NewLocal(nil, m.Envelope, m.Content.Share())
 	twin.OnEnqueue = true
@@ -156,9 +156,6 @@ func (q *delayedMessages) run(ctx context.Context) {
 		}
 	}
 }
-
-// discard frees the messages that still wait when the router has stopped.
-func (q *delayedMessages) discard() { q.dropUser(nil) }
 
 // dropUser frees the messages of one publisher, or of all if publisher is nil.
 func (q *delayedMessages) dropUser(publisher *usermem.User) {

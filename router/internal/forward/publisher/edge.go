@@ -107,7 +107,7 @@ func (e *edgePublisher) read(m *message, s *amqp.Sections, tag []byte) error {
 		m.key = &store.DedupKey{Producer: e.producer, Window: edgeDedupWindow}
 		binary.BigEndian.PutUint64(m.key.ID[8:], number)
 		if e.large {
-			m.key.ID[0] = 1 // not a sequence number: large messages are unordered and never resent
+			m.key.ID[0] = 1 // not a sequence number: a large message has its own link, and is never resent
 		}
 	}
 	// The edge has wrapped the message if its format is not the standard one (wire.FormatAMQP).

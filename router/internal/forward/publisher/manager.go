@@ -158,6 +158,6 @@ func (mgr *Manager) Tick(now time.Time) {
 // Close frees the waiting messages. It must be called after Run has returned and all connections are closed.
 func (mgr *Manager) Close() {
 	mgr.discardBlocked()
-	mgr.delayed.discard()
+	mgr.delayed.dropUser(nil)
 	mgr.sweepDeparted()
 }

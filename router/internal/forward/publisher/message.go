@@ -18,20 +18,21 @@ import (
 // message is a published message, with what only its publisher needs to know about it. It is the delivery.Origin of its delivery
 // and the store.Receipt of its publish, so it is unreachable once both have reported.
 //
-// The connection's reader fills it in. After that, its route changes it under Publisher.mu until it is admitted.
+// The connection's reader fills it in. While it waits for admission, Publisher.mu guards it. Then it belongs to its distributor.
 type message struct {
 	*delivery.Delivery
 	publisher *Publisher
-	route     *route // nil until the address is known and permitted
+	read      uint64      // endpoint.Delivery.Read
+	released  atomic.Bool // see release
+	route     *route      // nil until the address is known and permitted
 
 	// How the sender is answered.
 	ref          endpoint.DeliveryRef
-	posting      *Posting    // its transaction, until the sender has the presumptive outcome; may be nil
-	tag          []byte      // kept only for a presettled message on an anonymous link
-	arrived      int64       // in Manager.ticks
-	answered     atomic.Bool // Settle has finished
-	settleSecond bool        // the link uses receiver settle mode second
-	posted       bool        // a transaction has answered the sender
+	posting      *Posting // its transaction, until the sender has the presumptive outcome; may be nil
+	tag          []byte   // kept only for a presettled message on an anonymous link
+	arrived      int64    // in Manager.ticks
+	settleSecond bool     // the link uses receiver settle mode second
+	posted       bool     // a transaction has answered the sender
 
 	// What the sender has said.
 	user     string // also if it is connected to an edge
@@ -61,6 +62,7 @@ func (p *Publisher) newMessage(in *endpoint.Delivery) *message {
 	m := unusedMessages.Get().(*message)
 	m.Delivery = delivery.New(m, in)
 	m.publisher = p
+	m.read = in.Read
 	m.ref = in.Ref
 	m.settleSecond = in.SettleSecond
 	m.arrived = p.manager.ticks.Load()
@@ -81,14 +83,18 @@ func (p *Publisher) newMessage(in *endpoint.Delivery) *message {
 func (m *message) endRead() {
 	d := m.Delivery
 	m.publisher.open.Add(d)
-	if !m.passedThrough {
-		return
+	if m.passedThrough {
+		m.release()
+		d.Unpin()
 	}
-	if m.answered.Load() && d.Balancer() == nil {
+}
+
+// release is called by the reader and by Settle, if they know of no other user of m. The second call frees m for reuse.
+func (m *message) release() {
+	if m.released.Swap(true) {
 		*m = message{}
 		unusedMessages.Put(m)
 	}
-	d.Unpin()
 }
 
 // isRecent reports whether the message is less than 1.5 seconds old, so that its sender cannot have timed out waiting for the outcome.

@@ -29,7 +29,9 @@ func (m *message) Settle(result delivery.Result, b *endpoint.Batch) {
 	default:
 		r.settle(m, &result, b)
 	}
-	m.answered.Store(true)
+	if !result.OriginShared {
+		m.release()
+	}
 }
 
 // aborted returns the credit of a stream that its sender has aborted.
@@ -175,17 +177,15 @@ func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
 // might be wrong.
 func (p *Publisher) endUnknown(address string) {
 	p.mu.Lock()
-	p.unknown++
-	n, first := p.unknown, !p.ended
+	first := !p.ended
 	p.ended = true
 	p.mu.Unlock()
 	if !first {
 		return
 	}
 	err := amqp.Errorf(amqp.ErrCondDetachForced,
-		"the outcome of at least %d messages to %q is unknown: their shard cannot be reached, or an edge lost its uplink",
-		n, address)
-	err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(n)}
+		"the outcome of at least one message to %q is unknown: its shard cannot be reached, or an edge lost its uplink", address)
+	err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(1)}
 	if p.outage.waits && !p.manager.store.RejectsInOutage(address) {
 		p.closeConnection(err)
 	} else {

@@ -50,7 +50,6 @@ type Publisher struct {
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
 
 	mu            sync.Mutex
-	unknown       int // messages whose outcome is unknown
 	ended         bool
 	closed        bool   // the link is gone; each route releases its address once it is idle
 	withheld      uint32 // credit withheld because of pressure
@@ -215,7 +214,11 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 }
 
 // Delivered validates and routes a message. posting is that of its transaction, or nil. It runs on the connection's reader goroutine.
+// A new check of a message must also be added to isPlain.
 func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
+	if p.takeShortcut(in, b) {
+		return
+	}
 	m := p.newMessage(in)
 	m.posting = posting
 	defer m.endRead()

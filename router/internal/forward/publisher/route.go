@@ -37,6 +37,9 @@ type route struct {
 	largeHead       int64       // what is charged for the copy of its head
 	share           windowShare // used only on an anonymous link
 
+	// directRead is the message.read of the last message if that was direct, and otherwise 0. Owned by the reader goroutine.
+	directRead uint64
+
 	// The address's cached policy. Owned by the reader goroutine.
 	dedup              store.Deduplication
 	endToEnd           bool  // publishers wait for subscribers' outcomes
@@ -72,7 +75,7 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 		m.Refuse(delivery.Rejected, err, b)
 		return
 	}
-	m.Priority = r.priorityOf(s)
+	m.Priority = r.priorityOf(m)
 	m.OnEnqueue = !r.endToEnd
 	// posting is set for a message in a transaction. Brokered is set if publishers must wait for an external broker.
 	if m.posting != nil && r.p.manager.store.Brokered(r.address.Name) != "" {
@@ -84,11 +87,26 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 		m.posting.add(r, m, b)
 		return
 	}
+	m.Throttle(r.p.link.Session())
+	if r.isAdmitted(m.read) && !m.toQueue() {
+		r.send(m, store.Admission{Kind: store.Direct}, b)
+		m.passedThrough = true
+		return
+	}
+	r.directRead = 0
+	r.sendOrBlock(m, b)
+}
+
+// isAdmitted reports whether a message came with the same read of the socket as the previous one, which was direct. It had then
+// arrived before that admission, so a subscription that was created since has no claim to it (G2).
+func (r *route) isAdmitted(read uint64) bool { return read != 0 && read == r.directRead }
+
+// sendOrBlock asks for the admission of a new message, and acts on it.
+func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 	p := r.p
 	if p.edge == nil && !m.IsSettled() {
 		m.wait = r.wait
 	}
-	m.Throttle(p.link.Session())
 	var admission store.Admission
 	p.mu.Lock()
 	r.share.waitsForFailover = r.wait == store.WaitForFailover
@@ -132,6 +150,9 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	p.mu.Unlock()
 	r.send(m, admission, b)
 	m.passedThrough = admission.Kind == store.Direct
+	if m.passedThrough && !admission.Partitioned {
+		r.directRead = m.read
+	}
 }
 
 // noRoomToWaitLocked reports whether a message that would have to wait is rejected instead.
@@ -378,6 +399,7 @@ func (r *route) publishType(m *message) store.AddressType {
 // distribute gives the message to the direct subscribers, or to the balancer of an anycast address. The copies of a
 // message with a delay may be made later or not at all (planCopies). A message that an edge has resent gets none.
 func (r *route) distribute(m *message, b *endpoint.Batch) {
+	m.Publisher = uint32(m.Conn) ^ uint32(m.client)
 	if m.plan == copyLater {
 		r.p.manager.delayed.add(m, r.address.Name, r.p.memory)
 	}
@@ -397,7 +419,6 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 	if b != nil && r.p.edge == nil && !m.posted {
 		from.Reader = r.p.access.actor.User
 	}
-	m.Publisher = uint32(m.Conn) ^ uint32(m.client)
 	m.Pace(&r.p.pacer)
 	r.p.manager.cfg.Table.Distribute(m.Delivery, r.address, from, b)
 }
@@ -425,14 +446,11 @@ func priorityClass(priority uint8) endpoint.Priority {
 }
 
 // priorityOf returns the class of a message, from the address's policy or else from its header.
-func (r *route) priorityOf(s *amqp.Sections) endpoint.Priority {
-	if !r.perMessagePriority {
-		return priorityClass(r.priority)
+func (r *route) priorityOf(m *message) endpoint.Priority {
+	if r.perMessagePriority {
+		return priorityClass(m.Content.Priority())
 	}
-	if h, err := s.Header(); err == nil {
-		return priorityClass(h.Priority)
-	}
-	return endpoint.PriorityNormal // unreachable: scan has validated the header
+	return priorityClass(r.priority)
 }
 
 // refuseBlocked ends the waiting messages that match.

@@ -155,6 +155,7 @@ func (f *Fanout) Offer(g *Group, b *endpoint.Batch) {
 func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery, b *endpoint.Batch) (left []*Subscriber, work time.Duration) {
 	filter := messageFilter{d: d}
 	defer filter.release()
+	wasTaken := d.Taken()
 	var offered, unselected bool
 	for left = all; len(left) > 0; left = left[1:] {
 		s := left[0]
@@ -173,9 +174,11 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 			unselected = true
 		}
 	}
-	if offered && d.OnEnqueue {
+	// A message that a subscriber has just taken is accepted already.
+	if justTaken := d.Taken() && !wasTaken; offered && d.OnEnqueue && !justTaken {
 		d.Record(delivery.Accepted, b)
-	} else if unselected {
+	}
+	if unselected {
 		d.MarkUnselected()
 	}
 	return left, work

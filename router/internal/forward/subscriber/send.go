@@ -10,7 +10,7 @@ import (
 
 // Receipt gets the outcome of a copy that can be delivered again.
 type Receipt interface {
-	// Settled is called once, with no lock held. lost reports that the link has ended instead.
+	// Settled is called once, without the subscriber's lock. lost reports that the link has ended instead.
 	Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Batch)
 }
 
@@ -30,6 +30,26 @@ func (s *Subscriber) TrySendCopy(c *buffer.Copy, receipt Receipt, b *endpoint.Ba
 		return false, false
 	}
 	return s.sendLocked(c, receipt, b)
+}
+
+// SendSettled sends a presettled topic message that has no Delivery. It returns false unless the client takes it settled, unfiltered
+// and now.
+func (s *Subscriber) SendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
+	if s.mode == amqp.SenderUnsettled || s.HasSelector() || s.opts.NoLocal != 0 || !s.buffer.Memory.MayHold(m) {
+		return false
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	behindOthers := s.buffer.Len() > 0 || s.readsLarge || s.group.jobs.Load() > 0
+	if s.closed || behindOthers {
+		return false
+	}
+	if _, err := s.Link.Send(&endpoint.Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, b); err != nil {
+		return false
+	}
+	s.set.Metrics.Sent.Inc()
+	s.touchLocked()
+	return true
 }
 
 // Capacity returns how many more copies the client can take now, up to limit.
@@ -200,9 +220,6 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 
 // Retire applies the outcome that a transaction has kept for the copy with the given cookie.
 func (s *Subscriber) Retire(cookie any, outcome amqp.DeliveryState) {
-	if d, ok := cookie.(*delivery.Delivery); ok {
-		d.Pin() // the transaction may go on using the cookie as a key
-	}
 	s.Outcome(&endpoint.Outcome{Cookie: cookie, State: outcome, Final: true, Sent: true}, nil)
 }
 

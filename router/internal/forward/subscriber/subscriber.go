@@ -210,6 +210,9 @@ func (s *Subscriber) touchLocked() {
 	}
 }
 
+// IsActive reports whether the client has recently taken, read or settled a message.
+func (s *Subscriber) IsActive() bool { return s.set.IsActive(&s.activity) }
+
 // Status is a snapshot of a subscriber.
 type Status struct {
 	Waiting int    // copies that wait for credit

@@ -126,6 +126,16 @@ func (t *Targets) of(d *delivery.Delivery) *Targets {
 
 func (t *Targets) hasLocal() bool { return len(t.Subscribers)+len(t.Edges)+len(t.patterns()) > 0 }
 
+// SoleSubscriber returns the subscriber of a topic that has no other receiver at any router, or nil.
+func (t *Targets) SoleSubscriber() *subscriber.Subscriber {
+	isTopic := t.balancer == nil && t.queue == nil
+	isLocal := len(t.Edges)+len(t.Peers) == 0 && t.audience.IsEmpty()
+	if isTopic && isLocal && len(t.Subscribers) == 1 && !t.HasWildcards() {
+		return t.Subscribers[0]
+	}
+	return nil
+}
+
 // all yields t, and then the targets of its patterns.
 func (t *Targets) all(yield func(*Targets) bool) {
 	if !yield(t) {

@@ -43,11 +43,11 @@ type Queue struct {
 	mu        sync.Mutex
 	messages  buffer.Buffer      // charged to the queue's creator
 	postponed []buffer.Unsettled // see maxPromptReturns
-	passed    uint64             // the newest buffer.Copy.Seq that a consumer has taken or skipped
+	skipped   uint64             // the newest buffer.Copy.Seq that a consumer has skipped
 	returns   uint64             // counts the messages that have returned to the list
 	dropped   uint64
 	consumers []*Consumer
-	selective int  // consumers with a selector
+	selective int  // the number of selective consumers
 	turn      int  // the index of the consumer that is served next
 	unserved  int  // how many consumers in a row must take nothing before the dispatcher stops
 	running   bool // the queue's goroutine is the dispatcher
@@ -60,10 +60,11 @@ type Consumer struct {
 	subscriber *subscriber.Subscriber
 
 	// Guarded by Queue.mu.
-	next     uint64 // it does not select the messages before this buffer.Copy.Seq
-	returns  uint64 // Queue.returns when next was last reset
-	draining bool
-	flows    uint32 // endpoint.Sender.Flows at the drain request
+	passed    uint64 // it does not select the messages up to this buffer.Copy.Seq
+	selective bool   // it has a selector, or has skipped a message because of its size
+	returns   uint64 // Queue.returns when passed was last reset
+	draining  bool
+	flows     uint32 // endpoint.Sender.Flows at the drain request
 }
 
 func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endpoint.Budget) *Queue {
@@ -91,6 +92,7 @@ func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 		return true // the caller sends the other routers their copies
 	}
 	m := q.messages.NewCopy(d)
+	m.Copied = hasRemoteConsumers(q.address.Targets())
 	if q.messages.Len() == 0 && q.dispatchesInlineLocked() {
 		for range q.consumers {
 			if c := q.nextTurnLocked(); c.fits(d) && c.sendLocked(m, b) {
@@ -111,7 +113,7 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 		q.dropLocked(m.Delivery, delivery.DropMemory, b)
 		return
 	}
-	if m.Delivery.IsStream() && !q.messages.IsMoving(time.Now()) {
+	if m.Delivery.IsStream() && !q.messages.IsMoving(time.Now()) && !slices.ContainsFunc(q.consumers, (*Consumer).hasCredit) {
 		// The consumers have taken nothing for a whole timeout. Each stream would cost its publisher another.
 		q.dropLocked(m.Delivery, delivery.DropTime, b)
 		return
@@ -119,29 +121,30 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 	if q.messages.NeedsSweep() {
 		q.sweepLocked(time.Now(), b)
 	}
-	// Messages that no selector has matched, such as late replies, must not keep a wanted one out.
-	for !q.messages.Fits(&m, 1) && q.isUnwantedLocked(&q.messages.Copies()[0]) {
+	// A responder serves many temporary queues, so one of them paces it only when it is half full.
+	m.Paced = active && m.Delivery.IsPaced() && !q.messages.Fits(&m, 2)
+	m.Expires = m.Delivery.IsStream()
+	// If one message must go, it is not the new one while an older one has been skipped, as a late reply is by a selector.
+	for !m.Paced && !q.messages.Fits(&m, 1) && q.messages.Copies()[0].Seq <= q.skipped {
 		q.dropLocked(nil, delivery.DropWindow, b)
 		q.messages.Remove(0, b)
 	}
-	// A responder serves many temporary queues, so one of them paces it only when it is half full.
-	m.Paced = active && !q.messages.Fits(&m, 2)
-	m.Expires = m.Delivery.IsStream()
 	q.messages.Add(m, false, b)
 }
 
-// isUnwantedLocked reports whether a consumer has skipped m, and none has ever taken it.
-func (q *Queue) isUnwantedLocked(m *buffer.Copy) bool { return m.Seq <= q.passed && m.Returns == 0 }
+func hasRemoteConsumers(t *table.Targets) bool { return len(t.Edges)+len(t.Peers) > 0 }
 
 // yieldLocked reports whether only other routers have consumers, and then sends them the waiting messages.
 func (q *Queue) yieldLocked(b *endpoint.Batch) bool {
 	targets := q.address.Targets()
-	if len(targets.Subscribers) > 0 || len(targets.Edges)+len(targets.Peers) == 0 {
+	if len(targets.Subscribers) > 0 || !hasRemoteConsumers(targets) {
 		return false
 	}
 	for q.messages.Len() > 0 {
-		for _, link := range slices.Concat(targets.Edges, targets.Peers) {
-			link.Offer(q.messages.Copies()[0].Delivery, wire.NoPath, b)
+		if m := q.messages.Copies()[0]; !m.Copied {
+			for _, link := range slices.Concat(targets.Edges, targets.Peers) {
+				link.Offer(m.Delivery, wire.NoPath, b)
+			}
 		}
 		q.messages.Remove(0, b)
 	}
@@ -149,10 +152,12 @@ func (q *Queue) yieldLocked(b *endpoint.Batch) bool {
 }
 
 func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
-	// As on a topic, publishers wait only for the fastest consumer, and for none that is idle (G9).
-	rules := buffer.Rules{UnpaceUpTo: q.passed}
-	if !q.subscribers.IsActive(&q.activity) {
-		rules.UnpaceUpTo = math.MaxUint64
+	// Publishers wait only for the messages that an active consumer may still take (G9).
+	rules := buffer.Rules{UnpaceUpTo: math.MaxUint64}
+	for _, c := range q.consumers {
+		if c.subscriber.IsActive() {
+			rules.UnpaceUpTo = min(rules.UnpaceUpTo, c.passed)
+		}
 	}
 	q.messages.Sweep(now, rules, b)
 }
@@ -160,10 +165,7 @@ func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 func (q *Queue) tick(now time.Time) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for _, m := range q.postponed {
-		q.returnLocked(m, nil)
-	}
-	q.postponed = nil
+	q.returnPostponedLocked()
 	if slices.ContainsFunc(q.consumers, func(c *Consumer) bool { return c.subscriber.ReadsLarge() }) {
 		q.subscribers.Touch(&q.activity)
 	}
@@ -179,15 +181,19 @@ func (q *Queue) returnLocked(m buffer.Unsettled, b *endpoint.Batch) {
 	q.returns++
 }
 
+func (q *Queue) returnPostponedLocked() {
+	for _, m := range q.postponed {
+		q.returnLocked(m, nil)
+	}
+	q.postponed = nil
+}
+
 // close discards the messages because the address has ended.
 func (q *Queue) close() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.closed = true
-	for _, m := range q.postponed {
-		q.messages.Forget(m)
-	}
-	q.postponed = nil
+	q.returnPostponedLocked()
 	for q.messages.Len() > 0 {
 		q.messages.Remove(0, nil)
 	}
@@ -201,9 +207,17 @@ func (q *Queue) Attach(s *subscriber.Subscriber) *Consumer {
 	c := &Consumer{queue: q, subscriber: s}
 	q.consumers = append(q.consumers, c)
 	if s.HasSelector() {
-		q.selective++
+		c.markSelectiveLocked()
 	}
+	q.returnPostponedLocked() // an application may attach a consumer for each message, and release the prefetched ones
 	return c
+}
+
+func (c *Consumer) markSelectiveLocked() {
+	if !c.selective {
+		c.selective = true
+		c.queue.selective++
+	}
 }
 
 // Detach undoes Attach. The consumer's unsettled messages return with their outcomes.
@@ -213,7 +227,7 @@ func (c *Consumer) Detach() {
 	defer q.mu.Unlock()
 	q.consumers = syncutil.Without(q.consumers, c)
 	q.unserved = len(q.consumers) // the turns have shifted
-	if c.subscriber.HasSelector() {
+	if c.selective {
 		q.selective--
 	}
 }
@@ -248,12 +262,10 @@ func (q *Queue) nextTurnLocked() *Consumer {
 // dispatchLocked serves the consumers until none takes a message, or has the queue's goroutine do that.
 func (q *Queue) dispatchLocked(b *endpoint.Batch) {
 	q.unserved = len(q.consumers)
-	switch {
-	case q.dispatchesInlineLocked():
-		for q.unserved > 0 {
-			q.serveNextLocked(b)
-		}
-	case !q.running:
+	for q.unserved > 0 && q.dispatchesInlineLocked() {
+		q.serveNextLocked(b)
+	}
+	if q.unserved > 0 && !q.running {
 		q.running = true
 		user := q.consumers[0].subscriber.User()
 		q.subscribers.Go(func() { q.run(user) })
@@ -293,32 +305,49 @@ func (c *Consumer) pullLocked(b *endpoint.Batch) bool {
 	if c.returns != q.returns {
 		// A message may have returned behind the consumer's position.
 		c.returns = q.returns
-		c.next = 0
+		c.passed = 0
 	}
-	i := q.messages.Search(c.next)
-	if i == q.messages.Len() || c.subscriber.Link.Credit() == 0 {
+	i := q.messages.Search(c.passed + 1)
+	if i == q.messages.Len() || !c.hasCredit() {
 		return false
 	}
 	m := q.messages.Copies()[i]
 	selected := c.fits(m.Delivery)
 	if selected && c.subscriber.HasSelector() {
 		selected = c.selectsUnlocking(m.Delivery)
-		i = q.messages.Search(c.next)
+		i = q.messages.Search(c.passed + 1)
 		if changed := i == q.messages.Len() || q.messages.Copies()[i].Seq != m.Seq || c.returns != q.returns; changed {
 			return true // the next turn looks again
 		}
 	}
-	if selected {
-		if !c.sendLocked(m, b) {
-			return false
-		}
+	switch {
+	case !selected:
+		c.skipLocked(i, b)
+	case c.sendLocked(m, b):
 		q.messages.Remove(i, b)
 		q.messages.Trickle(1, b)
+	default:
+		return false
 	}
-	c.next = m.Seq + 1
-	q.passed = max(q.passed, m.Seq)
 	return true
 }
+
+// skipLocked moves the consumer past the message at an index.
+func (c *Consumer) skipLocked(i int, b *endpoint.Batch) {
+	q := c.queue
+	m := q.messages.Copies()[i]
+	c.markSelectiveLocked()
+	c.passed = m.Seq
+	q.skipped = max(q.skipped, m.Seq)
+	mayTake := func(other *Consumer) bool { return other.passed < m.Seq }
+	if m.Delivery.IsStream() && !slices.ContainsFunc(q.consumers, mayTake) {
+		// Its publisher must not wait for a consumer that has yet to attach.
+		q.dropLocked(m.Delivery, delivery.DropWindow, b)
+		q.messages.Remove(i, b)
+	}
+}
+
+func (c *Consumer) hasCredit() bool { return c.subscriber.Link.Credit() > 0 }
 
 // selectsUnlocking evaluates the consumer's selector. Meanwhile it releases the queue's lock, for which publishers wait.
 func (c *Consumer) selectsUnlocking(d *delivery.Delivery) bool {
