@@ -79,7 +79,7 @@ type Config struct {
 
 	MaxFrameSize    uint32        // for clients; default 64 KiB
 	MaxMessageSize  int64         // default 256 MiB
-	StreamThreshold int64         // larger messages are forwarded in parts; at least 1 MiB, default 2 MiB
+	StreamThreshold int64         // larger messages are read in segments; at least 1 MiB, default 2 MiB
 	StreamReadAhead int64         // larger messages are forwarded while they arrive; default 16 MiB, at most Memory/4
 	IdleTimeout     time.Duration // for clients; default 60 s
 	ChannelMax      uint16        // default 1023

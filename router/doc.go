@@ -4,7 +4,7 @@
 //
 // This package owns the listeners and the connections and links of clients, and wires up these components:
 //
-//   - internal/forward: the path of a message, from a publisher through the address table to the send queues.
+//   - internal/forward: the path of a message, from a publisher through the address table to its receivers.
 //   - internal/anycast: addresses that give each message to one consumer.
 //   - internal/peering: connections and routing between interior routers.
 //   - internal/edge: an edge router's uplink to an interior router.

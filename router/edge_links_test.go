@@ -156,7 +156,7 @@ func TestEdgeWithNodeNameIsRefused(t *testing.T) {
 	eventually(t, "the edge is disconnected", func() bool { return edgeCount(a) == 0 && e.Parent() == "" })
 	eventually(t, "the edge logs the error", func() bool { return strings.Contains(log.text(), "names must be unique") })
 	if a.fwd.Paths.Link("x") != link {
-		t.Error("the node's send queue was removed")
+		t.Error("the node's link was removed")
 	}
 }
 

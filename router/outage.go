@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Attaches and acknowledgements in mode second wait for an outage to end, as publishes do. forward/outage.go gives the reason.
+// Attaches and acknowledgements in mode second wait for an outage to end, as publishes do (forward/publisher/outage.go).
 
 // propOutage is the connection property with which a client asks for errors instead. Its value is a model.Outage.
 const propOutage amqp.Symbol = "posthouse:outage"

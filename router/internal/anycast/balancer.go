@@ -32,7 +32,7 @@ type balancer struct {
 	closed       bool                      // the address's distribution has changed
 	waiting      backlog                   // messages from local publishers
 	lastSeq      uint64                    // numbers them in order of arrival
-	unsettled    map[delivery.Receiver]int // copies without an outcome, by queue
+	unsettled    map[delivery.Receiver]int // copies without an outcome, by receiver
 	next         int                       // round-robin position among the local consumers
 	turns        turns
 	sites        []site // scratch buffer of sitesLocked
@@ -241,7 +241,7 @@ func (bl *balancer) trySitesLocked(sites []site, d *delivery.Delivery, b *endpoi
 	}
 }
 
-// scoreLocked ranks a queue; lower is better. For a closest address the score is the path cost. For a balanced one it
+// scoreLocked ranks a receiver; lower is better. For a closest address the score is the path cost. For a balanced one it
 // is the number of unsettled messages per consumer, plus one for each unit of cost beyond the first. Neighbors count as
 // local, because otherwise a publisher with one message in flight at a time would never reach them.
 func (bl *balancer) scoreLocked(q delivery.Receiver, at table.Location) int {

@@ -98,7 +98,7 @@ func (bl *balancer) sitesLocked(localOnly bool) []site {
 	return sites
 }
 
-// candidatesLocked iterates over the queues of a site that are compared for one message. The loop must end when the ready
+// candidatesLocked iterates over the receivers of a site that are compared for one message. The loop must end when the ready
 // set changes.
 func (bl *balancer) candidatesLocked(s site) iter.Seq2[delivery.Receiver, table.Location] {
 	return func(yield func(delivery.Receiver, table.Location) bool) {

@@ -220,7 +220,7 @@ func (ec *Conn) updateInterest(changes map[string]bool) {
 	for name, interested := range changes {
 		switch {
 		case interested == ec.interest[name] || ec.stopped:
-			// Nothing changes, or the send queue is closed and must not be added to an address again.
+			// Nothing changes, or the link is closed and must not be added to an address again.
 		case !interested:
 			delete(ec.interest, name)
 			ec.server.fwd.Table.SetEdgeInterest(ec.out, name, false)

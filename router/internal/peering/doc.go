@@ -1,5 +1,5 @@
 // Package peering connects an interior router to the other interior routers. It is the control plane for package forward:
-// it keeps the address table's send queues, paths and remote interest up to date.
+// it keeps the address table's links, paths and remote interest up to date.
 //
 // Every router dials every other one and sends only on the connections that it dialed, so each pair has an outbound and an
 // inbound connection. Routers that are not neighbors connect through tunnels across the routers between them. A connection

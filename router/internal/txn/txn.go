@@ -53,7 +53,7 @@ type Conn struct {
 	memory  publisher.PostingAccount
 	timed   atomic.Int64 // the open transactions that hold work
 
-	// mu is taken before the locks of links, send queues and the store.
+	// mu is taken before the locks of links, subscribers and the store.
 	mu         sync.Mutex
 	open       map[string]*transaction // declared and not discharged, by id
 	committing int

@@ -19,7 +19,7 @@ type User struct {
 	// AtUplink counts the bytes that a user of an edge has at the interior router. The caller bounds them.
 	AtUplink atomic.Int64
 
-	slots      Share        // the slots of send queues' buffers
+	slots      Share        // the slots of receivers' buffers
 	committing atomic.Int64 // bytes of the transactions that the store is committing
 }
 

@@ -39,7 +39,7 @@ const (
 const ProtocolVersion = 10
 
 // InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
-// for slow clients wait in those clients' send queues and not on this link, so that no address blocks another.
+// for slow clients wait in those clients' buffers and not on this link, so that no address blocks another.
 const InboundCredit = 4096
 
 // Local describes this router to the routers that it connects to. It is immutable.

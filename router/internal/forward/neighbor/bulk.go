@@ -107,7 +107,7 @@ func (l *Link) divertLocked(d *delivery.Delivery, x *lane) {
 }
 
 // flushBeforeLocked keeps d from being sent until the copies that are now on a shared lane have arrived or are lost. It returns false
-// if the lane has no room for a marker.
+// if there is no memory for a marker.
 func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint.Batch) bool {
 	if l.bulk.awaitsFlush == nil {
 		l.bulk.awaitsFlush = map[*delivery.Delivery]bool{}
@@ -115,7 +115,7 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	d.Pin()
 	l.bulk.awaitsFlush[d] = true
 	marker := delivery.NewMarker(flushed{l, d}, d.Priority)
-	// As a paced copy, the marker neither counts against the window nor expires while the lane moves.
+	// As a paced copy, the marker does not count against the window.
 	marker.OnEnqueue = true
 	marker.Pace(nil)
 	marker.AddPart()

@@ -67,14 +67,13 @@ func TestG03LargeCopyDoesNotOvertakeAFullSharedLane(t *testing.T) {
 		for _, name := range backlog {
 			b.Offer(r.NewMessage(name, 0))
 		}
-		m := b.Offer(r.NewMessage("large", large))
+		b.Offer(r.NewMessage("large", large))
 		b.Grant(bulk(0), 1)
 		b.Want()
 
-		// Its marker has found no room, so it is dropped.
-		m.WantResults(delivery.Released)
-		r.WantDropped(delivery.DropWindow, 1)
-		b.Open().Want(backlog...)
+		// The window does not apply to its marker.
+		b.Open().Want(append(backlog, "marker")...)[len(backlog)].Settle(nil)
+		b.Want("large")
 	})
 }
 

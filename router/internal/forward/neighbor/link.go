@@ -175,7 +175,7 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	default:
 		mayOvertake := isFirst && shared.unwritten() > 0
 		if mayOvertake && !l.flushBeforeLocked(d, shared, b) {
-			l.set.drop(d, delivery.DropWindow, b) // without a marker, nothing would keep it in order (G3)
+			l.set.drop(d, delivery.DropMemory, b) // without a marker, nothing would keep it in order (G3)
 			return
 		}
 		if l.offerLocked(x, d, path, b) {
