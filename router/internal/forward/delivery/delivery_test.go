@@ -51,7 +51,7 @@ func TestG15ReportedMessageLetsGoOfItsPublisher(t *testing.T) {
 		t.Fatal("the publisher is dropped before it has its outcome")
 	}
 	d.Finish(Accepted, nil, nil)
-	if d.source != (source{}) || open.Len() != 0 {
+	if d.source != (source{shared: true}) || open.Len() != 0 {
 		t.Error("the publisher is kept after it has its outcome")
 	}
 }
