@@ -67,9 +67,6 @@ func AppendTimestamp(b []byte, ms int64) []byte {
 	return binary.BigEndian.AppendUint64(append(b, fcTimestamp), uint64(ms))
 }
 
-// AppendUUID appends v to b as an AMQP uuid.
-func AppendUUID(b []byte, v UUID) []byte { return append(append(b, fcUUID), v[:]...) }
-
 // AppendBinary appends v to b as an AMQP binary. A nil v encodes as an empty binary.
 func AppendBinary(b []byte, v []byte) []byte {
 	return append(appendSize(b, fcBinary8, fcBinary32, len(v)), v...)

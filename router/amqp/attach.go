@@ -36,9 +36,6 @@ type UnsettledDelivery struct {
 	State DeliveryState
 }
 
-// Descriptor returns CodeAttach.
-func (a *Attach) Descriptor() uint64 { return CodeAttach }
-
 // Append implements [Performative].
 func (a *Attach) Append(b []byte) []byte {
 	w := begin(b, CodeAttach)

@@ -12,9 +12,6 @@ type Begin struct {
 	Properties          map[Symbol]any
 }
 
-// Descriptor returns CodeBegin.
-func (x *Begin) Descriptor() uint64 { return CodeBegin }
-
 // Append implements [Performative].
 func (x *Begin) Append(b []byte) []byte {
 	w := begin(b, CodeBegin)

@@ -17,9 +17,6 @@ type Close struct {
 	Error *Error // nil if absent
 }
 
-// Descriptor returns CodeDetach.
-func (d *Detach) Descriptor() uint64 { return CodeDetach }
-
 // Append implements [Performative].
 func (d *Detach) Append(b []byte) []byte {
 	w := begin(b, CodeDetach)
@@ -40,9 +37,6 @@ func (d *Detach) Decode(body []byte) (payload []byte, err error) {
 	return r.result()
 }
 
-// Descriptor returns CodeEnd.
-func (e *End) Descriptor() uint64 { return CodeEnd }
-
 // Append implements [Performative].
 func (e *End) Append(b []byte) []byte {
 	w := begin(b, CodeEnd)
@@ -58,9 +52,6 @@ func (e *End) Decode(body []byte) (payload []byte, err error) {
 	f.done(&r)
 	return r.result()
 }
-
-// Descriptor returns CodeClose.
-func (c *Close) Descriptor() uint64 { return CodeClose }
 
 // Append implements [Performative].
 func (c *Close) Append(b []byte) []byte {

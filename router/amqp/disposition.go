@@ -11,9 +11,6 @@ type Disposition struct {
 	Batchable bool
 }
 
-// Descriptor returns CodeDisposition.
-func (d *Disposition) Descriptor() uint64 { return CodeDisposition }
-
 // Append implements [Performative].
 func (d *Disposition) Append(b []byte) []byte {
 	w := begin(b, CodeDisposition)

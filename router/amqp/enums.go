@@ -68,12 +68,6 @@ const (
 // MinMaxFrameSize is the smallest valid max-frame-size in bytes (2.8), and the specified limit for SASL frames (5.3.1).
 const MinMaxFrameSize = 512
 
-// TCP ports assigned by IANA for AMQP and for AMQP over TLS.
-const (
-	Port       = 5672
-	SecurePort = 5671
-)
-
 // MaxDepth limits the nesting of lists, maps, arrays and described values. Deeper input is a decode error. For
 // comparison, a filter inside an attach is at depth 5.
 const MaxDepth = 32

@@ -16,9 +16,6 @@ type Flow struct {
 	Properties     map[Symbol]any
 }
 
-// Descriptor returns CodeFlow.
-func (x *Flow) Descriptor() uint64 { return CodeFlow }
-
 // Append implements [Performative].
 func (x *Flow) Append(b []byte) []byte {
 	w := begin(b, CodeFlow)

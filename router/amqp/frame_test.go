@@ -116,7 +116,7 @@ func TestSASLFramesRoundTripAndMalformedOnesAreErrors(t *testing.T) {
 			t.Fatalf("%T: %+v, %v, %v", x, f, ok, err)
 		}
 		got, err := DecodeSASL(f.Body)
-		if err != nil || got.Descriptor() != x.Descriptor() || !reflect.DeepEqual(got, x) {
+		if err != nil || !reflect.DeepEqual(got, x) {
 			t.Errorf("got %+v, %v; want %+v", got, err, x)
 		}
 	}

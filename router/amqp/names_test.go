@@ -89,7 +89,7 @@ func TestTypedAppendFunctionsAgreeWithAppendValue(t *testing.T) {
 		{AppendNull(nil), nil}, {AppendBool(nil, true), true}, {AppendUbyte(nil, 7), uint8(7)}, {AppendUshort(nil, 700), uint16(700)},
 		{AppendUint(nil, 70000), uint32(70000)}, {AppendUlong(nil, 7), uint64(7)},
 		{AppendInt(nil, -7), int32(-7)}, {AppendLong(nil, -700), int64(-700)},
-		{AppendTimestamp(nil, 5), Timestamp(5)}, {AppendUUID(nil, UUID{1}), UUID{1}}, {AppendBinary(nil, nil), []byte{}},
+		{AppendTimestamp(nil, 5), Timestamp(5)}, {AppendBinary(nil, nil), []byte{}},
 		{AppendString(nil, "s"), "s"}, {AppendSymbol(nil, "s"), Symbol("s")},
 	} {
 		if !bytes.Equal(c.got, AppendValue(nil, c.want)) {

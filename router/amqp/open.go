@@ -16,9 +16,6 @@ type Open struct {
 	Properties          map[Symbol]any
 }
 
-// Descriptor returns CodeOpen.
-func (o *Open) Descriptor() uint64 { return CodeOpen }
-
 // Append implements [Performative].
 func (o *Open) Append(b []byte) []byte {
 	w := begin(b, CodeOpen)

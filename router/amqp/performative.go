@@ -2,8 +2,6 @@ package amqp
 
 // Performative is the body of an AMQP frame: *Open, *Begin, *Attach, *Flow, *Transfer, *Disposition, *Detach, *End or *Close.
 type Performative interface {
-	// Descriptor returns the numeric descriptor, such as CodeOpen.
-	Descriptor() uint64
 	// Append appends the encoded performative to b, without a frame header or payload.
 	Append(b []byte) []byte
 	// Decode overwrites the receiver with the performative at the start of body. It returns the remaining bytes of
@@ -13,8 +11,6 @@ type Performative interface {
 
 // SASLBody is the body of a SASL frame: *SASLMechanisms, *SASLInit, *SASLChallenge, *SASLResponse or *SASLOutcome.
 type SASLBody interface {
-	// Descriptor returns the numeric descriptor, such as CodeSASLInit.
-	Descriptor() uint64
 	// Append appends the encoded body to b, without a frame header.
 	Append(b []byte) []byte
 	decode(f *fields)

@@ -99,7 +99,7 @@ func TestPerformativesSurviveARoundTrip(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			body := append(c.p.Append(nil), "payload"...)
 			code, err := PerformativeCode(body)
-			if err != nil || code != c.p.Descriptor() {
+			if err != nil || code != descriptorOf(c.p) {
 				t.Fatalf("code 0x%x, %v", code, err)
 			}
 			p, payload, err := DecodePerformative(body)
@@ -120,7 +120,7 @@ func TestPerformativesSurviveARoundTrip(t *testing.T) {
 func TestDecodeOverwritesAllFields(t *testing.T) {
 	for _, full := range performatives {
 		for _, c := range performatives {
-			if full.p.Descriptor() != c.p.Descriptor() {
+			if descriptorOf(full.p) != descriptorOf(c.p) {
 				continue
 			}
 			p := reflect.New(reflect.TypeOf(full.p).Elem()).Interface().(Performative)
@@ -151,7 +151,7 @@ func TestTruncatedPerformativesAreErrors(t *testing.T) {
 // Decoded performatives do not alias the input, except for a transfer's delivery-tag.
 func TestDecodedPerformativesAreCopies(t *testing.T) {
 	for _, c := range performatives {
-		if c.p.Descriptor() == CodeTransfer {
+		if descriptorOf(c.p) == CodeTransfer {
 			continue
 		}
 		body := c.p.Append(nil)
@@ -166,4 +166,12 @@ func TestDecodedPerformativesAreCopies(t *testing.T) {
 			t.Errorf("%s: changed with the buffer: %+v", c.name, p)
 		}
 	}
+}
+
+// descriptorOf returns the descriptor that belongs to the type of p.
+func descriptorOf(p Performative) uint64 {
+	return map[string]uint64{
+		"Open": CodeOpen, "Begin": CodeBegin, "Attach": CodeAttach, "Flow": CodeFlow, "Transfer": CodeTransfer,
+		"Disposition": CodeDisposition, "Detach": CodeDetach, "End": CodeEnd, "Close": CodeClose,
+	}[reflect.TypeOf(p).Elem().Name()]
 }

@@ -76,9 +76,6 @@ func DecodeSASL(body []byte) (SASLBody, error) {
 	return x, nil
 }
 
-// Descriptor returns CodeSASLMechanisms.
-func (x *SASLMechanisms) Descriptor() uint64 { return CodeSASLMechanisms }
-
 // Append implements [SASLBody].
 func (x *SASLMechanisms) Append(b []byte) []byte {
 	w := begin(b, CodeSASLMechanisms)
@@ -93,9 +90,6 @@ func (x *SASLMechanisms) decode(f *fields) {
 		f.invalid("mandatory field is missing or empty")
 	}
 }
-
-// Descriptor returns CodeSASLInit.
-func (x *SASLInit) Descriptor() uint64 { return CodeSASLInit }
 
 // Append implements [SASLBody].
 func (x *SASLInit) Append(b []byte) []byte {
@@ -114,9 +108,6 @@ func (x *SASLInit) decode(f *fields) {
 	x.Hostname = f.stringOr("hostname")
 }
 
-// Descriptor returns CodeSASLChallenge.
-func (x *SASLChallenge) Descriptor() uint64 { return CodeSASLChallenge }
-
 // Append implements [SASLBody].
 func (x *SASLChallenge) Append(b []byte) []byte {
 	w := begin(b, CodeSASLChallenge)
@@ -126,9 +117,6 @@ func (x *SASLChallenge) Append(b []byte) []byte {
 
 func (x *SASLChallenge) decode(f *fields) { x.Challenge = f.mustBytes("challenge") }
 
-// Descriptor returns CodeSASLResponse.
-func (x *SASLResponse) Descriptor() uint64 { return CodeSASLResponse }
-
 // Append implements [SASLBody].
 func (x *SASLResponse) Append(b []byte) []byte {
 	w := begin(b, CodeSASLResponse)
@@ -137,9 +125,6 @@ func (x *SASLResponse) Append(b []byte) []byte {
 }
 
 func (x *SASLResponse) decode(f *fields) { x.Response = f.mustBytes("response") }
-
-// Descriptor returns CodeSASLOutcome.
-func (x *SASLOutcome) Descriptor() uint64 { return CodeSASLOutcome }
 
 // Append implements [SASLBody].
 func (x *SASLOutcome) Append(b []byte) []byte {

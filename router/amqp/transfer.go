@@ -20,9 +20,6 @@ type Transfer struct {
 	Batchable     bool
 }
 
-// Descriptor returns CodeTransfer.
-func (t *Transfer) Descriptor() uint64 { return CodeTransfer }
-
 // Append implements [Performative].
 func (t *Transfer) Append(b []byte) []byte {
 	w := begin(b, CodeTransfer)

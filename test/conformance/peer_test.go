@@ -134,7 +134,7 @@ func (p *peer) read(until time.Time) (frame, error) {
 	if f.body, f.payload, err = amqp.DecodePerformative(body); err != nil {
 		p.t.Fatalf("2.3.2: frame body is not a performative: %v: %x", err, body)
 	}
-	if len(f.payload) > 0 && f.body.Descriptor() != amqp.CodeTransfer {
+	if _, isTransfer := f.body.(*amqp.Transfer); len(f.payload) > 0 && !isTransfer {
 		p.t.Fatalf("unexpected payload after %s", f)
 	}
 	p.track(f)
