@@ -331,7 +331,7 @@ func (d *durableLink) State(s store.SubscriptionState) {
 	}
 	d.backlog = s.Backlog
 	d.mu.Unlock()
-	d.link.SetAvailable(uint32(min(s.Backlog, 1<<32-1)), false, nil)
+	d.link.SetAvailable(uint32(min(s.Backlog, 1<<32-1)))
 	d.link.SetFlowProperties(s.Properties, nil)
 }
 

@@ -111,7 +111,7 @@ func TestG07OverdueDeliveriesDoNotAccumulate(t *testing.T) {
 			if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondDetachForced {
 				t.Errorf("got detach %+v, want amqp:link:detach-forced", d)
 			}
-			if _, out := sub.consumer.(*durableLink).link.Session().Unsettled(); out > 0 {
+			if out := sub.consumer.(*durableLink).link.Conn().Stats().UnsettledOut; out > 0 {
 				t.Errorf("got %d unsettled deliveries, want 0", out)
 			}
 		})

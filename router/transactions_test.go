@@ -334,7 +334,7 @@ func TestTransactionFailsWithOverduePrefetchedMessage(t *testing.T) {
 	_, messages := f.consume(2)
 	f.store.sub.consumer.Overdue([]store.Handle{{Seq: 1}})
 	f.wantOutcomes("1 failed")
-	if _, out := f.store.sub.consumer.(*durableLink).link.Session().Unsettled(); out != 2 {
+	if out := f.store.sub.consumer.(*durableLink).link.Conn().Stats().UnsettledOut; out != 2 {
 		t.Fatalf("got %d unsettled deliveries, want 2", out)
 	}
 	f.ok(f.send(tx, f.sender("q"), "", "a"))

@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -176,27 +175,6 @@ const (
 	defaultCloseTimeout     = 5 * time.Second
 	defaultWriteTimeout     = 30 * time.Second
 )
-
-// Validate returns an error describing the first invalid field, or nil.
-func (c *Config) Validate() error {
-	switch {
-	case c.ContainerID == "":
-		return errors.New("endpoint: Config.ContainerID is empty")
-	case c.MaxFrameSize != 0 && c.MaxFrameSize < amqp.MinMaxFrameSize:
-		return fmt.Errorf("endpoint: Config.MaxFrameSize is %d, must be at least %d", c.MaxFrameSize, amqp.MinMaxFrameSize)
-	case c.MaxLinks < 0 || c.MaxRefusedLinks < 0 || c.MaxAttachBytes < 0:
-		return errors.New("endpoint: Config.MaxLinks, MaxRefusedLinks and MaxAttachBytes must not be negative")
-	case c.SendQueue < 0 || c.SendQueueBytes < 0:
-		return errors.New("endpoint: Config.SendQueue and SendQueueBytes must not be negative")
-	case c.StreamThreshold < 0 || c.MaxStreamLag < 0 || c.WindowBytes < 0:
-		return errors.New("endpoint: Config.StreamThreshold, MaxStreamLag and WindowBytes must not be negative")
-	case c.HandshakeTimeout < 0 || c.CloseTimeout < 0 || c.WriteTimeout < 0:
-		return errors.New("endpoint: Config.HandshakeTimeout, CloseTimeout and WriteTimeout must not be negative")
-	case c.IdleTimeout > 0 && c.IdleTimeout < 2*time.Millisecond:
-		return fmt.Errorf("endpoint: Config.IdleTimeout is %v, must be at least 2ms", c.IdleTimeout)
-	}
-	return nil
-}
 
 func (c Config) withDefaults() Config {
 	c.MaxFrameSize = cmp.Or(c.MaxFrameSize, defaultMaxFrameSize)

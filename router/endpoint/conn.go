@@ -118,10 +118,10 @@ type Stats struct {
 	QueuedBytes               int64 // unwritten payload bytes
 }
 
-// Accept returns the server side of a connection over nc. cfg must pass [Config.Validate]. No I/O happens until Run.
+// Accept returns the server side of a connection over nc. No I/O happens until Run.
 func Accept(nc net.Conn, cfg Config, h Handler) *Conn { return newConn(nc, cfg, h, false) }
 
-// Client returns the client side of a connection over nc. cfg must pass [Config.Validate]. No I/O happens until Run.
+// Client returns the client side of a connection over nc. No I/O happens until Run.
 func Client(nc net.Conn, cfg Config, h Handler) *Conn { return newConn(nc, cfg, h, true) }
 
 func newConn(nc net.Conn, cfg Config, h Handler, isClient bool) *Conn {

@@ -467,9 +467,11 @@ func TestCancelDropsAQueuedDeliveryAndAbortsAStartedOne(t *testing.T) {
 		next[*amqp.Transfer](peer)
 		next[*amqp.Transfer](peer)
 		peer.wantIdle()
-		if !s.Cancel(waiting) || s.Cancel(waiting) || !s.Cancel(begun) || s.Cancel(begun) {
-			t.Error("cancel")
+		if !s.Abort(waiting) || s.Abort(waiting) || !s.Abort(begun) || s.Abort(begun) {
+			t.Error("abort")
 		}
+		h.wantCalls("outcome "+strings.Repeat("y", 10000)+" <nil> final true lost true sent false",
+			"outcome "+strings.Repeat("x", 10000)+" <nil> final true lost true sent true")
 		peer.write(0, &amqp.Flow{NextIncomingID: some(2), IncomingWindow: 10})
 		peer.want(0, &amqp.Transfer{Aborted: true})
 		peer.wantTransfer(1, "z")

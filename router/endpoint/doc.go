@@ -54,7 +54,7 @@
 // cancel those that it cannot order.
 //
 // The engine has no timeout for a stalled Tap or a stalled sender. The application detects the former with
-// [Sender.FramesWritten] and [Tap.Lag] and ends it with [Sender.Cancel]; it detects the latter with [Stream.Size] and
+// [Sender.FramesWritten] and [Tap.Lag] and ends it with [Sender.Abort]; it detects the latter with [Stream.Size] and
 // [Session.Backpressured]. As a last resort, the engine ends a session that has kept the reader paused for
 // Config.WriteTimeout.
 //

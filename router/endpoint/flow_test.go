@@ -421,7 +421,7 @@ func TestReceiverDrainEndsWhenTheSenderReturnsItsCredit(t *testing.T) {
 func TestFlowCarriesTheLatestPropertiesAndAvailableCount(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{credit: 1}, func(peer *testPeer) {
 		s := peer.sender()
-		s.SetAvailable(42, false, nil)
+		s.SetAvailable(42)
 		peer.wantIdle()
 		var b Batch
 		s.SetFlowProperties(map[amqp.Symbol]any{"backlog": uint64(1)}, &b)
@@ -433,7 +433,10 @@ func TestFlowCarriesTheLatestPropertiesAndAvailableCount(t *testing.T) {
 			t.Errorf("got %s", show(f))
 		}
 		peer.wantIdle()
-		s.SetAvailable(41, true, nil)
+		s.SetAvailable(41)
+		echo := credits(0, 0, 0)
+		echo.Echo = true
+		peer.write(0, echo)
 		if f = next[*amqp.Flow](peer); f.Available != some(41) || f.Properties != nil {
 			t.Errorf("got %s", show(f))
 		}

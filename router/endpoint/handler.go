@@ -36,7 +36,7 @@ type Handler interface {
 	SenderState(r *Receiver, ref DeliveryRef, state amqp.DeliveryState, settled bool)
 	// Outcome is called when the state of an outgoing delivery changes. Each successful Send of an unsettled or tracked
 	// delivery is followed by exactly one Outcome with Final set, whatever happens to the link, unless the application
-	// ends the delivery with Sender.Settle, Cancel, Revoke or Forget.
+	// ends the delivery with Sender.Settle, Revoke or Forget.
 	Outcome(s *Sender, o *Outcome)
 	// Dropped is called when a link ends, with the number of pre-settled, untracked deliveries that were not completely
 	// written.

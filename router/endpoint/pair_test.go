@@ -328,7 +328,10 @@ func (h *chaos) act(rng *rand.Rand, budget *Budget) bool {
 		h.mu.Unlock()
 		out, err := snd.Send(&Outgoing{Message: m, Tail: m.Bytes(), Cookie: cookie}, nil)
 		m.Release()
-		if err != nil || (rng.IntN(10) == 0 && snd.Cancel(out)) {
+		if err == nil && rng.IntN(10) == 0 {
+			snd.Abort(out)
+		}
+		if err != nil {
 			h.mu.Lock()
 			delete(h.sent, cookie)
 			h.mu.Unlock()

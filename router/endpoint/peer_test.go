@@ -65,9 +65,6 @@ func runScriptWith(t *testing.T, cfg Config, isClient bool, handler Handler, h *
 			cfg.Budget = NewBudget(1 << 40)
 		}
 		before := cfg.Budget.Used()
-		if err := cfg.Validate(); err != nil {
-			t.Fatal(err)
-		}
 		if isClient {
 			peer.c = Client(ours, cfg, handler)
 		} else {
@@ -502,4 +499,11 @@ func condition(err *amqp.Error) string {
 		return "-"
 	}
 	return string(err.Condition)
+}
+
+// Unsettled returns the numbers of unsettled incoming and outgoing deliveries in the session.
+func (s *Session) Unsettled() (in, out int) {
+	s.conn.mu.Lock()
+	defer s.conn.mu.Unlock()
+	return s.inUnsettled.len(), s.outUnsettled.len()
 }

@@ -121,18 +121,12 @@ func (s *Sender) drainedLocked(b *Batch) {
 	s.Conn().signalWriterLocked(b)
 }
 
-// SetAvailable sets the number of messages waiting for credit, which the next flow reports to the peer (2.6.7). If
-// sendFlow is true, it also schedules a flow.
-func (s *Sender) SetAvailable(n uint32, sendFlow bool, b *Batch) {
+// SetAvailable sets the number of messages waiting for credit, which the next flow reports to the peer (2.6.7).
+func (s *Sender) SetAvailable(n uint32) {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.available = n
-	if sendFlow && s.usableLocked() {
-		s.needFlow = true
-		s.markDirtyLocked()
-		c.signalWriterLocked(b)
-	}
 }
 
 // SetFlowProperties sends the peer a flow with the given properties (2.7.4), after any delivery that is partly written.
@@ -282,16 +276,10 @@ func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	return true
 }
 
-// Cancel withdraws a delivery that is not completely written. A partly written delivery is aborted (2.6.14); otherwise
-// the peer never sees it. No Outcome follows. Cancel returns false if it is too late.
-func (s *Sender) Cancel(ref SendRef) bool { return s.withdraw(ref, s.cancelLocked) }
-
-// Abort is like Cancel, but an unsettled delivery gets an Outcome with Lost and Aborted set.
+// Abort withdraws a delivery that is not completely written. A partly written delivery is aborted (2.6.14); otherwise
+// the peer never sees it. An unsettled or tracked delivery gets an Outcome with Lost and Aborted set. Abort returns
+// false if it is too late.
 func (s *Sender) Abort(ref SendRef) bool {
-	return s.withdraw(ref, func(d *outDelivery) { s.abortTapDeliveryLocked(d, nil) })
-}
-
-func (s *Sender) withdraw(ref SendRef, endLocked func(*outDelivery)) bool {
 	c := s.session.conn
 	d := ref.d
 	if d == nil || d.conn != c {
@@ -302,7 +290,7 @@ func (s *Sender) withdraw(ref SendRef, endLocked func(*outDelivery)) bool {
 	if d.gen != ref.gen || d.sender != s || d.finished || d.aborted || !s.usableLocked() {
 		return false
 	}
-	endLocked(d)
+	s.abortTapDeliveryLocked(d, nil)
 	return true
 }
 

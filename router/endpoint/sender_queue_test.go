@@ -232,7 +232,7 @@ func TestQueueCapacityIsReportedWhileTheReaderIsPaused(t *testing.T) {
 	})
 }
 
-func TestCancelFreesQueueCapacity(t *testing.T) {
+func TestAbortFreesQueueCapacity(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{SendQueue: 2}, false, h, func(peer *testPeer) {
 		s := peer.blockedSender(10)
@@ -242,8 +242,8 @@ func TestCancelFreesQueueCapacity(t *testing.T) {
 		if _, err := s.Send(&Outgoing{}, nil); err != ErrNoCredit {
 			t.Errorf("got %v", err)
 		}
-		s.Cancel(first)
-		h.wantCalls("credit 1 drain false")
+		s.Abort(first)
+		h.wantCalls("outcome a <nil> final true lost true sent false", "credit 1 drain false")
 	})
 }
 

@@ -5,7 +5,7 @@ import "github.com/posthouse/posthouse/router/amqp"
 // Revoked describes a delivery ended by [Sender.Revoke].
 type Revoked struct {
 	Cookie any
-	// Sent reports that the delivery was completely written. Otherwise it was withdrawn as by [Sender.Cancel].
+	// Sent reports that the delivery was completely written. Otherwise it was withdrawn as by [Sender.Abort].
 	Sent bool
 }
 

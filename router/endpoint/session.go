@@ -369,10 +369,3 @@ func (s *Session) newHandleLocked() (uint32, bool) {
 	}
 	return uint32(i), true
 }
-
-// Unsettled returns the numbers of unsettled incoming and outgoing deliveries in the session.
-func (s *Session) Unsettled() (in, out int) {
-	s.conn.mu.Lock()
-	defer s.conn.mu.Unlock()
-	return s.inUnsettled.len(), s.outUnsettled.len()
-}

@@ -161,10 +161,10 @@ func TestInterruptedFeedEndsOnceAndReleasesItsBytes(t *testing.T) {
 			}
 		}, []string{"outcome abc <nil> final true lost true sent true"}},
 		{"canceled", func(peer *testPeer, _ *Feed, _ *testSource, out *Sender, ref SendRef) {
-			if !out.Cancel(ref) || !next[*amqp.Transfer](peer).Aborted {
+			if !out.Abort(ref) || !next[*amqp.Transfer](peer).Aborted {
 				peer.t.Error("not canceled")
 			}
-		}, nil},
+		}, []string{"outcome abc <nil> final true lost true sent true"}},
 		{"with its link", func(peer *testPeer, _ *Feed, _ *testSource, _ *Sender, _ SendRef) {
 			peer.write(0, &amqp.Detach{Handle: 1, Closed: true})
 			next[*amqp.Detach](peer)

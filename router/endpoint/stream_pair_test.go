@@ -104,7 +104,7 @@ func (a *publisher) Credit(s *Sender) {
 		a.next++
 		a.refs = append(a.refs, ref)
 		if i := a.rng.IntN(len(a.refs)); a.rng.IntN(4) == 0 {
-			s.Cancel(a.refs[i])
+			s.Abort(a.refs[i])
 		}
 	}
 	if a.left == 0 {

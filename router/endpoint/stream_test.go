@@ -623,7 +623,7 @@ func TestCancelingAStalledTapLiftsTheBackpressure(t *testing.T) {
 				if _, _, n := peer.state(in); n != 1 || tap.Lag() == 0 || tap.Done() || !in.session.Backpressured() {
 					t.Errorf("%d lagging streams, lag %d", n, tap.Lag())
 				}
-				if !out.Cancel(ref) || out.Cancel(ref) {
+				if !out.Abort(ref) || out.Abort(ref) {
 					t.Error("cancel")
 				}
 				if held, _, n := peer.state(in); n != 0 || in.session.Backpressured() || tap.Lag() != 0 || !tap.Done() || held != 0 {
@@ -637,7 +637,7 @@ func TestCancelingAStalledTapLiftsTheBackpressure(t *testing.T) {
 				}
 				peer.wantIdle()
 				peer.h.clearCalls()
-				// The remaining frames are discarded, and there is no Outcome.
+				// The remaining frames are discarded, and there is no further Outcome.
 				peer.write(0, &amqp.Transfer{}, make([]byte, 1000)...)
 				peer.h.wantCalls("streamed 1060 complete true")
 				peer.wantIdle()

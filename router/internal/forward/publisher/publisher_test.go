@@ -190,7 +190,7 @@ func TestG07AbortedStreamIsForgotten(t *testing.T) {
 		c, s := r.Subscribe("news", 0), r.NewSender("news")
 		ref := s.Transfer(&endpoint.Outgoing{Tail: forwardtest.Encode("film", 2*forwardtest.ReadAhead)})
 		forwardtest.Equal(t, "copies that hold up the stream", c.Subscriber.Status().Waiting, 1)
-		forwardtest.Equal(t, "aborted", s.Link.Cancel(ref), true)
+		forwardtest.Equal(t, "aborted", s.Link.Abort(ref), true)
 		c.Grant(1)
 		c.Want()
 		s.WantCredit(credit)
