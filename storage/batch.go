@@ -122,14 +122,6 @@ func numbersBetween(lower, upper []byte) (first, count uint64, ok bool) {
 	return first, binary.BigEndian.Uint64(upper[series:]) - first, true
 }
 
-// Len returns the size of the batch in bytes.
-func (b *Batch) Len() int {
-	if b.b == nil {
-		return 0
-	}
-	return b.b.Len()
-}
-
 // Commit atomically applies the writes and sets the applied index, without syncing. It blocks if flushing falls behind.
 // An empty batch only sets the index. The index may repeat, but a lower one fails with ErrAppliedBackwards.
 //

@@ -39,3 +39,11 @@ func MovedPayloads(st *State) (n int) {
 	})
 	return n
 }
+
+// Len returns the size of the batch in bytes.
+func (b *Batch) Len() int {
+	if b.b == nil {
+		return 0
+	}
+	return b.b.Len()
+}

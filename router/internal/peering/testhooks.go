@@ -77,16 +77,6 @@ func (h TestHooks) Peer(name string) PeerState {
 	return s
 }
 
-// Silence acts as if the inbound connection from a router had closed, until restore is called.
-func (h TestHooks) Silence(name string) (restore func()) {
-	p := h.m.find(name)
-	p.mu.Lock()
-	source := p.source
-	p.mu.Unlock()
-	p.sourceClosed(source)
-	return func() { p.setSource(source) }
-}
-
 // SwapControl replaces the control link to a router, and returns the previous one.
 func (h TestHooks) SwapControl(name string, link *endpoint.Sender) *endpoint.Sender {
 	p := h.m.find(name)

@@ -159,13 +159,10 @@ type Deliver struct {
 	TailSize    uint64 // bytes that follow Payload, to be requested with pb.FetchTail
 	AgeMS       uint64 // how long the message was stored, if it has a TTL; otherwise 0
 	Annotations []byte // an encoded modified outcome with the annotations of earlier outcomes
-	Bucket      uint16 // for a message with a group-id on a shared cursor, the hash of that from 1 to Buckets; otherwise 0
+	Bucket      uint16 // for a message with a group-id on a shared cursor, the hash of that from 1 to dispatch.Buckets; otherwise 0
 
 	Stamp *model.Stamp // nil unless the link forwards; see pb.Attach
 }
-
-// Buckets is the number of buckets that the message groups of a shared cursor are hashed into.
-const Buckets = 1024
 
 // TailChunk responds to pb.FetchTail (leader to client).
 type TailChunk struct {

@@ -250,17 +250,6 @@ func (m *Machine) Subscribers(topic uint64) []uint64 {
 	return subs
 }
 
-// Ranges returns the settled ranges above a cursor's floor, in order.
-func (m *Machine) Ranges(sub uint64) []Range {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	c := m.cursors[sub]
-	if c == nil {
-		return nil
-	}
-	return slices.Collect(c.ranges.from(0))
-}
-
 // NextRange returns the first settled range above a cursor's floor that ends after afterSeq.
 func (m *Machine) NextRange(sub, afterSeq uint64) (Range, bool) {
 	m.mu.RLock()
