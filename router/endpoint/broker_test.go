@@ -14,7 +14,7 @@ import (
 type broker struct {
 	BaseHandler
 	mu      sync.Mutex
-	queues  map[string]*queue
+	queues  map[string]*brokerQueue
 	window  uint32
 	refuse  func(l Link) *amqp.Error
 	closed  []error
@@ -25,7 +25,7 @@ type broker struct {
 	credit  chan struct{} // signaled when a sender receives credit
 }
 
-type queue struct {
+type brokerQueue struct {
 	waiting []waiting
 	senders []*Sender
 }
@@ -39,13 +39,13 @@ type waiting struct {
 }
 
 func newBroker() *broker {
-	return &broker{queues: make(map[string]*queue), window: 100, credit: make(chan struct{}, 1)}
+	return &broker{queues: make(map[string]*brokerQueue), window: 100, credit: make(chan struct{}, 1)}
 }
 
-func (b *broker) queue(address string) *queue {
+func (b *broker) queue(address string) *brokerQueue {
 	q := b.queues[address]
 	if q == nil {
-		q = new(queue)
+		q = new(brokerQueue)
 		b.queues[address] = q
 	}
 	return q
@@ -95,7 +95,7 @@ func (b *broker) Delivered(r *Receiver, d *Delivery) {
 }
 
 // pump sends queued messages to senders that have credit.
-func (b *broker) pump(q *queue) {
+func (b *broker) pump(q *brokerQueue) {
 	for len(q.waiting) > 0 {
 		w := q.waiting[0]
 		sent := false

@@ -14,6 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/queue"
 )
 
 // A Conn is an AMQP connection (2.4). Create one with [Accept] or [Client], then call [Conn.Run].
@@ -78,8 +79,8 @@ type Conn struct {
 	held      holding
 	peakLinks int
 
-	encoded      *Message       // frames that Send has encoded (sender_encode.go); nil if there are none
-	dirty        fifo[*Session] // sessions with frames to write
+	encoded      *Message             // frames that Send has encoded (sender_encode.go); nil if there are none
+	dirty        queue.FIFO[*Session] // sessions with frames to write
 	ready        readyQueue
 	unblocked    []streamSource // stream sources, possibly of other connections, to resume once mu is released
 	parked       bool           // the writer is waiting on wake

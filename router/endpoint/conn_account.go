@@ -3,6 +3,7 @@ package endpoint
 import (
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/queue"
 )
 
 // A connection charges its user's account for what the peer makes it keep (G15).
@@ -136,7 +137,7 @@ func (s *Session) unchargeLocked() {
 	s.remoteDetached = nil
 	s.byName = nil
 	s.blocked = nil
-	s.dirtyLinks = fifo[*link]{}
+	s.dirtyLinks = queue.FIFO[*link]{}
 }
 
 // tableGrowth returns the bytes by which a table must grow to contain index.

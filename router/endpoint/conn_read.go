@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/queue"
 )
 
 // reader is the receiving half of a connection. It is owned by the goroutine that called Run.
@@ -67,7 +68,7 @@ func (rd *reader) end() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.events = nil
-	c.dirty = fifo[*Session]{}
+	c.dirty = queue.FIFO[*Session]{}
 	c.ready = readyQueue{}
 	rd.chunk = nil
 	rd.handling = nil

@@ -15,7 +15,7 @@ func (c *Conn) hasWorkLocked() bool {
 }
 
 // hasQueuedFramesLocked reports whether any session or sender waits for the writer to encode its frames.
-func (c *Conn) hasQueuedFramesLocked() bool { return c.dirty.len() > 0 || c.ready.len() > 0 }
+func (c *Conn) hasQueuedFramesLocked() bool { return c.dirty.Len() > 0 || c.ready.len() > 0 }
 
 // appendFramesLocked appends pending frames until the write is full: the open, then the frames that Send has encoded,
 // then control frames, then either the close or transfers.
@@ -45,15 +45,15 @@ func (w *writer) appendFramesLocked() {
 		c.encoded = nil
 		w.addCopyLocked(m.data, m)
 	}
-	for c.dirty.len() > 0 && !w.full() {
-		s := c.dirty.front()
+	for c.dirty.Len() > 0 && !w.full() {
+		s := c.dirty.Front()
 		if w.sessionLocked(s) {
 			s.dirty = false
-			c.dirty.pop()
+			c.dirty.Pop()
 		}
 	}
 	if c.closeDueLocked() {
-		if c.dirty.len() == 0 {
+		if c.dirty.Len() == 0 {
 			w.closeLocked()
 		}
 		return
@@ -156,11 +156,11 @@ func (w *writer) sessionLocked(s *Session) bool {
 	if s.endRcvd && !s.needEnd {
 		return true // the response to the peer's end is being held
 	}
-	for s.dirtyLinks.len() > 0 && !s.needEnd {
+	for s.dirtyLinks.Len() > 0 && !s.needEnd {
 		if w.full() {
 			return false
 		}
-		l := s.dirtyLinks.pop()
+		l := s.dirtyLinks.Pop()
 		l.dirty = false
 		w.linkLocked(l)
 	}
@@ -312,7 +312,7 @@ func (w *writer) linkFlowLocked(l *link) {
 		snd := l.snd
 		f.DeliveryCount = amqp.Some(snd.count)
 		f.LinkCredit = amqp.Some(snd.credit)
-		f.Available = amqp.Some(max(snd.available, uint32(snd.queue.len())))
+		f.Available = amqp.Some(max(snd.available, uint32(snd.queue.Len())))
 		f.Drain = snd.draining || snd.drainReply
 		f.Properties = snd.properties
 		snd.drainReply = false
@@ -327,12 +327,12 @@ func (w *writer) linkFlowLocked(l *link) {
 
 // withinDeliveryLocked reports whether some frames of a delivery are written, but not its last.
 func (s *Sender) withinDeliveryLocked() bool {
-	return s.queue.len() > 0 && s.queue.front().started
+	return s.queue.Len() > 0 && s.queue.Front().started
 }
 
 // finishDrainLocked returns the unused credit once Drained has been called and no queued delivery can be sent.
 func (s *Sender) finishDrainLocked() {
-	canSend := s.queue.len() > 0 && s.credit > 0
+	canSend := s.queue.Len() > 0 && s.credit > 0
 	if !s.drained || canSend || s.withinDeliveryLocked() {
 		return
 	}

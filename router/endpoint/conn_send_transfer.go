@@ -17,7 +17,7 @@ func (w *writer) transferLocked(snd *Sender) {
 		snd.scheduleLocked() // moves it to the session's blocked list
 		return
 	}
-	d := snd.queue.front()
+	d := snd.queue.Front()
 	if d.tap != nil && !snd.checkTapLocked(d) {
 		snd.scheduleLocked()
 		return
@@ -124,7 +124,7 @@ func (w *writer) addCopyLocked(b []byte, m *Message) {
 
 // finishLocked dequeues a delivery after its last frame, and consumes its credit.
 func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
-	snd.queue.pop()
+	snd.queue.Pop()
 	w.c.queued--
 	snd.countDeliveryLocked()
 	if snd.drained {

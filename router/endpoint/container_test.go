@@ -144,29 +144,6 @@ func TestDispositionRanges(t *testing.T) {
 	}
 }
 
-func TestFIFO(t *testing.T) {
-	var q fifo[int]
-	var model []int
-	rng := testenv.Rand(6)
-	for i := range 10_000 {
-		if rng.IntN(5) < 3 {
-			q.push(i)
-			model = append(model, i)
-		} else if len(model) > 0 {
-			if q.front() != model[0] || q.pop() != model[0] {
-				t.Fatal("order")
-			}
-			model = model[1:]
-		}
-		if q.len() != len(model) {
-			t.Fatal("length")
-		}
-	}
-	if cap(q.items) > 4*len(model)+1000 {
-		t.Errorf("capacity %d for %d elements", cap(q.items), len(model))
-	}
-}
-
 func TestFreeListTrimDropsUnusedEntries(t *testing.T) {
 	var f freeList[int]
 	for i := range 10 {

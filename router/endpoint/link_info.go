@@ -85,7 +85,7 @@ func (l *link) infoLocked() LinkInfo {
 	noCredit := false
 	if s := l.snd; s != nil {
 		i.Credit, i.Window, i.Unsettled, i.Queued, noCredit = s.peerCreditLocked(),
-			l.session.remoteWindow, s.unsettled.n, s.queue.len(), s.credit == 0
+			l.session.remoteWindow, s.unsettled.n, s.queue.Len(), s.credit == 0
 		if d := s.unsettled.first; d != nil && d.finished && !d.hasOutcome {
 			i.OldestSince = time.Now().Add(s.oldestSince - time.Since(clockStart))
 		}

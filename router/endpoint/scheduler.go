@@ -1,44 +1,13 @@
 package endpoint
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/queue"
+)
 
 // The writer finds its work in queues guarded by Conn.mu: dirty sessions and links have control frames to send, and
 // ready senders have transfers. Membership is only a hint; the writer checks the state again after popping an entry.
-
-// fifo is a first-in, first-out queue that reuses its backing array.
-type fifo[T any] struct {
-	items []T
-	head  int
-}
-
-func (q *fifo[T]) len() int { return len(q.items) - q.head }
-
-func (q *fifo[T]) push(v T) {
-	if q.head > len(q.items)/2 && len(q.items) == cap(q.items) {
-		n := copy(q.items, q.items[q.head:])
-		clear(q.items[n:])
-		q.items = q.items[:n]
-		q.head = 0
-	}
-	q.items = append(q.items, v)
-}
-
-func (q *fifo[T]) front() T { return q.items[q.head] }
-
-func (q *fifo[T]) pop() T {
-	var zero T
-	v := q.items[q.head]
-	q.items[q.head] = zero
-	q.head++
-	if q.head == len(q.items) {
-		q.items = q.items[:0]
-		q.head = 0
-		if cap(q.items) > 2048 {
-			q.items = nil
-		}
-	}
-	return v
-}
 
 // Priority orders the senders of a connection when several have transfers to write. A lower priority still gets one
 // frame in 16, so it is never starved.
@@ -53,7 +22,7 @@ const (
 
 // readyQueue holds the senders that have a transfer to write. It is round-robin within a priority.
 type readyQueue struct {
-	byPriority [PriorityHigh - PriorityLow + 1]fifo[*Sender]
+	byPriority [PriorityHigh - PriorityLow + 1]queue.FIFO[*Sender]
 	pops       uint
 }
 
@@ -62,21 +31,21 @@ const starvationPeriod = 16
 
 func (r *readyQueue) len() (n int) {
 	for i := range r.byPriority {
-		n += r.byPriority[i].len()
+		n += r.byPriority[i].Len()
 	}
 	return n
 }
 
-func (r *readyQueue) push(s *Sender) { r.byPriority[s.priority-PriorityLow].push(s) }
+func (r *readyQueue) push(s *Sender) { r.byPriority[s.priority-PriorityLow].Push(s) }
 
 func (r *readyQueue) pop() *Sender {
 	r.pops++
-	if slot := r.pops % starvationPeriod; slot < uint(len(r.byPriority)) && r.byPriority[slot].len() > 0 {
-		return r.byPriority[slot].pop()
+	if slot := r.pops % starvationPeriod; slot < uint(len(r.byPriority)) && r.byPriority[slot].Len() > 0 {
+		return r.byPriority[slot].Pop()
 	}
 	for i := len(r.byPriority) - 1; ; i-- {
-		if q := &r.byPriority[i]; q.len() > 0 {
-			return q.pop()
+		if q := &r.byPriority[i]; q.Len() > 0 {
+			return q.Pop()
 		}
 	}
 }
@@ -85,7 +54,7 @@ func (r *readyQueue) pop() *Sender {
 func (s *Session) markDirtyLocked() {
 	if !s.dirty {
 		s.dirty = true
-		s.conn.dirty.push(s)
+		s.conn.dirty.Push(s)
 	}
 }
 
@@ -93,7 +62,7 @@ func (s *Session) markDirtyLocked() {
 func (l *link) markDirtyLocked() {
 	if !l.dirty {
 		l.dirty = true
-		l.session.dirtyLinks.push(l)
+		l.session.dirtyLinks.Push(l)
 	}
 	l.session.markDirtyLocked()
 }
@@ -117,10 +86,10 @@ func (s *Sender) scheduleLocked() {
 
 // sendableLocked reports whether the first queued delivery has bytes available, and has credit or has already started.
 func (s *Sender) sendableLocked() bool {
-	if s.queue.len() == 0 || !s.attachSent || s.needDetach || s.detachSent {
+	if s.queue.Len() == 0 || !s.attachSent || s.needDetach || s.detachSent {
 		return false
 	}
-	d := s.queue.front()
+	d := s.queue.Front()
 	return (s.credit > 0 || d.started) && (d.tap == nil || d.tap.ready() || d.remaining() > 0)
 }
 

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/queue"
 )
 
 // A Sender is a [Link] on which this side sends and the peer receives.
@@ -21,7 +22,7 @@ type Sender struct {
 	available  uint32
 	properties map[amqp.Symbol]any // sent with the next flow
 
-	queue         fifo[*outDelivery] // not completely written, in order; only the first can have started
+	queue         queue.FIFO[*outDelivery] // not completely written, in order; only the first can have started
 	queuedBytes   int64
 	unsettled     list[outDelivery, *outDelivery]
 	nextTag       uint32
@@ -155,7 +156,7 @@ func (s *Sender) Queued() (deliveries int, bytes int64) {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return s.queue.len(), s.queuedBytes
+	return s.queue.Len(), s.queuedBytes
 }
 
 // Outstanding returns the number of deliveries that are queued or unsettled.
@@ -163,8 +164,8 @@ func (s *Sender) Outstanding() int {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	n := s.queue.len() + s.unsettled.n
-	if s.withinDeliveryLocked() && !s.queue.front().settled {
+	n := s.queue.Len() + s.unsettled.n
+	if s.withinDeliveryLocked() && !s.queue.Front().settled {
 		n-- // counted in both
 	}
 	return n
@@ -210,7 +211,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	switch {
 	case !s.usableLocked():
 		return SendRef{}, ErrClosed
-	case uint32(s.queue.len()) >= s.credit || !s.canSendNewLocked():
+	case uint32(s.queue.Len()) >= s.credit || !s.canSendNewLocked():
 		return SendRef{}, ErrNoCredit
 	case s.fullLocked():
 		s.capacity.refused = true
@@ -247,7 +248,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 		d.tagLen = len(s.appendNextTagLocked(d.tag[:0]))
 	}
 	s.capacity.consume()
-	s.queue.push(d)
+	s.queue.Push(d)
 	s.queuedBytes += int64(size)
 	c.queued++
 	c.queuedBytes += int64(size)
@@ -307,9 +308,9 @@ func (s *Sender) cancelLocked(d *outDelivery) {
 		c.signalWriterLocked(nil)
 		return
 	}
-	for i, n := 0, s.queue.len(); i < n; i++ {
-		if q := s.queue.pop(); q != d {
-			s.queue.push(q)
+	for i, n := 0, s.queue.Len(); i < n; i++ {
+		if q := s.queue.Pop(); q != d {
+			s.queue.Push(q)
 		}
 	}
 	s.dropPayloadLocked(d)

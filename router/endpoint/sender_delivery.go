@@ -183,8 +183,8 @@ func (s *Sender) loseDeliveriesLocked() {
 		s.markSettledLocked(d)
 	}
 	dropped := 0
-	for s.queue.len() > 0 {
-		d := s.queue.pop()
+	for s.queue.Len() > 0 {
+		d := s.queue.Pop()
 		switch {
 		case !d.settled && !d.started, d.tracked:
 			lost(d)
@@ -202,7 +202,7 @@ func (s *Sender) loseDeliveriesLocked() {
 // dropQueueLocked releases the payloads of all queued deliveries. The deliveries stay queued until loseDeliveriesLocked
 // reports them.
 func (s *Sender) dropQueueLocked() {
-	for _, d := range s.queue.items[s.queue.head:] {
+	for _, d := range s.queue.All() {
 		s.dropPayloadLocked(d)
 	}
 }

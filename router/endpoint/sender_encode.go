@@ -39,7 +39,7 @@ func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	small := size <= maxEncodedPayload && frame <= int(c.maxFrameSize)
 	fits := c.encoded == nil || len(c.encoded.data)+frame <= maxWriteBuffered
 	sendable := s.attachSent && !s.drained && s.session.remoteWindow > 0
-	isNext := s.queue.len() == 0 && !c.hasQueuedFramesLocked()
+	isNext := s.queue.Len() == 0 && !c.hasQueuedFramesLocked()
 	return small && fits && sendable && isNext
 }
 

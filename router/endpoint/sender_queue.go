@@ -41,12 +41,12 @@ func (s *Sender) queueLimitsLocked() (deliveries, bytes int64) {
 // fullLocked reports whether the send queue has reached either limit.
 func (s *Sender) fullLocked() bool {
 	n, bytes := s.queueLimitsLocked()
-	return int64(s.queue.len()) >= n || s.queuedBytes >= bytes
+	return int64(s.queue.Len()) >= n || s.queuedBytes >= bytes
 }
 
 // peerCreditLocked returns the link credit that queued deliveries have not claimed.
 func (s *Sender) peerCreditLocked() uint32 {
-	if q := uint32(s.queue.len()); q < s.credit && s.canSendNewLocked() && s.usableLocked() {
+	if q := uint32(s.queue.Len()); q < s.credit && s.canSendNewLocked() && s.usableLocked() {
 		return s.credit - q
 	}
 	return 0
@@ -57,7 +57,7 @@ func (s *Sender) peerCreditLocked() uint32 {
 func (s *Sender) creditLocked() uint32 {
 	allowed := s.peerCreditLocked()
 	n, bytes := s.queueLimitsLocked()
-	free := max(n-int64(s.queue.len()), 0)
+	free := max(n-int64(s.queue.Len()), 0)
 	if s.queuedBytes >= bytes {
 		free = 0
 	}
@@ -81,7 +81,7 @@ func (s *Sender) notifyCapacityLocked() {
 		return
 	}
 	n, bytes := s.queueLimitsLocked()
-	if int64(s.queue.len()) > n/2 || s.queuedBytes > bytes/2 || (!s.capacity.refused && s.capacity.remaining > n/2) {
+	if int64(s.queue.Len()) > n/2 || s.queuedBytes > bytes/2 || (!s.capacity.refused && s.capacity.remaining > n/2) {
 		return
 	}
 	s.capacity = queueCapacity{}

@@ -44,7 +44,7 @@ func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, awaitOut
 		c.signalWriterLocked(b)
 	}
 	var unsent []*outDelivery
-	for _, d := range s.queue.items[s.queue.head:] {
+	for _, d := range s.queue.All() {
 		if !d.aborted && !d.settled && match(d.cookie) {
 			unsent = append(unsent, d)
 			revoked = append(revoked, Revoked{d.cookie, false})

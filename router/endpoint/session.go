@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/queue"
 )
 
 // A Session is an AMQP session (2.5), begun by either side. Its methods do not block and, except for Data and SetData,
@@ -62,7 +63,7 @@ type Session struct {
 	byRemote       []*link // by remote handle
 	remoteDetached []bool  // by remote handle: the peer has detached it and not reused it
 	byName         map[linkKey]*link
-	dirtyLinks     fifo[*link]
+	dirtyLinks     queue.FIFO[*link]
 }
 
 type linkKey struct {

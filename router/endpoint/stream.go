@@ -5,6 +5,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/queue"
 )
 
 // A Stream is a large message that can be forwarded while it is still being received. Handler.Delivered announces it
@@ -24,7 +25,7 @@ type Stream struct {
 
 	// mu is acquired after Conn.mu. Only holders.mu may be acquired under it.
 	mu          sync.Mutex
-	segments    fifo[segment]
+	segments    queue.FIFO[segment]
 	first       int   // sequence number of the first buffered segment
 	size        int64 // bytes received; written with the receiver's Conn.mu held as well
 	state       streamState
@@ -64,7 +65,7 @@ func newStream(r *Receiver, head *Message) *Stream {
 	cfg := &r.session.conn.cfg
 	st := &Stream{receiver: r, source: r.session, pressure: &r.session.backpressure,
 		maxLag: cfg.MaxStreamLag, overrunMargin: 2 * max(cfg.WindowBytes, 2*cfg.MaxStreamLag)}
-	st.segments.push(segment{m: head, b: head.data})
+	st.segments.Push(segment{m: head, b: head.data})
 	st.size = int64(len(head.data))
 	return st
 }
@@ -73,7 +74,7 @@ func newStream(r *Receiver, head *Message) *Stream {
 func (st *Stream) announce() *Message {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	head := st.segments.front().m
+	head := st.segments.Front().m
 	// Every Tap starts behind by what was read ahead, although the sender kept to its window.
 	st.overrunMargin += st.size - int64(len(head.data))
 	return head.Retain()
@@ -83,7 +84,7 @@ func (st *Stream) announce() *Message {
 // needs half the memory of a buffer that grows by doubling.
 func (st *Stream) join(last []byte, budget *Budget) *Message {
 	st.mu.Lock()
-	parts := make([][]byte, st.segments.len())
+	parts := make([][]byte, st.segments.Len())
 	for i := range parts {
 		parts[i] = st.segmentAt(i).b
 	}
@@ -129,12 +130,12 @@ func (st *Stream) Complete() bool {
 func (st *Stream) Tap(from, maxLag int64) *Tap {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	if st.state == streamAborted || st.segments.len() == 0 || from < st.segments.front().offset || from > st.size {
+	if st.state == streamAborted || st.segments.Len() == 0 || from < st.segments.Front().offset || from > st.size {
 		return nil
 	}
 	t := &Tap{stream: st, from: from, pos: from, maxLag: maxLag, index: len(st.taps)}
 	i := 0
-	for i+1 < st.segments.len() && st.segmentAt(i+1).offset <= from {
+	for i+1 < st.segments.Len() && st.segmentAt(i+1).offset <= from {
 		i++
 	}
 	t.segment = st.first + i
@@ -145,7 +146,7 @@ func (st *Stream) Tap(from, maxLag int64) *Tap {
 }
 
 // segmentAt returns the i-th buffered segment.
-func (st *Stream) segmentAt(i int) *segment { return &st.segments.items[st.segments.head+i] }
+func (st *Stream) segmentAt(i int) *segment { return &st.segments.All()[i] }
 
 // append adds a frame's payload, which is a slice of ch. If ch is nil, the payload is copied. The
 // caller holds the receiver's Conn.mu.
@@ -172,10 +173,10 @@ func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 		case n > 0:
 		case ch != nil && ch.canSlice(payload):
 			n = len(payload)
-			st.segments.push(segment{m: sliceMessage(payload, ch, budget), b: payload, offset: at})
+			st.segments.Push(segment{m: sliceMessage(payload, ch, budget), b: payload, offset: at})
 		default:
 			m := allocMessage(max(segmentSize, len(payload)), budget)
-			st.segments.push(segment{m: m, b: m.data, offset: at})
+			st.segments.Push(segment{m: m, b: m.data, offset: at})
 			continue
 		}
 		at += int64(n)
@@ -188,10 +189,10 @@ func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 }
 
 func (st *Stream) lastLocked() *segment {
-	if st.segments.len() == 0 {
+	if st.segments.Len() == 0 {
 		return nil
 	}
-	return st.segmentAt(st.segments.len() - 1)
+	return st.segmentAt(st.segments.Len() - 1)
 }
 
 // advanceLocked moves Taps that have finished a segment into the next one, and releases the finished segments.
@@ -204,9 +205,9 @@ func (st *Stream) advanceLocked() {
 
 // releaseConsumedLocked releases the leading segments that no Tap needs.
 func (st *Stream) releaseConsumedLocked() {
-	for st.segments.len() > 0 && st.segments.front().taps == 0 && (st.delivered || st.state == streamAborted) {
-		st.segments.front().m.Release()
-		st.segments.pop()
+	for st.segments.Len() > 0 && st.segments.Front().taps == 0 && (st.delivered || st.state == streamAborted) {
+		st.segments.Front().m.Release()
+		st.segments.Pop()
 		st.first++
 	}
 }
@@ -243,10 +244,10 @@ func (st *Stream) abort() (unblocked bool) {
 func (st *Stream) bufferedBytes() int64 {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	if st.segments.len() == 0 {
+	if st.segments.Len() == 0 {
 		return 0
 	}
-	return st.size - st.segments.front().offset
+	return st.size - st.segments.Front().offset
 }
 
 // unreadBytes returns how far the slowest Tap lags.

@@ -47,7 +47,7 @@ func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Fe
 	st.pressure = &f.pressure
 	st.maxLag = feedReadAhead
 	st.overrunMargin = 1 << 62
-	st.segments.push(segment{m: m.Retain(), b: b})
+	st.segments.Push(segment{m: m.Retain(), b: b})
 	st.size = int64(len(b))
 	f.Tap = st.Tap(0, -1) // a negative limit blocks reading until the writer reaches the delivery
 	st.delivered = true
@@ -136,7 +136,7 @@ func (st *Stream) appendMessage(m *Message) {
 		m.Release()
 		return
 	}
-	st.segments.push(segment{m: m, b: m.data, offset: st.size})
+	st.segments.Push(segment{m: m, b: m.data, offset: st.size})
 	st.size += int64(len(m.data))
 	st.advanceLocked()
 	for _, t := range st.taps {

@@ -127,7 +127,7 @@ func (t *Tap) take(n int) (b []byte, m *Message, unblocked bool) {
 // advanceLocked moves t to the buffered segment that contains pos.
 func (t *Tap) advanceLocked() {
 	st := t.stream
-	for i := t.segment - st.first; i+1 < st.segments.len() && st.segmentAt(i+1).offset <= t.pos; i++ {
+	for i := t.segment - st.first; i+1 < st.segments.Len() && st.segmentAt(i+1).offset <= t.pos; i++ {
 		st.segmentAt(i).taps--
 		st.segmentAt(i+1).taps++
 		t.segment++

@@ -74,6 +74,7 @@ var allowedImports = map[string][]string{
 	"router/account":  {},
 	"router/loglimit": {},
 	"router/memory":   {},
+	"router/queue":    {},
 
 	"storage": {},
 	"raft":    {"storage"},
@@ -122,14 +123,13 @@ var allowedImports = map[string][]string{
 
 	"waypoint/internal/deadletter": {"router/amqp"},
 
-	"waypoint/internal/queue": {},
-	"waypoint/internal/loop":  {"router/model", "waypoint/internal/rpc", "raft"},
+	"waypoint/internal/loop": {"router/model", "waypoint/internal/rpc", "raft"},
 
 	// Of package shard it uses only value types, such as Range.
 	"waypoint/internal/dispatch": {"router/model", "waypoint/internal/shard"},
 
 	"waypoint/internal/leader": {
-		"waypoint/internal/dispatch", "waypoint/internal/loop", "waypoint/internal/queue", "router/store", "router/model", "router/auth",
+		"waypoint/internal/dispatch", "waypoint/internal/loop", "router/store", "router/model", "router/auth",
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 	// The subpackages of leader, from the top down.
@@ -157,7 +157,7 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/leader/cond":     leaderImports(),
 
 	"waypoint/internal/meta": {
-		"router/auth", "waypoint/internal/queue",
+		"router/auth",
 		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
@@ -197,7 +197,7 @@ func forwardImports(siblings ...string) []string {
 // leaderImports returns the imports of a subpackage of the leader: what the leader is built on, and the given siblings.
 func leaderImports(siblings ...string) []string {
 	imports := []string{
-		"waypoint/internal/dispatch", "waypoint/internal/loop", "waypoint/internal/queue", "waypoint/internal/deadletter", "waypoint/internal/shard",
+		"waypoint/internal/dispatch", "waypoint/internal/loop", "waypoint/internal/deadletter", "waypoint/internal/shard",
 		"waypoint/internal/rpc", "waypoint/internal/pb",
 		"router/store", "router/model", "router/auth", "router/amqp", "raft/clustertime", "storage",
 	}
@@ -208,7 +208,7 @@ func leaderImports(siblings ...string) []string {
 }
 
 // commonImports lists the packages that any component may import.
-var commonImports = []string{"storage/tick", "router/account", "router/loglimit"}
+var commonImports = []string{"storage/tick", "router/account", "router/loglimit", "router/queue"}
 
 // libraryUsers lists the only directories that may import each library, outside of test files.
 var libraryUsers = map[string][]string{

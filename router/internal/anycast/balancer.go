@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -88,8 +89,7 @@ func (bl *balancer) retry() {
 
 // backlog is a queue of deliveries, ordered by Delivery.Seq.
 type backlog struct {
-	list []waitingMessage
-	head int
+	list queue.FIFO[waitingMessage]
 }
 
 type waitingMessage struct {
@@ -98,41 +98,27 @@ type waitingMessage struct {
 	leave func() // ends its charge
 }
 
-func (q *backlog) len() int { return len(q.list) - q.head }
+func (q *backlog) len() int { return q.list.Len() }
 
-func (q *backlog) first() *waitingMessage { return &q.list[q.head] }
+func (q *backlog) first() *waitingMessage { return &q.list.All()[0] }
 
 func (q *backlog) push(d *delivery.Delivery) {
-	q.list = append(q.list, waitingMessage{d: d, since: time.Now(), leave: charge(d)})
+	q.list.Push(waitingMessage{d: d, since: time.Now(), leave: charge(d)})
 }
 
 func (q *backlog) pop() {
 	q.first().leave()
-	q.list[q.head] = waitingMessage{}
-	if q.head++; q.head == len(q.list) {
-		q.list = q.list[:0]
-		q.head = 0
-	} else if q.head > 256 && q.head > len(q.list)/2 {
-		// Most of the slice is dead space. Compacting only then keeps the cost per pop constant.
-		q.list = append(q.list[:0], q.list[q.head:]...)
-		q.head = 0
-	}
+	q.list.Advance()
 }
 
 // putBack inserts a delivery that has come back at its original position.
 func (q *backlog) putBack(d *delivery.Delivery) {
-	i, _ := slices.BinarySearchFunc(q.list[q.head:], d.Seq, func(g waitingMessage, seq uint64) int { return cmp.Compare(g.d.Seq, seq) })
+	i, _ := slices.BinarySearchFunc(q.list.All(), d.Seq, func(g waitingMessage, seq uint64) int { return cmp.Compare(g.d.Seq, seq) })
 	g := waitingMessage{d: d, since: time.Now(), leave: charge(d)}
-	if i += q.head; i < len(q.list) {
-		g.since = q.list[i].since // it has waited at least as long as its successor
+	if i < q.list.Len() {
+		g.since = q.list.All()[i].since // it has waited at least as long as its successor
 	}
-	if i == q.head && i > 0 {
-		// The delivery is the oldest and there is room before the head, so nothing has to move.
-		q.head--
-		q.list[q.head] = g
-		return
-	}
-	q.list = slices.Insert(q.list, i, g)
+	q.list.Insert(i, g)
 }
 
 // checkBacklog returns the rejection of a message that may not wait.
@@ -428,14 +414,14 @@ func (bl *balancer) IsLent(d *delivery.Delivery) bool {
 // Discard removes d from the messages that wait for a consumer.
 func (bl *balancer) Discard(d *delivery.Delivery, b *endpoint.Batch) {
 	bl.mu.Lock()
-	q := &bl.waiting
-	i := slices.IndexFunc(q.list[q.head:], func(g waitingMessage) bool { return g.d == d })
+	all := bl.waiting.list.All()
+	i := slices.IndexFunc(all, func(g waitingMessage) bool { return g.d == d })
 	if i >= 0 {
 		// Move it to the front, keeping the order of the others, so that pop ends its charge.
-		discarded := q.list[q.head+i]
-		copy(q.list[q.head+1:], q.list[q.head:q.head+i])
-		*q.first() = discarded
-		q.pop()
+		discarded := all[i]
+		copy(all[1:], all[:i])
+		all[0] = discarded
+		bl.waiting.pop()
 	}
 	bl.mu.Unlock()
 	if i >= 0 {

@@ -135,7 +135,7 @@ func (u *Uplink) awaitsOutcomes() bool {
 	// A publisher's lock comes before the uplink's, so this loop must run without u.mu.
 	for _, up := range publishers {
 		up.mu.Lock()
-		busy = busy || up.head < up.next
+		busy = busy || up.next > 0
 		up.mu.Unlock()
 	}
 	return busy

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -33,18 +34,17 @@ type uplinkPublisher struct {
 	hasUser   bool
 
 	mu           sync.Mutex
-	conn         *uplinkConn       // the connection of the link, attached or not; may be nil
-	link         *endpoint.Sender  // nil until attached
-	all          []*pendingPublish // in order; all[head] is the oldest without a result
-	head         int
-	next         int       // index of the next message to send
-	lastUsed     time.Time // time of the last publish or result
-	lastProgress time.Time // time of the last attach or outcome
-	lostAt       time.Time // when the last link ended
-	retryAt      time.Time // earliest next attach, after the interior router detached the link
-	needsStatus  bool      // publishes wait for the address's status
-	pinned       bool      // the link represents local links to another router's temporary address
-	closed       bool      // removed as idle; a new publisher may replace it
+	conn         *uplinkConn                 // the connection of the link, attached or not; may be nil
+	link         *endpoint.Sender            // nil until attached
+	queue        queue.FIFO[*pendingPublish] // starts at the oldest message without a result
+	next         int                         // index of the next message to send
+	lastUsed     time.Time                   // time of the last publish or result
+	lastProgress time.Time                   // time of the last attach or outcome
+	lostAt       time.Time                   // when the last link ended
+	retryAt      time.Time                   // earliest next attach, after the interior router detached the link
+	needsStatus  bool                        // publishes wait for the address's status
+	pinned       bool                        // the link represents local links to another router's temporary address
+	closed       bool                        // removed as idle; a new publisher may replace it
 }
 
 // publisherKey identifies an uplinkPublisher.
@@ -150,7 +150,7 @@ func (u *Uplink) Publish(p store.Publish) {
 	}
 	up := lockOpen(func() *uplinkPublisher { return u.publisherFor(p.Address, p.User) })
 	defer up.mu.Unlock()
-	up.all = append(up.all, &pendingPublish{Publish: p, number: u.number.Add(1), since: up.lastUsed})
+	up.queue.Push(&pendingPublish{Publish: p, number: u.number.Add(1), since: up.lastUsed})
 	if up.conn == nil {
 		up.attachLocked(up.lastUsed)
 	}
@@ -234,7 +234,7 @@ func (up *uplinkPublisher) busyLocked() bool {
 		// publishes that still wait request it again on the next connection
 		up.needsStatus = a != nil && up.uplink.partition.status(up.address).conn != a.number
 	}
-	return up.needsStatus || up.pinned || up.head < len(up.all)
+	return up.needsStatus || up.pinned || up.queue.Len() > 0
 }
 
 // attachSuccessor attaches the publisher that has replaced a closed one. It had to wait for the old link, whose name it
@@ -268,9 +268,9 @@ func (up *uplinkPublisher) attachLocked(now time.Time) {
 	}
 	// The new link starts at the oldest message without a result (G3). The attach tells the interior router which
 	// numbers may have been sent before, so that those messages are not delivered twice.
-	up.next = up.head
+	up.next = 0
 	resentUpTo := uint64(0)
-	for _, p := range up.all[up.head:] {
+	for _, p := range up.queue.All() {
 		if p.sent && !p.completed {
 			resentUpTo = p.number
 		}
@@ -308,8 +308,8 @@ func (up *uplinkPublisher) credit(b *endpoint.Batch) {
 
 // sendLocked sends queued messages while the link has credit.
 func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
-	for up.link != nil && up.next < len(up.all) && !up.conn.quiescing.Load() {
-		p := up.all[up.next]
+	for up.link != nil && up.next < up.queue.Len() && !up.conn.quiescing.Load() {
+		p := up.queue.All()[up.next]
 		if !p.completed && !up.sendOneLocked(p, b) {
 			return
 		}
@@ -379,7 +379,7 @@ func (up *uplinkPublisher) completeLocked(all []*pendingPublish, result store.Re
 
 // pendingLocked returns the messages without a result that match.
 func (up *uplinkPublisher) pendingLocked(match func(*pendingPublish) bool) (all []*pendingPublish) {
-	for _, p := range up.all[up.head:] {
+	for _, p := range up.queue.All() {
 		if !p.completed && match(p) {
 			all = append(all, p)
 		}
@@ -391,21 +391,9 @@ func (up *uplinkPublisher) pendingLocked(match func(*pendingPublish) bool) (all 
 func (up *uplinkPublisher) doneLocked(p *pendingPublish) {
 	p.completed = true
 	// Results arrive in any order. A completed message keeps its slot until all earlier ones are completed.
-	for up.head < len(up.all) && up.all[up.head].completed {
-		up.all[up.head] = nil
-		up.head++
-	}
-	up.next = max(up.next, up.head)
-	if up.head == len(up.all) {
-		up.all = up.all[:0]
-		up.head = 0
-		up.next = 0
-	} else if up.head > 1024 && up.head > len(up.all)/2 {
-		// A busy queue may never be empty. Compact it once most of it is unused, which keeps the cost per message
-		// constant.
-		up.next -= up.head
-		up.all = append(up.all[:0], up.all[up.head:]...)
-		up.head = 0
+	for up.queue.Len() > 0 && up.queue.Front().completed {
+		up.queue.Advance()
+		up.next = max(up.next-1, 0)
 	}
 	up.lastUsed = time.Now()
 }
@@ -575,7 +563,7 @@ func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
 	// While the interior router reports an outage, the edge admits no more messages, so those that wait here are bounded.
 	inOutage := store.IsOutage(up.uplink.partition.status(up.address).refusal)
 	var late []*pendingPublish
-	for _, p := range up.all[up.next:] {
+	for _, p := range up.queue.All()[up.next:] {
 		waits := inOutage && p.Wait == store.WaitForRecovery
 		if !p.completed && !waits && now.Sub(p.since) > requestTimeout {
 			late = append(late, p)
@@ -612,8 +600,8 @@ func (u *Uplink) Abandon(address, user string, receipt store.Receipt, how delive
 	}
 	up.mu.Lock()
 	defer up.mu.Unlock()
-	for i := up.head; i < len(up.all); i++ {
-		if p := up.all[i]; p.Receipt == receipt && !p.completed {
+	for i, p := range up.queue.All() {
+		if p.Receipt == receipt && !p.completed {
 			p.abandoned = how
 			// A sent message is settled on the link. If that fails, its outcome or its loss is on the way. An unsent
 			// message is dropped only if it was canceled. Otherwise sendLocked settles it after sending it.

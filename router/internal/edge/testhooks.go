@@ -66,7 +66,7 @@ func (h TestHooks) Publishers() map[string]PublisherState {
 	publishers, _, _ := h.u.snapshot()
 	for _, p := range publishers {
 		p.mu.Lock()
-		all[p.address] = PublisherState{Link: p.link, InFlight: p.next - p.head, NeedsStatus: p.needsStatus}
+		all[p.address] = PublisherState{Link: p.link, InFlight: p.next, NeedsStatus: p.needsStatus}
 		p.mu.Unlock()
 	}
 	return all

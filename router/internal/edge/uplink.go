@@ -300,7 +300,7 @@ func (u *Uplink) Drain() {
 		busy = busy || u.fwd.Publishers.BlockedRoutes() > 0 // presettled messages outlive their publishers
 		for _, up := range publishers {
 			up.mu.Lock()
-			busy = busy || up.head < len(up.all)
+			busy = busy || up.queue.Len() > 0
 			up.mu.Unlock()
 		}
 		if !busy || u.conn.Load() == nil {

@@ -6,12 +6,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 

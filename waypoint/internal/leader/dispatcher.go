@@ -3,11 +3,11 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

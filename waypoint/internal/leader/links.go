@@ -4,11 +4,11 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

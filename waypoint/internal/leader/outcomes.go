@@ -5,10 +5,10 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

@@ -5,13 +5,13 @@ import (
 	"cmp"
 	"errors"
 
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

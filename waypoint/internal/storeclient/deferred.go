@@ -78,8 +78,8 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, rest time.Durat
 		l.restsUntil = time.Now().Add(rest)
 	}
 	// Filter the queue in place.
-	kept := ps.queue[:ps.head]
-	for i, e := range ps.queue[ps.head:] {
+	kept := ps.queue.All()[:0]
+	for i, e := range ps.queue.All() {
 		if e.moved || e.publisher() != publisher {
 			kept = append(kept, e)
 			continue
@@ -97,8 +97,7 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, rest time.Durat
 			ps.bytes += placeholder.bytes()
 		}
 	}
-	clear(ps.queue[len(kept):])
-	ps.queue = kept
+	ps.queue.Truncate(len(kept))
 
 	if old := ps.lanes[publisher]; old != nil {
 		// The publisher is deferred again, so slow it down. The entries from the stream are older than those that still

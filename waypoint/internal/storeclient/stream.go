@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -24,8 +25,7 @@ type publishStream struct {
 	id    uint64 // assigned by the shard; 0 until then
 	last  uint64 // the highest sequence number assigned
 
-	queue    []entry
-	head     int // queue[:head] has been removed
+	queue    queue.FIFO[entry]
 	numbered int
 	canceled int
 	sent     int // how many numbered entries the current leader has been sent
@@ -117,9 +117,9 @@ type completion struct {
 	reason  model.Reason // for store.Rejected
 }
 
-func (ps *publishStream) len() int { return len(ps.queue) - ps.head }
+func (ps *publishStream) len() int { return ps.queue.Len() }
 
-func (ps *publishStream) at(i int) *entry { return &ps.queue[ps.head+i] }
+func (ps *publishStream) at(i int) *entry { return &ps.queue.All()[i] }
 
 // first returns the sequence number of the front entry, if that is numbered.
 func (ps *publishStream) first() uint64 { return ps.last - uint64(ps.numbered) + 1 }
@@ -142,14 +142,7 @@ func (ps *publishStream) release(e *entry) {
 }
 
 func (ps *publishStream) append(e entry) {
-	if ps.head > 64 && ps.head > len(ps.queue)/2 {
-		// Reclaim the removed entries once they are the majority, so that the copying costs constant time per entry.
-		n := copy(ps.queue, ps.queue[ps.head:])
-		clear(ps.queue[n:])
-		ps.queue = ps.queue[:n]
-		ps.head = 0
-	}
-	ps.queue = append(ps.queue, e)
+	ps.queue.Push(e)
 	ps.bytes += e.bytes()
 }
 
@@ -164,16 +157,11 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 		// The shard may still hold the tail, and drops it when the list of active uploads omits it.
 		ps.uploadsChanged = true
 	}
-	*e = entry{}
-	ps.head++
+	ps.queue.Advance()
 	// These three counts start at the front, so each loses the entry if it included it.
 	ps.numbered--
 	ps.canceled = max(ps.canceled-1, 0)
 	ps.sent = max(ps.sent-1, 0)
-	if ps.head == len(ps.queue) {
-		ps.queue = ps.queue[:0]
-		ps.head = 0
-	}
 }
 
 // handleWelcome reconciles the stream with a new leader. Entries up to the leader's last number are completed, and
@@ -319,8 +307,7 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 
 // rejectUnsent rejects the unnumbered entries that match. They were never sent, so they are certainly not stored.
 func (ps *publishStream) rejectUnsent(err *amqp.Error, match func(entry) bool) {
-	firstUnsent := ps.head + ps.numbered
-	left := slices.DeleteFunc(ps.queue[firstUnsent:], func(e entry) bool {
+	left := slices.DeleteFunc(ps.queue.All()[ps.numbered:], func(e entry) bool {
 		if !match(e) {
 			return false
 		}
@@ -328,7 +315,7 @@ func (ps *publishStream) rejectUnsent(err *amqp.Error, match func(entry) bool) {
 		ps.reject(&e, err, model.ReasonNoQuorum)
 		return true
 	})
-	ps.queue = ps.queue[:firstUnsent+len(left)]
+	ps.queue.Truncate(ps.numbered + len(left))
 }
 
 // reject completes a publish that was never numbered. The caller removes it.

@@ -1,9 +1,9 @@
 package ingest
 
 import (
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

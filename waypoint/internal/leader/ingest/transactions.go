@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
@@ -15,7 +16,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

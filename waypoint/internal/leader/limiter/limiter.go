@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
@@ -26,7 +27,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

@@ -1,4 +1,4 @@
-// Package queue has the containers in which the leaders of shards and meta queue work. None keeps a reference to an
+// Package queue has the containers in which routers and waypoints queue work. None keeps a reference to an
 // element that has left it, so a payload is garbage as soon as it is processed.
 package queue
 
