@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // Group time (see package clustertime for the model).
@@ -205,7 +206,7 @@ func (c *groupClock) write(timeline *clustertime.Timeline, done chan<- struct{})
 	finish := func(any, error) {
 		c.writing.Store(false)
 		if c.opening.Swap(false) {
-			trySend(c.group.epochChanged, struct{}{})
+			tick.Wake(c.group.epochChanged)
 		}
 		if done != nil {
 			close(done)

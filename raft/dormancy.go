@@ -4,10 +4,10 @@ import (
 	"context"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // dormancy stops and starts a replica as its group moves between the members. Every member has a Group for every group,
@@ -122,10 +122,8 @@ func (d *dormancy) discardIfRequested() {
 func (d *dormancy) awaitExports() bool {
 	g := d.group
 	for g.cuts.inUse() && d.placedElsewhere(g.node.roster.current()) {
-		select {
-		case <-g.ctx.Done():
+		if !tick.Sleep(g.ctx, reportInterval) {
 			return false
-		case <-time.After(reportInterval):
 		}
 	}
 	return true

@@ -18,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // fsm adapts a StateMachine to hashicorp/raft. It skips void commands, commits each command's batch together with its
@@ -216,7 +217,7 @@ func (f *fsm) setConfig(c configuration) {
 		f.config = c
 	}
 	f.mu.Unlock()
-	trySend(f.group.node.wake, struct{}{})
+	tick.Wake(f.group.node.wake)
 }
 
 // forgetConfig drops the configuration of a replica that is being discarded.

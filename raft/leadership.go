@@ -171,7 +171,7 @@ func (p *proposer) currentEpoch() uint64 {
 func (g *Group) notifyEpochEnded() {
 	l := g.Leadership()
 	g.announce(l.Term, l.LeaderNode)
-	trySend(g.epochChanged, struct{}{})
+	tick.Wake(g.epochChanged)
 }
 
 // Leadership returns this replica's current view of the leader.
@@ -198,7 +198,7 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	}
 	g.leadership = l
 	for w := range g.watchers {
-		trySend(w.changed, struct{}{})
+		tick.Wake(w.changed)
 	}
 	return epoch
 }
@@ -211,7 +211,7 @@ func (g *Group) Watch(fn func(Leadership)) (stop func()) {
 	g.mu.Lock()
 	g.watchers[w] = struct{}{}
 	g.mu.Unlock()
-	trySend(w.changed, struct{}{})
+	tick.Wake(w.changed)
 	go w.run(g, fn)
 	return func() {
 		g.mu.Lock()
@@ -310,10 +310,8 @@ func (inst *instance) transfer(ctx context.Context, replica string) error {
 		if !errors.Is(err, hraft.ErrLeadershipTransferInProgress) {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !tick.Sleep(ctx, transferRetryInterval) {
 			return fmt.Errorf("%w: %w", ErrTimeout, ctx.Err())
-		case <-time.After(transferRetryInterval):
 		}
 	}
 }

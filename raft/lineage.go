@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	hraft "github.com/hashicorp/raft"
 
@@ -14,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // Formation identifies one life of a cluster: from its first start, a recovery or a restore, until the next.
@@ -250,10 +250,7 @@ func (l lineage) awaitPeers(g *Group) error {
 		if n.strangers.mayConfirm() && !slices.ContainsFunc(n.peers.Members(), newCluster) {
 			return l.confirm()
 		}
-		select {
-		case <-g.ctx.Done():
-		case <-time.After(reportInterval):
-		}
+		tick.Sleep(g.ctx, reportInterval)
 	}
 	return nil
 }

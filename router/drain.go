@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // drainer tracks the connections of clients and edges. At shutdown, and when the node is drained, it lets each finish
@@ -154,7 +155,7 @@ func (dr *drainer) drain(ctx context.Context, all []*drainedConn, period drainPe
 		if !dr.isOpen(x) {
 			continue
 		}
-		sleep(waiting, time.Until(period.start.Add(time.Duration(turns)*gap)))
+		tick.Sleep(waiting, time.Until(period.start.Add(time.Duration(turns)*gap)))
 		turns++
 		wg.Go(func() {
 			x.work.finish(waiting, period)

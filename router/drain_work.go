@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/txn"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // How one connection finishes its work before a planned stop.
@@ -104,7 +105,7 @@ func (w *connWork) finish(ctx context.Context, period drainPeriod) {
 	}
 	links := w.survey()
 	if links.hadJobs && links.publishes {
-		sleep(ctx, min(maxReplyGrace, period.length/5))
+		tick.Sleep(ctx, min(maxReplyGrace, period.length/5))
 	}
 	if ctx.Err() != nil {
 		return // the drain may have been undone, which the next stage would not allow
@@ -112,7 +113,7 @@ func (w *connWork) finish(ctx context.Context, period drainPeriod) {
 	w.enter(stageClosing)
 	await(ctx, func() bool { return !w.awaitsOutcomes() && !w.transactions.HasWork() && !w.awaitsReplies(links) })
 	if links.publishes {
-		sleep(ctx, closeLinger)
+		tick.Sleep(ctx, closeLinger)
 	}
 }
 
@@ -219,14 +220,6 @@ func carriesJobs(l *endpoint.LinkInfo) bool {
 // await returns when done is true or ctx has ended. It polls, so that the path of a message need not notify a drain.
 func await(ctx context.Context, done func() bool) {
 	for pause := time.Millisecond; ctx.Err() == nil && !done(); pause = min(2*pause, 50*time.Millisecond) {
-		sleep(ctx, pause)
-	}
-}
-
-// sleep returns after d, or when ctx has ended.
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
+		tick.Sleep(ctx, pause)
 	}
 }

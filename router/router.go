@@ -291,10 +291,7 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 			return err
 		case err != nil: // probably temporary, such as running out of file descriptors
 			pause = min(max(2*pause, 5*time.Millisecond), time.Second)
-			select {
-			case <-ctx.Done():
-			case <-time.After(pause):
-			}
+			tick.Sleep(ctx, pause)
 			continue
 		}
 		pause = 0

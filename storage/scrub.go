@@ -15,6 +15,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/posthouse/posthouse/storage/internal/disk"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // scrubBurst is the number of bytes that a scrub may read ahead of its rate.
@@ -23,7 +24,7 @@ const scrubBurst = 256 << 10
 // scrubLoop verifies all files at startup and then once per ScrubInterval. A file can go unread for weeks, and its
 // damage would otherwise be found only when this replica is the last one left.
 func (s *Store) scrubLoop() {
-	for pause := time.Duration(0); s.sleep(pause); pause = s.cfg.ScrubInterval {
+	for pause := time.Duration(0); tick.Sleep(s.ctx, pause); pause = s.cfg.ScrubInterval {
 		start := time.Now()
 		n, err := s.scrub()
 		switch {

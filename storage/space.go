@@ -180,7 +180,7 @@ func (sp *spaceMonitor) wait(path string) bool {
 		sp.publishLocked(next)
 		sp.mu.Unlock()
 		sp.log.Error("disk is full; released the reserve file", "file", path, "bytes", freed, errAttr(err))
-		sp.pollSoon()
+		tick.Wake(sp.pollNow)
 		return true
 	}
 	if !sp.full {
@@ -190,7 +190,7 @@ func (sp *spaceMonitor) wait(path string) bool {
 		next.Waiting = true
 		sp.publishLocked(next)
 		sp.log.Error("disk is full; writes are waiting for space, and no data is lost", "file", path, "free", next.Free)
-		sp.pollSoon()
+		tick.Wake(sp.pollNow)
 	}
 	sp.waiters++
 	sp.newWaiters++
@@ -228,13 +228,6 @@ func (sp *spaceMonitor) wakeWaiters() {
 	if sp.waiters > 0 {
 		close(sp.wake)
 		sp.wake = make(chan struct{})
-	}
-}
-
-func (sp *spaceMonitor) pollSoon() {
-	select {
-	case sp.pollNow <- struct{}{}:
-	default:
 	}
 }
 
@@ -360,7 +353,7 @@ func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
 		}
 		sp.reserve = sp.cfg.Reserve
 		sp.created = time.Now()
-		sp.pollSoon()
+		tick.Wake(sp.pollNow)
 	})
 }
 

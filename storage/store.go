@@ -77,16 +77,6 @@ func (s *Store) enter() (leave func(), err error) {
 // every calls f once per interval until the Store stops.
 func (s *Store) every(interval time.Duration, f func()) { tick.Every(s.ctx, interval, f) }
 
-// sleep waits for d, and returns false if the Store stops first.
-func (s *Store) sleep(d time.Duration) bool {
-	select {
-	case <-s.ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
-}
-
 // Identity returns the identity of the data directory. It does not block.
 func (s *Store) Identity() Identity { return s.identity.Identity }
 

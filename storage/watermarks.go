@@ -141,7 +141,7 @@ func (s *Store) watermarkLoop() {
 			return
 		case <-s.dirty:
 		}
-		if !s.sleep(max(tick.Until(s.cfg.WatermarkInterval), time.Until(restUntil))) {
+		if !tick.Sleep(s.ctx, max(tick.Until(s.cfg.WatermarkInterval), time.Until(restUntil))) {
 			return
 		}
 		// The update covers the changes during the sleep. A change during the update causes another one.
@@ -157,12 +157,7 @@ func (s *Store) watermarkLoop() {
 }
 
 // markDirty schedules an update of the watermarks. It does not block.
-func (s *Store) markDirty() {
-	select {
-	case s.dirty <- struct{}{}:
-	default:
-	}
-}
+func (s *Store) markDirty() { tick.Wake(s.dirty) }
 
 // updateWatermarks writes the current watermarks.
 func (s *Store) updateWatermarks() error {

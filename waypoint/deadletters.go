@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 )
 
@@ -142,9 +143,7 @@ func (m deadLetterPublisher) admit(ctx context.Context, address string) error {
 		case store.Direct:
 			return errNotStored
 		}
-		select {
-		case <-time.After(20 * time.Millisecond):
-		case <-ctx.Done():
+		if !tick.Sleep(ctx, 20*time.Millisecond) {
 			return ctx.Err()
 		}
 	}

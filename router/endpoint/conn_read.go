@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // reader is the receiving half of a connection. It is owned by the goroutine that called Run.
@@ -371,10 +372,7 @@ func (rd *reader) handleDeadline() bool {
 
 // interruptReaderLocked wakes the reader from a socket read or a pause, so that it dispatches queued events.
 func (c *Conn) interruptReaderLocked() {
-	select {
-	case c.interrupt <- struct{}{}:
-	default:
-	}
+	tick.Wake(c.interrupt)
 	if !c.needClose && !c.closeSent {
 		_ = c.nc.SetReadDeadline(time.Unix(1, 0))
 	}

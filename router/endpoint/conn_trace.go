@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // A Trace captures the frames of a connection, from [Conn.Trace] until Close. It never slows the connection down: when
@@ -98,7 +99,7 @@ func (t *Trace) Next(limit int) (frames []TracedFrame, missed uint64, ended bool
 		t.size -= frames[i].size()
 	}
 	if len(t.frames) > 0 {
-		t.wake()
+		tick.Wake(t.ready)
 		return frames, 0, false
 	}
 	missed, t.frames, t.missed = t.missed, nil, 0
@@ -117,14 +118,7 @@ func (c *Conn) endTracesLocked() {
 		t.mu.Lock()
 		t.ended = true
 		t.mu.Unlock()
-		t.wake()
-	}
-}
-
-func (t *Trace) wake() {
-	select {
-	case t.ready <- struct{}{}:
-	default:
+		tick.Wake(t.ready)
 	}
 }
 
@@ -194,7 +188,7 @@ func (t *Trace) add(f TracedFrame, body []byte, extra [][]byte) {
 	}
 	t.size += f.size()
 	t.frames = append(t.frames, f)
-	t.wake()
+	tick.Wake(t.ready)
 }
 
 // payloadLocked returns the payload of a transfer, or nil for other frames.

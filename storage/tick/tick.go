@@ -1,4 +1,5 @@
-// Package tick schedules periodic work at multiples of its interval on the wall clock.
+// Package tick schedules periodic work at multiples of its interval on the wall clock. It also has the two other things
+// that a background loop needs: [Sleep] and [Wake].
 //
 // An idle node spends most of its CPU time on waking up and going back to sleep, not on the work in between. Tickers
 // that start at arbitrary times each cause their own wake-ups. Aligned ones share them, also with the messages from
@@ -47,5 +48,24 @@ func Poll(ctx context.Context, interval, idleInterval time.Duration, f func() (i
 		} else {
 			timer.Reset(Until(interval))
 		}
+	}
+}
+
+// Sleep waits for d, without alignment. It returns false if ctx is done first.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// Wake wakes the goroutine that receives from ch, which must have a capacity of 1. It never blocks: calls between two
+// receives are merged into one.
+func Wake(ch chan<- struct{}) {
+	select {
+	case ch <- struct{}{}:
+	default:
 	}
 }

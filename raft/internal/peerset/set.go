@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // ErrNotAdded is public as raft.ErrNotAdded, and documented there.
@@ -55,14 +56,6 @@ type State struct {
 	Refused  bool   // Err is a refusal by either side, not a failure to connect
 	NotAdded bool   // Err is ErrNotAdded
 	failed   time.Time
-}
-
-// requestPoll makes the peer's poller skip its next wait.
-func (p *Peer) requestPoll() {
-	select {
-	case p.Wake <- struct{}{}:
-	default:
-	}
 }
 
 // New returns an empty set. A peer counts as live for liveTimeout after a response. poll runs on its own goroutine
@@ -207,7 +200,7 @@ func (ps *Set) Await(ctx context.Context, done func() bool) bool {
 // PollNow polls a member without waiting for the next interval.
 func (ps *Set) PollNow(name string) {
 	if p := ps.Member(name); p != nil {
-		p.requestPoll()
+		tick.Wake(p.Wake)
 	}
 }
 
@@ -216,7 +209,7 @@ func (ps *Set) PollAll() {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
 	for p := range maps.Values(ps.peers) {
-		p.requestPoll()
+		tick.Wake(p.Wake)
 	}
 }
 

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 const (
@@ -26,16 +28,16 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 	roundEnds := time.Now().Add(t.cfg.HeartbeatTimeout)
 
 	// Even the first waits a little, since the others' last contact with the leader may have been slightly later.
-	t.sleep(turn/6 + ownTurn)
+	tick.Sleep(t.ctx, turn/6+ownTurn)
 	if wait := t.rivalsTime(place); wait > 0 {
-		t.sleep(wait + ownTurn) // if the rival fails, those that have waited for it take turns again
+		tick.Sleep(t.ctx, wait+ownTurn) // if the rival fails, those that have waited for it take turns again
 	}
 	for attempt := 1; t.replica.Campaigns(args.Term); attempt++ {
 		r, err := t.campaign(to, rpcRequest{PreVote: args})
 		*resp = r.PreVote
 		if resp.Granted {
 			// On a slow network, this request may have crossed that of a rival.
-			t.sleep(min(t.rivalsTime(place), time.Until(roundEnds)))
+			tick.Sleep(t.ctx, min(t.rivalsTime(place), time.Until(roundEnds)))
 			return err
 		}
 		// Half a turn more keeps the repetition away from the start of another voter's turn.
@@ -44,7 +46,7 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 		if err != nil || resp.Term > args.Term || !mayRepeat {
 			return err
 		}
-		t.sleep(pause)
+		tick.Sleep(t.ctx, pause)
 	}
 	return nil // resp is a refusal
 }
@@ -71,11 +73,4 @@ func (t *Transport) rivalsTime(place int) time.Duration {
 		return 0
 	}
 	return t.cfg.HeartbeatTimeout/2 - time.Since(r.granted)
-}
-
-func (t *Transport) sleep(d time.Duration) {
-	select {
-	case <-time.After(d):
-	case <-t.ctx.Done():
-	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // An edge connects to the first of its uplinks that responds, and keeps looking for a better one.
@@ -174,10 +175,7 @@ func (u *Uplink) dialAny(ctx, search context.Context, candidates []candidate) *u
 	found := make(chan *uplinkConn, len(candidates))
 	for i, x := range candidates {
 		u.wg.Go(func() {
-			select {
-			case <-search.Done():
-			case <-time.After(time.Duration(i) * dialStagger):
-			}
+			tick.Sleep(search, time.Duration(i)*dialStagger)
 			found <- u.dial(ctx, search, x)
 		})
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // ClientID identifies a container that wants only one connection. It is the digest of the container-id, a slash and the
@@ -65,10 +66,8 @@ func (c *ClientIDs) Acquire(ctx context.Context, id ClientID, h Holder) bool {
 			})
 		}
 		// Poll for the release, with a pause that doubles up to 128 ms.
-		select {
-		case <-ctx.Done():
+		if !tick.Sleep(ctx, time.Millisecond<<min(attempt, 7)) {
 			return false
-		case <-time.After(time.Millisecond << min(attempt, 7)):
 		}
 	}
 	return true

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // Set is a set that is safe for concurrent use. The zero value is empty.
@@ -61,12 +63,7 @@ type Signal chan struct{}
 func NewSignal() Signal { return make(Signal, 1) }
 
 // Notify wakes the receiver. It never blocks.
-func (s Signal) Notify() {
-	select {
-	case s <- struct{}{}:
-	default:
-	}
-}
+func (s Signal) Notify() { tick.Wake(s) }
 
 // Retry calls connect repeatedly until ctx is done. The pause between calls has jitter, and doubles from 50 ms up to limit.
 // A call that lasts more than StableAfter resets it. wake, which may be nil, ends a pause early.

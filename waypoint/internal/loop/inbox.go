@@ -1,6 +1,10 @@
 package loop
 
-import "sync"
+import (
+	"sync"
+
+	"github.com/posthouse/posthouse/storage/tick"
+)
 
 // inbox is a queue of functions for the loop's goroutine. It is unbounded so that posting never blocks; the senders
 // bound it, for example by flow control or by having one request outstanding.
@@ -23,10 +27,7 @@ func (b *inbox) put(f func()) bool {
 	}
 	b.queue = append(b.queue, f)
 	b.mu.Unlock()
-	select {
-	case b.ready <- struct{}{}:
-	default:
-	}
+	tick.Wake(b.ready)
 	return true
 }
 

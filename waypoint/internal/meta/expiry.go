@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -102,9 +103,7 @@ func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
 		}
 	})
 	// The subscriptions that were not expired stay pending for a while, so that the shard is not asked at every tick.
-	select {
-	case <-ex.loop.Context().Done():
-	case <-time.After(recheckInterval):
+	if tick.Sleep(ex.loop.Context(), recheckInterval) {
 		ex.loop.Post(func() {
 			for _, id := range ids {
 				delete(ex.pending, id)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -203,10 +204,7 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 		refused = refused && !s.isHistory() // removing a history would lose the messages that only it has
 		if err != nil && !refused {
 			// The seek will be repeated. The task stays busy during the pause, so no other advance repeats it sooner.
-			select {
-			case <-lc.loop.Context().Done():
-			case <-time.After(retryDelay):
-			}
+			tick.Sleep(lc.loop.Context(), retryDelay)
 		}
 		lc.loop.Post(func() {
 			t.busy = false

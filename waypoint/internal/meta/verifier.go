@@ -3,6 +3,7 @@ package meta
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
@@ -38,10 +39,8 @@ func (v *verifier) start() {
 		err := v.group.VerifyLeader(ctx)
 		if err != nil {
 			// Either the quorum is unreachable, or the leadership is about to end.
-			select {
-			case <-ctx.Done():
+			if !tick.Sleep(ctx, verifyRetryDelay) {
 				return
-			case <-time.After(verifyRetryDelay):
 			}
 		}
 		v.loop.Post(func() { v.finished(batch, err) })

@@ -177,12 +177,7 @@ func (h *Hub) onNetworkChange() {
 	h.wakeUp()
 }
 
-func (h *Hub) wakeUp() {
-	select {
-	case h.wake <- struct{}{}:
-	default:
-	}
-}
+func (h *Hub) wakeUp() { tick.Wake(h.wake) }
 
 // run is the hub's goroutine.
 func (h *Hub) run() {

@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -357,14 +358,7 @@ func (b *browser) free(n int64) {
 	b.bytes -= n
 	b.freed++
 	b.mu.Unlock()
-	b.wake()
-}
-
-func (b *browser) wake() {
-	select {
-	case b.changed <- struct{}{}:
-	default:
-	}
+	tick.Wake(b.changed)
 }
 
 // completeDrain uses up the credit, unless it has changed since the given number of flows.
@@ -389,7 +383,7 @@ func (b *browser) Credit(seen uint64, n uint32, drain bool) {
 	b.drain = drain
 	b.flows++
 	b.mu.Unlock()
-	b.wake()
+	tick.Wake(b.changed)
 }
 
 // Outcome implements store.Subscription.
@@ -403,7 +397,7 @@ func (b *browser) Outcome(h store.Handle, _ amqp.DeliveryState) {
 		// The consumer may settle before it has read the tail. fill must not wait for it to read more.
 		tail.Close()
 	}
-	b.wake()
+	tick.Wake(b.changed)
 }
 
 // Oversized implements store.Subscription. The browser does not see the message.
@@ -504,7 +498,7 @@ func (t *browsedTail) Read(p []byte) (int, error) {
 	}
 	if n > 0 && len(t.chunk) == 0 {
 		// fill waits for this before it fetches the next chunk.
-		b.wake()
+		tick.Wake(b.changed)
 	}
 	return n, nil
 }

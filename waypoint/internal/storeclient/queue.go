@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -154,9 +155,7 @@ func (c *Client) awaitQueueInTable(address string) {
 		if c.lease.table.Load().interest(address) == queueInterest {
 			return
 		}
-		select {
-		case <-time.After(20 * time.Millisecond):
-		case <-c.ctx.Done():
+		if !tick.Sleep(c.ctx, 20*time.Millisecond) {
 			return
 		}
 	}

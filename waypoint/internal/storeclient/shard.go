@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -111,12 +112,7 @@ func newShard(c *Client, id uint32) *shard {
 	return s
 }
 
-func (s *shard) wakeUp() {
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
-}
+func (s *shard) wakeUp() { tick.Wake(s.wake) }
 
 // run steps the shard until the client is closed.
 func (s *shard) run() {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -52,7 +53,7 @@ func (c *cluster) waitHealthy(ctx context.Context) error {
 		if err == nil && len(s.Problems) > 0 {
 			err = fmt.Errorf("the cluster is not healthy: %s", strings.Join(s.Problems, "; "))
 		}
-		if err == nil || !sleep(ctx, 100*time.Millisecond) {
+		if err == nil || !tick.Sleep(ctx, 100*time.Millisecond) {
 			return err
 		}
 	}

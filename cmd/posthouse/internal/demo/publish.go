@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
@@ -47,10 +48,8 @@ func (d *demo) publish(ctx context.Context) error {
 		publishers.Go(func() error { return d.publishShare(publishing, n, share, progress) })
 	}
 	for half := int64(d.messages / 2); settled.Load() < half; {
-		select {
-		case <-publishing.Done():
+		if !tick.Sleep(publishing, time.Millisecond) {
 			return publishers.Wait()
-		case <-time.After(time.Millisecond):
 		}
 	}
 	leader, err := d.cluster.leader(ctx, shard)

@@ -12,6 +12,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -81,7 +82,7 @@ func runTraffic(ctx context.Context, nodes []string) {
 	for _, c := range trafficClients {
 		wg.Go(func() { c.run(ctx, nodes) })
 	}
-	for lastSeen := time.Now(); sleep(ctx, 2*time.Second); {
+	for lastSeen := time.Now(); tick.Sleep(ctx, 2*time.Second); {
 		if slices.ContainsFunc(nodes, listens) {
 			lastSeen = time.Now()
 		} else if time.Since(lastSeen) >= nodesGoneTimeout {
@@ -110,7 +111,7 @@ func (t trafficClient) run(ctx context.Context, nodes []string) {
 			err = t.role.run(ctx, c)
 			c.Close()
 		}
-		if err == nil || !sleep(ctx, time.Second) {
+		if err == nil || !tick.Sleep(ctx, time.Second) {
 			return
 		}
 	}
@@ -146,7 +147,7 @@ func (s source) run(ctx context.Context, c *client.Client) error {
 			return err
 		}
 		rate := s.rate * (1 + 0.5*math.Sin(2*math.Pi*float64(now.UnixNano()%int64(s.period))/float64(s.period)))
-		if !sleep(ctx, time.Duration(float64(time.Second)/rate)) {
+		if !tick.Sleep(ctx, time.Duration(float64(time.Second)/rate)) {
 			return nil
 		}
 	}
@@ -184,21 +185,11 @@ func (c consumer) run(ctx context.Context, conn *client.Client) error {
 	return conn.Consume(ctx, s, func(d *client.Delivery) error {
 		received++
 		if c.work > 0 && time.Since(start)%(slowTime+catchUpTime) < slowTime {
-			sleep(ctx, c.work)
+			tick.Sleep(ctx, c.work)
 		}
 		if c.rejectEvery > 0 && received%c.rejectEvery == 0 {
 			return d.Reject("unsupported image format")
 		}
 		return nil
 	})
-}
-
-// sleep waits for d. It returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -98,10 +99,8 @@ func (s *Service) ChangeMembers(ctx context.Context, req admin.ChangeMembersRequ
 		if problem := s.cfg.Waypoint.QuorumProblem(); problem != "" && time.Since(start) > electionWait {
 			return change, admin.Errorf(admin.ErrUnavailable, "%s (%s)", problem, outcome)
 		}
-		select {
-		case <-ctx.Done():
+		if !tick.Sleep(ctx, retryInterval) {
 			return change, admin.Errorf(admin.ErrUnavailable, "%v (%s)", err, outcome)
-		case <-time.After(retryInterval):
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -101,10 +102,8 @@ func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
 		if !errors.Is(err, admin.ErrUnavailable) || !mayBeElection {
 			return c, err
 		}
-		select {
-		case <-ctx.Done():
+		if !tick.Sleep(ctx, retryInterval) {
 			return c, err
-		case <-time.After(retryInterval):
 		}
 	}
 }

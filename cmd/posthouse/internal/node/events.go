@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -95,10 +96,8 @@ func (e *eventPublisher) publish(event admin.Event) {
 			e.node.log.Debug("cannot publish an event", "event", event.Event, "subscription", event.Subscription, "error", err)
 			return
 		}
-		select {
-		case <-e.ctx.Done():
+		if !tick.Sleep(e.ctx, eventRetryInterval) {
 			return
-		case <-time.After(eventRetryInterval):
 		}
 	}
 }

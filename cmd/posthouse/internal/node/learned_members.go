@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint"
 )
 
@@ -63,10 +64,7 @@ func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembe
 	}
 	l.saved = guard.Members()
 	guard.Watch(func() {
-		select {
-		case l.changed <- struct{}{}:
-		default:
-		}
+		tick.Wake(l.changed)
 	})
 	return l, nil
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 const (
@@ -43,10 +44,8 @@ func listenTCP(ctx context.Context, log *slog.Logger, key, address string,
 			logged = time.Now()
 			log.Warn("waiting for a host name to resolve to this machine", "host", host, "error", err)
 		}
-		select {
-		case <-ctx.Done():
+		if !tick.Sleep(ctx, ownNameRetry) {
 			return nil, fmt.Errorf("%s: waiting for %s to resolve: %w", key, host, ctx.Err())
-		case <-time.After(ownNameRetry):
 		}
 	}
 }

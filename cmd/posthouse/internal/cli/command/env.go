@@ -86,13 +86,3 @@ func RunAndPrint[T any](env *Env, run func(ctx context.Context, args []string) (
 		return output.Print(env.Out, v, printText)
 	}
 }
-
-// Sleep waits for d. It returns false if ctx is canceled first.
-func Sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -34,10 +35,7 @@ func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url
 	results := make(chan result, len(nodes))
 	for i, node := range nodes {
 		go func() {
-			select {
-			case <-time.After(time.Duration(i) * probeStagger):
-			case <-ctx.Done():
-			}
+			tick.Sleep(ctx, time.Duration(i)*probeStagger)
 			probe := client
 			probe.URL = node.String()
 			results <- result{i, probe.Ready(ctx)}

@@ -18,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -85,10 +86,8 @@ func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (a
 		if (err == nil && !s.Degraded) || refused || !time.Now().Before(deadline) {
 			return s, err
 		}
-		select {
-		case <-ctx.Done():
+		if !tick.Sleep(ctx, watchInterval) {
 			return s, err
-		case <-time.After(watchInterval):
 		}
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -171,10 +172,8 @@ func (w *clusterWatcher) watch(ctx context.Context, limit time.Duration, version
 			return view, fmt.Errorf("%w after %v:\n  %s", errUnfinished, limit, strings.Join(lines, "\n  "))
 		}
 		w.show(lines)
-		select {
-		case <-ctx.Done():
+		if !tick.Sleep(ctx, watchInterval) {
 			return view, ctx.Err()
-		case <-time.After(watchInterval):
 		}
 	}
 }

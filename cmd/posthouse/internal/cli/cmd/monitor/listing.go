@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -62,7 +63,7 @@ func listWithRates[Row any, Key comparable](ctx context.Context, l *listing, lis
 	key func(Row) Key, withRates func(now, before Row, seconds float64) Row) (page[Row], error) {
 	began := time.Now()
 	first, err := list(ctx)
-	if err != nil || len(first.rows) == 0 || l.rate == 0 || !command.Sleep(ctx, l.rate) {
+	if err != nil || len(first.rows) == 0 || l.rate == 0 || !tick.Sleep(ctx, l.rate) {
 		return first, err
 	}
 	seconds := time.Since(began).Seconds()

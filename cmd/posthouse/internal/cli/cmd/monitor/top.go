@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -74,10 +75,7 @@ func (t *top) refresh(ctx context.Context, part string, poll func(context.Contex
 	if err != nil {
 		t.errors[part] = err.Error()
 	}
-	select {
-	case t.changed <- struct{}{}:
-	default:
-	}
+	tick.Wake(t.changed)
 }
 
 func (t *top) pollCluster(ctx context.Context) error {
@@ -166,7 +164,7 @@ func (t *top) once(cmd *cobra.Command) error {
 	}
 	wg.Wait()
 	// A rate needs two samples.
-	if len(t.links) > 0 && command.Sleep(cmd.Context(), min(t.interval, time.Second)) {
+	if len(t.links) > 0 && tick.Sleep(cmd.Context(), min(t.interval, time.Second)) {
 		t.refresh(cmd.Context(), "links", t.pollLinks)
 	}
 	report := struct {
@@ -212,6 +210,6 @@ func (t *top) pollLoop(ctx context.Context, part string, poll func(context.Conte
 	for ctx.Err() == nil {
 		began := time.Now()
 		t.refresh(ctx, part, poll)
-		command.Sleep(ctx, max(t.interval, 4*time.Since(began)))
+		tick.Sleep(ctx, max(t.interval, 4*time.Since(began)))
 	}
 }
