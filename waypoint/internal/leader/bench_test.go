@@ -120,11 +120,11 @@ func benchLeader(b *testing.B, subs int, limits model.Limits) *server {
 	f.wg.Go(f.run)
 	var v *server
 	ready := make(chan struct{})
-	l, err := New(Config{Shard: 1, Machine: m, Raft: f, Serve: func(_ uint64, s rpc.Server) func() {
+	l, err := New(withStubs(Config{Shard: 1, Machine: m, Raft: f, Serve: func(_ uint64, s rpc.Server) func() {
 		v = s.(*server)
 		close(ready)
 		return func() {}
-	}})
+	}}))
 	if err != nil {
 		b.Fatal(err)
 	}

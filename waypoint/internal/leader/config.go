@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
@@ -19,7 +18,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -31,7 +29,7 @@ type Proposer interface {
 	VerifyLeader(ctx context.Context) error
 }
 
-// Config configures a Leader. Shard, Machine, Raft and Serve are required; other zero fields take their defaults.
+// Config configures a Leader. A field is required unless its comment gives a default or makes it optional.
 type Config struct {
 	Shard   uint32 // the ID of the shard's Raft group
 	Machine *shard.Machine
@@ -41,7 +39,7 @@ type Config struct {
 	// rpc.Hub.Serve. Neither function may call s before it returns.
 	Serve func(term uint64, s rpc.Server) (stop func())
 
-	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block. Default: the base level.
+	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block.
 	FeatureLevel func() uint32
 
 	// Meta calls the meta leader, to find dead routers and to report idle queues. It may be nil.
@@ -51,25 +49,20 @@ type Config struct {
 	ShardCount uint32
 
 	// Pressure reports whether a shortage of disk or memory throttles or refuses publishers. It is called for each
-	// batch and several times a second, and must not block. The default reports no pressure.
+	// batch and several times a second, and must not block.
 	Pressure func() rpc.Pressure
-	// DiskSurvey returns the latest survey, or nil to leave the disk limits as they are, which is the default. It is called
+	// DiskSurvey returns the latest survey, or nil to leave the disk limits as they are. It is called
 	// for each batch, and must not block.
 	DiskSurvey func() *DiskSurvey
-	// DiskShare returns the bound on the user who is about to fill the disks, or nil, which is the default. It is called like
-	// DiskSurvey.
+	// DiskShare returns the bound on the user who is about to fill the disks, or nil. It is called like DiskSurvey.
 	DiskShare func() *DiskShare
-	// UploadSpace returns the space for uploads, or nil to put no bound on them, which is the default. It is called like
-	// DiskSurvey.
+	// UploadSpace returns the space for uploads, or nil to put no bound on them. It is called like DiskSurvey.
 	UploadSpace func() *UploadSpace
-	// DropAllowance returns what the shard's drop logs may take, or nil for no bound, which is the default. It is called like
-	// DiskSurvey.
+	// DropAllowance returns what the shard's drop logs may take, or nil for no bound. It is called like DiskSurvey.
 	DropAllowance func() *DropAllowance
-	// DropQuota returns the bytes of dropped messages that each subscription of a user may keep. It must not block. The
-	// default is no bound.
+	// DropQuota returns the bytes of dropped messages that each subscription of a user may keep. It must not block.
 	DropQuota func(user string) uint64
-	// ShortOfLog reports whether publishes should wait; see raft.Group.ShortOfLogSpace. It is called like DiskSurvey. The
-	// default returns false.
+	// ShortOfLog reports whether publishes should wait; see raft.Group.ShortOfLogSpace. It is called like DiskSurvey.
 	ShortOfLog func() bool
 	// Volume returns the size of the members' volumes in bytes, or 0 if it is unknown. It must not block.
 	Volume func() uint64
@@ -78,19 +71,19 @@ type Config struct {
 	// Memory, if set, accounts for the publishes that are queued at this leader.
 	Memory *Memory
 
-	// Mover publishes dead letters. If it is nil, no address has a dead-letter address.
+	// Mover publishes dead letters.
 	Mover move.Mover
 
-	// Events, if set, receives events about subscriptions. It must not block.
+	// Events receives events about subscriptions. It must not block.
 	Events func(rpc.Event)
 
-	// TestHook is called before each iteration of the loop ("loop") and each read ("read"). Tests block in it.
+	// TestHook, if set, is called before each iteration of the loop ("loop") and each read ("read"). Tests block in it.
 	TestHook func(step string)
 
 	// Guard limits the routers that are not cluster members. The default trusts all routers.
 	Guard *auth.Guard
 
-	Logger     *slog.Logger          // default: no logging
+	Logger     *slog.Logger
 	Registerer prometheus.Registerer // default: no metrics
 
 	// CommandBytes bounds the payloads of one command, which may exceed it by one message. The default is 1 MiB.
@@ -101,9 +94,9 @@ type Config struct {
 	DedupBytes int64
 	// SourceBytes bounds a replica's shard.SourceTable. The default is 8 MiB.
 	SourceBytes int64
-	// SpansShards reports whether the addresses of some patterns may belong to several shards. By default they do not.
+	// SpansShards reports whether the addresses of some patterns may belong to several shards.
 	SpansShards func(patterns []string) bool
-	// DispatchBudget is shared by the leaders of one node. The default is one of 128 MiB for this leader alone.
+	// DispatchBudget is shared by the leaders of one node.
 	DispatchBudget *DispatchBudget
 	// InboxBytes bounds one session's queued publishes and upload parts; a session that exceeds it is reset. The
 	// default is 64 MiB.
@@ -123,56 +116,14 @@ func (c Config) withDefaults() Config {
 	c.ReadBytes = cmp.Or(c.ReadBytes, 16<<20)
 	c.DedupBytes = cmp.Or(c.DedupBytes, 8<<20)
 	c.SourceBytes = cmp.Or(c.SourceBytes, 8<<20)
-	if c.DispatchBudget == nil {
-		c.DispatchBudget = NewDispatchBudget(128 << 20)
-	}
 	c.InboxBytes = cmp.Or(c.InboxBytes, 64<<20)
 	c.StreamIdleTimeout = cmp.Or(c.StreamIdleTimeout, 10*time.Minute)
 	c.TrimBytes = cmp.Or(c.TrimBytes, 8<<20)
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
 	if c.TestHook == nil {
 		c.TestHook = func(string) {}
 	}
 	if c.Clock == nil {
 		c.Clock = time.Now
-	}
-	if c.SpansShards == nil {
-		c.SpansShards = func([]string) bool { return false }
-	}
-	if c.Mover == nil {
-		c.Mover = noMover{}
-	}
-	if c.FeatureLevel == nil {
-		c.FeatureLevel = func() uint32 { return pb.BaseVersion }
-	}
-	if c.Events == nil {
-		c.Events = func(rpc.Event) {}
-	}
-	if c.DiskSurvey == nil {
-		c.DiskSurvey = func() *DiskSurvey { return nil }
-	}
-	if c.ShortOfLog == nil {
-		c.ShortOfLog = func() bool { return false }
-	}
-	if c.DiskShare == nil {
-		c.DiskShare = func() *DiskShare { return nil }
-	}
-	if c.UploadSpace == nil {
-		c.UploadSpace = func() *UploadSpace { return nil }
-	}
-	if c.DropAllowance == nil {
-		c.DropAllowance = func() *DropAllowance { return nil }
-	}
-	if c.DropQuota == nil {
-		c.DropQuota = func(string) uint64 { return model.Unlimited }
-	}
-	if c.Volume == nil {
-		c.Volume = func() uint64 { return 0 }
-	}
-	if c.Pressure == nil {
-		c.Pressure = func() rpc.Pressure { return rpc.Pressure{} }
 	}
 	return c
 }
@@ -194,15 +145,6 @@ func (c Config) Validate() error {
 		"a size is negative")
 	check(c.StreamIdleTimeout < 0, "a duration is negative")
 	return errors.Join(errs...)
-}
-
-// noMover is the default Mover. No address has a dead-letter address.
-type noMover struct{}
-
-func (noMover) DeadLetterAddress(string, model.Cause) string { return "" }
-
-func (noMover) Move(_ context.Context, messages []MovedMessage) []error {
-	return make([]error, len(messages))
 }
 
 // The types in a Config, for the callers of this package, which need none of its subpackages otherwise.

@@ -88,7 +88,7 @@ func newTestShard(t testing.TB, configureStore func(*storage.Config), configure 
 		configure(&ts.config)
 		ts.memory = ts.config.Memory
 	}
-	if ts.leader, err = New(ts.config); err != nil {
+	if ts.leader, err = New(withStubs(ts.config)); err != nil {
 		t.Fatal(err)
 	}
 	ts.lead()
@@ -167,7 +167,7 @@ func (ts *testShard) restart() {
 	}
 	ts.config.Machine = ts.machine
 	var err error
-	if ts.leader, err = New(ts.config); err != nil {
+	if ts.leader, err = New(withStubs(ts.config)); err != nil {
 		ts.t.Fatal(err)
 	}
 	ts.elect()

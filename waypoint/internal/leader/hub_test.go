@@ -80,7 +80,7 @@ func newFlakyNetwork(t *testing.T, ts *testShard, seed uint64) *flakyNetwork {
 	for _, node := range []string{"a", "b"} {
 		cfg := ts.config
 		cfg.Serve = func(term uint64, s rpc.Server) func() { return u.hubs[node].Serve(1, term, s).Stop }
-		l, err := New(cfg)
+		l, err := New(withStubs(cfg))
 		if err != nil {
 			t.Fatal(err)
 		}

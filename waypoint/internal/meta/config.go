@@ -14,7 +14,6 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -27,7 +26,7 @@ type Group interface {
 	Timeline() *clustertime.Timeline
 }
 
-// Config configures a Leader. Machine, Group, Hub, Shards and Seed are required.
+// Config configures a Leader. A field is required unless its comment gives a default or makes it optional.
 type Config struct {
 	Machine *Machine
 	Group   Group
@@ -38,22 +37,21 @@ type Config struct {
 	// logged as warnings.
 	Seed Seed
 
-	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block. Default: the base level.
+	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block.
 	FeatureLevel func() uint32
 
-	// Placed reports whether each shard is stored on only some of the members. It must not block. Default: false.
+	// Placed reports whether each shard is stored on only some of the members. It must not block.
 	Placed func() bool
 
-	// Trusts reports whether a router may know all users. Others get only those of their grant. Default: all may.
+	// Trusts reports whether a router may know all users. Others get only those of their grant.
 	Trusts func(router string) bool
 	// Removed reports whether a router is a former member, which gets no lease and is forgotten once its last one has ended.
-	// Default: none is.
 	Removed func(router string) bool
 
-	// TestHook is called before each iteration of the loop ("loop"). Tests block in it.
+	// TestHook, if set, is called before each iteration of the loop ("loop"). Tests block in it.
 	TestHook func(step string)
 
-	Logger     *slog.Logger          // default: discard
+	Logger     *slog.Logger
 	Registerer prometheus.Registerer // default: no metrics
 
 	// Lease is how long a router may go without hearing from the leader. Routers renew it after a third of that. The
@@ -68,11 +66,11 @@ type Config struct {
 
 	// UndeleteWindow is how long a removed subscription can be restored with its backlog. Zero disables undelete.
 	UndeleteWindow time.Duration
-	// DiskPressure, if set, reports whether a shard's disks need the space that deleted subscriptions take. It must not
+	// DiskPressure reports whether a shard's disks need the space that deleted subscriptions take. It must not
 	// block.
 	DiskPressure func(shard uint32) bool
 
-	// Events, if set, is called when a subscription is created, removed or restored. It must not block.
+	// Events is called when a subscription is created, removed or restored. It must not block.
 	Events func(rpc.Event)
 
 	// Unsafe is for tests only.
@@ -94,27 +92,6 @@ type Seed struct {
 func (c Config) withDefaults() Config {
 	c.Lease = cmp.Or(c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
 	c.MaxSubscriptions = cmp.Or(c.MaxSubscriptions, 100_000)
-	if c.Removed == nil {
-		c.Removed = func(string) bool { return false }
-	}
-	if c.Placed == nil {
-		c.Placed = func() bool { return false }
-	}
-	if c.Trusts == nil {
-		c.Trusts = func(string) bool { return true }
-	}
-	if c.FeatureLevel == nil {
-		c.FeatureLevel = func() uint32 { return pb.BaseVersion }
-	}
-	if c.Events == nil {
-		c.Events = func(rpc.Event) {}
-	}
-	if c.DiskPressure == nil {
-		c.DiskPressure = func(uint32) bool { return false }
-	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
 	return c
 }
 

@@ -53,7 +53,7 @@ func openReplica(t *testing.T, fs *storagetest.FS) *replica {
 		t.Fatal(err)
 	}
 	r.meta = adminClient{r.hub}
-	l, err := NewLeader(Config{Machine: r.machine, Group: group, Hub: r.hub, Shards: stubShards{}, Seed: Seed{Shards: 3}})
+	l, err := NewLeader(withStubs(Config{Machine: r.machine, Group: group, Hub: r.hub, Shards: stubShards{}, Seed: Seed{Shards: 3}}))
 	if err != nil {
 		t.Fatal(err)
 	}

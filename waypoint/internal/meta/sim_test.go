@@ -122,7 +122,7 @@ func (s *sim) newNode(name string) *simNode {
 	if s.config != nil {
 		s.config(&cfg)
 	}
-	leader, err := NewLeader(cfg)
+	leader, err := NewLeader(withStubs(cfg))
 	if err != nil {
 		s.t.Fatal(err)
 	}
