@@ -1,7 +1,6 @@
 package waypoint
 
 import (
-	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
@@ -76,16 +75,4 @@ func (a *BridgeAssigner) Assigned() (bridges []model.Bridge) {
 		bridges[i].Returns = a.w.client.Returns(bridges[i].Rule.Name)
 	}
 	return bridges
-}
-
-// spansShards implements leader.Config.SpansShards.
-func (w *Waypoint) spansShards(patterns []string) bool {
-	policy, _ := w.meta.machine.Policy()
-	if policy == nil || w.cfg.Shards == 1 {
-		return false
-	}
-	return slices.ContainsFunc(patterns, func(pattern string) bool {
-		namespace := policy.Namespace(pattern)
-		return model.IsPattern(namespace) || namespace != policy.Namespace(patterns[0])
-	})
 }

@@ -368,7 +368,6 @@ func (w *Waypoint) openShard(id uint32) error {
 		Shards:         w.hub,
 		ShardCount:     w.cfg.Shards,
 		Guard:          w.cfg.Guard,
-		SpansShards:    w.spansShards,
 		Mover:          deadLetterPublisher{w},
 		Pressure:       s.pressure,
 		DiskSurvey:     s.disk.survey.Load,

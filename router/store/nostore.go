@@ -13,27 +13,27 @@ type NoStore struct{}
 
 var errNoQueues = amqp.Errorf(amqp.ErrCondNotImplemented, "queues need a waypoint, and this router has none")
 
-func (NoStore) Admit(string) Admission             { return Admission{} }
-func (NoStore) AdmitQueue(QueueRequest) Admission  { return Admission{Kind: Reject, Err: errNoQueues} }
-func (NoStore) OnAdmissionChange(func())           {}
-func (NoStore) CountPartitioned(string) bool       { return true }
-func (NoStore) WatchPattern(string) func() bool    { return func() bool { return false } }
-func (NoStore) Publish(p Publish)                  { p.Receipt.Done(Result{Kind: Unmatched}) }
-func (NoStore) OnQueue(func(string))               {}
-func (NoStore) Pressure(string) Pressure           { return Pressure{} }
-func (NoStore) OnPressure(func())                  {}
-func (NoStore) Unrouted(string) Unrouted           { return UnroutedAccept }
-func (NoStore) EndToEnd(string) bool               { return false }
-func (NoStore) RejectsInOutage(string) bool        { return false }
-func (NoStore) Distribution(string) Distribution   { return Multicast }
-func (NoStore) Brokered(string) BrokerMode         { return "" }
-func (NoStore) Deduplication(string) Deduplication { return Deduplication{} }
-func (NoStore) Priority(string) (uint8, bool)      { return 0, false }
-func (NoStore) CapsFor(string) model.UserCaps      { return model.UserCaps{} }
-func (NoStore) Policies() []byte                   { return nil }
-func (NoStore) PolicyOrigin() PolicyOrigin         { return PolicyReceived }
-func (NoStore) OnPolicy(func())                    {}
-func (NoStore) PartitionedFor() time.Duration      { return 0 }
+func (NoStore) Admit(string) Admission                    { return Admission{} }
+func (NoStore) AdmitQueue(QueueRequest) Admission         { return Admission{Kind: Reject, Err: errNoQueues} }
+func (NoStore) OnAdmissionChange(func())                  {}
+func (NoStore) CountPartitioned(string) bool              { return true }
+func (NoStore) WatchPattern(string, []string) func() bool { return func() bool { return false } }
+func (NoStore) Publish(p Publish)                         { p.Receipt.Done(Result{Kind: Unmatched}) }
+func (NoStore) OnQueue(func(string))                      {}
+func (NoStore) Pressure(string) Pressure                  { return Pressure{} }
+func (NoStore) OnPressure(func())                         {}
+func (NoStore) Unrouted(string) Unrouted                  { return UnroutedAccept }
+func (NoStore) EndToEnd(string) bool                      { return false }
+func (NoStore) RejectsInOutage(string) bool               { return false }
+func (NoStore) Distribution(string) Distribution          { return Multicast }
+func (NoStore) Brokered(string) BrokerMode                { return "" }
+func (NoStore) Deduplication(string) Deduplication        { return Deduplication{} }
+func (NoStore) Priority(string) (uint8, bool)             { return 0, false }
+func (NoStore) CapsFor(string) model.UserCaps             { return model.UserCaps{} }
+func (NoStore) Policies() []byte                          { return nil }
+func (NoStore) PolicyOrigin() PolicyOrigin                { return PolicyReceived }
+func (NoStore) OnPolicy(func())                           {}
+func (NoStore) PartitionedFor() time.Duration             { return 0 }
 
 func (NoStore) ResolveQueue(r QueueRequest, done func(bool, *amqp.Error)) bool {
 	if r.AutoCreate {

@@ -33,9 +33,9 @@ type Store interface {
 	// without being stored. Durable subscriptions later report the count as a gap. Call it before delivering. If it
 	// returns false, the publish must wait and be admitted again.
 	CountPartitioned(address string) bool
-	// WatchPattern returns a function that reports whether any stored address or pattern now overlaps pattern. That
-	// function is not safe for concurrent use.
-	WatchPattern(pattern string) func() bool
+	// WatchPattern returns a function that reports whether a queue or a durable subscription now overlaps pattern. Histories,
+	// removed subscriptions and those named in except do not count. That function is not safe for concurrent use.
+	WatchPattern(pattern string, except []string) func() bool
 	// Publish stores a message admitted as Durable. Messages from one goroutine to one address are stored in order. The
 	// receipt may be called before Publish returns.
 	Publish(p Publish)

@@ -57,7 +57,7 @@ func measureSite(t testing.TB, direction, size string, messages int) float64 {
 
 	uplink := cluster.NewProxy(t, hub.AMQP)
 	run(target, "subscription create all tele.#")
-	run(site, "broker add hub --url amqp://%s", uplink.Address())
+	run(site, "broker add hub --site bench --url amqp://%s", uplink.Address())
 	run(site, "broker forward tele tele.# --%s hub", direction)
 	uplink.Disconnect()
 	run(source, "pub tele.pump --size %s -n %d", size, messages)

@@ -152,7 +152,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "site-waits-for-a-forgotten-backlog", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/leader/ingest/origin.go", `case cur.AckedAt != 0 &&`, `case cur.AckedAt == 0 ||`}},
+		edits: []edit{{"waypoint/internal/leader/ingest/origin.go", `return since != 0 &&`, `return since == 0 ||`}},
 		pkg:   "./test/e2e/broker", test: "TestG14ForwardedMessageIsALocalPublish",
 		assertion: `the backlog of tele`,
 	},

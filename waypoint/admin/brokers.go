@@ -31,7 +31,7 @@ type Broker struct {
 // BrokerSettings are the settings of a broker. Absent fields stay as they are, and empty ones are cleared.
 type BrokerSettings struct {
 	URLs        *[]string `json:"urls,omitempty" secret:"url" doc:"amqp:// or amqps:// URLs of the broker's nodes, tried in turn."`
-	Site        *string   `json:"site,omitempty" doc:"This cluster's name at a hub, by default its first member's. Empty keeps it."`
+	Site        *string   `json:"site,omitempty" doc:"This cluster's name at a hub, which forwarding rules need. Empty keeps it."`
 	Hostname    *string   `json:"hostname,omitempty" doc:"The hostname in the open frame. The default is the URL's host."`
 	User        *string   `json:"user,omitempty" doc:"The user for SASL SCRAM or PLAIN."`
 	Password    *string   `json:"password,omitempty" secret:"true" doc:"The user's password."`

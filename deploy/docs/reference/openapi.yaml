@@ -1114,7 +1114,7 @@ components:
           description: The user's password.
           type: string
         site:
-          description: This cluster's name at a hub, by default its first member's. Empty keeps it.
+          description: This cluster's name at a hub, which forwarding rules need. Empty keeps it.
           type: string
         urls:
           description: amqp:// or amqps:// URLs of the broker's nodes, tried in turn.
@@ -4315,7 +4315,7 @@ components:
           description: The user's password.
           type: string
         site:
-          description: This cluster's name at a hub, by default its first member's. Empty keeps it.
+          description: This cluster's name at a hub, which forwarding rules need. Empty keeps it.
           type: string
         urls:
           description: amqp:// or amqps:// URLs of the broker's nodes, tried in turn.

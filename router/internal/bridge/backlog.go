@@ -3,6 +3,7 @@ package bridge
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -42,15 +43,14 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 	encoded, _ := response[wire.PropForwardNotice].([]byte)
 	notice, err := model.ParseStamp(encoded)
 	hasTakenOver := err == nil && notice.Takeover == notice.Link
+	// A new rule with the mode in creates its backlog by attaching. One with the mode out has had it from the start.
+	isReplaced := (b.id != 0 && b.id != id) || (created && rule.Mode == model.BrokerOut)
 	switch {
 	case hasTakenOver && rule.Mode == model.BrokerIn:
 		b.origin = fmt.Sprintf("another cluster took messages from the backlog %s before %s; unless this site replaces that one, "+
 			"two sites have one name: remove the rule, and rename this site with `posthouse broker set --site`", rule.Backlog(), when)
-	case b.id != 0 && b.id != id:
+	case isReplaced:
 		b.origin = fmt.Sprintf("the backlog was removed or has expired, so messages from before %s may be lost", when)
-	case created:
-		// A bridge that has just started cannot know whether the rule has had a backlog before.
-		b.origin = fmt.Sprintf("the backlog was created at %s; unless the rule was new then, earlier messages may be lost", when)
 	}
 	b.id = id
 
@@ -60,6 +60,16 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 		b.notes = append(b.notes, b.origin)
 	}
 	return slices.DeleteFunc(slices.Clone(b.notes), func(note string) bool { return slices.Contains(known, note) })
+}
+
+// withSiteAdvice replaces a hub's advice to remove a backlog that has another pattern, because that may be another site's.
+func withSiteAdvice(err *amqp.Error) *amqp.Error {
+	problem, found := strings.CutSuffix(err.Description, "; correct the address, use another name, or remove the subscription first")
+	if !found {
+		return err
+	}
+	return amqp.Errorf(err.Condition, "%s; if another site has this site's name, remove the rule and use "+
+		"`posthouse broker set --site`, and otherwise give the rule a new name", problem)
 }
 
 // limitNotes describes the requested limits that an attach response does not grant.

@@ -410,6 +410,9 @@ func (h *handler) Attached(l endpoint.Link) {
 
 // Detached reports the end of the link, unless the end of the session or the connection follows with a better reason.
 func (h *handler) Detached(l endpoint.Link, d endpoint.Detached) {
+	if d.Err != nil && h.relay.spec.Rule.BrokerSubscription != "" {
+		d.Err = withSiteAdvice(d.Err)
+	}
 	if l.Name() == h.attach.Name && (!d.Lost || d.Err != nil) {
 		h.failWith(d.Err)
 	}

@@ -29,7 +29,7 @@ type Message struct {
 	buffer   *endpoint.Message
 	format   uint32
 	priority uint8 // see Priority
-	labeled  bool  // it comes from another router, which has removed the annotations that a client may not set
+	trusted  bool  // it comes from a trusted router, which has removed the annotations that a client may not set
 
 	site *string // see MarkForwarded; nil for other messages
 
@@ -46,18 +46,18 @@ func New(buffer *endpoint.Message, format uint32) Message {
 }
 
 // RemoveLabel decodes the label of a copy from another router into label, and leaves the message that follows it. It must be
-// called before Scan. It writes to m.
-func (m *Message) RemoveLabel(label *wire.Label) (err error) {
+// called before Scan. Only a trusted router may name the site that a message comes from. It writes to m.
+func (m *Message) RemoveLabel(label *wire.Label, trusted bool) (err error) {
 	m.encoded, err = label.Decode(m.encoded)
 	m.format = label.Format
-	m.labeled = true
+	m.trusted = trusted
 	return err
 }
 
 // Share returns a message with the same bytes, and a reference of its own to the buffer.
 func (m *Message) Share() Message {
 	return Message{
-		buffer: m.buffer.Retain(), format: m.format, labeled: m.labeled, site: m.site,
+		buffer: m.buffer.Retain(), format: m.format, trusted: m.trusted, site: m.site,
 		encoded: m.encoded, head: m.head, bodyAt: m.bodyAt,
 	}
 }
@@ -111,7 +111,7 @@ func (m *Message) MarkForwarded(login string) { m.site = &login }
 func (m *Message) reservedChanges(s *amqp.Sections) []amqp.Change {
 	changes := wire.RemoveReserved(s)
 	switch {
-	case m.labeled:
+	case m.trusted:
 		return without(changes, wire.AnnotationSite)
 	case m.site == nil:
 		return changes

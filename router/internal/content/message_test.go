@@ -143,7 +143,7 @@ func TestG13OnlyTheRouterNamesTheSite(t *testing.T) {
 		"a client":       {func(*Message) {}, ""},
 		"a site":         {func(m *Message) { m.MarkForwarded("plant7") }, "plant7"},
 		"a hub":          {func(m *Message) { m.MarkForwarded("") }, ""},
-		"another router": {func(m *Message) { m.labeled = true }, "claimed"},
+		"another router": {func(m *Message) { m.trusted = true }, "claimed"},
 	} {
 		m := New(endpoint.NewMessage(claim.Append(nil), nil), wire.FormatAMQP)
 		test.mark(&m)

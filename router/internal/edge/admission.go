@@ -288,7 +288,7 @@ func (u *Uplink) Pressure(string) store.Pressure { return store.Pressure{} }
 func (u *Uplink) OnPressure(func()) {}
 
 // WatchPattern implements store.Store. An edge stores nothing.
-func (u *Uplink) WatchPattern(string) func() bool { return func() bool { return false } }
+func (u *Uplink) WatchPattern(string, []string) func() bool { return func() bool { return false } }
 
 // Unrouted implements store.Store from the policies.
 func (u *Uplink) Unrouted(address string) store.Unrouted {

@@ -66,7 +66,7 @@ func (in *Inbound) parse(d *delivery.Delivery) error {
 		return fmt.Errorf("a copy between routers has the message-format %#x instead of %#x", format, wire.FormatLabeled)
 	}
 	label := &in.label
-	if err := d.Content.RemoveLabel(label); err != nil {
+	if err := d.Content.RemoveLabel(label, in.isTrusted()); err != nil {
 		return err
 	}
 	d.Address = label.Address
@@ -84,9 +84,11 @@ func (in *Inbound) parse(d *delivery.Delivery) error {
 	return d.Scan(&s)
 }
 
+func (in *Inbound) isTrusted() bool { return in.from == "" || in.guard.Trusts(in.from) }
+
 // authorize checks a copy from a router that is limited by a grant. No client receives a flush marker.
 func (in *Inbound) authorize(d *delivery.Delivery) error {
-	if in.from == "" || in.guard.Trusts(in.from) || d.Marker {
+	if in.isTrusted() || d.Marker {
 		return nil
 	}
 	permissions := in.guard.Router(in.from)

@@ -67,6 +67,21 @@ func TestWrappedFormatsUnwrapToTheOriginalBytes(t *testing.T) {
 	}
 }
 
+func TestG13OnlyATrustedRouterNamesASite(t *testing.T) {
+	guard := auth.NewGuard(auth.Config{Members: []string{"member"}})
+	claim := amqp.Message{MessageAnnotations: amqp.Map{{Key: wire.AnnotationSite, Value: "plant7"}}, Data: [][]byte{nil}}
+	label := wire.Label{Address: "tele"}
+	for from, want := range map[string]bool{"member": true, "": true, "granted": false} {
+		d := unscanned(claim.Append(label.Append(nil)), wire.FormatLabeled)
+		if err := (&Inbound{guard: guard, from: from}).parse(d); err != nil {
+			t.Fatal(err)
+		}
+		if got := bytes.Contains(slices.Concat(d.Content.ForClient()), []byte("plant7")); got != want {
+			t.Errorf("a copy from %q names its site: got %t, want %t", from, got, want)
+		}
+	}
+}
+
 // FuzzHead checks that any accepted message can be sent to clients, peers and durable subscribers with its bare message
 // intact.
 func FuzzHead(f *testing.F) {

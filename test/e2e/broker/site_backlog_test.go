@@ -29,12 +29,17 @@ func TestEachSiteKeepsItsOwnBacklog(t *testing.T) {
 	const forward = "broker forward down cmd.# --from hub"
 	p.site.run("subscription create all cmd.#", forward)
 	second := newLab(t, cluster.Start(t, oneNode))
-	second.run("broker add hub --site second --url amqp://" + p.uplink.Address())
-	second.run("apply -f " + second.manifestFile(must(p.site.command("export"))(t)))
+	apply := "apply -f " + second.manifestFile(must(p.site.command("export"))(t))
+	second.refused(apply, "--site NAME")
+	second.run("broker add hub --url amqp://" + p.uplink.Address())
+	second.refused(forward, "--site NAME")
+	second.run("broker set hub --site second", apply)
 	sites := []*lab{p.site, second}
 	backlogOf := func(l *lab) string { return must(l.via.API().Brokers(l.ctx))(t).Rules[0].Backlog() }
 	for _, site := range sites {
-		site.await("down", "in", inState("active"))
+		if notes := site.await("down", "in", inState("active")).Notes; len(notes) > 0 {
+			t.Errorf("a new rule has the notes %q", notes)
+		}
 	}
 	if backlogOf(p.site) == backlogOf(second) {
 		t.Fatal("two sites share a backlog")
@@ -72,14 +77,18 @@ func TestG06ReinstalledSiteGetsItsCommandsAndReportsItsLoss(t *testing.T) {
 
 	successor := newLab(t, cluster.Start(t, oneNode))
 	successor.run("broker add hub --url amqp://" + p.hub.via.AMQP)
+	p.hub.run("subscription rm readings --yes") // so the report has to wait
 	install(successor)
 	successor.awaitBacklog("commands", 3)
+	successor.await("up", "out", inState("active"))
+	p.hub.run("subscription create readings tele.#")
 	awaitUnknownGap(p.hub, "readings")
 	awaitUnknownGap(successor, "commands")
 
 	// With other addresses, a site cannot have the backlog.
 	successor.run("broker rule rm down --yes", "broker forward down cmd.# --from hub --prefix other.")
 	successor.await("down", "in", withError("down-plant7"))
+	successor.await("down", "in", withError("--site"))
 
 	// The first site still exists, so the second has taken its commands.
 	successor.via.Kill()

@@ -36,7 +36,7 @@ func startPair(t *testing.T, direction string, site, hub cluster.Options) *pair 
 	p.source = map[string]*lab{"out": p.site, "in": p.hub}[direction]
 	p.target = map[string]*lab{"out": p.hub, "in": p.site}[direction]
 	p.uplink = cluster.NewProxy(t, p.hub.via.AMQP)
-	p.site.run("broker add hub --url amqp://" + p.uplink.Address())
+	p.site.run("broker add hub --site first --url amqp://" + p.uplink.Address())
 	return p
 }
 
@@ -182,11 +182,19 @@ func TestG05ForwardedMessagesAreStoredOnce(t *testing.T) {
 	})
 }
 
-// The source is rolled back, and gives the numbers of stored messages to new ones.
+// The source is rolled back, and gives the numbers of stored messages to new ones. In one direction a delayed message keeps the
+// floor from showing that.
 func TestG01RolledBackSourceLosesNoMessage(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
 		p.target.run("subscription create pump tele.pump")
 		p.forward("")
+		delayed := 0
+		if p.direction == "out" {
+			m := message("delayed", 1)
+			m.Annotations = goamqp.Annotations{"x-opt-delivery-delay": time.Hour.Milliseconds()}
+			p.source.check(p.source.sender(p.source.via, "tele.valve").Send(p.source.ctx, m, nil))
+			delayed++
+		}
 		node := p.source.via
 		snapshot := filepath.Join(t.TempDir(), "data")
 		copyData := func(to, from string) {
@@ -203,7 +211,7 @@ func TestG01RolledBackSourceLosesNoMessage(t *testing.T) {
 				copyData(node.Dir, snapshot)
 			}
 			p.source.fill(want, "tele.pump") // the same bytes in both rounds
-			p.source.awaitBacklog("tele", 0)
+			p.source.awaitBacklog("tele", delayed)
 			got, _ := p.target.takeAll("pump")
 			p.target.onceInOrder(got[""], want)
 			p.target.awaitBacklog("pump", 0)
@@ -229,6 +237,45 @@ func TestG01RuleWaitsForTheFirstSubscription(t *testing.T) {
 		p.target.onceInOrder(got[""], want)
 		p.target.wantGaps(gaps, "upstream:7")
 	})
+}
+
+// The pattern spans shards, and the hub stores only some of its addresses.
+func TestG01HistoriesRemovedSubscriptionsAndTheWayBackDoNotEndTheWait(t *testing.T) {
+	p := startPair(t, "out", oneNode, cluster.Options{
+		Nodes: 1, Shards: 3, Env: map[string]string{"POSTHOUSE_LIMITS_UNDELETE": "1h"},
+		Config: "policies: [{pattern: tele.#, namespace-depth: 2}, {pattern: tele.fan, retain-age: 1h}]",
+	})
+	p.hub.run("subscription create pump tele.pump", "subscription rm pump --yes")
+	p.forward("")
+	p.site.run("broker forward back tele.door --from hub --yes")
+	p.site.await("back", "in", inState("active"))
+	p.site.fill([]string{"waits"}, "tele.valve", "tele.pump", "tele.fan", "tele.door")
+	p.await(waitingAt("tele.", "no queue or durable subscription"))
+	p.site.awaitBacklog("tele", 4)
+
+	// No message follows these drops. The first subscription is told of them, and later ones on any shard are not.
+	p.site.run("subscription purge tele --yes")
+	p.hub.run("subscription undelete pump")
+	p.hub.until("the gap", func() bool { return p.hub.subscription("pump").Unreported == 4 })
+	for _, name := range []string{"valve", "fan", "door"} {
+		p.hub.run("subscription create " + name + " tele." + name + " --yes")
+		p.site.fill([]string{"later"}, "tele."+name)
+		p.hub.awaitBacklog(name, 1)
+		_, gaps := p.hub.takeAll(name)
+		p.hub.wantGaps(gaps, "")
+	}
+}
+
+func TestG14MessageThatCanNeverFitDoesNotStopTheRule(t *testing.T) {
+	p := startPair(t, "out", oneNode, cluster.Options{Nodes: 1, Config: "policies: [{pattern: tele.#, allow-reject: true}]"})
+	p.hub.run("subscription create pump tele.pump --max-bytes 10KiB --overflow reject")
+	p.forward("")
+	s := p.site.sender(p.site.via, "tele.pump")
+	for _, m := range []*goamqp.Message{message("inline", 20<<10), message("uploaded", 3<<20), message("small", 1)} {
+		p.site.check(s.Send(p.site.ctx, m, nil))
+	}
+	p.hub.awaitBacklog("pump", 1)
+	p.hub.until("the gap", func() bool { return p.hub.subscription("pump").Unreported == 2 })
 }
 
 func TestG14ForwardedMessageIsALocalPublish(t *testing.T) {
@@ -286,6 +333,24 @@ func TestG06SiteDoesNotFloodAWorkingConsumer(t *testing.T) {
 	p.hub.wantGaps(gaps, "")
 }
 
+// The consumer has had nothing to acknowledge. A non-durable receiver gets no copies of the refused attempts (G5).
+func TestG06SiteDoesNotFloodAnIdleConsumer(t *testing.T) {
+	p := startPair(t, "out", oneNode, oneNode)
+	p.hub.run("subscription create pump tele.pump --max-messages 50")
+	idle := p.hub.subscriber(p.hub.session(p.hub.via), "pump")
+	live := must(p.hub.session(p.hub.via).NewReceiver(p.hub.ctx, "tele.pump", &goamqp.ReceiverOptions{Credit: 1000}))(t)
+	p.forward("")
+	want := ids("m", 80)
+	p.site.fill(want[:79], "tele.pump")
+	p.await(waitingAt("tele.pump", "is full"))
+	p.site.fill(want[79:], "tele.pump")
+	for _, r := range []*goamqp.Receiver{idle, live} {
+		got, gaps := p.hub.take(r, len(want))
+		p.hub.onceInOrder(got[""], want)
+		p.hub.wantGaps(gaps, "")
+	}
+}
+
 func TestG14RuleContinuesWhenTheConsumerHasStopped(t *testing.T) {
 	testenv.SoakOnly(t)
 	p := startPair(t, "out", oneNode, oneNode)
@@ -294,6 +359,8 @@ func TestG14RuleContinuesWhenTheConsumerHasStopped(t *testing.T) {
 	p.hub.fill([]string{"first"}, "tele.pump")
 	p.hub.takeAll("pump")
 	p.hub.awaitBacklog("pump", 0)
+	withoutCredit := &goamqp.ReceiverOptions{Credit: -1, Properties: map[string]any{"posthouse:subscription": "pump"}}
+	must(p.hub.session(p.hub.via).NewReceiver(p.hub.ctx, "tele.pump", withoutCredit))(t)
 	p.site.fill(ids("m", 20), "tele.pump")
 	p.await(waitingAt("tele.pump", "is full"))
 	cluster.Eventually(t, 30*time.Second+timeout, func() bool { return p.hub.subscription("pump").Unreported == 15 },

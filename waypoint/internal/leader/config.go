@@ -94,8 +94,6 @@ type Config struct {
 	DedupBytes int64
 	// SourceBytes bounds a replica's shard.SourceTable. The default is 8 MiB.
 	SourceBytes int64
-	// SpansShards reports whether the addresses of some patterns may belong to several shards.
-	SpansShards func(patterns []string) bool
 	// DispatchBudget is shared by the leaders of one node.
 	DispatchBudget *DispatchBudget
 	// InboxBytes bounds one session's queued publishes and upload parts; a session that exceeds it is reset. The

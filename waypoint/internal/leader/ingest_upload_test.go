@@ -142,7 +142,7 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 	})
 }
 
-// A first part that does not fit is refused and makes the topic refuse.
+// A first part that does not fit is refused. It makes the topic refuse, unless it could never fit.
 func TestFirstPartReachesLimit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
@@ -150,7 +150,9 @@ func TestFirstPartReachesLimit(t *testing.T) {
 		p.publishN("news", 1, 930)
 		p.receive()
 		p.sendPart(1, 0, 1000)
-		p.want("topics refusing news(s1 994/1000)", "upload 1 refused(limit)")
+		p.want("upload 1 refused(size)")
+		p.sendPart(2, 0, 500)
+		p.want("topics refusing news(s1 994/1000)", "upload 2 refused(limit)")
 		if n := ts.raft.count(); ts.cursor(1).Backlog.Messages != 1 || len(ts.raft.all()[n-1].Part) != 0 {
 			t.Error("the refused part was stored")
 		}

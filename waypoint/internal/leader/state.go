@@ -135,8 +135,8 @@ func (s *leaderState) wireIngest(cursors *cursorPort) {
 		Machine: s.machine, Raft: s.cfg.Raft, Epoch: s.epoch, Reader: s.reader, Log: s.log, Metrics: s.metrics,
 		Memory: s.cfg.Memory, DiskShare: s.cfg.DiskShare, UploadSpace: s.cfg.UploadSpace,
 		ShortOfLog: s.cfg.ShortOfLog, Volume: s.cfg.Volume, SourceBytes: s.cfg.SourceBytes, IsStuck: s.deadLetters.isStuck,
-		SpansShards:  s.cfg.SpansShards,
 		CommandBytes: s.cfg.CommandBytes, DedupBytes: s.cfg.DedupBytes, StreamIdleTimeout: s.cfg.StreamIdleTimeout,
+		HasSubscriber: func(sub uint64) bool { return s.dispatcher.find(sub).hasSubscriber() },
 	}
 	s.transactions = ingest.NewTransactions(cfg, s.sessions, s.settlements)
 	s.ingest = ingest.New(cfg, cursors, s.alarms, s.backpressure, s.diskLimits, s.limiter, s.transactions)

@@ -17,9 +17,6 @@ func withStubs(c Config) Config {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
-	if c.SpansShards == nil {
-		c.SpansShards = func([]string) bool { return false }
-	}
 	if c.Mover == nil {
 		c.Mover = noMover{}
 	}

@@ -129,11 +129,15 @@ func (a *applyContext) applyOp(o op) outcome {
 // original.
 func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	s := *a.subs[id]
+	subscribers := a.subscribers.of(s.Address)
 	a.removeFromIndexes(a.subs[id])
 	fn(&s)
 	a.subs[id] = &s
 	a.addToIndexes(&s)
 	a.changedSubs.add(id)
+	if a.subscribers.of(s.Address) != subscribers {
+		a.logInterestChange(s.Address)
+	}
 }
 
 // startEpoch makes this entry the current epoch.

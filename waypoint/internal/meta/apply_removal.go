@@ -145,8 +145,8 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 		}
 	}
 	epoch := s.Epoch
-	// Routers know only whether an address has an interest and whether it is a queue. If neither changes, the removal
-	// needs no new epoch.
+	// Routers route by whether an address has an interest and whether it is a queue. If neither changes, the removal
+	// need not wait for them.
 	wasLastQueue := s.Identity.Queue && interest.Queues == 0
 	if interest.Count == 0 || wasLastQueue {
 		a.logInterestChange(s.Address)

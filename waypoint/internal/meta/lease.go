@@ -251,6 +251,8 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 		update := &pb.LeaseUpdate{Epoch: delta.epoch, Full: delta.full, Since: since, Placed: lt.cfg.Placed()}
 		room := rpc.MaxLeaseAddresses
 		update.Add = takeAddresses(&delta.add, &room)
+		update.Subscribers = delta.subscribers[:len(update.Add)]
+		delta.subscribers = delta.subscribers[len(update.Add):]
 		update.Queues = takeAddresses(&delta.queues, &room)
 		update.Tombstones = takeAddresses(&delta.tombstones, &room)
 		update.Remove = takeAddresses(&delta.remove, &room)

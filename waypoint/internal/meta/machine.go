@@ -66,6 +66,7 @@ type Machine struct {
 	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions by each router in their Losses
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
 	durablePatterns    model.PatternMap[*patternUse]    // the patterns of Active durable subscriptions
+	subscribers        subscriberIndex                  // for forwarding rules
 	accounts           accounts                         // what each user holds
 	interestLogBytes   int                              // the memory of interestLog
 	interestLog        []interestChange                 // recent changes, oldest first; not stored
@@ -117,6 +118,7 @@ func (m *Machine) clear() {
 	m.byAddress = map[string]map[uint64]struct{}{}
 	m.tombstones = map[string]*pb.MetaTombstoneRecord{}
 	m.durablePatterns = model.PatternMap[*patternUse]{}
+	m.subscribers = subscriberIndex{}
 	m.accounts = accounts{}
 	m.interestLogBytes = 0
 	m.interestLog = nil
@@ -249,6 +251,7 @@ func (m *Machine) addToIndexes(s *Subscription) {
 		addToSet(m.byAddress, s.Address, s.ID)
 	}
 	m.countPattern(s, 1)
+	m.subscribers.add(s, 1)
 }
 
 func (m *Machine) removeFromIndexes(s *Subscription) {
@@ -271,6 +274,7 @@ func (m *Machine) removeFromIndexes(s *Subscription) {
 	}
 	removeFromSet(m.byAddress, s.Address, s.ID)
 	m.countPattern(s, -1)
+	m.subscribers.add(s, -1)
 }
 
 func addToSet[K comparable](sets map[K]map[uint64]struct{}, key K, id uint64) {

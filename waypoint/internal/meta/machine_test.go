@@ -191,8 +191,12 @@ func TestInterestIsCounted(t *testing.T) {
 	if got := l.sub(b).Epoch; got != appeared {
 		t.Errorf("the second subscription waits for epoch %d, want %d", got, appeared)
 	}
-	epoch := l.m.Epoch()
+	before := l.m.Epoch()
 	l.want(&pb.MetaRemove{Id: a}, codeOK)
+	if got := l.m.deltaSince(before).subscribers; len(got) != 1 || got[0] != uint32(rpc.SoleSubscriber("b")) {
+		t.Errorf("routers are told of the subscribers %v, want only b", got)
+	}
+	epoch := l.m.Epoch()
 	l.want(&pb.MetaRemoveInterest{Id: a}, codeOK)
 	if got := l.sub(a).Epoch; got != 0 || l.m.Epoch() != epoch {
 		t.Errorf("removing one of two subscriptions waits for epoch %d; the epoch is %d", got, l.m.Epoch())

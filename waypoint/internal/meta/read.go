@@ -201,6 +201,7 @@ type interestDelta struct {
 	epoch       uint64
 	full        bool
 	add, remove []string
+	subscribers []uint32 // the rpc.Subscribers of each address in add
 	queues      []string // like add, for addresses that are queues
 	tombstones  []string // like add, for addresses whose queue was removed
 	policy      []byte   // nil if unchanged
@@ -218,6 +219,7 @@ func (d *interestDelta) include(m *Machine, address string) {
 		d.remove = append(d.remove, address)
 	default:
 		d.add = append(d.add, address)
+		d.subscribers = append(d.subscribers, uint32(m.subscribers.of(address)))
 	}
 }
 

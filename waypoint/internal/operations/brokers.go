@@ -40,7 +40,7 @@ func KnownBrokers(guard *auth.Guard, rules BrokerRules) admin.BrokerList {
 }
 
 func (a *Admin) newBroker() *model.Broker {
-	return &model.Broker{ID: rand.Text()[:16], Site: a.defaultSite()}
+	return &model.Broker{ID: rand.Text()[:16], Site: defaultSite(a.cfg.Guard.Members().Names)}
 }
 
 // CreateBroker adds a broker.
@@ -221,6 +221,10 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 	rule.Queue = false
 	if state.Brokers[rule.Broker] == nil {
 		return rule, invalidf("%v", errMissing("broker", rule.Broker))
+	}
+	if rule.Forward && state.Brokers[rule.Broker].Site == "" {
+		return rule, invalidf("site: this cluster has no name at the hub %q; choose one that no other site has, and set it with "+
+			"`posthouse broker set %[1]s --site NAME`, or as the broker's `site` in the manifest", rule.Broker)
 	}
 	if rule.Subscription != "" && rule.Mode == model.BrokerOut {
 		if err := resolveFeed(subs, &rule); err != nil {

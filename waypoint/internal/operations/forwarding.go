@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
@@ -55,12 +56,17 @@ func withFeed(subs []*pb.SubscriptionInfo, feed *admin.CreateSubscriptionRequest
 	return subs, nil
 }
 
-// defaultSite returns the default of model.Broker.Site, which is the same at every node: the name of the first member.
-func (a *Admin) defaultSite() string {
-	if names := a.cfg.Guard.Members().Names; len(names) > 0 {
-		return slices.Min(names)
+// defaultSite returns the default of model.Broker.Site: the name of the only member, or "" if other sites probably have that too.
+func defaultSite(members []string) string {
+	if len(members) != 1 {
+		return ""
 	}
-	return a.cfg.Node
+	name := members[0]
+	// These come from the default configuration, the Compose file and the Helm chart.
+	if name == "posthouse" || name == "a" || strings.HasSuffix(name, "-0") {
+		return ""
+	}
+	return name
 }
 
 // checkSiteChange refuses another name for the site while a rule's backlog at the hub has the old one.

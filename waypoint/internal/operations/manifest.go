@@ -23,7 +23,7 @@ func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
 		return m, err
 	}
 	m.Sections = admin.Sections()
-	exportAccess(&m, access, a.defaultSite())
+	exportAccess(&m, access)
 
 	if m.Policy, err = a.Policy(ctx); err != nil {
 		return m, err
@@ -52,7 +52,7 @@ func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
 	return m, err
 }
 
-func exportAccess(m *admin.Manifest, s *auth.State, defaultSite string) {
+func exportAccess(m *admin.Manifest, s *auth.State) {
 	for _, name := range slices.Sorted(maps.Keys(s.Roles)) {
 		r := s.Roles[name]
 		m.Roles = append(m.Roles, admin.CreateRoleRequest{
@@ -72,12 +72,9 @@ func exportAccess(m *admin.Manifest, s *auth.State, defaultSite string) {
 	kept := func(secret string) admin.Secret { return admin.Secret{Keep: secret != ""} }
 	for _, name := range slices.Sorted(maps.Keys(s.Brokers)) {
 		b := s.Brokers[name]
-		site := b.Site
-		if site == defaultSite {
-			site = "" // so that another site that applies the manifest gets its own name
-		}
+		// Site is left out. Another site that applied the manifest would take this one's messages.
 		m.Brokers = append(m.Brokers, admin.ManifestBroker{
-			Name: name, URLs: b.URLs, Site: site, Hostname: b.Hostname, User: b.User,
+			Name: name, URLs: b.URLs, Hostname: b.Hostname, User: b.User,
 			Password: kept(b.Password), CA: kept(b.CA), Certificate: kept(b.Certificate), Key: kept(b.Key),
 		})
 	}

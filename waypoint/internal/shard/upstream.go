@@ -96,9 +96,6 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 // addUpstreamDrops adds the drops that a message is the first to tell of to the gaps. s must not include the
 // message yet.
 func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
-	if len(o.Patterns) == 0 {
-		return // the leader has found no subscription to tell, so the drops are left for the first
-	}
 	known := s.drops
 	if o.Floor > s.floor && o.Drops.Own < known.Own {
 		// A later stamp has a lower total, so the source was rolled back. Any of its drops may be new.
@@ -124,27 +121,6 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 // isReachedBy reports whether a cursor on the origin's patterns is a subscriber to its messages and gaps.
 func (c *cursor) isReachedBy(o *model.Origin) bool {
 	return model.IsForwardable(c.topic.view.Address) && !c.isHistory() && !slices.Contains(o.Returns, c.name)
-}
-
-// FindSubscription returns a queue or a lasting subscription that overlaps the patterns of a forwarding rule, or 0. It
-// tries likely first, and also returns how many others it has looked at.
-func (m *Machine) FindSubscription(o *model.Origin, likely uint64) (sub uint64, visited int) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	matches := func(c *cursor) bool {
-		isLasting := !c.status.Removed && !model.IsReaderName(c.name)
-		return isLasting && c.isReachedBy(o) && overlapsAny(o.Patterns, c.topic.view.Address)
-	}
-	if c := m.cursors[likely]; c != nil && matches(c) {
-		return likely, 0
-	}
-	for _, c := range m.cursors {
-		visited++
-		if matches(c) {
-			return c.sub, visited
-		}
-	}
-	return 0, visited
 }
 
 // recordNotice records what only a notice tells.

@@ -1,10 +1,12 @@
 package storeclient
 
 import (
+	"slices"
 	"sync"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // maxNoticesPerUser bounds the notices that await a result. A rule sends one at a time, and repeats one that is refused.
@@ -102,26 +104,28 @@ func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 }
 
 // WatchPattern implements store.Store.
-func (c *Client) WatchPattern(pattern string) func() bool {
+func (c *Client) WatchPattern(pattern string, except []string) func() bool {
+	ignored := []interest{noInterest, tombstoneInterest, interest(rpc.NoSubscribers)}
+	for _, name := range except {
+		ignored = append(ignored, interest(rpc.SoleSubscriber(name)))
+	}
 	var found string    // overlaps the pattern; empty if the last search has failed
 	var searched uint64 // the epoch of that search
 	return func() bool {
 		t := c.lease.table.Load()
-		if !t.interest(found).isStored() && t.epoch != searched {
-			found = t.findOverlap(pattern)
+		if slices.Contains(ignored, t.interest(found)) && t.epoch != searched {
+			found = t.findOverlap(pattern, ignored)
 			searched = t.epoch
 		}
 		return found != ""
 	}
 }
 
-func (in interest) isStored() bool { return in == subscriptionInterest || in == queueInterest }
-
-// findOverlap returns a stored address or pattern that overlaps pattern, or "".
-func (t *addressTable) findOverlap(pattern string) string {
+// findOverlap returns an address or pattern that overlaps pattern and whose interest is not ignored, or "".
+func (t *addressTable) findOverlap(pattern string, ignored []interest) string {
 	for _, addresses := range [...]map[string]interest{t.changes, t.base} {
 		for address := range addresses {
-			if model.IsForwardable(address) && model.Overlap(pattern, address) && t.interest(address).isStored() {
+			if model.IsForwardable(address) && model.Overlap(pattern, address) && !slices.Contains(ignored, t.interest(address)) {
 				return address
 			}
 		}

@@ -72,7 +72,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonRemoved:
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
 	case reason == model.ReasonUnwanted && r.Subscription != "":
-		// ReasonUnwanted applies only to a message that a broker rule takes from an external broker.
+		// This text and the next are for a rule of an external broker. A forwarding rule has its own.
 		e.Description = fmt.Sprintf("it stays at the broker, because its subscription %s is removed; undelete that, "+
 			"or add a subscription or a receiver that takes it", r.Subscription)
 	case reason == model.ReasonUnwanted:

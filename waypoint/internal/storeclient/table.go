@@ -30,7 +30,8 @@ type addressTable struct {
 }
 
 // interest is the reason why publishes to an address are not simply direct. The values are persisted.
-type interest uint8
+// A larger value than these is like subscriptionInterest, and is the rpc.Subscribers of the address.
+type interest uint32
 
 const (
 	noInterest           interest = iota
@@ -118,8 +119,8 @@ func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
 	n.epoch = u.epoch
 	n.queues = nil
 	n.base = make(map[string]interest, len(u.add)+len(u.queues))
-	for _, address := range u.add {
-		n.base[address] = subscriptionInterest
+	for i, address := range u.add {
+		n.base[address] = u.added(i)
 	}
 	for _, address := range u.queues {
 		n.base[address] = queueInterest
@@ -166,8 +167,8 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 	for _, address := range u.del {
 		set(address, noInterest)
 	}
-	for _, address := range u.add {
-		set(address, subscriptionInterest)
+	for i, address := range u.add {
+		set(address, u.added(i))
 	}
 	for _, address := range u.queues {
 		set(address, queueInterest)
@@ -197,15 +198,24 @@ func (t *addressTable) addresses() map[string]interest {
 
 // tableUpdate is an update of the address table, assembled from one or more LeaseUpdate messages.
 type tableUpdate struct {
-	epoch      uint64
-	since      uint64
-	full       bool
-	add        []string
-	queues     []string
-	tombstones []string
-	del        []string
-	policy     []byte
-	slots      []uint32
+	epoch       uint64
+	since       uint64
+	full        bool
+	add         []string
+	subscribers []uint32
+	queues      []string
+	tombstones  []string
+	del         []string
+	policy      []byte
+	slots       []uint32
+}
+
+// added returns the interest of c.add[i].
+func (c *tableUpdate) added(i int) interest {
+	if i >= len(c.subscribers) || rpc.Subscribers(c.subscribers[i]) == rpc.SeveralSubscribers {
+		return subscriptionInterest
+	}
+	return interest(c.subscribers[i])
 }
 
 // size returns the number of addresses in the update.
@@ -221,6 +231,7 @@ func (c *tableUpdate) collect(continued bool, m *pb.LeaseUpdate) (complete bool,
 	c.full = m.Full
 	c.since = m.Since
 	c.add = append(c.add, m.Add...)
+	c.subscribers = append(c.subscribers, m.Subscribers...)
 	c.queues = append(c.queues, m.Queues...)
 	c.tombstones = append(c.tombstones, m.Tombstones...)
 	c.del = append(c.del, m.Remove...)

@@ -142,7 +142,7 @@ var queueFields = append([]field[admin.ManifestQueue]{
 var brokerFields = []field[broker]{
 	required(text("name", "The broker's name.", func(b *broker) *string { return &b.Name })),
 	required(texts("urls", "amqp:// or amqps:// URLs of its nodes, tried in turn.", func(b *broker) *[]string { return &b.URLs })),
-	text("site", "This cluster's name at a hub. The default is its present name, or that of its first member.",
+	text("site", "This cluster's name at a hub. The default is its present name, or a single node's custom name.",
 		func(b *broker) *string { return &b.Site }),
 	text("hostname", "The hostname in the open frame, which selects a virtual host.", func(b *broker) *string { return &b.Hostname }),
 	text("user", "The user that logs in at the broker.", func(b *broker) *string { return &b.User }),

@@ -53,7 +53,9 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	publish := r.storePublish(m, head)
 	publish.Tail = tail
 	publish.Receipt = m
-	r.distribute(m, b)
+	if !m.copiesAwaitStore() {
+		r.distribute(m, b)
+	}
 	r.p.manager.store.Publish(publish)
 }
 

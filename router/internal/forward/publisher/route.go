@@ -362,7 +362,9 @@ func (r *route) send(m *message, admission store.Admission, b *endpoint.Batch) {
 		m.Retain() // for the payload, until Done
 		m.ChargeStoring(p.memory.Budget)
 		m.exemptStored()
-		r.distribute(m, b)
+		if !m.copiesAwaitStore() {
+			r.distribute(m, b)
+		}
 		p.manager.store.Publish(publish)
 	default:
 		r.distribute(m, b)

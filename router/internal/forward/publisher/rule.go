@@ -68,10 +68,10 @@ func (mgr *Manager) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*Rule
 		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has %d bytes, but at most %d are allowed; "+
 			"forward the pattern back with fewer rules", wire.PropForwardReturns, len(returns), maxReturnsBytes)
 	}
+	names := strings.FieldsFunc(returns, func(c rune) bool { return c == '\n' })
 	return &RuleLink{
 		cluster: *mgr.producerDigest(l.Conn(), "cluster", cluster), user: *mgr.producerDigest(l.Conn(), "backlog", ""),
-		pattern: pattern, isSubscribed: mgr.store.WatchPattern(pattern),
-		returns: strings.FieldsFunc(returns, func(c rune) bool { return c == '\n' }),
+		pattern: pattern, returns: names, isSubscribed: mgr.store.WatchPattern(pattern, names),
 	}, nil
 }
 
@@ -109,7 +109,7 @@ func (l *RuleLink) refusal(a *store.Admission) *amqp.Error {
 	case isDirect && a.Partitioned:
 		// The address may have a subscription that this router does not know of.
 		return a.Err
-	case (isDirect || isRemovedQueue) && !l.isSubscribed():
+	case (isDirect || a.Kind == store.Durable || isRemovedQueue) && !l.isSubscribed():
 		return errNotStored
 	}
 	return nil
@@ -169,15 +169,20 @@ func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch)
 	l := p.rule
 	value, err := s.DeliveryAnnotation(wire.AnnotationBacklog)
 	name, isText := value.Text()
+	p.mu.Lock()
+	isSubscribed := l.isSubscribed()
+	p.mu.Unlock()
 	switch {
 	case err != nil || !isText || m.IsStream():
 		m.rejectMalformed(errors.New("a notice must name its backlog, and needs no body"), b)
 	case len(l.permitted) == 0:
 		m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
 			"the user may forward to no address of %q; give it the permissions send and forward", l.pattern), b)
+	case !isSubscribed:
+		// The rule sends it again, so the first subscription gets the report.
+		m.Refuse(delivery.Released, nil, b)
 	default:
 		origin := m.origin
-		origin.Patterns = l.permitted
 		origin.Backlog = model.Digest(wire.DigestOf(string(l.user[:]), l.pattern, string(name)))
 		p.manager.store.Publish(store.Publish{Origin: origin, Client: m.client, User: m.user, Receipt: noticeReceipt{m}})
 	}

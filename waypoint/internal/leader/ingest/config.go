@@ -29,13 +29,13 @@ type Config struct {
 	Log        *slog.Logger
 	Metrics    *metrics.Metrics
 
-	Memory      *pressure.Memory
-	DiskShare   func() *disk.Share
-	UploadSpace func() *disk.UploadSpace
-	ShortOfLog  func() bool
-	Volume      func() uint64
-	IsStuck     func(sub uint64) bool        // the subscription has dead letters that it has failed to move
-	SpansShards func(patterns []string) bool // their addresses may belong to several shards
+	Memory        *pressure.Memory
+	DiskShare     func() *disk.Share
+	UploadSpace   func() *disk.UploadSpace
+	ShortOfLog    func() bool
+	Volume        func() uint64
+	IsStuck       func(sub uint64) bool // the subscription has dead letters that it has failed to move
+	HasSubscriber func(sub uint64) bool
 
 	CommandBytes      int
 	DedupBytes        int64

@@ -195,6 +195,11 @@ func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 			if !target.IsFor(q.cur.Sub) {
 				continue
 			}
+			// A forwarding rule would wait for room forever. The first part of an upload may be a rule's too.
+			neverFits := q.cur.Limits.MaxBytes != 0 && p.sizeIn(t).Bytes > q.cur.Limits.MaxBytes
+			if neverFits && (p.isForwarded() || p.isFirstPart) {
+				return sizeRefusal(q.cur, p.sizeIn(t).Bytes)
+			}
 			if refusal := checkFit(q.cur, q.backlog, p.sizeIn(t)); refusal != nil {
 				q.reached = true
 				return refusal

@@ -1,6 +1,7 @@
 package ingest
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -32,8 +33,6 @@ type batchSources struct {
 	isStored map[forwardedID]bool // of each message that is published
 	growth   shard.SourceGrowth
 	drops    map[model.Digest]*model.Origin // the last that offerOrigin has counted
-
-	isSubscribed map[model.Digest]bool // the shard has a queue or a lasting subscription on the source's patterns
 }
 
 type forwardedID struct {
@@ -63,7 +62,6 @@ func (in *Ingest) offerOrigin(p *publish) {
 		p.item.Origin = o
 		o.Patterns = slices.DeleteFunc(slices.Clone(o.Patterns), func(pattern string) bool { return !p.stream.MayPublish(pattern, nil) })
 	}
-	in.offerSubscribed(o)
 	hasNews := known.CatchesUp || o.Drops != known.Drops
 	if previous := in.sources.drops[o.Source]; previous != nil {
 		hasNews = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
@@ -79,25 +77,10 @@ func (in *Ingest) offerOrigin(p *publish) {
 	in.work += work.Times(known.Cursors*len(o.Patterns), work.Record)
 }
 
-// offerSubscribed fills in batchSources.isSubscribed, once for each source of the batch.
-func (in *Ingest) offerSubscribed(o *model.Origin) {
-	if _, ok := in.sources.isSubscribed[o.Source]; ok {
-		return
-	}
-	if in.sources.isSubscribed == nil {
-		in.sources.isSubscribed = map[model.Digest]bool{}
-	}
-	likely := &in.lastSubscribed[o.Source[0]]
-	sub, visited := in.cfg.Machine.FindSubscription(o, *likely)
-	*likely = sub
-	in.sources.isSubscribed[o.Source] = sub != 0
-	in.work += work.Times(visited*len(o.Patterns), work.Record)
-}
-
 // checkOrigin sets the operation's origin, and reports whether a forwarded message is stored already or must be
 // refused.
 func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bool, _ *pb.Refusal) {
-	op.Origin = in.originOf(p)
+	op.Origin = &shard.Origin{Origin: *p.item.Origin, User: p.payer}
 	o := &op.Origin.Origin
 	table := &in.cfg.Machine.Sources
 	known := table.Find(o)
@@ -118,22 +101,9 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 	return false, &pb.Refusal{Condition: cond.Limit, Reason: uint32(reason)}
 }
 
-// originOf returns the origin for the operation of a message or a notice.
-func (in *Ingest) originOf(p *publish) *shard.Origin {
-	o := &shard.Origin{Origin: *p.item.Origin, User: p.payer}
-	if !in.sources.isSubscribed[o.Source] {
-		o.Patterns = nil // its drops are left for the first subscription
-	}
-	return o
-}
-
 // admitForwarded returns a refusal if the rule of a message has to wait. Deferring the message instead would let the
 // waiting rules of many sites fill their router's stream.
 func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
-	// A router checks the other shards, but cannot tell a lasting subscription from a history or a removed one.
-	if o := p.item.Origin; !in.sources.isSubscribed[o.Source] && !in.cfg.SpansShards(o.Patterns) {
-		return &pb.Refusal{Condition: cond.NotFound, Reason: uint32(model.ReasonUnwanted)}
-	}
 	var flooded *pb.Refusal
 	for _, t := range p.into {
 		size := p.sizeIn(t)
@@ -150,12 +120,26 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 				// A full backlog must cost other subscribers nothing (G6).
 				t.withRoom = &cur
 				return nil
-			case cur.AckedAt != 0 && in.cfg.Raft.Now()-cur.AckedAt < workingTime.Milliseconds():
+			case in.isWorking(&cur):
 				flooded = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonLimit), Subscription: cur.Name}
 			}
 		}
 	}
 	return flooded
+}
+
+// isWorking reports whether the consumer of a full subscription can be expected to make room.
+func (in *Ingest) isWorking(cur *shard.Cursor) bool {
+	now := in.cfg.Raft.Now()
+	since := cur.AckedAt
+	if in.cfg.HasSubscriber(cur.Sub) {
+		// It may have had nothing to acknowledge during an outage, so its time begins when a rule first waits for it.
+		if in.foundFullAt[cur.Sub] <= cur.AckedAt {
+			in.foundFullAt[cur.Sub] = now
+		}
+		since = in.foundFullAt[cur.Sub]
+	}
+	return since != 0 && now-since < workingTime.Milliseconds()
 }
 
 func isLasting(cur *shard.Cursor) bool {
@@ -202,16 +186,17 @@ func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refu
 		p.refuse(&op, &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonOriginsFull)})
 	default:
 		op.Decision = shard.DecisionNotice
-		op.Origin = in.originOf(p)
+		op.Origin = &shard.Origin{Origin: *p.item.Origin, User: p.payer}
 		*lastSeq++
 	}
 	return op
 }
 
-// collectIdleSources makes room in the SourceTable.
+// collectIdleSources makes room in the SourceTable, and forgets the consumers that have left.
 func (in *Ingest) collectIdleSources(b *batch.Batch) {
 	if now := in.cfg.Epoch.Now(); now.After(in.nextSourceScan) {
 		in.nextSourceScan = now.Add(sourceScanInterval)
 		b.Cmd.DeleteSource = in.cfg.Machine.Sources.Idle(in.cfg.Raft.Now()-sourceIdleTime.Milliseconds(), in.cfg.SourceBytes/2)
+		maps.DeleteFunc(in.foundFullAt, func(sub uint64, _ int64) bool { return !in.cfg.HasSubscriber(sub) })
 	}
 }

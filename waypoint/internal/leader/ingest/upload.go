@@ -208,7 +208,7 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 	}
 	// The final size is unknown, so only this part has to fit. The other topics are checked with the head, which comes last.
 	stored, _ := in.cfg.Machine.FindTopic(shard.Unfiltered(part.Address))
-	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
+	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}, isFirstPart: true}
 	t := &batchTopic{TopicAppend: limiter.TopicAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}
 	t.offered = p.sizeIn(t)
 	in.loadLimits(b, t)

@@ -21,6 +21,7 @@ import (
 // View is a message as it is printed: one line of sub --output json.
 type View struct {
 	Address       string         `json:"address,omitempty"`  // where it was published; only for a pattern
+	Site          string         `json:"site,omitempty"`     // the login of the site that has forwarded it
 	Sequence      uint64         `json:"sequence,omitempty"` // only for a stored message, like Time
 	Time          time.Time      `json:"time,omitzero"`
 	Body          string         `json:"body"`
@@ -43,6 +44,7 @@ func NewView(m *goamqp.Message) View {
 		}
 	}
 	view.Address, _ = m.Annotations["x-opt-posthouse-address"].(string)
+	view.Site, _ = m.Annotations["x-opt-posthouse-site"].(string)
 	view.Sequence, _ = m.Annotations["x-opt-posthouse-sequence"].(uint64)
 	if stored, ok := m.Annotations["x-opt-posthouse-time"].(time.Time); ok {
 		view.Time = stored.UTC()

@@ -58,7 +58,7 @@ type brokerFlags struct {
 func (f *brokerFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	flags.StringSliceVar(&f.urls, "url", nil, "amqp:// or amqps:// `URL` of one of the broker's nodes (repeatable)")
-	flags.StringVar(&f.site, "site", "", "this cluster's `NAME` at a Posthouse hub, unique there (default: the name of its first member)")
+	flags.StringVar(&f.site, "site", "", "this cluster's `NAME` at a Posthouse hub, unique there (default: a single node's custom name)")
 	flags.StringVar(&f.hostname, "hostname", "", "`NAME` for the open frame; RabbitMQ selects a virtual host with vhost:NAME")
 	flags.StringVar(&f.user, "broker-user", "", "log in at the broker as `USER`; asks for the password")
 	flags.BoolVar(&f.passwordStdin, "password-stdin", false, "read that user's password from standard input")
@@ -167,6 +167,9 @@ func printBroker(verb string) func(io.Writer, admin.Broker) {
 		fmt.Fprintf(w, "%s broker %s\n", verb, b.Name)
 		t := output.NewTable(w, "  urls", strings.Join(b.URLs, " "))
 		t.Row("  login", brokerLogin(b))
+		if b.Site != "" {
+			t.Row("  site", b.Site)
+		}
 		t.Flush()
 		for _, u := range b.URLs {
 			if b.User != "" && strings.HasPrefix(strings.ToLower(u), "amqp:") {
@@ -188,7 +191,8 @@ func newBrokerList(env *command.Env) *cobra.Command {
 		Use:     "ls",
 		Aliases: []string{"list"},
 		Short:   "List the brokers and their rules, with state, rates and last errors",
-		Long: `List the brokers, and each direction of each rule. The counters restart when a rule moves to another node. The states are:
+		Long: `List the brokers, and each direction of each rule. The counters restart when a rule moves to another node.
+REFUSED counts every attempt of a message. The states are:
 
   connecting     the first attempt is running
   active         messages can flow
