@@ -507,19 +507,18 @@ func TestG09FrozenSubscriberDoesNotBlockALargePublish(t *testing.T) {
 func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
 	r := start(t, func(c *Config) {
 		withReadAhead(c)
-		c.SubscriberWindow.Bytes = 8 << 20
 	})[0]
 	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, body := sender(t, r, rcv.Address(), nil), string(large(6<<20))
-	for range 2 {
+	s, body := sender(t, r, rcv.Address(), nil), string(large(3<<20))
+	for range 10 {
 		if state := send(t, s, body); !is[*goamqp.StateAccepted](state) {
 			t.Errorf("got %T, want accepted", state)
 		}
 	}
-	eventually(t, "the second message is dropped", func() bool { return metric(t, r, "dropped_total", "window") == 1 })
+	eventually(t, "the tenth message is dropped", func() bool { return metric(t, r, "dropped_total", "window") == 1 })
 	r.fwd.Tick(time.Now().Add(time.Hour))
 	if err := rcv.IssueCredit(1); err != nil {
 		t.Fatal(err)

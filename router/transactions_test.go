@@ -516,6 +516,7 @@ func TestRollbackKeepsTheOrderOfATemporaryQueue(t *testing.T) {
 		f.ok(tx.Rollback(background(t)))
 	}
 
+	f.router.fwd.Tick(time.Now()) // a slow consumer must get past them too
 	r.Link.Grant(3, nil)
 	for _, want := range []string{"third", "first", "second"} {
 		if m := f.receive(r); string(m.Data[0]) != want {

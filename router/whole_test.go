@@ -17,7 +17,7 @@ func withReadAhead(c *Config) {
 	c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
 }
 
-// sixMiB returns a body that exceeds delivery.StreamBuffer. Two of them fit into a subscriber's buffer.
+// sixMiB returns a body that exceeds delivery.StreamBuffer. Nine of them fit into a subscriber's buffer.
 func sixMiB(letter string) string { return strings.Repeat(letter, 6<<20) }
 
 // sendSixMiB publishes one message for each letter, and waits until it is accepted.
@@ -50,11 +50,11 @@ func TestG09IdleSubscriberDoesNotBlockLargeMessages(t *testing.T) {
 		t.Run(address, func(t *testing.T) {
 			idle := receiver(t, at, address, -1)
 			reaches(t, routers[0], address, 1)
-			sendSixMiB(t, sender(t, routers[0], address, nil), "a", "b", "c", "d")
+			sendSixMiB(t, sender(t, routers[0], address, nil), strings.Split("abcdefghijk", "")...)
 			if n := metric(t, at, "dropped_total", "window"); n != 2 {
 				t.Errorf("%v copies were dropped, want 2", n)
 			}
-			receiveSixMiB(t, idle, "a", "b")
+			receiveSixMiB(t, idle, strings.Split("abcdefghi", "")...)
 		})
 	}
 	awaitIdle(t, routers...)
@@ -70,13 +70,13 @@ func TestG09BufferedLargeMessagesAreChargedToTheIdleSubscriber(t *testing.T) {
 		t.Fatal(err)
 	}
 	reaches(t, r, "films", 1)
-	sendSixMiB(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "a", "b", "c")
+	sendSixMiB(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "a", "b")
 	eventually(t, "mallory pays for two messages, and alice for none", func() bool {
 		return r.fwd.Budget.For("mallory").Held() >= 12<<20 && r.fwd.Budget.For("alice").Held() < 1<<20
 	})
 }
 
-// A subscriber with credit stops reading in the middle of a message. It keeps that message, and buffers two more.
+// A subscriber with credit stops reading in the middle of a message. It keeps that message, and buffers nine more.
 func TestG09SubscriberThatStopsReadingDoesNotBlockLargeMessages(t *testing.T) {
 	r := start(t, func(c *Config) {
 		withReadAhead(c)
@@ -84,7 +84,7 @@ func TestG09SubscriberThatStopsReadingDoesNotBlockLargeMessages(t *testing.T) {
 	})[0]
 	dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames
 	reaches(t, r, "films", 1)
-	sendSixMiB(t, sender(t, r, "films", nil), "a", "b", "c", "d", "e")
+	sendSixMiB(t, sender(t, r, "films", nil), strings.Split("abcdefghijkl", "")...)
 	if n := metric(t, r, "dropped_total", "window"); n < 1 {
 		t.Errorf("%v copies were dropped, want those that exceed the buffer", n)
 	}
@@ -124,7 +124,7 @@ func TestActiveSubscriberGetsEveryLargeMessageBesideAnIdleOne(t *testing.T) {
 	sendSixMiB(t, s, "a")
 	receiveSixMiB(t, active, "a")
 
-	// The third message exceeds the buffer, so it is answered only when the subscriber takes it.
+	// The third message exceeds the publisher's paced bytes, so it is answered only when the subscriber makes progress.
 	sendSixMiB(t, s, "b", "c")
 	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(sixMiB("d"))), nil)
 	if err != nil {

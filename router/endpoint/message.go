@@ -83,42 +83,50 @@ func (m *Message) releaseN(n int32) {
 			return
 		}
 	}
-	if class, ok := poolClass(cap(m.buf)); ok && m.buf != nil && cap(m.buf) == 1<<class {
-		messagePools[class-minClass].Put(m)
+	switch pool, capacity := poolFor(cap(m.buf)); {
+	case pool == nil || cap(m.buf) != capacity:
+	case capacity <= 1<<maxClass:
+		pool.Put(m)
 		return
+	default:
+		pool.Put(&Message{buf: m.buf})
 	}
-	m.buf = nil // reused slices may still point to m; let the buffer be collected
+	m.buf = nil // reused slices may still point to m; they must not keep a large buffer
 }
 
-// Messages are pooled together with a power-of-two buffer, so a small message costs one pool access. Buffers above
-// maxClass are left to the garbage collector.
+// Messages are pooled together with their buffer, so a small message costs one pool access. Buffer sizes are powers of two up to
+// 1 MiB, and multiples of that up to maxPooled. Larger buffers are left to the garbage collector.
 const (
-	minClass = 8  // 256 B
-	maxClass = 20 // 1 MiB
+	minClass  = 8  // 256 B
+	maxClass  = 20 // 1 MiB
+	maxPooled = 16 << maxClass
 )
 
-var messagePools [maxClass - minClass + 1]sync.Pool
+var messagePools [maxClass - minClass + maxPooled>>maxClass]sync.Pool
 
-// poolClass returns the exponent of the smallest pool buffer that holds size bytes. ok is false if size is too large to
-// pool.
-func poolClass(size int) (class int, ok bool) {
-	class = minClass
-	if size > 1<<minClass {
-		class = bits.Len(uint(size - 1))
+// poolFor returns the pool with the smallest buffers that hold size bytes, and their capacity. The pool is nil if size is too large.
+func poolFor(size int) (pool *sync.Pool, capacity int) {
+	if size > maxPooled {
+		return nil, size
 	}
-	return class, class <= maxClass
+	if size > 1<<maxClass {
+		multiple := (size-1)>>maxClass + 1
+		return &messagePools[maxClass-minClass+multiple-1], multiple << maxClass
+	}
+	class := bits.Len(uint(max(size, 1<<minClass) - 1))
+	return &messagePools[class-minClass], 1 << class
 }
 
 // allocMessage returns an empty message with capacity for size bytes and one reference. Its buffer is charged to
 // budget.
 func allocMessage(size int, budget *Budget) *Message {
 	var m *Message
-	if class, ok := poolClass(size); ok {
-		if m, _ = messagePools[class-minClass].Get().(*Message); m == nil {
-			m = &Message{buf: make([]byte, 1<<class)}
-		}
-	} else {
-		m = &Message{buf: make([]byte, size)}
+	pool, capacity := poolFor(size)
+	if pool != nil {
+		m, _ = pool.Get().(*Message)
+	}
+	if m == nil {
+		m = &Message{buf: make([]byte, capacity)}
 	}
 	m.data = m.buf[:0]
 	m.budget, m.charge = budget, int64(cap(m.buf))
@@ -152,14 +160,14 @@ func (m *Message) extend(payload []byte, maxSize uint64) *Message {
 }
 
 // grow returns an unshared message, or a larger replacement, with capacity for n more bytes. The buffer grows by
-// doubling, and an unpooled one not beyond maxSize.
+// doubling, but not beyond the size class of maxSize.
 func (m *Message) grow(n int, maxSize uint64) *Message {
 	need := len(m.data) + n
 	if need <= cap(m.buf) {
 		return m
 	}
 	size := max(2*cap(m.buf), need)
-	if _, pooled := poolClass(size); !pooled && uint64(size) > maxSize {
+	if uint64(size) > maxSize {
 		size = max(int(maxSize), need)
 	}
 	big := allocMessage(size, m.budget)

@@ -1,7 +1,6 @@
 package endpoint
 
 import (
-	"bytes"
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -84,14 +83,16 @@ func (st *Stream) announce() *Message {
 // needs half the memory of a buffer that grows by doubling.
 func (st *Stream) join(last []byte, budget *Budget) *Message {
 	st.mu.Lock()
-	parts := make([][]byte, st.segments.Len())
-	for i := range parts {
-		parts[i] = st.segmentAt(i).b
+	whole := allocMessage(int(st.size)+len(last), nil)
+	for i := range st.segments.Len() {
+		whole.data = append(whole.data, st.segmentAt(i).b...)
 	}
-	whole := bytes.Join(append(parts, last), nil)
+	whole.data = append(whole.data, last...)
 	st.mu.Unlock()
 	st.abort() // first, so that the bytes are not charged twice
-	return NewMessage(whole, budget)
+	whole.budget = budget
+	budget.Charge(whole.charge)
+	return whole
 }
 
 // Receiver returns the link on which the message arrives.

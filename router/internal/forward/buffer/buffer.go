@@ -35,7 +35,7 @@ type Copy struct {
 	Expires  bool   // it holds up its publisher, and is dropped after Window.Timeout
 	Copied   bool   // in a temporary queue: consumers at other routers have it too
 
-	size  int64
+	size  int64 // what it counts against the window
 	since time.Time
 }
 
@@ -91,10 +91,19 @@ func (q *Buffer) IsMoving(now time.Time) bool {
 	return q.stalled.IsZero() || now.Sub(q.stalled) < q.Window.Timeout
 }
 
+// minCopies is how many copies of any size fit into a client's window, while less than a third of the memory is in use. With room for
+// only one or two large messages, a subscriber would lose one as soon as another subscriber is a moment ahead.
+const minCopies = 8
+
 // NewCopy returns the next copy, which the caller sends at once or passes to Add.
 func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 	q.lastSeq++
-	return Copy{Delivery: d, Seq: q.lastSeq, size: int64(d.Content.Size())}
+	size := int64(d.Content.Size())
+	if size > delivery.MaxInline && !q.ForRouter && q.Memory.Used() < q.Memory.Limit()/3 {
+		// One more share is left for the small messages in between.
+		size = min(size, q.Window.Bytes/(minCopies+1))
+	}
+	return Copy{Delivery: d, Seq: q.lastSeq, size: size}
 }
 
 // Fits reports whether c can be counted within the given part of the window: 1 for all of it, 2 for half. A single copy may exceed

@@ -53,6 +53,12 @@ func (q *Buffer) Return(u Unsettled, b *endpoint.Batch) {
 	q.insert(q.Search(u.Seq), u.Copy)
 }
 
+// MoveToEnd gives a copy the place behind all others, to which Return then puts it.
+func (q *Buffer) MoveToEnd(u *Unsettled) {
+	q.lastSeq++
+	u.Seq = q.lastSeq
+}
+
 // Forget frees a copy that will not be sent again.
 func (q *Buffer) Forget(u Unsettled) {
 	if u.retained {

@@ -33,7 +33,8 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 	auto.NewGaugeFunc(prometheus.GaugeOpts{Name: "payload_bytes", Help: "Memory used by message payloads in this router."}, budget)
 	outcomes := auto.NewCounterVec(opts{Name: "outcomes_total", Help: "Outcomes sent to publishers."}, []string{"outcome"})
 	names := [...]string{
-		delivery.NoReceiver: "none", delivery.Released: "released", delivery.Modified: "modified", delivery.Rejected: "rejected", delivery.Accepted: "accepted",
+		delivery.NoReceiver: "none", delivery.Released: "released", delivery.Modified: "modified",
+		delivery.Rejected: "rejected", delivery.Accepted: "accepted",
 	}
 	for kind, name := range names {
 		m.outcomes[kind] = outcomes.WithLabelValues(name)

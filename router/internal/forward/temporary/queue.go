@@ -1,6 +1,7 @@
 package temporary
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"sync"
@@ -28,7 +29,7 @@ const (
 	// maxInlineConsumers is how many consumers are served without a goroutine.
 	maxInlineConsumers = 16
 	// maxPromptReturns is how often a message that its consumer gives back comes again at once. Applications expect a rollback to
-	// keep the order. After that the message waits for the next tick, and the others pass it. So one that always fails causes no
+	// keep the order. After that the message waits for the next tick, and goes to the end. So one that always fails causes no
 	// busy loop, and does not block the queue.
 	maxPromptReturns = 5
 )
@@ -165,6 +166,10 @@ func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 func (q *Queue) tick(now time.Time) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	slices.SortFunc(q.postponed, func(a, b buffer.Unsettled) int { return cmp.Compare(a.Seq, b.Seq) })
+	for i := range q.postponed {
+		q.messages.MoveToEnd(&q.postponed[i])
+	}
 	q.returnPostponedLocked()
 	if slices.ContainsFunc(q.consumers, func(c *Consumer) bool { return c.subscriber.ReadsLarge() }) {
 		q.subscribers.Touch(&q.activity)
