@@ -8,6 +8,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // withReadAhead sets the default sizes for large messages. No copy times out, so a publisher that waits for one fails
@@ -177,4 +178,24 @@ func TestTemporaryQueueKeepsAndRedeliversALargeMessage(t *testing.T) {
 	if m := receive(t, rcv); text(m) != sixMiB("a") || m.Header.DeliveryCount != 1 {
 		t.Errorf("the second delivery has %d bytes and the header %+v", len(text(m)), m.Header)
 	}
+}
+
+// An edge sends a large message on a link of its own, so it must first have the results of the earlier ones.
+func TestG03LargeMessageWaitsAtAnEdgeForEarlierOnes(t *testing.T) {
+	st, publishes := readingStore()
+	e := startEdge(t, "e", nil, start(t, withStore(st))[0])
+	s := sender(t, e, "a", nil)
+	if err := sendAsync(s, "small", false); err != nil {
+		t.Fatal(err)
+	}
+	small := waitFor(t, publishes, "the small message")
+	if err := sendAsync(s, strings.Repeat("x", 2<<20), false); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "the large message waits or is stored", func() bool { return anyPublisher(e).Waiting == 1 || len(publishes) > 0 })
+	if len(publishes) > 0 {
+		t.Error("the large message did not wait")
+	}
+	small.Receipt.Done(store.Result{Kind: store.Committed})
+	waitFor(t, publishes, "the large message").Receipt.Done(store.Result{Kind: store.Committed})
 }

@@ -130,7 +130,7 @@ const uplinkWindow = 8 << 20
 // usesUplinkWindow leaves out the messages whose outcome a consumer may delay for as long as it likes.
 func (r *route) usesUplinkWindow(m *message) bool {
 	uplink := r.p.manager.uplink
-	return uplink != nil && m.OnEnqueue && !uplink.IsAnycast(r.address.Name)
+	return uplink != nil && (m.OnEnqueue || r.isStored()) && !uplink.IsAnycast(r.address.Name)
 }
 
 // uplinkWindowClosed reports whether m must wait. Up to three windows, each route may have one message, so that one

@@ -22,6 +22,9 @@ func (p *Publisher) SetPermissions(permissions *auth.Permissions) {
 	p.access.userID = delivery.IDOf(permissions.User)
 	if p.rule != nil {
 		p.rule.setPermissions(permissions)
+		p.mu.Lock()
+		p.rule.watchSubscriptions(p.manager.store)
+		p.mu.Unlock()
 	}
 	p.access.noCreate = p.route != nil && permissions.Check(auth.CreateQueue, p.route.address.Name) != nil
 }

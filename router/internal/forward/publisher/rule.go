@@ -30,7 +30,7 @@ type RuleLink struct {
 	subscription uint64
 	source       model.Digest
 
-	isSubscribed func() bool // see store.Store.WatchPattern; guarded by Publisher.mu instead
+	watches []func() bool // a store.Store.WatchPattern for each of permitted; guarded by Publisher.mu instead
 }
 
 // These bound wire.PropForwardReturns, which goes to the store with every message.
@@ -71,13 +71,25 @@ func (mgr *Manager) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*Rule
 	names := strings.FieldsFunc(returns, func(c rune) bool { return c == '\n' })
 	return &RuleLink{
 		cluster: *mgr.producerDigest(l.Conn(), "cluster", cluster), user: *mgr.producerDigest(l.Conn(), "backlog", ""),
-		pattern: pattern, returns: names, isSubscribed: mgr.store.WatchPattern(pattern, names),
+		pattern: pattern, returns: names,
 	}, nil
 }
 
 // setPermissions limits the reports of drops to the addresses that the user may forward to (G13).
 func (l *RuleLink) setPermissions(permissions *auth.Permissions) {
 	l.permitted = narrow(narrow([]string{l.pattern}, permissions, auth.Send), permissions, auth.Forward)
+}
+
+// watchSubscriptions must follow setPermissions. A subscription that the rule may not send to does not end its wait.
+func (l *RuleLink) watchSubscriptions(st store.Store) {
+	l.watches = nil
+	for _, pattern := range l.permitted {
+		l.watches = append(l.watches, st.WatchPattern(pattern, l.returns))
+	}
+}
+
+func (l *RuleLink) isSubscribed() bool {
+	return slices.ContainsFunc(l.watches, func(overlaps func() bool) bool { return overlaps() })
 }
 
 // narrow replaces each pattern on which an action is not wholly permitted with its permitted parts.

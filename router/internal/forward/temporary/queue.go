@@ -160,6 +160,10 @@ func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 			rules.UnpaceUpTo = min(rules.UnpaceUpTo, c.passed)
 		}
 	}
+	if betweenConsumers := rules.UnpaceUpTo == math.MaxUint64 && q.subscribers.IsActive(&q.activity); betweenConsumers {
+		// An application may attach a new consumer for each message.
+		rules.UnpaceUpTo = q.skipped
+	}
 	q.messages.Sweep(now, rules, b)
 }
 

@@ -232,6 +232,20 @@ func TestActiveConsumerPacesPublishersOnceTheQueueIsHalfFull(t *testing.T) {
 	})
 }
 
+func TestPublishersWaitWhileAConsumerIsReplaced(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r := forwardtest.New(t)
+		address, _ := create(t, r, amqp.CodeDeleteOnClose)
+		first := r.Subscribe(address, 1)
+		names := forwardtest.Numbers(1, 2*capacity)
+		r.Publish(address, names...)
+		first.Want("1")[0].Settle(amqp.Accepted{})
+		first.Disconnect()
+		r.Tick(1)
+		r.Subscribe(address, 2*capacity).Want(names[1:]...)
+	})
+}
+
 func TestG09IdleConsumerHoldsUpNoPublisher(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		r := forwardtest.New(t)
