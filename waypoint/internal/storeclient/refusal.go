@@ -52,7 +52,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Description = fmt.Sprintf("not committed: the transaction is larger than the %s of subscription %s (%d, but the limit is %d); "+
 			"commit more often, or raise the limit", r.LimitName, r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonSize && r.Subscription != "":
-		e.Description = fmt.Sprintf("not stored: the message (%d bytes) is larger than the max-bytes of %s (%d); "+
+		e.Description = fmt.Sprintf("not stored: the message (at least %d bytes) is larger than the max-bytes of %s (%d); "+
 			"raise the limit with `posthouse subscription set %[2]s --max-bytes SIZE`", r.Used, r.Subscription, r.Limit)
 	case reason == model.ReasonDelay:
 		e.Description = fmt.Sprintf("not stored: the max-age of %s (%s) would drop the message before its delay (%s) ends; "+

@@ -91,7 +91,7 @@ func (q *Buffer) IsMoving(now time.Time) bool {
 	return q.stalled.IsZero() || now.Sub(q.stalled) < q.Window.Timeout
 }
 
-// minCopies is how many copies of any size fit into a client's window, while less than a third of the memory is in use. With room for
+// minCopies is how many copies of any size fit into a client's window, while its user holds less than a third of the memory. With room for
 // only one or two large messages, a subscriber would lose one as soon as another subscriber is a moment ahead.
 const minCopies = 8
 
@@ -99,7 +99,7 @@ const minCopies = 8
 func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 	q.lastSeq++
 	size := int64(d.Content.Size())
-	if size > delivery.MaxInline && !q.ForRouter && q.Memory.Used() < q.Memory.Limit()/3 {
+	if size > delivery.MaxInline && !q.ForRouter && q.Memory.Held() < q.Memory.Limit()/3 && !q.Memory.Crowded() {
 		// One more share is left for the small messages in between.
 		size = min(size, q.Window.Bytes/(minCopies+1))
 	}

@@ -53,9 +53,7 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	publish := r.storePublish(m, head)
 	publish.Tail = tail
 	publish.Receipt = m
-	if !m.copiesAwaitStore() {
-		r.distribute(m, b)
-	}
+	r.distributeStored(m, b)
 	r.p.manager.store.Publish(publish)
 }
 

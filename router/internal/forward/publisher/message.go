@@ -129,10 +129,6 @@ func (m *message) exemptStored() {
 	}
 }
 
-// copiesAwaitStore reports whether non-durable subscribers get the message only once the store has taken it. A forwarding rule
-// repeats a refused message, and they would get every attempt (G5). A stream is not kept for that long.
-func (m *message) copiesAwaitStore() bool { return m.origin != nil && !m.IsStream() }
-
 // Done implements store.Receipt.
 func (m *message) Done(result store.Result) {
 	switch result.Kind {
@@ -142,10 +138,7 @@ func (m *message) Done(result store.Result) {
 		m.publisher.manager.metrics.unknown.Inc()
 	}
 	if m.copiesAwaitStore() {
-		if result.Kind == store.Rejected || result.Kind == store.Unknown {
-			m.plan = copyNever
-		}
-		m.route.distribute(m, nil)
+		m.route.distributeAfter(m, result)
 	}
 	if m.storedInParts {
 		m.FinishStore(result)

@@ -22,6 +22,7 @@ type route struct {
 	address *table.Address
 
 	atUplink          atomic.Int32 // messages that count in usermem.User.AtUplink
+	uncopied          atomic.Int32 // messages whose copies await the store (rule.go)
 	nextTurn, turnEnd uint64       // see admissionQueue.clock
 
 	// Guarded by p.mu.
@@ -202,6 +203,8 @@ func (r *route) admit(m *message) store.Admission {
 		return store.Admission{Kind: store.Reject, Err: err}
 	}
 	switch {
+	case r.uncopied.Load() > 0 && (m.IsStream() || a.Kind == store.Direct):
+		return store.Admission{Kind: store.Wait} // its copies would be made at once, and overtake the earlier ones (G3)
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(m, a)
 	case a.Partitioned && r.address.HasSubscriber(m.Delivery):
@@ -362,9 +365,7 @@ func (r *route) send(m *message, admission store.Admission, b *endpoint.Batch) {
 		m.Retain() // for the payload, until Done
 		m.ChargeStoring(p.memory.Budget)
 		m.exemptStored()
-		if !m.copiesAwaitStore() {
-			r.distribute(m, b)
-		}
+		r.distributeStored(m, b)
 		p.manager.store.Publish(publish)
 	default:
 		r.distribute(m, b)

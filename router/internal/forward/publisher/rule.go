@@ -176,6 +176,30 @@ func (p *Publisher) relayForwarded(m *message, b *endpoint.Batch) {
 	p.relayTo(address, m, &s, b)
 }
 
+// copiesAwaitStore reports whether non-durable subscribers get the message only once the store has taken it. A forwarding rule
+// repeats a refused message, and they would get every attempt (G5). A stream is not kept for that long.
+func (m *message) copiesAwaitStore() bool { return m.origin != nil && !m.IsStream() }
+
+// distributeStored distributes a message that is about to be stored, or leaves that to distributeAfter.
+func (r *route) distributeStored(m *message, b *endpoint.Batch) {
+	if m.copiesAwaitStore() {
+		r.uncopied.Add(1)
+	} else {
+		r.distribute(m, b)
+	}
+}
+
+// distributeAfter distributes a message whose copies have waited for the store's result.
+func (r *route) distributeAfter(m *message, result store.Result) {
+	if result.Kind == store.Rejected || result.Kind == store.Unknown {
+		m.plan = copyNever
+	}
+	r.distribute(m, nil)
+	if r.uncopied.Add(-1) == 0 {
+		r.p.manager.AdmissionChanged()
+	}
+}
+
 // relayNotice passes a notice to the store. It has no address, and no subscriber gets a copy.
 func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	l := p.rule
