@@ -59,7 +59,7 @@ func Divide(total int64, shardCount int) Budgets {
 		Addresses:   max(scale(22, 96), 16*mib), // 1 GiB fits an address for each link of three nodes
 
 		Deliveries: scale(6, 42),
-		Windows:    min(scale(5.5, 30), shards*8*mib),
+		Windows:    min(scale(5.5, 29), shards*8*mib),
 		Payloads:   min(scale(2.5, 15), shards*8*mib),
 		Uploads:    2 * mib,
 
@@ -68,8 +68,8 @@ func Divide(total int64, shardCount int) Budgets {
 		Publishes:     scale(55, 85), // 48 MiB of it are for transactions that were sent before a leader throttled them
 		Deduplication: scale(3, 15),
 		Sites:         min(scale(11, 59), shards*32*mib), // one command may have to delete a shard's whole part
-		Recent:        min(scale(5.5, 30), shards*16*mib),
-		Reads:         min(scale(5.5, 30), shards*16*mib),
+		Recent:        min(scale(5.5, 29), shards*16*mib),
+		Reads:         min(scale(5.5, 29), shards*16*mib),
 		// Meta has a log too. A follower with room for fewer than three commands reads them back from disk to apply them.
 		Log:       (shards + 1) * clamp(scale(1, 4), 1*mib, 4*mib),
 		Memtables: clamp(scale(4, 16), 16*mib, 64*mib),
