@@ -1,7 +1,7 @@
 // Package memory divides the setting `memory` into the budgets of a node (G7). No other package takes a fraction of it.
 //
 // The budgets of an edge, or of a router without replicas, add up to at most the setting. Those of a member add up to 1.45
-// times the default. That is deliberate. The program, Messages, Connections, Subscriptions and Dispatch alone take 1,000
+// times a setting of 1 GiB. That is deliberate. The program, Messages, Connections, Subscriptions and Dispatch alone take 1,000
 // of its 1,024 MiB. So a sum that fits would cut the capacity of every member by a third, for the sake of the rare one
 // that fills all of its budgets at once. test/e2e/isolation checks that a member stays within the setting under attack.
 //
@@ -15,6 +15,9 @@ const (
 	mib     = 1 << 20
 	program = 80 * mib
 )
+
+// Standard is the default of the setting on a small machine. The documented defaults of other bounds apply to it.
+const Standard = 1 << 30
 
 // Budgets are the bounds of one node in bytes, each for all shards together.
 //
@@ -75,6 +78,10 @@ func Divide(total int64, shardCount int) Budgets {
 		Memtables: clamp(scale(4, 16), 16*mib, 64*mib),
 		Blocks:    clamp(scale(1, 4), 2*mib, 16*mib),
 	}
+	// Large nodes serve fleets, whose subscriptions are many and mostly idle. With this, one user can have 50,000 in 4 GiB.
+	forFleets := max(total-Standard, 0) / 32
+	b.Subscriptions += forFleets
+	b.Dispatch -= forFleets
 	// A user whose credit is withdrawn may still get a window and one message from each shard. That must leave room for
 	// the others.
 	inTransit := b.Windows + shards*mib
@@ -97,11 +104,15 @@ func Garbage(total int64) int64 {
 	return min(useful, affordable)
 }
 
-// MaxClients returns how many client connections, or links, total justifies. An idle connection takes a fifth of its
-// part, or more with TLS. A link to a queue or a durable subscription takes a third of its part.
+// MaxClients returns the default bounds on client connections and on links: 10,000 and 50,000 for each GiB of total.
+//
+// On a small node, they are what fits beside the program. An idle connection takes a fifth of its part, or more with TLS.
+// A link to a queue or a durable subscription takes a third of its part.
 func MaxClients(total int64) (connections, links int) {
-	const perConnection, perLink = 96 << 10, 18 << 10
-	return int((total - program) / perConnection), int((total - program) / perLink)
+	bound := func(perGiB, bytesEach int64) int {
+		return int(min(max(total, Standard)/mib*perGiB/1024, (total-program)/bytesEach))
+	}
+	return bound(10_000, 96<<10), bound(50_000, 18<<10)
 }
 
 func clamp(size, least, most int64) int64 { return min(max(size, least), most) }

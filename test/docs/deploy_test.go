@@ -49,7 +49,7 @@ func TestDeployGuideWorksOnThreeRealNodes(t *testing.T) {
 		must(t, os.MkdirAll(filepath.Join(hostsDir, host, "home"), 0o700))
 		must(t, os.MkdirAll(filepath.Join(hostsDir, host, "etc/posthouse"), 0o700))
 	}
-	env := append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "HOSTS="+hostsDir,
+	env := append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "HOSTS="+hostsDir, "POSTHOUSE_MEMORY=1GiB",
 		"POSTHOUSE_CONTEXTS="+filepath.Join(t.TempDir(), "contexts.yaml"))
 
 	var nodes []*cluster.Node

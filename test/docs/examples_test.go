@@ -87,6 +87,7 @@ func runExamples(t *testing.T, examples []*example) {
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", bin+string(filepath.ListSeparator)+env.Getenv("PATH"))
 			env.Setenv("POSTHOUSE_CONTEXTS", filepath.Join(env.WorkDir, "contexts.yaml"))
+			env.Setenv("POSTHOUSE_MEMORY", "1GiB") // the default depends on the machine, and examples print bounds
 			env.Values[terminalsKey{}] = terminals{}
 			return os.Symlink(filepath.Join(testenv.Root(), "deploy"), filepath.Join(env.WorkDir, "deploy"))
 		},
@@ -271,7 +272,7 @@ func shell(ts *testscript.TestScript, command string) *exec.Cmd {
 	cmd := exec.Command("sh", "-c", "exec "+command)
 	cmd.Dir = ts.MkAbs(".")
 	cmd.Env = []string{"PYTHONUNBUFFERED=1"} // as at a terminal
-	for _, name := range []string{"PATH", "POSTHOUSE_API", "POSTHOUSE_URL", "POSTHOUSE_CONTEXTS"} {
+	for _, name := range []string{"PATH", "POSTHOUSE_API", "POSTHOUSE_URL", "POSTHOUSE_CONTEXTS", "POSTHOUSE_MEMORY"} {
 		cmd.Env = append(cmd.Env, name+"="+ts.Getenv(name))
 	}
 	return cmd

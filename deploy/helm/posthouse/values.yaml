@@ -75,7 +75,7 @@ persistence:
   size: 20Gi
   storageClass: ""  # empty for the cluster's default
 
-# A node uses 1 GiB or 80% of the memory limit, whichever is less. To use more, also set config.memory.
+# If you raise the memory limit, set config.memory to 80% of it. Otherwise the size of a member depends on its machine.
 resources:
   requests: {cpu: 500m, memory: 1280Mi}
   limits: {memory: 1280Mi}

@@ -75,7 +75,7 @@ func (n *Node) Start() {
 		cmd = exec.Command("ip", append([]string{"netns", "exec", n.host}, cmd.Args...)...)
 	}
 	cmd.Stdout, cmd.Stderr = log, log
-	cmd.Env = append(append(os.Environ(), "GOTRACEBACK=all"), n.env...)
+	cmd.Env = slices.Concat(os.Environ(), []string{"GOTRACEBACK=all"}, n.defaultMemory(), n.env)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	if err := startLocked(cmd); err != nil {
 		n.t.Fatalf("start node %s: %v", n.Name, err)
@@ -89,6 +89,15 @@ func (n *Node) Start() {
 		n.mu.Unlock()
 		close(exited)
 	}()
+}
+
+// defaultMemory returns the environment that keeps a node's bounds independent of the machine. It is empty if the
+// configuration file sets memory, because a variable would override that.
+func (n *Node) defaultMemory() []string {
+	if text, _ := os.ReadFile(n.config); strings.Contains("\n"+string(text), "\nmemory:") {
+		return nil
+	}
+	return []string{"POSTHOUSE_MEMORY=1GiB"}
 }
 
 // Setenv sets an environment variable for later starts, until t ends.

@@ -53,8 +53,8 @@ type Config struct {
 	Disk          Disk
 	Log           Log
 
-	// These report whether the operator set Memory, AMQP.MaxConnections and AMQP.MaxNodeLinks. The node may lower the
-	// defaults to fit the machine.
+	// These report whether the operator set Memory, AMQP.MaxConnections and AMQP.MaxNodeLinks. The node adapts the
+	// defaults to the machine.
 	MemorySet, MaxConnectionsSet, MaxNodeLinksSet bool
 	// OpenFiles is the process's limit on open files, or zero for none. It is not a setting.
 	OpenFiles int

@@ -71,10 +71,10 @@ func (t *table) clientSettings(a *AMQP) {
 		detail("One more link ends its session.")
 	t.value("amqp.max-connections", "10000", "client connections per node", positive(&a.MaxConnections)).
 		detail("Further connections are closed with amqp:resource-limit-exceeded.",
-			"A low open file limit lowers this value, and less than 1GiB of memory lowers the default.")
+			"The default is for each GiB of memory. A low open file limit lowers this value.")
 	t.value("amqp.max-node-links", "50000", "client links per node", positive(&a.MaxNodeLinks)).
 		detail("Further links are refused with amqp:resource-limit-exceeded.",
-			"Less than 1GiB of memory lowers the default. To allow more, add 1GiB of memory for every 50,000 links.")
+			"The default is for each GiB of memory.")
 	t.value("amqp.transaction-timeout", "5m", "roll back transactions that stay open this long", duration(&a.TxnTimeout)).
 		detail("The time starts with a transaction's first message or acknowledgement.")
 	t.value("amqp.drain", "5s", "time for clients to finish their work at shutdown", duration(&a.Drain)).
@@ -190,9 +190,10 @@ func (t *table) limitSettings(c *Config) {
 func (t *table) resourceSettings(c *Config) {
 	t.group = "Memory and disk"
 	d := &c.Disk
-	t.value("memory", "1GiB", "memory limit, at least 192MiB", size(&c.Memory)).
+	t.value("memory", "1GiB", "memory limit, at least 192MiB; more on a large machine", size(&c.Memory)).
 		detail("No peer can make the node exceed it.",
-			"Unless set, it is lowered to 80% of the container's limit or the machine's memory.")
+			"Unless set, it is a quarter of the machine's memory if that is more than 1GiB,",
+			"but at most 80% of the container's limit or the machine's memory. Give all members the same.")
 	t.value("disk.warn", "2GiB", "free space below which the largest backlogs stop growing", size(&d.Warn)).
 		detail("One node causes only a warning; backlog limits, throttling and rejection start when no quorum has more space. " +
 			"Unless set, it is twice disk.low.")

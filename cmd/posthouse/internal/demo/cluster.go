@@ -83,7 +83,7 @@ func freeAddress(used map[string]bool) (string, error) {
 func (c *cluster) configFile(n *child) string {
 	b := &strings.Builder{}
 	fmt.Fprintf(b, "node: %s\ndata: %s\namqp: {listen: %q}\nadmin: {listen: %q}\ndisk: {reserve: 8MiB, low: 64MiB, full: 32MiB}\n"+
-		"cluster:\n  id: demo\n  nodes:\n",
+		"memory: 1GiB\ncluster:\n  id: demo\n  nodes:\n",
 		n.name, filepath.Join(c.dir, n.name), n.amqp, n.admin)
 	for _, p := range c.nodes {
 		fmt.Fprintf(b, "    - {name: %s, raft: %q, router: %q}\n", p.name, p.raft, p.router)

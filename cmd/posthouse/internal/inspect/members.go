@@ -62,7 +62,26 @@ func addFindings(c *admin.Cluster) {
 			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s was started with another member list: %s", m.Name, m.Status.ConfigMismatch))
 		}
 	}
+	c.Warnings = append(c.Warnings, memoryWarnings(c)...)
 	c.Degraded = len(c.Problems) > 0
+}
+
+// memoryWarnings names the members that have much less memory than the largest. A leader admits subscriptions by its own
+// budgets, and every replica has to hold them. Machines of one type differ slightly, which is harmless.
+func memoryWarnings(c *admin.Cluster) (warnings []string) {
+	var largest int64
+	for _, m := range c.Nodes {
+		if m.Status != nil {
+			largest = max(largest, m.Status.MemoryLimit)
+		}
+	}
+	for _, m := range c.Nodes {
+		if m.Status != nil && m.Status.MemoryLimit < largest/5*4 {
+			warnings = append(warnings, fmt.Sprintf("node %s has a memory of %s, but must hold the subscriptions that a member with %s admits; "+
+				"set the same memory on all members", m.Name, config.FormatSize(m.Status.MemoryLimit), config.FormatSize(largest)))
+		}
+	}
+	return warnings
 }
 
 // JoinProblem returns waypoint.Waypoint.JoinProblem.

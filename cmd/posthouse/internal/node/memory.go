@@ -23,42 +23,64 @@ func LimitMemory(total int64) {
 	}
 }
 
-// FitMemory lowers the default of cfg.Memory to fit the cgroup's limit and the machine's memory, and the default
-// limits on connections and links to fit cfg.Memory. It leaves values that the operator set unchanged, and logs a
-// warning if the memory bound does not fit.
+// FitMemory adapts the default of cfg.Memory to the machine and the cgroup's limit, and the default limits on connections
+// and links to cfg.Memory. It leaves values that the operator set unchanged, and logs a warning if the memory bound does
+// not fit.
 func FitMemory(cfg *config.Config, log *slog.Logger) {
-	available, source := uint64(math.MaxInt64), ""
+	host := hostMemory{available: math.MaxInt64}
 	if total, err := memlimit.FromSystem(); err == nil {
-		available, source = total, "machine"
+		host = hostMemory{machine: int64(total), available: int64(total), source: "machine"}
 	}
 	switch limit, err := memlimit.FromCgroup(); {
-	case err == nil && limit < available:
-		available, source = limit, "cgroup"
+	case err == nil && limit < uint64(host.available):
+		host.available = int64(limit)
+		host.source = "cgroup"
 	case err != nil && !errors.Is(err, memlimit.ErrNoLimit):
 		log.Debug("cannot read the cgroup's memory limit", "error", err)
 	}
-	fitMemory(cfg, int64(available), source, log)
+	fitMemory(cfg, host, log)
 }
 
-func fitMemory(cfg *config.Config, available int64, source string, log *slog.Logger) {
-	limitLog := log.With("limit", config.FormatSize(available), "source", source)
-	// The remaining fifth is for what the kernel charges to the cgroup: socket buffers and dirty pages.
-	if fits := max(available/5*4, config.MinMemory); !cfg.MemorySet && fits < cfg.Memory {
-		cfg.Memory = fits
-		limitLog.Info("lowered the default memory bound to fit the limit", "memory", config.FormatSize(cfg.Memory))
+// hostMemory describes where a node runs. The sizes are in bytes.
+type hostMemory struct {
+	machine   int64  // 0 if unknown
+	available int64  // the machine's memory or the cgroup's limit, whichever is less
+	source    string // which of the two that is
+}
+
+func fitMemory(cfg *config.Config, host hostMemory, log *slog.Logger) {
+	log = log.With("limit", config.FormatSize(host.available), "source", host.source)
+	if !cfg.MemorySet {
+		const mib = 1 << 20
+		wanted := max(cfg.Memory, host.machine/4/mib*mib)
+		// The remaining fifth is for what the kernel charges to the cgroup: socket buffers and dirty pages.
+		fits := max(host.available/5*4, config.MinMemory)
+		cfg.Memory = min(wanted, fits)
 	}
-	if cfg.Memory > available {
-		limitLog.Warn("the memory bound exceeds the limit, so the node may be killed under load; "+
+	if cfg.Memory > host.available {
+		log.Warn("the memory bound exceeds the limit, so the node may be killed under load; "+
 			"raise the limit or lower the memory setting",
 			"memory", config.FormatSize(cfg.Memory), "minimum", config.FormatSize(config.MinMemory))
 	}
 	connections, links := memory.MaxClients(cfg.Memory)
-	if !cfg.MaxConnectionsSet && connections < cfg.AMQP.MaxConnections {
+	if !cfg.MaxConnectionsSet {
 		cfg.AMQP.MaxConnections = connections
-		log.Info("lowered the default of amqp.max-connections to fit the memory bound", "effective", connections)
 	}
-	if !cfg.MaxNodeLinksSet && links < cfg.AMQP.MaxNodeLinks {
+	if !cfg.MaxNodeLinksSet {
 		cfg.AMQP.MaxNodeLinks = links
-		log.Info("lowered the default of amqp.max-node-links to fit the memory bound", "effective", links)
 	}
+	if cfg.Memory != memory.Standard {
+		log.Info("sized the node", "memory", config.FormatSize(cfg.Memory),
+			"max-connections", cfg.AMQP.MaxConnections, "max-node-links", cfg.AMQP.MaxNodeLinks)
+	}
+}
+
+// expectedConnections returns the number of client connections below which the open file limit deserves a warning. A
+// default that has grown with the memory is not a request of the operator.
+func expectedConnections(cfg *config.Config) int {
+	if cfg.MaxConnectionsSet {
+		return cfg.AMQP.MaxConnections
+	}
+	standard, _ := memory.MaxClients(memory.Standard)
+	return min(cfg.AMQP.MaxConnections, standard)
 }

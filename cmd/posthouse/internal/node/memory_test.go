@@ -33,11 +33,16 @@ func TestMemtableSize(t *testing.T) {
 
 func TestG07MemoryFitsTheContainer(t *testing.T) {
 	for _, c := range []struct {
-		args        []string
-		limit, want int64 // MiB
-		warns       bool
+		args                 []string
+		machine, limit, want int64 // MiB
+		warns                bool
 	}{
 		{limit: 8192, want: 1024},
+		{machine: 2048, limit: 2048, want: 1024},
+		{machine: 16384, limit: 16384, want: 4096},
+		{machine: 65536, limit: 5120, want: 4096},
+		{machine: 65536, limit: 320, want: 256},
+		{args: []string{"--memory", "1GiB"}, machine: 65536, limit: 65536, want: 1024},
 		{limit: 320, want: 256},
 		{limit: 200, want: 192},
 		{limit: 128, want: 192, warns: true},
@@ -46,7 +51,7 @@ func TestG07MemoryFitsTheContainer(t *testing.T) {
 	} {
 		var log strings.Builder
 		cfg := load(t, c.args...)
-		fitMemory(cfg, c.limit<<20, "cgroup", slog.New(slog.NewTextHandler(&log, nil)))
+		fitMemory(cfg, hostMemory{machine: c.machine << 20, available: c.limit << 20}, slog.New(slog.NewTextHandler(&log, nil)))
 		if cfg.Memory != c.want<<20 || strings.Contains(log.String(), "level=WARN") != c.warns {
 			t.Errorf("%+v: memory is %d MiB, log %q", c, cfg.Memory>>20, log.String())
 		}
@@ -54,18 +59,22 @@ func TestG07MemoryFitsTheContainer(t *testing.T) {
 }
 
 func TestG07ConnectionsFitTheMemory(t *testing.T) {
-	for args, want := range map[string]int{"": 10000, "--memory=272MiB": 2048, "--memory=272MiB --amqp.max-connections=5000": 5000} {
+	for args, want := range map[string]int{
+		"": 10000, "--memory=4GiB": 40000, "--memory=272MiB": 2048, "--memory=272MiB --amqp.max-connections=5000": 5000,
+	} {
 		cfg := load(t, strings.Fields(args)...)
-		if fitMemory(cfg, 8<<30, "machine", slog.New(slog.DiscardHandler)); cfg.AMQP.MaxConnections != want {
+		if fitMemory(cfg, hostMemory{available: 8 << 30}, slog.New(slog.DiscardHandler)); cfg.AMQP.MaxConnections != want {
 			t.Errorf("%q: %d connections, want %d", args, cfg.AMQP.MaxConnections, want)
 		}
 	}
 }
 
 func TestG07LinksFitTheMemory(t *testing.T) {
-	for args, want := range map[string]int{"": 50000, "--memory=260MiB": 10240, "--memory=260MiB --amqp.max-node-links=60000": 60000} {
+	for args, want := range map[string]int{
+		"": 50000, "--memory=4GiB": 200000, "--memory=260MiB": 10240, "--memory=260MiB --amqp.max-node-links=60000": 60000,
+	} {
 		cfg := load(t, strings.Fields(args)...)
-		if fitMemory(cfg, 8<<30, "machine", slog.New(slog.DiscardHandler)); cfg.AMQP.MaxNodeLinks != want {
+		if fitMemory(cfg, hostMemory{available: 8 << 30}, slog.New(slog.DiscardHandler)); cfg.AMQP.MaxNodeLinks != want {
 			t.Errorf("%q: %d links, want %d", args, cfg.AMQP.MaxNodeLinks, want)
 		}
 	}

@@ -85,7 +85,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	if n.descriptors, err = planDescriptors(n.cfg, cmp.Or(n.cfg.OpenFiles, 1<<30)); err != nil {
 		return err
 	}
-	if n.descriptors.clients < n.cfg.AMQP.MaxConnections {
+	if n.descriptors.clients < expectedConnections(n.cfg) {
 		n.log.Warn("the open file limit lowers amqp.max-connections; raise the limit (ulimit -n) or lower the setting",
 			"limit", n.cfg.OpenFiles, "configured", n.cfg.AMQP.MaxConnections, "effective", n.descriptors.clients)
 	}

@@ -119,7 +119,7 @@ func (s *socketPools) reserve(cfg *config.Config, nodes int) {
 		return
 	}
 	s.resizeLocked(b)
-	if b.clients < min(old.clients, cfg.AMQP.MaxConnections) {
+	if b.clients < min(old.clients, expectedConnections(cfg)) {
 		s.log.Warn("the cluster has grown, so the open file limit allows fewer clients; raise the limit (ulimit -n)",
 			"limit", b.limit, "members", nodes, "max-connections", b.clients)
 	}

@@ -1,0 +1,21 @@
+package inspect
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func TestAMemberWithMuchLessMemoryGetsAWarning(t *testing.T) {
+	c := admin.Cluster{Nodes: []admin.Member{
+		{Name: "small", Status: &admin.Node{MemoryLimit: 1 << 30}},
+		{Name: "large", Status: &admin.Node{MemoryLimit: 4 << 30}},
+		{Name: "similar", Status: &admin.Node{MemoryLimit: 4000 << 20}},
+		{Name: "down"},
+	}}
+	addFindings(&c)
+	if len(c.Warnings) != 1 || !strings.HasPrefix(c.Warnings[0], "node small has a memory of 1GiB") {
+		t.Errorf("got the warnings %q, want one about node small", c.Warnings)
+	}
+}
