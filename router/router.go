@@ -55,6 +55,7 @@ type Router struct {
 	local       chan localConn             // from Dial to Run
 	queueLinks  syncutil.Set[*durableLink] // the receivers of queues
 	quorum      quorumWatch
+	absence     absenceWatch
 }
 
 // New returns a router for cfg, or an error if cfg is invalid.
@@ -74,6 +75,7 @@ func New(cfg Config) (*Router, error) {
 		Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
 	r.quorum = quorumWatch{node: cfg.Node, partitionedFor: r.partitionedFor}
+	r.absence = absenceWatch{peerTimeout: cfg.PeerIdleTimeout, partitionedFor: r.partitionedFor}
 	r.ledger = r.newLedger()
 	registerer.MustRegister(newUsageMetrics(r.Usage))
 	r.transactions = txn.NewManager(r.fwd.Publishers, cfg.TransactionTimeout, registerer)
@@ -167,6 +169,7 @@ func (r *Router) Run(ctx context.Context) error {
 	var outer, inner sync.WaitGroup
 	inner.Go(func() { r.policyGate.run(internal, origin, r.cfg.TimeScale) })
 	inner.Go(func() { r.tick(internal) })
+	inner.Go(func() { r.absence.run(internal) })
 	inner.Go(func() { r.fwd.Publishers.Run(internal) })
 	inner.Go(func() { r.inbox.run(internal, r.cfg.Node) })
 	inner.Go(func() { r.peers.Run(internal) })

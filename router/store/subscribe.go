@@ -127,6 +127,10 @@ type Delivery struct {
 	// Encoded reports that Payload already reflects the fields above, and is sent as it is with message format Format.
 	Encoded bool
 	Format  uint32
+	// ArrivedAt is when the delivery reached this router. It is zero if the message cannot go to another consumer instead.
+	ArrivedAt time.Time
+	// Stale is set by the router if another consumer may have got the message since. It is then sent as a redelivery.
+	Stale bool
 }
 
 // Discard releases the resources of a delivery that will not be sent.

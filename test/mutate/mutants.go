@@ -680,6 +680,12 @@ var mutants = []mutant{
 		assertion: scriptDiffers("g04_leader_change_is_invisible"),
 	},
 	{
+		name: "stale-copy-not-marked", guarantee: "G4",
+		edits: []edit{{"router/durable.go", `m.Stale = d.router.absence.mayBeStale(m.ArrivedAt, time.Now())`, ``}},
+		pkg:   "./router", test: "TestG04DeliveryThatWaitedThroughAFreezeIsMarked",
+		assertion: `want a redelivery`,
+	},
+	{
 		name: "router-death-not-counted", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/leader/marks.go", `through = c.maybeSeen //`, `through = 0 //`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04RouterDeathRaisesDeliveryCount",

@@ -19,6 +19,10 @@ const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 // first-acquirer (3.2.1), the remaining TTL, the annotations from earlier modified outcomes, the message's sequence, time and
 // address, and the gap. A message in another format cannot be edited, and is all tail.
 func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
+	if m.Encoded && m.Stale && m.Format == wire.FormatAMQP {
+		// The interior router has made all other edits.
+		return StoredHead(b, &store.Delivery{Payload: m.Payload, Tail: m.Tail, Stale: true})
+	}
 	if m.Encoded {
 		// The payload is ready to send, as at an edge, whose interior router has made the edits.
 		return b, m.Payload, m.Format, nil
@@ -37,6 +41,10 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	}
 	h.DeliveryCount += min(m.DeliveryCount, math.MaxUint32-h.DeliveryCount)
 	h.FirstAcquirer = !m.Redelivered
+	if m.Stale && m.Stamp == nil { // the other side of a forwarding rule discards a duplicate by its stamp
+		h.DeliveryCount += min(1, math.MaxUint32-h.DeliveryCount)
+		h.FirstAcquirer = false
+	}
 	if h.TTL.Value > 0 && !m.StoredAt.IsZero() {
 		held := max(time.Since(m.StoredAt).Milliseconds(), 0)
 		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // the store handed it out before it expired

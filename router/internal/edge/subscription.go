@@ -218,7 +218,7 @@ func (sub *subscription) drained() {
 
 // deliver passes a message to the client.
 func (sub *subscription) deliver(d *endpoint.Delivery) {
-	m := store.Delivery{Payload: d.Message.Bytes(), Encoded: true, Format: d.Format}
+	m := store.Delivery{Payload: d.Message.Bytes(), Encoded: true, Format: d.Format, ArrivedAt: time.Now()}
 	if d.Stream != nil {
 		tap := d.Stream.Tap(int64(len(m.Payload)), delivery.StreamBuffer)
 		if tap == nil {

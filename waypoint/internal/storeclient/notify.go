@@ -1,6 +1,10 @@
 package storeclient
 
-import "github.com/posthouse/posthouse/router/store"
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/router/store"
+)
 
 // notify makes all pending consumer callbacks. Only the shard's goroutine calls it.
 func (s *subscription) notify() {
@@ -96,7 +100,10 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 	m := d.msg
 	st := store.Delivery{
 		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, Redelivered: m.Redelivered,
-		Annotations: m.Annotations, Time: m.Time, StoredAt: d.storedAt, Buffer: d,
+		Annotations: m.Annotations, Time: m.Time, ArrivedAt: d.arrivedAt, Buffer: d,
+	}
+	if m.AgeMS > 0 {
+		st.StoredAt = d.arrivedAt.Add(-time.Duration(m.AgeMS) * time.Millisecond)
 	}
 	if st.Stamp = m.Stamp; st.Stamp != nil {
 		s.addPartitionLoss(st.Stamp)

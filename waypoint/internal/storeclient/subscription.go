@@ -125,10 +125,10 @@ type delivery struct {
 	seq uint64
 	gap *carriedGap  // may be nil
 	msg *rpc.Deliver // nil once the consumer has got it, or never will
-	// storedAt is store.Delivery.StoredAt.
-	storedAt time.Time
-	size     atomic.Int64  // payload bytes; 0 once released
-	tail     *deliveryTail // nil unless the message is large
+	// arrivedAt is store.Delivery.ArrivedAt.
+	arrivedAt time.Time
+	size      atomic.Int64  // payload bytes; 0 once released
+	tail      *deliveryTail // nil unless the message is large
 
 	// Guarded by sub.mu.
 	attempts    uint32 // as in the Deliver
@@ -161,10 +161,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		s.supersede(d)
 		d.releaseOutcome()
 	}
-	d := &delivery{sub: s, seq: m.Seq, attempts: m.Attempts, msg: m}
-	if m.AgeMS > 0 {
-		d.storedAt = time.Now().Add(-time.Duration(m.AgeMS) * time.Millisecond)
-	}
+	d := &delivery{sub: s, seq: m.Seq, attempts: m.Attempts, msg: m, arrivedAt: time.Now()}
 	if d.bucket = m.Bucket; d.bucket != 0 {
 		if s.buckets == nil {
 			s.buckets = map[uint16]uint64{}
