@@ -6,6 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/account/boundgauge"
 	"github.com/posthouse/posthouse/router/auth"
 )
 
@@ -83,10 +84,21 @@ func (r *Router) forgetRemovedUsers() {
 	}
 }
 
+// registerBoundGauges exports the use of the shared bounds. It leaves out account.Buffers, which connections can do without.
+func (r *Router) registerBoundGauges() {
+	registerer := prometheus.WrapRegistererWithPrefix("", r.cfg.Registerer) // which may be nil
+	for _, kind := range []account.Kind{account.Connections, account.Links, account.ConnectionMemory} {
+		used := func() uint64 { return r.ledger.Total(kind) }
+		registerer.MustRegister(boundgauge.New(kind.Resource(), "", r.ledger.Bound(kind), used))
+	}
+	used := func() uint64 { return uint64(max(r.fwd.Budget.Used(), 0)) }
+	registerer.MustRegister(boundgauge.New(resourceMessageMemory, "", uint64(r.fwd.Budget.Limit()), used))
+}
+
 // usageMetrics is a prometheus.Collector for Router.Usage.
 type usageMetrics struct {
-	usage                        func() []account.Usage
-	held, caps, refusals, bounds *prometheus.Desc
+	usage                func() []account.Usage
+	held, caps, refusals *prometheus.Desc
 }
 
 func newUsageMetrics(usage func() []account.Usage) *usageMetrics {
@@ -96,7 +108,6 @@ func newUsageMetrics(usage func() []account.Usage) *usageMetrics {
 		held:     prometheus.NewDesc("user_held", "What a user holds of a resource at this node. Memory and buffers are in bytes.", labels, nil),
 		caps:     prometheus.NewDesc("user_cap", "The policy's cap on what a user holds at this node. Absent without a cap.", labels, nil),
 		refusals: prometheus.NewDesc("user_refusals_total", "Requests of a user for a resource that were refused or delayed.", labels, nil),
-		bounds:   prometheus.NewDesc("resource_bound", "What all users together may hold of a resource at this node.", labels[1:], nil),
 	}
 }
 
@@ -104,22 +115,14 @@ func (m *usageMetrics) Describe(out chan<- *prometheus.Desc) {
 	out <- m.held
 	out <- m.caps
 	out <- m.refusals
-	out <- m.bounds
 }
 
 func (m *usageMetrics) Collect(out chan<- prometheus.Metric) {
-	bounds := map[string]uint64{}
 	for _, u := range m.usage() {
 		out <- prometheus.MustNewConstMetric(m.held, prometheus.GaugeValue, float64(u.Held), u.User, u.Resource.Name)
 		out <- prometheus.MustNewConstMetric(m.refusals, prometheus.CounterValue, float64(u.Refusals), u.User, u.Resource.Name)
 		if u.Cap != 0 && u.Cap != account.Unlimited {
 			out <- prometheus.MustNewConstMetric(m.caps, prometheus.GaugeValue, float64(u.Cap), u.User, u.Resource.Name)
 		}
-		if u.Bound != 0 {
-			bounds[u.Resource.Name] = u.Bound
-		}
-	}
-	for resource, bound := range bounds {
-		out <- prometheus.MustNewConstMetric(m.bounds, prometheus.GaugeValue, float64(bound), resource)
 	}
 }

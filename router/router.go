@@ -78,6 +78,7 @@ func New(cfg Config) (*Router, error) {
 	r.absence = absenceWatch{peerTimeout: cfg.PeerIdleTimeout, partitionedFor: r.partitionedFor}
 	r.ledger = r.newLedger()
 	registerer.MustRegister(newUsageMetrics(r.Usage))
+	r.registerBoundGauges()
 	r.transactions = txn.NewManager(r.fwd.Publishers, cfg.TransactionTimeout, registerer)
 	r.bridges = r.newBridges()
 	local := &wire.Local{

@@ -73,6 +73,15 @@ groups:
           summary: "{{ $labels.job }} stores no messages for lack of {{ $labels.reason }}."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousepublishesstopped
 
+      # Only meta's leader reports selectors, so the rule aggregates the node away and looks back over an election.
+      - alert: PosthouseSharedBoundNearLimit
+        expr: max by (job, resource) (max_over_time(posthouse_shared_bound_used_ratio[2m])) >= 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of its bound on {{ $labels.resource }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesharedboundnearlimit
+
       # A restart resets the metric to 0, so the rule looks back.
       - alert: PosthouseBackupTooOld
         expr: time() - max by (job) (max_over_time(posthouse_backup_last_success_timestamp_seconds[7d]) > 0) > 2 * 86400

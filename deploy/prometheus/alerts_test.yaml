@@ -282,6 +282,27 @@ tests:
               summary: The slowest 1% of log syncs on a take over 496ms.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskslow
 
+  - name: selectors reach 80% across an election, while links stay below and message memory has a burst
+    interval: 1m
+    input_series:
+      - series: posthouse_shared_bound_used_ratio{job="posthouse", instance="a", resource="selector weight on one address"}
+        values: 0.5x4 0.8x4 0x15
+      - series: posthouse_shared_bound_used_ratio{job="posthouse", instance="b", resource="selector weight on one address"}
+        values: 0x10 0.85x9 0.5x4
+      - {series: 'posthouse_shared_bound_used_ratio{job="posthouse", instance="a", resource="links"}', values: 0.79x25}
+      - {series: 'posthouse_shared_bound_used_ratio{job="posthouse", instance="b", resource="links"}', values: 0.79x25}
+      - {series: 'posthouse_shared_bound_used_ratio{job="posthouse", instance="a", resource="message memory"}', values: 0x9 1x5 0x9}
+    alert_rule_test:
+      - {alertname: PosthouseSharedBoundNearLimit, eval_time: 14m, exp_alerts: []}
+      - alertname: PosthouseSharedBoundNearLimit
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, resource: selector weight on one address}
+            exp_annotations:
+              summary: posthouse uses 85% of its bound on selector weight on one address.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesharedboundnearlimit
+      - {alertname: PosthouseSharedBoundNearLimit, eval_time: 25m, exp_alerts: []}
+
   - name: publishers are warned, and then throttled
     interval: 1m
     input_series:

@@ -72,6 +72,9 @@ func (l *Ledger) Unlisted(name string) *Account {
 // Total returns what all accounts hold together.
 func (l *Ledger) Total(kind Kind) uint64 { return uint64(l.totals[kind].Load()) }
 
+// Bound returns what all accounts may hold together.
+func (l *Ledger) Bound(kind Kind) uint64 { return l.bounds[kind] }
+
 // Forget drops a removed user's account from the ledger. What it holds still counts until it is released.
 func (l *Ledger) Forget(user string) {
 	l.mu.Lock()

@@ -70,11 +70,12 @@ var allowedImports = map[string][]string{
 		"router/internal/naming",
 	},
 
-	"storage/tick":    {},
-	"router/account":  {},
-	"router/loglimit": {},
-	"router/memory":   {},
-	"router/queue":    {},
+	"storage/tick":              {},
+	"router/account":            {},
+	"router/account/boundgauge": {},
+	"router/loglimit":           {},
+	"router/memory":             {},
+	"router/queue":              {},
 
 	"storage": {},
 	"raft":    {"storage"},
@@ -208,7 +209,7 @@ func leaderImports(siblings ...string) []string {
 }
 
 // commonImports lists the packages that any component may import.
-var commonImports = []string{"storage/tick", "router/account", "router/loglimit", "router/queue"}
+var commonImports = []string{"storage/tick", "router/account", "router/account/boundgauge", "router/loglimit", "router/queue"}
 
 // libraryUsers lists the only directories that may import each library, outside of test files.
 var libraryUsers = map[string][]string{

@@ -1,7 +1,12 @@
 package leader
 
 import (
+	"strconv"
+
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/account/boundgauge"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
@@ -13,6 +18,11 @@ var (
 	resourcePrepared  = account.Resource{Name: "prepared transactions", Bytes: true}
 	resourceDecisions = account.Resource{Name: "finishing transactions"}
 )
+
+// newDedupGauge counts only recent IDs, because the window of a single busy producer is sized to fill the bound.
+func newDedupGauge(cfg *Config) prometheus.Collector {
+	return boundgauge.New(resourceDedup, strconv.Itoa(int(cfg.Shard)), uint64(cfg.DedupBytes), cfg.Machine.Dedup.RecentBytes)
+}
 
 // usageOf handles pb.GetAccountRequest.
 func (s *leaderState) usageOf(user string) *pb.AccountResponse {

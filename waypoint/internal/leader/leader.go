@@ -34,6 +34,7 @@ func New(cfg Config) (*Leader, error) {
 	cfg.DispatchBudget.AddReplica(cfg.Machine)
 	l.metrics = metrics.New(metrics.Config{
 		Shard: cfg.Shard, Machine: cfg.Machine, Raft: cfg.Raft, Rates: &l.rates, Registerer: cfg.Registerer, Log: l.log,
+		DedupBound: newDedupGauge(&cfg),
 	})
 	l.reader = message.NewReader(cfg.Machine, cfg.TestHook)
 	l.loop = loop.New(loop.Config{

@@ -120,8 +120,8 @@ func (ad *admission) checkBounds(s *Subscription) *account.Refusal {
 	held := ad.quotas.held(s.payer())
 	total := ad.quotas.total()
 	refusal := firstRefusal(s.payer(),
-		account.Claim{Resource: resourceQueues, Amount: cost.queues, Held: held.queues, Total: total.queues, Bound: ad.maxQueues()},
-		account.Claim{Resource: resourceSubscriptions, Amount: 1, Held: held.records, Total: total.records, Bound: ad.maxRecords()},
+		account.Claim{Resource: resourceQueues, Amount: cost.queues, Held: held.queues, Total: total.queues, Bound: ad.cfg.maxQueues()},
+		account.Claim{Resource: resourceSubscriptions, Amount: 1, Held: held.records, Total: total.records, Bound: ad.cfg.maxRecords()},
 		account.Claim{Resource: resourceMemory, Amount: cost.memory, Held: held.memory, Total: total.memory, Bound: ad.cfg.MaxMemory},
 	)
 	if refusal != nil {
@@ -130,10 +130,10 @@ func (ad *admission) checkBounds(s *Subscription) *account.Refusal {
 	return firstRefusal(s.payer(), ad.quotas.views.claims(s)...)
 }
 
-func (ad *admission) maxRecords() uint64 { return uint64(ad.cfg.MaxSubscriptions) }
+func (c Config) maxRecords() uint64 { return uint64(c.MaxSubscriptions) }
 
 // maxQueues bounds the queues, which are created on first use, so that random addresses leave room for subscriptions.
-func (ad *admission) maxQueues() uint64 { return max(ad.maxRecords()/2, 1) }
+func (c Config) maxQueues() uint64 { return max(c.maxRecords()/2, 1) }
 
 // firstRefusal decides a user's claims, except those for nothing. It returns nil if all are granted.
 func firstRefusal(user string, claims ...account.Claim) *account.Refusal {
@@ -219,8 +219,8 @@ func (ad *admission) getAccount(q *request, in *pb.GetAccountRequest) {
 		return &pb.ResourceUsage{Resource: r.Name, Bytes: r.Bytes, CapName: r.Cap, Held: held, Cap: userCap, Bound: bound}
 	}
 	q.respond(&pb.AccountResponse{Usage: []*pb.ResourceUsage{
-		row(resourceSubscriptions, held.subs, caps.MaxSubscriptions, ad.maxRecords()),
-		row(resourceQueues, held.queues, caps.MaxQueues, ad.maxQueues()),
+		row(resourceSubscriptions, held.subs, caps.MaxSubscriptions, ad.cfg.maxRecords()),
+		row(resourceQueues, held.queues, caps.MaxQueues, ad.cfg.maxQueues()),
 		row(resourceMemory, held.memory, 0, ad.cfg.MaxMemory),
 		row(resourceViews, uint64(peak.views), 0, viewBound(in.User)),
 		row(resourceWeight, uint64(peak.weight), 0, maxWeight),

@@ -21,12 +21,14 @@ func NewLeader(cfg Config) (*Leader, error) {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
-	metrics, err := newMetrics(cfg.Registerer, cfg.Machine)
-	if err != nil {
+	metrics := newMetrics(cfg.Registerer, cfg.Machine)
+	begin := func(e *loop.Epoch) loop.State { return newController(cfg, metrics, e) }
+	l := &Leader{cfg, metrics, loop.New(loop.Config{Raft: cfg.Group, Begin: begin, TestHook: cfg.TestHook})}
+	if err := metrics.register(l.boundGauges()); err != nil {
+		l.loop.Close()
 		return nil, err
 	}
-	begin := func(e *loop.Epoch) loop.State { return newController(cfg, metrics, e) }
-	return &Leader{cfg, metrics, loop.New(loop.Config{Raft: cfg.Group, Begin: begin, TestHook: cfg.TestHook})}, nil
+	return l, nil
 }
 
 // Busy returns the age of the oldest unfinished step: an iteration of the loop or a command in flight. It never blocks.

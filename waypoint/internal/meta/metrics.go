@@ -21,7 +21,7 @@ type metrics struct {
 	notices    prometheus.Counter
 }
 
-func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
+func newMetrics(r prometheus.Registerer, m *Machine) *metrics {
 	const namespace, subsystem = "posthouse", "meta"
 	counter := func(name, help string) prometheus.Counter {
 		return prometheus.NewCounter(prometheus.CounterOpts{Namespace: namespace, Subsystem: subsystem, Name: name, Help: help})
@@ -62,14 +62,20 @@ func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
 		met.list = append(met.list, gauge("subscriptions", "Durable subscriptions by state.", prometheus.Labels{"state": s.String()},
 			func() float64 { return float64(m.countByState()[s]) }))
 	}
-	if r == nil {
-		return met, nil
+	return met
+}
+
+// register exports the metrics and some more, until close.
+func (met *metrics) register(more []prometheus.Collector) error {
+	if met.registerer == nil {
+		return nil
 	}
+	met.list = append(met.list, more...)
 	var errs []error
 	for _, c := range met.list {
-		errs = append(errs, r.Register(c))
+		errs = append(errs, met.registerer.Register(c))
 	}
-	return met, errors.Join(errs...)
+	return errors.Join(errs...)
 }
 
 func (met *metrics) close() {

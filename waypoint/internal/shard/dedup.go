@@ -206,6 +206,25 @@ func (d *DedupIndex) Usage() (messages int, bytes int64) {
 	return int(bytes-int64(len(d.pages))*pageBytes) / dedupEntryBytes, bytes
 }
 
+// RecentBytes returns the estimated memory use of the pages that hold each producer's last minRetainedIDs. Eviction takes
+// these last, because a resend after a failover needs them.
+func (d *DedupIndex) RecentBytes() (bytes uint64) {
+	d.m.mu.RLock()
+	defer d.m.mu.RUnlock()
+	for _, page := range d.pages {
+		pages := page.producer.pages
+		if page != pages[0] {
+			// Visit each producer once, at its first page.
+			continue
+		}
+		for messagesOf(pages[1:]) >= minRetainedIDs {
+			pages = pages[1:]
+		}
+		bytes += uint64(bytesOf(pages))
+	}
+	return bytes
+}
+
 // HeldBy returns the estimated memory use of one user's IDs.
 func (d *DedupIndex) HeldBy(user string) int64 {
 	d.m.mu.RLock()

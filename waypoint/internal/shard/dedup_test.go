@@ -78,6 +78,18 @@ func TestDuplicateIsDetected(t *testing.T) {
 	}
 }
 
+func TestRecentBytesLeaveOutTheOlderIDsOfABusyProducer(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	window := DedupWindow{Millis: 600_000, Messages: pagesPerWindow * minPageMessages}
+	r.publishIDs(stream, "a", "busy", window, ids(0, minPageMessages+minRetainedIDs)...)
+	r.publishIDs(stream, "a", "quiet", window, "1")
+	if got, want := r.Dedup.RecentBytes(), 3*pageBytes+DedupBytes(minRetainedIDs+1); got != uint64(want) {
+		t.Errorf("RecentBytes() = %d, want %d", got, want)
+	}
+}
+
 // Remembered IDs outlive their messages, and are deleted with the topic.
 func TestDedupStateIsDeletedWithTopic(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)

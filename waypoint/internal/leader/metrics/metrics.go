@@ -58,6 +58,7 @@ type Config struct {
 	Machine    *shard.Machine
 	Raft       timing.Clock
 	Rates      *inspect.Rates
+	DedupBound prometheus.Collector  // see boundgauge.New
 	Registerer prometheus.Registerer // if nil, the metrics are counted but not exported
 	Log        *slog.Logger
 }
@@ -147,6 +148,7 @@ func New(cfg Config) *Metrics {
 		func() int { n, _ := machine.Transactions.Usage(); return n })
 	whileLeading("transactions_finishing", "Transactions that this shard has committed and other shards have yet to confirm.",
 		func() int { _, n := machine.Transactions.Usage(); return n })
+	register(m, cfg.DedupBound)
 	register(m, newBacklogCollector(cfg, m, labels))
 	return m
 }

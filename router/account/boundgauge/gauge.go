@@ -1,0 +1,26 @@
+// Package boundgauge exports the use of all shared bounds as one metric, so that one alert covers them. It is apart from package
+// account so that the Go clients do not depend on Prometheus.
+package boundgauge
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/account"
+)
+
+// New returns the series of one resource. shard is empty unless each shard has its own bound.
+//
+// Each scrape calls used. It should leave out whatever gives way on demand, because a healthy node may fill the bound with that.
+func New(r account.Resource, shard string, bound uint64, used func() uint64) prometheus.Collector {
+	opts := prometheus.GaugeOpts{
+		Name:        "posthouse_shared_bound_used_ratio",
+		Help:        "Fraction of a bound that all users together hold. From 0.9 on, a user with more than half gets no more.",
+		ConstLabels: prometheus.Labels{"resource": r.Name, "shard": shard},
+	}
+	return prometheus.NewGaugeFunc(opts, func() float64 {
+		if bound == 0 || bound == account.Unlimited {
+			return 0
+		}
+		return float64(used()) / float64(bound)
+	})
+}

@@ -1,0 +1,46 @@
+package meta
+
+import (
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/account/boundgauge"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+)
+
+// boundGauges returns a gauge for each bound of admission.checkBounds that users share.
+func (l *Leader) boundGauges() []prometheus.Collector {
+	cfg := &l.cfg
+	return []prometheus.Collector{
+		boundgauge.New(resourceSubscriptions, "", cfg.maxRecords(), func() uint64 { return cfg.Machine.totalUsage().subs }),
+		boundgauge.New(resourceQueues, "", cfg.maxQueues(), func() uint64 { return cfg.Machine.totalUsage().queues }),
+		boundgauge.New(resourceMemory, "", cfg.MaxMemory, cfg.Machine.liveMemory),
+		boundgauge.New(resourceViews, "", maxViews, func() uint64 { return uint64(l.peakLoad().views) }),
+		boundgauge.New(resourceWeight, "", maxWeight, func() uint64 { return uint64(l.peakLoad().weight) }),
+	}
+}
+
+// liveMemory returns the subscription memory without that of ended subscriptions, which give way to new ones.
+func (m *Machine) liveMemory() uint64 {
+	memory := m.totalUsage().memory
+	for _, s := range m.endedSubs() {
+		memory -= min(s.memory(), memory) // s may be newer than the total
+	}
+	return memory
+}
+
+// peakLoad returns the highest load on any address. Only the leader knows it, so it is zero elsewhere.
+func (l *Leader) peakLoad() load {
+	result := make(chan load, 1)
+	l.loop.Do(
+		func(s loop.State) { result <- viewNode{paths: s.(*controller).quotas.views.all.paths}.peak() },
+		func(error) { result <- load{} },
+	)
+	select {
+	case peak := <-result:
+		return peak
+	case <-time.After(time.Second):
+		return load{} // a stalled leader must not fail the whole scrape
+	}
+}
