@@ -87,6 +87,11 @@ func (s *State) permissions(name string) *Permissions {
 	return p
 }
 
+// MayBackUp reports whether the principal may create a backup.
+func (p *Permissions) MayBackUp() bool {
+	return p.Level >= Administrator || slices.Contains(p.Roles, BackupRole)
+}
+
 // Check returns an error, which explains the remedy, unless the action on a canonical address is permitted.
 func (p *Permissions) Check(action Action, address string) error {
 	if !matchAny(p.patterns[action], address) {

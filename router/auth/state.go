@@ -82,8 +82,14 @@ func (l Level) String() string {
 	return [...]string{"invalid", "any", "monitor", "operator", "administrator"}[l]
 }
 
+// BackupRole is the built-in role that may create backups. It is not a Level, because it includes no other role.
+const BackupRole = "backup"
+
 // BuiltInRole returns the level of a built-in role, or false if name is not one.
 func BuiltInRole(name string) (Level, bool) {
+	if name == BackupRole {
+		return LoggedIn, true
+	}
 	for l := Monitor; l <= Administrator; l++ {
 		if l.String() == name {
 			return l, true

@@ -91,7 +91,7 @@ type Role struct {
 	Create      []string `json:"create,omitempty" doc:"Addresses on which its users may create durable subscriptions."`
 	CreateQueue []string `json:"createQueue,omitempty" doc:"Addresses at which its users may auto-create queues."`
 	Forward     []string `json:"forward,omitempty" doc:"Addresses to which its users may forward messages from another cluster."`
-	BuiltIn     bool     `json:"builtIn,omitempty" doc:"It is monitor, operator or administrator, and cannot be changed."`
+	BuiltIn     bool     `json:"builtIn,omitempty" doc:"It is monitor, operator, administrator or backup, and cannot be changed."`
 }
 
 // Roles lists the built-in roles, and then the others by name.

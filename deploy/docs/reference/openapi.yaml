@@ -3675,7 +3675,7 @@ components:
     Role:
       properties:
         builtIn:
-          description: It is monitor, operator or administrator, and cannot be changed.
+          description: It is monitor, operator, administrator or backup, and cannot be changed.
           type: boolean
         create:
           description: Addresses on which its users may create durable subscriptions.
@@ -4785,7 +4785,7 @@ paths:
       x-role: monitor
   /v1/backup:
     post:
-      description: Only a member serves it, one at a time, and only with a quorum. The stream holds all stored messages and the users' password verifiers. It is complete only if `posthouse backup verify` accepts it. The node ends it if the caller stops reading for a minute.
+      description: Only a member serves it, one at a time, and only with a quorum. The stream holds all stored messages and the users' password verifiers. It is complete only if `posthouse backup verify` accepts it. The node ends it if the caller stops reading for a minute. The role `backup` may call it too.
       operationId: create-backup
       responses:
         "200":

@@ -211,6 +211,31 @@ func TestG13EveryAPIOperationChecksTheCallersRole(t *testing.T) {
 	}
 }
 
+func TestG13BackupRoleCanDoNothingElse(t *testing.T) {
+	c := sharedCluster.For(t)
+	member := c.Nodes[0] // a member sends one backup at a time, and the matrix uses another
+	user := addUser(t, c, "site-backup", admin.CreateRoleRequest{}, "backup")
+	conn := connect(t, member, user)
+	for operation, try := range amqpOperations {
+		wantUnauthorized(t, operation, try(conn, unique("site/backup")))
+	}
+	routes := maps.Clone(apiOperations)
+	maps.Copy(routes, otherRoutes)
+	for route, least := range routes {
+		if least <= wrongUser {
+			continue // open to every user
+		}
+		want := http.StatusForbidden
+		if route == "POST /v1/backup" {
+			want = http.StatusOK
+		}
+		if status, body := request(t, member.API().HTTPClient, "https://"+member.Admin, route, user); status != want {
+			t.Errorf("%s: status %d, want %d: %.200q", route, status, want, body)
+		}
+	}
+	wantLogged(t, member, "admin action", user, "POST /v1/backup")
+}
+
 // At an edge or a router, even an administrator can do nothing that concerns the rest of the cluster.
 func TestG13RoutersAreNotAdministrators(t *testing.T) {
 	c := sharedCluster.For(t)

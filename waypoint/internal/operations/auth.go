@@ -226,6 +226,7 @@ func (a *Admin) Roles(ctx context.Context) ([]admin.Role, error) {
 		{Name: auth.Monitor.String(), BuiltIn: true},
 		{Name: auth.Operator.String(), BuiltIn: true},
 		{Name: auth.Administrator.String(), BuiltIn: true, Send: all, Receive: all, Create: all, CreateQueue: all, Forward: all},
+		{Name: auth.BackupRole, BuiltIn: true},
 	}, custom...), err
 }
 

@@ -109,9 +109,9 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 	case errors.Is(err, admin.ErrForbidden):
 		s.guard.Denied(c.actor, err, attrs...)
 	case level <= auth.Monitor:
-	case c.permissions.Level < level:
+	case c.permissions.Level < level && !c.permissions.MayBackUp():
 		// An owner has read messages that it could also consume. Recording that would let any user fill the log.
-		// redeliverOwn records the only write of an owner.
+		// redeliverOwn records the only write of an owner. The role backup is below the level too, but is recorded.
 	case err != nil:
 		s.guard.Audit(c.actor, "admin action failed", append(attrs, "error", err.Error())...)
 	default:

@@ -170,10 +170,20 @@ type operation struct {
 	id, summary, description string
 	errors                   []int // statuses besides 400, 401 and 403, which every operation can return
 	maxBody                  int64 // in bytes; 0 means the constant maxBody
+	openToBackup             bool  // the role backup may call it too
 	openToOwners             bool  // the handler also gets callers below the level; see ownerRoute
 
 	// These override the schemas that follow from the handler's types.
 	request, response map[string]*huma.MediaType
+}
+
+// requiredLevel returns the level that a caller needs for an operation that was registered with the given level.
+func (op operation) requiredLevel(level auth.Level, caller *auth.Permissions) auth.Level {
+	hasBackupAccess := op.openToBackup && caller.MayBackUp()
+	if op.openToOwners || hasBackupAccess {
+		return auth.LoggedIn
+	}
+	return level
 }
 
 // route registers a handler for a pattern such as "GET /v1/node", for callers with the given level. Request is a request
@@ -185,16 +195,13 @@ func route[Request, Response any](api *server, pattern string, level auth.Level,
 	method, path, _ := strings.Cut(pattern, " ")
 	requestType := reflect.TypeFor[Request]()
 	fields := tagNames(requestType, "json")
-	required := level
-	if op.openToOwners {
-		required = auth.LoggedIn
-	}
 	var registered *huma.Operation
 	api.OpenAPI().OnAddOperation = []huma.AddOpFunc{func(_ *huma.OpenAPI, o *huma.Operation) { registered = o }}
 	huma.Register(api.API, huma.Operation{
 		Method: method, Path: path, OperationID: op.id, Summary: op.summary, Description: op.description,
 		Middlewares: huma.Middlewares{func(ctx huma.Context, next func(huma.Context)) {
 			r, w := humago.Unwrap(ctx)
+			required := op.requiredLevel(level, callerOf(r.Context()).permissions)
 			if err := cmp.Or(api.authorize(r.Context(), required), checkQuery(r, requestType)); err != nil {
 				writeError(w, err)
 				return

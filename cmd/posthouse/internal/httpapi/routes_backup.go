@@ -18,10 +18,10 @@ const backupContentType = "application/octet-stream"
 
 func addBackupRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	route(api, "POST "+admin.PathBackup, auth.Administrator, operation{
-		id: "create-backup", summary: "Stream a backup of the cluster", errors: []int{429, 503},
+		id: "create-backup", summary: "Stream a backup of the cluster", errors: []int{429, 503}, openToBackup: true,
 		description: "Only a member serves it, one at a time, and only with a quorum. The stream holds all stored messages and " +
 			"the users' password verifiers. It is complete only if `posthouse backup verify` accepts it. The node ends it if " +
-			"the caller stops reading for a minute.",
+			"the caller stops reading for a minute. The role `backup` may call it too.",
 		response: map[string]*huma.MediaType{backupContentType: {Schema: &huma.Schema{Type: huma.TypeString, Format: "binary"}}},
 	}, func(ctx context.Context, _ struct{}) (func(huma.Context), error) {
 		b, err := a.Backup(ctx, in.Node().Version)
@@ -29,7 +29,7 @@ func addBackupRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	})
 }
 
-// streamBackup sends a backup, for as long as the caller remains an administrator.
+// streamBackup sends a backup, for as long as the caller may create one.
 func (s *server) streamBackup(hctx huma.Context, b *waypoint.Backup) {
 	_, w := humago.Unwrap(hctx)
 	w.Header().Set("Content-Type", backupContentType)
@@ -38,8 +38,8 @@ func (s *server) streamBackup(hctx huma.Context, b *waypoint.Backup) {
 	defer cancel(nil)
 	controller := http.NewResponseController(w)
 	err := b.Send(ctx, writerFunc(func(p []byte) (int, error) {
-		if !s.stillAdministrator(ctx) {
-			cancel(errors.New("the caller is no longer an administrator"))
+		if c := callerOf(ctx); c.login.Revoked() != nil || !s.guard.User(c.permissions.User).MayBackUp() {
+			cancel(errors.New("the caller may no longer create a backup"))
 		}
 		n, err := w.Write(p)
 		if err == nil {

@@ -25,10 +25,11 @@ func newRole(env *command.Env) *cobra.Command {
 else is denied. In a pattern, * matches one segment, a final # matches any number, and ${user} stands for the user's name.
 Put patterns in single quotes, so that the shell leaves them alone.
 
-Three roles are built in:
+Four roles are built in:
   monitor        reads the status of the cluster
   operator       also manages subscriptions and connections
-  administrator  has every permission, on all addresses`,
+  administrator  has every permission, on all addresses
+  backup         only creates backups, which hold all messages`,
 		Example: `  posthouse role add orders --send 'orders/#' --receive 'orders/#' --create 'orders/#'
   posthouse user add billing --role orders`,
 	}, newRoleAdd(env), newRoleList(env), newRoleSet(env),

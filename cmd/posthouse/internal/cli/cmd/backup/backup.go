@@ -44,20 +44,26 @@ func newBackupCreate(env *command.Env) *cobra.Command {
 		Short: "Write a backup of the running cluster",
 		Long: `Stream a backup from the member at --api to FILE, or to standard output if FILE is "-", and verify it on the way.
 It holds every message that was accepted before the command began and is still unacknowledged. The cluster keeps
-serving; it pauses briefly at the start. The command needs the administrator role, and a quorum in every shard. Any
-member will do: it reads the shards that it does not store from their leaders.
+serving; it pauses briefly at the start. The command needs the role backup or administrator, and a quorum in every shard.
+Any member will do: it reads the shards that it does not store from their leaders.
 
 FILE appears only when the backup is complete and synced, and only its owner can read it. With "-", the summary goes to
 standard error, and only the exit code shows whether the output is complete. --timeout bounds each wait for data, not
 the whole backup.
 
 Until then the data is in a hidden file beside FILE, .FILE.*.partial, which remains only after SIGKILL or a crash. If
-FILE is a symbolic link, --force replaces its target. For a device or a named pipe, use "-" and redirect the output.`,
+FILE is a symbolic link, --force replaces its target. For a device or a named pipe, use "-" and redirect the output.
+
+With --keep N, FILE is a directory for this cluster's backups, and the new one is named posthouse-TIME.backup. Once it is
+complete, the oldest are deleted so that N remain. Partial files are deleted first, so run one command at a time.`,
 		Example: `  posthouse backup create monday.backup
+  posthouse backup create /var/backups/posthouse --keep 7
   posthouse backup create - | age -r "$RECIPIENT" > monday.backup.age`,
 		Args: cobra.ExactArgs(1),
 	}
 	force := cmd.Flags().Bool("force", false, "replace FILE if it exists")
+	keep := cmd.Flags().Int("keep", 0, "add the backup to the directory FILE, and keep the newest `N` there")
+	cmd.MarkFlagsMutuallyExclusive("force", "keep")
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
 		if !signal.Ignored(syscall.SIGHUP) { // as under nohup
 			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // so that the partial file is removed
@@ -77,6 +83,10 @@ FILE is a symbolic link, --force replaces its target. For a device or a named pi
 			return nil
 		}
 		switch path := args[0]; {
+		case *keep > 0:
+			err = directory(path).add(time.Now(), *keep, receive)
+		case cmd.Flags().Changed("keep"):
+			err = exit.Usagef("--keep is %d; keep at least 1 backup", *keep)
 		case path != "-":
 			err = offline.WriteFile(path, *force, receive)
 		case terminal.File(env.Out.Stdout) != nil:
@@ -98,7 +108,7 @@ func newBackupVerify(env *command.Env) *cobra.Command {
 		Use:   "verify FILE",
 		Short: "Check a backup and show what it holds",
 		Long: `Read a whole backup from FILE, or from standard input if FILE is "-", and check its structure and checksums.
-The command needs no cluster.
+The command needs no cluster. If FILE is a directory of "backup create --keep", it lists the backups and reads the newest.
 
 Exit codes: 0 intact, 1 truncated, corrupt or from a newer version.`,
 		Example: `  posthouse backup verify monday.backup
@@ -123,9 +133,14 @@ Exit codes: 0 intact, 1 truncated, corrupt or from a newer version.`,
 	}
 }
 
-// openBackup opens a file, or standard input for "-", and returns its name for messages.
+// openBackup opens a file, the newest backup in a directory, or standard input for "-", and returns its name for messages.
 func openBackup(cmd *cobra.Command, path string) (in io.ReadCloser, name string, err error) {
 	if path != "-" {
+		if info, statErr := os.Stat(path); statErr == nil && info.IsDir() {
+			if path, err = directory(path).newest(cmd.ErrOrStderr()); err != nil {
+				return nil, "", err
+			}
+		}
 		in, err = os.Open(path)
 		return in, path, err
 	}

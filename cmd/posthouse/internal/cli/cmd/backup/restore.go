@@ -43,7 +43,9 @@ This node's volume must hold the whole backup, at the uncompressed size that "po
 also true with cluster.replicas: the node frees the space of a shard once that has moved to its members.
 
 The whole backup is verified before anything is written. A pipe is copied to a temporary file in $TMPDIR for that. After
-an interrupted restore the node does not start; run the command again.`,
+an interrupted restore the node does not start; run the command again.
+
+If FILE is a directory of "backup create --keep", the newest backup in it is restored.`,
 		Example: `  posthouse backup restore monday.backup --config node-a.yaml
   posthouse backup restore monday.backup --data ./posthouse-data
   age -d -i key.txt monday.backup.age | posthouse backup restore - --config node-a.yaml`,
