@@ -48,6 +48,7 @@ var (
 	descDegraded = prometheus.NewDesc("posthouse_cluster_degraded",
 		"1 if a member is not a live, intact voter of its groups, or a group has no leader.", nil, nil)
 	descMembers = prometheus.NewDesc("posthouse_cluster_members", "Nodes in the member list.", nil, nil)
+	descMember  = prometheus.NewDesc("posthouse_cluster_member_info", "1 for each node in the member list.", []string{"member"}, nil)
 	descVoters  = prometheus.NewDesc("posthouse_cluster_voters",
 		"Voters in a group's Raft configuration, whether live or not.", []string{"group"}, nil)
 	descHasLeader = prometheus.NewDesc("posthouse_cluster_has_leader",
@@ -65,7 +66,7 @@ type clusterMetrics struct{ w *Waypoint }
 // Describe implements prometheus.Collector.
 func (clusterMetrics) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
-		descTolerated, descDegraded, descMembers, descVoters,
+		descTolerated, descDegraded, descMembers, descMember, descVoters,
 		descHasLeader, descShards, descMoves, descZoneTolerated,
 	} {
 		ch <- d
@@ -82,6 +83,9 @@ func (m clusterMetrics) Collect(ch chan<- prometheus.Metric) {
 	gauge(descTolerated, c.FailuresTolerated)
 	gauge(descDegraded, min(len(c.Problems), 1))
 	gauge(descMembers, len(c.Nodes))
+	for _, n := range c.Nodes {
+		gauge(descMember, 1, n.Name)
+	}
 	for _, g := range c.Groups {
 		gauge(descVoters, len(g.Voters), fmt.Sprint(g.ID))
 		gauge(descHasLeader, oneIf(g.Leader != ""), fmt.Sprint(g.ID))

@@ -19,6 +19,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+const probeTimeout = 3 * time.Second
+
 func newHealth() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "health",
@@ -39,7 +41,7 @@ Exit codes: 0 alive or ready, 1 not.`,
 	ready := cmd.Flags().Bool("ready", false, "check that the node is ready, not only alive")
 	drainedOK := cmd.Flags().Bool("drained-ok", false, "with --ready, accept a drained node that has caught up and votes")
 	address := cmd.Flags().String("metrics", "", "`HOST:PORT` of the node's metrics listener")
-	timeout := cmd.Flags().Duration("timeout", 3*time.Second, "how long to wait for a response")
+	timeout := cmd.Flags().Duration("timeout", probeTimeout, "how long to wait for a response")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		for _, name := range []string{"api", "url", "context"} {
 			if cmd.Flags().Changed(name) {
@@ -70,7 +72,7 @@ Exit codes: 0 alive or ready, 1 not.`,
 		}
 		ctx, cancel := context.WithTimeout(cmd.Context(), *timeout)
 		defer cancel()
-		if err := probe(ctx, net.JoinHostPort(host, port), source, path); err != nil {
+		if err := probe(ctx, net.JoinHostPort(host, port), source, path, io.Discard); err != nil {
 			return err
 		}
 		if cmd.Flag("output").Value.String() == "json" {
@@ -92,8 +94,9 @@ func healthListener(file string, environ []string) (address, key string, err err
 	return address, key, err
 }
 
-// probe requests path, and returns the reason unless the status is 200. source says where address came from.
-func probe(ctx context.Context, address, source, path string) error {
+// probe requests path and copies the response to body, or returns the reason unless the status is 200.
+// source says where address came from.
+func probe(ctx context.Context, address, source, path string, body io.Writer) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+path, nil)
 	if err != nil {
 		return fmt.Errorf("%s: %w", source, err)
@@ -108,7 +111,8 @@ func probe(ctx context.Context, address, source, path string) error {
 	}
 	defer response.Body.Close()
 	if response.StatusCode == http.StatusOK {
-		return nil
+		_, err := io.Copy(body, response.Body)
+		return err
 	}
 	var failure admin.Error
 	_ = json.NewDecoder(io.LimitReader(response.Body, 64<<10)).Decode(&failure) // any other body leaves failure empty

@@ -25,7 +25,7 @@ func main() {
 
 // newRoot returns the root command with all of its subcommands.
 func newRoot(hurry context.Context, stderr *logqueue.Queue) *cobra.Command {
-	return cli.New(newServe(hurry, stderr), demo.New(), newConfig(), newHealth(), newPause())
+	return cli.New(newServe(hurry, stderr), demo.New(), newConfig(), newHealth(), newPause(), newPreflight())
 }
 
 // flushAndExit ends the process. It waits briefly for the last lines of the log, whose reader may be stuck.

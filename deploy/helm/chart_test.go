@@ -14,6 +14,7 @@ import (
 	"helm.sh/helm/v4/pkg/chart/v2/lint"
 	"helm.sh/helm/v4/pkg/chart/v2/lint/support"
 	appsv1 "k8s.io/api/apps/v1"
+	batchv1 "k8s.io/api/batch/v1"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	policyv1 "k8s.io/api/policy/v1"
@@ -53,6 +54,7 @@ var variants = map[string]string{
 	"extra names":       withExtraNames,
 	"pod additions":     withExtras,
 	"manifest":          withManifest,
+	"backup":            withBackup,
 	"ServiceMonitor":    withMonitor,
 	"no NetworkPolicy":  `{networkPolicy: {enabled: false}, serviceMonitor: {enabled: true}}`,
 	"load balancer":     `service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}`,
@@ -66,6 +68,12 @@ var variants = map[string]string{
 func statefulSet(t *testing.T, o objects) *appsv1.StatefulSet {
 	t.Helper()
 	return get[*appsv1.StatefulSet](t, o, "posthouse")
+}
+
+// configFile returns the posthouse.yaml in the nodes' pod template.
+func configFile(t *testing.T, o objects) string {
+	t.Helper()
+	return statefulSet(t, o).Spec.Template.Annotations["posthouse/config"]
 }
 
 func selects(t *testing.T, selector *metav1.LabelSelector, set map[string]string) bool {
@@ -146,6 +154,10 @@ func TestInvalidValuesAreRefused(t *testing.T) {
 		`config: {amqp: {tls.listen: ":1"}}`:              "config.amqp.tls.listen",
 		`extraEnv: [{name: A, value: 1}]`:                 "/extraEnv/0/value",
 		`extraVolumeMounts: [{name: a}]`:                  "/extraVolumeMounts/0",
+		`service: {externalTrafficPolicy: Local}`:         "set that to LoadBalancer",
+		`backup: {schedule: "@daily", claim: a}`:          "backup.tokenSecret must name",
+		`backup: {schedule: "@daily", tokenSecret: a}`:    "backup.claim must name",
+		`backup: {keep: 0}`:                               "/backup/keep",
 		`antiAffinity: none`:                              "/antiAffinity",
 		`podSecurityContext: {runAsUser: 0}`:              "/podSecurityContext/runAsUser",
 		`networkPolicy: {clients: [{pods: {}}]}`:          "/networkPolicy/clients/0",
@@ -158,10 +170,11 @@ func TestInvalidValuesAreRefused(t *testing.T) {
 }
 
 func TestLongestReleaseNameYieldsValidObjectNames(t *testing.T) {
-	o := must(tryRender(t, "a."+strings.Repeat("b", 51), withCertManager, nil))(t)
+	o := must(tryRender(t, "a."+strings.Repeat("b", 51), withCertManager+withBackup, nil))(t)
 	for _, object := range all[metav1.Object](o) {
 		equal(t, "problems of the name "+object.GetName(), validation.IsDNS1035Label(object.GetName()), nil)
 	}
+	equal(t, "length of the CronJob's name, which is the most allowed", len(all[*batchv1.CronJob](o)[0].Name), 52)
 	// Kubernetes labels each pod with this name and a hash of ten characters.
 	equal(t, "problems of the revision label", validation.IsValidLabelValue(all[*appsv1.StatefulSet](o)[0].Name+"-0123456789"), nil)
 }
@@ -199,7 +212,7 @@ func TestChangingReplicasRestartsNoPod(t *testing.T) {
 		o := render(t, fmt.Sprint("replicas: ", n), three...)
 		equal(t, "replicas", int(*statefulSet(t, o).Spec.Replicas), n)
 		equal(t, "pod template", statefulSet(t, o).Spec.Template, statefulSet(t, three).Spec.Template)
-		equal(t, "seeds", strings.Count(get[*corev1.ConfigMap](t, o, "posthouse").Data["posthouse.yaml"], ":7100"), n)
+		equal(t, "seeds", strings.Count(get[*corev1.ConfigMap](t, o, "posthouse").Data["POSTHOUSE_CLUSTER_NODES"], ":7100"), n)
 		ca := get[*corev1.Secret](t, three, "posthouse-tls").Data["ca.crt"]
 		verifyCertificate(t, get[*corev1.Secret](t, o, "posthouse-tls"), ca, fmt.Sprint("posthouse-", n-1))
 	}
@@ -223,10 +236,11 @@ func TestMaintenanceReplacesTheNodesWithAnOfflinePod(t *testing.T) {
 
 func TestLoadBalancerExposesOnlyAMQP(t *testing.T) {
 	var exposed []int32
-	for _, s := range all[*corev1.Service](render(t, `service: {type: LoadBalancer}`)) {
+	for _, s := range all[*corev1.Service](render(t, `service: {type: LoadBalancer, externalTrafficPolicy: Local}`)) {
 		for _, p := range s.Spec.Ports {
 			if s.Spec.Type == corev1.ServiceTypeLoadBalancer {
 				exposed = append(exposed, p.Port)
+				equal(t, "traffic policy", s.Spec.ExternalTrafficPolicy, corev1.ServiceExternalTrafficPolicyLocal)
 			}
 		}
 	}
@@ -235,15 +249,11 @@ func TestLoadBalancerExposesOnlyAMQP(t *testing.T) {
 
 func TestSettingsReachTheConfigFileAndRestartThePods(t *testing.T) {
 	o := render(t, `config: {amqp: {drain: 9s, tls: {cert: /my.crt}}, limits: {max-subscriptions: 1000000}}`)
-	file := get[*corev1.ConfigMap](t, o, "posthouse").Data["posthouse.yaml"]
+	file := configFile(t, o)
 	for _, want := range []string{"cert: /my.crt", "drain: 9s", "listen: 0.0.0.0:5671", "max-subscriptions: 1000000"} {
 		if !strings.Contains(file, want+"\n") {
 			t.Errorf("posthouse.yaml lacks %q:\n%s", want, file)
 		}
-	}
-	const key = "checksum/config"
-	if statefulSet(t, o).Spec.Template.Annotations[key] == statefulSet(t, render(t, ``)).Spec.Template.Annotations[key] {
-		t.Error("changed settings do not restart the pods")
 	}
 }
 
@@ -257,11 +267,14 @@ func TestExtraVariablesAndVolumesReachThePod(t *testing.T) {
 
 func TestNetworkPolicyAdmitsOnlyTheListedPeers(t *testing.T) {
 	const nodes = "pods app.kubernetes.io/instance=posthouse,app.kubernetes.io/name=posthouse"
+	const jobs = nodes + "-job"
 	for values, want := range map[string]map[int]string{
-		``:          {5671: "pods <none>", 8672: "pods <none>", 7100: nodes, 7101: nodes},
-		withMonitor: {5671: "pods <none>", 8672: "pods <none>", 7100: nodes, 7101: nodes, 9672: "kubernetes.io/metadata.name=monitoring"},
+		``: {5671: "pods <none>", 8672: jobs + "pods <none>", 7100: nodes, 7101: nodes, 9672: jobs},
+		withMonitor: {
+			5671: "pods <none>", 8672: jobs + "pods <none>", 7100: nodes, 7101: nodes, 9672: jobs + "kubernetes.io/metadata.name=monitoring",
+		},
 		`networkPolicy: {clients: [], admin: [], routers: [{podSelector: {matchLabels: {app: edge}}}]}`: {
-			7100: nodes, 7101: nodes + "pods app=edge",
+			7100: nodes, 7101: nodes + "pods app=edge", 8672: jobs, 9672: jobs,
 		},
 	} {
 		got := map[int]string{}

@@ -72,7 +72,7 @@ func TestChangingTheManifestRestartsNoNode(t *testing.T) {
 }
 
 func TestNoHookRunsWithoutAManifestOrDuringMaintenance(t *testing.T) {
-	for _, values := range []string{``, withManifest + "maintenance: {pod: posthouse-0}"} {
+	for _, values := range []string{`preflight: false`, withManifest + "maintenance: {pod: posthouse-0}"} {
 		equal(t, "Jobs with "+values, len(all[*batchv1.Job](render(t, values))), 0)
 	}
 }

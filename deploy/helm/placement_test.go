@@ -7,7 +7,6 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 	policyv1 "k8s.io/api/policy/v1"
-	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
 const withZones = `
@@ -60,10 +59,8 @@ func TestGrowingKeepsThePodsAndTheDisruptionBudget(t *testing.T) {
 		equal(t, "pods", int(*statefulSet(t, o).Spec.Replicas), n)
 		equal(t, "pod template", statefulSet(t, o).Spec.Template, statefulSet(t, installed).Spec.Template)
 		equal(t, "maxUnavailable", get[*policyv1.PodDisruptionBudget](t, o, "posthouse").Spec.MaxUnavailable.String(), "1")
-		file := get[*corev1.ConfigMap](t, o, "posthouse").Data["posthouse.yaml"]
-		if want := "\n  replicas: 3\n  shards: 12\n"; !strings.Contains(file, want) {
-			t.Errorf("posthouse.yaml lacks %q:\n%s", want, file)
-		}
+		equal(t, "replicas of a shard", get[*corev1.ConfigMap](t, o, "posthouse").Data["POSTHOUSE_CLUSTER_REPLICAS"], "3")
+		equal(t, "the file has the shards", strings.Contains(configFile(t, o), "\n  shards: 12\n"), true)
 	}
 }
 
@@ -74,23 +71,4 @@ func TestUpgradeCannotChangeTheShards(t *testing.T) {
 
 	restoring := render(t, `maintenance: {pod: posthouse-0}`, installed...)
 	render(t, ``, restoring...)
-}
-
-func TestUpgradeStopsOnlyRemovedNodes(t *testing.T) {
-	installed := render(t, `replicas: 7`)
-	for ordinal := range 7 {
-		installed = append(installed, &corev1.Pod{
-			ObjectMeta: metav1.ObjectMeta{Name: fmt.Sprint("posthouse-", ordinal), Namespace: namespace},
-			Status: corev1.PodStatus{Conditions: []corev1.PodCondition{
-				{Type: corev1.PodReady, Status: corev1.ConditionTrue}, {Type: corev1.PodScheduled, Status: corev1.ConditionTrue},
-			}},
-		})
-	}
-	_, err := tryRender(t, "posthouse", `replicas: 5`, installed)
-	wantError(t, err, "posthouse cluster remove posthouse-5 posthouse-6")
-
-	for _, removed := range all[*corev1.Pod](installed)[5:] {
-		removed.Status.Conditions[0].Status = corev1.ConditionFalse
-	}
-	equal(t, "pods", *statefulSet(t, render(t, `replicas: 5`, installed...)).Spec.Replicas, 5)
 }

@@ -15,9 +15,9 @@ import (
 	"helm.sh/helm/v4/pkg/chart/common/util"
 	"helm.sh/helm/v4/pkg/chart/v2/loader"
 	"helm.sh/helm/v4/pkg/engine"
-	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/apimachinery/pkg/util/yaml"
 	"k8s.io/client-go/dynamic"
@@ -43,9 +43,9 @@ var scheme = func() *runtime.Scheme {
 // objects is a rendered release, or the contents of a Kubernetes cluster.
 type objects []runtime.Object
 
-// GetClientFor implements engine.ClientProvider, so that the templates' lookup function finds the core objects among o.
-func (o objects) GetClientFor(_, kind string) (dynamic.NamespaceableResourceInterface, bool, error) {
-	resource := corev1.SchemeGroupVersion.WithResource(strings.ToLower(kind) + "s")
+// GetClientFor implements engine.ClientProvider, so that the templates' lookup function finds the objects among o.
+func (o objects) GetClientFor(apiVersion, kind string) (dynamic.NamespaceableResourceInterface, bool, error) {
+	resource := schema.FromAPIVersionAndKind(apiVersion, kind).GroupVersion().WithResource(strings.ToLower(kind) + "s")
 	return fake.NewSimpleDynamicClient(scheme, o...).Resource(resource), true, nil
 }
 

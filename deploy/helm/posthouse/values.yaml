@@ -16,11 +16,25 @@ cluster:
 # volumeBindingMode: WaitForFirstConsumer.
 zones: []
 
+# Before an upgrade or a rollback, a Job checks the new settings, and that the change stops no member that is needed.
+preflight: true
+
+# RollingUpdate: an upgrade restarts the pods one at a time.
+# OnDelete:      an upgrade restarts no pod. A pod gets the new values when you delete it.
+updateStrategy: RollingUpdate
+
+# A CronJob that writes backups to a volume.
+backup:
+  schedule: ""     # such as "0 3 * * *"; empty for no CronJob
+  claim: ""        # an existing PersistentVolumeClaim, with room for one backup more than keep
+  keep: 7
+  tokenSecret: ""  # a Secret whose key "token" holds the API token of a user with the role backup
+
 # For `posthouse cluster recover` and `posthouse backup restore`. Naming a pod, such as posthouse-0, STOPS ALL NODES and
 # starts the idle pod posthouse-0-offline with that pod's volume.
 maintenance:
   pod: ""
-  newVolume: false  # also create the pod's volume claim, which must not exist
+  newVolume: false  # also create the pod's volume claim, which must not exist, and mount backup.claim at /backups
 
 image:
   # A released chart names the image of its release. With the chart from the source, run `make image` and push to your registry.
@@ -70,7 +84,7 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# Kubernetes does not allow changes to these values after the first install.
+# To raise the size after the first install, follow "Grow the volumes" in the guide. The class cannot change.
 persistence:
   size: 20Gi
   storageClass: ""  # empty for the cluster's default
@@ -83,10 +97,12 @@ resources:
 # The Service for AMQP clients. The admin API has its own Service, which is always of type ClusterIP.
 service:
   type: ClusterIP
+  # For LoadBalancer and NodePort. Local preserves the clients' addresses; Cluster, the default of Kubernetes, hides them.
+  externalTrafficPolicy: ""
   annotations: {}
 
-# The NetworkPolicy peers that may connect to each port. An empty list blocks the port. The nodes can always reach
-# each other, and the kubelet can always probe them.
+# The NetworkPolicy peers that may connect to each port. An empty list blocks the port. The nodes and the chart's Jobs
+# can always reach the nodes, and the kubelet can always probe them.
 networkPolicy:
   enabled: true
   clients: [{podSelector: {}}]  # AMQP, 5671; by default the pods of this namespace

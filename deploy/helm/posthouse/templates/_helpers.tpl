@@ -9,12 +9,6 @@ app.kubernetes.io/name: posthouse
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* The labels of the pod that applies the manifest. They differ from the nodes', so that no Service selects it. */}}
-{{- define "posthouse.applySelector" -}}
-app.kubernetes.io/name: posthouse-apply
-app.kubernetes.io/instance: {{ .Release.Name | quote }}
-{{- end }}
-
 {{- define "posthouse.labels" -}}
 {{ include "posthouse.selector" . }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
@@ -79,19 +73,30 @@ share one certificate that names each of them. localhost is for kubectl port-for
 {{- end -}}
 {{- end }}
 
-{{/* The nodes' configuration file. .Values.config takes precedence over the chart's own settings. */}}
-{{- define "posthouse.config" -}}
+{{/*
+The nodes' configuration file, as an annotation that the pod mounts. So each revision of the StatefulSet has its own, for as
+long as Kubernetes keeps the revision. Helm would delete a ConfigMap for each revision while old pods still need it.
+.Values.config takes precedence over the chart's own settings.
+*/}}
+{{- define "posthouse.configAnnotation" -}}
 {{- include "posthouse.checkConfig" (dict "prefix" "" "section" .Values.config) -}}
-{{- $name := include "posthouse.name" . -}}
+posthouse/config: |-
+  {{- mergeOverwrite (include "posthouse.ownConfig" . | fromYaml) (deepCopy .Values.config) | toYaml | nindent 2 }}
+{{- end }}
+
+{{/*
+The settings that only a new node needs, as variables. They are in the ConfigMap that all revisions share, so that changing
+replicas starts no rolling update, which pods that are not members would block.
+*/}}
+{{- define "posthouse.seeds" -}}
 {{- $nodes := list -}}
 {{- range until (int .Values.replicas) -}}
-  {{- $pod := printf "%s-%d" $name . -}}
+  {{- $pod := printf "%s-%d" (include "posthouse.name" $) . -}}
   {{- $host := printf "%s.%s" $pod (include "posthouse.domain" $) -}}
-  {{- $nodes = append $nodes (dict "name" $pod "raft" (printf "%s:7100" $host) "router" (printf "%s:7101" $host)) -}}
+  {{- $nodes = append $nodes (printf "name=%s,raft=%s:7100,router=%s:7101" $pod $host $host) -}}
 {{- end -}}
-{{- $own := include "posthouse.ownConfig" . | fromYaml -}}
-{{- $_ := set $own.cluster "nodes" $nodes -}}
-{{- mergeOverwrite $own (deepCopy .Values.config) | toYaml -}}
+POSTHOUSE_CLUSTER_NODES: {{ join ";" $nodes | quote }}
+POSTHOUSE_CLUSTER_REPLICAS: {{ quote .Values.cluster.replicas }}
 {{- end }}
 
 {{- define "posthouse.ownConfig" -}}
@@ -109,7 +114,6 @@ metrics:
 cluster:
   id: {{ include "posthouse.name" . }}
   bind: 0.0.0.0
-  replicas: {{ .Values.cluster.replicas }}
   shards: {{ .Values.cluster.shards }}
   tls: {cert: /run/posthouse/tls/tls.crt, key: /run/posthouse/tls/tls.key, ca: /run/posthouse/tls/ca.crt}
 {{- end }}

@@ -1,3 +1,19 @@
+{{/* The StatefulSet's pod template. */}}
+{{- define "posthouse.podTemplate" -}}
+metadata:
+  labels:
+    {{- merge (include "posthouse.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 4 }}
+  annotations:
+    {{- merge (include "posthouse.configAnnotation" . | fromYaml) .Values.podAnnotations | toYaml | nindent 4 }}
+spec:
+  {{- include "posthouse.podSpec" . | nindent 2 }}
+{{- end }}
+
+{{/* A checksum of everything whose change can start a rolling update. */}}
+{{- define "posthouse.rolloutChecksum" -}}
+{{ list (include "posthouse.podTemplate" . | fromYaml) .Values.updateStrategy | toJson | sha256sum }}
+{{- end }}
+
 {{/* The spec of a node's pod, without its data volume. */}}
 {{- define "posthouse.podSpec" -}}
 automountServiceAccountToken: false
@@ -75,6 +91,11 @@ containers:
         valueFrom:
           fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
       {{- end }}
+      {{- range $variable, $_ := include "posthouse.seeds" . | fromYaml }}
+      - name: {{ $variable }}
+        valueFrom:
+          configMapKeyRef: {name: {{ include "posthouse.name" $ }}, key: {{ $variable }}}
+      {{- end }}
       {{- with .Values.extraEnv }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
@@ -118,8 +139,10 @@ containers:
       {{- end }}
 volumes:
   - name: config
-    configMap:
-      name: {{ include "posthouse.name" . }}
+    downwardAPI:
+      items:
+        - path: posthouse.yaml
+          fieldRef: {fieldPath: "metadata.annotations['posthouse/config']"}
   - name: tls
     secret:
       secretName: {{ include "posthouse.tlsSecret" . | quote }}

@@ -6,5 +6,7 @@ metadata:
   labels:
     {{- include "posthouse.labels" . | nindent 4 }}
 data:
-  posthouse.yaml: |
-    {{- include "posthouse.config" . | nindent 4 }}
+  {{- include "posthouse.seeds" . | nindent 2 }}
+  # The checks of the next upgrade compare these with its values.
+  checksum: {{ include "posthouse.rolloutChecksum" . | quote }}
+  shards: {{ quote .Values.cluster.shards }}

@@ -21,6 +21,13 @@ kubectl exec. It lacks the nodes' labels, so no Service selects it.
 {{- /* A restore from standard input first copies the backup to /tmp, to verify it. */}}
 {{- $_ := set $container "volumeMounts" (append $container.volumeMounts (dict "name" "offline-tmp" "mountPath" "/tmp")) }}
 {{- $_ := set $spec "volumes" (append $spec.volumes (dict "name" "offline-tmp" "emptyDir" (dict))) }}
+{{- /* Only with a new volume: an existing one may be in another zone than the backups. */}}
+{{- if and $.Values.backup.claim $.Values.maintenance.newVolume }}
+{{- $mount := dict "name" "backups" "mountPath" "/backups" "readOnly" true }}
+{{- $volume := dict "name" "backups" "persistentVolumeClaim" (dict "claimName" $.Values.backup.claim) }}
+{{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
+{{- $_ := set $spec "volumes" (append $spec.volumes $volume) }}
+{{- end }}
 {{- $_ := set $spec "containers" (list $container) }}
 {{- $_ := set $spec "volumes" (append $spec.volumes (dict "name" "data" "persistentVolumeClaim" (dict "claimName" $claim))) }}
 apiVersion: v1
@@ -30,6 +37,8 @@ metadata:
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- omit (include "posthouse.labels" $ | fromYaml) "app.kubernetes.io/name" | toYaml | nindent 4 }}
+  annotations:
+    {{- include "posthouse.configAnnotation" $ | nindent 4 }}
 spec:
   {{- toYaml $spec | nindent 2 }}
 {{- if $.Values.maintenance.newVolume }}

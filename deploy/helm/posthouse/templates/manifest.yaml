@@ -2,7 +2,6 @@
 {{- if and .Values.manifest.content (not .Values.maintenance.pod) }}
 {{- $name := include "posthouse.name" . }}
 {{- $pod := include "posthouse.podSpec" . | fromYaml }}
-{{- $node := first $pod.containers }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -30,10 +29,9 @@ spec:
   template:
     metadata:
       labels:
-        {{- merge (include "posthouse.applySelector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+        {{- merge (include "posthouse.jobSelector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
     spec:
-      restartPolicy: Never
-      {{- omit $pod "affinity" "containers" "volumes" "terminationGracePeriodSeconds" | toYaml | nindent 6 }}
+      {{- include "posthouse.jobPod" . | nindent 6 }}
       {{- $login := list
         "--api" (printf "https://%s-admin.%s.svc:8672" $name .Release.Namespace) "--tls-ca" "/run/posthouse/tls/ca.crt"
         "--user" .Values.admin.user "--password-file" "/run/posthouse/admin/password" }}
@@ -43,7 +41,7 @@ spec:
       {{- range $list, $args := dict "initContainers" (list "cluster" "status" "--wait" "10m") "containers" $apply }}
       {{ $list }}:
         - name: {{ first $args }}
-          {{- pick $node "image" "imagePullPolicy" "securityContext" "terminationMessagePolicy" | toYaml | nindent 10 }}
+          {{- include "posthouse.jobContainer" $ | nindent 10 }}
           args: {{ concat $args $login | toJson }}
           {{- with $.Values.manifest.secrets }}
           envFrom:
@@ -51,9 +49,6 @@ spec:
             - secretRef: {name: {{ quote . }}}
             {{- end }}
           {{- end }}
-          resources:
-            requests: {cpu: 50m, memory: 64Mi}
-            limits: {memory: 256Mi}
           volumeMounts:
             - {name: manifest, mountPath: /run/posthouse/manifest.yaml, subPath: manifest.yaml, readOnly: true}
             - {name: tls, mountPath: /run/posthouse/tls, readOnly: true}
@@ -66,10 +61,7 @@ spec:
         - name: manifest
           configMap:
             name: {{ $name }}-manifest
-        - name: tls
-          secret:
-            secretName: {{ include "posthouse.tlsSecret" . | quote }}
-            items: [{key: ca.crt, path: ca.crt}]  # without the nodes' key
+        {{- include "posthouse.caVolume" . | nindent 8 }}
         {{- range $pod.volumes }}
         {{- if eq .name "admin" }}
         - {{ toJson . }}

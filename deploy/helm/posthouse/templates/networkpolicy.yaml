@@ -17,13 +17,12 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "posthouse.selector" . | nindent 14 }}
-    {{- if .Values.manifest.content }}
-    - ports: [{port: 8672}]
+    # Also while no Job is enabled, because the preflight Job runs under the policy of the previous revision.
+    - ports: [{port: 8672}, {port: 9672}]
       from:
         - podSelector:
             matchLabels:
-              {{- include "posthouse.applySelector" . | nindent 14 }}
-    {{- end }}
+              {{- include "posthouse.jobSelector" . | nindent 14 }}
     {{- /* A rule with an empty "from" would admit everyone, so an empty list gets no rule. */}}
     {{- range $key, $port := dict "clients" 5671 "admin" 8672 "metrics" 9672 "routers" 7101 }}
     {{- with get $.Values.networkPolicy $key }}

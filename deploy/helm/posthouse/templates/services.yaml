@@ -11,6 +11,12 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- with .Values.service.externalTrafficPolicy }}
+  {{- if eq $.Values.service.type "ClusterIP" }}
+  {{- fail (printf "service.externalTrafficPolicy is %s, but service.type is ClusterIP; set that to LoadBalancer or NodePort" .) }}
+  {{- end }}
+  externalTrafficPolicy: {{ . }}
+  {{- end }}
   selector:
     {{- include "posthouse.selector" . | nindent 4 }}
   ports:

@@ -1,5 +1,6 @@
 {{- include "posthouse.checkValues" . -}}
 {{- include "posthouse.checkUpgrade" . -}}
+{{- include "posthouse.checkLookup" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -7,6 +8,9 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "posthouse.labels" . | nindent 4 }}
+  annotations:
+    # The claim template has the size too, but Kubernetes changes its spelling.
+    posthouse/volume-size: {{ quote .Values.persistence.size }}
 spec:
   replicas: {{ if .Values.maintenance.pod }}0{{ else }}{{ .Values.replicas }}{{ end }}
   serviceName: {{ include "posthouse.name" . }}-headless
@@ -14,27 +18,13 @@ spec:
   # OrderedReady would wait for such a pod forever.
   podManagementPolicy: Parallel
   updateStrategy:
-    type: RollingUpdate
+    # Do not add rollingUpdate. With it, every pod that is deleted during a stalled update gets the new revision.
+    type: {{ .Values.updateStrategy }}
   selector:
     matchLabels:
       {{- include "posthouse.selector" . | nindent 6 }}
   template:
-    metadata:
-      labels:
-        {{- merge (include "posthouse.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
-      annotations:
-        # A node reads its configuration only at startup. It reloads certificates by itself. The checksum leaves out
-        # cluster.nodes, so that changing replicas starts no rolling update, which pods that are not members would block.
-        # It also leaves out cluster.replicas, which a running cluster does not read.
-        {{- $config := include "posthouse.config" . | fromYaml }}
-        {{- $_ := unset $config.cluster "nodes" }}
-        {{- $_ := unset $config.cluster "replicas" }}
-        checksum/config: {{ toJson $config | sha256sum | quote }}
-        {{- with .Values.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-    spec:
-      {{- include "posthouse.podSpec" . | nindent 6 }}
+    {{- include "posthouse.podTemplate" . | nindent 4 }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
