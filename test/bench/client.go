@@ -160,6 +160,11 @@ func (s *subscriber) attach(node string, credit uint32, links ...amqp.Attach) (e
 	if s.Client, err = dial(ctx, node, len(links)); err != nil {
 		return err
 	}
+	return s.attachLinks(ctx, credit, links)
+}
+
+// attachLinks is attach for a subscriber that is connected.
+func (s *subscriber) attachLinks(ctx context.Context, credit uint32, links []amqp.Attach) (err error) {
 	defer func() {
 		if err != nil {
 			s.Abort()

@@ -26,6 +26,8 @@ var benchmarks = []benchmark{
 	{"wildcard", 1.5, "time per publish with 10,000 patterns, as a multiple of the time with one", wildcardCost},
 	{"growth", 0.6, "what each of six members stores and writes per message, as a fraction of what each of three did", growth},
 	{"crowd", 1024, "a node's memory with 10,000 connections, in MiB", crowd},
+	{"hosts", 4096, "a node's memory in MiB while 1,000 OpenStack hosts start, and start again with one node down", hosts},
+	{"devices", 3, "the median pause after the leader of 50,000 attached subscriptions is killed, in seconds", devices},
 	{"isolation", 2, "p99 latency beside a misbehaving client, as a multiple of p99 alone; or the cost of a busy core", isolation},
 	{"replay", 2, "a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone", replayCost},
 	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
@@ -53,14 +55,18 @@ type scale struct {
 	connections int           // to one node
 	links       int           // on one connection
 	failovers   int           // leader kills
+	hosts       int           // of an OpenStack cloud
+	devices     int           // each with a durable subscription
 }
 
 var (
 	full = scale{
 		length: 3 * time.Second, history: 100_000, waiting: 90_000, many: 10_000, connections: 10_000, links: 5000, failovers: 30,
+		hosts: 1000, devices: 50_000,
 	}
 	quick = scale{
 		length: 200 * time.Millisecond, history: 2000, waiting: 2000, many: 200, connections: 500, links: 500, failovers: 1,
+		hosts: 5, devices: 300,
 	}
 )
 

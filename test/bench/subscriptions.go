@@ -41,14 +41,22 @@ func newTopic() string {
 // makeSubscriptions creates n durable subscriptions concurrently, with names that derive from topic. Their limits all
 // differ, and no benchmark reaches them.
 func makeSubscriptions(nodes []*cluster.Node, topic string, n int, address func(i int) string) error {
+	return concurrently(n, func(i int) error {
+		limits := model.Limits{MaxMessages: 3_000_000 + uint64(i%100), MaxBytes: 10<<30 + uint64(i)}
+		_, err := makeSubscription(nodes[i%len(nodes)], fmt.Sprintf("sub-%s-%d", topic, i), address(i), limits)
+		return err
+	})
+}
+
+// concurrently calls f for 0 to n-1, many at a time, and returns one of the errors.
+func concurrently(n int, f func(i int) error) error {
 	const atOnce = 64
 	errs := make([]error, atOnce)
 	var wg sync.WaitGroup
 	for w := range atOnce {
 		wg.Go(func() {
 			for i := w; i < n && errs[w] == nil; i += atOnce {
-				limits := model.Limits{MaxMessages: 3_000_000 + uint64(i%100), MaxBytes: 10<<30 + uint64(i)}
-				_, errs[w] = makeSubscription(nodes[i%len(nodes)], fmt.Sprintf("sub-%s-%d", topic, i), address(i), limits)
+				errs[w] = f(i)
 			}
 		})
 	}

@@ -231,6 +231,19 @@ func (n *Node) RSS() int64 {
 	return resident * int64(os.Getpagesize())
 }
 
+// CPUTime returns the user and system time of the current process, or 0 if it is not running.
+func (n *Node) CPUTime() time.Duration {
+	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", n.PID()))
+	if err != nil {
+		return 0
+	}
+	_, afterName, _ := strings.Cut(string(stat), ") ")
+	fields := strings.Fields(afterName)
+	user, _ := strconv.Atoi(fields[11])
+	system, _ := strconv.Atoi(fields[12])
+	return time.Duration(user+system) * 10 * time.Millisecond
+}
+
 // PeakRSS returns the most resident memory that the current process has had, in bytes.
 func (n *Node) PeakRSS() int64 {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))

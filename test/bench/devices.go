@@ -1,0 +1,103 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+)
+
+const (
+	// devicesPerGateway share a connection, so that the benchmark needs few file descriptors.
+	devicesPerGateway = 100
+	// maxIdleRatio bounds the CPU time of a cluster with idle devices, as a multiple of an empty cluster's.
+	maxIdleRatio = 2
+)
+
+// devices attaches many durable subscriptions, each to an address of its own, and all in one shard. It measures what they
+// cost while idle, and then kills the shard's leader. It fails if the median pause exceeds o.bound seconds.
+func devices(t testing.TB, o options) error {
+	c := cluster.Start(t, cluster.Options{OnDisk: true, Config: fleetMemory})
+	c.WaitBalanced(time.Minute)
+	empty := idleLoad(c.Nodes, o.length)
+
+	gateways := make([]*subscriber, o.devices/devicesPerGateway)
+	defer abortAll(gateways)
+	start, cpu := time.Now(), cpuTime(c.Nodes)
+	if err := connectGateways(c.Nodes, gateways); err != nil {
+		return err
+	}
+	fmt.Printf("%d subscriptions in %v, with %v of the nodes' CPU\n", o.devices, short(time.Since(start)), cpuTime(c.Nodes)-cpu)
+	idle := idleLoad(c.Nodes, o.length)
+	fmt.Printf("three idle nodes use %.1f%% of a core, and %.1f%% without subscriptions\n", 100*idle, 100*empty)
+	errs := []error{checkPeaks(c.Nodes, 4096)}
+	if o.bound > 0 && idle > maxIdleRatio*empty {
+		errs = append(errs, fmt.Errorf("idle subscriptions multiply the CPU time by %.1f; the limit is %d", idle/empty, maxIdleRatio))
+	}
+
+	var pauses []time.Duration
+	for round := range min(o.failovers, 5) {
+		c.WaitBalanced(2 * time.Minute)
+		s, err := oneFailover(c, fmt.Sprint("devices.probe-", round))
+		if err == nil {
+			err = connectGateways(c.Nodes, gateways)
+		}
+		if err != nil {
+			return fmt.Errorf("round %d: %w", round+1, err)
+		}
+		fmt.Printf("round %d: nothing accepted for %v, nothing delivered for %v, elections: %d\n",
+			round+1, short(s.publishing), short(s.delivery), s.elections)
+		pauses = append(pauses, max(s.publishing, s.delivery))
+	}
+	errs = append(errs, checkPauses("service", pauses, time.Duration(o.bound*float64(time.Second))))
+	errs = append(errs, reachDevices(c.Nodes[0], gateways), checkPeaks(c.Nodes, 4096))
+	return errors.Join(errs...)
+}
+
+func deviceAddress(gateway, device int) string {
+	return fmt.Sprintf("devices.%d.%d.commands", gateway, device)
+}
+
+// connectGateways connects the gateways that are nil or have lost their node.
+func connectGateways(nodes []*cluster.Node, gateways []*subscriber) error {
+	return concurrently(len(gateways), func(g int) error {
+		if gateways[g] != nil && gateways[g].lost.Load() == nil {
+			return nil
+		}
+		links := make([]amqp.Attach, devicesPerGateway)
+		for i := range links {
+			links[i] = subscription(deviceAddress(g, i), fmt.Sprintf("device-%d-%d", g, i))
+		}
+		gateways[g] = &subscriber{}
+		return gateways[g].attach(nodes[g%len(nodes)].AMQP, 10, links...)
+	})
+}
+
+// reachDevices checks that one device of each gateway still gets a message.
+func reachDevices(n *cluster.Node, gateways []*subscriber) error {
+	return concurrently(len(gateways), func(g int) error {
+		p, err := newPublisher(n.AMQP, deviceAddress(g, g%devicesPerGateway), 1)
+		if err != nil {
+			return err
+		}
+		defer p.Close()
+		if err := p.publishSync(messages(128)()); err != nil {
+			return err
+		}
+		return gateways[g].await(1, time.Minute)
+	})
+}
+
+// idleLoad returns the cores that the nodes use together. The median leaves out garbage collections and the end of earlier work.
+func idleLoad(nodes []*cluster.Node, length time.Duration) float64 {
+	loads := make([]float64, 9)
+	for i := range loads {
+		before := cpuTime(nodes)
+		time.Sleep(length)
+		loads[i] = float64(cpuTime(nodes)-before) / float64(length)
+	}
+	return median(loads)
+}
