@@ -2,8 +2,6 @@ package leader
 
 import (
 	"cmp"
-	"context"
-	"time"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/queue"
@@ -12,14 +10,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses. A
-// request is answered when its batch is applied. control also reports idle queues to meta.
+// request is answered when its batch is applied.
 type control struct {
 	*env
 	links        *linkManager
@@ -32,10 +29,6 @@ type control struct {
 
 	updates    []*cursorUpdate
 	operations []*operation
-	idle       map[uint64]idleQueue // by subscription
-	held       []uint64             // empty queues that have holders; see openHeldQueues
-
-	nextIdleScan time.Time
 
 	proposedUpdates    []*cursorUpdate
 	proposedOperations []*operation
@@ -315,63 +308,4 @@ func (c *control) failAll(unknown error) {
 	}
 	fail(c.proposedUpdates, c.proposedOperations, unknown)
 	fail(c.updates, c.operations, c.epoch.NotLeader())
-}
-
-func (c *control) tick() {
-	if c.cfg.Meta != nil && timing.Due(&c.nextIdleScan, c.epoch.Now(), idleScanInterval) {
-		c.reportIdle()
-	}
-}
-
-// idleQueue is a queue without backlog or holders.
-type idleQueue struct {
-	since time.Time // measured within this epoch
-	head  uint64    // of its topic; a change means that messages were published and consumed between two scans
-}
-
-const idleScanInterval = 5 * time.Second
-
-// reportIdle reports the queues that have been idle for their expires-after. Meta then makes publishers
-// look the address up again, and asks the shard to delete the cursor if it is still idle.
-func (c *control) reportIdle() {
-	now := c.epoch.Now()
-	previous := c.idle
-	c.idle = map[uint64]idleQueue{}
-	c.held = nil
-	var expired []uint64
-	c.machine.EmptyQueues(func(cur shard.Cursor, head uint64) {
-		if len(cur.Holders) > 0 {
-			c.held = append(c.held, cur.Sub)
-			return
-		}
-		q, ok := previous[cur.Sub]
-		if !ok || q.head != head {
-			q = idleQueue{now, head}
-		}
-		c.idle[cur.Sub] = q
-		if after := cur.Limits.ExpiresAfter(); after > 0 && now.Sub(q.since) >= after {
-			expired = append(expired, cur.Sub)
-		}
-	})
-	if len(expired) == 0 {
-		return
-	}
-	c.epoch.Go(func() {
-		ctx, cancel := context.WithTimeout(c.epoch.Context(), idleScanInterval)
-		defer cancel()
-		if _, err := c.cfg.Meta.CallLeader(ctx, rpc.MetaGroup, &pb.ReportIdleRequest{Subs: expired}); err != nil {
-			c.log.Debug("cannot report idle subscriptions to meta", "error", err) // the next scan tries again
-		}
-	})
-}
-
-// openHeldQueues opens the empty queues that reportIdle has found to have holders. A holder from an earlier leader may have
-// no link any more. Only an open cursor finds that out, and removes it.
-//
-// No command may be in flight, or a cursor could start from a state that already includes it.
-func (c *control) openHeldQueues() {
-	for _, sub := range c.held {
-		c.links.openCursor(sub)
-	}
-	c.held = nil
 }

@@ -56,6 +56,7 @@ type cursor struct {
 
 	waitsFor        dispatch.Reason // why it last stopped; valid unless it is ready
 	ready           bool            // in dispatcher.ready
+	active          bool            // in dispatcher.active
 	atHead          bool            // in topicDispatch.waiters
 	expiryChecked   bool            // the oldest message was checked for expiry, and nothing was delivered since
 	warnedOversized bool

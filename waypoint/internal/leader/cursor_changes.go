@@ -58,6 +58,7 @@ func (d *dispatcher) remove(c *cursor) {
 	d.reads.discard(c)
 	d.cfg.DispatchBudget.Release(&c.charge, c.payer)
 	delete(d.timers.waiting, c)
+	delete(d.active, c)
 	delete(d.cursors, c.sub)
 }
 
@@ -89,10 +90,12 @@ func ackUncommitted(e *dispatch.Entry) {
 }
 
 // releaseIdle frees the memory that cursors no longer need. While memory is short, that includes the waiting messages of a
-// subscription without links. Its next link scans them again.
+// subscription without links. Its next link scans them again. Cursors that are idle stop being active.
 func (d *dispatcher) releaseIdle() {
 	isShort := d.cfg.DispatchBudget.IsSpent()
-	for _, c := range d.cursors {
+	// A new map, because ranging over one costs as much as at its largest.
+	active := map[*cursor]struct{}{}
+	for c := range d.active {
 		// A restart must lose only waiting entries, which a scan can find again.
 		if isShort && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
 			// It also needs a cursor that is in step with the state machine, so no command may be in flight.
@@ -104,7 +107,21 @@ func (d *dispatcher) releaseIdle() {
 		if c.core.Waiting() == 0 {
 			d.reads.discardAside(c)
 		}
+		c.active = !d.isIdle(c)
+		if c.active {
+			active[c] = struct{}{}
+		}
 	}
+	d.active = active
+}
+
+// isIdle reports whether periodic work would find nothing in c: no entry to count, shed or alarm about, and no stall to explain.
+func (d *dispatcher) isIdle(c *cursor) bool {
+	if c.ready || c.core.Len() > 0 {
+		return false
+	}
+	backlog, _ := d.machine.Backlog(c.sub)
+	return backlog.Messages == 0 || !c.hasDiagnosis()
 }
 
 func (c *cursor) hasOut() bool {

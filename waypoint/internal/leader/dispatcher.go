@@ -16,6 +16,9 @@ import (
 // has the rules.
 //
 // A cursor that may have something to do is in the ready queue. Code that passes an event to a core must call wake.
+//
+// Periodic work visits only the active cursors. A cursor becomes active when it is woken, and stays so until releaseIdle
+// finds it idle. That work only reports and frees memory: no delivery or expiry depends on it.
 type dispatcher struct {
 	*env
 	reads    *readAhead
@@ -26,6 +29,7 @@ type dispatcher struct {
 	maybeResume func(sub uint64) // see limiter.Limiter.MaybeResume
 
 	cursors   map[uint64]*cursor // by subscription
+	active    map[*cursor]struct{}
 	ready     queue.Ring[*cursor]
 	paused    map[*cursor]struct{} // paused until a certain time
 	retry     map[*cursor]struct{} // woken by the next tick, after a failed read or for lack of memory
@@ -51,7 +55,7 @@ type deadMessage struct {
 func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
 	d := &dispatcher{
 		env: e, notifier: notifier, cursors: map[uint64]*cursor{}, locks: lockTable{}, appliedTime: e.machine.Time(),
-		paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{}, needClock: map[*cursor]struct{}{},
+		active: map[*cursor]struct{}{}, paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{}, needClock: map[*cursor]struct{}{},
 	}
 	d.reads = &readAhead{
 		env: e, wake: d.wake, retryLater: d.retryLater, pacer: replay.NewPacer(e.epoch, e.reader), buffered: map[*cursor]struct{}{},
@@ -98,6 +102,15 @@ func (d *dispatcher) wake(c *cursor) {
 	if !c.ready {
 		c.ready = true
 		d.ready.Push(c)
+		d.markActive(c)
+	}
+}
+
+// markActive includes a cursor in the periodic work.
+func (d *dispatcher) markActive(c *cursor) {
+	if !c.active && d.isLive(c) {
+		c.active = true
+		d.active[c] = struct{}{}
 	}
 }
 
@@ -136,7 +149,7 @@ const maxShedMessages = 16 << 10
 func (d *dispatcher) shed() {
 	budget := d.cfg.DispatchBudget
 	left := maxShedMessages
-	for _, c := range d.cursors {
+	for c := range d.active {
 		if left == 0 || !budget.IsTight() {
 			return
 		}

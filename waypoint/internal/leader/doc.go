@@ -18,6 +18,7 @@
 //	locks.go        settlements: the outcomes and locks of transactions
 //	cursor_port.go  cursorPort: all of the above, as ingest and the limiter see it
 //	control*.go     control: requests from meta and operators that change subscriptions
+//	idle_queues.go  idleQueues: finding the queues that expire
 //	seek.go         seeker: moving cursors for replay
 //	inspector.go    inspector: statistics, peek, find, diagnosis and dry runs
 //

@@ -88,6 +88,9 @@ func newTestShard(t testing.TB, configureStore func(*storage.Config), configure 
 		configure(&ts.config)
 		ts.memory = ts.config.Memory
 	}
+	if ts.config.TestHook == nil {
+		ts.config.TestHook = ts.checkActiveCursors
+	}
 	if ts.leader, err = New(withStubs(ts.config)); err != nil {
 		t.Fatal(err)
 	}

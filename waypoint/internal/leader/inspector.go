@@ -36,6 +36,7 @@ type inspector struct {
 	history inspect.History
 
 	nextDiagnosis, nextSample, nextHistory time.Time
+	diagnosed, sampled, charted            shard.ChangeReader
 }
 
 // stallInterval is how often the stalls for the metrics are diagnosed.
@@ -47,10 +48,13 @@ func (in *inspector) tick() {
 		in.publishStalls()
 	}
 	if timing.Due(&in.nextSample, now, inspect.SampleInterval) {
-		in.epoch.Go(func() { in.rates.SampleAll(in.machine, now) })
+		changed := in.machine.Changed(&in.sampled)
+		in.epoch.Go(func() { in.rates.Sample(in.machine, changed, now) })
 	}
 	if timing.Due(&in.nextHistory, now, inspect.HistoryInterval) {
-		in.epoch.Go(func() { in.history.Sample(in.machine.EachBacklog, now) })
+		changed := in.machine.Changed(&in.charted)
+		each := func(visit func(uint64, shard.Totals)) { in.machine.EachBacklog(in.history.Candidates(changed), visit) }
+		in.epoch.Go(func() { in.history.Sample(each, now) })
 	}
 }
 
@@ -265,6 +269,12 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 
 // publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.
 func (in *inspector) publishStalls() {
+	// A new message does not wake a cursor that has no credit or is paused, but it does stall it.
+	for _, sub := range in.machine.Changed(&in.diagnosed) {
+		if c := in.dispatcher.find(sub); c.hasDiagnosis() {
+			in.dispatcher.markActive(c)
+		}
+	}
 	all := map[uint64][]*pb.Stall{}
 	for _, subs := range [...]iter.Seq[uint64]{
 		in.dispatcher.diagnosable, in.deadLetters.failing, in.backpressure.RefusingSubs, maps.Keys(in.dispatcher.locks),

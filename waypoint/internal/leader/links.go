@@ -319,6 +319,8 @@ func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
 	c.links++
 	c.topic.dispatch.links++
 	lm.bound++
+	lm.metrics.SetLinked(c.sub, c.hasSubscriber())
+	lm.dispatcher.markActive(c)
 	lm.reconcile(l)
 }
 
@@ -494,6 +496,7 @@ func (lm *linkManager) close(l *link) {
 		c.links--
 		c.topic.dispatch.links--
 		lm.bound--
+		lm.metrics.SetLinked(c.sub, c.hasSubscriber())
 		if c.shared {
 			lm.holders.memberUnlinked(c, m, l.session.Closed)
 		}

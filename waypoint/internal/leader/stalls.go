@@ -16,7 +16,7 @@ import (
 
 // unacked returns the number of unacknowledged deliveries of all subscriptions.
 func (d *dispatcher) unacked() (n int) {
-	for _, c := range d.cursors {
+	for c := range d.active {
 		n += c.core.Unacked()
 	}
 	return n
@@ -32,9 +32,9 @@ func (d *dispatcher) heldBy(user string) (bytes int64) {
 	return bytes
 }
 
-// subscribed yields the state of each cursor that has a subscriber.
+// subscribed yields the state of each active cursor that has a subscriber.
 func (d *dispatcher) subscribed(yield func(alarm.DispatchState) bool) {
-	for _, c := range d.cursors {
+	for c := range d.active {
 		if !c.hasSubscriber() {
 			continue
 		}
@@ -81,12 +81,15 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 
 // diagnosable yields the subscriptions whose stalls do not follow from the state machine alone.
 func (d *dispatcher) diagnosable(yield func(sub uint64) bool) {
-	for sub, c := range d.cursors {
-		if (c.hasSubscriber() || c.warnedOversized) && !yield(sub) {
+	for c := range d.active {
+		if c.hasDiagnosis() && !yield(c.sub) {
 			return
 		}
 	}
 }
+
+// hasDiagnosis reports whether dispatch may know why a backlog of c is stalled. c may be nil.
+func (c *cursor) hasDiagnosis() bool { return c != nil && (c.hasSubscriber() || c.warnedOversized) }
 
 // diagnosis is the state of one cursor's dispatch at one moment.
 type diagnosis struct {

@@ -48,6 +48,7 @@ type leaderState struct {
 	transactions *ingest.Transactions
 	ingest       *ingest.Ingest
 	control      *control
+	idleQueues   *idleQueues
 	seeker       *seeker
 	keeper       *kept.Keeper
 	redeliverer  *kept.Redeliverer
@@ -161,6 +162,7 @@ func (s *leaderState) wireRequests() {
 		env: e, links: s.links, deadLetters: s.deadLetters, limiter: s.limiter, transactions: s.transactions,
 		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,
 	}
+	s.idleQueues = &idleQueues{env: e, links: s.links, idle: map[uint64]idleQueue{}}
 	s.seeker = &seeker{
 		env: e, dispatcher: s.dispatcher, links: s.links, deadLetters: s.deadLetters, onSought: s.cursorSought,
 		backfill: replay.NewBackfill(e.machine, e.epoch, s.reads.pacer),
@@ -240,7 +242,7 @@ func (s *leaderState) Step() time.Duration {
 // is the one that the command will be applied to. The order matters, because later steps decide on the backlogs as
 // earlier steps leave them (Batch.Changes), and get what is left of the size limit.
 func (s *leaderState) buildBatch(b *batch.Batch) {
-	s.control.openHeldQueues()
+	s.idleQueues.openHeld()
 	s.ingest.CollectStreamOps(b)
 	s.control.collectCursorUpdates(b)
 
@@ -354,7 +356,7 @@ func (s *leaderState) proposalApplied(b *batch.Batch, result any) {
 	}
 }
 
-// scanIntervalPerCursor spaces out the work that visits every cursor, so that it takes a small share of the loop's time
+// scanIntervalPerCursor spaces out the work that visits every active cursor, so that it takes a small share of the loop's time
 // however many there are. It is every tick up to 4,000 cursors, and every 5 s with 100,000.
 const scanIntervalPerCursor = 50 * time.Microsecond
 
@@ -363,7 +365,7 @@ func (s *leaderState) tick() {
 	s.cfg.DispatchBudget.Refresh()
 	s.dispatcher.tick()
 	s.alarms.Tick()
-	if timing.Due(&s.nextScan, s.epoch.Now(), max(timing.TickInterval, time.Duration(len(s.dispatcher.cursors))*scanIntervalPerCursor)) {
+	if timing.Due(&s.nextScan, s.epoch.Now(), max(timing.TickInterval, time.Duration(len(s.dispatcher.active))*scanIntervalPerCursor)) {
 		s.metrics.Update(metrics.Usage{
 			Sessions: s.sessions.Len(), Links: s.links.bound, InFlight: s.dispatcher.unacked(),
 			QueuedBytes: s.ingest.QueuedBytes(), CacheBytes: s.topics.cache.Size(),
@@ -379,7 +381,7 @@ func (s *leaderState) tick() {
 	s.trimmer.Tick()
 	s.transactions.Tick()
 	s.ingest.Tick()
-	s.control.tick()
+	s.idleQueues.tick()
 }
 
 // receive passes a session's messages to the components, in order.
@@ -461,6 +463,8 @@ func (s *leaderState) cursorSought(cur *shard.Cursor) {
 func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 	s.limiter.CursorDeleted(cur.Sub)
 	s.diskLimits.Remove(cur.Sub)
+	s.rates.Remove(cur.Sub)
+	s.idleQueues.remove(cur.Sub)
 	s.links.cursorDeleted(cur.Sub)
 	s.deadLetters.cursorDeleted(cur.Sub)
 	if _, ok := s.machine.Topic(cur.Topic); !ok {

@@ -94,10 +94,13 @@ func (m *Machine) ids() []uint64 {
 func (m *Machine) countByState() map[State]int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	counts := map[State]int{Creating: 0, Active: 0, Removing: 0, Deleted: 0}
-	for _, s := range m.subs {
-		counts[s.State]++
+	counts := map[State]int{Deleted: len(m.deleted)}
+	for id := range m.unfinished {
+		if state := m.subs[id].State; state == Creating || state == Removing {
+			counts[state]++
+		}
 	}
+	counts[Active] = len(m.subs) - counts[Creating] - counts[Removing] - counts[Deleted]
 	return counts
 }
 
@@ -344,9 +347,15 @@ func (m *Machine) allowsQueue(s *Subscription) bool {
 }
 
 // orphanCount returns the number of queues that the policy no longer allows, but that still have messages or consumers.
-func (m *Machine) orphanCount() int {
-	policy, _ := m.Policy()
-	return len(m.subsWhere(func(s *Subscription) bool { return s.isRetiring() && !s.queueAllowedBy(policy) }))
+func (m *Machine) orphanCount() (n int) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for id := range m.unfinished {
+		if s := m.subs[id]; s.isRetiring() && !s.queueAllowedBy(m.policy) {
+			n++
+		}
+	}
+	return n
 }
 
 // queuesNotAllowedBy returns the queues in service that policy does not allow.
@@ -395,8 +404,12 @@ func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 func (m *Machine) totalLoss() (atMost uint64, unknown int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	for _, s := range m.subs {
-		sum := s.loss()
+	withLoss := map[uint64]struct{}{}
+	for _, ids := range m.byLossRouter {
+		maps.Copy(withLoss, ids)
+	}
+	for id := range withLoss {
+		sum := m.subs[id].loss()
 		atMost += sum.AtMost
 		if sum.Unknown > 0 {
 			unknown++

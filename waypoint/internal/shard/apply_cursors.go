@@ -339,6 +339,7 @@ func (ac *applyContext) annotate(x *Annotate) {
 	f := ac.m.ensureFailed(c, x.Seq)
 	c.failed.setAnnotationVersion(f, f.annotationVersion+1)
 	c.setAnnotationBytes(f, len(x.Annotations))
+	ac.m.changes.record(c.topic)
 	r := &pb.ShardAnnotationsRecord{MinVersion: pb.BaseVersion, Version: f.annotationVersion, Annotations: x.Annotations}
 	ac.setProto(r, keyAnnotations, x.Sub, x.Seq)
 }
@@ -389,6 +390,7 @@ func (ac *applyContext) writeCursor(c *cursor) {
 	if ac.m.cursors[c.sub] != c {
 		return // deleted by this command
 	}
+	ac.m.changes.record(c.topic)
 	if d&dirtyCursor != 0 {
 		ac.setProto(c.record(), keyCursor, c.sub)
 	}

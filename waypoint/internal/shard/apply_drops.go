@@ -52,6 +52,7 @@ type dropWriter struct {
 }
 
 func (ac *applyContext) dropsOf(c *cursor) dropWriter {
+	ac.m.changes.record(c.topic)
 	return dropWriter{ac.m.ensureDropLog(c), ac, c}
 }
 

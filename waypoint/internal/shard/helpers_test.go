@@ -127,7 +127,9 @@ func (r *replica) doBytes(data []byte) *Result {
 	b := r.state.NewBatch()
 	defer b.Close()
 	r.written = countingBatch{to: b}
+	checkChanges := r.watchChanges()
 	result := r.apply(&r.written, Entry{Index: r.index, Time: r.now, Data: data})
+	checkChanges()
 	if err := b.Commit(r.index); err != nil {
 		r.t.Fatal(err)
 	}

@@ -55,6 +55,7 @@ type Machine struct {
 	cursors        map[uint64]*cursor
 	retainers      []*cursor      // those that hold a history, in no particular order
 	droppingTopics seqMap[*topic] // by ID, the topics of the cursors that have a drop log
+	changes        changeList
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
 	timeline       *clustertime.Timeline // the basis of the deadlines in Expiries
@@ -98,6 +99,7 @@ func (m *Machine) reset() {
 	m.topicsByID = make(map[uint64]*topic)
 	m.cursors = make(map[uint64]*cursor)
 	m.retainers = nil
+	m.changes.topics.Init()
 	m.droppingTopics = seqMap[*topic]{}
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)

@@ -130,11 +130,21 @@ func (m *Machine) Cursor(sub uint64) (Cursor, bool) {
 // Cursors yields all cursors, sorted by subscription ID. Like Topics, it is not a consistent snapshot.
 // It holds only a few cursors in memory at a time. The loop's body may call the Machine.
 func (m *Machine) Cursors() iter.Seq[Cursor] {
+	return m.CursorsExcept(func(uint64, bool) bool { return false })
+}
+
+// CursorsExcept is like Cursors, but lets the caller skip the subscriptions that are caught up, which saves describing them.
+// They have no backlog, loss, seek or pause. skip runs with the lock held and must not call the Machine.
+func (m *Machine) CursorsExcept(skip func(sub uint64, hasAcked bool) bool) iter.Seq[Cursor] {
 	return func(yield func(Cursor) bool) {
 		var chunk []Cursor
 		for subs := range slices.Chunk(m.Subs(), readChunkSize) {
 			chunk = chunk[:0]
-			m.eachCursor(subs, func(c *cursor) { chunk = append(chunk, c.describe()) })
+			m.eachCursor(subs, func(c *cursor) {
+				if !c.isCaughtUp() || !skip(c.sub, c.acked.Messages > 0) {
+					chunk = append(chunk, c.describe())
+				}
+			})
 			for i := range chunk {
 				if !yield(chunk[i]) {
 					return
@@ -142,6 +152,12 @@ func (m *Machine) Cursors() iter.Seq[Cursor] {
 			}
 		}
 	}
+}
+
+func (c *cursor) isCaughtUp() bool {
+	hasAckedAll := c.start.Totals.Add(c.acked) == c.topic.head.Totals
+	isRunning := c.suspension.cause == 0 && c.status.Paused == 0 && !c.status.Removed
+	return hasAckedAll && isRunning && c.seeks.count == 0 && !c.isHistory()
 }
 
 // TopicOf returns the ID of a subscription's topic. Unlike Cursor, it is cheap enough to call per message.
@@ -185,10 +201,10 @@ func (c *cursor) describe() Cursor {
 	return d
 }
 
-// EmptyQueues calls fn with each queue that has neither a backlog nor kept messages, and the seq of its topic's head. fn
-// runs with the lock held and must not call the Machine.
-func (m *Machine) EmptyQueues(fn func(c Cursor, head uint64)) {
-	m.eachCursor(m.Subs(), func(c *cursor) {
+// EmptyQueues calls fn with each queue among subs that has neither a backlog nor kept messages, and the seq of its topic's
+// head. fn runs with the lock held and must not call the Machine.
+func (m *Machine) EmptyQueues(subs []uint64, fn func(c Cursor, head uint64)) {
+	m.eachCursor(subs, func(c *cursor) {
 		if c.isQueue() && c.backlog().Messages == 0 && c.kept().Messages == 0 {
 			fn(c.describe(), c.topic.head.Seq)
 		}

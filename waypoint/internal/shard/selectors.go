@@ -52,6 +52,7 @@ func (t *topic) selects(address string) bool {
 func (m *Machine) addTopic(t *topic) {
 	m.topics[t.view] = t
 	m.topicsByID[t.id] = t
+	m.changes.add(t)
 	if t.view.filtered() {
 		list, _ := m.filteredTopics.Get(t.view.Address)
 		m.filteredTopics.Set(t.view.Address, append(list, t))
@@ -61,6 +62,7 @@ func (m *Machine) addTopic(t *topic) {
 func (m *Machine) removeTopic(t *topic) {
 	delete(m.topics, t.view)
 	delete(m.topicsByID, t.id)
+	m.changes.remove(t)
 	list, _ := m.filteredTopics.Get(t.view.Address)
 	if list = slices.DeleteFunc(list, func(o *topic) bool { return o == t }); len(list) > 0 {
 		m.filteredTopics.Set(t.view.Address, list)

@@ -19,12 +19,12 @@ func (c *cursor) throughput() Throughput {
 	return tp
 }
 
-// EachThroughput calls fn for each cursor. fn runs with the lock held and must not call the Machine.
-func (m *Machine) EachThroughput(fn func(sub uint64, tp Throughput)) {
-	m.eachCursor(m.Subs(), func(c *cursor) { fn(c.sub, c.throughput()) })
+// EachThroughput calls fn for the cursor of each of subs. fn runs with the lock held and must not call the Machine.
+func (m *Machine) EachThroughput(subs []uint64, fn func(sub uint64, tp Throughput)) {
+	m.eachCursor(subs, func(c *cursor) { fn(c.sub, c.throughput()) })
 }
 
 // EachBacklog is like EachThroughput, for the size of each backlog.
-func (m *Machine) EachBacklog(fn func(sub uint64, backlog Totals)) {
-	m.eachCursor(m.Subs(), func(c *cursor) { fn(c.sub, c.describe().Backlog) })
+func (m *Machine) EachBacklog(subs []uint64, fn func(sub uint64, backlog Totals)) {
+	m.eachCursor(subs, func(c *cursor) { fn(c.sub, c.backlog()) })
 }

@@ -33,7 +33,8 @@ type topic struct {
 	parked       [numExpiryRules]parkedCursors
 	lastExpiring uint64 // no message after this seq expires
 
-	dirty bool // in applyContext.topics
+	change topicChange
+	dirty  bool // in applyContext.topics
 }
 
 func newTopic(id uint64, view View, begin Position) *topic {

@@ -32,6 +32,17 @@ type backlogSample struct {
 	shard.Totals
 }
 
+// Candidates returns the sorted subscriptions that Sample must visit: those that have changed, have a history, or were read.
+// It takes ownership of changed.
+func (h *History) Candidates(changed []uint64) []uint64 {
+	h.mu.Lock()
+	subs := slices.AppendSeq(changed, maps.Keys(h.samples))
+	subs = slices.AppendSeq(subs, maps.Keys(h.readAt))
+	h.mu.Unlock()
+	slices.Sort(subs)
+	return slices.Compact(subs)
+}
+
 // Sample adds a sample of the backlogs that each visits, and discards the histories that no longer fit.
 func (h *History) Sample(each func(func(sub uint64, backlog shard.Totals)), now time.Time) {
 	h.mu.Lock()

@@ -10,10 +10,12 @@ import (
 )
 
 // Rates estimates how fast each backlog grows, from samples of its running totals that are 30 to 60 seconds old. It
-// costs nothing per message. It is safe for concurrent use.
+// costs nothing per message, and nothing for an idle subscription.
+// It is safe for concurrent use.
 type Rates struct {
 	mu      sync.Mutex
 	samples map[uint64]*[2]sample // by subscription, the older sample first
+	rounds  [2]time.Time          // of the last two calls of Sample, the older first
 }
 
 type sample struct {
@@ -21,7 +23,7 @@ type sample struct {
 	shard.Throughput
 }
 
-// SampleInterval is the time between two samples of all subscriptions.
+// SampleInterval is the time between two calls of Rates.Sample.
 const SampleInterval = 30 * time.Second
 
 // minRateWindow is the shortest time over which a rate is computed.
@@ -50,12 +52,19 @@ func (x *Rates) Restart(cur *shard.Cursor, now time.Time) {
 	x.samples[cur.Sub] = &[2]sample{{now, cur.Throughput}, {now, cur.Throughput}}
 }
 
-// SampleAll takes a sample of every subscription.
-func (x *Rates) SampleAll(m *shard.Machine, now time.Time) {
-	m.EachThroughput(func(sub uint64, throughput shard.Throughput) {
+// Remove discards the samples of a deleted subscription.
+func (x *Rates) Remove(sub uint64) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	delete(x.samples, sub)
+}
+
+// Sample takes a sample of each subscription that has changed since the last call.
+func (x *Rates) Sample(m *shard.Machine, changed []uint64, now time.Time) {
+	m.EachThroughput(changed, func(sub uint64, throughput shard.Throughput) {
 		x.mu.Lock()
 		defer x.mu.Unlock()
-		s := x.samples[sub]
+		s := x.samplesLocked(sub)
 		if s == nil {
 			s = &[2]sample{1: {now, throughput}}
 			x.samples[sub] = s
@@ -64,18 +73,26 @@ func (x *Rates) SampleAll(m *shard.Machine, now time.Time) {
 	})
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	for sub, s := range x.samples {
-		if s[1].at.Before(now) {
-			delete(x.samples, sub) // the subscription was removed
+	x.rounds = [2]time.Time{x.rounds[1], now}
+}
+
+// samplesLocked returns the samples of a subscription, or nil. It fills in the rounds that have left the subscription
+// out, at which its totals were unchanged.
+func (x *Rates) samplesLocked(sub uint64) *[2]sample {
+	s := x.samples[sub]
+	for _, at := range x.rounds {
+		if s != nil && s[1].at.Before(at) {
+			s[0], s[1] = s[1], sample{at, s[1].Throughput}
 		}
 	}
+	return s
 }
 
 // Forecast returns a subscription's recent rates and the time until it reaches a limit at those rates, or nil if there
 // is no usable sample yet. oldest is the age of the oldest message in the backlog, or 0 if it is unknown.
 func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration) *pb.Forecast {
 	x.mu.Lock()
-	s := x.samples[cur.Sub]
+	s := x.samplesLocked(cur.Sub)
 	// A seek restarts the counters, so they may be below the sample.
 	if s == nil || now.Sub(s[0].at) < minRateWindow || !cur.Throughput.In.Covers(s[0].In) || !cur.Throughput.Out.Covers(s[0].Out) {
 		x.mu.Unlock()

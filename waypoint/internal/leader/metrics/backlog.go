@@ -15,7 +15,7 @@ import (
 )
 
 // backlogCollector exports the backlogs and stalls of the whole shard, and of the subscriptions that its selector
-// chooses, while this replica is the leader. Each scrape visits all cursors once.
+// chooses, while this replica is the leader. Each scrape visits all cursors once, but only counts those that are caught up.
 type backlogCollector struct {
 	machine  *shard.Machine
 	clock    timing.Clock
@@ -110,6 +110,7 @@ func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector. It reads the applied state.
 func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	var all []backlog
+	var caughtUp []uint64 // not in all
 	var sum, retained shard.Totals
 	var kept uint64
 	stalled := map[string]int{} // subscriptions by reason
@@ -117,14 +118,20 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 		for _, u := range b.machine.DropUsages() {
 			kept += u.DiskBytes
 		}
-		heads := map[uint64]shard.Topic{}
-		cursors := 0
-		for _, t := range b.machine.Topics() {
-			heads[t.ID] = t
-			cursors += t.Cursors
+		onlyCount := func(sub uint64, hasAcked bool) bool {
+			// No ranking would choose it, but the first subscriptions fill the remaining series.
+			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < MaxSubscriptionSeries {
+				return false
+			}
+			caughtUp = append(caughtUp, sub)
+			if hasAcked {
+				stalled[rpc.StallEmpty]++
+			} else {
+				stalled[rpc.StallNoMatch]++
+			}
+			return true
 		}
-		all = make([]backlog, 0, cursors)
-		for cur := range b.machine.Cursors() {
+		for cur := range b.machine.CursorsExcept(onlyCount) {
 			cur.Gap.Ranges = nil // no metric needs them, and they can be as large as the rest of the cursor
 			if cur.IsHistory() {
 				// The cursor holds a history and has no subscriber, so it does not count as a backlog.
@@ -136,7 +143,8 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 				stalled[stall.Reason]++
 			}
 			if !cur.Status.Removed { // a deleted subscription must not raise alerts while it can still be restored
-				all = append(all, backlog{Cursor: cur, pinned: inspect.PinnedBytes(heads[cur.Topic], cur)})
+				topic, _ := b.machine.Topic(cur.Topic)
+				all = append(all, backlog{Cursor: cur, pinned: inspect.PinnedBytes(topic, cur)})
 			}
 		}
 	}
@@ -147,8 +155,8 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	for _, reason := range rpc.StallReasons {
 		ch <- prometheus.MustNewConstMetric(b.stalled, prometheus.GaugeValue, float64(stalled[reason]), reason)
 	}
-	chosen := b.selector.choose(all)
-	ch <- prometheus.MustNewConstMetric(b.omitted, prometheus.GaugeValue, float64(len(all)-len(chosen)))
+	chosen := b.selector.choose(all, caughtUp)
+	ch <- prometheus.MustNewConstMetric(b.omitted, prometheus.GaugeValue, float64(len(all)+len(caughtUp)-len(chosen)))
 	for _, x := range chosen {
 		b.collectSubscription(ch, x)
 	}
@@ -185,10 +193,20 @@ func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if cur.Status.Removed {
 		return nil
 	}
-	if all := b.metrics.stalls.Load(); all != nil {
-		if list, ok := (*all)[cur.Sub]; ok {
-			return list
-		}
+	if list, ok := b.diagnosed(cur.Sub); ok {
+		return list
+	}
+	if b.metrics.hasLink(cur.Sub) {
+		// It was idle at the last diagnosis.
+		return inspect.AttachedStalls(b.machine, cur, b.clock, 0)
 	}
 	return inspect.DetachedStalls(b.machine, cur, b.clock, 0)
+}
+
+// diagnosed returns the stalls that the inspector has last found, or false if it has left the subscription out.
+func (b *backlogCollector) diagnosed(sub uint64) (stalls []*pb.Stall, ok bool) {
+	if all := b.metrics.stalls.Load(); all != nil {
+		stalls, ok = (*all)[sub]
+	}
+	return stalls, ok
 }

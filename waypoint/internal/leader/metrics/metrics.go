@@ -7,6 +7,7 @@ package metrics
 import (
 	"log/slog"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -24,6 +25,7 @@ import (
 type Metrics struct {
 	leading    atomic.Bool
 	stalls     atomic.Pointer[map[uint64][]*pb.Stall]
+	linked     sync.Map // the keys are subscription IDs; see SetLinked
 	registered []prometheus.Collector
 	registerer prometheus.Registerer
 	log        *slog.Logger
@@ -175,6 +177,7 @@ func (m *Metrics) Close() {
 
 // SetLeading records the start or the end of an epoch, and resets the gauges.
 func (m *Metrics) SetLeading(leading bool) {
+	m.linked.Clear()
 	m.leading.Store(leading)
 	m.stalls.Store(nil)
 	for _, g := range []prometheus.Gauge{m.Pressure, m.Full, m.sessions, m.attached, m.queuedBytes, m.inFlight, m.cacheBytes} {
@@ -248,4 +251,18 @@ func (m *Metrics) BatchApplied(elapsed time.Duration, publishes, size int) {
 	m.batchSeconds.Observe(elapsed.Seconds())
 	m.batchMessages.Observe(float64(publishes))
 	m.batchBytes.Observe(float64(size))
+}
+
+// SetLinked records whether a subscription has a link. A scrape needs that for those which SetStalls has left out.
+func (m *Metrics) SetLinked(sub uint64, isLinked bool) {
+	if isLinked {
+		m.linked.Store(sub, nil)
+	} else {
+		m.linked.Delete(sub)
+	}
+}
+
+func (m *Metrics) hasLink(sub uint64) bool {
+	_, ok := m.linked.Load(sub)
+	return ok
 }

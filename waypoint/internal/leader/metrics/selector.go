@@ -41,8 +41,10 @@ type seriesSelector struct {
 	clock   timing.Clock
 	rates   *inspect.Rates
 
-	mu       sync.Mutex
-	previous map[uint64]observation // by subscription, as of the last scrape
+	mu        sync.Mutex
+	previous  map[uint64]observation // by subscription, as of the last scrape
+	caughtUp  []uint64               // the other subscriptions at that time, sorted
+	scrapedAt int64                  // elapsed time
 }
 
 // observation is what a scrape has learned about a subscription.
@@ -66,8 +68,8 @@ type backlog struct {
 }
 
 // choose returns the subscriptions that get series, with all their fields set. all is sorted by subscription ID, and
-// needs only Cursor and pinned.
-func (s *seriesSelector) choose(all []backlog) []*backlog {
+// needs only Cursor and pinned. caughtUp has the sorted IDs of the others.
+func (s *seriesSelector) choose(all []backlog, caughtUp []uint64) []*backlog {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var unread []*backlog
@@ -88,6 +90,8 @@ func (s *seriesSelector) choose(all []backlog) []*backlog {
 			s.readOldest(b)
 		}
 	}
+	s.caughtUp = caughtUp
+	s.scrapedAt = s.clock.Now()
 	s.previous = make(map[uint64]observation, len(all))
 	for i := range all {
 		s.previous[all[i].Sub] = all[i].observation
@@ -104,8 +108,12 @@ func (s *seriesSelector) observe(b *backlog) {
 	if b.LostSince != 0 {
 		b.lastLoss = s.clock.Timeline().Wall(b.LostSince)
 	}
+	before, ok := s.previous[b.Sub]
+	if _, wasCaughtUp := slices.BinarySearch(s.caughtUp, b.Sub); wasCaughtUp {
+		before, ok = observation{oldest: s.scrapedAt, empty: true}, true
+	}
 	// A seek may have moved the cursor to older messages, which voids the previous observation.
-	if before, ok := s.previous[b.Sub]; ok && before.seeks == b.seeks {
+	if ok && before.seeks == b.seeks {
 		// While the floor stays, so does the oldest message. Otherwise the previous time is still a lower bound.
 		b.exact = before.exact && !before.empty && before.floor == b.floor
 		if b.exact || before.oldest > b.oldest {

@@ -1,0 +1,116 @@
+package leader
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// idleQueues reports the queues that have been idle for their expires-after. Meta then makes publishers look the address
+// up again, and asks the shard to delete the cursor if it is still idle.
+type idleQueues struct {
+	*env
+	links *linkManager
+
+	changes    shard.ChangeReader
+	idle       map[uint64]idleQueue // by subscription
+	held       []uint64             // empty queues that have holders; see openHeld
+	nextExpiry time.Time            // no queue in idle expires earlier; zero if none does
+	nextScan   time.Time
+}
+
+// idleQueue is a queue without backlog or holders.
+type idleQueue struct {
+	since        time.Time     // measured within this epoch
+	head         uint64        // of its topic; a change means that messages were published and consumed between two scans
+	expiresAfter time.Duration // 0 for never
+}
+
+const idleScanInterval = 5 * time.Second
+
+func (iq *idleQueues) tick() {
+	now := iq.epoch.Now()
+	if iq.cfg.Meta == nil || !timing.Due(&iq.nextScan, now, idleScanInterval) {
+		return
+	}
+	iq.scanChanged(now)
+	expired := iq.expired(now)
+	if len(expired) == 0 {
+		return
+	}
+	iq.epoch.Go(func() {
+		ctx, cancel := context.WithTimeout(iq.epoch.Context(), idleScanInterval)
+		defer cancel()
+		if _, err := iq.cfg.Meta.CallLeader(ctx, rpc.MetaGroup, &pb.ReportIdleRequest{Subs: expired}); err != nil {
+			iq.log.Debug("cannot report idle subscriptions to meta", "error", err) // the next scan tries again
+		}
+	})
+}
+
+// scanChanged decides anew whether the queues that have changed are idle.
+func (iq *idleQueues) scanChanged(now time.Time) {
+	changed := iq.machine.Changed(&iq.changes)
+	previous := map[uint64]idleQueue{}
+	for _, sub := range changed {
+		if q, ok := iq.idle[sub]; ok {
+			previous[sub] = q
+			iq.remove(sub)
+		}
+	}
+	iq.machine.EmptyQueues(changed, func(cur shard.Cursor, head uint64) {
+		if len(cur.Holders) > 0 {
+			iq.held = append(iq.held, cur.Sub)
+			return
+		}
+		q, ok := previous[cur.Sub]
+		if !ok || q.head != head {
+			q = idleQueue{since: now, head: head}
+		}
+		q.expiresAfter = cur.Limits.ExpiresAfter()
+		iq.idle[cur.Sub] = q
+		iq.schedule(q)
+	})
+}
+
+// schedule lowers nextExpiry to the time at which q expires, if it does.
+func (iq *idleQueues) schedule(q idleQueue) {
+	at := q.since.Add(q.expiresAfter)
+	isFirst := iq.nextExpiry.IsZero() || at.Before(iq.nextExpiry)
+	if q.expiresAfter > 0 && isFirst {
+		iq.nextExpiry = at
+	}
+}
+
+// expired returns the queues whose time is over. It returns them again until they are deleted or used.
+func (iq *idleQueues) expired(now time.Time) (subs []uint64) {
+	if iq.nextExpiry.IsZero() || now.Before(iq.nextExpiry) {
+		return nil
+	}
+	iq.nextExpiry = time.Time{}
+	for sub, q := range iq.idle {
+		iq.schedule(q)
+		if q.expiresAfter > 0 && now.Sub(q.since) >= q.expiresAfter {
+			subs = append(subs, sub)
+		}
+	}
+	slices.Sort(subs)
+	return subs
+}
+
+func (iq *idleQueues) remove(sub uint64) { delete(iq.idle, sub) }
+
+// openHeld opens the empty queues that have holders. A holder from an earlier leader may have no link any more. Only an
+// open cursor finds that out, and removes it.
+//
+// No command may be in flight, or a cursor could start from a state that already includes it.
+func (iq *idleQueues) openHeld() {
+	for _, sub := range iq.held {
+		iq.links.openCursor(sub)
+	}
+	iq.held = nil
+}
