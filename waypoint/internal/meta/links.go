@@ -18,6 +18,7 @@ type linkService struct {
 	admission *admission
 	lifecycle *lifecycle
 	checker   *linkChecker
+	order     *openOrder
 }
 
 // Bounds on names, addresses and capabilities, so that hundreds of subscriptions fit into one message.
@@ -44,7 +45,12 @@ func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 		return
 	}
 	in.Identity = canonical(in.Identity)
-	ls.continueOpen(q, &pendingOpen{in: in})
+	start := func() { ls.continueOpen(q, &pendingOpen{in: in}) }
+	if in.Identity.Shared {
+		start() // its links do not replace each other
+		return
+	}
+	ls.order.add(openKey{nameKeyOf(in.Identity), routerOf(in)}, q, start)
 }
 
 // canonical drops the container-id and link name from an identity that has a name, since they then only describe the
