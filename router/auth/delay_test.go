@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,7 +14,7 @@ import (
 
 const failingHost = "[2001:db8::1]:1"
 
-// guardWithFailures returns a guard with the users alice and bob, at which failingHost is failing.
+// guardWithFailures returns a guard with the users alice and bob, at which bob is failing from failingHost.
 func guardWithFailures(t *testing.T) *Guard {
 	g := guardWith(t, Config{Required: true}, func(s *State) {
 		s.Users["alice"] = &User{}
@@ -105,9 +106,54 @@ func TestG15HangingUpFreesNoSlot(t *testing.T) {
 func TestG15FailingSourcesAreBounded(t *testing.T) {
 	var table failureTable
 	for i := range maxSources + 10 {
-		table.observe(Source(fmt.Sprintf("10.0.%d.%d:1", i/256, i%256)), true)
+		table.observe(Source(fmt.Sprintf("10.0.%d.%d:1", i/256, i%256)), "bob", true)
 	}
 	if len(table.sources) != maxSources {
 		t.Errorf("the table has %d sources, want %d", len(table.sources), maxSources)
+	}
+}
+
+func TestG15SourceIsDelayedOnlyIfManyNamesFail(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		g := guardWithFailures(t)
+		for i := range allowedNames {
+			if took, err := attempt(t.Context(), g, failingHost, "alice", nil); err != nil || took != 0 {
+				t.Fatalf("beside %d names that fail: %v after %v", i+1, err, took)
+			}
+			attempt(t.Context(), g, failingHost, fmt.Sprint("invented", i), ErrCredentials)
+		}
+		for _, want := range []time.Duration{answerDelay, 0} {
+			if took, err := attempt(t.Context(), g, failingHost, "alice", nil); err != nil || took != want {
+				t.Errorf("got %v after %v, want a login after %v", err, took, want)
+			}
+			time.Sleep(failingPeriod)
+		}
+	})
+}
+
+func TestG13ParallelGuessesStaySlow(t *testing.T) {
+	const seconds = 30
+	for _, names := range []int{1, allowedNames, 200} {
+		testenv.Synctest(t, func(t *testing.T) {
+			g := guardWith(t, Config{}, func(*State) {})
+			ctx, cancel := context.WithTimeout(t.Context(), seconds*time.Second)
+			defer cancel()
+			var answers atomic.Int64
+			var guessers sync.WaitGroup
+			for i := range 200 {
+				guessers.Go(func() {
+					for ctx.Err() == nil {
+						if _, err := attempt(ctx, g, failingHost, fmt.Sprint(i%names), ErrCredentials); err == ErrCredentials {
+							answers.Add(1)
+						}
+					}
+				})
+			}
+			guessers.Wait()
+			allowance := min(names, allowedNames) * (allowedFailures + 1 + seconds)
+			if got, want := int(answers.Load()), allowance+16*seconds; got > want {
+				t.Errorf("%d names: %d guesses were answered, want at most %d", names, got, want)
+			}
+		})
 	}
 }

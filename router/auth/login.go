@@ -23,7 +23,7 @@ type Login struct {
 	user     *User  // as of the login; nil for an unknown or anonymous user
 	password bool   // the user has proved a password
 	token    string // the ID of the token that the user has presented
-	delayed  bool   // it has waited because its source is failing
+	delayed  bool   // it has waited because of earlier failures
 }
 
 // Login is LoginContext for a login that nothing cancels.
@@ -37,17 +37,26 @@ func (g *Guard) LoginContext(ctx context.Context, via, remote string) *Login {
 	return &Login{guard: g, ctx: ctx, actor: Actor{Via: via, Remote: remote}}
 }
 
+// Progress is how far a login has come.
+type Progress uint8
+
+// The values of Progress.
+const (
+	Named     Progress = iota // the client has named a user
+	Hashing                   // its password is being hashed, or waits for that; Named follows
+	Succeeded                 // the client has logged in
+)
+
 type progressKey struct{}
 
-// WithProgress returns a context whose logins call report when the client names a user, and again if it logs in. user is
-// empty if no such user exists.
-func WithProgress(ctx context.Context, report func(user string, loggedIn bool)) context.Context {
+// WithProgress returns a context whose logins report their progress. user is empty if no such user exists.
+func WithProgress(ctx context.Context, report func(user string, progress Progress)) context.Context {
 	return context.WithValue(ctx, progressKey{}, report)
 }
 
-func (l *Login) reportProgress(loggedIn bool) {
-	if report, ok := l.ctx.Value(progressKey{}).(func(string, bool)); ok {
-		report(l.knownName(), loggedIn)
+func (l *Login) reportProgress(progress Progress) {
+	if report, ok := l.ctx.Value(progressKey{}).(func(string, Progress)); ok {
+		report(l.knownName(), progress)
 	}
 }
 
@@ -62,7 +71,7 @@ func (l *Login) begin(user string) error {
 		return err
 	}
 	l.user = s.Users[user]
-	l.reportProgress(false)
+	l.reportProgress(Named)
 	return nil
 }
 
@@ -92,9 +101,11 @@ func (l *Login) Password(user, password string) error {
 	if l.delayed {
 		name += " (failing)" // guesses from elsewhere must not fill the user's own line
 	}
-	release, err := l.acquire(&l.guard.hashing, name)
+	l.reportProgress(Hashing)
+	defer l.reportProgress(Named)
+	release, err := l.guard.hashing.Acquire(l.ctx, name)
 	if err != nil {
-		return err
+		return ErrBusy
 	}
 	defer release()
 	if len(password) > maxPasswordBytes || !v.Matches(password) {
@@ -134,7 +145,7 @@ func (l *Login) Certificate(user string) error {
 	return err
 }
 
-// Finish takes the result of the check and returns that of the login. It delays the answer to a failing source, and
+// Finish takes the result of the check and returns that of the login. It delays the answer after earlier failures, and
 // counts and logs failures.
 func (l *Login) Finish(err error) error {
 	anonymous := err == nil && l.user == nil
@@ -151,7 +162,7 @@ func (l *Login) Finish(err error) error {
 		l.guard.LoginFailed(l.actor, err)
 		return err
 	}
-	l.reportProgress(true)
+	l.reportProgress(Succeeded)
 	return nil
 }
 

@@ -71,8 +71,8 @@ type Config struct {
 	// BusyTimeout extends IdleTimeout, and WriteTimeout unless the Budget is exhausted, to this time while the peer's host
 	// answers TCP. It works only on Linux. Zero means no extension.
 	BusyTimeout time.Duration
-	// HandshakeTimeout limits the time from the start of Run to the peer's open, including TLS and SASL. The default is
-	// 10 seconds.
+	// HandshakeTimeout limits the time from the start of Run to the peer's open, including TLS and SASL. A server starts
+	// it again when it has checked the credentials. The default is 10 seconds.
 	HandshakeTimeout time.Duration
 	// CloseTimeout limits the close handshake, whichever side starts it. The default is 5 seconds.
 	CloseTimeout time.Duration
@@ -123,8 +123,8 @@ type Credentials struct {
 }
 
 // Authentication is a server's authentication policy (5.3). Its functions run on the connection's reader goroutine and
-// may block for up to Config.HandshakeTimeout. An error that wraps [ErrTemporary] is reported to the client as SASL
-// code sys-temp, and any other as auth.
+// may block. An error that wraps [ErrTemporary] closes the connection without a SASL outcome, so that the client reconnects.
+// Any other is reported as the SASL code auth.
 type Authentication struct {
 	// Anonymous enables the ANONYMOUS mechanism.
 	Anonymous bool

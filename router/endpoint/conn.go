@@ -167,10 +167,9 @@ func (c *Conn) Run(ctx context.Context) error {
 	}
 	c.rd.begin()
 	defer c.rd.end()
-	deadline := time.Now().Add(c.cfg.HandshakeTimeout)
-	_ = c.socket.SetDeadline(deadline)
-	stopAbort := context.AfterFunc(ctx, func() { _ = c.socket.SetDeadline(time.Unix(1, 0)) })
-	err := c.negotiate()
+	c.startHandshakeTimeout(ctx)
+	stopAbort := context.AfterFunc(ctx, c.abortHandshake)
+	err := c.negotiate(ctx)
 	if !stopAbort() && err == nil {
 		err = fmt.Errorf("%w: %w", ErrHandshake, context.Cause(ctx))
 	}
@@ -182,7 +181,6 @@ func (c *Conn) Run(ctx context.Context) error {
 		return err
 	}
 	_ = c.nc.SetWriteDeadline(time.Time{})
-	c.rd.handshakeDeadline = deadline
 	unwatch := context.AfterFunc(ctx, func() {
 		reason, ok := context.Cause(ctx).(*amqp.Error)
 		if !ok {

@@ -1,6 +1,7 @@
 package endpoint
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -11,9 +12,20 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
+// startHandshakeTimeout gives the peer Config.HandshakeTimeout from now, unless ctx has aborted the handshake.
+func (c *Conn) startHandshakeTimeout(ctx context.Context) {
+	c.rd.handshakeDeadline = time.Now().Add(c.cfg.HandshakeTimeout)
+	_ = c.socket.SetDeadline(c.rd.handshakeDeadline)
+	if ctx.Err() != nil {
+		c.abortHandshake()
+	}
+}
+
+func (c *Conn) abortHandshake() { _ = c.socket.SetDeadline(time.Unix(1, 0)) }
+
 // negotiate exchanges protocol headers and runs the TLS and SASL layers (2.2, 5.2, 5.3). It runs under the handshake
 // deadline, before the writer starts.
-func (c *Conn) negotiate() error {
+func (c *Conn) negotiate(ctx context.Context) error {
 	if t, ok := c.nc.(*tls.Conn); ok {
 		if err := t.Handshake(); err != nil {
 			return fmt.Errorf("%w: TLS: %w", ErrHandshake, err)
@@ -30,7 +42,7 @@ func (c *Conn) negotiate() error {
 		h, err = c.rd.readHeader()
 	}
 	if err == nil && h == amqp.HeaderSASL {
-		if err := c.saslServer(); err != nil {
+		if err := c.saslServer(ctx); err != nil {
 			return err
 		}
 		h, err = c.rd.readHeader()

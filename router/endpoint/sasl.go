@@ -2,8 +2,10 @@ package endpoint
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -22,7 +24,7 @@ const (
 const maxSASLFrameSize = 8 << 10
 
 // saslServer runs the server side of the SASL exchange (5.3.2), after the peer's SASL header.
-func (c *Conn) saslServer() error {
+func (c *Conn) saslServer(ctx context.Context) error {
 	mechanisms := c.mechanisms()
 	b := amqp.HeaderSASL.Append(nil)
 	b = amqp.AppendSASLFrame(b, &amqp.SASLMechanisms{Mechanisms: mechanisms})
@@ -39,6 +41,11 @@ func (c *Conn) saslServer() error {
 	}
 	outcome := amqp.SASLOutcome{Code: amqp.SASLOK}
 	outcome.AdditionalData, err = c.checkInit(init, mechanisms)
+	if errors.Is(err, ErrTemporary) {
+		// Proton and rhea give up at any failed outcome, even sys-temp, but reconnect if the connection ends.
+		return err
+	}
+	c.startHandshakeTimeout(ctx) // the check may have waited for its turn, which is not the peer's fault
 	if err != nil {
 		outcome = amqp.SASLOutcome{Code: saslCode(err)}
 	}
@@ -50,10 +57,7 @@ func (c *Conn) saslServer() error {
 
 // saslCode maps an authentication error to its sasl-code (5.3.3.6).
 func saslCode(err error) amqp.SASLCode {
-	switch {
-	case errors.Is(err, ErrTemporary):
-		return amqp.SASLSysTemp
-	case errors.Is(err, ErrAuthentication):
+	if errors.Is(err, ErrAuthentication) {
 		return amqp.SASLAuth
 	}
 	return amqp.SASLSys
@@ -188,7 +192,11 @@ func (c *Conn) saslClient() error {
 		return err
 	}
 	for {
-		if body, err = c.rd.readSASLFrame(); err != nil {
+		body, err = c.rd.readSASLFrame()
+		if errors.Is(err, io.EOF) {
+			return fmt.Errorf("%w: %w", ErrTemporary, err) // see saslServer
+		}
+		if err != nil {
 			return err
 		}
 		switch x := body.(type) {

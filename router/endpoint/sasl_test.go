@@ -6,6 +6,7 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -69,7 +70,6 @@ func TestSASLServerAcceptsOnlyValidLoginsByOfferedMechanisms(t *testing.T) {
 		{"plain malformed", Authentication{Check: check}, plain("alice"), amqp.SASLAuth, ""},
 		{"plain with extra fields", Authentication{Check: check}, plain("|alice|secret|"), amqp.SASLAuth, ""},
 		{"plain not offered", Authentication{Anonymous: true}, plain("|alice|secret"), amqp.SASLAuth, ""},
-		{"plain with a temporary failure", Authentication{Check: check}, plain("|slow|x"), amqp.SASLSysTemp, ""},
 		{"other mechanism", Authentication{Anonymous: true, Check: check}, &amqp.SASLInit{Mechanism: "GSSAPI"}, amqp.SASLAuth, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -98,6 +98,35 @@ func TestSASLServerAcceptsOnlyValidLoginsByOfferedMechanisms(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestG16OverloadNeverFailsALogin(t *testing.T) {
+	lateCheck := func(mechanism, user, password string) (string, error) {
+		time.Sleep(2 * defaultHandshakeTimeout)
+		return check(mechanism, user, password)
+	}
+	logIn := func(user string, then func(*testPeer)) {
+		runScript(t, Config{Authenticate: &Authentication{Check: lateCheck}}, false, &recorder{}, func(peer *testPeer) {
+			peer.writeBytes(amqp.HeaderSASL.Append(nil))
+			peer.wantHeader(amqp.HeaderSASL)
+			wantSASL[*amqp.SASLMechanisms](peer)
+			peer.writeBytes(saslFrame(&amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("\x00" + user + "\x00secret")}))
+			time.Sleep(2 * defaultHandshakeTimeout)
+			then(peer)
+		})
+	}
+	logIn("alice", func(peer *testPeer) {
+		if o := wantSASL[*amqp.SASLOutcome](peer); o.Code != amqp.SASLOK {
+			t.Errorf("got code %d", o.Code)
+		}
+		peer.hello(nil)
+	})
+	logIn("slow", func(peer *testPeer) {
+		peer.wantEOF() // without an outcome
+		if err := peer.wantRun(); !errors.Is(err, ErrTemporary) {
+			t.Errorf("Run: %v", err)
+		}
+	})
 }
 
 func TestSASLServerOffersTheConfiguredMechanisms(t *testing.T) {

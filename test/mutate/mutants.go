@@ -960,9 +960,15 @@ var mutants = []mutant{
 	},
 	{
 		name: "logins-share-one-line", guarantee: "G15",
-		edits: []edit{{"router/auth/delay.go", `l.acquire(slots, l.knownName())`, `l.acquire(slots, "")`}},
+		edits: []edit{{"router/auth/delay.go", `slots.Acquire(l.ctx, l.knownName())`, `slots.Acquire(l.ctx, "")`}},
 		pkg:   "./router/auth", test: "TestG15FailuresLockNoOneOut",
 		assertion: `alice's login`,
+	},
+	{
+		name: "all-handshakes-begin-at-once", guarantee: "G15",
+		edits: []edit{{"cmd/posthouse/internal/node/accept_queue.go", `q.busy.Load() >= maxBusy`, `false`}},
+		pkg:   "./cmd/posthouse/internal/node", test: "TestG15OnlyBusySocketsSlowTheListener",
+		assertion: `begins another handshake`,
 	},
 	{
 		name: "seeks-stop-publishes", guarantee: "G15",

@@ -127,6 +127,7 @@ func (n *Node) bind(ctx context.Context, pool *socketPool, key, address string) 
 	switch pool {
 	case &n.sockets.clientHandshakes:
 		pooled.proxies = n.cfg.AMQP.TrustedProxies
+		return newAcceptQueue(pooled), nil
 	case &n.sockets.adminIdle:
 		pooled.proxies = n.cfg.Admin.TrustedProxies
 	}

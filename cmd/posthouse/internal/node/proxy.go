@@ -42,6 +42,7 @@ func isTrustedProxy(proxies []netip.Prefix, peer net.Addr) bool {
 func (c *socket) awaitProxyHeader() *proxyHeader {
 	h := c.proxy
 	h.once.Do(func() {
+		c.setBusy(false)
 		// A deadline would overwrite that of the socket's user.
 		timeout := time.AfterFunc(proxyHeaderTimeout, func() { c.Close() })
 		defer timeout.Stop()

@@ -119,8 +119,9 @@ func socketContext(ctx context.Context, nc net.Conn) context.Context {
 	if c.closed {
 		cancel()
 	}
-	return auth.WithProgress(ctx, func(user string, loggedIn bool) {
-		if loggedIn {
+	return auth.WithProgress(ctx, func(user string, progress auth.Progress) {
+		c.setBusy(progress == auth.Hashing)
+		if progress == auth.Succeeded {
 			c.setStage(stageLoggedIn, user)
 		} else {
 			c.setStage(stageNamed, user)

@@ -25,6 +25,8 @@ import (
 // the pool for its kind of peer. The pools for clients and routers refuse newcomers when they are full. The pools for
 // cluster members close their oldest socket instead, so that half-open connections cannot keep a member out.
 //
+// Under overload, a client's socket first waits in its listener's queue (accept_queue.go).
+//
 // An admin connection can be evicted too, except while package httpapi runs its request.
 //
 // One limit per listener would be simpler, but silent sockets would then lock out clients and health probes, and the
@@ -58,9 +60,10 @@ type socketPools struct {
 type socketPool struct {
 	name    string // for the log
 	size    int
-	refuses bool        // when full, refuse the new socket instead of closing the oldest
-	open    bool        // anyone can enter, so it sorts its sockets into groups
-	lender  *socketPool // of a handshake pool: its unused capacity absorbs bursts of connections
+	refuses bool          // when full, refuse the new socket instead of closing the oldest
+	open    bool          // anyone can enter, so it sorts its sockets into groups
+	lender  *socketPool   // of a handshake pool: its unused capacity absorbs bursts of connections
+	queues  []*socketPool // of a handshake pool: the sockets that wait to enter it, which borrow from the same lender
 
 	groups map[socketGroup]*list.List // of *socket, oldest first; none is empty
 	count  int
@@ -71,7 +74,16 @@ func (p *socketPool) capacity() int {
 	if p.lender == nil {
 		return p.size
 	}
-	return min(p.size+max(p.lender.size-p.lender.count, 0), maxHandshakes)
+	return min(p.descriptors(), maxHandshakes)
+}
+
+// descriptors returns how many descriptors a handshake pool owns or can borrow.
+func (p *socketPool) descriptors() int {
+	unused := p.lender.size - p.lender.count
+	for _, queue := range p.queues {
+		unused -= max(queue.count-1, 0) // each listener has a descriptor for the socket that it has just accepted
+	}
+	return p.size + max(unused, 0)
 }
 
 func (p *socketPool) full() bool { return p.count >= p.capacity() }
@@ -131,6 +143,8 @@ type socket struct {
 	pools  *socketPools
 	proxy  *proxyHeader // nil unless the peer is a trusted proxy
 	talked atomic.Bool  // Read has returned data
+	queue  *acceptQueue // nil unless a client listener has accepted it
+	busy   atomic.Bool  // it counts in queue.busy
 
 	// Guarded by pools.mu.
 	group   socketGroup
@@ -143,6 +157,9 @@ type socket struct {
 
 // Read implements net.Conn. It must not be called concurrently.
 func (c *socket) Read(p []byte) (n int, err error) {
+	if !c.talked.Load() {
+		c.setBusy(false)
+	}
 	if c.proxy != nil {
 		n, err = c.readProxied(p)
 	} else {
@@ -158,6 +175,7 @@ func (c *socket) Read(p []byte) (n int, err error) {
 // Close closes the connection and frees its slot.
 func (c *socket) Close() error {
 	err := c.TCPConn.Close()
+	c.setBusy(false)
 	c.pools.mu.Lock()
 	defer c.pools.mu.Unlock()
 	c.leavePoolLocked()
@@ -266,10 +284,29 @@ type pooledListener struct {
 
 // Accept returns the next connection, after evicting another if necessary.
 func (l pooledListener) Accept() (net.Conn, error) {
+	c, err := l.acceptSocket()
+	if err != nil {
+		return nil, err
+	}
+	l.admit(c)
+	return c, nil
+}
+
+// acceptSocket returns the next socket of the kernel's backlog. It is in no pool yet.
+func (l pooledListener) acceptSocket() (*socket, error) {
 	nc, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
+	c := &socket{TCPConn: nc.(*net.TCPConn), pools: l.pools, group: socketGroup{source: auth.Source(nc.RemoteAddr().String())}}
+	if isTrustedProxy(l.proxies, nc.RemoteAddr()) {
+		c.proxy = &proxyHeader{}
+	}
+	return c, nil
+}
+
+// admit moves a socket into the listener's pool. If that evicts another, it first leaves it time for its next step.
+func (l pooledListener) admit(c *socket) {
 	var grace time.Duration
 	l.pools.mu.Lock()
 	if l.pool.full() {
@@ -279,10 +316,5 @@ func (l pooledListener) Accept() (net.Conn, error) {
 	}
 	l.pools.mu.Unlock()
 	time.Sleep(grace)
-	c := &socket{TCPConn: nc.(*net.TCPConn), pools: l.pools, group: socketGroup{source: auth.Source(nc.RemoteAddr().String())}}
-	if isTrustedProxy(l.proxies, nc.RemoteAddr()) {
-		c.proxy = &proxyHeader{}
-	}
 	l.pools.move(c, l.pool)
-	return c, nil
 }

@@ -1,0 +1,118 @@
+package node
+
+import (
+	"io"
+	"log/slog"
+	"net"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/auth"
+)
+
+// overloadedQueue is an acceptQueue that has maxBusy busy sockets.
+type overloadedQueue struct {
+	*acceptQueue
+	t       *testing.T
+	started []net.Conn
+}
+
+func newOverloadedQueue(t *testing.T, room int) *overloadedQueue {
+	tcp, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := newSocketPools(descriptorBudget{clientHandshakes: maxHandshakes, clients: room - 1}, slog.New(slog.DiscardHandler))
+	q := &overloadedQueue{acceptQueue: newAcceptQueue(pooledListener{Listener: tcp, pools: s, pool: &s.clientHandshakes}), t: t}
+	t.Cleanup(func() { q.Close() })
+	for range maxBusy {
+		dialFrom(t, "127.0.0.1", q.Addr().String())
+		q.accept()
+	}
+	return q
+}
+
+func (q *overloadedQueue) accept() net.Conn {
+	c, err := q.Accept()
+	if err != nil {
+		q.t.Fatal(err)
+	}
+	q.t.Cleanup(func() { c.Close() })
+	q.started = append(q.started, c)
+	return c
+}
+
+// enqueue connects n clients, and waits until they are queued.
+func (q *overloadedQueue) enqueue(source string, n int) (clients []net.Conn) {
+	want := q.pools.pooled(&q.waiting) + n
+	for range n {
+		clients = append(clients, dialFrom(q.t, source, q.Addr().String()))
+	}
+	waitFor(q.t, "the clients are queued", func() bool { return q.pools.pooled(&q.waiting) == want })
+	return clients
+}
+
+// serveOne ends a handshake, and returns the address of the client that takes its place.
+func (q *overloadedQueue) serveOne() string {
+	q.started[len(q.started)-1].Close()
+	return q.accept().RemoteAddr().String()
+}
+
+func TestG15OnlyBusySocketsSlowTheListener(t *testing.T) {
+	q := newOverloadedQueue(t, 10)
+	q.enqueue("127.0.0.1", 1)
+	if q.next() != nil {
+		t.Fatal("an overloaded listener begins another handshake")
+	}
+	go q.started[0].Read(make([]byte, 1))
+	waitFor(t, "a silent socket makes way", func() bool { return q.next() != nil })
+
+	guard := auth.NewGuard(auth.Config{})
+	if err := guard.Update([]byte("{}"), true); err != nil {
+		t.Fatal(err)
+	}
+	<-q.mayTake
+	_ = guard.LoginContext(socketContext(t.Context(), q.started[0]), auth.ViaAMQP, "").Password("alice", "wrong")
+	if wasBusy := len(q.mayTake) == 1; !wasBusy || q.next() == nil {
+		t.Errorf("a password check must keep its socket busy until it ends; was busy: %t", wasBusy)
+	}
+}
+
+func TestG15QueueServesNewAndOldClientsAndOtherSources(t *testing.T) {
+	q := newOverloadedQueue(t, 1000)
+	crowd := q.enqueue("127.0.0.1", 150)
+	other := q.enqueue("127.0.0.2", 1)[0]
+	crowd = append(crowd, q.enqueue("127.0.0.1", 150)...)
+	served := map[string]bool{}
+	for range 200 {
+		served[q.serveOne()] = true
+	}
+	for name, c := range map[string]net.Conn{"the oldest client": crowd[0], "the newest client": crowd[299], "another source": other} {
+		if !served[c.LocalAddr().String()] {
+			t.Errorf("%s still waits", name)
+		}
+	}
+}
+
+func TestG07FullQueueClosesOnlySocketsThatHaveWaitedLong(t *testing.T) {
+	const room = 3
+	q := newOverloadedQueue(t, room)
+	clients := q.enqueue("127.0.0.1", room)
+	for range 5 {
+		dialFrom(t, "127.0.0.1", q.Addr().String())
+	}
+	q.pools.mu.Lock()
+	oldest, _ := q.waiting.victim()
+	oldest.entered = time.Now().Add(-minQueueTime)
+	q.pools.mu.Unlock()
+	q.mayFill.send()
+	if _, err := clients[0].Read(make([]byte, 1)); err != io.EOF {
+		t.Fatalf("the oldest client: %v", err)
+	}
+	waitFor(t, "one client has taken its place", func() bool { return q.pools.pooled(&q.waiting) == room })
+	if want := clients[1].LocalAddr().String(); q.serveOne() != want && q.serveOne() != want {
+		t.Error("the second client has lost its place")
+	}
+	q.Close()
+	waitFor(t, "the queued sockets are closed", func() bool { return q.pools.pooled(&q.waiting) == 0 })
+}
