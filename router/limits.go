@@ -158,7 +158,7 @@ func (c *linkCharge) takeSelector(source *amqp.Source) error {
 	}
 	var size uint64
 	if parsed, err := selector.Parse(text); err == nil {
-		size = min(uint64(parsed.Footprint()), deposit)
+		size = min(uint64(parsed.Cost().Memory), deposit)
 	}
 	c.payer.Release(account.ConnectionMemory, deposit-size)
 	c.memory += size

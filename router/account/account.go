@@ -13,6 +13,7 @@
 package account
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"strconv"
@@ -27,6 +28,7 @@ type Resource struct {
 	Name    string // in refusals, metrics and `user show`, such as "connections"
 	Cap     string // the policy's user cap, such as "max-connections"; empty if there is none
 	Setting string // the setting that determines the bound; empty if the bound is fixed
+	Remedy  string // for a refusal at the bound; default "release some"
 	Bytes   bool   // whether amounts are bytes, not counts
 }
 
@@ -111,7 +113,7 @@ type Refusal struct {
 func (r *Refusal) Error() string {
 	claim := r.Claim
 	resource := claim.Resource
-	remedy := "release some"
+	remedy := cmp.Or(resource.Remedy, "release some")
 	if resource.Setting != "" {
 		remedy += ", or raise " + resource.Setting
 	}

@@ -173,13 +173,18 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 	}
 }
 
-// maxTextBytes keeps an attach within a frame. The node's bounds for addresses, names and selectors are lower.
-const maxTextBytes = 8 << 10
+// These keep an attach within a frame. No node accepts longer addresses, names or selectors.
+const (
+	maxTextBytes     = 8 << 10
+	maxSelectorBytes = 32 << 10
+)
 
 // checkText refuses a text that cannot be sent in an attach. go-amqp would close the connection for it, with all other links.
 // That would look like an outage, so the client would try again and again.
-func checkText(field, text string) error {
-	if len(text) > maxTextBytes {
+func checkText(field, text string) error { return checkTextUpTo(maxTextBytes, field, text) }
+
+func checkTextUpTo(maxBytes int, field, text string) error {
+	if len(text) > maxBytes {
 		return fmt.Errorf("%s has %d bytes, which no node accepts; shorten it", field, len(text))
 	}
 	return checkUTF8(field, text)

@@ -102,7 +102,7 @@ func (s *Subscription) validate() error {
 	return cmp.Or(
 		checkText("Subscription.Address", s.Address),
 		checkText("Subscription.Durable", s.Durable),
-		checkText("Subscription.Selector", s.Selector),
+		checkTextUpTo(maxSelectorBytes, "Subscription.Selector", s.Selector),
 		checkText("Limits.Overflow", string(s.Limits.Overflow)),
 		s.Limits.validate(),
 	)

@@ -26,6 +26,7 @@ const typicalString = 256
 type Cost struct {
 	// Weight is the most work, in nanoseconds, for a message whose strings have up to 256 bytes. With longer strings the
 	// work grows at most in proportion. A comparison with a literal weighs 75, and LIKE '%text%' about 800.
+	// It is at least the length of the text, which a shard hashes for each batch and writes again when it trims.
 	Weight int
 	// Memory is the size of the parsed selector in bytes.
 	Memory int

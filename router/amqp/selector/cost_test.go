@@ -93,13 +93,13 @@ func TestG15CostlySelectorsAreExactOrRefused(t *testing.T) {
 	long := strings.Repeat("a", MaxValueLength-10)
 	sections := scan(t, &amqp.Message{ApplicationProperties: properties(map[string]any{"a": long, "b": long + long})})
 	for _, text := range []string{
-		"a LIKE '" + strings.Repeat("%a", MaxLength/2-10) + "b%'",
-		"a LIKE '%" + strings.Repeat("a", MaxLength/2) + "_b%'",
+		"a LIKE '" + strings.Repeat("%a", maxWords*64-2) + "b%'",
+		"a LIKE '%" + strings.Repeat("a", 2048) + "_b%'",
 		"b LIKE '%'",
-		strings.Repeat("a=1 OR ", 500) + "a=2",
-		"1" + strings.Repeat("+1", 2000) + "=a",
+		strings.Repeat("a=1 OR ", 1300) + "a=2",
+		"1" + strings.Repeat("+1", 6000) + "=a",
 		strings.Repeat("(", MaxNesting) + "a='b'" + strings.Repeat(")", MaxNesting),
-		strings.Repeat("a LIKE '%a_b%' OR ", 50) + "a = 'b'",
+		strings.Repeat("a LIKE '%a_b%' OR ", 120) + "a = 'b'",
 	} {
 		s := parse(t, text)
 		m := NewMessage(sections)
@@ -112,8 +112,14 @@ func TestG15CostlySelectorsAreExactOrRefused(t *testing.T) {
 			t.Errorf("%.40s takes %v with a weight of %d", text, work, s.Cost().Weight)
 		}
 	}
-	if _, err := Parse(strings.Repeat("a LIKE '%a_b%' OR ", 200) + "a = 'b'"); err == nil || !strings.Contains(err.Error(), "too costly") {
-		t.Errorf("200 patterns that search: %v", err)
+	for _, text := range []string{
+		strings.Repeat("a LIKE '%a_b%' OR ", 200) + "a = 'b'",
+		"a LIKE '" + strings.Repeat("_", maxWords*64) + "'",
+		"1" + strings.Repeat("+1", MaxLength/2-2) + "=a",
+	} {
+		if _, err := Parse(text); err == nil || !strings.Contains(err.Error(), "too costly") {
+			t.Errorf("%.40s: %v", text, err)
+		}
 	}
 }
 
@@ -154,5 +160,17 @@ func TestLikeAgreesWithRegexp(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+func TestG15LongTextsCount(t *testing.T) {
+	if weight := parse(t, fmt.Sprintf("%*s", MaxLength, "a = 1")).Cost().Weight; weight != MaxLength {
+		t.Errorf("a selector of %d bytes weighs %d", MaxLength, weight)
+	}
+	long := strings.Repeat("a", MaxLength/2)
+	m := NewMessage(scan(t, &amqp.Message{ApplicationProperties: properties(map[string]any{"a": long, "b": long})}))
+	parse(t, strings.Repeat("a <> b OR ", 400)+"FALSE").Selects(&m)
+	if want := time.Duration(400 * len(long) / bytesPerNanosecond); m.Work() < want {
+		t.Errorf("400 comparisons of long strings count as %v, want at least %v", m.Work(), want)
 	}
 }

@@ -114,8 +114,8 @@ func (n *node) compare(v value, m *Message) truth {
 		return max(compare(opLess, v, n.args[1].value(m)), compare(opGreater, v, n.args[2].value(m)))
 	}
 	w := n.args[1].value(m)
-	if shorter := min(len(v.s), len(w.s)); shorter > MaxLength {
-		// No literal is this long, so the selector's fixed work does not cover the comparison.
+	if shorter := min(len(v.s), len(w.s)); shorter > int(equalityWork)*bytesPerNanosecond {
+		// The selector's fixed work does not cover a comparison of such long strings.
 		m.work += time.Duration(shorter / bytesPerNanosecond)
 	}
 	return compare(n.op, v, w)

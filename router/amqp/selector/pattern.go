@@ -18,6 +18,9 @@ const (
 	anyString = -2 // %
 )
 
+// maxWords is the size of the largest automaton within MaxWeight.
+const maxWords = MaxWeight / (typicalString * int(stepWork))
+
 // pattern is a parsed LIKE pattern.
 type pattern struct {
 	prefix, suffix []byte
@@ -115,7 +118,7 @@ func (p *pattern) matches(s []byte) (matches bool, read int) {
 		return p.openEnd || len(s) == 0, 0
 	}
 
-	var buffer [MaxLength/64 + 1]uint64
+	var buffer [maxWords]uint64
 	states := buffer[:len(p.words)]
 	states[0] = 1
 	final := uint64(1) << (p.final % 64)

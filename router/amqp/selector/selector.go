@@ -10,10 +10,10 @@ import (
 
 // Limits enforced by [Parse].
 const (
-	MaxLength  = 4 << 10 // bytes of selector text
-	MaxNames   = 16      // distinct application properties
-	MaxNesting = 64      // depth of parentheses, NOT and unary signs
-	MaxWeight  = 50_000  // see Cost.Weight
+	MaxLength  = 32 << 10 // bytes of selector text
+	MaxNames   = 16       // distinct application properties
+	MaxNesting = 64       // depth of parentheses, NOT and unary signs
+	MaxWeight  = 100_000  // see Cost.Weight
 )
 
 // MaxValueLength is the encoded size, in bytes, of the longest string in a message that a selector can compare. It bounds the
@@ -43,6 +43,7 @@ func Parse(text string) (*Selector, error) {
 	s := &Selector{text: text, root: root, names: p.names, excluded: excluded}
 	s.cost.Memory = int(unsafe.Sizeof(*s)) + len(text) + cap(s.names)*int(unsafe.Sizeof(text))
 	s.measure(&s.root)
+	s.cost.Weight = max(s.cost.Weight, len(text))
 	if s.cost.Weight > MaxWeight {
 		return nil, fmt.Errorf("selector: too costly: its weight is %d, maximum is %d; use fewer conditions, "+
 			"above all LIKE patterns that search, such as '%%text%%'", s.cost.Weight, MaxWeight)

@@ -339,7 +339,7 @@ func TestParseErrorsSayWhatIsWrongAndWhere(t *testing.T) {
 		"amqp.body = 1":                       "character 1: amqp.body is not a message field",
 		"a b" + strings.Repeat("c", 50):       "found the name b" + strings.Repeat("c", 29) + "...",
 		"a = '\xff'":                          "not UTF-8",
-		strings.Repeat(" ", MaxLength+1):      "4097 bytes is too long, maximum is 4096",
+		strings.Repeat(" ", MaxLength+1):      "32769 bytes is too long, maximum is 32768",
 		strings.Repeat("(", 65) + "a":         "character 66: nested deeper than 64",
 		strings.Repeat("NOT ", 65) + "a":      "nested deeper than 64",
 		strings.Repeat("- ", 65) + "a=1":      "nested deeper than 64",

@@ -41,6 +41,9 @@ var attacks = []attack{
 	{"live-patterns", patterns(subscriber), 300, attached},
 	{"durable-selectors", costlySelectors(durableSubscriber, 250), 100, accepted},
 	{"live-selectors", costlySelectors(subscriber, 2000), 100, accepted},
+	{"long-durable-selectors", longSelectors(durableSubscriber), 20, attached},
+	{"long-live-selectors", longSelectors(subscriber), 20, attached},
+	{"long-queue-selectors", longSelectors(queueConsumer), 20, attached},
 	{"selectors-on-bystander", selectorsOnBystander, 1, refused},
 	{"subscriptions", subscriptions, 1000, attached},
 	{"queues", queues, 500, attached},
@@ -99,10 +102,10 @@ func nestedArrays(a *attacker) {
 
 func wideTransactions(a *attacker) {
 	addresses := []string{a.address + "/x", a.address + "/*", a.address + "/#"}
-	a.subscribe(600, 0, func(i int) amqp.Attach { return durableSubscriber(addresses[i%3], fmt.Sprint("price > ", i)) })
+	a.subscribe(2000, 0, func(i int) amqp.Attach { return durableSubscriber(addresses[i%3], fmt.Sprint("price > ", i)) })
 	payload := message(10, amqp.MapEntry{Key: "price", Value: int32(9999)})
 	// The largest transaction that is admitted does the most harm, so several sizes are tried.
-	for _, size := range []int{10_000, 1000, 200} {
+	for _, size := range []int{10_000, 200, 50} {
 		a.repeat(1, a.near, func(c *rawConn) {
 			commit := c.transact(addresses[0], size, payload)
 			commit()
@@ -137,6 +140,33 @@ func costlySelectors(describe func(address, selector string) amqp.Attach, n int)
 		a.subscribe(n, 1000, func(i int) amqp.Attach { return describe(a.address, costlySelector(i)) })
 		a.flood(4, sender(a.address), message(10, amqp.MapEntry{Key: "text", Value: costlyText}))
 	}
+}
+
+// longSelectors keeps attaching the selectors that take the most memory, parsing and matching, and sends long strings.
+func longSelectors(describe func(address, selector string) amqp.Attach) func(*attacker) {
+	tails := []string{
+		strings.Repeat("+1", 6000),
+		strings.Repeat("+1", 16_000), // too costly, which only parsing reveals
+		strings.Repeat(" OR text LIKE '%a_b%'", 120),
+		strings.Repeat(" ", 32_000) + "OR TRUE",
+	}
+	return func(a *attacker) {
+		a.subscribe(1, 1000, func(int) amqp.Attach { return describe(a.address+"/0", "n = 0"+tails[2]) })
+		a.flood(2, sender(a.address+"/0"), message(10, amqp.MapEntry{Key: "text", Value: strings.Repeat("a", 60_000)}))
+		var next atomic.Int64
+		a.repeat(8, a.far, func(c *rawConn) {
+			defer c.close()
+			address := fmt.Sprint(a.address, "/", next.Add(1)%8)
+			c.grant(1000, c.attachAll(40, func(i int) amqp.Attach { return describe(address, fmt.Sprint("n = ", i, tails[i%4])) })...)
+			a.pause(time.Second)
+		})
+	}
+}
+
+func queueConsumer(address, selector string) amqp.Attach {
+	attach := subscriber(address, selector)
+	attach.Source.Capabilities = []amqp.Symbol{"queue"}
+	return attach
 }
 
 func selectorsOnBystander(a *attacker) {

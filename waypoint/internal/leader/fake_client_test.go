@@ -246,8 +246,8 @@ func show(m rpc.Message) string {
 		return s
 	case *pb.SelectorStatus:
 		s := "selectors of " + m.Address
-		for _, f := range m.Refusing {
-			s += fmt.Sprintf(" refusing %s(%s %d/%d)", f.Selector, f.Refusal.Subscription, f.Refusal.Used, f.Refusal.Limit)
+		if r := m.Refusal; r != nil {
+			s += fmt.Sprintf(" refusing %s(%s %d/%d)", m.Selector, r.Subscription, r.Used, r.Limit)
 		}
 		return s
 	case *pb.TopicStatus:

@@ -17,10 +17,12 @@ var (
 	resourceQueues        = account.Resource{Name: "queues", Cap: "max-queues", Setting: "limits.max-subscriptions, half of which may be queues"}
 	resourceReserved      = account.Resource{Name: "reserved bytes", Cap: "max-bytes", Bytes: true}
 	resourceMemory        = account.Resource{Name: "subscription memory", Setting: "memory", Bytes: true}
-	resourceViews         = account.Resource{Name: "selectors and patterns on one address"}
-	resourceWeight        = account.Resource{Name: "selector weight on one address"}
+	resourceViews         = account.Resource{Name: "selectors and patterns on one address", Remedy: ownAddresses}
+	resourceWeight        = account.Resource{Name: "selector weight on one address", Remedy: "use simpler selectors, or " + ownAddresses}
 	resourceShapes        = account.Resource{Name: "segments in durable patterns that differ in length or in wildcard positions"}
 )
+
+const ownAddresses = "publish to an address for each recipient, such as notifications/ID, and subscribe to it without a selector"
 
 // admission decides whether a user may have one more subscription or queue (G15). Every creation that a client or an
 // operator requests passes through admit.
@@ -222,7 +224,7 @@ func (ad *admission) getAccount(q *request, in *pb.GetAccountRequest) {
 		row(resourceSubscriptions, held.subs, caps.MaxSubscriptions, ad.cfg.maxRecords()),
 		row(resourceQueues, held.queues, caps.MaxQueues, ad.cfg.maxQueues()),
 		row(resourceMemory, held.memory, 0, ad.cfg.MaxMemory),
-		row(resourceViews, uint64(peak.views), 0, viewBound(in.User)),
+		row(resourceViews, uint64(peak.views), 0, maxViews),
 		row(resourceWeight, uint64(peak.weight), 0, maxWeight),
 		row(resourceReserved, held.reservedBytes(), caps.MaxBytes, 0),
 	}})

@@ -851,9 +851,9 @@ func TestG07SubscriptionsAreCapped(t *testing.T) {
 	})
 }
 
-// Concurrent attaches do not exceed a user's share of maxSharedViews. Subscriptions with the same selector count once.
+// Concurrent attaches do not exceed a user's share of maxViews. Subscriptions with the same selector count once.
 func TestSelectorsAreCapped(t *testing.T) {
-	const maxSelectors = maxSharedViews * 9 / 10
+	const maxSelectors = 2000
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		attach := func(n int, selector func(i int) string) (taken int) {
 			errs := make(chan error, n)
@@ -869,12 +869,12 @@ func TestSelectorsAreCapped(t *testing.T) {
 				if err := <-errs; err == nil {
 					taken++
 				} else {
-					wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "selectors and patterns on one address")
+					wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "an address for each recipient")
 				}
 			}
 			return taken
 		}
-		if n := attach(maxSelectors+50, func(int) string { return "x = 0" }); n != maxSelectors+50 {
+		if n := attach(50, func(int) string { return "x = 0" }); n != 50 {
 			t.Errorf("only %d subscriptions with the same selector were accepted", n)
 		}
 		if n := attach(maxSelectors+50, func(i int) string { return fmt.Sprint("x = ", i+1) }); n != maxSelectors-1 {

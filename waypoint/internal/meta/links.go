@@ -267,7 +267,7 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 		requested = in.Selector
 	}
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed,
-		"subscription %q has the %s %q, not %q; correct the %s, use another name, or remove the subscription first",
+		"subscription %q has the %s %.1024q, not %.1024q; correct the %s, use another name, or remove the subscription first",
 		s.Name(), field, stored, requested, field)
 }
 

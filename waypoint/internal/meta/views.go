@@ -23,21 +23,9 @@ import (
 
 // Bounds on the filtered views that match one address.
 const (
-	maxViews  = 2000
+	maxViews  = 2222      // one user can have 2,000, because the last tenth is reserved
 	maxWeight = 1_000_000 // the sum of their selectors' weights
-
-	// maxSharedViews replaces maxViews for users with a login. Their views count toward the transactions of other users,
-	// which must still have room for 100 messages; see MaxTransaction in package leader/work.
-	maxSharedViews = 600
 )
-
-// viewBound returns the number of views on one address up to which a user may add one.
-func viewBound(user string) uint64 {
-	if account.IsUser(user) {
-		return maxSharedViews
-	}
-	return maxViews
-}
 
 // view is the set of messages that a subscription receives. Subscriptions with the same view share its cost.
 type view struct{ address, selector string }
@@ -112,7 +100,7 @@ func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	held := viewNode{paths: own.paths}.peakThrough(v.path())
 	total := viewNode{paths: x.all.paths}.peakThrough(v.path())
 	return []account.Claim{
-		{Resource: resourceViews, Amount: 1, Held: uint64(held.views), Total: uint64(total.views), Bound: viewBound(s.payer())},
+		{Resource: resourceViews, Amount: 1, Held: uint64(held.views), Total: uint64(total.views), Bound: maxViews},
 		{Resource: resourceWeight, Amount: uint64(cost.weight), Held: uint64(held.weight), Total: uint64(total.weight), Bound: maxWeight},
 		shapes,
 	}

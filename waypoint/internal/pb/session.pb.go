@@ -758,12 +758,14 @@ func (x *TopicRefusal) GetRefusal() *Refusal {
 	return nil
 }
 
-// SelectorStatus replaces the list of selectors whose matching messages an address refuses (leader to client). The
-// list is empty when a session starts.
+// SelectorStatus reports that an address begins or ceases to refuse the messages that match a selector (leader to
+// client). No selector is refused when a session starts.
 type SelectorStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Address       string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
-	Refusing      []*SelectorRefusal     `protobuf:"bytes,2,rep,name=refusing,proto3" json:"refusing,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Address  string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	Selector string                 `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
+	// refusal is absent if the messages are accepted again.
+	Refusal       *Refusal `protobuf:"bytes,3,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -805,60 +807,14 @@ func (x *SelectorStatus) GetAddress() string {
 	return ""
 }
 
-func (x *SelectorStatus) GetRefusing() []*SelectorRefusal {
-	if x != nil {
-		return x.Refusing
-	}
-	return nil
-}
-
-// SelectorRefusal is the selector of a subscription that is at its limit.
-type SelectorRefusal struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Selector      string                 `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
-	Refusal       *Refusal               `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SelectorRefusal) Reset() {
-	*x = SelectorRefusal{}
-	mi := &file_session_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SelectorRefusal) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SelectorRefusal) ProtoMessage() {}
-
-func (x *SelectorRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SelectorRefusal.ProtoReflect.Descriptor instead.
-func (*SelectorRefusal) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *SelectorRefusal) GetSelector() string {
+func (x *SelectorStatus) GetSelector() string {
 	if x != nil {
 		return x.Selector
 	}
 	return ""
 }
 
-func (x *SelectorRefusal) GetRefusal() *Refusal {
+func (x *SelectorStatus) GetRefusal() *Refusal {
 	if x != nil {
 		return x.Refusal
 	}
@@ -876,7 +832,7 @@ type StreamExpired struct {
 
 func (x *StreamExpired) Reset() {
 	*x = StreamExpired{}
-	mi := &file_session_proto_msgTypes[14]
+	mi := &file_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -888,7 +844,7 @@ func (x *StreamExpired) String() string {
 func (*StreamExpired) ProtoMessage() {}
 
 func (x *StreamExpired) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[14]
+	mi := &file_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -901,7 +857,7 @@ func (x *StreamExpired) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamExpired.ProtoReflect.Descriptor instead.
 func (*StreamExpired) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{14}
+	return file_session_proto_rawDescGZIP(), []int{13}
 }
 
 // UploadAck acknowledges the bytes of an upload before offset `through` (leader to client). A stale one, for an upload
@@ -918,7 +874,7 @@ type UploadAck struct {
 
 func (x *UploadAck) Reset() {
 	*x = UploadAck{}
-	mi := &file_session_proto_msgTypes[15]
+	mi := &file_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -930,7 +886,7 @@ func (x *UploadAck) String() string {
 func (*UploadAck) ProtoMessage() {}
 
 func (x *UploadAck) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[15]
+	mi := &file_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -943,7 +899,7 @@ func (x *UploadAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadAck.ProtoReflect.Descriptor instead.
 func (*UploadAck) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{15}
+	return file_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *UploadAck) GetUpload() uint64 {
@@ -980,7 +936,7 @@ type ActiveUploads struct {
 
 func (x *ActiveUploads) Reset() {
 	*x = ActiveUploads{}
-	mi := &file_session_proto_msgTypes[16]
+	mi := &file_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -992,7 +948,7 @@ func (x *ActiveUploads) String() string {
 func (*ActiveUploads) ProtoMessage() {}
 
 func (x *ActiveUploads) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[16]
+	mi := &file_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1005,7 +961,7 @@ func (x *ActiveUploads) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActiveUploads.ProtoReflect.Descriptor instead.
 func (*ActiveUploads) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{16}
+	return file_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ActiveUploads) GetUploads() []uint64 {
@@ -1032,7 +988,7 @@ type FetchTail struct {
 
 func (x *FetchTail) Reset() {
 	*x = FetchTail{}
-	mi := &file_session_proto_msgTypes[17]
+	mi := &file_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1044,7 +1000,7 @@ func (x *FetchTail) String() string {
 func (*FetchTail) ProtoMessage() {}
 
 func (x *FetchTail) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[17]
+	mi := &file_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1057,7 +1013,7 @@ func (x *FetchTail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchTail.ProtoReflect.Descriptor instead.
 func (*FetchTail) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{17}
+	return file_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FetchTail) GetSub() uint64 {
@@ -1125,7 +1081,7 @@ type Attach struct {
 
 func (x *Attach) Reset() {
 	*x = Attach{}
-	mi := &file_session_proto_msgTypes[18]
+	mi := &file_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1137,7 +1093,7 @@ func (x *Attach) String() string {
 func (*Attach) ProtoMessage() {}
 
 func (x *Attach) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[18]
+	mi := &file_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1150,7 +1106,7 @@ func (x *Attach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attach.ProtoReflect.Descriptor instead.
 func (*Attach) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{18}
+	return file_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Attach) GetSub() uint64 {
@@ -1241,7 +1197,7 @@ type BucketClaim struct {
 
 func (x *BucketClaim) Reset() {
 	*x = BucketClaim{}
-	mi := &file_session_proto_msgTypes[19]
+	mi := &file_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1253,7 +1209,7 @@ func (x *BucketClaim) String() string {
 func (*BucketClaim) ProtoMessage() {}
 
 func (x *BucketClaim) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[19]
+	mi := &file_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1266,7 +1222,7 @@ func (x *BucketClaim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketClaim.ProtoReflect.Descriptor instead.
 func (*BucketClaim) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{19}
+	return file_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BucketClaim) GetBucket() uint32 {
@@ -1299,7 +1255,7 @@ type UnackedDelivery struct {
 
 func (x *UnackedDelivery) Reset() {
 	*x = UnackedDelivery{}
-	mi := &file_session_proto_msgTypes[20]
+	mi := &file_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1311,7 +1267,7 @@ func (x *UnackedDelivery) String() string {
 func (*UnackedDelivery) ProtoMessage() {}
 
 func (x *UnackedDelivery) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[20]
+	mi := &file_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1324,7 +1280,7 @@ func (x *UnackedDelivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnackedDelivery.ProtoReflect.Descriptor instead.
 func (*UnackedDelivery) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{20}
+	return file_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *UnackedDelivery) GetSeq() uint64 {
@@ -1376,7 +1332,7 @@ type AttachPrefix struct {
 
 func (x *AttachPrefix) Reset() {
 	*x = AttachPrefix{}
-	mi := &file_session_proto_msgTypes[21]
+	mi := &file_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1388,7 +1344,7 @@ func (x *AttachPrefix) String() string {
 func (*AttachPrefix) ProtoMessage() {}
 
 func (x *AttachPrefix) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[21]
+	mi := &file_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1401,7 +1357,7 @@ func (x *AttachPrefix) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachPrefix.ProtoReflect.Descriptor instead.
 func (*AttachPrefix) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{21}
+	return file_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *AttachPrefix) GetSub() uint64 {
@@ -1442,7 +1398,7 @@ type ReattachDone struct {
 
 func (x *ReattachDone) Reset() {
 	*x = ReattachDone{}
-	mi := &file_session_proto_msgTypes[22]
+	mi := &file_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1454,7 +1410,7 @@ func (x *ReattachDone) String() string {
 func (*ReattachDone) ProtoMessage() {}
 
 func (x *ReattachDone) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[22]
+	mi := &file_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1467,7 +1423,7 @@ func (x *ReattachDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachDone.ProtoReflect.Descriptor instead.
 func (*ReattachDone) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{22}
+	return file_session_proto_rawDescGZIP(), []int{21}
 }
 
 // Attached accepts an Attach (leader to client). Deliveries follow it.
@@ -1482,7 +1438,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_session_proto_msgTypes[23]
+	mi := &file_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1494,7 +1450,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[23]
+	mi := &file_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1507,7 +1463,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{23}
+	return file_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Attached) GetSub() uint64 {
@@ -1564,7 +1520,7 @@ type SubscriptionStatus struct {
 
 func (x *SubscriptionStatus) Reset() {
 	*x = SubscriptionStatus{}
-	mi := &file_session_proto_msgTypes[24]
+	mi := &file_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1532,7 @@ func (x *SubscriptionStatus) String() string {
 func (*SubscriptionStatus) ProtoMessage() {}
 
 func (x *SubscriptionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[24]
+	mi := &file_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1545,7 @@ func (x *SubscriptionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatus.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatus) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{24}
+	return file_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SubscriptionStatus) GetMessages() uint64 {
@@ -1695,7 +1651,7 @@ type StatusUpdate struct {
 
 func (x *StatusUpdate) Reset() {
 	*x = StatusUpdate{}
-	mi := &file_session_proto_msgTypes[25]
+	mi := &file_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1707,7 +1663,7 @@ func (x *StatusUpdate) String() string {
 func (*StatusUpdate) ProtoMessage() {}
 
 func (x *StatusUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[25]
+	mi := &file_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1720,7 +1676,7 @@ func (x *StatusUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusUpdate.ProtoReflect.Descriptor instead.
 func (*StatusUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{25}
+	return file_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StatusUpdate) GetSub() uint64 {
@@ -1761,7 +1717,7 @@ type Credit struct {
 
 func (x *Credit) Reset() {
 	*x = Credit{}
-	mi := &file_session_proto_msgTypes[26]
+	mi := &file_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1773,7 +1729,7 @@ func (x *Credit) String() string {
 func (*Credit) ProtoMessage() {}
 
 func (x *Credit) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[26]
+	mi := &file_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1786,7 +1742,7 @@ func (x *Credit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Credit.ProtoReflect.Descriptor instead.
 func (*Credit) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{26}
+	return file_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Credit) GetSub() uint64 {
@@ -1837,7 +1793,7 @@ type Drained struct {
 
 func (x *Drained) Reset() {
 	*x = Drained{}
-	mi := &file_session_proto_msgTypes[27]
+	mi := &file_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1849,7 +1805,7 @@ func (x *Drained) String() string {
 func (*Drained) ProtoMessage() {}
 
 func (x *Drained) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[27]
+	mi := &file_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1862,7 +1818,7 @@ func (x *Drained) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Drained.ProtoReflect.Descriptor instead.
 func (*Drained) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{27}
+	return file_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Drained) GetSub() uint64 {
@@ -1900,7 +1856,7 @@ type DeliveryWindow struct {
 
 func (x *DeliveryWindow) Reset() {
 	*x = DeliveryWindow{}
-	mi := &file_session_proto_msgTypes[28]
+	mi := &file_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1912,7 +1868,7 @@ func (x *DeliveryWindow) String() string {
 func (*DeliveryWindow) ProtoMessage() {}
 
 func (x *DeliveryWindow) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[28]
+	mi := &file_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1925,7 +1881,7 @@ func (x *DeliveryWindow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryWindow.ProtoReflect.Descriptor instead.
 func (*DeliveryWindow) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{28}
+	return file_session_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeliveryWindow) GetBytes() uint64 {
@@ -1953,7 +1909,7 @@ type Detach struct {
 
 func (x *Detach) Reset() {
 	*x = Detach{}
-	mi := &file_session_proto_msgTypes[29]
+	mi := &file_session_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1965,7 +1921,7 @@ func (x *Detach) String() string {
 func (*Detach) ProtoMessage() {}
 
 func (x *Detach) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[29]
+	mi := &file_session_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1978,7 +1934,7 @@ func (x *Detach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Detach.ProtoReflect.Descriptor instead.
 func (*Detach) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{29}
+	return file_session_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Detach) GetSub() uint64 {
@@ -2006,7 +1962,7 @@ type Detached struct {
 
 func (x *Detached) Reset() {
 	*x = Detached{}
-	mi := &file_session_proto_msgTypes[30]
+	mi := &file_session_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +1974,7 @@ func (x *Detached) String() string {
 func (*Detached) ProtoMessage() {}
 
 func (x *Detached) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[30]
+	mi := &file_session_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2031,7 +1987,7 @@ func (x *Detached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Detached.ProtoReflect.Descriptor instead.
 func (*Detached) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{30}
+	return file_session_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Detached) GetSub() uint64 {
@@ -2064,7 +2020,7 @@ type LinkEnded struct {
 
 func (x *LinkEnded) Reset() {
 	*x = LinkEnded{}
-	mi := &file_session_proto_msgTypes[31]
+	mi := &file_session_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2032,7 @@ func (x *LinkEnded) String() string {
 func (*LinkEnded) ProtoMessage() {}
 
 func (x *LinkEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[31]
+	mi := &file_session_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2045,7 @@ func (x *LinkEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LinkEnded.ProtoReflect.Descriptor instead.
 func (*LinkEnded) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{31}
+	return file_session_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LinkEnded) GetSub() uint64 {
@@ -2134,7 +2090,7 @@ type RenewLease struct {
 
 func (x *RenewLease) Reset() {
 	*x = RenewLease{}
-	mi := &file_session_proto_msgTypes[32]
+	mi := &file_session_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2146,7 +2102,7 @@ func (x *RenewLease) String() string {
 func (*RenewLease) ProtoMessage() {}
 
 func (x *RenewLease) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[32]
+	mi := &file_session_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2159,7 +2115,7 @@ func (x *RenewLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLease.ProtoReflect.Descriptor instead.
 func (*RenewLease) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{32}
+	return file_session_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RenewLease) GetId() uint64 {
@@ -2214,7 +2170,7 @@ type LeaseUpdate struct {
 
 func (x *LeaseUpdate) Reset() {
 	*x = LeaseUpdate{}
-	mi := &file_session_proto_msgTypes[33]
+	mi := &file_session_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2226,7 +2182,7 @@ func (x *LeaseUpdate) String() string {
 func (*LeaseUpdate) ProtoMessage() {}
 
 func (x *LeaseUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[33]
+	mi := &file_session_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2239,7 +2195,7 @@ func (x *LeaseUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseUpdate.ProtoReflect.Descriptor instead.
 func (*LeaseUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{33}
+	return file_session_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LeaseUpdate) GetId() uint64 {
@@ -2354,7 +2310,7 @@ type PartitionLossUpdate struct {
 
 func (x *PartitionLossUpdate) Reset() {
 	*x = PartitionLossUpdate{}
-	mi := &file_session_proto_msgTypes[34]
+	mi := &file_session_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2366,7 +2322,7 @@ func (x *PartitionLossUpdate) String() string {
 func (*PartitionLossUpdate) ProtoMessage() {}
 
 func (x *PartitionLossUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[34]
+	mi := &file_session_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2379,7 +2335,7 @@ func (x *PartitionLossUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionLossUpdate.ProtoReflect.Descriptor instead.
 func (*PartitionLossUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{34}
+	return file_session_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PartitionLossUpdate) GetSub() uint64 {
@@ -2415,7 +2371,7 @@ type AuthUpdate struct {
 
 func (x *AuthUpdate) Reset() {
 	*x = AuthUpdate{}
-	mi := &file_session_proto_msgTypes[35]
+	mi := &file_session_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2427,7 +2383,7 @@ func (x *AuthUpdate) String() string {
 func (*AuthUpdate) ProtoMessage() {}
 
 func (x *AuthUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[35]
+	mi := &file_session_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2440,7 +2396,7 @@ func (x *AuthUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthUpdate.ProtoReflect.Descriptor instead.
 func (*AuthUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{35}
+	return file_session_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *AuthUpdate) GetState() []byte {
@@ -2501,13 +2457,11 @@ const file_session_proto_rawDesc = "" +
 	"\bpressure\x18\x03 \x01(\v2\x13.posthouse.PressureR\bpressure\"V\n" +
 	"\fTopicRefusal\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12,\n" +
-	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"b\n" +
+	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"t\n" +
 	"\x0eSelectorStatus\x12\x18\n" +
-	"\aaddress\x18\x01 \x01(\tR\aaddress\x126\n" +
-	"\brefusing\x18\x02 \x03(\v2\x1a.posthouse.SelectorRefusalR\brefusing\"[\n" +
-	"\x0fSelectorRefusal\x12\x1a\n" +
-	"\bselector\x18\x01 \x01(\tR\bselector\x12,\n" +
-	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"\x0f\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1a\n" +
+	"\bselector\x18\x02 \x01(\tR\bselector\x12,\n" +
+	"\arefusal\x18\x03 \x01(\v2\x12.posthouse.RefusalR\arefusal\"\x0f\n" +
 	"\rStreamExpired\"k\n" +
 	"\tUploadAck\x12\x16\n" +
 	"\x06upload\x18\x01 \x01(\x04R\x06upload\x12\x18\n" +
@@ -2646,7 +2600,7 @@ func file_session_proto_rawDescGZIP() []byte {
 	return file_session_proto_rawDescData
 }
 
-var file_session_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_session_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_session_proto_goTypes = []any{
 	(*SessionReset)(nil),        // 0: posthouse.SessionReset
 	(*Ping)(nil),                // 1: posthouse.Ping
@@ -2661,30 +2615,29 @@ var file_session_proto_goTypes = []any{
 	(*TopicStatus)(nil),         // 10: posthouse.TopicStatus
 	(*TopicRefusal)(nil),        // 11: posthouse.TopicRefusal
 	(*SelectorStatus)(nil),      // 12: posthouse.SelectorStatus
-	(*SelectorRefusal)(nil),     // 13: posthouse.SelectorRefusal
-	(*StreamExpired)(nil),       // 14: posthouse.StreamExpired
-	(*UploadAck)(nil),           // 15: posthouse.UploadAck
-	(*ActiveUploads)(nil),       // 16: posthouse.ActiveUploads
-	(*FetchTail)(nil),           // 17: posthouse.FetchTail
-	(*Attach)(nil),              // 18: posthouse.Attach
-	(*BucketClaim)(nil),         // 19: posthouse.BucketClaim
-	(*UnackedDelivery)(nil),     // 20: posthouse.UnackedDelivery
-	(*AttachPrefix)(nil),        // 21: posthouse.AttachPrefix
-	(*ReattachDone)(nil),        // 22: posthouse.ReattachDone
-	(*Attached)(nil),            // 23: posthouse.Attached
-	(*SubscriptionStatus)(nil),  // 24: posthouse.SubscriptionStatus
-	(*StatusUpdate)(nil),        // 25: posthouse.StatusUpdate
-	(*Credit)(nil),              // 26: posthouse.Credit
-	(*Drained)(nil),             // 27: posthouse.Drained
-	(*DeliveryWindow)(nil),      // 28: posthouse.DeliveryWindow
-	(*Detach)(nil),              // 29: posthouse.Detach
-	(*Detached)(nil),            // 30: posthouse.Detached
-	(*LinkEnded)(nil),           // 31: posthouse.LinkEnded
-	(*RenewLease)(nil),          // 32: posthouse.RenewLease
-	(*LeaseUpdate)(nil),         // 33: posthouse.LeaseUpdate
-	(*PartitionLossUpdate)(nil), // 34: posthouse.PartitionLossUpdate
-	(*AuthUpdate)(nil),          // 35: posthouse.AuthUpdate
-	(*PartitionLoss)(nil),       // 36: posthouse.PartitionLoss
+	(*StreamExpired)(nil),       // 13: posthouse.StreamExpired
+	(*UploadAck)(nil),           // 14: posthouse.UploadAck
+	(*ActiveUploads)(nil),       // 15: posthouse.ActiveUploads
+	(*FetchTail)(nil),           // 16: posthouse.FetchTail
+	(*Attach)(nil),              // 17: posthouse.Attach
+	(*BucketClaim)(nil),         // 18: posthouse.BucketClaim
+	(*UnackedDelivery)(nil),     // 19: posthouse.UnackedDelivery
+	(*AttachPrefix)(nil),        // 20: posthouse.AttachPrefix
+	(*ReattachDone)(nil),        // 21: posthouse.ReattachDone
+	(*Attached)(nil),            // 22: posthouse.Attached
+	(*SubscriptionStatus)(nil),  // 23: posthouse.SubscriptionStatus
+	(*StatusUpdate)(nil),        // 24: posthouse.StatusUpdate
+	(*Credit)(nil),              // 25: posthouse.Credit
+	(*Drained)(nil),             // 26: posthouse.Drained
+	(*DeliveryWindow)(nil),      // 27: posthouse.DeliveryWindow
+	(*Detach)(nil),              // 28: posthouse.Detach
+	(*Detached)(nil),            // 29: posthouse.Detached
+	(*LinkEnded)(nil),           // 30: posthouse.LinkEnded
+	(*RenewLease)(nil),          // 31: posthouse.RenewLease
+	(*LeaseUpdate)(nil),         // 32: posthouse.LeaseUpdate
+	(*PartitionLossUpdate)(nil), // 33: posthouse.PartitionLossUpdate
+	(*AuthUpdate)(nil),          // 34: posthouse.AuthUpdate
+	(*PartitionLoss)(nil),       // 35: posthouse.PartitionLoss
 }
 var file_session_proto_depIdxs = []int32{
 	6,  // 0: posthouse.Welcome.refused:type_name -> posthouse.RefusedPublish
@@ -2693,21 +2646,20 @@ var file_session_proto_depIdxs = []int32{
 	11, // 3: posthouse.TopicStatus.refusing:type_name -> posthouse.TopicRefusal
 	9,  // 4: posthouse.TopicStatus.pressure:type_name -> posthouse.Pressure
 	7,  // 5: posthouse.TopicRefusal.refusal:type_name -> posthouse.Refusal
-	13, // 6: posthouse.SelectorStatus.refusing:type_name -> posthouse.SelectorRefusal
-	7,  // 7: posthouse.SelectorRefusal.refusal:type_name -> posthouse.Refusal
-	7,  // 8: posthouse.UploadAck.refusal:type_name -> posthouse.Refusal
-	20, // 9: posthouse.Attach.unacked:type_name -> posthouse.UnackedDelivery
-	19, // 10: posthouse.Attach.buckets:type_name -> posthouse.BucketClaim
-	20, // 11: posthouse.AttachPrefix.unacked:type_name -> posthouse.UnackedDelivery
-	24, // 12: posthouse.Attached.status:type_name -> posthouse.SubscriptionStatus
-	24, // 13: posthouse.StatusUpdate.status:type_name -> posthouse.SubscriptionStatus
-	36, // 14: posthouse.PartitionLossUpdate.loss:type_name -> posthouse.PartitionLoss
-	36, // 15: posthouse.PartitionLossUpdate.acked_loss:type_name -> posthouse.PartitionLoss
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	7,  // 6: posthouse.SelectorStatus.refusal:type_name -> posthouse.Refusal
+	7,  // 7: posthouse.UploadAck.refusal:type_name -> posthouse.Refusal
+	19, // 8: posthouse.Attach.unacked:type_name -> posthouse.UnackedDelivery
+	18, // 9: posthouse.Attach.buckets:type_name -> posthouse.BucketClaim
+	19, // 10: posthouse.AttachPrefix.unacked:type_name -> posthouse.UnackedDelivery
+	23, // 11: posthouse.Attached.status:type_name -> posthouse.SubscriptionStatus
+	23, // 12: posthouse.StatusUpdate.status:type_name -> posthouse.SubscriptionStatus
+	35, // 13: posthouse.PartitionLossUpdate.loss:type_name -> posthouse.PartitionLoss
+	35, // 14: posthouse.PartitionLossUpdate.acked_loss:type_name -> posthouse.PartitionLoss
+	15, // [15:15] is the sub-list for method output_type
+	15, // [15:15] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_session_proto_init() }
@@ -2722,7 +2674,7 @@ func file_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_session_proto_rawDesc), len(file_session_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   36,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -136,21 +136,21 @@ func (s *shard) copyRefusals() (topics map[string]*amqp.Error, selected map[stri
 	return topics, selected
 }
 
-// handleSelectorStatus replaces the refused selectors of an address.
+// handleSelectorStatus adds or removes a refused selector of an address.
 func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
-	var list refusedSelectors
-	for _, x := range m.Refusing {
-		by, err := selector.Parse(x.Selector)
-		if err != nil {
-			s.log.Error("cannot parse a selector; live subscribers may get copies of messages that the shard rejects",
-				"address", m.Address, "selector", x.Selector, "error", err)
-			continue
-		}
-		list = append(list, refusedSelection{by, refusalError(s.id, x.Refusal)})
+	parsed, err := selector.Parse(m.Selector)
+	if err != nil {
+		s.log.Error("cannot parse a selector; live subscribers may get copies of messages that the shard rejects",
+			"address", m.Address, "selector", m.Selector, "error", err)
+		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	topics, selected := s.copyRefusals()
+	list := slices.DeleteFunc(slices.Clone(selected[m.Address]), func(x refusedSelection) bool { return x.selector.String() == m.Selector })
+	if m.Refusal != nil {
+		list = append(list, refusedSelection{parsed, refusalError(s.id, m.Refusal)})
+	}
 	if selected[m.Address] = list; len(list) == 0 {
 		delete(selected, m.Address)
 	}

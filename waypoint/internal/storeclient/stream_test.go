@@ -391,15 +391,16 @@ func TestTopicRefusalsLastUntilClearedOrTheSessionEnds(t *testing.T) {
 		if a := w.client.Admit("a"); a.Kind != store.Durable || w.admissionChanges.Load() == before {
 			t.Fatalf("%+v, %d changes", a, w.admissionChanges.Load()-before)
 		}
-		// Selector refusals last until they are replaced, independently of refusals of the whole address.
-		send(&pb.SelectorStatus{Address: "a", Refusing: []*pb.SelectorRefusal{{Selector: "JMSPriority = 4",
-			Refusal: &pb.Refusal{Subscription: "s"}}}})
+		// Selector refusals last until they are cleared, independently of refusals of the whole address.
+		send(&pb.SelectorStatus{Address: "a", Selector: "JMSPriority = 4", Refusal: &pb.Refusal{Subscription: "s"}})
+		send(&pb.SelectorStatus{Address: "a", Selector: "JMSPriority = 5", Refusal: &pb.Refusal{Subscription: "t"}})
+		send(&pb.SelectorStatus{Address: "a", Selector: "JMSPriority = 5"})
 		send(&pb.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
 		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(0, new(amqp.Sections)) == nil {
 			t.Fatalf("%+v", a)
 		}
-		send(&pb.SelectorStatus{Address: "a"})
+		send(&pb.SelectorStatus{Address: "a", Selector: "JMSPriority = 4"})
 		synctest.Wait()
 		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check != nil {
 			t.Fatalf("%+v", a)

@@ -175,9 +175,7 @@ func (p *Backpressure) LimitReached(sub uint64) {
 
 	p.cfg.Log.Warn("rejecting publishes", "address", t.view.Address, "selector", t.view.Selector,
 		"subscription", refusal.Subscription, "limit", refusal.Limit, "used", refusal.Used)
-	status := p.newTopicStatus()
-	status.Refusing = []*pb.TopicRefusal{{Address: t.view.Address, Refusal: refusal}}
-	p.announce(t, status)
+	p.announce(t, refusal)
 }
 
 // LimitsChanged handles a subscription at its limit whose overflow has become reject, as a new leader would.
@@ -220,33 +218,26 @@ func (p *Backpressure) stopRefusing(t *refusingTopic) {
 	delete(p.byTopic, t.id)
 	p.refusing = slices.DeleteFunc(p.refusing, func(other *refusingTopic) bool { return other == t })
 	p.cfg.Log.Info("topic accepts publishes again", "address", t.view.Address, "selector", t.view.Selector)
-	status := p.newTopicStatus()
-	status.Cleared = []string{t.view.Address}
-	p.announce(t, status)
+	p.announce(t, nil)
 }
 
-// announce broadcasts status, or the address's complete SelectorStatus if t has a selector.
-func (p *Backpressure) announce(t *refusingTopic, status *pb.TopicStatus) {
-	if t.view.Selector == "" {
-		p.cfg.Broadcast(status)
-	} else {
-		p.cfg.Broadcast(p.selectorStatus(t.view.Address))
+// announce broadcasts a topic's refusal, or its end if refusal is nil.
+func (p *Backpressure) announce(t *refusingTopic, refusal *pb.Refusal) {
+	if t.view.Selector != "" {
+		p.cfg.Broadcast(&pb.SelectorStatus{Address: t.view.Address, Selector: t.view.Selector, Refusal: refusal})
+		return
 	}
+	status := p.newTopicStatus()
+	if refusal == nil {
+		status.Cleared = []string{t.view.Address}
+	} else {
+		status.Refusing = []*pb.TopicRefusal{{Address: t.view.Address, Refusal: refusal}}
+	}
+	p.cfg.Broadcast(status)
 }
 
 func (p *Backpressure) newTopicStatus() *pb.TopicStatus {
 	return &pb.TopicStatus{Pressure: p.pressure.Proto()}
-}
-
-// selectorStatus lists the selectors of an address whose messages are refused.
-func (p *Backpressure) selectorStatus(address string) *pb.SelectorStatus {
-	status := &pb.SelectorStatus{Address: address}
-	for _, t := range p.refusing {
-		if t.view.Address == address && t.view.Selector != "" {
-			status.Refusing = append(status.Refusing, &pb.SelectorRefusal{Selector: t.view.Selector, Refusal: t.refusal()})
-		}
-	}
-	return status
 }
 
 // Current returns the node's pressure as it was last sent to the routers.
@@ -256,15 +247,10 @@ func (p *Backpressure) Current() rpc.Pressure { return p.pressure }
 func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 	status := p.newTopicStatus()
 	size := 0
-	selectorsSent := map[string]bool{}
 	for _, t := range p.refusing {
 		address := t.view.Address
 		if t.view.Selector != "" {
-			// One SelectorStatus lists all refusing selectors of its address.
-			if !selectorsSent[address] {
-				selectorsSent[address] = true
-				send(p.selectorStatus(address))
-			}
+			send(&pb.SelectorStatus{Address: address, Selector: t.view.Selector, Refusal: t.refusal()})
 			continue
 		}
 		entry := &pb.TopicRefusal{Address: address, Refusal: t.refusal()}
