@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -19,11 +20,16 @@ const attachTimeout = time.Minute
 
 var containers atomic.Int64
 
-// dial opens a connection with room for the given number of links.
+// dial opens a connection with room for the given number of links. node is HOST:PORT, or USER@HOST:PORT to log in.
 func dial(ctx context.Context, node string, links int) (*endpointtest.Client, error) {
+	var login *endpoint.Credentials
+	if user, address, ok := strings.Cut(node, "@"); ok {
+		login = &endpoint.Credentials{User: user, Password: devicePassword}
+		node = address
+	}
 	return endpointtest.Dial(ctx, node, endpoint.Config{
 		ContainerID: fmt.Sprint("bench-", containers.Add(1)), SessionWindow: 1 << 16,
-		HandleMax: uint32(links), MaxLinks: links, MaxAttachBytes: 64 << 20,
+		HandleMax: uint32(links), MaxLinks: links, MaxAttachBytes: 64 << 20, SASL: login,
 	})
 }
 

@@ -28,6 +28,8 @@ var benchmarks = []benchmark{
 	{"crowd", 1024, "a node's memory with 10,000 connections, in MiB", crowd},
 	{"hosts", 4096, "a node's memory in MiB while 1,000 OpenStack hosts start, and start again with one node down", hosts},
 	{"devices", 3, "the median pause after the leader of 50,000 attached subscriptions is killed, in seconds", devices},
+	{"logins", 180, "seconds until 5,000 TLS clients that connect at once are all in, also on a fifth of a core", loginStorms},
+	{"selectors", 1000, "a lower bound: messages per second past 2,000 cheap selectors, or 10 of 32 KiB", selectorRates},
 	{"isolation", 2, "p99 latency beside a misbehaving client, as a multiple of p99 alone; or the cost of a busy core", isolation},
 	{"replay", 2, "a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone", replayCost},
 	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
@@ -92,7 +94,7 @@ func main() {
 // parseFlags returns the benchmarks to run, each with the bound that applies.
 func parseFlags() (selected []benchmark, o options, err error) {
 	isQuick := flag.Bool("quick", false, "run briefly and without bounds, only to check that each benchmark works")
-	flag.StringVar(&o.run, "run", "", "wildcard, isolation, waiting, overflow, client, site: run only the rows whose name contains this")
+	flag.StringVar(&o.run, "run", "", "wildcard, logins, isolation, waiting, overflow, client, site: run only the rows whose name contains this")
 	flag.StringVar(&o.baseline, "baseline", "", "overflow: compare with this binary, instead of with keep-dropped off")
 	length := flag.Duration("time", 0, "the length of one measurement (default 3s)")
 	rounds := flag.Int("rounds", 0, "failover: how many times a leader is killed (default 30)")

@@ -14,7 +14,7 @@ import (
 
 func TestLongestSelectorWorksAtEveryKindOfRouter(t *testing.T) {
 	c := sharedCluster.For(t)
-	area := fmt.Sprintf("%*s", selector.MaxLength, strings.Repeat("tile LIKE '1202230101100000%' OR ", 990)+"tile LIKE 'in%'")
+	area := fmt.Sprintf("(%*s)", selector.MaxLength-2, strings.Repeat("tile LIKE '1202230101100000%' OR ", 990)+"tile LIKE 'in%'")
 	for _, node := range []string{"b", "edge", "far"} {
 		alice := connect(t, c.Named(node), "alice")
 		for kind, options := range map[string]goamqp.ReceiverOptions{
@@ -31,7 +31,7 @@ func TestLongestSelectorWorksAtEveryKindOfRouter(t *testing.T) {
 			if m := must(r.Receive(deadline(t), nil))(t); m.Value != "inside" {
 				t.Errorf("%s at %s: got the message %v", kind, node, m.Value)
 			}
-			options.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter(area + " ")}
+			options.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter("( " + area[1:])}
 			if _, err := alice.receiver(address, &options); err == nil || !strings.Contains(err.Error(), "too long") {
 				t.Errorf("%s at %s, with one byte more: %v", kind, node, err)
 			}
