@@ -219,7 +219,7 @@ func TestG01RolledBackSourceLosesNoMessage(t *testing.T) {
 	})
 }
 
-// The backlog overflows meanwhile, and the first subscription is told.
+// The backlog overflows meanwhile, and the first subscription gets a gap.
 func TestG01RuleWaitsForTheFirstSubscription(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
 		want := ids("m", testenv.Size(600, 45_000)) // for two addresses, more than the prefetch
@@ -253,7 +253,7 @@ func TestG01HistoriesRemovedSubscriptionsAndTheWayBackDoNotEndTheWait(t *testing
 	p.await(waitingAt("tele.", "no queue or durable subscription"))
 	p.site.awaitBacklog("tele", 4)
 
-	// No message follows these drops. The first subscription is told of them, and later ones on any shard are not.
+	// No message follows these drops. The first subscription gets a gap for them, and later ones on any shard do not.
 	p.site.run("subscription purge tele --yes")
 	p.hub.run("subscription undelete pump")
 	p.hub.until("the gap", func() bool { return p.hub.subscription("pump").Unreported == 4 })

@@ -194,7 +194,7 @@ func TestInterestIsCounted(t *testing.T) {
 	before := l.m.Epoch()
 	l.want(&pb.MetaRemove{Id: a}, codeOK)
 	if got := l.m.deltaSince(before).subscribers; len(got) != 1 || got[0] != uint32(rpc.SoleSubscriber("b")) {
-		t.Errorf("routers are told of the subscribers %v, want only b", got)
+		t.Errorf("routers get the subscribers %v, want only b", got)
 	}
 	epoch := l.m.Epoch()
 	l.want(&pb.MetaRemoveInterest{Id: a}, codeOK)

@@ -118,3 +118,19 @@ func TestIdleReceiversCopiesExpireOnlyWhileMemoryIsShort(t *testing.T) {
 	q.Sweep(later, Rules{Idle: true}, nil)
 	q.want(t, 0, delivery.DropTime)
 }
+
+func TestG15RoomForLargeMessagesDependsOnlyOnTheUsersOwnMemory(t *testing.T) {
+	for holder, want := range map[string]int{"another user": minCopies, "receiver": 2} {
+		q := newFixture()
+		q.pool = endpoint.NewBudget(1 << 30)
+		q.Memory = usermem.NewMonitor(q.pool, func() {}).Of(q.pool.For("receiver"))
+		q.Window.Bytes = 4 << 20
+		q.pool.For(holder).Charge(400 << 20)
+		for range minCopies {
+			q.offer(Copy{size: 2 << 20})
+		}
+		if q.Len() != want {
+			t.Errorf("%q holds 40%% of the memory: %d large messages fit, want %d", holder, q.Len(), want)
+		}
+	}
+}

@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Peer is the far end of a connection to the router. It settles nothing unless it is told to.
+// Peer is the far end of a connection to the router. It settles nothing by itself.
 type Peer struct {
 	t       *testing.T
 	conn    *endpoint.Conn

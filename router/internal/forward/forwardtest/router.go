@@ -107,7 +107,7 @@ func (r *Router) PrepareTopology(connections ...string) {
 	r.network.topology.Store(topologyOf(r.t, connections...))
 }
 
-// WantAnnounced checks what the router has told the network since the last call.
+// WantAnnounced checks what the router has announced to the network since the last call.
 func (r *Router) WantAnnounced(want ...string) {
 	r.t.Helper()
 	equalLists(r.t, "the router announced", r.network.announced.take(), want)

@@ -21,6 +21,7 @@ type Sender struct {
 type SenderOptions struct {
 	Permissions *auth.Permissions // nil for all
 	SettleMode  amqp.ReceiverSettleMode
+	Properties  map[amqp.Symbol]any // of the link
 }
 
 // NewSender attaches a sender. The link is anonymous if address is empty.
@@ -32,7 +33,7 @@ func (r *Router) NewSenderWith(address string, opts SenderOptions) *Sender {
 	peer := r.connect(h)
 	link, err := peer.session.NewSender(amqp.Attach{
 		Name: "out", Source: &amqp.Source{}, Target: &amqp.Target{Address: address},
-		SndSettleMode: amqp.SenderMixed, RcvSettleMode: opts.SettleMode,
+		SndSettleMode: amqp.SenderMixed, RcvSettleMode: opts.SettleMode, Properties: opts.Properties,
 	}, nil)
 	must(r.t, err)
 	synctest.Wait()
@@ -80,7 +81,11 @@ type publisherHandler struct {
 
 func (h *publisherHandler) Attached(l endpoint.Link) {
 	h.link = l.(*endpoint.Receiver)
-	h.publisher = h.router.Publishers.New(h.link, publisher.Options{Address: l.Remote().Target.Address})
+	rule, err := h.router.Publishers.RuleLinkOf(h.link, l.Remote().Target)
+	if err != nil {
+		h.router.t.Error(err)
+	}
+	h.publisher = h.router.Publishers.New(h.link, publisher.Options{Address: l.Remote().Target.Address, RuleLink: rule})
 	h.publisher.SetPermissions(h.permissions)
 	h.publisher.Start()
 	h.link.Accept(l.AttachResponse(), uint32(h.router.Config.LinkCredit))
