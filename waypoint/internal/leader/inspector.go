@@ -271,7 +271,7 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 func (in *inspector) publishStalls() {
 	// A new message does not wake a cursor that has no credit or is paused, but it does stall it.
 	for _, sub := range in.machine.Changed(&in.diagnosed) {
-		if c := in.dispatcher.find(sub); c.hasDiagnosis() {
+		if c := in.dispatcher.find(sub); c.hasDiagnosis() && !in.dispatcher.isIdle(c) {
 			in.dispatcher.markActive(c)
 		}
 	}

@@ -23,11 +23,8 @@ func (l *Leader) boundGauges() []prometheus.Collector {
 
 // liveMemory returns the subscription memory without that of ended subscriptions, which give way to new ones.
 func (m *Machine) liveMemory() uint64 {
-	memory := m.totalUsage().memory
-	for _, s := range m.endedSubs() {
-		memory -= min(s.memory(), memory) // s may be newer than the total
-	}
-	return memory
+	total := m.totalUsage()
+	return total.memory - total.endedMemory
 }
 
 // peakLoad returns the highest load on any address. Only the leader knows it, so it is zero elsewhere.

@@ -20,6 +20,8 @@ type usage struct {
 	// These count every subscription until its record is gone.
 	records uint64
 	memory  uint64 // in bytes, on each member
+
+	endedMemory uint64 // the part of memory that Removing and Deleted subscriptions take
 }
 
 // payer returns the user whose account s is charged to.
@@ -27,11 +29,14 @@ func (s *Subscription) payer() string { return cmp.Or(s.Creator, s.Identity.Owne
 
 // usage returns what s costs in its current state.
 func (s *Subscription) usage() (u usage) {
-	if !s.State.ended() {
+	memory := s.memory()
+	if s.State.ended() {
+		u.endedMemory = memory
+	} else {
 		u = liveUsage(s.Identity.Queue, s.Limits.MaxBytes)
 	}
 	u.records = 1
-	u.memory = s.memory()
+	u.memory = memory
 	return u
 }
 
@@ -120,6 +125,7 @@ func (u usage) plus(v usage) usage {
 	u.queues += v.queues
 	u.records += v.records
 	u.memory += v.memory
+	u.endedMemory += v.endedMemory
 	return u
 }
 
@@ -131,6 +137,7 @@ func (u usage) minus(v usage) usage {
 	u.queues -= v.queues
 	u.records -= v.records
 	u.memory -= v.memory
+	u.endedMemory -= v.endedMemory
 	return u
 }
 
