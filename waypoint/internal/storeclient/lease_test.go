@@ -527,3 +527,14 @@ func TestSkippedTicksDelayNoRenewal(t *testing.T) {
 		}
 	})
 }
+
+// A router would otherwise wait for the leaders of those shards, and never be ready.
+func TestStatusOmitsShardsThatTheClusterDoesNotHave(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.client.shardOf(2) // as New does with a larger Config.Shards
+		w.waitLeased()
+		if shards := w.client.Status().Shards; len(shards) != 1 {
+			t.Errorf("got the shards %+v, want only the first", shards)
+		}
+	})
+}

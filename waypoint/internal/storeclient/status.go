@@ -45,7 +45,10 @@ func (c *Client) Status() Status {
 		Epoch: t.epoch, DurableAddresses: t.count, PartitionedPublishes: c.lease.loss.total(), DeliveryBytes: c.memory.bytes.Load(),
 	}
 	for _, s := range c.shardList() {
-		st.Shards = append(st.Shards, s.status())
+		// The first shard map is a guess, and may have named shards that the cluster does not have.
+		if slices.Contains(t.shards[:], s) {
+			st.Shards = append(st.Shards, s.status())
+		}
 	}
 	slices.SortFunc(st.Shards, func(a, b ShardStatus) int { return cmp.Compare(a.Shard, b.Shard) })
 	return st
