@@ -145,6 +145,9 @@ func (b *balancer) check() {
 	if home := roster.Leaders[g.id]; eligible[self] && home != "" && !slices.Contains(voters, home) {
 		return // the group's home has yet to get its replica, so any transfer would be a detour
 	}
+	if eligible[self] && g.sender.Sending() {
+		return // the next leader would only return the leadership; see snapshot_source.go
+	}
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
@@ -152,11 +155,13 @@ func (b *balancer) check() {
 		// Leave a group alone after a handover. And a drained node is eligible only if all candidates are drained, so
 		// there is no point in moving.
 		return
-	} else if g.sender.Sending() {
-		return // the next leader would have to send the snapshot from the beginning
 	}
 	to, ok := preferredLeader(roster, g.id, g.node.groupIDs(), voters, eligible)
 	if !ok || to == self || time.Since(b.since[to]) < stable || time.Since(b.tried) < stable {
+		return
+	}
+	if s := g.node.peers.Get(to).Last; stable > 0 && s != nil && s.SyncTime > g.cfg.StallLimit/2 {
+		// If only that disk is slow, it would slow the group. If all are, an election is a long outage.
 		return
 	}
 	b.tried = time.Now()

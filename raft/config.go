@@ -88,10 +88,11 @@ type Config struct {
 	TransferRate int64         // bytes per second by which a snapshot transfer outpaces the log; default 64 MiB
 	TransferIdle time.Duration // idle timeout of a snapshot transfer, which is then resumed; default 10 s
 
+	// Slow disks extend these limits, RPCTimeout and the election timeout; see slow_disks.go.
 	StallLimit time.Duration // a slower log write or Apply disconnects the replica; default 1 s
 	HangLimit  time.Duration // one without progress for longer is fatal, unless it waits for disk space; default 10 s
 
-	NoBalance       bool          // leaders stay where elections put them, even if they are stalled
+	NoBalance       bool          // leaders stay where elections put them, even if stalled, except to resume a snapshot
 	BalanceInterval time.Duration // how often the balancer runs; default 1 s
 	BalanceStable   time.Duration // how long a replica must be live and caught up to be made leader; default 10 s
 

@@ -218,7 +218,7 @@ func (n *Node) status() *membership.NodeStatus {
 	sp := n.space()
 	s := &membership.NodeStatus{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
-		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(),
+		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(), SyncTime: n.syncTime(),
 		Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
 		Excluded: n.excluded.Err() != nil, Zone: n.cfg.Zone, Replicas: n.cfg.Replicas, Shards: n.cfg.Shards,
 	}

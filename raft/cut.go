@@ -32,6 +32,7 @@ import (
 
 const (
 	// maxHold bounds how long one attempt delays a group's commands. It is far below the limit for a stalled leader.
+	// Both grow by the allowance for slow disks.
 	maxHold = time.Second
 	// cutRetryInterval is the shortest wait between two attempts.
 	cutRetryInterval = 100 * time.Millisecond
@@ -163,7 +164,7 @@ func (c *groupCut) connect(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c.leader = &cutClient{conn: st, node: identity.NodeOf(leader), timeout: maxHold + g.cfg.RPCTimeout}
+	c.leader = &cutClient{conn: st, node: identity.NodeOf(leader), timeout: maxHold + g.DiskAllowance() + g.cfg.RPCTimeout}
 	return nil
 }
 
@@ -226,7 +227,7 @@ func (p *cutPoints) serve(conn net.Conn) {
 		return
 	}
 	defer st.Close()
-	caller := &cutServer{conn: st, timeout: maxHold + g.cfg.RPCTimeout}
+	caller := &cutServer{conn: st, timeout: maxHold + g.DiskAllowance() + g.cfg.RPCTimeout}
 	hold, ok := caller.receive()
 	if !ok || hold.Op != cutHold {
 		return
@@ -238,7 +239,7 @@ func (p *cutPoints) serve(conn net.Conn) {
 	}
 	// The proposer resumes exactly once, when held ends: at the release, on any return, or after maxHold.
 	g.proposer.pause()
-	held, release := context.WithTimeout(g.ctx, maxHold)
+	held, release := context.WithTimeout(g.ctx, maxHold+g.DiskAllowance())
 	defer release()
 	context.AfterFunc(held, g.proposer.resume)
 	if g.proposer.drain(held) != nil {

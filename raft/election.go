@@ -4,7 +4,7 @@ package raft
 // until its own check has run. A failover then takes over two timeouts. So each follower makes the library check as soon
 // as the timeout has passed. All followers then campaign at once, and transport/prevote.go has them take turns.
 //
-// A shorter timeout is no alternative, because heartbeats wait behind syncs. Nor is a TimeoutNow request to oneself,
+// A shorter timeout is no alternative, because a busy node would miss it. Nor is a TimeoutNow request to oneself,
 // which skips the pre-vote, and so would let a partitioned follower depose a healthy leader.
 
 import (
@@ -28,53 +28,39 @@ func (inst *instance) checkLeaderContact(learned time.Time) time.Duration {
 	if silence := min(time.Since(inst.raft.LastContact()), time.Since(learned)); silence < timeout {
 		return timeout - silence
 	}
-	// The library checks at once when its timeout is lowered. It reads the last contact again, so a late call is harmless.
-	setTimeouts := func(d time.Duration) error {
-		return inst.reconfigure(func(c *hraft.ReloadableConfig) {
-			c.HeartbeatTimeout = d
-			c.ElectionTimeout = d
-		})
-	}
-	if err := cmp.Or(setTimeouts(timeout+time.Nanosecond), setTimeouts(timeout)); err != nil {
-		inst.group.logger.Error("cannot start an election early", "error", err)
-	}
+	inst.restartTimer()
 	return timeout
 }
 
-// maxElectionDoublings bounds the election timeout at four times the heartbeat timeout. That is enough for any disk that
-// can keep a leader, whose heartbeats wait behind the followers' syncs.
-const maxElectionDoublings = 2
-
-// electionBackoff doubles the election timeout with each term that has no leader, and resets it when one is known.
-//
-// An election takes four syncs in a row: the candidate's term and vote, and then a voter's. On slow disks, a candidate with
-// a fixed timeout would always give up before its votes arrive. Failed pre-votes start no term, so a partition does not
-// raise the timeout.
-type electionBackoff struct {
-	term      uint64 // at the last update
-	doublings int
+// restartTimer makes a follower check its last contact at once, so a late call is harmless. It makes a candidate adopt a
+// changed election timeout. The library does both when its heartbeat timeout is lowered.
+func (inst *instance) restartTimer() {
+	shift := func(d time.Duration) error {
+		return inst.reconfigure(func(c *hraft.ReloadableConfig) {
+			c.HeartbeatTimeout += d
+			c.ElectionTimeout += d
+		})
+	}
+	if err := cmp.Or(shift(time.Nanosecond), shift(-time.Nanosecond)); err != nil {
+		inst.group.logger.Error("cannot start an election early", "error", err)
+	}
 }
 
-// update sets the timeout of the replica's next election. The library keeps that of the current one.
-func (b *electionBackoff) update(inst *instance) {
-	before := b.doublings
-	term := inst.raft.CurrentTerm()
-	if leader, _ := inst.raft.LeaderWithID(); leader != "" {
-		b.doublings = 0
-	} else if term != b.term {
-		b.doublings = min(b.doublings+1, maxElectionDoublings)
-	}
-	b.term = term
-	if b.doublings == before {
-		return
-	}
+// updateElectionTimeout adds the allowance for slow disks to the timeout of the next election. With a fixed timeout, a
+// candidate would always give up before its votes are synced.
+func (inst *instance) updateElectionTimeout() {
 	g := inst.group
-	timeout := g.cfg.HeartbeatTimeout << b.doublings
-	if b.doublings == maxElectionDoublings {
-		g.logger.Info("an election had no winner; if this repeats, check the latency of the disks and the network", "timeout", timeout)
+	allowance := g.DiskAllowance()
+	timeout := g.cfg.HeartbeatTimeout + allowance
+	if timeout == inst.raft.ReloadableConfig().ElectionTimeout {
+		return
 	}
 	if err := inst.reconfigure(func(c *hraft.ReloadableConfig) { c.ElectionTimeout = timeout }); err != nil {
 		g.logger.Error("cannot change the election timeout", "error", err)
+	}
+	// The disks are fast again, so a split vote should end soon. A restart at every change could postpone that forever.
+	if allowance == 0 && inst.raft.State() == hraft.Candidate {
+		inst.restartTimer()
 	}
 }
 

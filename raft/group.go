@@ -64,6 +64,7 @@ type Group struct {
 	epochChanged   chan struct{}      // capacity 1; signals that a leadership epoch has ended, or may be announced
 	transferring   chan struct{}      // capacity 1; full during a leadership transfer
 	leaderGap      atomic.Int64       // see LeaderGap
+	allowance      atomic.Int64       // see DiskAllowance
 	counts         groupCounters
 	applyTime      prometheus.Observer
 

@@ -96,6 +96,7 @@ func (g *Group) open() (*instance, error) {
 	g.logOp.Begin()
 	err := g.bootstrap()
 	if err == nil {
+		g.logOp.Advance()
 		// A replica with an unwritable log must not become a candidate. It would keep winning elections and failing on
 		// its first entry (hashicorp/raft#614).
 		err = g.log.Probe()
@@ -137,7 +138,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.ProtocolVersion = 3
 	c.HeartbeatTimeout = g.cfg.HeartbeatTimeout
 	c.ElectionTimeout = g.cfg.HeartbeatTimeout
-	// Use the longest lease allowed, because heartbeats wait behind disk writes (see SetHeartbeatHandler).
+	// Use the longest lease allowed, because heartbeats wait for Raft's main goroutine (see SetHeartbeatHandler).
 	c.LeaderLeaseTimeout = g.cfg.HeartbeatTimeout
 	c.CommitTimeout = commitTimeout
 	c.MaxAppendEntries = appendEntries

@@ -32,10 +32,9 @@ func (inst *instance) watchLeadership() {
 	inst.raft.RegisterObserver(obs)
 	defer inst.raft.DeregisterObserver(obs)
 	w := leadershipWatch{inst: inst, ready: make(chan prepared, 1)}
-	backoff := electionBackoff{term: inst.raft.CurrentTerm()}
 	for {
 		w.poll()
-		backoff.update(inst)
+		inst.updateElectionTimeout()
 		wait := min(inst.checkLeaderContact(w.changedAt), tick.Until(g.cfg.heartbeatInterval()))
 		select {
 		case <-inst.ctx.Done():
@@ -280,7 +279,7 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	}
 	// Raft refuses commands during a transfer, so pause the proposer. Raft waits for at most two election timeouts, but
 	// a hung disk can make that longer.
-	ctx, cancel := context.WithTimeout(ctx, 4*g.cfg.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 4*g.cfg.HeartbeatTimeout+g.DiskAllowance())
 	defer cancel()
 	g.proposer.pause()
 	defer g.proposer.resume()

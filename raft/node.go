@@ -49,9 +49,9 @@ type Node struct {
 
 	incoming atomic.Int64 // estimated bytes of the snapshots that are being received
 
-	openMu    sync.Mutex // serializes Group and Close
-	journalMu sync.Mutex // serializes journal writes
-	journal   *journal.Journal
+	openMu     sync.Mutex    // serializes Group and Close
+	journaling chan struct{} // capacity 1; full during a journal write; a mutex would stop simulated time on a slow disk
+	journal    *journal.Journal
 
 	mu         sync.Mutex
 	rec        journal.Record // the journal's last synced record
@@ -98,6 +98,7 @@ func newNode(cfg Config) (*Node, error) {
 		control:     stream.NewSet(),
 		formed:      make(chan struct{}),
 		wake:        make(chan struct{}, 1),
+		journaling:  make(chan struct{}, 1),
 		journal:     j,
 		rec:         j.Record(),
 		observed:    j.Record().Observed,
@@ -354,8 +355,8 @@ func (n *Node) record() journal.Record {
 
 // updateRecord changes the journal's record. The change is synced before it becomes visible.
 func (n *Node) updateRecord(change func(r *journal.Record)) error {
-	n.journalMu.Lock()
-	defer n.journalMu.Unlock()
+	n.journaling <- struct{}{}
+	defer func() { <-n.journaling }()
 	if err := n.journal.Update(change); err != nil {
 		return err
 	}

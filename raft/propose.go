@@ -122,7 +122,7 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 		}
 		// A settled command that was not sent belongs to an epoch that has ended. It must not reach Raft, and the
 		// commands behind it wait until complete has removed it.
-		if p.paused == 0 && p.sent < len(p.queue) && p.sent < p.group.cfg.MaxInFlight && !p.queue[p.sent].settled {
+		if p.paused == 0 && p.sent < len(p.queue) && p.sent < p.maxInFlight() && !p.queue[p.sent].settled {
 			x := p.queue[p.sent]
 			p.sent++
 			p.n++
@@ -130,6 +130,14 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 		}
 		p.changed.Wait()
 	}
+}
+
+func (p *proposer) maxInFlight() int {
+	if p.group.DiskAllowance() > 0 {
+		// A second command would block Raft's main goroutine, and so VerifyLeader, until the first is synced.
+		return 1
+	}
+	return p.group.cfg.MaxInFlight
 }
 
 // settle records the outcome of a command. A failure ends the epoch, because later commands may depend on this one.

@@ -79,6 +79,7 @@ func (g *Group) report() membership.GroupStatus {
 	}
 	r.Size = g.space.reportedSize.Load()
 	r.Transfer.Received, r.Transfer.Size = g.receiver.Progress()
+	r.Source = g.source()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()

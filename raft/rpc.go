@@ -24,6 +24,7 @@ func (inst *instance) newTransport() *transport.Transport {
 		Logger:            g.logger,
 		LastIndex:         g.log.Last,
 		AwaitSynced:       inst.writes.AwaitSynced,
+		DiskAllowance:     g.DiskAllowance,
 		HeartbeatTimeout:  g.cfg.HeartbeatTimeout,
 		HeartbeatInterval: g.cfg.heartbeatInterval(),
 		RPCTimeout:        g.cfg.RPCTimeout,
@@ -59,6 +60,16 @@ func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
 	return configuration{servers: r.raft.GetConfiguration().Configuration().Servers}.has(string(id))
 }
 
+// WritesFor reports whether this replica is writing to its log as a follower of leader in term.
+func (inst *instance) WritesFor(leader hraft.ServerID, term uint64) bool {
+	// Raft forgets its leader before it writes a later term, so the write must be checked first.
+	if inst.group.logOp.Idle() {
+		return false
+	}
+	_, current := inst.raft.LeaderWithID()
+	return current == leader && inst.raft.State() == hraft.Follower && inst.raft.CurrentTerm() == term
+}
+
 // Reach returns what this replica adds to its heartbeat responses; see reach.go.
 func (inst *instance) Reach() transport.Reach { return inst.group.reach() }
 
@@ -68,12 +79,16 @@ func (inst *instance) SendSnapshot(to string, args *hraft.InstallSnapshotRequest
 	if g.isDamaged() {
 		return errWitness
 	}
+	inTerm := func() bool { return inst.raft.State() == hraft.Leader && inst.raft.CurrentTerm() == args.Term }
+	if err := inst.yieldToSource(inTerm); err != nil {
+		return err
+	}
 	return g.sender.Deliver(inst.ctx, snapshot.Request{
 		To:      to,
 		Term:    args.Term,
 		Index:   args.LastLogIndex,
 		Dial:    func(ctx context.Context) (net.Conn, error) { return g.dial(ctx, stream.KindTransfer, inst.id, to) },
-		InTerm:  func() bool { return inst.raft.State() == hraft.Leader && inst.raft.CurrentTerm() == args.Term },
+		InTerm:  inTerm,
 		Install: install,
 	})
 }

@@ -45,7 +45,8 @@ func (n *Node) ownStalls() []Stall {
 }
 
 // stallReports collects the reports of this node and its live peers. Time during which either end was down does not
-// count: a dead node is a matter for elections, and a restarted one needs a moment to connect.
+// count: a dead node is a matter for elections, and a restarted one needs a moment to connect. Nor does the
+// allowance for slow disks, if the work may be waiting for a commit.
 func (g *Group) stallReports() stall.Reports {
 	n := g.node
 	all := stall.Reports{n.Name(): n.ownStalls()}
@@ -56,6 +57,9 @@ func (g *Group) stallReports() stall.Reports {
 	reports := stall.Reports{}
 	for from, stalls := range all {
 		for _, s := range stalls {
+			if s.Group == g.id {
+				s.For = max(s.For-g.DiskAllowance(), 0)
+			}
 			if s.Group == g.id || s.Group == AllGroups {
 				s.For = min(s.For, uptime[from], uptime[s.Node])
 				reports[from] = append(reports[from], s)
@@ -135,7 +139,7 @@ func (inst *instance) replaceStalledLeader(stalls stall.Reports, voters, candida
 	// A transfer needs the proposer and Raft's main goroutine, and either may be stuck. If it has not succeeded within
 	// StallLimit, the watchdog disconnects the replica until handoverOp ends, which forces an election. Stepping down
 	// is not enough: if this replica rejoined before that election was decided, it could win it.
-	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.StallLimit+10*g.cfg.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(g.ctx, g.stallLimit()+10*g.cfg.HeartbeatTimeout+g.DiskAllowance())
 	defer cancel()
 	g.handoverOp.Begin()
 	defer g.handoverOp.End()

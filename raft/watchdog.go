@@ -13,6 +13,9 @@ import (
 // was paused counts only towards StallLimit. So does the time up to an Apply's latest writes: ending the process
 // would not help a slow entry, which every replica has to apply, and again after a restart.
 //
+// StallLimit grows if a quorum's disks are slow (slow_disks.go). HangLimit grows with this node's completed syncs, because a
+// restart does not help a disk that is merely slow.
+//
 // stall.go handles stalls higher up the data path, and falls back on the same disconnection.
 func (n *Node) watchdog() {
 	interval := max(min(n.cfg.StallLimit/10, 100*time.Millisecond), time.Millisecond)
@@ -22,15 +25,19 @@ func (n *Node) watchdog() {
 	tick.Poll(n.ctx, interval, idleInterval, func() (idle bool) {
 		now := time.Now()
 		excused := watchdog.ExcusedTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
+		completed, _ := n.cfg.Store.SyncTimes()
+		excused = max(excused, watchdog.SlowTime(now.Sub(last), n.cfg.HangLimit, n.cfg.allowanceFor(completed)))
 		last = now
+		n.updateAllowances()
 		idle = true
 		for _, g := range n.allGroups() {
+			g.handoverOp.Advance() // a handover has its own timeout, and never ends the process
 			ops := []*watchdog.Operation{&g.logOp, &g.applyOp, &g.handoverOp}
 			for _, o := range ops {
 				o.Excuse(excused)
 				idle = idle && o.Idle()
 			}
-			n.handleHealth(g, watchdog.Assess(ops, n.cfg.StallLimit, n.cfg.HangLimit))
+			n.handleHealth(g, watchdog.Assess(ops, g.stallLimit(), n.cfg.HangLimit))
 		}
 		return idle
 	})
@@ -57,7 +64,7 @@ func (g *Group) suspend() {
 		return
 	}
 	g.counts.suspensions.Add(1)
-	g.logger.Warn("a log write, Apply or handover is too slow; disconnecting the replica", "limit", g.cfg.StallLimit)
+	g.logger.Warn("a log write, Apply or handover is too slow; disconnecting the replica", "limit", g.stallLimit())
 	g.streams.Suspend()
 }
 

@@ -22,6 +22,7 @@ type guard struct {
 	synced func(path string, class disk.Class, took time.Duration)
 	failed func(path string, err error) // terminates the process
 	armed  atomic.Bool                  // Open has finished, so unrecoverable write errors are fatal
+	syncs  syncTimer
 
 	compactionFailed atomic.Bool // a compaction ran out of space, so the next one waits before it starts
 
@@ -244,8 +245,15 @@ func (f *guardFile) WriteAt(p []byte, off int64) (n int, err error) {
 
 // Sync never retries, because a successful sync after a failed one guarantees nothing. After ENOSPC it waits for space
 // before it returns the error, so that a flush that restarts with a new file does not spin.
-func (f *guardFile) Sync() error     { return f.sync(f.File.Sync) }
-func (f *guardFile) SyncData() error { return f.sync(f.File.SyncData) }
+func (f *guardFile) Sync() error { return f.sync(f.File.Sync) }
+
+func (f *guardFile) SyncData() error {
+	if f.class != disk.Segment && f.class != disk.Small {
+		// The sync of a large table says little about the time that a commit takes.
+		return f.sync(f.File.SyncData)
+	}
+	return f.sync(func() error { return f.g.syncs.measure(f.File.SyncData) })
+}
 
 func (f *guardFile) sync(op func() error) error {
 	start := time.Now()

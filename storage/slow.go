@@ -1,6 +1,8 @@
 package storage
 
 import (
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -38,4 +40,42 @@ func (s *Store) onSync(path string, class disk.Class, took time.Duration) {
 		s.metrics.slow.Inc()
 		s.cfg.Logger.Warn("slow disk", "op", "sync", "file", path, "took", took)
 	}
+}
+
+// SyncTimes returns the duration of the slowest among the last few syncs of entries, votes and watermarks, and the age of
+// the oldest one that is running. Waits for disk space do not count. It does not block.
+func (s *Store) SyncTimes() (completed, running time.Duration) { return s.fs.syncs.times() }
+
+// syncTimer measures syncs. It forgets them by number and not by age, so that an idle node still knows its disk.
+type syncTimer struct {
+	mu        sync.Mutex
+	running   []time.Time      // start times, oldest first
+	completed [4]time.Duration // newest first
+}
+
+// measure times op, and returns its error.
+func (t *syncTimer) measure(op func() error) error {
+	t.mu.Lock()
+	start := time.Now()
+	t.running = append(t.running, start)
+	t.mu.Unlock()
+
+	err := op()
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	i := slices.IndexFunc(t.running, start.Equal)
+	t.running = slices.Delete(t.running, i, i+1)
+	copy(t.completed[1:], t.completed[:])
+	t.completed[0] = time.Since(start)
+	return err
+}
+
+func (t *syncTimer) times() (completed, running time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if len(t.running) > 0 {
+		running = time.Since(t.running[0])
+	}
+	return slices.Max(t.completed[:]), running
 }

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -77,9 +78,12 @@ func decodeWatermarks(b []byte) (watermarkSet, error) {
 
 // watermarkFile is the open watermark file.
 type watermarkFile struct {
-	io    sync.Mutex // guards the fields below
-	slots *slotFile
-	last  watermarkSet
+	requested atomic.Uint64 // calls of update
+
+	io      sync.Mutex // guards the fields below
+	slots   *slotFile
+	last    watermarkSet
+	covered uint64 // the calls that began before last was gathered
 }
 
 // createWatermarks creates an empty watermark file.
@@ -100,13 +104,18 @@ func openWatermarks(fs vfs.FS, dir string) (*watermarkFile, error) {
 }
 
 // update syncs the watermarks that gather returns, if they have changed. It calls gather with the lock held, so that an
-// older set never overwrites a newer one.
+// older set never overwrites a newer one. Concurrent calls share a write, so they must gather the same way.
 func (m *watermarkFile) update(gather func(before watermarkSet) (watermarkSet, error)) error {
+	request := m.requested.Add(1)
 	m.io.Lock()
 	defer m.io.Unlock()
 	if m.slots.err != nil {
 		return m.slots.err
 	}
+	if m.covered >= request {
+		return nil // another group's write included this change
+	}
+	requested := m.requested.Load()
 	next, err := gather(m.last)
 	if err != nil || next.equal(m.last) {
 		return err
@@ -115,6 +124,7 @@ func (m *watermarkFile) update(gather func(before watermarkSet) (watermarkSet, e
 		return err
 	}
 	m.last = next
+	m.covered = requested
 	return nil
 }
 

@@ -431,13 +431,25 @@ var mutants = []mutant{
 	},
 	{
 		name: "election-timeout-stays-fixed", guarantee: "G8",
-		edits: []edit{{"raft/election.go", `HeartbeatTimeout << b.doublings`, `HeartbeatTimeout`}},
+		edits: []edit{{"raft/election.go", `HeartbeatTimeout + allowance`, `HeartbeatTimeout`}},
 		pkg:   "./test/sim", test: "TestG08ElectionSucceedsIfItsSyncsOutlastTheTimeout",
 		assertion: `not within a minute: another leader`,
 	},
 	{
+		name: "syncing-follower-confirms-any-leader", guarantee: "G2",
+		edits: []edit{{"raft/rpc.go", `return current == leader &&`, `return current != leader ||`}},
+		pkg:   "./test/sim", test: "TestG02SyncingFollowerDoesNotVerifyADeposedLeader",
+		assertion: `a deposed leader was verified`,
+	},
+	{
+		name: "election-restarts-a-copy", guarantee: "G12",
+		edits: []edit{{"raft/report.go", `r.Source = g.source()`, ``}},
+		pkg:   "./test/sim", test: "TestG12TransferSurvivesElections",
+		assertion: `resumes at chunk 0`,
+	},
+	{
 		name: "election-does-not-wait-for-a-rival", guarantee: "G8",
-		edits: []edit{{"raft/internal/transport/prevote.go", `t.cfg.HeartbeatTimeout/2 - time.Since(r.granted)`, `0`}},
+		edits: []edit{{"raft/internal/transport/prevote.go", `(t.cfg.HeartbeatTimeout+t.cfg.DiskAllowance())/2 - time.Since(r.granted)`, `0`}},
 		pkg:   "./test/sim", test: "TestG08SlowNetworkDoesNotSplitAnElection",
 		assertion: `the election took \d+ terms`,
 	},

@@ -313,6 +313,10 @@ func startSlowTransfer(t *testing.T) (*Cluster, <-chan uint64) {
 
 // startTransfer is like startSlowTransfer, for a snapshot of so many commands of 64 KiB and a rate in bytes per second.
 func startTransfer(t *testing.T, commands int, rate int64) (*Cluster, <-chan uint64) {
+	return startTransferWith(t, commands, rate, retainWholeLog)
+}
+
+func startTransferWith(t *testing.T, commands int, rate int64, tuneB func(*raft.Config)) (*Cluster, <-chan uint64) {
 	starts := make(chan uint64, 100)
 	recordStart := func(_ []string, a slog.Attr) slog.Attr {
 		if a.Key == "from_chunk" {
@@ -325,7 +329,7 @@ func startTransfer(t *testing.T, commands int, rate int64) (*Cluster, <-chan uin
 		rc.TransferRate = rate
 		switch node {
 		case "b":
-			retainWholeLog(rc)
+			tuneB(rc)
 		case "c":
 			rc.Logger = slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{ReplaceAttr: recordStart}))
 		}

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -38,8 +39,12 @@ type step struct {
 const stalledShard = 1
 
 func startStallCluster(t *testing.T, tune ...func(*waypoint.Config)) *stallCluster {
+	return startStallClusterWith(t, nil, tune...)
+}
+
+func startStallClusterWith(t *testing.T, tuneStore func(string, *storage.Config), tune ...func(*waypoint.Config)) *stallCluster {
 	c := &stallCluster{t: t, released: make(chan struct{})}
-	c.Cluster = Start(t, Options{Waypoint: true, Think: 200 * time.Millisecond,
+	c.Cluster = Start(t, Options{Waypoint: true, Think: 200 * time.Millisecond, Store: tuneStore,
 		Tune: func(_ string, rc *raft.Config) { rc.NoBalance, rc.BalanceInterval = false, 0 },
 		TuneWaypoint: func(node string, wc *waypoint.Config) {
 			wc.Policy.Default.AllowReject = true

@@ -1,6 +1,7 @@
 package journal
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -60,8 +61,9 @@ type MemberRecord struct {
 // Journal stores the Record as entries of a reserved log, because the state database does not sync its writes.
 // It is not safe for concurrent use.
 type Journal struct {
-	log *storage.Log
-	rec Record
+	log     *storage.Log
+	rec     Record
+	written []byte // the result of the last Update
 }
 
 // Open reads the record from the log of Group. An empty log gives an empty record. The error is a
@@ -116,11 +118,15 @@ func (j *Journal) Update(change func(r *Record)) error {
 	if err != nil {
 		return fmt.Errorf("encode journal: %w", err)
 	}
+	if bytes.Equal(b, j.written) {
+		return nil // on a slow disk, retried requests queue up with the same change
+	}
 	index := j.log.Last() + 1
 	if err := j.log.Append([]storage.Entry{{Index: index, Term: 1, Data: b}}); err != nil {
 		return fmt.Errorf("write journal: %w", err)
 	}
 	j.rec = next
+	j.written = b
 	if err := j.log.DeleteBefore(index); err != nil {
 		return fmt.Errorf("truncate journal: %w", err)
 	}

@@ -2,6 +2,7 @@ package membership
 
 import (
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/stall"
@@ -20,11 +21,12 @@ type NodeStatus struct {
 	Total       int64 // size of the volume
 	LowSpace    int64 // the free bytes below which the node throttles publishers
 	Level       storage.SpaceLevel
-	Zone        string `json:",omitempty"` // see Config.Zone
-	Replicas    int    `json:",omitempty"` // see Config.Replicas
-	Shards      uint32 `json:",omitempty"` // see Config.Shards
-	Features    uint32 // the highest feature level that the node supports
-	MaxFeatures uint32 `json:",omitempty"` // see Config.MaxFeatureLevel
+	SyncTime    time.Duration `json:",omitempty"` // how long a sync takes; see raft/slow_disks.go
+	Zone        string        `json:",omitempty"` // see Config.Zone
+	Replicas    int           `json:",omitempty"` // see Config.Replicas
+	Shards      uint32        `json:",omitempty"` // see Config.Shards
+	Features    uint32        // the highest feature level that the node supports
+	MaxFeatures uint32        `json:",omitempty"` // see Config.MaxFeatureLevel
 	Groups      []GroupStatus
 	Stalls      []stall.Stall `json:",omitempty"` // see Node.ReportStalls
 	Refused     string        `json:",omitempty"` // in a response: why the requester is refused
@@ -64,6 +66,7 @@ type GroupStatus struct {
 	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.
 	Size     int64    `json:",omitempty"`
 	Transfer Transfer `json:",omitzero"`
+	Source   Source   `json:",omitzero"`
 	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
 	MemberAt uint64
 	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
@@ -102,6 +105,12 @@ func (s *NodeStatus) groupIDs() []uint32 {
 // Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none. Size is
 // an estimate, and at least Received.
 type Transfer struct{ Received, Size int64 }
+
+// Source describes the snapshot transfers that a replica has begun as the leader, and can resume. It is zero if there are none.
+type Source struct {
+	Term  uint64        // of the latest offer
+	Spent time.Duration // on the longest transfer
+}
 
 // ElapsedReport is a replica's estimate of elapsed time and the position that the estimate is based on.
 type ElapsedReport struct {

@@ -99,6 +99,7 @@ func (o *Sender) Review() {
 	free := o.cfg.Disk.Space().Free
 	o.mu.Lock()
 	o.reclaim.observe(free, o.cfg.Idle)
+	o.updateSourceLocked()
 	o.mu.Unlock()
 	if o.idle() {
 		return
@@ -172,6 +173,12 @@ func (s *transfer) observe(r Progress, leads bool) {
 	case !r.Live:
 	case s.phase == phaseInstalling && leads && r.Applied < s.index:
 		s.lastActive = time.Now() // a large snapshot takes long to install, and there is no progress to see
+	case s.phase != phaseReplaying && s.attempts == 0 && s.reached() && replayed > s.index:
+		// The response to InstallSnapshot was lost in an election, or another leader has supplied the follower.
+		s.phase = phaseReplaying
+		s.replayed = replayed
+		s.lastActive = time.Now()
+		s.closeExport()
 	case s.phase == phaseReplaying && replayed > s.replayed:
 		s.replayed = replayed
 		s.lastActive = time.Now()

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -53,6 +54,7 @@ type Sender struct {
 	cfg       Config
 	leader    Leader
 	holdUntil atomic.Pointer[time.Time] // see ShortOfLogSpace
+	source    atomic.Value              // see Source; mu can be held during a wait for the disk
 
 	mu        sync.Mutex
 	transfers map[string]*transfer // by server ID
@@ -78,6 +80,8 @@ type transfer struct {
 	replayed   uint64    // where the follower's log ends; 0 before phaseReplaying
 	lastActive time.Time // the follower's last progress; zero if it was never reached, which pins nothing
 	attempts   int
+	term       uint64    // of the latest offer, or 0
+	began      time.Time // of the first offer
 }
 
 // Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine
@@ -175,6 +179,41 @@ func (o *Sender) Sending() bool {
 	return false
 }
 
+// Source describes the transfers that can be resumed, as of the latest offer or Review. It does not block.
+func (o *Sender) Source() membership.Source {
+	source, _ := o.source.Load().(membership.Source)
+	return source
+}
+
+func (o *Sender) updateSourceLocked() {
+	var source membership.Source
+	for _, s := range o.transfers {
+		if s.term == 0 {
+			continue
+		}
+		end := s.lastActive
+		if s.attempts > 0 {
+			end = time.Now() // a chunk is on its way
+		}
+		source.Term = max(source.Term, s.term)
+		source.Spent = max(source.Spent, end.Sub(s.began))
+	}
+	o.source.Store(source)
+}
+
+// Expiry returns how long a transfer without progress can be resumed.
+func (o *Sender) Expiry() time.Duration { return o.cfg.expiry() }
+
+func (o *Sender) noteOffer(s *transfer, term uint64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if s.term == 0 {
+		s.began = time.Now()
+	}
+	s.term = term
+	o.updateSourceLocked()
+}
+
 func (o *Sender) idle() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -246,6 +285,7 @@ func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
 	if err != nil {
 		return err
 	}
+	o.noteOffer(s, req.Term)
 	proposal := offer{Term: req.Term, Index: req.Index, Size: size, Header: export.Header()}
 	if err := t.send(messageOffer, proposal.append(nil)); err != nil {
 		return err
@@ -279,7 +319,7 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 			return fmt.Errorf("unexpected message of kind %d", k)
 		}
 		if !inTerm() {
-			return rafterr.ErrNotLeader // the next leader starts its own transfer
+			return rafterr.ErrNotLeader // the transfer resumes if this replica leads again
 		}
 		if o.cfg.Record.Last().Index > offered.Header.Index {
 			// A truncation had begun before this transfer pinned the log, so the follower could not continue from the export.

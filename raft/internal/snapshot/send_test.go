@@ -144,3 +144,12 @@ func TestRepeatedChunksAreProgressOnlyAfterFirstRestart(t *testing.T) {
 		t.Errorf("the second restart: got %v, want %v", err, errStartedOverTwice)
 	}
 }
+
+// The log stays pinned for a follower that has installed the snapshot, even if its response was lost in an election.
+func TestReplayIsNoticedWithoutAResponse(t *testing.T) {
+	s := &transfer{index: 7, phase: phaseInstalling, lastActive: time.Now()}
+	s.observe(Progress{Live: true, LastIndex: 9, Applied: 20}, false)
+	if s.phase != phaseReplaying || s.replayed != 9 {
+		t.Errorf("the transfer is in phase %d at index %d, want a replay at 9", s.phase, s.replayed)
+	}
+}

@@ -12,43 +12,50 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-const (
-	turnsPerTimeout = 10 // a turn is 60 ms by default
-	preVoteAttempts = 3
-)
+const turnsPerTimeout = 10 // a turn is 60 ms by default
 
 // RequestPreVote sends a pre-vote request in the replica's turn, if it may campaign. It repeats a refused request,
 // because a voter refuses until it has noticed the leader's silence itself.
 func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
 	resp *hraft.RequestPreVoteResponse) error {
+	t.round.Store(args)
 	turn := t.cfg.HeartbeatTimeout / turnsPerTimeout
 	place := t.replica.Place(t.cfg.ID)
 	ownTurn := time.Duration(place) * turn
 	// After this, Raft may have begun another round, and then ignores the response.
-	roundEnds := time.Now().Add(t.cfg.HeartbeatTimeout)
+	roundEnds := time.Now().Add(t.cfg.HeartbeatTimeout + t.cfg.DiskAllowance())
+	// Half a turn more keeps a repetition away from the start of another voter's turn.
+	pause := 2*turn + turn/2
 
 	// Even the first waits a little, since the others' last contact with the leader may have been slightly later.
 	tick.Sleep(t.ctx, turn/6+ownTurn)
-	if wait := t.rivalsTime(place); wait > 0 {
-		tick.Sleep(t.ctx, wait+ownTurn) // if the rival fails, those that have waited for it take turns again
-	}
-	for attempt := 1; t.replica.Campaigns(args.Term); attempt++ {
+	for {
+		if wait := t.rivalsTime(place); wait > 0 {
+			tick.Sleep(t.ctx, wait+ownTurn) // if the rival fails, those that have waited for it take turns again
+		}
+		if t.round.Load() != args || !t.replica.Campaigns(args.Term) {
+			return nil // resp is a refusal
+		}
+		sent := time.Now()
 		r, err := t.campaign(to, rpcRequest{PreVote: args})
 		*resp = r.PreVote
+		onSlowDisks := t.cfg.DiskAllowance() > 0
 		if resp.Granted {
 			// On a slow network, this request may have crossed that of a rival.
-			tick.Sleep(t.ctx, min(t.rivalsTime(place), time.Until(roundEnds)))
+			wait := t.rivalsTime(place)
+			if onSlowDisks && time.Since(sent) > pause {
+				// The voter may have been syncing a vote. That candidate's request or first heartbeat is then about to arrive.
+				wait = max(wait, pause)
+			}
+			tick.Sleep(t.ctx, min(wait, time.Until(roundEnds)))
 			return err
 		}
-		// Half a turn more keeps the repetition away from the start of another voter's turn.
-		pause := 2*turn + turn/2
-		mayRepeat := attempt < preVoteAttempts && time.Until(roundEnds) > pause
-		if err != nil || resp.Term > args.Term || !mayRepeat {
+		// On slow disks the next round is far away, so the request is repeated until then, even after an error.
+		isLast := err != nil || time.Until(roundEnds) <= pause
+		if resp.Term > args.Term || (isLast && !onSlowDisks) || !tick.Sleep(t.ctx, pause) {
 			return err
 		}
-		tick.Sleep(t.ctx, pause)
 	}
-	return nil // resp is a refusal
 }
 
 // rival is another candidate that has this replica's pre-vote.
@@ -72,5 +79,5 @@ func (t *Transport) rivalsTime(place int) time.Duration {
 	if r == nil || t.replica.Place(r.id) >= place {
 		return 0
 	}
-	return t.cfg.HeartbeatTimeout/2 - time.Since(r.granted)
+	return (t.cfg.HeartbeatTimeout+t.cfg.DiskAllowance())/2 - time.Since(r.granted)
 }

@@ -34,6 +34,8 @@ type Replica interface {
 	Place(id string) int
 	// Leads reports whether the replica is the leader of follower id in term.
 	Leads(id hraft.ServerID, term uint64) bool
+	// WritesFor reports whether the replica is writing to its log as a follower of leader in term. It must not block.
+	WritesFor(leader hraft.ServerID, term uint64) bool
 	// Reach returns the value for a heartbeat response. It must not block.
 	Reach() Reach
 	// SendSnapshot stages the state on a follower, and then returns the result of install, which sends the RPC.
@@ -48,7 +50,10 @@ type Config struct {
 	AwaitSynced func(index uint64) // waits until the log is synced up to index
 	Logger      *slog.Logger
 
-	HeartbeatTimeout  time.Duration // Raft's heartbeat and election timeout
+	// DiskAllowance returns the time to add to a timeout that spans syncs.
+	DiskAllowance func() time.Duration
+
+	HeartbeatTimeout  time.Duration // Raft's heartbeat timeout
 	HeartbeatInterval time.Duration // between two heartbeats to an idle follower
 	RPCTimeout        time.Duration // for a dial, and for a call
 	LiveTimeout       time.Duration // how long a heartbeat response counts as recent
@@ -69,7 +74,8 @@ type Transport struct {
 
 	handovers *handoverGuard
 
-	rival atomic.Pointer[rival] // the last candidate that this replica has granted a pre-vote, or nil
+	rival atomic.Pointer[rival]                       // the last candidate that this replica has granted a pre-vote, or nil
+	round atomic.Pointer[hraft.RequestPreVoteRequest] // the request of the latest round of pre-votes
 
 	mu        sync.Mutex
 	idle      map[hraft.ServerAddress][]*rpcConn
@@ -144,11 +150,7 @@ func (t *Transport) Serve(accepted net.Conn) {
 		}
 		// If Admit refuses the RPC, it has already put the response into the channel.
 		if t.replica.Admit(rpc) {
-			select {
-			case t.rpcs <- rpc:
-			case <-t.closed:
-				return
-			}
+			t.submit(rpc)
 		}
 		select {
 		case r := <-responses:
@@ -161,13 +163,45 @@ func (t *Transport) Serve(accepted net.Conn) {
 	t.cfg.Logger.Debug("Raft stream ended", "remote", st.RemoteAddr().String(), "error", err)
 }
 
-// call sends a request on an idle or new connection, and waits at most RPCTimeout for the response.
+// submit passes an RPC to Raft's main goroutine, unless the transport closes first.
+//
+// If that goroutine is writing a leader's entries, submit itself responds to the same leader's heartbeat. A slow sync would
+// otherwise end the leader's lease, which the library cannot extend. Unlike the library's fast path, this changes no state.
+// The response means the same as Raft's: the follower has not voted in a later term, and will not campaign for a heartbeat
+// timeout, because the end of the append counts as a contact.
+func (t *Transport) submit(rpc hraft.RPC) {
+	req, isAppend := rpc.Command.(*hraft.AppendEntriesRequest)
+	for {
+		var recheck <-chan time.Time
+		if isAppend && isHeartbeat(req) {
+			if t.replica.WritesFor(hraft.ServerID(req.ID), req.Term) {
+				rpc.Respond(&hraft.AppendEntriesResponse{Term: req.Term, Success: true}, nil)
+				return
+			}
+			recheck = time.After(t.cfg.HeartbeatTimeout / 10) // an append may be just ahead of this heartbeat
+		}
+		select {
+		case t.rpcs <- rpc:
+			return
+		case <-t.closed:
+			return
+		case <-recheck:
+		}
+	}
+}
+
+// call sends a request on an idle or new connection, and waits for the response. The timeout is RPCTimeout, and the
+// allowance for slow disks if the receiver may have to sync.
 func (t *Transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcResponse, err error) {
 	c, err := t.connect(to)
 	if err != nil {
 		return resp, err
 	}
-	if err = c.SetDeadline(time.Now().Add(t.cfg.RPCTimeout)); err == nil {
+	timeout := t.cfg.RPCTimeout
+	if maySync := req.PreVote == nil && (req.Append == nil || !isHeartbeat(req.Append)); maySync {
+		timeout += t.cfg.DiskAllowance()
+	}
+	if err = c.SetDeadline(time.Now().Add(timeout)); err == nil {
 		resp, err = c.call(req)
 	}
 	if err == nil {

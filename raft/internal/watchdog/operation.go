@@ -59,6 +59,12 @@ func ExcusedTime(passed, stall time.Duration, waiting bool) time.Duration {
 	return 0
 }
 
+// SlowTime returns how much of the time passed to excuse, so that the limit hang is reached later by allowance. A raised
+// limit would instead end the process if the disk became fast again during a long operation.
+func SlowTime(passed, hang, allowance time.Duration) time.Duration {
+	return time.Duration(float64(passed) * float64(allowance) / float64(hang+allowance))
+}
+
 // Health is the watchdog's assessment of a group's operations.
 type Health int
 

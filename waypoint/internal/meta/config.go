@@ -21,6 +21,7 @@ import (
 type Group interface {
 	loop.Proposer
 	VerifyLeader(ctx context.Context) error
+	DiskAllowance() time.Duration
 	Watch(fn func(raft.Leadership)) (stop func())
 	Now() int64
 	Timeline() *clustertime.Timeline

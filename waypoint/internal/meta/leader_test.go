@@ -174,6 +174,26 @@ func TestPausedRouterDelaysActivationByItsLease(t *testing.T) {
 	})
 }
 
+type slowGroup struct{ Group }
+
+func (slowGroup) DiskAllowance() time.Duration { return 5 * simLease }
+
+func TestRouterKeepsItsLeaseWithinTheAllowanceForSlowDisks(t *testing.T) {
+	for sync, wantLost := range map[time.Duration]bool{4 * simLease: false, 9 * simLease: true} {
+		inCluster(t, 3, func(c *Config) { c.Group = slowGroup{c.Group} }, func(t *testing.T, c *cluster) {
+			c.open(attachRequest("first", "known", c.routers[0]))
+			slow := c.routers[2]
+			slow.post(func() { slow.synced = slow.epoch })
+			defer time.AfterFunc(sync, func() { slow.post(func() { slow.synced = 0 }) }).Stop()
+			out := c.open(attachRequest("second", "new", c.routers[0]))
+			sub, _ := c.machine().Subscription(out.Sub)
+			if lost := len(sub.Losses) > 0; lost != wantLost {
+				t.Errorf("with a sync of %v, the router has lost its lease: %t", sync, lost)
+			}
+		})
+	}
+}
+
 // A removed member gets no more leases. Activations wait for its last one, and expect no loss report from it.
 func TestRemovedMemberIsForgotten(t *testing.T) {
 	var removed atomic.Bool

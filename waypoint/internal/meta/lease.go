@@ -23,7 +23,7 @@ import (
 //   - A router is registered, and gets its first lease, only when it has acknowledged the newest epoch. Earlier
 //     activations did not wait for it, and a router that connects and then hangs delays none.
 //   - A lease is not renewed while the router has not acknowledged an epoch that is older than one lease. So an
-//     activation waits for at most two leases.
+//     activation waits for at most two leases. Slow disks extend that; see maxLag.
 //   - The expiry of a lease is committed before any subscription becomes active without that router. So every later
 //     leader knows which routers may have bypassed the subscription.
 type leaseTable struct {
@@ -98,6 +98,10 @@ type epochWait struct {
 func (lt *leaseTable) leaseEnd(at time.Time) time.Time {
 	return at.Add(lt.cfg.Lease + lt.cfg.Lease/10)
 }
+
+// maxLag returns how long a router may take to acknowledge an epoch, and still have its lease renewed. It syncs its table
+// first. A longer lag only delays activations.
+func (lt *leaseTable) maxLag() time.Duration { return lt.cfg.Lease + lt.cfg.Group.DiskAllowance() }
 
 // sessionOpened accepts a router's session, which replaces any earlier one of the same incarnation.
 func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
@@ -215,11 +219,11 @@ func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) 
 		// The lease has ended during the verification. Activations are about to stop waiting for this router.
 		return
 	}
-	// The first lease requires the newest epoch. A renewal may lag by one lease, so that a stream of new epochs does
+	// The first lease requires the newest epoch. A renewal may lag by maxLag, so that a stream of new epochs does
 	// not cost a healthy router its lease.
 	needed := lt.machine.Epoch()
 	if lease.leased {
-		needed = lt.epochBefore(at.Add(-lt.cfg.Lease))
+		needed = lt.epochBefore(at.Add(-lt.maxLag()))
 	}
 	var durationMS uint32
 	if lease.ackedEpoch >= needed {
@@ -293,7 +297,7 @@ func (lt *leaseTable) announceEpoch(epoch uint64) {
 	now := time.Now()
 	lt.epochs = append(lt.epochs, epochAt{epoch, now})
 	// grant never looks back this far, except at the newest such entry.
-	for len(lt.epochs) > 1 && now.Sub(lt.epochs[1].at) > 2*lt.cfg.Lease {
+	for len(lt.epochs) > 1 && now.Sub(lt.epochs[1].at) > 2*lt.maxLag() {
 		lt.epochs = lt.epochs[1:]
 	}
 	for _, lease := range lt.sessions {

@@ -544,3 +544,5 @@ func (s *sim) eventually(ok func() bool) bool {
 	}
 	return false
 }
+
+func (n *simNode) DiskAllowance() time.Duration { return 0 }

@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"cmp"
 	"errors"
 	"sync"
 	"time"
@@ -31,6 +32,7 @@ type simRouter struct {
 	queues      map[string]bool // the interests that are queues
 	add, del    []string        // from the parts of an unfinished update
 	epoch       uint64
+	synced      uint64    // if not 0, the epoch to acknowledge instead
 	lease       time.Time // when the lease ends
 	renewed     time.Time
 	nextID      uint64
@@ -92,6 +94,7 @@ func (r *simRouter) Closed(s *rpc.Session, _ error) {
 }
 
 func (r *simRouter) opened(s *rpc.Session) {
+	r.synced = 0 // the updates of a session start at its first acknowledgement
 	r.session, r.add, r.del = s, nil, nil
 	clear(r.sent)
 	r.renew()
@@ -104,7 +107,7 @@ func (r *simRouter) renew() {
 	}
 	r.nextID++
 	r.sent[r.nextID] = r.renewed
-	r.session.Send(&pb.RenewLease{Id: r.nextID, AckedEpoch: r.epoch})
+	r.session.Send(&pb.RenewLease{Id: r.nextID, AckedEpoch: cmp.Or(r.synced, r.epoch)})
 	r.session.Flush()
 }
 

@@ -1,0 +1,90 @@
+package raft
+
+// Only the replica that began a snapshot transfer can resume it, because it has the export and has pinned the log after it.
+// It keeps both when it loses the leadership, and reports itself as the source. A successor that would have to start the
+// transfer again returns the leadership to it instead.
+//
+// The source could also finish the copy as a follower. But then every voter would have to pin its log, because any of them
+// might lead when the copy ends.
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/tick"
+)
+
+// source describes the transfers that this replica can resume.
+func (g *Group) source() membership.Source {
+	g.node.mu.Lock()
+	defer g.node.mu.Unlock()
+	if g.node.closed {
+		return membership.Source{} // the leadership that this node hands over must not come back
+	}
+	return g.sender.Source()
+}
+
+// yieldToSource tries to transfer the leadership to the source, while inTerm returns true. It returns nil if this replica
+// should send a snapshot itself.
+func (inst *instance) yieldToSource(inTerm func() bool) error {
+	g := inst.group
+	start := time.Now()
+	for inTerm() {
+		peer, spent, found := g.newerSource()
+		// The quorum may need the follower, so waiting must not cost much more than starting again would.
+		limit := min(spent+g.cfg.RPCTimeout+g.DiskAllowance(), g.sender.Expiry())
+		waited := max(time.Since(start), time.Since(peer.Received))
+		if !found || waited > limit {
+			return nil
+		}
+		pause := reportInterval
+		if inst.canYieldTo(peer) {
+			g.logger.Info("returning leadership to the node that can resume a snapshot transfer", "to", peer.Name)
+			err := g.TransferLeadership(inst.ctx, peer.Name)
+			if err == nil {
+				break
+			}
+			g.logger.Warn("leadership transfer failed", "to", peer.Name, "error", err)
+			pause = g.cfg.RPCTimeout // each attempt holds up the group's commands
+		}
+		if !tick.Sleep(inst.ctx, pause) {
+			return ErrClosed
+		}
+	}
+	return ErrNotLeader
+}
+
+// newerSource returns the voter that has sent a snapshot most recently, and the time that it has spent on that. It returns
+// false if that is this replica, or one that should not lead. A voter that is not live counts, because it may only have paused.
+func (g *Group) newerSource() (peer peerset.State, spent time.Duration, found bool) {
+	newest := g.source()
+	for _, m := range g.Members() {
+		p := g.node.peers.Get(m.Node)
+		if !m.Voter || p.Last == nil {
+			continue
+		}
+		gs := p.Last.Group(g.id)
+		// A follower keeps only the chunks of the latest offer, so the sources of earlier terms cannot resume.
+		if gs == nil || gs.Replica != m.Replica || gs.Source.Term <= newest.Term {
+			continue
+		}
+		peer = p
+		newest = gs.Source
+		isHealthy := !gs.Damaged && p.Last.Level < storage.SpaceFull && !g.lastHandover().Penalizes(p.Name)
+		found = isHealthy && slices.Contains(g.preferUndrained([]string{g.node.Name(), p.Name}), p.Name)
+	}
+	return peer, newest.Spent, found
+}
+
+// canYieldTo reports whether a source has recovered from the fault that cost it the leadership.
+func (inst *instance) canYieldTo(p peerset.State) bool {
+	g := inst.group
+	l := g.Leadership()
+	gs := p.Last.Group(g.id)
+	follows := p.Live && gs.Term == l.Term && gs.Last >= inst.caughtUpIndex() && inst.trans.Responds(gs.Replica)
+	isStalled := p.Last.SyncTime > g.stallLimit() || g.stallReports().Stranded(p.Name, g.CommittedVoters())
+	return l.Leader && follows && !isStalled
+}
