@@ -983,6 +983,12 @@ var mutants = []mutant{
 		assertion: `begins another handshake`,
 	},
 	{
+		name: "overloaded-listener-stops", guarantee: "G15",
+		edits: []edit{{"cmd/posthouse/internal/node/accept_queue.go", `q.steps.Load() < stepsPerHandshake`, `true`}},
+		pkg:   "./cmd/posthouse/internal/node", test: "TestG15BurstOfPasswordsDoesNotStopTheListener",
+		assertion: `handshakes began during`,
+	},
+	{
 		name: "seeks-stop-publishes", guarantee: "G15",
 		edits: []edit{{"waypoint/internal/leader/seek.go", `s.hadTurn && publishesWait`, `false`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG15SeeksTakeTurnsWithPublishes",

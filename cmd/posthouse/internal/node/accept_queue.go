@@ -13,14 +13,21 @@ import (
 // goroutine, buffer or deadline.
 //
 // A socket is busy while it waits for a processor: until its goroutine first reads, and while its password waits to be
-// hashed. A peer can prolong neither, so silent sockets and delayed logins hold up no one.
+// hashed. A peer can prolong neither, so silent sockets and delayed logins hold up no one. But it can send its passwords
+// on thousands of silent sockets at once. So an overloaded listener does not stop: it begins handshakes more slowly than the
+// node finishes them, and the new logins take turns with that peer's.
+//
+// A queued socket has not been read, so all clients of a proxy are one source here, even with the PROXY protocol.
 //
 // The kernel's backlog would be a simpler queue, but it is strictly in order. One source could then delay all others. And
 // once the wait exceeded the clients' own timeout, the node would serve only clients that had given up.
 
 const (
-	// maxBusy is the number of busy sockets at which a listener begins no further handshake.
+	// maxBusy is the number of busy sockets at which a listener is overloaded.
 	maxBusy = 32
+	// stepsPerHandshake is how many sockets must cease to be busy before an overloaded listener begins a handshake.
+	// A handshake is busy at most twice, so the overload still shrinks.
+	stepsPerHandshake = 4
 	// minQueueTime is how long a socket has waited before a full queue closes it. Many clients have given up by then.
 	minQueueTime = 10 * time.Second
 )
@@ -30,7 +37,9 @@ type acceptQueue struct {
 	pooledListener
 	waiting    socketPool // guarded by pools.mu
 	busy       atomic.Int32
-	newestNext bool // only Accept uses it
+	steps      atomic.Int32 // how often a socket has ceased to be busy since the last handshake began
+	newestNext bool         // only Accept uses it
+	eviction   *time.Timer  // fires when a full queue should look for a socket to close; reset under pools.mu
 
 	start    sync.Once
 	mayTake  wakeup // a socket has arrived, or has ceased to be busy
@@ -52,7 +61,7 @@ func (w wakeup) send() {
 
 func newAcceptQueue(l pooledListener) *acceptQueue {
 	q := &acceptQueue{
-		pooledListener: l, waiting: socketPool{open: true},
+		pooledListener: l, waiting: socketPool{open: true}, eviction: time.NewTimer(minQueueTime),
 		mayTake: make(wakeup, 1), mayFill: make(wakeup, 1), failures: make(chan error), closed: make(chan struct{}),
 	}
 	l.pools.mu.Lock()
@@ -66,6 +75,7 @@ func (q *acceptQueue) Accept() (net.Conn, error) {
 	q.start.Do(func() { go q.fill() })
 	for {
 		if c := q.next(); c != nil {
+			q.steps.Store(0)
 			q.admit(c)
 			q.mayFill.send()
 			c.setBusy(true)
@@ -85,7 +95,8 @@ func (q *acceptQueue) Accept() (net.Conn, error) {
 
 // next returns the socket whose handshake may begin now, or nil.
 func (q *acceptQueue) next() *socket {
-	if q.busy.Load() >= maxBusy {
+	overloaded := q.busy.Load() >= maxBusy
+	if overloaded && q.steps.Load() < stepsPerHandshake {
 		return nil
 	}
 	q.pools.mu.Lock()
@@ -125,27 +136,46 @@ func (q *acceptQueue) fill() {
 
 // awaitRoom waits until the queue can take a socket. It returns false if the listener is closed first.
 func (q *acceptQueue) awaitRoom() bool {
-	for {
-		q.pools.mu.Lock()
-		// Beyond its first socket, the queue uses only descriptors that the handshake pool cannot.
-		if q.waiting.count == 0 || q.pool.descriptors() > maxHandshakes {
-			q.pools.mu.Unlock()
-			return true
-		}
-		victim, _ := q.waiting.victim()
-		grace := minQueueTime - time.Since(victim.entered)
-		q.pools.mu.Unlock()
-		if grace <= 0 {
-			victim.Close()
-			continue
-		}
+	for q.full() {
 		select {
 		case <-q.mayFill:
-		case <-time.After(grace):
+		case <-q.eviction.C:
+			if victim := q.overdue(); victim != nil {
+				victim.Close()
+			}
 		case <-q.closed:
 			return false
 		}
 	}
+	return true
+}
+
+func (q *acceptQueue) full() bool {
+	q.pools.mu.Lock()
+	defer q.pools.mu.Unlock()
+	return q.fullLocked()
+}
+
+func (q *acceptQueue) fullLocked() bool {
+	// Beyond its first socket, the queue uses only descriptors that the handshake pool cannot.
+	return q.waiting.count > 0 && q.pool.descriptors() <= maxHandshakes
+}
+
+// overdue returns the socket to close now, or nil, and resets the eviction timer. It scans all sources.
+func (q *acceptQueue) overdue() *socket {
+	q.pools.mu.Lock()
+	defer q.pools.mu.Unlock()
+	if !q.fullLocked() {
+		q.eviction.Reset(0)
+		return nil
+	}
+	victim, _ := q.waiting.victim()
+	grace := minQueueTime - time.Since(victim.entered)
+	q.eviction.Reset(grace)
+	if grace > 0 {
+		return nil
+	}
+	return victim
 }
 
 func (q *acceptQueue) closeWaiting() {
@@ -178,5 +208,6 @@ func (c *socket) setBusy(busy bool) {
 		return
 	}
 	c.queue.busy.Add(-1)
+	c.queue.steps.Add(1)
 	c.queue.mayTake.send()
 }

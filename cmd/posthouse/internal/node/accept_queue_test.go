@@ -78,6 +78,33 @@ func TestG15OnlyBusySocketsSlowTheListener(t *testing.T) {
 	}
 }
 
+func TestG15BurstOfPasswordsDoesNotStopTheListener(t *testing.T) {
+	const hashes = 60
+	q := newOverloadedQueue(t, 1000)
+	q.enqueue("127.0.0.1", 2*hashes)
+	// The sockets stay silent until they are accepted, and then all send a password.
+	for i := range hashes {
+		socketBeneath(q.started[i]).setBusy(false)
+		q.accept()
+	}
+	for _, c := range q.started {
+		socketBeneath(c).setBusy(true)
+	}
+	begun := 0
+	for _, hashed := range q.started[:hashes] {
+		socketBeneath(hashed).setBusy(false)
+		for q.next() != nil {
+			c := socketBeneath(q.accept())
+			c.setBusy(false) // its first read
+			c.setBusy(true)  // its password
+			begun++
+		}
+	}
+	if begun < hashes/4 || begun > hashes/2 {
+		t.Errorf("%d handshakes began during %d hashes, want a quarter to a half as many", begun, hashes)
+	}
+}
+
 func TestG15QueueServesNewAndOldClientsAndOtherSources(t *testing.T) {
 	q := newOverloadedQueue(t, 1000)
 	crowd := q.enqueue("127.0.0.1", 150)
@@ -104,8 +131,8 @@ func TestG07FullQueueClosesOnlySocketsThatHaveWaitedLong(t *testing.T) {
 	q.pools.mu.Lock()
 	oldest, _ := q.waiting.victim()
 	oldest.entered = time.Now().Add(-minQueueTime)
+	q.eviction.Reset(0)
 	q.pools.mu.Unlock()
-	q.mayFill.send()
 	if _, err := clients[0].Read(make([]byte, 1)); err != io.EOF {
 		t.Fatalf("the oldest client: %v", err)
 	}
