@@ -107,12 +107,8 @@ func (h *clientConn) chargeLink(l endpoint.Link) (linkCharge, *amqp.Error) {
 		h.account.Charge(account.Links, 1)
 		return linkCharge{payer: h.account}, nil
 	}
-	charge := linkCharge{payer: h.payer(l), memory: linkMemory(l.Remote())}
+	charge := linkCharge{payer: h.payer(l), memory: linkMemory(l.Remote()) + h.selectorMemory(l.Remote().Source)}
 	if err := charge.take(); err != nil {
-		return linkCharge{}, h.router.overLimit(refusedLinks, err)
-	}
-	if err := charge.takeSelector(l.Remote().Source); err != nil {
-		charge.release()
 		return linkCharge{}, h.router.overLimit(refusedLinks, err)
 	}
 	return charge, nil
@@ -140,29 +136,21 @@ func linkMemory(a *amqp.Attach) uint64 {
 	return uint64(overhead + copies*a.Footprint())
 }
 
-// takeSelector adds the parsed selector of a source, which may be nil, to the charge.
-func (c *linkCharge) takeSelector(source *amqp.Source) error {
+// selectorMemory returns the size of the parsed selector of a source, which may be nil.
+func (h *clientConn) selectorMemory(source *amqp.Source) uint64 {
 	if source == nil {
-		return nil
+		return 0
 	}
 	// An invalid selector is reported later, and is not kept.
 	text, _, _ := selector.FromFilters(source.Filter)
-	if text == "" || len(text) > selector.MaxLength {
-		return nil
+	if text == "" {
+		return 0
 	}
-	// Parsing is paid in advance, or many connections could exhaust the memory by parsing at the same time.
-	const worstBytesPerCharacter = 256
-	deposit := worstBytesPerCharacter * uint64(len(text))
-	if err := c.payer.Take(account.ConnectionMemory, deposit); err != nil {
-		return err
-	}
-	var size uint64
-	if parsed, err := selector.Parse(text); err == nil {
-		size = min(uint64(parsed.Cost().Memory), deposit)
-	}
-	c.payer.Release(account.ConnectionMemory, deposit-size)
-	c.memory += size
-	return nil
+	// Parsing takes up to 8 MiB, so many connections could exhaust the memory by parsing at the same time. A handler may wait
+	// here, because the holder of the slot only computes. Without a deadline or MaxWaiting, Acquire cannot fail.
+	release, _ := h.router.parsing.Acquire(context.Background(), h.account.User())
+	defer release()
+	return uint64(selector.CostOf(text).Memory)
 }
 
 // refuseConnection completes the handshake only to send the client an error: an open, followed by a close (2.4.3).

@@ -62,6 +62,29 @@ func TestG07ConnectionsAreCapped(t *testing.T) {
 	}
 }
 
+func TestG07LongSelectorIsChargedOnlyForItsSize(t *testing.T) {
+	r := start(t, func(c *Config) { c.ConnectionMemory = 4 << 20 })[0]
+	conn, err := goamqp.Dial(background(t), r.url(), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	session, err := conn.NewSession(background(t), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	area := goamqp.NewSelectorFilter(strings.Repeat("tile LIKE '1202230101100000%' OR ", 990) + "FALSE")
+	attached := 0
+	for ; attached < 15; attached++ {
+		if _, err = session.NewReceiver(background(t), "map", &goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{area}}); err != nil {
+			break
+		}
+	}
+	if attached < 4 || !strings.Contains(fmt.Sprint(err), "resource-limit-exceeded") {
+		t.Errorf("got %d links and then %v, want at least 4 and then a refusal", attached, err)
+	}
+}
+
 // If two clients connect at once, the limit refuses the later open, even if more frames are pipelined behind it.
 func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 	r := start(t, func(c *Config) { c.MaxConnections = 1 })[0]

@@ -47,8 +47,9 @@ type Router struct {
 	bridges      *bridge.Manager
 
 	ledger      *account.Ledger
-	ratesMu     sync.Mutex // keeps setRates from applying an older policy after a newer one
-	drainMu     sync.Mutex // keeps SetDrained from undoing the setLeaving of a shutdown
+	parsing     account.Slots // for selectors that are not charged yet
+	ratesMu     sync.Mutex    // keeps setRates from applying an older policy after a newer one
+	drainMu     sync.Mutex    // keeps SetDrained from undoing the setLeaving of a shutdown
 	drainer     *drainer
 	policyGate  *policyGate
 	connections connectionList
@@ -77,6 +78,7 @@ func New(cfg Config) (*Router, error) {
 	r.quorum = quorumWatch{node: cfg.Node, partitionedFor: r.partitionedFor}
 	r.absence = absenceWatch{peerTimeout: cfg.PeerIdleTimeout, partitionedFor: r.partitionedFor}
 	r.ledger = r.newLedger()
+	r.parsing.Count = 1
 	registerer.MustRegister(newUsageMetrics(r.Usage))
 	r.registerBoundGauges()
 	r.transactions = txn.NewManager(r.fwd.Publishers, cfg.TransactionTimeout, registerer)
