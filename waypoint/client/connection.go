@@ -181,10 +181,8 @@ const (
 
 // checkText refuses a text that cannot be sent in an attach. go-amqp would close the connection for it, with all other links.
 // That would look like an outage, so the client would try again and again.
-func checkText(field, text string) error { return checkTextUpTo(maxTextBytes, field, text) }
-
-func checkTextUpTo(maxBytes int, field, text string) error {
-	if len(text) > maxBytes {
+func checkText(field, text string) error {
+	if len(text) > maxTextBytes {
 		return fmt.Errorf("%s has %d bytes, which no node accepts; shorten it", field, len(text))
 	}
 	return checkUTF8(field, text)

@@ -98,11 +98,13 @@ func (s *Subscription) validate() error {
 		return fmt.Errorf("Subscription.Start is Ago(%v), which is in the future; use a positive duration", s.Start.ago)
 	case s.StopAfter < 0:
 		return fmt.Errorf("Subscription.StopAfter is %d; use a positive number, or 0 to continue", s.StopAfter)
+	case len(s.Selector) > maxSelectorBytes:
+		return fmt.Errorf("Subscription.Selector has %d bytes; shorten it to %d", len(s.Selector), maxSelectorBytes)
 	}
 	return cmp.Or(
 		checkText("Subscription.Address", s.Address),
 		checkText("Subscription.Durable", s.Durable),
-		checkTextUpTo(maxSelectorBytes, "Subscription.Selector", s.Selector),
+		checkUTF8("Subscription.Selector", s.Selector),
 		checkText("Limits.Overflow", string(s.Limits.Overflow)),
 		s.Limits.validate(),
 	)
