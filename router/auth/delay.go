@@ -15,7 +15,8 @@ import (
 // answered. Logins under other names do so only if the source fails under many names.
 //
 //   - Whether and how long a login waits never depends on its own result. Otherwise a guesser could take a late answer
-//     for a wrong password, and would not have to wait for it.
+//     for a wrong password, and would not have to wait for it. API tokens are the exception: a wrong one names no user,
+//     so it delays no valid one. Tokens are random and too long to guess.
 //   - A slot stays taken for the whole delay, even if the client hangs up.
 //   - Users take turns, so the failures of one user cost another at most one turn.
 const (

@@ -80,6 +80,21 @@ func TestG15WideTransactionIsRefusedUnlessAlreadyPrepared(t *testing.T) {
 	})
 }
 
+func TestTransactionFitsBesideASelectorForEachRecipient(t *testing.T) {
+	withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
+		last := x.subscribeViews("out", "color = 'u%d'", 2000)
+		var messages []string
+		for i := 1900; i < 2000; i++ {
+			messages = append(messages, colored(fmt.Sprint("u", i), 1))
+		}
+		x.a.commit(part(x.held, messages...), 0)
+		x.wantBacklogs(1, 100)
+		if got := x.backlog(last); got != 1 {
+			t.Errorf("the last recipient has %d messages, want 1", got)
+		}
+	})
+}
+
 func TestTightestOfManyQuotasRefuses(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		for _, limit := range []uint64{9, 8, 3, 7, 6, 5} {
