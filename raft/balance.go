@@ -78,11 +78,7 @@ func (g *Group) preferUndrained(nodes []string) []string {
 // stalls and their penalties. It does not block.
 func (g *Group) PreferredLeader() string {
 	var voters, fit []string
-	reports := g.Reports()
-	if g.Dormant() {
-		reports = g.Survey()
-	}
-	for _, r := range reports {
+	for _, r := range g.reportsOrSurvey() {
 		if !r.Voter {
 			continue
 		}
@@ -146,6 +142,9 @@ func (b *balancer) check() {
 		return // the group's home has yet to get its replica, so any transfer would be a detour
 	}
 	if eligible[self] && g.sender.Sending() {
+		if b.urgent > 0 {
+			b.urgent = rebalanceChecks // the operator's request takes effect after the copy
+		}
 		return // the next leader would only return the leadership; see snapshot_source.go
 	}
 	if !eligible[self] || b.urgent > 0 {

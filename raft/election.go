@@ -48,18 +48,26 @@ func (inst *instance) restartTimer() {
 
 // updateElectionTimeout adds the allowance for slow disks to the timeout of the next election. With a fixed timeout, a
 // candidate would always give up before its votes are synced.
-func (inst *instance) updateElectionTimeout() {
+func (w *leadershipWatch) updateElectionTimeout() {
+	inst := w.inst
 	g := inst.group
-	allowance := g.DiskAllowance()
-	timeout := g.cfg.HeartbeatTimeout + allowance
-	if timeout == inst.raft.ReloadableConfig().ElectionTimeout {
+	timeout := g.cfg.HeartbeatTimeout + g.DiskAllowance()
+	before := inst.raft.ReloadableConfig().ElectionTimeout
+	if timeout == before {
 		return
 	}
 	if err := inst.reconfigure(func(c *hraft.ReloadableConfig) { c.ElectionTimeout = timeout }); err != nil {
 		g.logger.Error("cannot change the election timeout", "error", err)
 	}
-	// The disks are fast again, so a split vote should end soon. A restart at every change could postpone that forever.
-	if allowance == 0 && inst.raft.State() == hraft.Candidate {
+	if timeout > before || inst.raft.State() != hraft.Candidate {
+		return
+	}
+	// The disks have become faster, so a split vote should end sooner. Repeated restarts must not postpone that forever.
+	now := time.Now()
+	ends := now.Add(2 * timeout) // the library waits for one to two timeouts
+	postpones := now.Before(w.timerEnds) && ends.After(w.timerEnds)
+	if !postpones {
+		w.timerEnds = ends
 		inst.restartTimer()
 	}
 }

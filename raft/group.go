@@ -78,8 +78,9 @@ type Group struct {
 	err        error // why the replica is not running
 	damaged    error // why the replica must be reseeded; see damage.go
 
-	handover   stall.Handover
-	handoverAt time.Time
+	handover    stall.Handover
+	handoverAt  time.Time
+	suspendedAt [2]time.Time // the last two suspensions, newest first
 }
 
 // newIdleGroup returns a replica that has neither checked nor loaded its data.

@@ -34,7 +34,7 @@ func (inst *instance) watchLeadership() {
 	w := leadershipWatch{inst: inst, ready: make(chan prepared, 1)}
 	for {
 		w.poll()
-		inst.updateElectionTimeout()
+		w.updateElectionTimeout()
 		wait := min(inst.checkLeaderContact(w.changedAt), tick.Until(g.cfg.heartbeatInterval()))
 		select {
 		case <-inst.ctx.Done():
@@ -65,6 +65,8 @@ type leadershipWatch struct {
 	leader    string    // the leader's node at the previous poll, or ""
 	changedAt time.Time // when leader last changed
 	lostAt    time.Time // the last contact with the previous leader; zero if there was none
+
+	timerEnds time.Time // the latest end of the timer that updateElectionTimeout last restarted
 }
 
 type prepared struct {

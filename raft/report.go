@@ -79,7 +79,7 @@ func (g *Group) report() membership.GroupStatus {
 	}
 	r.Size = g.space.reportedSize.Load()
 	r.Transfer.Received, r.Transfer.Size = g.receiver.Progress()
-	r.Source = g.source()
+	r.SourceTerm = g.sourceTerm()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()
@@ -89,6 +89,14 @@ func (g *Group) report() membership.GroupStatus {
 
 // Reports returns the latest report of each member, including this replica. It does not block.
 func (g *Group) Reports() []Report { return g.reportsOf(g.Members()) }
+
+// reportsOrSurvey is like Reports, but also works for a dormant replica, which does not know the members.
+func (g *Group) reportsOrSurvey() []Report {
+	if g.Dormant() {
+		return g.Survey()
+	}
+	return g.Reports()
+}
 
 // Survey is Reports for operators, sorted by node. It adds the live replicas that are not members, as non-voters. If
 // this replica is not a running voter, it takes the voters from the peer with the longest log. If there is none,

@@ -80,7 +80,7 @@ func (inst *instance) SendSnapshot(to string, args *hraft.InstallSnapshotRequest
 		return errWitness
 	}
 	inTerm := func() bool { return inst.raft.State() == hraft.Leader && inst.raft.CurrentTerm() == args.Term }
-	if err := inst.yieldToSource(inTerm); err != nil {
+	if err := inst.yieldToSource(to, inTerm); err != nil {
 		return err
 	}
 	return g.sender.Deliver(inst.ctx, snapshot.Request{

@@ -22,9 +22,12 @@ import (
 // and vote, and then a voter's. Each can wait for one of another group. An append that starts a segment takes four too.
 const syncsPerStep = 8
 
+// maxSyncTime bounds the allowance. A timer keeps the allowance that it began with, and a paused process can measure any time.
+const maxSyncTime = 5 * time.Second
+
 // allowanceFor returns the allowance for syncs that take the given time. It is 0 if a step fits in a heartbeat timeout.
 func (c *Config) allowanceFor(sync time.Duration) time.Duration {
-	return (syncsPerStep * sync).Truncate(c.HeartbeatTimeout)
+	return (syncsPerStep * min(sync, maxSyncTime)).Truncate(c.HeartbeatTimeout)
 }
 
 // syncTime returns how long this node's syncs take. A running one counts, so that the peers learn of it before their
@@ -43,20 +46,20 @@ func (n *Node) updateAllowances() {
 	anySlow := slices.Max(slices.Collect(maps.Values(byNode))) > 0
 	for _, g := range n.allGroups() {
 		var allowance time.Duration
-		if anySlow { // a survey is too much work for an idle node
-			allowance = quorumAllowance(g.Survey(), byNode, n.Name())
+		if anySlow { // the reports are too much work for an idle node
+			allowance = quorumAllowance(g.reportsOrSurvey(), byNode, n.Name())
 		}
 		g.allowance.Store(int64(allowance))
 	}
 }
 
 // quorumAllowance returns the highest allowance in the fastest quorum of the live voters, or among all of them if they are
-// no quorum.
+// no quorum. A voter that is receiving a snapshot cannot acknowledge entries, and does not count as live.
 func quorumAllowance(reports []Report, byNode map[string]time.Duration, self string) time.Duration {
 	voters := slices.DeleteFunc(reports, func(r Report) bool { return !r.Voter })
 	var live []time.Duration
 	for _, r := range voters {
-		if r.Live {
+		if r.Live && r.Transfer.Received == 0 {
 			live = append(live, byNode[r.Node])
 		}
 	}

@@ -11,33 +11,41 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// source describes the transfers that this replica can resume.
-func (g *Group) source() membership.Source {
+// relapseWindow is the time within which a second suspension shows that a source is degraded, and has not merely paused.
+const relapseWindow = time.Minute
+
+// sourceTerm returns GroupStatus.SourceTerm. It is 0 if the leadership must not come back to this replica.
+func (g *Group) sourceTerm() uint64 {
+	g.mu.Lock()
+	isDegraded := time.Since(g.suspendedAt[1]) < relapseWindow
+	g.mu.Unlock()
 	g.node.mu.Lock()
 	defer g.node.mu.Unlock()
-	if g.node.closed {
-		return membership.Source{} // the leadership that this node hands over must not come back
+	if isDegraded || g.node.closed {
+		return 0
 	}
-	return g.sender.Source()
+	return g.sender.SourceTerm()
 }
 
 // yieldToSource tries to transfer the leadership to the source, while inTerm returns true. It returns nil if this replica
-// should send a snapshot itself.
-func (inst *instance) yieldToSource(inTerm func() bool) error {
+// should itself send a snapshot to follower.
+func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 	g := inst.group
 	start := time.Now()
 	for inTerm() {
-		peer, spent, found := g.newerSource()
-		// The quorum may need the follower, so waiting must not cost much more than starting again would.
-		limit := min(spent+g.cfg.RPCTimeout+g.DiskAllowance(), g.sender.Expiry())
+		peer, found := g.newerSource()
+		if !found || peer.Name == identity.NodeOf(follower) {
+			return nil // a source that needs a snapshot cannot lead
+		}
+		// The wait is short, because the group may be unable to commit without the follower.
 		waited := max(time.Since(start), time.Since(peer.Received))
-		if !found || waited > limit {
+		if waited > 2*g.cfg.RPCTimeout+g.DiskAllowance() {
 			return nil
 		}
 		pause := reportInterval
@@ -57,10 +65,10 @@ func (inst *instance) yieldToSource(inTerm func() bool) error {
 	return ErrNotLeader
 }
 
-// newerSource returns the voter that has sent a snapshot most recently, and the time that it has spent on that. It returns
-// false if that is this replica, or one that should not lead. A voter that is not live counts, because it may only have paused.
-func (g *Group) newerSource() (peer peerset.State, spent time.Duration, found bool) {
-	newest := g.source()
+// newerSource returns the voter that has sent a snapshot most recently. It returns false if that is this replica, or one
+// that should not lead. A voter that is not live counts, because it may only have paused.
+func (g *Group) newerSource() (peer peerset.State, found bool) {
+	newest := g.sender.SourceTerm()
 	for _, m := range g.Members() {
 		p := g.node.peers.Get(m.Node)
 		if !m.Voter || p.Last == nil {
@@ -68,15 +76,15 @@ func (g *Group) newerSource() (peer peerset.State, spent time.Duration, found bo
 		}
 		gs := p.Last.Group(g.id)
 		// A follower keeps only the chunks of the latest offer, so the sources of earlier terms cannot resume.
-		if gs == nil || gs.Replica != m.Replica || gs.Source.Term <= newest.Term {
+		if gs == nil || gs.Replica != m.Replica || gs.SourceTerm <= newest {
 			continue
 		}
 		peer = p
-		newest = gs.Source
+		newest = gs.SourceTerm
 		isHealthy := !gs.Damaged && p.Last.Level < storage.SpaceFull && !g.lastHandover().Penalizes(p.Name)
 		found = isHealthy && slices.Contains(g.preferUndrained([]string{g.node.Name(), p.Name}), p.Name)
 	}
-	return peer, newest.Spent, found
+	return peer, found
 }
 
 // canYieldTo reports whether a source has recovered from the fault that cost it the leadership.
@@ -85,6 +93,6 @@ func (inst *instance) canYieldTo(p peerset.State) bool {
 	l := g.Leadership()
 	gs := p.Last.Group(g.id)
 	follows := p.Live && gs.Term == l.Term && gs.Last >= inst.caughtUpIndex() && inst.trans.Responds(gs.Replica)
-	isStalled := p.Last.SyncTime > g.stallLimit() || g.stallReports().Stranded(p.Name, g.CommittedVoters())
+	isStalled := p.Last.SyncTime > g.stallLimit()/2 || g.stallReports().Stranded(p.Name, g.CommittedVoters())
 	return l.Leader && follows && !isStalled
 }

@@ -64,6 +64,9 @@ func (g *Group) suspend() {
 		return
 	}
 	g.counts.suspensions.Add(1)
+	g.mu.Lock()
+	g.suspendedAt = [2]time.Time{time.Now(), g.suspendedAt[0]}
+	g.mu.Unlock()
 	g.logger.Warn("a log write, Apply or handover is too slow; disconnecting the replica", "limit", g.stallLimit())
 	g.streams.Suspend()
 }

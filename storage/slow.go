@@ -42,15 +42,23 @@ func (s *Store) onSync(path string, class disk.Class, took time.Duration) {
 	}
 }
 
-// SyncTimes returns the duration of the slowest among the last few syncs of entries, votes and watermarks, and the age of
-// the oldest one that is running. Waits for disk space do not count. It does not block.
+// SyncTimes returns how long the last few syncs of entries, votes and watermarks took, and the age of the oldest one that
+// is running. Waits for disk space do not count. It does not block.
 func (s *Store) SyncTimes() (completed, running time.Duration) { return s.fs.syncs.times() }
 
-// syncTimer measures syncs. It forgets them by number and not by age, so that an idle node still knows its disk.
+// outlierLifetime is how long a single slow sync counts. It can delay the replacement of a hung leader by that much.
+const outlierLifetime = 5 * time.Second
+
+// syncTimer measures syncs.
 type syncTimer struct {
 	mu        sync.Mutex
 	running   []time.Time      // start times, oldest first
-	completed [4]time.Duration // newest first
+	completed [4]completedSync // newest first
+}
+
+type completedSync struct {
+	took  time.Duration
+	ended time.Time
 }
 
 // measure times op, and returns its error.
@@ -67,7 +75,7 @@ func (t *syncTimer) measure(op func() error) error {
 	i := slices.IndexFunc(t.running, start.Equal)
 	t.running = slices.Delete(t.running, i, i+1)
 	copy(t.completed[1:], t.completed[:])
-	t.completed[0] = time.Since(start)
+	t.completed[0] = completedSync{took: time.Since(start), ended: time.Now()}
 	return err
 }
 
@@ -77,5 +85,15 @@ func (t *syncTimer) times() (completed, running time.Duration) {
 	if len(t.running) > 0 {
 		running = time.Since(t.running[0])
 	}
-	return slices.Max(t.completed[:]), running
+	newest := t.completed[0].took
+	for i, s := range t.completed {
+		if i > 0 {
+			// Repeated slow syncs count until the next fast one, so that an idle node still knows its disk.
+			completed = max(completed, min(s.took, newest))
+		}
+		if time.Since(s.ended) < outlierLifetime {
+			completed = max(completed, s.took)
+		}
+	}
+	return completed, running
 }

@@ -94,7 +94,7 @@ var allowedImports = map[string][]string{
 	"raft/internal/journal":    {"storage", "raft/internal/rafterr", "raft/internal/identity", "raft/internal/membership", "raft/internal/inventory"},
 	"raft/internal/peerset":    {"raft/internal/membership"},
 	"raft/internal/transport":  {"raft/internal/rafterr", "raft/internal/stream"},
-	"raft/internal/snapshot":   {"storage", "raft/internal/membership", "raft/internal/rafterr", "raft/internal/raftstore", "raft/internal/stream"},
+	"raft/internal/snapshot":   {"storage", "raft/internal/rafterr", "raft/internal/raftstore", "raft/internal/stream"},
 
 	"waypoint/internal/pb": {"storage"},
 

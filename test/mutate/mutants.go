@@ -431,7 +431,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "election-timeout-stays-fixed", guarantee: "G8",
-		edits: []edit{{"raft/election.go", `HeartbeatTimeout + allowance`, `HeartbeatTimeout`}},
+		edits: []edit{{"raft/election.go", `HeartbeatTimeout + g.DiskAllowance()`, `HeartbeatTimeout`}},
 		pkg:   "./test/sim", test: "TestG08ElectionSucceedsIfItsSyncsOutlastTheTimeout",
 		assertion: `not within a minute: another leader`,
 	},
@@ -443,7 +443,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "election-restarts-a-copy", guarantee: "G12",
-		edits: []edit{{"raft/report.go", `r.Source = g.source()`, ``}},
+		edits: []edit{{"raft/report.go", `r.SourceTerm = g.sourceTerm()`, ``}},
 		pkg:   "./test/sim", test: "TestG12TransferSurvivesElections",
 		assertion: `resumes at chunk 0`,
 	},

@@ -89,6 +89,36 @@ func TestG08OneSlowDiskGetsNoAllowance(t *testing.T) {
 	})
 }
 
+func TestG08PastSlowSyncGivesNoAllowance(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, leader := startSettled(t, Options{Store: uncontended})
+		follower := c.Node(c.another(leader))
+		slowSyncs(follower, 1500*time.Millisecond)
+		timeProposal(t, c.Node(leader))
+		time.Sleep(10 * time.Second) // simulated; the cluster is idle
+		follower.FS.Clear()
+		proposeWithHangingSync(t, c.Node(leader))
+		if took := c.awaitSuccessor(leader); took > 3*time.Second {
+			t.Errorf("a hung leader stayed for %v", took)
+		}
+	})
+}
+
+func TestIdleClusterKeepsABoundedAllowance(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, leader := startSettled(t, Options{Store: uncontended})
+		for _, name := range c.Names() {
+			slowSyncs(c.Node(name), 6*time.Second)
+		}
+		timeProposal(t, c.Node(leader))
+		timeProposal(t, c.Node(leader))
+		time.Sleep(15 * time.Second) // simulated; the cluster is idle
+		if got := c.Node(leader).Group(1).DiskAllowance(); got < 39*time.Second || got > 40*time.Second {
+			t.Errorf("the allowance is %v, want the maximum of about 40s", got)
+		}
+	})
+}
+
 // A follower responds to heartbeats during a sync, but not to those of a leader that it has helped to replace.
 func TestG02SyncingFollowerDoesNotVerifyADeposedLeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"math/rand/v2"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -11,7 +12,7 @@ import (
 
 // startCopyFromA returns when c has a part of a snapshot from a. No log reaches back far enough for c.
 func startCopyFromA(t *testing.T) (*Cluster, <-chan uint64) {
-	return startTransferWith(t, 100, 256<<10, func(*raft.Config) {})
+	return startTransferWith(t, 100, 256<<10, func(*raft.Config) {}, nil)
 }
 
 // deposeA cuts node a off until b has won an election.
@@ -46,16 +47,44 @@ func TestG12TransferSurvivesElections(t *testing.T) {
 	})
 }
 
-// A source that is away for longer than its copy has taken is replaced, and then yields to its replacement.
+func TestG08LeadershipDoesNotReturnToASourceThatStallsAgain(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		var stalls atomic.Bool
+		c, starts := startTransferWith(t, 100, 256<<10, func(*raft.Config) {}, func(node string, _ uint32, m *Machine) {
+			m.Hook = func(raft.Entry) {
+				if node == "a" && stalls.Swap(false) {
+					time.Sleep(3 * time.Second) // simulated
+				}
+			}
+		})
+		g := c.Node("a").Group(1)
+		stallSource := func() (nextChunk uint64) {
+			c.Await("a leads", func() bool { return g.Leadership().Leader })
+			stalls.Store(true)
+			g.Propose(g.Leadership().Epoch, command("x", 100), func(any, error) {})
+			return await(t, "the next attempt", starts)
+		}
+		if chunk := stallSource(); chunk < 2 {
+			t.Fatalf("after one stall, the transfer resumes at chunk %d, want at least 2", chunk)
+		}
+		stallSource()
+		if leader := c.Leader(1); leader != "b" {
+			t.Errorf("after two stalls, %s leads, want b", leader)
+		}
+	})
+}
+
+// A source that stays away is soon replaced, and then yields to its replacement.
 func TestTransferStartsOverWithoutItsSource(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
 		c, starts := startCopyFromA(t)
+		c.awaitChunks(4)
 		c.deposeA()
 		deposed := time.Now()
 		await(t, "the transfer from b", starts)
-		if waited := time.Since(deposed); waited > 10*time.Second {
-			t.Errorf("b has waited %v for a copy of a few seconds", waited)
+		if waited := time.Since(deposed); waited > 7*time.Second {
+			t.Errorf("b has waited %v for a source that is away", waited)
 		}
 		c.heal()
 		c.Await("b commits", func() bool { return c.currentLeader(1) == "b" })

@@ -313,10 +313,11 @@ func startSlowTransfer(t *testing.T) (*Cluster, <-chan uint64) {
 
 // startTransfer is like startSlowTransfer, for a snapshot of so many commands of 64 KiB and a rate in bytes per second.
 func startTransfer(t *testing.T, commands int, rate int64) (*Cluster, <-chan uint64) {
-	return startTransferWith(t, commands, rate, retainWholeLog)
+	return startTransferWith(t, commands, rate, retainWholeLog, nil)
 }
 
-func startTransferWith(t *testing.T, commands int, rate int64, tuneB func(*raft.Config)) (*Cluster, <-chan uint64) {
+func startTransferWith(t *testing.T, commands int, rate int64, tuneB func(*raft.Config),
+	tuneMachine func(string, uint32, *Machine)) (*Cluster, <-chan uint64) {
 	starts := make(chan uint64, 100)
 	recordStart := func(_ []string, a slog.Attr) slog.Attr {
 		if a.Key == "from_chunk" {
@@ -324,7 +325,7 @@ func startTransferWith(t *testing.T, commands int, rate int64, tuneB func(*raft.
 		}
 		return a
 	}
-	c := Start(t, Options{Tune: func(node string, rc *raft.Config) {
+	c := Start(t, Options{Machine: tuneMachine, Tune: func(node string, rc *raft.Config) {
 		shortLog(node, rc)
 		rc.TransferRate = rate
 		switch node {

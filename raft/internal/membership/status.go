@@ -66,7 +66,8 @@ type GroupStatus struct {
 	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.
 	Size     int64    `json:",omitempty"`
 	Transfer Transfer `json:",omitzero"`
-	Source   Source   `json:",omitzero"`
+	// SourceTerm is the term in which the replica last offered a snapshot whose transfer it can resume, or 0.
+	SourceTerm uint64 `json:",omitempty"`
 	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
 	MemberAt uint64
 	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
@@ -105,12 +106,6 @@ func (s *NodeStatus) groupIDs() []uint32 {
 // Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none. Size is
 // an estimate, and at least Received.
 type Transfer struct{ Received, Size int64 }
-
-// Source describes the snapshot transfers that a replica has begun as the leader, and can resume. It is zero if there are none.
-type Source struct {
-	Term  uint64        // of the latest offer
-	Spent time.Duration // on the longest transfer
-}
 
 // ElapsedReport is a replica's estimate of elapsed time and the position that the estimate is based on.
 type ElapsedReport struct {

@@ -11,7 +11,6 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -51,10 +50,10 @@ type Request struct {
 // Sender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up; see
 // pin.go. It is safe for concurrent use.
 type Sender struct {
-	cfg       Config
-	leader    Leader
-	holdUntil atomic.Pointer[time.Time] // see ShortOfLogSpace
-	source    atomic.Value              // see Source; mu can be held during a wait for the disk
+	cfg        Config
+	leader     Leader
+	holdUntil  atomic.Pointer[time.Time] // see ShortOfLogSpace
+	sourceTerm atomic.Uint64             // see SourceTerm; mu can be held during a wait for the disk
 
 	mu        sync.Mutex
 	transfers map[string]*transfer // by server ID
@@ -80,8 +79,7 @@ type transfer struct {
 	replayed   uint64    // where the follower's log ends; 0 before phaseReplaying
 	lastActive time.Time // the follower's last progress; zero if it was never reached, which pins nothing
 	attempts   int
-	term       uint64    // of the latest offer, or 0
-	began      time.Time // of the first offer
+	term       uint64 // of the latest offer, or 0
 }
 
 // Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine
@@ -179,37 +177,20 @@ func (o *Sender) Sending() bool {
 	return false
 }
 
-// Source describes the transfers that can be resumed, as of the latest offer or Review. It does not block.
-func (o *Sender) Source() membership.Source {
-	source, _ := o.source.Load().(membership.Source)
-	return source
-}
+// SourceTerm returns the term of the latest offer among the transfers that can be resumed, or 0. It does not block.
+func (o *Sender) SourceTerm() uint64 { return o.sourceTerm.Load() }
 
 func (o *Sender) updateSourceLocked() {
-	var source membership.Source
+	var term uint64
 	for _, s := range o.transfers {
-		if s.term == 0 {
-			continue
-		}
-		end := s.lastActive
-		if s.attempts > 0 {
-			end = time.Now() // a chunk is on its way
-		}
-		source.Term = max(source.Term, s.term)
-		source.Spent = max(source.Spent, end.Sub(s.began))
+		term = max(term, s.term)
 	}
-	o.source.Store(source)
+	o.sourceTerm.Store(term)
 }
-
-// Expiry returns how long a transfer without progress can be resumed.
-func (o *Sender) Expiry() time.Duration { return o.cfg.expiry() }
 
 func (o *Sender) noteOffer(s *transfer, term uint64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if s.term == 0 {
-		s.began = time.Now()
-	}
 	s.term = term
 	o.updateSourceLocked()
 }
