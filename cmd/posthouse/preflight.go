@@ -9,6 +9,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -30,6 +31,7 @@ func newPreflight() *cobra.Command {
 		Args:   cobra.NoArgs,
 	}
 	from := cmd.Flags().String("from", os.Getenv("INSTALLED_CHECKSUM"), "checksum of the installed pod template, if any [$INSTALLED_CHECKSUM]")
+	replicas := cmd.Flags().String("from-replicas", os.Getenv("INSTALLED_REPLICAS"), "installed number of pods [$INSTALLED_REPLICAS]")
 	to := cmd.Flags().String("to", "", "checksum of the new pod template")
 	rolling := cmd.Flags().Bool("rolling", true, "a changed template starts a rolling update")
 	wait := cmd.Flags().Duration("wait", 0, "how long to wait until the change is safe")
@@ -46,21 +48,47 @@ func newPreflight() *cobra.Command {
 		if podsChange {
 			// Otherwise the files may be missing on purpose: an upgrade renews a certificate whose Secret was deleted.
 			if _, err := node.Check(cfg); err != nil {
-				return err
+				return fmt.Errorf("%w; if this upgrade creates that file, %s", err, skipPreflight)
 			}
 		}
+		installed, err := strconv.Atoi(*replicas)
+		if err != nil {
+			return fmt.Errorf("the installed number of pods is %q, which is not a number; %s", *replicas, skipPreflight)
+		}
+		if installed == 0 {
+			// A maintenance has stopped all nodes, so waiting for one would only prolong the outage.
+			return nil
+		}
+		// Every failure is retried, because DNS or the network policy may not work yet in a new pod.
 		deadline := time.Now().Add(*wait)
-		for cmd.Context().Err() == nil {
-			err := checkRollout(cmd, cfg, podsChange && *rolling)
+		for {
+			err = checkRollout(cmd, cfg, podsChange && *rolling)
+			if cmd.Context().Err() != nil {
+				return cmd.Context().Err()
+			}
 			if err == nil || time.Now().After(deadline) {
-				return errors.Join(err, cmd.Context().Err())
+				break
 			}
 			time.Sleep(time.Second)
 		}
-		return cmd.Context().Err()
+		if !errors.Is(err, errNoReadyPod) {
+			return err
+		}
+		if remaining := len(cfg.Cluster.Nodes); remaining < installed {
+			// The pods that would be deleted may be the quorum.
+			return fmt.Errorf("replicas falls from %d to %d, but the members cannot be read: %w; repair the remaining pods first, or %s",
+				installed, remaining, err, skipPreflight)
+		}
+		// The cluster seems to be down, and this upgrade may be the repair.
+		cmd.PrintErrf("warning: only the configuration was checked: %v\n", err)
+		return nil
 	}
 	return cmd
 }
+
+const skipPreflight = "skip the check with Helm's --no-hooks or the value preflight=false"
+
+var errNoReadyPod = errors.New("no pod of the new configuration is ready and reachable")
 
 // checkRollout returns an error if changing to cfg would delete the pod of a member, or restart one while another is down.
 func checkRollout(cmd *cobra.Command, cfg *config.Config, restartsPods bool) error {
@@ -79,16 +107,14 @@ func checkRollout(cmd *cobra.Command, cfg *config.Config, restartsPods bool) err
 		case restartsPods && notReady != nil:
 			// A rolling update goes from the last pod to the first. Before Kubernetes 1.37 it waits only for the pods that it
 			// has passed. So the last pods may be down, which lets an upgrade repair a failed one.
-			return fmt.Errorf("the rolling update would stop %s while %w; repair that pod first, or set updateStrategy=OnDelete "+
-				"and delete only that pod", pod.Name, notReady)
+			return fmt.Errorf("the rolling update would stop %s while %w; repair that pod first, or update only that pod with "+
+				"`helm upgrade --set updateStrategy=OnDelete`; for a rollback, see \"Roll back\" in the Kubernetes guide", pod.Name, notReady)
 		default:
 			readyAddress = address
 		}
 	}
 	if readyAddress == "" {
-		// There is no service to protect, and this upgrade may be the repair or the end of a maintenance.
-		cmd.PrintErrf("warning: no pod is ready, so only the configuration was checked: %v\n", notReady)
-		return nil
+		return fmt.Errorf("%w: %w", errNoReadyPod, notReady)
 	}
 	return checkMembersStay(cmd.Context(), readyAddress, cfg.Cluster.Names())
 }
@@ -103,8 +129,12 @@ func checkMembersStay(ctx context.Context, address string, pods []string) error 
 	if err := probe(ctx, address, "metrics.listen", admin.PathMetrics, &metrics); err != nil {
 		return fmt.Errorf("read the member list: %w", err)
 	}
+	matches := memberMetric.FindAllStringSubmatch(metrics.String(), -1)
+	if len(matches) == 0 {
+		return fmt.Errorf("the metrics of %s list no members; try again, or %s", address, skipPreflight)
+	}
 	var stopped []string
-	for _, match := range memberMetric.FindAllStringSubmatch(metrics.String(), -1) {
+	for _, match := range matches {
 		if member := match[1]; !slices.Contains(pods, member) {
 			stopped = append(stopped, member)
 		}

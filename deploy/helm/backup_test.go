@@ -24,6 +24,11 @@ func TestBackupPodGetsOnlyItsTokenAndTheCA(t *testing.T) {
 	equal(t, "automountServiceAccountToken", *pod.AutomountServiceAccountToken, false)
 }
 
+func TestAStuckBackupEnds(t *testing.T) {
+	job := get[*batchv1.CronJob](t, render(t, withBackup), "posthouse-backup").Spec.JobTemplate.Spec
+	equal(t, "activeDeadlineSeconds", *job.ActiveDeadlineSeconds, int64(21600))
+}
+
 func TestMaintenanceSuspendsBackups(t *testing.T) {
 	for values, want := range map[string]bool{``: false, `maintenance: {pod: posthouse-0}`: true} {
 		equal(t, "suspended with "+values, *get[*batchv1.CronJob](t, render(t, withBackup+values), "posthouse-backup").Spec.Suspend, want)

@@ -39,6 +39,12 @@ func TestPreflightSeesAChangeOnlyIfPodsMayRestart(t *testing.T) {
 	}
 }
 
+func TestTheNumberOfPodsIsRecordedForPreflight(t *testing.T) {
+	for values, want := range map[string]string{`replicas: 5`: "5", `maintenance: {pod: posthouse-0}`: "0"} {
+		equal(t, "replicas with "+values, get[*corev1.ConfigMap](t, render(t, values), "posthouse").Data["replicas"], want)
+	}
+}
+
 func TestALargerVolumeNeedsANewStatefulSet(t *testing.T) {
 	const larger = `persistence: {size: 40Gi}`
 	installed := render(t, ``)

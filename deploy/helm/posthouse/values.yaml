@@ -29,6 +29,8 @@ backup:
   claim: ""        # an existing PersistentVolumeClaim, with room for one backup more than keep
   keep: 7
   tokenSecret: ""  # a Secret whose key "token" holds the API token of a user with the role backup
+  # A Job fails after this time, because a stuck one blocks all later backups. It must exceed the time that a backup takes.
+  activeDeadlineSeconds: 21600
 
 # For `posthouse cluster recover` and `posthouse backup restore`. Naming a pod, such as posthouse-0, STOPS ALL NODES and
 # starts the idle pod posthouse-0-offline with that pod's volume.

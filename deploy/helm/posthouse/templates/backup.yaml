@@ -14,6 +14,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      activeDeadlineSeconds: {{ int .Values.backup.activeDeadlineSeconds }}
       template:
         metadata:
           labels:

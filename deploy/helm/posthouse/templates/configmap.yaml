@@ -9,4 +9,5 @@ data:
   {{- include "posthouse.seeds" . | nindent 2 }}
   # The checks of the next upgrade compare these with its values.
   checksum: {{ include "posthouse.rolloutChecksum" . | quote }}
+  replicas: {{ ternary .Values.replicas 0 (empty .Values.maintenance.pod) | quote }}
   shards: {{ quote .Values.cluster.shards }}

@@ -42,6 +42,9 @@ spec:
             - name: INSTALLED_CHECKSUM
               valueFrom:
                 configMapKeyRef: {name: {{ $name }}, key: checksum, optional: true}
+            - name: INSTALLED_REPLICAS
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}, key: replicas, optional: true}
             {{- range $node.env }}
             {{- if hasKey $variables .name }}
             - {{ dict "name" .name "value" (get $variables .name) | toJson }}

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/offline"
 )
 
-// directory holds a series of backups, whose names sort by time. Files with other names are left alone.
+// directory holds a series of backups, whose names sort in the order of writing. Files with other names are left alone.
 type directory string
 
 const nameLayout = "posthouse-20060102T150405Z.backup"
@@ -36,7 +36,7 @@ func (d directory) list(name *regexp.Regexp) (paths []string, err error) {
 	return paths, nil
 }
 
-// add writes a backup, and only then deletes the oldest ones, so that keep remain.
+// add writes a backup and deletes the oldest ones, so that keep remain whether or not the write succeeds.
 func (d directory) add(now time.Time, keep int, write func(io.Writer) error) error {
 	// A killed command leaves a partial file, which may occupy the space that this backup needs.
 	partial, err := d.list(partialName)
@@ -46,16 +46,45 @@ func (d directory) add(now time.Time, keep int, write func(io.Writer) error) err
 	if err := removeFiles(partial); err != nil {
 		return err
 	}
-	// The list excludes the new backup, so that it stays even if the clock has gone back.
-	earlier, err := d.list(completeName)
+	// Lowering keep must make room on a full volume.
+	earlier, err := d.prune(keep)
 	if err != nil {
 		return err
 	}
-	if err := offline.WriteFile(filepath.Join(string(d), now.UTC().Format(nameLayout)), false, write); err != nil {
+	name, err := nextName(now, earlier)
+	if err != nil {
 		return err
 	}
-	surplus := max(len(earlier)+1-keep, 0)
-	return removeFiles(earlier[:surplus])
+	if err := offline.WriteFile(filepath.Join(string(d), name), false, write); err != nil {
+		return err
+	}
+	_, err = d.prune(keep)
+	return err
+}
+
+// prune deletes all but the newest keep backups, and returns the paths of those.
+func (d directory) prune(keep int) ([]string, error) {
+	paths, err := d.list(completeName)
+	if err != nil {
+		return nil, err
+	}
+	surplus := max(len(paths)-keep, 0)
+	return paths[surplus:], removeFiles(paths[:surplus])
+}
+
+// nextName returns a name that sorts after the earlier backups, even if a clock is or was wrong.
+func nextName(now time.Time, earlier []string) (string, error) {
+	if len(earlier) > 0 {
+		path := earlier[len(earlier)-1]
+		last, err := time.Parse(nameLayout, filepath.Base(path))
+		if err != nil {
+			return "", fmt.Errorf("the name of %s has an invalid time; rename the file", path)
+		}
+		if next := last.Add(time.Second); next.After(now) {
+			now = next
+		}
+	}
+	return now.UTC().Format(nameLayout), nil
 }
 
 // newest returns the path of the newest backup. It lists all backups to log, because the image has no ls.
