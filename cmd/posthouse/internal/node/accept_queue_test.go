@@ -4,6 +4,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"slices"
 	"testing"
 	"time"
 
@@ -137,7 +138,7 @@ func TestG07FullQueueClosesOnlySocketsThatHaveWaitedLong(t *testing.T) {
 		t.Fatalf("the oldest client: %v", err)
 	}
 	waitFor(t, "one client has taken its place", func() bool { return q.pools.pooled(&q.waiting) == room })
-	if want := clients[1].LocalAddr().String(); q.serveOne() != want && q.serveOne() != want {
+	if want := clients[1].LocalAddr().String(); !slices.Contains([]string{q.serveOne(), q.serveOne()}, want) {
 		t.Error("the second client has lost its place")
 	}
 	q.Close()
