@@ -333,7 +333,9 @@ func TestG07LeaderBoundsProposals(t *testing.T) {
 		if got := overloaded.Load(); got < n-limit/size-10 {
 			t.Errorf("only %d of %d commands were refused", got, n)
 		}
-		c.Await("all proposals have completed", func() bool { return other.Load()+overloaded.Load() == n })
+		// The leader keeps waiting, because it cannot distinguish these disks from slow ones until the followers exit.
+		since := time.Now()
+		c.Await("the disks have hung for 5 s", func() bool { return time.Since(since) > 5*time.Second })
 		if grown := c.Node(leader).Store().Log(1).Bytes() - before; grown > 8*size {
 			t.Errorf("the log grew by %d uncommitted bytes", grown)
 		}
@@ -341,6 +343,7 @@ func TestG07LeaderBoundsProposals(t *testing.T) {
 			c.Node(name).FS.Clear()
 		}
 		close(gate)
+		c.Await("all proposals have completed", func() bool { return other.Load()+overloaded.Load() == n })
 		l := c.StartLoad(1, "l", 200)
 		l.AwaitMore(20)
 		l.Stop()
