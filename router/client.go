@@ -358,7 +358,7 @@ func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector
 	if err == nil && text != "" {
 		var parseErr error
 		if filter, parseErr = selector.Parse(text); parseErr != nil {
-			err = amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, parseErr)
+			err = amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %.200q: %v", text, parseErr)
 		}
 	}
 	if err != nil {

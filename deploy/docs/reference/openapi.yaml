@@ -4485,7 +4485,7 @@ info:
 
     Unless the node listens only on loopback, it uses TLS and requires a login: HTTP basic authentication, or an API token
     from `posthouse token add` as `Authorization: Bearer TOKEN`. Each operation names its role in `x-role`. `administrator`
-    includes `operator`, which includes `monitor`. After repeated failed logins, all requests from that address are delayed.
+    includes `operator`, which includes `monitor`. After repeated failed logins, that user's requests from that address are delayed.
     A node runs up to 16 requests of one user at once, and further ones wait. If they cannot, the status is 429.
     A node that has not received
     the cluster's users yet responds with 503.

@@ -51,7 +51,7 @@ func CutExcluded(text string) (client ClientHash, rest string) {
 // find out which messages another user's client has published.
 func CheckNoExclusion(text string) *amqp.Error {
 	if client, _ := CutExcluded(text); client != 0 {
-		return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: only the server may write NO-LOCAL; use the no-local filter", text)
+		return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %.200q: only the server may write NO-LOCAL; use the no-local filter", text)
 	}
 	return nil
 }

@@ -109,7 +109,7 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 	}
 	if selectorText != "" {
 		if _, err := selector.Parse(selectorText); err != nil {
-			return rpc.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", selectorText, err)
+			return rpc.Errorf(amqp.ErrCondInvalidField, "invalid selector %.200q: %v", selectorText, err)
 		}
 	}
 	if n := len(terminus.GetCapabilities()); n > maxCapabilities || capabilityBytes(terminus) > maxCapabilityBytes {

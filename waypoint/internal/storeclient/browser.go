@@ -115,7 +115,7 @@ func (b *browser) open() error {
 	if text, _, _ := selector.FromFilters(b.req.Source.Filter); text != "" {
 		var err error
 		if b.selector, err = selector.Parse(text); err != nil {
-			return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, err)
+			return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %.200q: %v", text, err)
 		}
 	}
 	// true ignores a cached success, which may name a queue that has since been removed.
