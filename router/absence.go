@@ -11,7 +11,7 @@ import (
 // absenceWatch finds the stored deliveries that may be stale (G4). While a router is frozen or cut off, the cluster gives its
 // deliveries to other consumers. The router still has its copies, and must not send them as first deliveries.
 //
-// The copies are marked, not discarded. The cluster may not have given up on the router, and would then wait for their
+// The copies are marked, not discarded. The cluster may not have declared the router lost, and would then wait for their
 // outcomes. Returning them instead would let later messages overtake them (G3).
 type absenceWatch struct {
 	peerTimeout    time.Duration

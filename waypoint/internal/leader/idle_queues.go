@@ -52,7 +52,7 @@ func (iq *idleQueues) tick() {
 	})
 }
 
-// scanChanged decides anew whether the queues that have changed are idle.
+// scanChanged decides again whether the queues that have changed are idle.
 func (iq *idleQueues) scanChanged(now time.Time) {
 	changed := iq.machine.Changed(&iq.changes)
 	previous := map[uint64]idleQueue{}

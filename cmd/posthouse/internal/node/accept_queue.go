@@ -20,7 +20,7 @@ import (
 // A queued socket has not been read, so all clients of a proxy are one source here, even with the PROXY protocol.
 //
 // The kernel's backlog would be a simpler queue, but it is strictly in order. One source could then delay all others. And
-// once the wait exceeded the clients' own timeout, the node would serve only clients that had given up.
+// once the wait exceeded the clients' own timeout, the node would serve only clients that had timed out.
 
 const (
 	// maxBusy is the number of busy sockets at which a listener is overloaded.
@@ -28,7 +28,7 @@ const (
 	// stepsPerHandshake is how many sockets must cease to be busy before an overloaded listener begins a handshake.
 	// A handshake is busy at most twice, so the overload still shrinks.
 	stepsPerHandshake = 4
-	// minQueueTime is how long a socket has waited before a full queue closes it. Many clients have given up by then.
+	// minQueueTime is how long a socket has waited before a full queue closes it. Many clients have timed out by then.
 	minQueueTime = 10 * time.Second
 )
 
