@@ -55,7 +55,8 @@ Until then the data is in a hidden file beside FILE, .FILE.*.partial, which rema
 FILE is a symbolic link, --force replaces its target. For a device or a named pipe, use "-" and redirect the output.
 
 With --keep N, FILE is a directory for this cluster's backups, and the new one is named posthouse-TIME.backup. Once it is
-complete, the oldest are deleted so that N remain. Partial files are deleted first, so run one command at a time.`,
+complete, the oldest are deleted so that N remain. Backups beyond N and partial files are deleted first, so run one
+command at a time.`,
 		Example: `  posthouse backup create monday.backup
   posthouse backup create /var/backups/posthouse --keep 7
   posthouse backup create - | age -r "$RECIPIENT" > monday.backup.age`,
