@@ -155,6 +155,9 @@ func (ac *applyContext) appendMessage(topic *topic, record messageRecord, addres
 		ac.recordTail(topic, record.tail)
 	}
 	ac.stored = append(ac.stored, storedMessage{topic: topic, at: topic.head})
+	if topic.stored().Messages == 1 {
+		m.updateNonEmpty(topic)
+	}
 	m.changes.record(topic)
 	m.Expiries.messageStored(topic, record.expiry)
 }

@@ -58,6 +58,7 @@ func (ac *applyContext) writeTopic(topic *topic) {
 	if ac.m.topicsByID[topic.id] != topic {
 		return // deleted by this command
 	}
+	ac.m.updateNonEmpty(topic)
 	ac.setProto(topic.record(), keyTopic, topic.id)
 }
 

@@ -24,6 +24,9 @@ func (m *Machine) check() error {
 		if err := errors.Join(t.check(m.last), t.tails.check(ids, m.partRefs, m.last)); err != nil {
 			return fmt.Errorf("%w: topic %d: %w", storage.ErrCorrupt, t.id, err)
 		}
+		if isListed := m.nonEmptyTopics.get(t.id) != nil; isListed != (t.stored().Messages > 0) {
+			return fmt.Errorf("%w: the list of non-empty topics is wrong about topic %d", storage.ErrCorrupt, t.id)
+		}
 	}
 	for _, c := range m.cursors {
 		if err := c.check(); err != nil {

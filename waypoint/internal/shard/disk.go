@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"maps"
 	"slices"
 
 	"github.com/posthouse/posthouse/router/model"
@@ -49,10 +48,19 @@ type TopicSize struct {
 	Removed uint64 // stored in addition to Needed, for removed subscriptions that can be restored and for kept drops
 }
 
-// TopicSizes returns the size of every topic, in no particular order. Like Topics, it is not a consistent snapshot.
+// updateNonEmpty must be called when a topic may have stored its first message or deleted its last.
+func (m *Machine) updateNonEmpty(t *topic) {
+	if t.stored().Messages > 0 {
+		m.nonEmptyTopics.set(t.id, t)
+	} else {
+		m.nonEmptyTopics.delete(t.id)
+	}
+}
+
+// TopicSizes returns the size of every topic that stores a message. Like Topics, it is not a consistent snapshot.
 func (m *Machine) TopicSizes() []TopicSize {
 	m.mu.RLock()
-	topics := slices.Collect(maps.Values(m.topicsByID))
+	topics := slices.Collect(m.nonEmptyTopics.from(0))
 	m.mu.RUnlock()
 	sizes := make([]TopicSize, 0, len(topics))
 	inChunks(m, topics, func(t *topic) { sizes = append(sizes, t.size()) })

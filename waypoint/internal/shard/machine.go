@@ -55,6 +55,7 @@ type Machine struct {
 	cursors        map[uint64]*cursor
 	retainers      []*cursor      // those that hold a history, in no particular order
 	droppingTopics seqMap[*topic] // by ID, the topics of the cursors that have a drop log
+	nonEmptyTopics seqMap[*topic] // by ID, the topics that store a message
 	changes        changeList
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
@@ -101,6 +102,7 @@ func (m *Machine) reset() {
 	m.retainers = nil
 	m.changes.topics.Init()
 	m.droppingTopics = seqMap[*topic]{}
+	m.nonEmptyTopics = seqMap[*topic]{}
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
 	m.Expiries.reset()

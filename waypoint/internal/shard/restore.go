@@ -85,6 +85,7 @@ func (r *restorer) run() error {
 			t.head = t.prependedAt
 		}
 		t.lastExpiring = t.head.Seq // any stored message may expire
+		m.updateNonEmpty(t)
 	}
 	// A cursor's keys in the heaps depend on its progress, status and suspension and on the head, so this comes last.
 	for _, c := range r.cursors {

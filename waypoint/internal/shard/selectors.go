@@ -62,6 +62,7 @@ func (m *Machine) addTopic(t *topic) {
 func (m *Machine) removeTopic(t *topic) {
 	delete(m.topics, t.view)
 	delete(m.topicsByID, t.id)
+	m.nonEmptyTopics.delete(t.id)
 	m.changes.remove(t)
 	list, _ := m.filteredTopics.Get(t.view.Address)
 	if list = slices.DeleteFunc(list, func(o *topic) bool { return o == t }); len(list) > 0 {

@@ -34,8 +34,11 @@ func (m *seqMap[V]) set(seq uint64, value V) {
 	m.tree.Load(seq, value) // like Set, but faster for a new highest key
 }
 
-// delete removes seq, which must be in the map.
+// delete removes seq, if the map has it.
 func (m *seqMap[V]) delete(seq uint64) {
+	if m.tree == nil {
+		return
+	}
 	m.tree.Delete(seq)
 	if m.tree.Len() == 0 {
 		m.tree = nil
