@@ -70,6 +70,8 @@ type ShardCommand struct {
 	Seek               []*ShardSeek               `protobuf:"bytes,34,rep,name=seek,proto3" json:"seek,omitempty"`
 	Recover            *ShardRecover              `protobuf:"bytes,35,opt,name=recover,proto3" json:"recover,omitempty"`
 	DeleteSource       []uint64                   `protobuf:"varint,36,rep,packed,name=delete_source,json=deleteSource,proto3" json:"delete_source,omitempty"`
+	Fork               []*ShardFork               `protobuf:"bytes,39,rep,name=fork,proto3" json:"fork,omitempty"`
+	Rebind             []*ShardRebind             `protobuf:"bytes,40,rep,name=rebind,proto3" json:"rebind,omitempty"`
 	MinVersion         uint32                     `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -371,9 +373,170 @@ func (x *ShardCommand) GetDeleteSource() []uint64 {
 	return nil
 }
 
+func (x *ShardCommand) GetFork() []*ShardFork {
+	if x != nil {
+		return x.Fork
+	}
+	return nil
+}
+
+func (x *ShardCommand) GetRebind() []*ShardRebind {
+	if x != nil {
+		return x.Rebind
+	}
+	return nil
+}
+
 func (x *ShardCommand) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
+	}
+	return 0
+}
+
+// ShardFork copies message records of a subscription's topic to its fork, which it starts if necessary; see shard/rebind.go.
+type ShardFork struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	// records has all of the topic's records whose seq is above after and at most through, in order.
+	After         uint64              `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`
+	Through       uint64              `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
+	Records       []*ShardFork_Record `protobuf:"bytes,4,rep,name=records,proto3" json:"records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardFork) Reset() {
+	*x = ShardFork{}
+	mi := &file_shard_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardFork) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardFork) ProtoMessage() {}
+
+func (x *ShardFork) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardFork.ProtoReflect.Descriptor instead.
+func (*ShardFork) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ShardFork) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *ShardFork) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *ShardFork) GetThrough() uint64 {
+	if x != nil {
+		return x.Through
+	}
+	return 0
+}
+
+func (x *ShardFork) GetRecords() []*ShardFork_Record {
+	if x != nil {
+		return x.Records
+	}
+	return nil
+}
+
+// ShardRebind carries out a RebindRequest. It is ignored unless the cursor is alone in its topic, or its fork is complete.
+type ShardRebind struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Address       []byte                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	Selector      []byte                 `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
+	Definition    []byte                 `protobuf:"bytes,4,opt,name=definition,proto3" json:"definition,omitempty"`
+	Version       uint64                 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardRebind) Reset() {
+	*x = ShardRebind{}
+	mi := &file_shard_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardRebind) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardRebind) ProtoMessage() {}
+
+func (x *ShardRebind) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardRebind.ProtoReflect.Descriptor instead.
+func (*ShardRebind) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ShardRebind) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *ShardRebind) GetAddress() []byte {
+	if x != nil {
+		return x.Address
+	}
+	return nil
+}
+
+func (x *ShardRebind) GetSelector() []byte {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *ShardRebind) GetDefinition() []byte {
+	if x != nil {
+		return x.Definition
+	}
+	return nil
+}
+
+func (x *ShardRebind) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
 	}
 	return 0
 }
@@ -390,7 +553,7 @@ type ShardPosition struct {
 
 func (x *ShardPosition) Reset() {
 	*x = ShardPosition{}
-	mi := &file_shard_proto_msgTypes[1]
+	mi := &file_shard_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -402,7 +565,7 @@ func (x *ShardPosition) String() string {
 func (*ShardPosition) ProtoMessage() {}
 
 func (x *ShardPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[1]
+	mi := &file_shard_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -415,7 +578,7 @@ func (x *ShardPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPosition.ProtoReflect.Descriptor instead.
 func (*ShardPosition) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{1}
+	return file_shard_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ShardPosition) GetSeq() uint64 {
@@ -450,7 +613,7 @@ type ShardOpenStream struct {
 
 func (x *ShardOpenStream) Reset() {
 	*x = ShardOpenStream{}
-	mi := &file_shard_proto_msgTypes[2]
+	mi := &file_shard_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -462,7 +625,7 @@ func (x *ShardOpenStream) String() string {
 func (*ShardOpenStream) ProtoMessage() {}
 
 func (x *ShardOpenStream) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[2]
+	mi := &file_shard_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -475,7 +638,7 @@ func (x *ShardOpenStream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardOpenStream.ProtoReflect.Descriptor instead.
 func (*ShardOpenStream) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{2}
+	return file_shard_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ShardOpenStream) GetRouter() string {
@@ -508,7 +671,7 @@ type ShardCreateCursor struct {
 
 func (x *ShardCreateCursor) Reset() {
 	*x = ShardCreateCursor{}
-	mi := &file_shard_proto_msgTypes[3]
+	mi := &file_shard_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -520,7 +683,7 @@ func (x *ShardCreateCursor) String() string {
 func (*ShardCreateCursor) ProtoMessage() {}
 
 func (x *ShardCreateCursor) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[3]
+	mi := &file_shard_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -533,7 +696,7 @@ func (x *ShardCreateCursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCreateCursor.ProtoReflect.Descriptor instead.
 func (*ShardCreateCursor) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{3}
+	return file_shard_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ShardCreateCursor) GetSub() uint64 {
@@ -596,7 +759,7 @@ type ShardSetLimits struct {
 
 func (x *ShardSetLimits) Reset() {
 	*x = ShardSetLimits{}
-	mi := &file_shard_proto_msgTypes[4]
+	mi := &file_shard_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -608,7 +771,7 @@ func (x *ShardSetLimits) String() string {
 func (*ShardSetLimits) ProtoMessage() {}
 
 func (x *ShardSetLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[4]
+	mi := &file_shard_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -621,7 +784,7 @@ func (x *ShardSetLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardSetLimits.ProtoReflect.Descriptor instead.
 func (*ShardSetLimits) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{4}
+	return file_shard_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardSetLimits) GetSub() uint64 {
@@ -656,7 +819,7 @@ type ShardAttach struct {
 
 func (x *ShardAttach) Reset() {
 	*x = ShardAttach{}
-	mi := &file_shard_proto_msgTypes[5]
+	mi := &file_shard_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -668,7 +831,7 @@ func (x *ShardAttach) String() string {
 func (*ShardAttach) ProtoMessage() {}
 
 func (x *ShardAttach) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[5]
+	mi := &file_shard_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -681,7 +844,7 @@ func (x *ShardAttach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAttach.ProtoReflect.Descriptor instead.
 func (*ShardAttach) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{5}
+	return file_shard_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ShardAttach) GetSub() uint64 {
@@ -741,7 +904,7 @@ type ShardDetach struct {
 
 func (x *ShardDetach) Reset() {
 	*x = ShardDetach{}
-	mi := &file_shard_proto_msgTypes[6]
+	mi := &file_shard_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -753,7 +916,7 @@ func (x *ShardDetach) String() string {
 func (*ShardDetach) ProtoMessage() {}
 
 func (x *ShardDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[6]
+	mi := &file_shard_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -766,7 +929,7 @@ func (x *ShardDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDetach.ProtoReflect.Descriptor instead.
 func (*ShardDetach) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{6}
+	return file_shard_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ShardDetach) GetSub() uint64 {
@@ -805,7 +968,7 @@ type ShardJoinShared struct {
 
 func (x *ShardJoinShared) Reset() {
 	*x = ShardJoinShared{}
-	mi := &file_shard_proto_msgTypes[7]
+	mi := &file_shard_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -817,7 +980,7 @@ func (x *ShardJoinShared) String() string {
 func (*ShardJoinShared) ProtoMessage() {}
 
 func (x *ShardJoinShared) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[7]
+	mi := &file_shard_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -830,7 +993,7 @@ func (x *ShardJoinShared) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardJoinShared.ProtoReflect.Descriptor instead.
 func (*ShardJoinShared) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{7}
+	return file_shard_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ShardJoinShared) GetSub() uint64 {
@@ -875,7 +1038,7 @@ type ShardLeaveShared struct {
 
 func (x *ShardLeaveShared) Reset() {
 	*x = ShardLeaveShared{}
-	mi := &file_shard_proto_msgTypes[8]
+	mi := &file_shard_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -887,7 +1050,7 @@ func (x *ShardLeaveShared) String() string {
 func (*ShardLeaveShared) ProtoMessage() {}
 
 func (x *ShardLeaveShared) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[8]
+	mi := &file_shard_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -900,7 +1063,7 @@ func (x *ShardLeaveShared) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeaveShared.ProtoReflect.Descriptor instead.
 func (*ShardLeaveShared) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{8}
+	return file_shard_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ShardLeaveShared) GetSub() uint64 {
@@ -943,7 +1106,7 @@ type ShardAckRefusals struct {
 
 func (x *ShardAckRefusals) Reset() {
 	*x = ShardAckRefusals{}
-	mi := &file_shard_proto_msgTypes[9]
+	mi := &file_shard_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -955,7 +1118,7 @@ func (x *ShardAckRefusals) String() string {
 func (*ShardAckRefusals) ProtoMessage() {}
 
 func (x *ShardAckRefusals) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[9]
+	mi := &file_shard_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -968,7 +1131,7 @@ func (x *ShardAckRefusals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAckRefusals.ProtoReflect.Descriptor instead.
 func (*ShardAckRefusals) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{9}
+	return file_shard_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ShardAckRefusals) GetStream() uint64 {
@@ -997,7 +1160,7 @@ type ShardInterrupt struct {
 
 func (x *ShardInterrupt) Reset() {
 	*x = ShardInterrupt{}
-	mi := &file_shard_proto_msgTypes[10]
+	mi := &file_shard_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1009,7 +1172,7 @@ func (x *ShardInterrupt) String() string {
 func (*ShardInterrupt) ProtoMessage() {}
 
 func (x *ShardInterrupt) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[10]
+	mi := &file_shard_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1022,7 +1185,7 @@ func (x *ShardInterrupt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardInterrupt.ProtoReflect.Descriptor instead.
 func (*ShardInterrupt) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{10}
+	return file_shard_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ShardInterrupt) GetSub() uint64 {
@@ -1052,7 +1215,7 @@ type ShardAnnotate struct {
 
 func (x *ShardAnnotate) Reset() {
 	*x = ShardAnnotate{}
-	mi := &file_shard_proto_msgTypes[11]
+	mi := &file_shard_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1064,7 +1227,7 @@ func (x *ShardAnnotate) String() string {
 func (*ShardAnnotate) ProtoMessage() {}
 
 func (x *ShardAnnotate) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[11]
+	mi := &file_shard_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1077,7 +1240,7 @@ func (x *ShardAnnotate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAnnotate.ProtoReflect.Descriptor instead.
 func (*ShardAnnotate) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{11}
+	return file_shard_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShardAnnotate) GetSub() uint64 {
@@ -1112,7 +1275,7 @@ type ShardAckGap struct {
 
 func (x *ShardAckGap) Reset() {
 	*x = ShardAckGap{}
-	mi := &file_shard_proto_msgTypes[12]
+	mi := &file_shard_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1124,7 +1287,7 @@ func (x *ShardAckGap) String() string {
 func (*ShardAckGap) ProtoMessage() {}
 
 func (x *ShardAckGap) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[12]
+	mi := &file_shard_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1137,7 +1300,7 @@ func (x *ShardAckGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAckGap.ProtoReflect.Descriptor instead.
 func (*ShardAckGap) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{12}
+	return file_shard_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ShardAckGap) GetSub() uint64 {
@@ -1166,7 +1329,7 @@ type ShardRaiseHighWaterMark struct {
 
 func (x *ShardRaiseHighWaterMark) Reset() {
 	*x = ShardRaiseHighWaterMark{}
-	mi := &file_shard_proto_msgTypes[13]
+	mi := &file_shard_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1178,7 +1341,7 @@ func (x *ShardRaiseHighWaterMark) String() string {
 func (*ShardRaiseHighWaterMark) ProtoMessage() {}
 
 func (x *ShardRaiseHighWaterMark) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[13]
+	mi := &file_shard_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1191,7 +1354,7 @@ func (x *ShardRaiseHighWaterMark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRaiseHighWaterMark.ProtoReflect.Descriptor instead.
 func (*ShardRaiseHighWaterMark) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{13}
+	return file_shard_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShardRaiseHighWaterMark) GetSub() uint64 {
@@ -1219,7 +1382,7 @@ type ShardAbortUpload struct {
 
 func (x *ShardAbortUpload) Reset() {
 	*x = ShardAbortUpload{}
-	mi := &file_shard_proto_msgTypes[14]
+	mi := &file_shard_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1231,7 +1394,7 @@ func (x *ShardAbortUpload) String() string {
 func (*ShardAbortUpload) ProtoMessage() {}
 
 func (x *ShardAbortUpload) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[14]
+	mi := &file_shard_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1244,7 +1407,7 @@ func (x *ShardAbortUpload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAbortUpload.ProtoReflect.Descriptor instead.
 func (*ShardAbortUpload) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{14}
+	return file_shard_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ShardAbortUpload) GetStream() uint64 {
@@ -1273,7 +1436,7 @@ type ShardSuspendCursor struct {
 
 func (x *ShardSuspendCursor) Reset() {
 	*x = ShardSuspendCursor{}
-	mi := &file_shard_proto_msgTypes[15]
+	mi := &file_shard_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1285,7 +1448,7 @@ func (x *ShardSuspendCursor) String() string {
 func (*ShardSuspendCursor) ProtoMessage() {}
 
 func (x *ShardSuspendCursor) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[15]
+	mi := &file_shard_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1298,7 +1461,7 @@ func (x *ShardSuspendCursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardSuspendCursor.ProtoReflect.Descriptor instead.
 func (*ShardSuspendCursor) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{15}
+	return file_shard_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ShardSuspendCursor) GetSub() uint64 {
@@ -1333,7 +1496,7 @@ type ShardSetStatus struct {
 
 func (x *ShardSetStatus) Reset() {
 	*x = ShardSetStatus{}
-	mi := &file_shard_proto_msgTypes[16]
+	mi := &file_shard_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1345,7 +1508,7 @@ func (x *ShardSetStatus) String() string {
 func (*ShardSetStatus) ProtoMessage() {}
 
 func (x *ShardSetStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[16]
+	mi := &file_shard_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1358,7 +1521,7 @@ func (x *ShardSetStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardSetStatus.ProtoReflect.Descriptor instead.
 func (*ShardSetStatus) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{16}
+	return file_shard_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ShardSetStatus) GetSub() uint64 {
@@ -1390,7 +1553,7 @@ type ShardPrepend struct {
 
 func (x *ShardPrepend) Reset() {
 	*x = ShardPrepend{}
-	mi := &file_shard_proto_msgTypes[17]
+	mi := &file_shard_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1402,7 +1565,7 @@ func (x *ShardPrepend) String() string {
 func (*ShardPrepend) ProtoMessage() {}
 
 func (x *ShardPrepend) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[17]
+	mi := &file_shard_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1415,7 +1578,7 @@ func (x *ShardPrepend) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPrepend.ProtoReflect.Descriptor instead.
 func (*ShardPrepend) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{17}
+	return file_shard_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ShardPrepend) GetTopic() uint64 {
@@ -1468,7 +1631,7 @@ type ShardSeek struct {
 
 func (x *ShardSeek) Reset() {
 	*x = ShardSeek{}
-	mi := &file_shard_proto_msgTypes[18]
+	mi := &file_shard_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1480,7 +1643,7 @@ func (x *ShardSeek) String() string {
 func (*ShardSeek) ProtoMessage() {}
 
 func (x *ShardSeek) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[18]
+	mi := &file_shard_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1493,7 +1656,7 @@ func (x *ShardSeek) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardSeek.ProtoReflect.Descriptor instead.
 func (*ShardSeek) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{18}
+	return file_shard_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ShardSeek) GetSub() uint64 {
@@ -1551,7 +1714,7 @@ type ShardRecover struct {
 
 func (x *ShardRecover) Reset() {
 	*x = ShardRecover{}
-	mi := &file_shard_proto_msgTypes[19]
+	mi := &file_shard_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1563,7 +1726,7 @@ func (x *ShardRecover) String() string {
 func (*ShardRecover) ProtoMessage() {}
 
 func (x *ShardRecover) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[19]
+	mi := &file_shard_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1576,7 +1739,7 @@ func (x *ShardRecover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRecover.ProtoReflect.Descriptor instead.
 func (*ShardRecover) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{19}
+	return file_shard_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ShardRecover) GetId() uint64 {
@@ -1604,7 +1767,7 @@ type ShardRename struct {
 
 func (x *ShardRename) Reset() {
 	*x = ShardRename{}
-	mi := &file_shard_proto_msgTypes[20]
+	mi := &file_shard_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1616,7 +1779,7 @@ func (x *ShardRename) String() string {
 func (*ShardRename) ProtoMessage() {}
 
 func (x *ShardRename) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[20]
+	mi := &file_shard_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1629,7 +1792,7 @@ func (x *ShardRename) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRename.ProtoReflect.Descriptor instead.
 func (*ShardRename) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{20}
+	return file_shard_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ShardRename) GetSub() uint64 {
@@ -1657,7 +1820,7 @@ type ShardRefusalRecord struct {
 
 func (x *ShardRefusalRecord) Reset() {
 	*x = ShardRefusalRecord{}
-	mi := &file_shard_proto_msgTypes[21]
+	mi := &file_shard_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1669,7 +1832,7 @@ func (x *ShardRefusalRecord) String() string {
 func (*ShardRefusalRecord) ProtoMessage() {}
 
 func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[21]
+	mi := &file_shard_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1682,7 +1845,7 @@ func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRefusalRecord.ProtoReflect.Descriptor instead.
 func (*ShardRefusalRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{21}
+	return file_shard_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ShardRefusalRecord) GetRefusal() *Refusal {
@@ -1718,7 +1881,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_shard_proto_msgTypes[22]
+	mi := &file_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1730,7 +1893,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[22]
+	mi := &file_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1743,7 +1906,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{22}
+	return file_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ShardStatus) GetPaused() int64 {
@@ -1829,7 +1992,7 @@ type ShardHeaderRecord struct {
 
 func (x *ShardHeaderRecord) Reset() {
 	*x = ShardHeaderRecord{}
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1841,7 +2004,7 @@ func (x *ShardHeaderRecord) String() string {
 func (*ShardHeaderRecord) ProtoMessage() {}
 
 func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1854,7 +2017,7 @@ func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardHeaderRecord.ProtoReflect.Descriptor instead.
 func (*ShardHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{23}
+	return file_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShardHeaderRecord) GetLastSeq() uint64 {
@@ -1926,6 +2089,9 @@ type ShardTopicRecord struct {
 	PrependedAt *ShardPosition `protobuf:"bytes,4,opt,name=prepended_at,json=prependedAt,proto3" json:"prepended_at,omitempty"`
 	// The end of the last hole, apart from deleted copies; 0 if there is none.
 	BrokenThrough uint64 `protobuf:"varint,5,opt,name=broken_through,json=brokenThrough,proto3" json:"broken_through,omitempty"`
+	// See shard.View.
+	Sub           uint64 `protobuf:"varint,6,opt,name=sub,proto3" json:"sub,omitempty"`
+	FirstAddress  []byte `protobuf:"bytes,7,opt,name=first_address,json=firstAddress,proto3" json:"first_address,omitempty"`
 	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1933,7 +2099,7 @@ type ShardTopicRecord struct {
 
 func (x *ShardTopicRecord) Reset() {
 	*x = ShardTopicRecord{}
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1945,7 +2111,7 @@ func (x *ShardTopicRecord) String() string {
 func (*ShardTopicRecord) ProtoMessage() {}
 
 func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1958,7 +2124,7 @@ func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTopicRecord.ProtoReflect.Descriptor instead.
 func (*ShardTopicRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{24}
+	return file_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ShardTopicRecord) GetAddress() []byte {
@@ -1994,6 +2160,20 @@ func (x *ShardTopicRecord) GetBrokenThrough() uint64 {
 		return x.BrokenThrough
 	}
 	return 0
+}
+
+func (x *ShardTopicRecord) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *ShardTopicRecord) GetFirstAddress() []byte {
+	if x != nil {
+		return x.FirstAddress
+	}
+	return nil
 }
 
 func (x *ShardTopicRecord) GetMinVersion() uint32 {
@@ -2039,16 +2219,22 @@ type ShardCursorRecord struct {
 	// For a history that has inherited.
 	Inherited []*ShardCursorRecord_Coverage `protobuf:"bytes,21,rep,name=inherited,proto3" json:"inherited,omitempty"`
 	// The last ShardAttach.forwarder, and the generation of the link that has last changed it.
-	Forwarder     uint64 `protobuf:"varint,22,opt,name=forwarder,proto3" json:"forwarder,omitempty"`
-	Takeover      uint64 `protobuf:"varint,23,opt,name=takeover,proto3" json:"takeover,omitempty"`
-	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	Forwarder uint64 `protobuf:"varint,22,opt,name=forwarder,proto3" json:"forwarder,omitempty"`
+	Takeover  uint64 `protobuf:"varint,23,opt,name=takeover,proto3" json:"takeover,omitempty"`
+	// The last ShardRebind.version.
+	BindingVersion uint64 `protobuf:"varint,24,opt,name=binding_version,json=bindingVersion,proto3" json:"binding_version,omitempty"`
+	// The unfinished fork, if any: the ID of its topic, where it begins, and the seq up to which it has the records.
+	ForkTopic     uint64         `protobuf:"varint,25,opt,name=fork_topic,json=forkTopic,proto3" json:"fork_topic,omitempty"`
+	ForkBegin     *ShardPosition `protobuf:"bytes,26,opt,name=fork_begin,json=forkBegin,proto3" json:"fork_begin,omitempty"`
+	ForkThrough   uint64         `protobuf:"varint,27,opt,name=fork_through,json=forkThrough,proto3" json:"fork_through,omitempty"`
+	MinVersion    uint32         `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardCursorRecord) Reset() {
 	*x = ShardCursorRecord{}
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2060,7 +2246,7 @@ func (x *ShardCursorRecord) String() string {
 func (*ShardCursorRecord) ProtoMessage() {}
 
 func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2073,7 +2259,7 @@ func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25}
+	return file_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShardCursorRecord) GetTopic() uint64 {
@@ -2237,6 +2423,34 @@ func (x *ShardCursorRecord) GetTakeover() uint64 {
 	return 0
 }
 
+func (x *ShardCursorRecord) GetBindingVersion() uint64 {
+	if x != nil {
+		return x.BindingVersion
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetForkTopic() uint64 {
+	if x != nil {
+		return x.ForkTopic
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetForkBegin() *ShardPosition {
+	if x != nil {
+		return x.ForkBegin
+	}
+	return nil
+}
+
+func (x *ShardCursorRecord) GetForkThrough() uint64 {
+	if x != nil {
+		return x.ForkThrough
+	}
+	return 0
+}
+
 func (x *ShardCursorRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
@@ -2265,7 +2479,7 @@ type ShardLossRecord struct {
 
 func (x *ShardLossRecord) Reset() {
 	*x = ShardLossRecord{}
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2491,7 @@ func (x *ShardLossRecord) String() string {
 func (*ShardLossRecord) ProtoMessage() {}
 
 func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2504,7 @@ func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLossRecord.ProtoReflect.Descriptor instead.
 func (*ShardLossRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{26}
+	return file_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardLossRecord) GetSince() int64 {
@@ -2362,7 +2576,7 @@ type ShardDeliveriesRecord struct {
 
 func (x *ShardDeliveriesRecord) Reset() {
 	*x = ShardDeliveriesRecord{}
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2374,7 +2588,7 @@ func (x *ShardDeliveriesRecord) String() string {
 func (*ShardDeliveriesRecord) ProtoMessage() {}
 
 func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2387,7 +2601,7 @@ func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDeliveriesRecord.ProtoReflect.Descriptor instead.
 func (*ShardDeliveriesRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27}
+	return file_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ShardDeliveriesRecord) GetCount() uint32 {
@@ -2431,7 +2645,7 @@ type ShardAnnotationsRecord struct {
 
 func (x *ShardAnnotationsRecord) Reset() {
 	*x = ShardAnnotationsRecord{}
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2443,7 +2657,7 @@ func (x *ShardAnnotationsRecord) String() string {
 func (*ShardAnnotationsRecord) ProtoMessage() {}
 
 func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2456,7 +2670,7 @@ func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAnnotationsRecord.ProtoReflect.Descriptor instead.
 func (*ShardAnnotationsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28}
+	return file_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ShardAnnotationsRecord) GetVersion() uint32 {
@@ -2497,7 +2711,7 @@ type ShardStreamRecord struct {
 
 func (x *ShardStreamRecord) Reset() {
 	*x = ShardStreamRecord{}
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2509,7 +2723,7 @@ func (x *ShardStreamRecord) String() string {
 func (*ShardStreamRecord) ProtoMessage() {}
 
 func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2522,7 +2736,7 @@ func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStreamRecord.ProtoReflect.Descriptor instead.
 func (*ShardStreamRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{29}
+	return file_shard_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ShardStreamRecord) GetRouter() string {
@@ -2579,7 +2793,7 @@ type ShardPartsRecord struct {
 
 func (x *ShardPartsRecord) Reset() {
 	*x = ShardPartsRecord{}
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2591,7 +2805,7 @@ func (x *ShardPartsRecord) String() string {
 func (*ShardPartsRecord) ProtoMessage() {}
 
 func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2604,7 +2818,7 @@ func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPartsRecord.ProtoReflect.Descriptor instead.
 func (*ShardPartsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{30}
+	return file_shard_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ShardPartsRecord) GetId() uint64 {
@@ -2645,7 +2859,7 @@ type ShardDedupPageRecord struct {
 
 func (x *ShardDedupPageRecord) Reset() {
 	*x = ShardDedupPageRecord{}
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2657,7 +2871,7 @@ func (x *ShardDedupPageRecord) String() string {
 func (*ShardDedupPageRecord) ProtoMessage() {}
 
 func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2670,7 +2884,7 @@ func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDedupPageRecord.ProtoReflect.Descriptor instead.
 func (*ShardDedupPageRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{31}
+	return file_shard_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ShardDedupPageRecord) GetTopic() uint64 {
@@ -2715,6 +2929,58 @@ func (x *ShardDedupPageRecord) GetMinVersion() uint32 {
 	return 0
 }
 
+type ShardFork_Record struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Seq           uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
+	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardFork_Record) Reset() {
+	*x = ShardFork_Record{}
+	mi := &file_shard_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardFork_Record) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardFork_Record) ProtoMessage() {}
+
+func (x *ShardFork_Record) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardFork_Record.ProtoReflect.Descriptor instead.
+func (*ShardFork_Record) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{1, 0}
+}
+
+func (x *ShardFork_Record) GetSeq() uint64 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
+func (x *ShardFork_Record) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
 // Source is a topic of which the messages after the seq floor were read.
 type ShardPrepend_Source struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2726,7 +2992,7 @@ type ShardPrepend_Source struct {
 
 func (x *ShardPrepend_Source) Reset() {
 	*x = ShardPrepend_Source{}
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2738,7 +3004,7 @@ func (x *ShardPrepend_Source) String() string {
 func (*ShardPrepend_Source) ProtoMessage() {}
 
 func (x *ShardPrepend_Source) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2751,7 +3017,7 @@ func (x *ShardPrepend_Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPrepend_Source.ProtoReflect.Descriptor instead.
 func (*ShardPrepend_Source) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{17, 0}
+	return file_shard_proto_rawDescGZIP(), []int{19, 0}
 }
 
 func (x *ShardPrepend_Source) GetTopic() uint64 {
@@ -2790,7 +3056,7 @@ type ShardPrepend_Message struct {
 
 func (x *ShardPrepend_Message) Reset() {
 	*x = ShardPrepend_Message{}
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2802,7 +3068,7 @@ func (x *ShardPrepend_Message) String() string {
 func (*ShardPrepend_Message) ProtoMessage() {}
 
 func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2815,7 +3081,7 @@ func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPrepend_Message.ProtoReflect.Descriptor instead.
 func (*ShardPrepend_Message) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{17, 1}
+	return file_shard_proto_rawDescGZIP(), []int{19, 1}
 }
 
 func (x *ShardPrepend_Message) GetSeq() uint64 {
@@ -2900,7 +3166,7 @@ type ShardCursorRecord_Holder struct {
 
 func (x *ShardCursorRecord_Holder) Reset() {
 	*x = ShardCursorRecord_Holder{}
-	mi := &file_shard_proto_msgTypes[34]
+	mi := &file_shard_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2912,7 +3178,7 @@ func (x *ShardCursorRecord_Holder) String() string {
 func (*ShardCursorRecord_Holder) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[34]
+	mi := &file_shard_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2925,7 +3191,7 @@ func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Holder.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Holder) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25, 0}
+	return file_shard_proto_rawDescGZIP(), []int{27, 0}
 }
 
 func (x *ShardCursorRecord_Holder) GetRouter() string {
@@ -2960,7 +3226,7 @@ type ShardCursorRecord_Interruption struct {
 
 func (x *ShardCursorRecord_Interruption) Reset() {
 	*x = ShardCursorRecord_Interruption{}
-	mi := &file_shard_proto_msgTypes[35]
+	mi := &file_shard_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2972,7 +3238,7 @@ func (x *ShardCursorRecord_Interruption) String() string {
 func (*ShardCursorRecord_Interruption) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[35]
+	mi := &file_shard_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2985,7 +3251,7 @@ func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Interruption.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Interruption) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25, 1}
+	return file_shard_proto_rawDescGZIP(), []int{27, 1}
 }
 
 func (x *ShardCursorRecord_Interruption) GetThrough() uint64 {
@@ -3016,7 +3282,7 @@ type ShardCursorRecord_Coverage struct {
 
 func (x *ShardCursorRecord_Coverage) Reset() {
 	*x = ShardCursorRecord_Coverage{}
-	mi := &file_shard_proto_msgTypes[36]
+	mi := &file_shard_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3028,7 +3294,7 @@ func (x *ShardCursorRecord_Coverage) String() string {
 func (*ShardCursorRecord_Coverage) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[36]
+	mi := &file_shard_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3041,7 +3307,7 @@ func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Coverage.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Coverage) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25, 2}
+	return file_shard_proto_rawDescGZIP(), []int{27, 2}
 }
 
 func (x *ShardCursorRecord_Coverage) GetAddress() []byte {
@@ -3083,7 +3349,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xd9\x0e\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xb3\x0f\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -3131,9 +3397,27 @@ const file_shard_proto_rawDesc = "" +
 	"\aprepend\x18! \x03(\v2\x17.posthouse.ShardPrependR\aprepend\x12(\n" +
 	"\x04seek\x18\" \x03(\v2\x14.posthouse.ShardSeekR\x04seek\x121\n" +
 	"\arecover\x18# \x01(\v2\x17.posthouse.ShardRecoverR\arecover\x12#\n" +
-	"\rdelete_source\x18$ \x03(\x04R\fdeleteSource\x12\x1f\n" +
+	"\rdelete_source\x18$ \x03(\x04R\fdeleteSource\x12(\n" +
+	"\x04fork\x18' \x03(\v2\x14.posthouse.ShardForkR\x04fork\x12.\n" +
+	"\x06rebind\x18( \x03(\v2\x16.posthouse.ShardRebindR\x06rebind\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"S\n" +
+	"minVersion\"\xb6\x01\n" +
+	"\tShardFork\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x18\n" +
+	"\athrough\x18\x03 \x01(\x04R\athrough\x125\n" +
+	"\arecords\x18\x04 \x03(\v2\x1b.posthouse.ShardFork.RecordR\arecords\x1a0\n" +
+	"\x06Record\x12\x10\n" +
+	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"\x8f\x01\n" +
+	"\vShardRebind\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\fR\aaddress\x12\x1a\n" +
+	"\bselector\x18\x03 \x01(\fR\bselector\x12\x1e\n" +
+	"\n" +
+	"definition\x18\x04 \x01(\fR\n" +
+	"definition\x12\x18\n" +
+	"\aversion\x18\x05 \x01(\x04R\aversion\"S\n" +
 	"\rShardPosition\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -3264,15 +3548,17 @@ const file_shard_proto_rawDesc = "" +
 	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12#\n" +
 	"\rlast_recovery\x18\a \x01(\x04R\flastRecovery\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x81\x02\n" +
+	"minVersion\"\xb8\x02\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
 	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12;\n" +
 	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12%\n" +
-	"\x0ebroken_through\x18\x05 \x01(\x04R\rbrokenThrough\x12\x1f\n" +
+	"\x0ebroken_through\x18\x05 \x01(\x04R\rbrokenThrough\x12\x10\n" +
+	"\x03sub\x18\x06 \x01(\x04R\x03sub\x12#\n" +
+	"\rfirst_address\x18\a \x01(\fR\ffirstAddress\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xe1\t\n" +
+	"minVersion\"\x85\v\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -3300,7 +3586,13 @@ const file_shard_proto_rawDesc = "" +
 	"\x12last_seek_adjusted\x18\x14 \x01(\bR\x10lastSeekAdjusted\x12C\n" +
 	"\tinherited\x18\x15 \x03(\v2%.posthouse.ShardCursorRecord.CoverageR\tinherited\x12\x1c\n" +
 	"\tforwarder\x18\x16 \x01(\x04R\tforwarder\x12\x1a\n" +
-	"\btakeover\x18\x17 \x01(\x04R\btakeover\x12\x1f\n" +
+	"\btakeover\x18\x17 \x01(\x04R\btakeover\x12'\n" +
+	"\x0fbinding_version\x18\x18 \x01(\x04R\x0ebindingVersion\x12\x1d\n" +
+	"\n" +
+	"fork_topic\x18\x19 \x01(\x04R\tforkTopic\x127\n" +
+	"\n" +
+	"fork_begin\x18\x1a \x01(\v2\x18.posthouse.ShardPositionR\tforkBegin\x12!\n" +
+	"\ffork_through\x18\x1b \x01(\x04R\vforkThrough\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +
@@ -3372,90 +3664,97 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
-	(*ShardPosition)(nil),                  // 1: posthouse.ShardPosition
-	(*ShardOpenStream)(nil),                // 2: posthouse.ShardOpenStream
-	(*ShardCreateCursor)(nil),              // 3: posthouse.ShardCreateCursor
-	(*ShardSetLimits)(nil),                 // 4: posthouse.ShardSetLimits
-	(*ShardAttach)(nil),                    // 5: posthouse.ShardAttach
-	(*ShardDetach)(nil),                    // 6: posthouse.ShardDetach
-	(*ShardJoinShared)(nil),                // 7: posthouse.ShardJoinShared
-	(*ShardLeaveShared)(nil),               // 8: posthouse.ShardLeaveShared
-	(*ShardAckRefusals)(nil),               // 9: posthouse.ShardAckRefusals
-	(*ShardInterrupt)(nil),                 // 10: posthouse.ShardInterrupt
-	(*ShardAnnotate)(nil),                  // 11: posthouse.ShardAnnotate
-	(*ShardAckGap)(nil),                    // 12: posthouse.ShardAckGap
-	(*ShardRaiseHighWaterMark)(nil),        // 13: posthouse.ShardRaiseHighWaterMark
-	(*ShardAbortUpload)(nil),               // 14: posthouse.ShardAbortUpload
-	(*ShardSuspendCursor)(nil),             // 15: posthouse.ShardSuspendCursor
-	(*ShardSetStatus)(nil),                 // 16: posthouse.ShardSetStatus
-	(*ShardPrepend)(nil),                   // 17: posthouse.ShardPrepend
-	(*ShardSeek)(nil),                      // 18: posthouse.ShardSeek
-	(*ShardRecover)(nil),                   // 19: posthouse.ShardRecover
-	(*ShardRename)(nil),                    // 20: posthouse.ShardRename
-	(*ShardRefusalRecord)(nil),             // 21: posthouse.ShardRefusalRecord
-	(*ShardStatus)(nil),                    // 22: posthouse.ShardStatus
-	(*ShardHeaderRecord)(nil),              // 23: posthouse.ShardHeaderRecord
-	(*ShardTopicRecord)(nil),               // 24: posthouse.ShardTopicRecord
-	(*ShardCursorRecord)(nil),              // 25: posthouse.ShardCursorRecord
-	(*ShardLossRecord)(nil),                // 26: posthouse.ShardLossRecord
-	(*ShardDeliveriesRecord)(nil),          // 27: posthouse.ShardDeliveriesRecord
-	(*ShardAnnotationsRecord)(nil),         // 28: posthouse.ShardAnnotationsRecord
-	(*ShardStreamRecord)(nil),              // 29: posthouse.ShardStreamRecord
-	(*ShardPartsRecord)(nil),               // 30: posthouse.ShardPartsRecord
-	(*ShardDedupPageRecord)(nil),           // 31: posthouse.ShardDedupPageRecord
-	(*ShardPrepend_Source)(nil),            // 32: posthouse.ShardPrepend.Source
-	(*ShardPrepend_Message)(nil),           // 33: posthouse.ShardPrepend.Message
-	(*ShardCursorRecord_Holder)(nil),       // 34: posthouse.ShardCursorRecord.Holder
-	(*ShardCursorRecord_Interruption)(nil), // 35: posthouse.ShardCursorRecord.Interruption
-	(*ShardCursorRecord_Coverage)(nil),     // 36: posthouse.ShardCursorRecord.Coverage
-	(*Refusal)(nil),                        // 37: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 38: posthouse.ShardEndTransaction
+	(*ShardFork)(nil),                      // 1: posthouse.ShardFork
+	(*ShardRebind)(nil),                    // 2: posthouse.ShardRebind
+	(*ShardPosition)(nil),                  // 3: posthouse.ShardPosition
+	(*ShardOpenStream)(nil),                // 4: posthouse.ShardOpenStream
+	(*ShardCreateCursor)(nil),              // 5: posthouse.ShardCreateCursor
+	(*ShardSetLimits)(nil),                 // 6: posthouse.ShardSetLimits
+	(*ShardAttach)(nil),                    // 7: posthouse.ShardAttach
+	(*ShardDetach)(nil),                    // 8: posthouse.ShardDetach
+	(*ShardJoinShared)(nil),                // 9: posthouse.ShardJoinShared
+	(*ShardLeaveShared)(nil),               // 10: posthouse.ShardLeaveShared
+	(*ShardAckRefusals)(nil),               // 11: posthouse.ShardAckRefusals
+	(*ShardInterrupt)(nil),                 // 12: posthouse.ShardInterrupt
+	(*ShardAnnotate)(nil),                  // 13: posthouse.ShardAnnotate
+	(*ShardAckGap)(nil),                    // 14: posthouse.ShardAckGap
+	(*ShardRaiseHighWaterMark)(nil),        // 15: posthouse.ShardRaiseHighWaterMark
+	(*ShardAbortUpload)(nil),               // 16: posthouse.ShardAbortUpload
+	(*ShardSuspendCursor)(nil),             // 17: posthouse.ShardSuspendCursor
+	(*ShardSetStatus)(nil),                 // 18: posthouse.ShardSetStatus
+	(*ShardPrepend)(nil),                   // 19: posthouse.ShardPrepend
+	(*ShardSeek)(nil),                      // 20: posthouse.ShardSeek
+	(*ShardRecover)(nil),                   // 21: posthouse.ShardRecover
+	(*ShardRename)(nil),                    // 22: posthouse.ShardRename
+	(*ShardRefusalRecord)(nil),             // 23: posthouse.ShardRefusalRecord
+	(*ShardStatus)(nil),                    // 24: posthouse.ShardStatus
+	(*ShardHeaderRecord)(nil),              // 25: posthouse.ShardHeaderRecord
+	(*ShardTopicRecord)(nil),               // 26: posthouse.ShardTopicRecord
+	(*ShardCursorRecord)(nil),              // 27: posthouse.ShardCursorRecord
+	(*ShardLossRecord)(nil),                // 28: posthouse.ShardLossRecord
+	(*ShardDeliveriesRecord)(nil),          // 29: posthouse.ShardDeliveriesRecord
+	(*ShardAnnotationsRecord)(nil),         // 30: posthouse.ShardAnnotationsRecord
+	(*ShardStreamRecord)(nil),              // 31: posthouse.ShardStreamRecord
+	(*ShardPartsRecord)(nil),               // 32: posthouse.ShardPartsRecord
+	(*ShardDedupPageRecord)(nil),           // 33: posthouse.ShardDedupPageRecord
+	(*ShardFork_Record)(nil),               // 34: posthouse.ShardFork.Record
+	(*ShardPrepend_Source)(nil),            // 35: posthouse.ShardPrepend.Source
+	(*ShardPrepend_Message)(nil),           // 36: posthouse.ShardPrepend.Message
+	(*ShardCursorRecord_Holder)(nil),       // 37: posthouse.ShardCursorRecord.Holder
+	(*ShardCursorRecord_Interruption)(nil), // 38: posthouse.ShardCursorRecord.Interruption
+	(*ShardCursorRecord_Coverage)(nil),     // 39: posthouse.ShardCursorRecord.Coverage
+	(*Refusal)(nil),                        // 40: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 41: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	37, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
-	2,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
-	3,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
-	4,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
-	5,  // 4: posthouse.ShardCommand.attach:type_name -> posthouse.ShardAttach
-	6,  // 5: posthouse.ShardCommand.detach:type_name -> posthouse.ShardDetach
-	7,  // 6: posthouse.ShardCommand.join_shared:type_name -> posthouse.ShardJoinShared
-	8,  // 7: posthouse.ShardCommand.leave_shared:type_name -> posthouse.ShardLeaveShared
-	9,  // 8: posthouse.ShardCommand.ack_refusals:type_name -> posthouse.ShardAckRefusals
-	10, // 9: posthouse.ShardCommand.interrupt:type_name -> posthouse.ShardInterrupt
-	11, // 10: posthouse.ShardCommand.annotate:type_name -> posthouse.ShardAnnotate
-	12, // 11: posthouse.ShardCommand.ack_gap:type_name -> posthouse.ShardAckGap
-	13, // 12: posthouse.ShardCommand.raise_high_water_mark:type_name -> posthouse.ShardRaiseHighWaterMark
-	14, // 13: posthouse.ShardCommand.abort_upload:type_name -> posthouse.ShardAbortUpload
-	15, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
-	16, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
-	20, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	38, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
-	17, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
-	18, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
-	19, // 20: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
-	1,  // 21: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
-	22, // 22: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
-	33, // 23: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
-	32, // 24: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
-	1,  // 25: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	37, // 26: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
-	1,  // 27: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	1,  // 28: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
-	1,  // 29: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	34, // 30: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	35, // 31: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	35, // 32: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	36, // 33: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
-	1,  // 34: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	1,  // 35: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
-	36, // [36:36] is the sub-list for method output_type
-	36, // [36:36] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	40, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	4,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
+	5,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
+	6,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
+	7,  // 4: posthouse.ShardCommand.attach:type_name -> posthouse.ShardAttach
+	8,  // 5: posthouse.ShardCommand.detach:type_name -> posthouse.ShardDetach
+	9,  // 6: posthouse.ShardCommand.join_shared:type_name -> posthouse.ShardJoinShared
+	10, // 7: posthouse.ShardCommand.leave_shared:type_name -> posthouse.ShardLeaveShared
+	11, // 8: posthouse.ShardCommand.ack_refusals:type_name -> posthouse.ShardAckRefusals
+	12, // 9: posthouse.ShardCommand.interrupt:type_name -> posthouse.ShardInterrupt
+	13, // 10: posthouse.ShardCommand.annotate:type_name -> posthouse.ShardAnnotate
+	14, // 11: posthouse.ShardCommand.ack_gap:type_name -> posthouse.ShardAckGap
+	15, // 12: posthouse.ShardCommand.raise_high_water_mark:type_name -> posthouse.ShardRaiseHighWaterMark
+	16, // 13: posthouse.ShardCommand.abort_upload:type_name -> posthouse.ShardAbortUpload
+	17, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
+	18, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
+	22, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
+	41, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	19, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
+	20, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
+	21, // 20: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
+	1,  // 21: posthouse.ShardCommand.fork:type_name -> posthouse.ShardFork
+	2,  // 22: posthouse.ShardCommand.rebind:type_name -> posthouse.ShardRebind
+	34, // 23: posthouse.ShardFork.records:type_name -> posthouse.ShardFork.Record
+	3,  // 24: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
+	24, // 25: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
+	36, // 26: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
+	35, // 27: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
+	3,  // 28: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
+	40, // 29: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	3,  // 30: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
+	3,  // 31: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
+	3,  // 32: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	37, // 33: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	38, // 34: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	38, // 35: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
+	39, // 36: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
+	3,  // 37: posthouse.ShardCursorRecord.fork_begin:type_name -> posthouse.ShardPosition
+	3,  // 38: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	3,  // 39: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
+	40, // [40:40] is the sub-list for method output_type
+	40, // [40:40] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -3471,7 +3770,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   37,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

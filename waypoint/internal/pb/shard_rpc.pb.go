@@ -2468,6 +2468,87 @@ func (x *PauseRequest) GetUntil() int64 {
 	return 0
 }
 
+// RebindRequest changes the address or the selector of a cursor, for later messages. The leader responds, without a body, once
+// that is applied. It may have to copy the index of the backlog first. If that takes long, it responds that it is unavailable,
+// and a repeated request continues the work.
+type RebindRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	// The fields are as in StartCursor.
+	Address    string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	Selector   string `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
+	Definition []byte `protobuf:"bytes,4,opt,name=definition,proto3" json:"definition,omitempty"`
+	// version orders the requests. Unless it exceeds that of the last one, the request succeeds and changes nothing.
+	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RebindRequest) Reset() {
+	*x = RebindRequest{}
+	mi := &file_shard_rpc_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RebindRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RebindRequest) ProtoMessage() {}
+
+func (x *RebindRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RebindRequest.ProtoReflect.Descriptor instead.
+func (*RebindRequest) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *RebindRequest) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *RebindRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *RebindRequest) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
+}
+
+func (x *RebindRequest) GetDefinition() []byte {
+	if x != nil {
+		return x.Definition
+	}
+	return nil
+}
+
+func (x *RebindRequest) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 // SeekRequest moves a cursor. The leader responds once that is applied.
 type SeekRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2487,7 +2568,7 @@ type SeekRequest struct {
 
 func (x *SeekRequest) Reset() {
 	*x = SeekRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[32]
+	mi := &file_shard_rpc_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2499,7 +2580,7 @@ func (x *SeekRequest) String() string {
 func (*SeekRequest) ProtoMessage() {}
 
 func (x *SeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[32]
+	mi := &file_shard_rpc_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2512,7 +2593,7 @@ func (x *SeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekRequest.ProtoReflect.Descriptor instead.
 func (*SeekRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{32}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SeekRequest) GetSub() uint64 {
@@ -2574,7 +2655,7 @@ type SeekResponse struct {
 
 func (x *SeekResponse) Reset() {
 	*x = SeekResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[33]
+	mi := &file_shard_rpc_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2586,7 +2667,7 @@ func (x *SeekResponse) String() string {
 func (*SeekResponse) ProtoMessage() {}
 
 func (x *SeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[33]
+	mi := &file_shard_rpc_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2599,7 +2680,7 @@ func (x *SeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekResponse.ProtoReflect.Descriptor instead.
 func (*SeekResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{33}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SeekResponse) GetBacklog() *Amount {
@@ -2660,7 +2741,7 @@ type RequeueRequest struct {
 
 func (x *RequeueRequest) Reset() {
 	*x = RequeueRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[34]
+	mi := &file_shard_rpc_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2672,7 +2753,7 @@ func (x *RequeueRequest) String() string {
 func (*RequeueRequest) ProtoMessage() {}
 
 func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[34]
+	mi := &file_shard_rpc_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2685,7 +2766,7 @@ func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueRequest.ProtoReflect.Descriptor instead.
 func (*RequeueRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{34}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RequeueRequest) GetSub() uint64 {
@@ -2759,7 +2840,7 @@ type RequeueResponse struct {
 
 func (x *RequeueResponse) Reset() {
 	*x = RequeueResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[35]
+	mi := &file_shard_rpc_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2771,7 +2852,7 @@ func (x *RequeueResponse) String() string {
 func (*RequeueResponse) ProtoMessage() {}
 
 func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[35]
+	mi := &file_shard_rpc_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2784,7 +2865,7 @@ func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueResponse.ProtoReflect.Descriptor instead.
 func (*RequeueResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{35}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RequeueResponse) GetRequeued() uint64 {
@@ -2828,7 +2909,7 @@ type RequeueFailure struct {
 
 func (x *RequeueFailure) Reset() {
 	*x = RequeueFailure{}
-	mi := &file_shard_rpc_proto_msgTypes[36]
+	mi := &file_shard_rpc_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2840,7 +2921,7 @@ func (x *RequeueFailure) String() string {
 func (*RequeueFailure) ProtoMessage() {}
 
 func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[36]
+	mi := &file_shard_rpc_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2853,7 +2934,7 @@ func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueFailure.ProtoReflect.Descriptor instead.
 func (*RequeueFailure) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{36}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RequeueFailure) GetSeq() uint64 {
@@ -2887,7 +2968,7 @@ type DiskSurveyRequest struct {
 
 func (x *DiskSurveyRequest) Reset() {
 	*x = DiskSurveyRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[37]
+	mi := &file_shard_rpc_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2899,7 +2980,7 @@ func (x *DiskSurveyRequest) String() string {
 func (*DiskSurveyRequest) ProtoMessage() {}
 
 func (x *DiskSurveyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[37]
+	mi := &file_shard_rpc_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2912,7 +2993,7 @@ func (x *DiskSurveyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskSurveyRequest.ProtoReflect.Descriptor instead.
 func (*DiskSurveyRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{37}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{38}
 }
 
 type DiskSurveyResponse struct {
@@ -2930,7 +3011,7 @@ type DiskSurveyResponse struct {
 
 func (x *DiskSurveyResponse) Reset() {
 	*x = DiskSurveyResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[38]
+	mi := &file_shard_rpc_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2942,7 +3023,7 @@ func (x *DiskSurveyResponse) String() string {
 func (*DiskSurveyResponse) ProtoMessage() {}
 
 func (x *DiskSurveyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[38]
+	mi := &file_shard_rpc_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2955,7 +3036,7 @@ func (x *DiskSurveyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskSurveyResponse.ProtoReflect.Descriptor instead.
 func (*DiskSurveyResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{38}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DiskSurveyResponse) GetThreshold() uint64 {
@@ -3185,7 +3266,15 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fPauseRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03for\x18\x02 \x01(\x03R\x03for\x12\x14\n" +
-	"\x05until\x18\x03 \x01(\x03R\x05until\"\x86\x01\n" +
+	"\x05until\x18\x03 \x01(\x03R\x05until\"\x91\x01\n" +
+	"\rRebindRequest\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
+	"\bselector\x18\x03 \x01(\tR\bselector\x12\x1e\n" +
+	"\n" +
+	"definition\x18\x04 \x01(\fR\n" +
+	"definition\x12\x18\n" +
+	"\aversion\x18\x05 \x01(\x04R\aversion\"\x86\x01\n" +
 	"\vSeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x0e\n" +
@@ -3239,7 +3328,7 @@ func file_shard_rpc_proto_rawDescGZIP() []byte {
 	return file_shard_rpc_proto_rawDescData
 }
 
-var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_shard_rpc_proto_goTypes = []any{
 	(*UpdateCursorsRequest)(nil),   // 0: posthouse.UpdateCursorsRequest
 	(*StartCursor)(nil),            // 1: posthouse.StartCursor
@@ -3273,27 +3362,28 @@ var file_shard_rpc_proto_goTypes = []any{
 	(*DryRunDropRequest)(nil),      // 29: posthouse.DryRunDropRequest
 	(*DryRunDropResponse)(nil),     // 30: posthouse.DryRunDropResponse
 	(*PauseRequest)(nil),           // 31: posthouse.PauseRequest
-	(*SeekRequest)(nil),            // 32: posthouse.SeekRequest
-	(*SeekResponse)(nil),           // 33: posthouse.SeekResponse
-	(*RequeueRequest)(nil),         // 34: posthouse.RequeueRequest
-	(*RequeueResponse)(nil),        // 35: posthouse.RequeueResponse
-	(*RequeueFailure)(nil),         // 36: posthouse.RequeueFailure
-	(*DiskSurveyRequest)(nil),      // 37: posthouse.DiskSurveyRequest
-	(*DiskSurveyResponse)(nil),     // 38: posthouse.DiskSurveyResponse
-	nil,                            // 39: posthouse.CursorStats.CausesEntry
-	nil,                            // 40: posthouse.DryRunResult.CausesEntry
-	(*RequestError)(nil),           // 41: posthouse.RequestError
-	(*DropFilter)(nil),             // 42: posthouse.DropFilter
+	(*RebindRequest)(nil),          // 32: posthouse.RebindRequest
+	(*SeekRequest)(nil),            // 33: posthouse.SeekRequest
+	(*SeekResponse)(nil),           // 34: posthouse.SeekResponse
+	(*RequeueRequest)(nil),         // 35: posthouse.RequeueRequest
+	(*RequeueResponse)(nil),        // 36: posthouse.RequeueResponse
+	(*RequeueFailure)(nil),         // 37: posthouse.RequeueFailure
+	(*DiskSurveyRequest)(nil),      // 38: posthouse.DiskSurveyRequest
+	(*DiskSurveyResponse)(nil),     // 39: posthouse.DiskSurveyResponse
+	nil,                            // 40: posthouse.CursorStats.CausesEntry
+	nil,                            // 41: posthouse.DryRunResult.CausesEntry
+	(*RequestError)(nil),           // 42: posthouse.RequestError
+	(*DropFilter)(nil),             // 43: posthouse.DropFilter
 }
 var file_shard_rpc_proto_depIdxs = []int32{
 	1,  // 0: posthouse.UpdateCursorsRequest.start:type_name -> posthouse.StartCursor
 	2,  // 1: posthouse.UpdateCursorsRequest.limits:type_name -> posthouse.CursorLimits
 	4,  // 2: posthouse.UpdateCursorsResponse.refused:type_name -> posthouse.CursorRefusal
-	41, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
+	42, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
 	6,  // 4: posthouse.CheckLinksRequest.checks:type_name -> posthouse.LinkCheck
 	13, // 5: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
 	12, // 6: posthouse.BacklogHistoryResponse.samples:type_name -> posthouse.BacklogSample
-	39, // 7: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
+	40, // 7: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
 	15, // 8: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
 	14, // 9: posthouse.CursorStats.lost:type_name -> posthouse.Amount
 	16, // 10: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
@@ -3302,15 +3392,15 @@ var file_shard_rpc_proto_depIdxs = []int32{
 	17, // 13: posthouse.Forecast.out:type_name -> posthouse.Rate
 	2,  // 14: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
 	20, // 15: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
-	40, // 16: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
+	41, // 16: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
 	23, // 17: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
-	42, // 18: posthouse.PeekRequest.dropped:type_name -> posthouse.DropFilter
+	43, // 18: posthouse.PeekRequest.dropped:type_name -> posthouse.DropFilter
 	26, // 19: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
 	27, // 20: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
 	14, // 21: posthouse.SeekResponse.backlog:type_name -> posthouse.Amount
 	14, // 22: posthouse.SeekResponse.replayed:type_name -> posthouse.Amount
 	14, // 23: posthouse.SeekResponse.skipped:type_name -> posthouse.Amount
-	36, // 24: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
+	37, // 24: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
 	14, // 25: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
 	26, // [26:26] is the sub-list for method output_type
 	26, // [26:26] is the sub-list for method input_type
@@ -3332,7 +3422,7 @@ func file_shard_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_rpc_proto_rawDesc), len(file_shard_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   41,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
