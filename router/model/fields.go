@@ -115,6 +115,9 @@ func ruleOnly(f Field) Field {
 // limitRows returns a field for each numeric limit, numbered from base.
 func limitRows(prefix string, base protowire.Number, limits func(*Rule) *Limits) (rows []Field) {
 	for _, l := range limitFields {
+		if isCap := prefix == ""; isCap && !l.HasCap() {
+			continue
+		}
 		row := numberField(prefix+l.Name, base+l.number, l.Unit, func(r *Rule) *uint64 { return l.At(limits(r)) })
 		row.Get = func(r *Rule) string { return l.Get(limits(r)) }
 		row.Set = func(r *Rule, text string) error { return l.Set(limits(r), text) }

@@ -11,7 +11,7 @@ import (
 
 // MarshalJSON returns the form used by the admin API: an object keyed by LimitField.JSONName and "overflow". Counts and
 // sizes are numbers, with -1 for Unlimited. Durations are strings such as "36h", with "none" for Unlimited and "off" for
-// Off. Unset limits are omitted.
+// Off. A Switch is a boolean. Unset limits are omitted.
 func (l Limits) MarshalJSON() ([]byte, error) {
 	var members []string
 	for _, f := range limitFields {
@@ -19,6 +19,8 @@ func (l Limits) MarshalJSON() ([]byte, error) {
 		switch n := *f.At(&l); {
 		case n == 0:
 			continue
+		case f.Unit == Switch:
+			value = strconv.FormatBool(n == On)
 		case f.Unit == Millis && n != Unlimited && n != Off:
 			value = strconv.Quote(FormatDuration(duration(n)))
 		case f.Unit == Millis:
@@ -57,6 +59,12 @@ func (l *Limits) UnmarshalJSON(data []byte) error {
 }
 
 func (f *LimitField) setJSON(l *Limits, raw json.RawMessage) error {
+	if f.Unit == Switch {
+		if string(raw) != "null" && f.Set(l, string(raw)) != nil {
+			return fmt.Errorf("%s is not a boolean; use true or false", raw)
+		}
+		return nil
+	}
 	if f.Unit == Millis {
 		var text string
 		if json.Unmarshal(raw, &text) != nil {

@@ -18,6 +18,9 @@ const Unlimited uint64 = math.MaxUint64
 // Off is the value of keep-dropped or keep-dropped-bytes that keeps nothing. It is the lowest value that is not unset.
 const Off uint64 = 1
 
+// On is the value of a Switch that is turned on. Its other value is Off.
+const On uint64 = 2
+
 // Limits bounds a subscription's backlog and deliveries.
 //
 // A zero field is unset: the next source in the order of precedence (operator, client, policy, built-in default)
@@ -40,6 +43,10 @@ type Limits struct {
 	// These bound the dropped messages that are kept for redelivery; see KeepsDropped.
 	KeepDroppedMS    uint64
 	KeepDroppedBytes uint64
+
+	// These are On or Off.
+	LastValue        uint64
+	PriorityDelivery uint64
 
 	// promptFirstRetry means that RedeliveryDelayMS applies only from the second failure on. It is part of the built-in
 	// default for a subscription with max-deliveries, and cannot be requested.
@@ -116,6 +123,16 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.KeepDroppedBytes },
 	},
 	{
+		Name: "last-value", number: 160, Unit: Switch, Default: Off, HasOff: true,
+		Usage: "keep only the newest message for each key",
+		At:    func(l *Limits) *uint64 { return &l.LastValue },
+	},
+	{
+		Name: "priority-delivery", number: 161, Unit: Switch, Default: Off, HasOff: true, onlyPaces: true,
+		Usage: "deliver messages with a higher priority first",
+		At:    func(l *Limits) *uint64 { return &l.PriorityDelivery },
+	},
+	{
 		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,
 		Usage: "time without a subscriber before deletion",
 		At:    func(l *Limits) *uint64 { return &l.ExpiresAfterMS },
@@ -134,7 +151,7 @@ type LimitField struct {
 	Usage   string // one line of help
 	Unit    Unit
 	Default uint64 // applies if no policy sets a default
-	Cap     uint64 // the highest value a client may request if no policy sets a cap
+	Cap     uint64 // the highest value a client may request if no policy sets a cap; see HasCap
 	HasOff  bool   // it can be Off, and cannot be Unlimited
 	At      func(*Limits) *uint64
 
@@ -144,6 +161,10 @@ type LimitField struct {
 
 // LimitFields returns the table of numeric limits. The caller must not modify it.
 func LimitFields() []LimitField { return limitFields }
+
+// HasCap reports whether a policy can cap the limit. A Switch has only a default, because a cap of "on" would look as if
+// it turned the switch on.
+func (f *LimitField) HasCap() bool { return f.Unit != Switch }
 
 // Keyword returns the word that the limit accepts in place of a quantity: "none" or "off".
 func (f *LimitField) Keyword() string {
@@ -155,6 +176,9 @@ func (f *LimitField) Keyword() string {
 
 // Set parses text, a positive quantity or the Keyword, and stores it in l.
 func (f *LimitField) Set(l *Limits, text string) error {
+	if f.Unit == Switch {
+		return f.Unit.parseLimit(f.At(l), text, false)
+	}
 	if f.HasOff {
 		if text == "off" {
 			*f.At(l) = Off
@@ -176,6 +200,14 @@ func (f *LimitField) Format(n uint64) string {
 		return "off"
 	}
 	return f.Unit.FormatLimit(n)
+}
+
+// IsStricter reports whether the value a restricts a subscription more than b. Neither may be unset.
+func (f *LimitField) IsStricter(a, b uint64) bool {
+	if f.Unit == Switch {
+		return a == On && b != On
+	}
+	return a < b
 }
 
 // JSONName returns the limit's name in the admin API, which is Name in camel case.
@@ -292,7 +324,7 @@ func (l Limits) LoweredBy(next Limits) string {
 	for _, f := range limitFields {
 		from := cmp.Or(*f.At(&l), Unlimited)
 		to := cmp.Or(*f.At(&next), Unlimited)
-		if to < from && !f.onlyPaces {
+		if f.IsStricter(to, from) && !f.onlyPaces {
 			lowered = append(lowered, fmt.Sprintf("%s from %s to %s", f.Name, f.Format(from), f.Format(to)))
 		}
 	}

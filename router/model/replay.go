@@ -38,7 +38,7 @@ func retentionField(name string, number protowire.Number, unit Unit, at func(*Ru
 func (r *Rule) Retention() (Limits, bool) {
 	l := Limits{
 		MaxAgeMS: cmp.Or(r.RetainAgeMS, Unlimited), MaxBytes: cmp.Or(r.RetainBytes, DefaultRetainBytes), Overflow: OverflowDropOldest,
-		KeepDroppedMS: Off, KeepDroppedBytes: Off,
+		KeepDroppedMS: Off, KeepDroppedBytes: Off, LastValue: Off, PriorityDelivery: Off,
 	}
 	for _, f := range limitFields {
 		*f.At(&l) = cmp.Or(*f.At(&l), Unlimited)

@@ -86,6 +86,9 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 		effective.spreadRetries(requested.Or(rule.Defaults).Or(p.Default.Defaults), caps)
 	}
 	for _, f := range limitFields {
+		if !f.HasCap() {
+			continue
+		}
 		limit := *f.At(&caps)
 		*f.At(&effective) = min(*f.At(&effective), limit)
 		if *f.At(&requested) > limit {

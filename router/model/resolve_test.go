@@ -21,7 +21,7 @@ func TestResolve(t *testing.T) {
 	builtin := func(change func(*Limits)) Limits {
 		l := Limits{MaxMessages: 5000, MaxBytes: 1 << 30, MaxAgeMS: hour, MaxInFlight: 1000, Overflow: OverflowDropOldest,
 			MaxDeliveries: Unlimited, AckTimeoutMS: Unlimited, ExpiresAfterMS: Unlimited, RedeliveryDelayMS: 10, MaxRedeliveryDelayMS: 5000,
-			MaxActiveConsumers: Unlimited, KeepDroppedMS: dayMS, KeepDroppedBytes: 128 << 20}
+			MaxActiveConsumers: Unlimited, KeepDroppedMS: dayMS, KeepDroppedBytes: 128 << 20, LastValue: Off, PriorityDelivery: Off}
 		change(&l)
 		return l
 	}
@@ -74,7 +74,7 @@ func TestEmptyPolicyStillBoundsSubscriptions(t *testing.T) {
 	got, _ := (&Policy{}).Resolve("x", Limits{})
 	if got != (Limits{MaxMessages: 100_000, MaxBytes: 1 << 30, MaxAgeMS: 7 * dayMS, MaxInFlight: 1000, Overflow: OverflowDropOldest,
 		MaxDeliveries: Unlimited, AckTimeoutMS: Unlimited, ExpiresAfterMS: Unlimited, RedeliveryDelayMS: 10, MaxRedeliveryDelayMS: 5000,
-		MaxActiveConsumers: Unlimited, KeepDroppedMS: dayMS, KeepDroppedBytes: 128 << 20}) {
+		MaxActiveConsumers: Unlimited, KeepDroppedMS: dayMS, KeepDroppedBytes: 128 << 20, LastValue: Off, PriorityDelivery: Off}) {
 		t.Errorf("%+v", got)
 	}
 	got, _ = (&Policy{}).Resolve("x", Limits{MaxMessages: Unlimited, MaxBytes: Unlimited, MaxAgeMS: Unlimited})

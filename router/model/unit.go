@@ -98,6 +98,7 @@ const (
 	Count Unit = iota
 	Bytes
 	Millis // a duration, stored in milliseconds
+	Switch // On or Off
 )
 
 // parseLimit parses a positive value into *to, or "none" as Unlimited if allowNone is set.
@@ -134,6 +135,8 @@ func (u Unit) FormatLimit(n uint64) string {
 // Parse parses a non-negative value.
 func (u Unit) Parse(s string) (uint64, error) {
 	switch u {
+	case Switch:
+		return parseSwitch(s)
 	case Bytes:
 		n, err := ParseSize(s)
 		return uint64(n), err
@@ -151,9 +154,25 @@ func (u Unit) Parse(s string) (uint64, error) {
 	return uint64(n), nil
 }
 
+// parseSwitch also accepts true and false, into which YAML tools convert on and off.
+func parseSwitch(s string) (uint64, error) {
+	switch s {
+	case "on", "true":
+		return On, nil
+	case "off", "false":
+		return Off, nil
+	}
+	return 0, fmt.Errorf("%q must be on or off", s)
+}
+
 // Format is the inverse of Parse.
 func (u Unit) Format(n uint64) string {
 	switch u {
+	case Switch:
+		if n == On {
+			return "on"
+		}
+		return "off"
 	case Bytes:
 		return formatSize(n)
 	case Millis:
@@ -163,4 +182,4 @@ func (u Unit) Format(n uint64) string {
 }
 
 // String returns the placeholder for a value of this unit in help texts.
-func (u Unit) String() string { return [...]string{"N", "SIZE", "DURATION"}[u] }
+func (u Unit) String() string { return [...]string{"N", "SIZE", "DURATION", "on"}[u] }

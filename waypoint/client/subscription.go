@@ -219,7 +219,21 @@ type Limits struct {
 	// KeepDropped and KeepDroppedBytes bound the dropped messages that are kept for redelivery: 24 hours and 128 MiB.
 	KeepDropped      time.Duration
 	KeepDroppedBytes int64
+
+	// LastValue keeps only the newest message for each key: Off.
+	LastValue Switch
+	// PriorityDelivery makes a shared subscription deliver messages with a higher priority first: Off.
+	PriorityDelivery Switch
 }
+
+// Switch turns a feature of a subscription on or off. The zero value leaves that to the policy.
+type Switch int64
+
+// The values of a Switch.
+const (
+	Off Switch = 1
+	On  Switch = 2
+)
 
 // Overflow is what a full backlog does with a new message. Dropped messages are reported as a [Gap].
 type Overflow string
@@ -237,8 +251,11 @@ type limitField struct {
 	field    string
 	property string
 	value    *int64
-	unit     int64 // the value that 1 in the property stands for
+	unit     int64 // the value that 1 in the property stands for, or switchUnit
 }
+
+// switchUnit is the unit of a Switch, whose property is a boolean.
+const switchUnit = 0
 
 func (l *Limits) fields() []limitField {
 	const ms = int64(time.Millisecond)
@@ -255,12 +272,16 @@ func (l *Limits) fields() []limitField {
 		{"ExpiresAfter", "expires-after", (*int64)(&l.ExpiresAfter), ms},
 		{"KeepDropped", "keep-dropped", (*int64)(&l.KeepDropped), ms},
 		{"KeepDroppedBytes", "keep-dropped-bytes", &l.KeepDroppedBytes, 1},
+		{"LastValue", "last-value", (*int64)(&l.LastValue), switchUnit},
+		{"PriorityDelivery", "priority-delivery", (*int64)(&l.PriorityDelivery), switchUnit},
 	}
 }
 
 func (l *Limits) validate() error {
 	for _, f := range l.fields() {
 		switch n := *f.value; {
+		case f.unit == switchUnit && (n < 0 || Switch(n) > On):
+			return fmt.Errorf("the field Limits.%s is %d; use client.On, client.Off, or 0 for the default", f.field, n)
 		case n < Unlimited:
 			return fmt.Errorf("the field Limits.%s is negative; use a positive value, 0 for the default, or client.Unlimited", f.field)
 		case n > 0 && n < f.unit:
@@ -276,6 +297,8 @@ func (l *Limits) linkProperties() map[string]any {
 	properties := map[string]any{}
 	for _, f := range l.fields() {
 		switch {
+		case f.unit == switchUnit && *f.value != 0:
+			properties[propPrefix+f.property] = Switch(*f.value) == On
 		case *f.value == Unlimited:
 			properties[propPrefix+f.property] = "none"
 		case *f.value > 0:
@@ -297,9 +320,16 @@ func limitsOf(properties map[string]any) Limits {
 	}
 	l.Overflow = Overflow(overflow)
 	for _, f := range l.fields() {
-		*f.value = Unlimited
-		if n := unsigned(properties[propPrefix+f.property]); n > 0 && n <= uint64(math.MaxInt64/f.unit) {
+		value := properties[propPrefix+f.property]
+		switch n := unsigned(value); {
+		case f.unit == switchUnit && value == true:
+			*f.value = int64(On)
+		case f.unit == switchUnit:
+			*f.value = int64(Off)
+		case n > 0 && n <= uint64(math.MaxInt64/f.unit):
 			*f.value = int64(n) * f.unit
+		default:
+			*f.value = Unlimited
 		}
 	}
 	return l

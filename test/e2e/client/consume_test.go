@@ -84,6 +84,7 @@ func TestEveryLimitReachesTheCluster(t *testing.T) {
 		MaxMessages: 1001, MaxBytes: 2 << 20, Overflow: client.DropNewest, MaxAge: 3 * time.Hour,
 		MaxDeliveries: 4, RedeliveryDelay: 5 * time.Second, MaxRedeliveryDelay: 6 * time.Minute, AckTimeout: client.Unlimited,
 		MaxInFlight: 8, MaxActiveConsumers: 9, ExpiresAfter: 10 * time.Hour, KeepDropped: 11 * time.Hour, KeepDroppedBytes: 12 << 20,
+		LastValue: client.Off, PriorityDelivery: client.On,
 	}
 	consumer := f.subscribe(f.connect(), client.Subscription{Address: "limited", Durable: "limited", Shared: true, Limits: limits})
 	if got := consumer.Limits(); got != limits {

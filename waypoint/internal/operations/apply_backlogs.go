@@ -303,7 +303,7 @@ func (b *backlogPlan) setLimits(at place, s *pb.SubscriptionInfo, operator model
 // because the old policy may cap them, or have lower defaults.
 func limitsToHold(current, interim, final model.Limits) (held model.Limits) {
 	for _, f := range model.LimitFields() {
-		if *f.At(&interim) < min(*f.At(&current), *f.At(&final)) {
+		if value := *f.At(&interim); f.IsStricter(value, *f.At(&current)) && f.IsStricter(value, *f.At(&final)) {
 			*f.At(&held) = *f.At(&current)
 		}
 	}

@@ -3049,7 +3049,11 @@ type ShardPrepend_Message struct {
 	DelayUntil int64  `protobuf:"varint,8,opt,name=delay_until,json=delayUntil,proto3" json:"delay_until,omitempty"`
 	Group      uint64 `protobuf:"varint,9,opt,name=group,proto3" json:"group,omitempty"`
 	// An index into sources.
-	Source        uint32 `protobuf:"varint,10,opt,name=source,proto3" json:"source,omitempty"`
+	Source uint32 `protobuf:"varint,10,opt,name=source,proto3" json:"source,omitempty"`
+	// A shard.Priority.
+	Priority int32 `protobuf:"zigzag32,11,opt,name=priority,proto3" json:"priority,omitempty"`
+	// Empty, or 16 bytes.
+	ValueKey      []byte `protobuf:"bytes,12,opt,name=value_key,json=valueKey,proto3" json:"value_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3152,6 +3156,20 @@ func (x *ShardPrepend_Message) GetSource() uint32 {
 		return x.Source
 	}
 	return 0
+}
+
+func (x *ShardPrepend_Message) GetPriority() int32 {
+	if x != nil {
+		return x.Priority
+	}
+	return 0
+}
+
+func (x *ShardPrepend_Message) GetValueKey() []byte {
+	if x != nil {
+		return x.ValueKey
+	}
+	return nil
 }
 
 // Holder is a link, or for a shared subscription a router, that may hold deliveries.
@@ -3484,7 +3502,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x02at\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x02at\"R\n" +
 	"\x0eShardSetStatus\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12.\n" +
-	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\xfa\x03\n" +
+	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\xb3\x04\n" +
 	"\fShardPrepend\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\x04R\x05after\x12\x18\n" +
@@ -3493,7 +3511,7 @@ const file_shard_proto_rawDesc = "" +
 	"\asources\x18\x06 \x03(\v2\x1e.posthouse.ShardPrepend.SourceR\asources\x1a4\n" +
 	"\x06Source\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
-	"\x05floor\x18\x02 \x01(\x04R\x05floor\x1a\xf0\x01\n" +
+	"\x05floor\x18\x02 \x01(\x04R\x05floor\x1a\xa9\x02\n" +
 	"\aMessage\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x10\n" +
@@ -3506,7 +3524,9 @@ const file_shard_proto_rawDesc = "" +
 	"delayUntil\x12\x14\n" +
 	"\x05group\x18\t \x01(\x04R\x05group\x12\x16\n" +
 	"\x06source\x18\n" +
-	" \x01(\rR\x06sourceJ\x04\b\x02\x10\x03\"\xae\x01\n" +
+	" \x01(\rR\x06source\x12\x1a\n" +
+	"\bpriority\x18\v \x01(\x11R\bpriority\x12\x1b\n" +
+	"\tvalue_key\x18\f \x01(\fR\bvalueKeyJ\x04\b\x02\x10\x03\"\xae\x01\n" +
 	"\tShardSeek\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12(\n" +

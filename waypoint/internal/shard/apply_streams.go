@@ -132,7 +132,7 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 // storeIn appends a message to one topic, at the shard's last seq. It writes nothing per cursor. parts is the message's
 // tail, and shared reports that other topics store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
-	record := messageRecord{expiry: p.Expiry, delay: p.Delay, group: p.Group, tail: parts, shared: shared}
+	record := messageRecord{expiry: p.Expiry, delay: p.Delay, group: p.Group, priority: p.Priority, valueKey: p.ValueKey, tail: parts, shared: shared}
 	ac.appendMessage(k.topic, record, p.Address, payload)
 	if p.Key != nil {
 		ac.recordDedupKey(k.topic, p.Key, k.page)

@@ -174,6 +174,8 @@ type Redeliver struct {
 	Expiry        Expiry
 	Delay         Delay
 	Group         uint64
+	Priority      Priority
+	ValueKey      model.Digest
 	Payload       []byte
 	PayloadOffset int
 }
@@ -238,6 +240,8 @@ type StreamPublish struct {
 	Expiry   Expiry
 	Delay    Delay
 	Group    uint64 // a hash of the message's group-id; 0 if it has none
+	Priority Priority
+	ValueKey model.Digest // a hash of the message's address and last-value key; zero if it has no key
 
 	// Payload is the message, or the start of a large one. It is not encoded for DecisionRefuse.
 	Payload []byte

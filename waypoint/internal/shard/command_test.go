@@ -237,7 +237,7 @@ func TestDecodeRejectsNewerCommands(t *testing.T) {
 	for name, data := range map[string][]byte{
 		"min_version":   rawCommand(&pb.ShardCommand{MinVersion: pb.FeatureLevel + 1}, 1, 2, 3),
 		"decision":      rawPublish(DecisionNotice+1, 0, 0),
-		"flag":          rawPublish(DecisionStore|0x80, 0, 0),
+		"flag":          rawPublish(DecisionStore|decisionHasExtension, 0, extensionKnownFlags+1, 0),
 		"drop cause":    rawCommand(&pb.ShardCommand{MinVersion: 1, DropCount: 1}, 1, model.NumCauses, 0),
 		"suspend cause": rawCommand(&pb.ShardCommand{MinVersion: 1, SuspendCursor: []*pb.ShardSuspendCursor{{Cause: 256}}}),
 	} {

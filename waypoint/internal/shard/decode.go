@@ -163,6 +163,7 @@ func (d *decoder) redeliver(x *Redeliver) {
 	x.Expiry = Expiry{TTL: d.Uint32(), Until: int64(d.Uint())}
 	x.Delay = Delay{Millis: int64(d.Uint()), Until: int64(d.Uint())}
 	x.Group = d.Uint()
+	x.Priority, x.ValueKey = d.extension()
 	x.Payload, x.PayloadOffset = d.payload()
 	// At most one field of a delay is set, and no time is negative.
 	d.Require(x.Expiry.Until >= 0 && min(x.Delay.Millis, x.Delay.Until) == 0)
@@ -196,7 +197,7 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Stream = d.Uint()
 	p.Number = d.Uint()
 	decision := d.Byte()
-	p.Decision = Decision(decision &^ decisionHasOrigin)
+	p.Decision = Decision(decision &^ (decisionHasOrigin | decisionHasExtension))
 	flags := d.Byte()
 	index := d.Uint()
 	if p.Decision > DecisionNotice {
@@ -217,6 +218,9 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Address = d.addresses[index]
 	if flags&^publishNewAddress != 0 {
 		d.optionalFields(p, flags)
+	}
+	if decision&decisionHasExtension != 0 {
+		p.Priority, p.ValueKey = d.extension()
 	}
 	if decision&decisionHasOrigin != 0 {
 		p.Origin = &Origin{Origin: d.Origin(), User: string(d.Bytes())}

@@ -9,7 +9,7 @@ import (
 )
 
 // Flags for the optional fields of an encoded Publish, in the order of the fields. Their byte is full. Further flags
-// fit in the high bits of the decision, which this version reports as newer.
+// belong in the extension.
 const (
 	publishNewAddress     = 1 << iota // the address, on its first use in the command
 	publishExpiry                     // TTL, Until
@@ -21,8 +21,11 @@ const (
 	publishGroup                      // Group
 )
 
-// decisionHasOrigin is the flag, in the byte of the decision, for StreamPublish.Origin.
-const decisionHasOrigin = 0x40
+// Flags in the byte of the decision.
+const (
+	decisionHasOrigin    = 0x40 // StreamPublish.Origin
+	decisionHasExtension = 0x80 // see appendExtension
+)
 
 // Encode is EncodeAt for the base level, which every cluster accepts.
 func (c *Command) Encode(b []byte) []byte { return c.EncodeAt(b, pb.BaseVersion) }
@@ -132,6 +135,7 @@ func appendRedeliver(b []byte, x *Redeliver) []byte {
 	b = codec.AppendUints(b, uint64(x.Expiry.TTL), uint64(x.Expiry.Until))
 	b = appendDelay(b, x.Delay)
 	b = binary.AppendUvarint(b, x.Group)
+	b = appendExtension(b, x.Priority, x.ValueKey)
 	return codec.AppendBytes(b, x.Payload)
 }
 
@@ -204,6 +208,10 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 		if p.Group != 0 {
 			b[flags] |= publishGroup
 			b = binary.AppendUvarint(b, p.Group)
+		}
+		if needsExtension(p.Priority, p.ValueKey) {
+			b[flags-1] |= decisionHasExtension
+			b = appendExtension(b, p.Priority, p.ValueKey)
 		}
 		if p.Origin != nil {
 			b[flags-1] |= decisionHasOrigin

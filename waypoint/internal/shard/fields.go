@@ -71,3 +71,44 @@ func appendDelay(b []byte, d Delay) []byte {
 }
 
 func appendCopy(b []byte, c Copy) []byte { return codec.AppendUints(b, c.Sub, c.Seq, c.Age) }
+
+// Flags in the second flag byte of a publish or a message record. That byte and its fields are the extension.
+const (
+	extensionPriority = 1 << iota
+	extensionValueKey
+	extensionKnownFlags = 1<<iota - 1
+)
+
+func needsExtension(priority Priority, valueKey model.Digest) bool {
+	return priority != 0 || valueKey != model.Digest{}
+}
+
+func appendExtension(b []byte, priority Priority, valueKey model.Digest) []byte {
+	b = append(b, 0)
+	flags := len(b) - 1
+	if priority != 0 {
+		b[flags] |= extensionPriority
+		b = append(b, byte(priority))
+	}
+	if valueKey != (model.Digest{}) {
+		b[flags] |= extensionValueKey
+		b = append(b, valueKey[:]...)
+	}
+	return b
+}
+
+func (f *fieldReader) extension() (priority Priority, valueKey model.Digest) {
+	flags := f.Byte()
+	if flags&^extensionKnownFlags != 0 {
+		f.Fail(fmt.Errorf("%w: extension flags %#x", pb.ErrNewer, flags))
+	}
+	if flags&extensionPriority != 0 {
+		priority = Priority(f.Byte())
+		f.Require(priority != 0 && isPriority(int32(priority)))
+	}
+	if flags&extensionValueKey != 0 {
+		valueKey = f.Digest()
+		f.Require(valueKey != model.Digest{})
+	}
+	return priority, valueKey
+}

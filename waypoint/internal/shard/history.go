@@ -158,8 +158,12 @@ func (m *Machine) MessagesBefore(topic, after, through uint64, n int) (list []Me
 
 // Prepended returns the description of a source topic's message for a Prepend.
 func (m *Message) Prepended() *pb.ShardPrepend_Message {
-	return &pb.ShardPrepend_Message{Seq: m.Seq, Time: m.Time, Ttl: m.Expiry.TTL, Until: m.Expiry.Until, Address: []byte(m.Address),
-		Pointer: m.pointer.Append(nil), Delay: m.Delay.Millis, DelayUntil: m.Delay.Until, Group: m.Group}
+	p := &pb.ShardPrepend_Message{Seq: m.Seq, Time: m.Time, Ttl: m.Expiry.TTL, Until: m.Expiry.Until, Address: []byte(m.Address),
+		Pointer: m.pointer.Append(nil), Delay: m.Delay.Millis, DelayUntil: m.Delay.Until, Group: m.Group, Priority: int32(m.Priority)}
+	if m.ValueKey != (model.Digest{}) {
+		p.ValueKey = slices.Clone(m.ValueKey[:])
+	}
+	return p
 }
 
 // prepend extends a topic backward. It is stale if the topic does not start at x.Through, or if a source no longer
@@ -218,8 +222,9 @@ func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []prepen
 		source := ac.m.topicsByID[x.Sources[msg.Source].Topic]
 		r := prependedRecord{seq: msg.Seq, messageRecord: messageRecord{
 			time: msg.Time, after: begin.Totals, expiry: Expiry{TTL: msg.Ttl, Until: msg.Until}, shared: true,
-			delay: Delay{Millis: msg.Delay, Until: msg.DelayUntil}, group: msg.Group,
+			delay: Delay{Millis: msg.Delay, Until: msg.DelayUntil}, group: msg.Group, priority: Priority(msg.Priority),
 		}}
+		copy(r.valueKey[:], msg.ValueKey)
 		if t.pattern {
 			r.address = string(msg.Address)
 		}
@@ -230,7 +235,7 @@ func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []prepen
 		size := Size(int(r.payload.Length) + int(r.tail.size)).WithAddress(r.address)
 		inEarlierEntry := r.payload.Index < ac.result.Index
 		inOrder := x.After < msg.Seq && msg.Seq <= begin.Seq
-		if err != nil || !inEarlierEntry || !inOrder || !begin.Totals.Covers(size) {
+		if err != nil || !inEarlierEntry || !inOrder || !isPriority(msg.Priority) || !begin.Totals.Covers(size) {
 			return nil, begin, fmt.Errorf("message %d is invalid, out of order, or does not fit below the topic's totals", msg.Seq)
 		}
 		records = append(records, r)

@@ -36,7 +36,7 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 	}
 	size := Size(int(pointer.Length) + int(r.tail.size)).WithAddress(r.address)
 	m := Message{Seq: seq, Time: r.time, Expiry: r.expiry, Delay: r.delay, Group: r.group, Before: r.after.Sub(size), After: r.after,
-		TailSize: r.tail.size, Shared: r.shared, Address: r.address, pointer: pointer}
+		Priority: r.priority, ValueKey: r.valueKey, TailSize: r.tail.size, Shared: r.shared, Address: r.address, pointer: pointer}
 	if r.copy.Sub != 0 {
 		m.Copy = new(r.copy)
 	}

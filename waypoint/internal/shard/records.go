@@ -39,6 +39,9 @@ type messageRecord struct {
 	shared  bool     // other topics stored it too
 	address string   // only in the topic of a pattern
 	copy    Copy     // zero unless it is a redelivered copy
+
+	priority Priority
+	valueKey model.Digest // see StreamPublish.ValueKey
 }
 
 // Flags for the optional fields of a messageRecord.
@@ -50,7 +53,7 @@ const (
 	messageDelay
 	messageGroup
 	messageCopy
-	messageKnownFlags = 1<<iota - 1
+	messageExtension // see appendExtension
 )
 
 func (m *messageRecord) append(b []byte) []byte {
@@ -84,15 +87,16 @@ func (m *messageRecord) append(b []byte) []byte {
 		b[flags] |= messageCopy
 		b = appendCopy(b, m.copy)
 	}
+	if needsExtension(m.priority, m.valueKey) {
+		b[flags] |= messageExtension
+		b = appendExtension(b, m.priority, m.valueKey)
+	}
 	return b
 }
 
 func (m *messageRecord) decode(b []byte) error {
 	f := openRecord(b)
 	flags := f.Byte()
-	if flags&^messageKnownFlags != 0 {
-		f.Fail(fmt.Errorf("%w: message flags %#x", pb.ErrNewer, flags))
-	}
 	*m = messageRecord{time: int64(f.Uint()), after: f.totals()}
 	if flags&messageExpiry != 0 {
 		m.expiry = f.expiry()
@@ -114,6 +118,9 @@ func (m *messageRecord) decode(b []byte) error {
 	}
 	if flags&messageCopy != 0 {
 		m.copy = f.copy()
+	}
+	if flags&messageExtension != 0 {
+		m.priority, m.valueKey = f.extension()
 	}
 	f.Require(m.after.Messages != 0)
 	return recordError(f.Finish())

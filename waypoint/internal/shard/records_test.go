@@ -84,7 +84,8 @@ func TestDecodeRejectsNewerRecords(t *testing.T) {
 		}
 	}
 	b := handRecords()[0].append(nil)
-	b[1] = messageKnownFlags + 1
+	b[1] |= messageExtension
+	b = append(b, extensionKnownFlags+1)
 	if err := new(messageRecord).decode(b); !errors.Is(err, pb.ErrNewer) {
 		t.Errorf("message with an unknown flag: got %v, want ErrNewer", err)
 	}

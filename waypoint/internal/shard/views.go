@@ -125,11 +125,13 @@ type Message struct {
 	Time     int64 // when it was stored, in elapsed milliseconds
 	Expiry   Expiry
 	Delay    Delay
-	Group    uint64 // see StreamPublish.Group
-	Before   Totals // the topic's totals excluding this message
-	After    Totals // the topic's totals including this message
-	Payload  []byte // nil until Machine.ReadPayloads
-	TailSize uint64 // number of bytes after Payload; see Machine.ReadTail
+	Group    uint64       // see StreamPublish.Group
+	ValueKey model.Digest // see StreamPublish.ValueKey
+	Before   Totals       // the topic's totals excluding this message
+	After    Totals       // the topic's totals including this message
+	Payload  []byte       // nil until Machine.ReadPayloads
+	TailSize uint64       // number of bytes after Payload; see Machine.ReadTail
+	Priority Priority
 	Shared   bool   // other topics stored it too, under the same Seq
 	Address  string // where it was published; empty unless the topic's view has a pattern
 	Copy     *Copy  // nil unless it is a redelivered copy

@@ -124,7 +124,7 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 }
 
 // parseLimit stores the limit that a link property requests. The value is an integer in the limit's unit, a string with
-// digits or with a unit suffix ("64MiB", "36h"), or the limit's keyword.
+// digits or with a unit suffix ("64MiB", "36h"), or the limit's keyword. A switch is a boolean, "on" or "off".
 func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 	var names []string
 	for _, f := range model.LimitFields() {
@@ -133,6 +133,8 @@ func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 		}
 		to := f.At(limits)
 		switch text, _ := textOf(value); {
+		case f.Unit == model.Switch:
+			err = f.Set(limits, fmt.Sprint(value))
 		case text == "off", text == "none" && to != &limits.MaxInFlight: // max-in-flight is always bounded
 			err = f.Set(limits, text)
 		case f.Unit == model.Bytes:
@@ -315,13 +317,16 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 	}
 }
 
-// attachProperties returns the properties of the attach response. Limits without a bound are omitted.
+// attachProperties returns the properties of the attach response. Limits without a bound, and switches that are off, are omitted.
 func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
 	p := s.flowProperties()
 	p[PropertySubscription] = name
 	p[PropertyOverflow] = s.Limits.Overflow.String()
 	for _, f := range model.LimitFields() {
-		if n := model.Bound(*f.At(&s.Limits)); n != 0 {
+		switch n := model.Bound(*f.At(&s.Limits)); {
+		case f.Unit == model.Switch && n == model.On:
+			p[limitProperty(&f)] = true
+		case f.Unit != model.Switch && n != 0:
 			p[limitProperty(&f)] = n
 		}
 	}

@@ -406,7 +406,7 @@ func (t *table) clearUnsetLimits(c *Config) {
 		if t.byKey["limits.default."+f.Name].source == "" {
 			*f.At(&c.Subscriptions.Default) = 0
 		}
-		if t.byKey["limits.max."+f.Name].source == "" {
+		if f.HasCap() && t.byKey["limits.max."+f.Name].source == "" {
 			*f.At(&c.Subscriptions.Max) = 0
 		}
 	}

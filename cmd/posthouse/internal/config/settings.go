@@ -149,6 +149,9 @@ func (t *table) clusterSettings(c *Config) {
 
 // keywordDetail explains the keyword of a limit. effectOfNone says what the keyword none does.
 func keywordDetail(f model.LimitField, effectOfNone string) string {
+	if f.Unit == model.Switch {
+		return "A subscriber can override it."
+	}
 	if f.HasOff {
 		return "off keeps nothing."
 	}
@@ -172,6 +175,9 @@ func (t *table) limitSettings(c *Config) {
 
 	t.group = "Highest limits that a subscriber may request"
 	for _, f := range model.LimitFields() {
+		if !f.HasCap() {
+			continue
+		}
 		t.value("limits.max."+f.Name, f.Unit.FormatLimit(f.Cap), f.Usage, limit(f, &l.Max)).
 			detail("Higher requests are lowered to this value. " + keywordDetail(f, "allows any"))
 	}

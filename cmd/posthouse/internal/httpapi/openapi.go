@@ -77,6 +77,9 @@ func limitsSchema() *huma.Schema {
 			s = &huma.Schema{Type: huma.TypeString,
 				Description: "Limit: " + f.Usage + `, such as "36h". In a request, "` + f.Keyword() + `" turns it off.`}
 		}
+		if f.Unit == model.Switch {
+			s = &huma.Schema{Type: huma.TypeBoolean, Description: "Whether to " + f.Usage + "."}
+		}
 		properties[f.JSONName()] = s
 	}
 	description := "A subscription's limits. A request leaves omitted limits unchanged; a response omits those that are off."
@@ -128,7 +131,9 @@ func policySchema(api huma.API) *huma.Schema {
 		}
 	}
 	for _, f := range model.LimitFields() {
-		rule[f.Name].Description = "Cap on this limit: " + f.Usage + "."
+		if f.HasCap() {
+			rule[f.Name].Description = "Cap on this limit: " + f.Usage + "."
+		}
 		rule["default-"+f.Name].Description = "Default of this limit: " + f.Usage + "."
 	}
 	for _, f := range model.UserFields() {

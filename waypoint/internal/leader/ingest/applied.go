@@ -97,7 +97,7 @@ func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		}
 		at := location.At
 		m := message.Message{
-			Seq: at.Seq, Time: storedAt, Expiry: op.Expiry, Delay: op.Delay, Group: op.Group,
+			Seq: at.Seq, Time: storedAt, Expiry: op.Expiry, Delay: op.Delay, Group: op.Group, Priority: op.Priority, ValueKey: op.ValueKey,
 			Before: at.Totals.Sub(p.sizeIn(t)), After: at.Totals, TailSize: op.TailSize,
 		}
 		m.Shared = len(p.into) > 1

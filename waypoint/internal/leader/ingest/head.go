@@ -21,6 +21,7 @@ func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal
 	op.Expiry = head.Expiry
 	op.Delay = head.Delay
 	op.Group = head.Group
+	op.Priority = head.Priority
 	return nil
 }
 

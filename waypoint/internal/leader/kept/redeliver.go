@@ -217,6 +217,7 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 		a.Messages = append(a.Messages, message.Message{
 			Seq: seq, Before: before, After: before.Add(size), Copy: new(op.Copy), TailSize: original.TailSize,
 			Address: op.Address, Expiry: op.Expiry, Delay: op.Delay, Group: op.Group, Payload: op.Payload,
+			Priority: op.Priority, ValueKey: op.ValueKey,
 		})
 	}
 	if len(a.Messages) == 0 {
@@ -254,7 +255,10 @@ func erasedBy(b *batch.Batch, sub uint64) (ranges []shard.Range) {
 func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
 	// Unconfirmed downtime must count now, because it will not count for a message that is stored after it.
 	age := r.cfg.Raft.Timeline().Presumed().Age(m.Time, r.cfg.Raft.Now())
-	op := shard.Redeliver{Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload}
+	op := shard.Redeliver{
+		Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload,
+		Priority: m.Priority, ValueKey: m.ValueKey,
+	}
 	op.Copy = *cmp.Or(m.Copy, &shard.Copy{Sub: sub, Seq: m.Seq})
 	op.Copy.Age += uint64(age)
 	if m.Expiry.TTL != 0 {

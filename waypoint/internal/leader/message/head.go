@@ -22,9 +22,10 @@ var firstAMQP = time.Date(2011, time.October, 7, 0, 0, 0, 0, time.UTC).UnixMilli
 // Head are the fields of a message that its record repeats, so that dispatch and limits need not read its
 // payload.
 type Head struct {
-	Expiry shard.Expiry
-	Delay  shard.Delay
-	Group  uint64
+	Expiry   shard.Expiry
+	Delay    shard.Delay
+	Group    uint64
+	Priority shard.Priority
 }
 
 // ParseHead extracts the Head of an encoded message. It ignores values that are malformed.
@@ -33,14 +34,18 @@ func ParseHead(payload []byte, clock timing.Clock) Head {
 	if _, err := s.ScanHead(payload); err != nil {
 		return Head{}
 	}
-	return Head{Expiry: expiryOf(&s), Delay: delayOf(&s, clock), Group: groupOf(&s)}
+	header, err := s.Header()
+	if err != nil {
+		header = amqp.DefaultHeader()
+	}
+	return Head{Expiry: expiryOf(&s, header), Delay: delayOf(&s, clock), Group: groupOf(&s), Priority: shard.PriorityOf(header.Priority)}
 }
 
 // expiryOf returns a message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4). It ignores values that cannot be
 // meant: a ttl of 0, which means "none" to JMS and most clients, and a time before firstAMQP, which oslo.messaging
 // sends from a monotonic clock along with a correct ttl.
-func expiryOf(s *amqp.Sections) (expiry shard.Expiry) {
-	if h, err := s.Header(); err == nil && h.TTL.Set {
+func expiryOf(s *amqp.Sections, h amqp.Header) (expiry shard.Expiry) {
+	if h.TTL.Set {
 		expiry.TTL = h.TTL.Value
 	}
 	if v, err := s.Property(amqp.PropertyAbsoluteExpiryTime); err == nil && v != nil {

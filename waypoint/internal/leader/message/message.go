@@ -9,6 +9,7 @@ package message
 
 import (
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -20,10 +21,12 @@ type Message struct {
 	Time        int64
 	Expiry      shard.Expiry
 	Delay       shard.Delay
-	Group       uint64 // see shard.StreamPublish.Group
+	Group       uint64       // see shard.StreamPublish.Group
+	ValueKey    model.Digest // see shard.StreamPublish.ValueKey
 	Before      shard.Totals
 	After       shard.Totals
-	Payload     []byte       // nil if the payload is not in memory
+	Payload     []byte // nil if the payload is not in memory
+	Priority    shard.Priority
 	Shared      bool         // other topics store it too
 	Address     string       // where it was published; empty unless the topic has a pattern
 	TailSize    uint64       // the bytes of a large message that follow Payload; they are only on disk
@@ -78,5 +81,5 @@ func (m *Message) Memory() int64 { return int64(m.Size()) + Overhead }
 // WithoutPayload converts the record of a stored message. The result has neither payload nor annotations.
 func WithoutPayload(m *shard.Message) Message {
 	return Message{Seq: m.Seq, Time: m.Time, Expiry: m.Expiry, Delay: m.Delay, Group: m.Group, Before: m.Before, After: m.After,
-		TailSize: m.TailSize, Shared: m.Shared, Address: m.Address, Copy: m.Copy}
+		Priority: m.Priority, ValueKey: m.ValueKey, TailSize: m.TailSize, Shared: m.Shared, Address: m.Address, Copy: m.Copy}
 }

@@ -20,6 +20,9 @@ func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
 	text := map[string]*string{}
 	for _, f := range model.LimitFields() {
 		text[f.Name] = flags.String(f.Name, "", fmt.Sprintf("%s (`%s` or %s)", f.Usage, f.Unit, f.Keyword()))
+		if f.Unit == model.Switch {
+			flags.Lookup(f.Name).Usage = f.Usage + " (`on|off`)"
+		}
 	}
 	overflow := flags.String("overflow", "", "`MODE` at a limit: drop-oldest, drop-newest, suspend, or reject if the policy allows it")
 	return func() (err error) {
@@ -61,6 +64,9 @@ func LimitsText(l model.Limits) string {
 	for _, f := range model.LimitFields() {
 		if f.Name == "max-active-consumers" && model.Bound(l.MaxActiveConsumers) == 0 {
 			continue // it does not apply to most subscriptions
+		}
+		if f.Unit == model.Switch && *f.At(&l) != model.On {
+			continue
 		}
 		parts = append(parts, f.Name+" "+human.LimitOf(f, *f.At(&l)))
 		if f.Name == "max-in-flight" { // the last of the backlog's limits

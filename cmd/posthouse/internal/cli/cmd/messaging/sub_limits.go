@@ -26,7 +26,7 @@ func limitProperties(l model.Limits) (list []property) {
 		switch text := f.Get(&l); text {
 		case "":
 			continue
-		case f.Keyword():
+		case f.Keyword(), "on":
 			p.Text = text
 		default:
 			p.Number = int64(*f.At(&l))
@@ -84,6 +84,10 @@ func goLimits(l model.Limits) (assignments []string) {
 		case n == 0:
 		case n == model.Unlimited:
 			assignments = append(assignments, name+" = client.Unlimited")
+		case f.Unit == model.Switch && n == model.On:
+			assignments = append(assignments, name+" = client.On")
+		case f.Unit == model.Switch:
+			assignments = append(assignments, name+" = client.Off")
 		case f.Unit == model.Millis:
 			assignments = append(assignments, name+" = "+goDuration(time.Duration(n)*time.Millisecond))
 		default:
