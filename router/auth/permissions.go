@@ -93,7 +93,17 @@ func (p *Permissions) MayBackUp() bool {
 }
 
 // Check returns an error, which explains the remedy, unless the action on a canonical address is permitted.
+// For a list, it must be permitted on every element.
 func (p *Permissions) Check(action Action, address string) error {
+	for element := range model.Elements(address) {
+		if err := p.checkElement(action, element); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *Permissions) checkElement(action Action, address string) error {
 	if !matchAny(p.patterns[action], address) {
 		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue", "forward to"}[action]
 		if model.IsPattern(address) {

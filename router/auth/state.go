@@ -131,8 +131,11 @@ func matchName(pattern, name string) bool {
 	return name == pattern || (wildcard && strings.HasPrefix(name, prefix))
 }
 
+// matchAny reports whether each element of address, which may be a list, matches one of the patterns.
 func matchAny(patterns []string, address string) bool {
-	return slices.ContainsFunc(patterns, func(p string) bool { return model.Match(p, address) })
+	return model.EveryElement(address, func(element string) bool {
+		return slices.ContainsFunc(patterns, func(p string) bool { return model.Match(p, element) })
+	})
 }
 
 // NewState returns the State of a new cluster.

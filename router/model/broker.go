@@ -199,6 +199,8 @@ func (r *BrokerRule) Check() error {
 		return errors.New("address is required")
 	case max(len(r.Address), len(r.BrokerAddress), len(r.BrokerCapability)) > maxPatternLen-len(waypointPrefix):
 		return fmt.Errorf("an address or capability is too long; at most %d bytes are allowed", maxPatternLen-len(waypointPrefix))
+	case IsList(r.Address) && (r.Subscription == "" || r.Forward):
+		return fmt.Errorf("address: %.200q is a list; add one rule for each of its addresses", r.Address)
 	case r.Subscription == "" && !r.Forward && IsPattern(r.Address):
 		return fmt.Errorf("address: %q is a pattern; name one address, or feed an out rule from a subscription to the pattern", r.Address)
 	case r.Subscription == "" && (strings.HasPrefix(r.Address, "$") || strings.HasPrefix(r.Address, "_temp/")):

@@ -157,12 +157,19 @@ func (f *conflictFinder) compare(a, b *shape) {
 	}
 }
 
-// Overlap reports whether some address matches both patterns. Either may be a plain address.
+// Overlap reports whether some address matches both patterns. Either may be a plain address or a list.
 func Overlap(a, b string) bool {
+	return AnyElement(a, func(x string) bool {
+		return AnyElement(b, func(y string) bool { return overlapElements(x, y) })
+	})
+}
+
+// overlapElements is Overlap for patterns that are not lists.
+func overlapElements(a, b string) bool {
 	wordsA, shapeA := parseShape(a)
 	wordsB, shapeB := parseShape(b)
 	if len(wordsA) > len(wordsB) {
-		return Overlap(b, a)
+		return overlapElements(b, a)
 	}
 	for i, word := range wordsA {
 		if word != wordsB[i] && !shapeA.star[i] && !shapeB.star[i] {

@@ -237,7 +237,7 @@ func parseDeadLetterAddress(text string) (string, error) {
 	switch {
 	case s == NoDeadLetterAddress && s != text:
 		return "", fmt.Errorf("%q cannot be the dead-letter address, because %q turns dead letters off", text, s)
-	case s == "" || len(s) > maxPatternLen || strings.ContainsAny(s, "*#"):
+	case s == "" || len(s) > maxPatternLen || strings.ContainsAny(s, "*#") || IsList(s):
 		return "", fmt.Errorf("%q is not an address; use the address of a queue, or none", s)
 	case strings.HasPrefix(s, "$"):
 		return "", fmt.Errorf("%q is a system address; use the address of a queue, or none", s)

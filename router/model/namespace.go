@@ -37,7 +37,9 @@ func namespaceDepthField(name string, number protowire.Number) Field {
 //
 // The depth depends only on the address's first segment and the separator after it, whichever rule supplies its
 // other fields. So all addresses that match a pattern share one namespace if Namespace(pattern) has no wildcard.
+// A list has the namespace of its first element; see CheckStoredPattern.
 func (p *Policy) Namespace(address string) string {
+	address = firstElement(address)
 	depth := p.namespaceDepth(address)
 	if depth == 0 {
 		return ""
@@ -53,8 +55,24 @@ func (p *Policy) Namespace(address string) string {
 }
 
 // CheckStoredPattern returns an error unless the addresses that a pattern matches are all in one namespace, which a pattern
-// needs in order to be stored.
+// needs in order to be stored. The pattern may be a list.
 func (p *Policy) CheckStoredPattern(pattern string) error {
+	first := firstElement(pattern)
+	for element := range Elements(pattern) {
+		if err := p.checkStoredElement(element); err != nil {
+			return err
+		}
+		if p.Namespace(element) != p.Namespace(first) {
+			return fmt.Errorf("%q and %q are in different namespaces (%q and %q), which are stored separately; use one subscription "+
+				"for each namespace, or put all addresses in one shard with namespace-depth: 0 in the policy's default",
+				first, element, p.Namespace(first), p.Namespace(element))
+		}
+	}
+	return nil
+}
+
+// checkStoredElement is CheckStoredPattern for a pattern that is not a list.
+func (p *Policy) checkStoredElement(pattern string) error {
 	if !IsPattern(p.Namespace(pattern)) {
 		return nil
 	}

@@ -19,8 +19,11 @@ const maxPatternLen = 1024
 // maxPatternSegments bounds the segments of a pattern that has a wildcard.
 const maxPatternSegments = 32
 
-// ParsePattern validates a pattern and returns its canonical form.
+// ParsePattern validates a pattern and returns its canonical form. It refuses a list.
 func ParsePattern(s string) (string, error) {
+	if err := CheckNotList(s); err != nil {
+		return "", err
+	}
 	if strings.Trim(s, separators) == "" {
 		return "", fmt.Errorf("%q is not a pattern; use an address, with * for one segment and a final # for any number", s)
 	}
@@ -45,9 +48,12 @@ func ParsePattern(s string) (string, error) {
 	return canonical, nil
 }
 
-// IsPattern reports whether an address has a segment that is '*' or '#'. Clients may subscribe to such an address, but not
-// publish to it. A '*' or '#' within a longer segment is an ordinary character.
+// IsPattern reports whether an address is a list, or has a segment that is '*' or '#'. Clients may subscribe to such an
+// address, but not publish to it. A '*' or '#' within a longer segment is an ordinary character.
 func IsPattern(address string) bool {
+	if IsList(address) {
+		return true
+	}
 	if strings.IndexByte(address, '*') < 0 && strings.IndexByte(address, '#') < 0 {
 		return false
 	}
@@ -64,9 +70,13 @@ func IsPattern(address string) bool {
 func needsLiteral(address string) bool { return strings.HasPrefix(address, "$") }
 
 // Subscribes reports whether a subscription to pattern, which may be a plain address, selects an address. It is Match,
-// except that no wildcard matches a first segment that begins with '$'.
+// except that no wildcard matches a first segment that begins with '$', and that pattern may be a list.
 func Subscribes(pattern, address string) bool {
-	return Match(pattern, address) && (!needsLiteral(address) || needsLiteral(pattern))
+	return EveryElement(address, func(a string) bool {
+		return AnyElement(pattern, func(p string) bool {
+			return matchElement(p, a) && (!needsLiteral(a) || needsLiteral(p))
+		})
+	})
 }
 
 // AreNested reports whether one of two patterns selects every address that the other does.
@@ -74,7 +84,14 @@ func AreNested(a, b string) bool { return Subscribes(a, b) || Subscribes(b, a) }
 
 // Match reports whether an address matches a pattern. See Rule.Pattern for the syntax. If address is itself a pattern,
 // Match reports whether everything that it matches also matches pattern.
+//
+// address may be a list. pattern is never split, so a user name with a comma cannot widen the pattern of a role.
 func Match(pattern, address string) bool {
+	return EveryElement(address, func(element string) bool { return matchElement(pattern, element) })
+}
+
+// matchElement is Match for an address that is not a list.
+func matchElement(pattern, address string) bool {
 	for {
 		if pattern == "#" {
 			return true

@@ -202,11 +202,27 @@ func (p *Policy) For(address string) *Rule {
 		}
 		return &systemRule
 	}
+	if IsList(address) {
+		return p.forList(address)
+	}
 	// The first match is the most specific one, provided that the policy has no Conflicts.
 	if rule, ok := p.patterns().First(address); ok {
 		return rule
 	}
 	return &p.Default
+}
+
+// forList returns the most specific rule that covers every element of a list.
+func (p *Policy) forList(list string) *Rule {
+	found := &p.Default
+	p.patterns().Each(firstElement(list), func(rule *Rule) bool {
+		covers := Match(rule.Pattern, list)
+		if covers {
+			found = rule
+		}
+		return !covers
+	})
+	return found
 }
 
 // noPatterns is the trie of a policy without rules.
@@ -231,6 +247,9 @@ func (p *Policy) patterns() *PatternMap[*Rule] {
 // For a pattern, the result says only whether some of its messages may have a dead-letter address. Each message goes
 // where its own address says.
 func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
+	if first, rest, isList := strings.Cut(address, listSeparator); isList {
+		return cmp.Or(p.DeadLetterAddressFor(first, expired), p.DeadLetterAddressFor(rest, expired))
+	}
 	if _, isTarget := p.deadLetterAddresses[address]; isTarget {
 		return ""
 	}
@@ -328,6 +347,9 @@ func (r *Rule) name() string {
 	if r.Pattern == "" {
 		return "default policy"
 	}
+	if IsList(r.Pattern) {
+		return fmt.Sprintf("strictest policy of %.200q", r.Pattern) // see limitsRule
+	}
 	return fmt.Sprintf("policy of %q", r.Pattern)
 }
 
@@ -345,5 +367,5 @@ func (r *Rule) validate() error {
 	if i := strings.Index(r.Pattern, "#"); i >= 0 && i != len(r.Pattern)-1 {
 		return errors.New("'#' may only be the last segment")
 	}
-	return r.validateNamespaceDepth()
+	return cmp.Or(CheckNotList(r.Pattern), r.validateNamespaceDepth())
 }

@@ -76,7 +76,7 @@ func (p *Policy) BuiltinQueueRule(address string) Rule {
 }
 
 func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effective Limits, adjusted []Adjustment) {
-	rule := p.For(address)
+	rule := p.limitsRule(address)
 	defaults := rule.Defaults.Or(p.Default.Defaults).Or(fallback.Defaults)
 	caps := rule.Caps.Or(p.Default.Caps).Or(fallback.Caps)
 	caps.MaxInFlight = min(caps.MaxInFlight, maxInFlight)
@@ -102,6 +102,46 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
 	}
 	return effective, adjusted
+}
+
+// limitsRule returns the rule that supplies the limits of a subscription on address.
+//
+// A list combines the rules of its elements. It gets the lowest caps, so that it evades none. It gets the highest defaults,
+// so that the default of one address does not drop the messages of another.
+func (p *Policy) limitsRule(address string) *Rule {
+	if !IsList(address) {
+		return p.For(address)
+	}
+	combined := &Rule{Pattern: address, AllowReject: true}
+	modes := map[Overflow]bool{}
+	for element := range Elements(address) {
+		rule := p.For(element)
+		defaults := rule.Defaults.Or(p.Default.Defaults)
+		combined.combineLimits(defaults, rule.Caps.Or(p.Default.Caps).Or(builtin.Caps))
+		combined.AllowReject = combined.AllowReject && (rule.AllowReject || defaults.Overflow == OverflowReject)
+		combined.Defaults.Overflow = defaults.Overflow
+		modes[defaults.Overflow] = true
+	}
+	switch {
+	case modes[OverflowReject] && combined.AllowReject:
+		combined.Defaults.Overflow = OverflowReject // it drops nothing
+	case len(modes) > 1:
+		combined.Defaults.Overflow = builtin.Defaults.Overflow
+	}
+	return combined
+}
+
+// combineLimits raises r's numeric defaults and lowers its caps to those of one more element of a list.
+func (r *Rule) combineLimits(defaults, caps Limits) {
+	for _, f := range limitFields {
+		value := *f.At(&defaults)
+		// Pacing drops nothing, so a chosen value such as max-active-consumers: 1 need not compete with the built-in one.
+		if !f.onlyPaces {
+			value = cmp.Or(value, f.Default)
+		}
+		*f.At(&r.Defaults) = max(*f.At(&r.Defaults), value)
+		*f.At(&r.Caps) = min(cmp.Or(*f.At(&r.Caps), Unlimited), *f.At(&caps))
+	}
 }
 
 // spreadRetries gives l the built-in redelivery delays for max-deliveries, except where someone has chosen others.

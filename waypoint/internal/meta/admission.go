@@ -201,11 +201,11 @@ func givesWay(ended, s *Subscription, refusal *account.Refusal) bool {
 		return false // ended queues are not counted
 	case resourceViews, resourceWeight:
 		// These bounds apply per address, and count only subscriptions with a selector or a pattern.
-		overlaps := model.Match(ended.Address, s.Address) || model.Match(s.Address, ended.Address)
+		overlaps := model.Overlap(ended.Address, s.Address)
 		return overlaps && ended.view().filtered()
 	case resourceShapes:
 		// Each user has this bound to itself, and only patterns count against it.
-		return ended.payer() == s.payer() && model.IsPattern(ended.Address)
+		return ended.payer() == s.payer() && model.AnyElement(ended.Address, model.IsPattern)
 	}
 	// The bounds on subscriptions and on memory remain. Every ended subscription counts against both.
 	return true

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // applyResult is what Apply returns to the proposer of a command.
@@ -129,14 +130,20 @@ func (a *applyContext) applyOp(o op) outcome {
 // original.
 func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	s := *a.subs[id]
-	subscribers := a.subscribers.of(s.Address)
+	before := map[string]rpc.Subscribers{}
+	addresses := s.addresses()
+	for _, address := range addresses {
+		before[address] = a.subscribers.of(address)
+	}
 	a.removeFromIndexes(a.subs[id])
 	fn(&s)
 	a.subs[id] = &s
 	a.addToIndexes(&s)
 	a.changedSubs.add(id)
-	if a.subscribers.of(s.Address) != subscribers {
-		a.logInterestChange(s.Address)
+	for _, address := range addresses {
+		if a.subscribers.of(address) != before[address] {
+			a.logInterestChange(address)
+		}
 	}
 }
 

@@ -135,29 +135,37 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	if !s.HasInterest {
 		return outcome{}
 	}
-	interest := a.interests[s.Address]
-	if interest.Count--; interest.Count == 0 {
-		delete(a.interests, s.Address)
-	}
-	if s.Identity.Queue {
-		if interest.Queues--; interest.Queues == 0 {
-			interest.QueueSince = 0
-		}
-	}
 	epoch := s.Epoch
-	// Routers route by whether an address has an interest and whether it is a queue. If neither changes, the removal
-	// need not wait for them.
-	wasLastQueue := s.Identity.Queue && interest.Queues == 0
-	if interest.Count == 0 || wasLastQueue {
-		a.logInterestChange(s.Address)
-		epoch = a.index
+	for _, address := range s.addresses() {
+		epoch = max(epoch, a.releaseInterest(address, s.Identity.Queue))
 	}
-	a.changedInterests.add(s.Address)
 	a.update(o.Id, func(s *Subscription) {
 		s.HasInterest = false
 		s.Epoch = epoch
 	})
 	return outcome{}
+}
+
+// releaseInterest undoes holdInterest. It returns the epoch that routers must reach, or 0 if their routing is unchanged.
+func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint64) {
+	interest := a.interests[address]
+	if interest.Count--; interest.Count == 0 {
+		delete(a.interests, address)
+	}
+	if isQueue {
+		if interest.Queues--; interest.Queues == 0 {
+			interest.QueueSince = 0
+		}
+	}
+	// Routers route by whether an address has an interest and whether it is a queue. If neither changes, the removal
+	// need not wait for them.
+	wasLastQueue := isQueue && interest.Queues == 0
+	if interest.Count == 0 || wasLastQueue {
+		a.logInterestChange(address)
+		epoch = a.index
+	}
+	a.changedInterests.add(address)
+	return epoch
 }
 
 func (a *applyContext) finishRemoval(o *pb.MetaFinishRemoval) outcome {

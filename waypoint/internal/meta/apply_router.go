@@ -136,14 +136,16 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		}
 	}
 	for address, n := range counts {
+		charged := map[uint64]struct{}{} // a set, because several elements of one list may match
 		charge := func(subscribed string) bool {
-			for id := range a.byAddress[subscribed] {
-				missed[id] += n
-			}
+			maps.Copy(charged, a.byAddress[subscribed])
 			return true
 		}
 		charge(address)
 		patterns.Each(address, charge)
+		for id := range charged {
+			missed[id] += n
+		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(missed)) {
 		// An incomplete report makes a loss unknown again. It also raises the count, which is how rpc.PartitionLoss.Latest

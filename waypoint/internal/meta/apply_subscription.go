@@ -70,26 +70,10 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 		// The operation is a repetition, or an auto-created queue has kept its interest while it was retiring.
 		return outcome{}
 	}
-	interest := a.interests[s.Address]
-	if interest == nil {
-		interest = &pb.MetaInterestRecord{MinVersion: pb.BaseVersion, Since: a.index}
-		a.interests[s.Address] = interest
-		a.logInterestChange(s.Address)
+	var epoch uint64
+	for _, address := range s.addresses() {
+		epoch = max(epoch, a.holdInterest(address, s.Identity.Queue))
 	}
-	interest.Count++
-	// Routers need only have acknowledged the epoch at which the interest appeared, so a second subscription rarely waits.
-	epoch := interest.Since
-	if s.Identity.Queue {
-		if interest.Queues++; interest.Queues == 1 {
-			interest.QueueSince = a.index
-			if interest.Count > 1 {
-				a.logInterestChange(s.Address) // routers must learn that the address is now a queue
-			}
-		}
-		epoch = interest.QueueSince
-		a.deleteTombstone(s.Address)
-	}
-	a.changedInterests.add(s.Address)
 	a.update(o.Id, func(s *Subscription) {
 		s.HasInterest = true
 		s.Epoch = epoch
@@ -97,6 +81,31 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 		s.ShardLimitsVersion = min(max(o.ShardLimitsVersion, s.ShardLimitsVersion), s.LimitsVersion)
 	})
 	return outcome{}
+}
+
+// holdInterest counts one more subscription on an address or pattern. It returns the epoch from which routers know of it.
+func (a *applyContext) holdInterest(address string, isQueue bool) (epoch uint64) {
+	interest := a.interests[address]
+	if interest == nil {
+		interest = &pb.MetaInterestRecord{MinVersion: pb.BaseVersion, Since: a.index}
+		a.interests[address] = interest
+		a.logInterestChange(address)
+	}
+	interest.Count++
+	// Routers need only have acknowledged the epoch at which the interest appeared, so a second subscription rarely waits.
+	epoch = interest.Since
+	if isQueue {
+		if interest.Queues++; interest.Queues == 1 {
+			interest.QueueSince = a.index
+			if interest.Count > 1 {
+				a.logInterestChange(address) // routers must learn that the address is now a queue
+			}
+		}
+		epoch = interest.QueueSince
+		a.deleteTombstone(address)
+	}
+	a.changedInterests.add(address)
+	return epoch
 }
 
 func (a *applyContext) activate(o *pb.MetaActivate) outcome {

@@ -26,7 +26,9 @@ func NewDraft(policy *model.Policy, all []*pb.SubscriptionInfo) *Draft {
 		if s := all[i]; !ended(s) {
 			d.limits[s.Id] = limits
 			d.used[payerOf(s)] = d.used[payerOf(s)].plus(liveUsage(s.Queue, limits.MaxBytes))
-			d.topics[s.Address] = d.topics[s.Address] || !s.Queue
+			for address := range model.Elements(s.Address) {
+				d.topics[address] = d.topics[address] || !s.Queue
+			}
 		}
 	}
 	return d

@@ -43,8 +43,12 @@ func (m *Machine) checkInvariants() error {
 	for _, id := range slices.Sorted(maps.Keys(m.subs)) {
 		s := m.subs[id]
 		used[s.payer()] = used[s.payer()].plus(s.usage())
-		if s.HasInterest {
-			counts[s.Address]++
+		var since uint64 // of the newest interest
+		for _, address := range s.addresses() {
+			since = max(since, m.interests[address].GetSince())
+			if s.HasInterest {
+				counts[address]++
+			}
 		}
 		if s.HasInterest && s.Identity.Queue {
 			queues[s.Address]++
@@ -52,7 +56,7 @@ func (m *Machine) checkInvariants() error {
 		if ((s.State == Active && !s.isRetiring()) || s.State == Deleted) && !s.HasInterest {
 			return fmt.Errorf("subscription %d is active but has no interest", id)
 		}
-		if interest := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != interest.Since &&
+		if interest := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != since &&
 			!(s.Identity.Queue && s.Epoch == interest.QueueSince) {
 			return fmt.Errorf("subscription %d waits for epoch %d, but its interest is %v", id, s.Epoch, interest)
 		}

@@ -1,8 +1,6 @@
 package meta
 
 import (
-	"strings"
-
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
@@ -84,28 +82,17 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 			model.ReaderPrefix)
 	case identity.GetOwner() == model.RetentionOwner:
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the owner %q is reserved; set retain-age in the policy instead", identity.Owner)
-	case address == "":
-		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has no address")
-	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
-		return rpc.Errorf(amqp.ErrCondNotAllowed,
-			"cannot subscribe durably to %q: addresses that begin with $ belong to the routers", address)
 	}
 	fields := map[string]string{
 		"owner": identity.Owner, "subscription": identity.Name, "container-id": identity.ContainerId, "link name": identity.LinkName,
-		"address": address,
 	}
 	for field, text := range fields {
 		if len(text) > maxNameBytes {
 			return rpc.Errorf(amqp.ErrCondInvalidField, "the %s has %d bytes; at most %d are allowed", field, len(text), maxNameBytes)
 		}
 	}
-	if model.IsPattern(address) {
-		if _, err := model.ParsePattern(address); err != nil {
-			return rpc.Errorf(amqp.ErrCondInvalidField, "invalid pattern: %v", err)
-		}
-		if identity.Queue || strings.HasPrefix(address, model.TemporaryPrefix) {
-			return rpc.Errorf(amqp.ErrCondNotAllowed, "%q: queues and temporary addresses cannot have wildcards; name one address", address)
-		}
+	if err := checkAddress(address, identity.Queue); err != nil {
+		return err
 	}
 	if selectorText != "" {
 		if _, err := selector.Parse(selectorText); err != nil {
@@ -121,18 +108,6 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 		return nil
 	}
 	return rpc.Errorf(amqp.ErrCondInvalidField, "unknown expiry-policy %q", terminus.GetExpiryPolicy())
-}
-
-// checkStorable refuses an address whose messages are never stored, and a pattern that no single shard can store.
-func checkStorable(policy *model.Policy, address string) *rpc.Error {
-	if err := policy.CheckStoredPattern(address); err != nil {
-		return rpc.Errorf(amqp.ErrCondNotAllowed, "cannot subscribe durably: %v, or subscribe without durability", err)
-	}
-	if d := policy.For(address).Distribution; d.Anycast() {
-		return rpc.Errorf(amqp.ErrCondNotAllowed,
-			"cannot subscribe durably to %q: each of its messages goes to one consumer (distribution: %s in its policy)", address, d)
-	}
-	return nil
 }
 
 // continueOpen takes the next step of an open request. It reads the state afresh each time, because anything may have

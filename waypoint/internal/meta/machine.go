@@ -248,7 +248,9 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	}
 	if s.State == Active || s.State == Deleted {
 		// A Deleted subscription still stores messages, so partition losses must reach it too.
-		addToSet(m.byAddress, s.Address, s.ID)
+		for _, address := range s.addresses() {
+			addToSet(m.byAddress, address, s.ID)
+		}
 	}
 	m.countPattern(s, 1)
 	m.subscribers.add(s, 1)
@@ -272,7 +274,9 @@ func (m *Machine) removeFromIndexes(s *Subscription) {
 	for _, g := range s.Losses {
 		removeFromSet(m.byLossRouter, g.routerID, s.ID)
 	}
-	removeFromSet(m.byAddress, s.Address, s.ID)
+	for _, address := range s.addresses() {
+		removeFromSet(m.byAddress, address, s.ID)
+	}
 	m.countPattern(s, -1)
 	m.subscribers.add(s, -1)
 }

@@ -12,20 +12,25 @@ type patternUse struct {
 	subscriptions int
 }
 
-// countPattern adds change to the use of the pattern of s, if s is an active durable subscription on one. m.mu is held.
+// countPattern adds change to the use of each pattern of s, if s is an active durable subscription. m.mu is held.
 func (m *Machine) countPattern(s *Subscription, change int) {
 	isDurable := !s.Identity.Volatile && !s.isHistory()
-	if s.State != Active || !isDurable || !model.IsPattern(s.Address) {
+	if s.State != Active || !isDurable {
 		return
 	}
-	use, found := m.durablePatterns.Get(s.Address)
-	if !found {
-		use = &patternUse{pattern: s.Address}
-		m.durablePatterns.Set(s.Address, use)
-	}
-	use.subscriptions += change
-	if use.subscriptions == 0 {
-		m.durablePatterns.Delete(s.Address)
+	for _, address := range s.addresses() {
+		if !model.IsPattern(address) {
+			continue
+		}
+		use, found := m.durablePatterns.Get(address)
+		if !found {
+			use = &patternUse{pattern: address}
+			m.durablePatterns.Set(address, use)
+		}
+		use.subscriptions += change
+		if use.subscriptions == 0 {
+			m.durablePatterns.Delete(address)
+		}
 	}
 }
 

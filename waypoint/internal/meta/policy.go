@@ -49,21 +49,25 @@ func PolicyConflict(inForce, base string) *rpc.Error {
 func (as *adminService) checkStranded(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
+	becomesAnycast := func(address string) bool {
+		return policy.For(address).Distribution.Anycast() && !current.For(address).Distribution.Anycast()
+	}
 	stranded := slices.DeleteFunc(as.machine.listSubscriptions(0, math.MaxInt), func(s *Subscription) bool {
 		if s.State == Removing || s.Identity.Queue || s.isHistory() {
 			return true
 		}
-		becomesAnycast := policy.For(s.Address).Distribution.Anycast() && !current.For(s.Address).Distribution.Anycast()
-		return !becomesAnycast
+		return !slices.ContainsFunc(s.addresses(), becomesAnycast)
 	})
 	if len(stranded) == 0 {
 		return nil
 	}
 	first := stranded[0]
+	addresses := first.addresses()
+	address := addresses[slices.IndexFunc(addresses, becomesAnycast)]
 	return rpc.Errorf(amqp.ErrCondNotAllowed,
 		"durable subscriptions would stop receiving messages: %d, e.g. %q on %q, where each message would go to one consumer "+
 			"(distribution: %s); remove them first",
-		len(stranded), first.Name(), first.Address, policy.For(first.Address).Distribution)
+		len(stranded), first.Name(), address, policy.For(address).Distribution)
 }
 
 // setPolicy replaces the policy, and responds when every router with a lease has it and its retention is in force. The

@@ -14,12 +14,14 @@ func (x subscriberIndex) add(s *Subscription, n int32) {
 	if !isInService || s.isHistory() || s.Identity.Volatile || s.Identity.Queue {
 		return
 	}
-	entry := x[s.Address]
-	entry.count += n
-	entry.names ^= rpc.SoleSubscriber(s.Name())
-	x[s.Address] = entry
-	if entry.count == 0 {
-		delete(x, s.Address)
+	for _, address := range s.addresses() {
+		entry := x[address]
+		entry.count += n
+		entry.names ^= rpc.SoleSubscriber(s.Name())
+		x[address] = entry
+		if entry.count == 0 {
+			delete(x, address)
+		}
 	}
 }
 

@@ -3,6 +3,7 @@ package meta
 import (
 	"cmp"
 	"fmt"
+	"slices"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/model"
@@ -273,3 +274,6 @@ func (d deletion) wall(timeline *clustertime.Timeline) deletion {
 	at := timeline.Wall(d.At)
 	return deletion{At: at, Until: at + d.Until - d.At}
 }
+
+// addresses returns the addresses and patterns that s receives. There are several if its Address is a list.
+func (s *Subscription) addresses() []string { return slices.Collect(model.Elements(s.Address)) }

@@ -57,7 +57,7 @@ func liveUsage(queue bool, maxBytes uint64) usage {
 func (s *Subscription) memory() uint64 {
 	const (
 		recordBytes    = 7168 // the record, the cursor with a full gap, its dispatcher, a topic, and their entries in indexes
-		viewBytes      = 1024 // the entries of a pattern or selector in indexes
+		viewBytes      = 1024 // the entries of a pattern, a selector or an element of a list in indexes
 		nameCopies     = 4    // in meta, the cursor, its definition and the shard's leader
 		addressCopies  = 8    // also in the topic, the router's table and its file, and the pattern indexes
 		selectorCopies = 4    // as for names
@@ -66,7 +66,7 @@ func (s *Subscription) memory() uint64 {
 	names := len(s.payer()) + len(id.Name) + len(id.ContainerId) + len(id.LinkName) + capabilityBytes(s.Terminus)
 	bytes := recordBytes + nameCopies*names + addressCopies*len(s.Address) + selectorCopies*len(s.Selector)
 	if s.view().filtered() {
-		bytes += viewBytes + selector.CostOf(s.Selector).Memory
+		bytes += viewBytes*model.CountElements(s.Address) + selector.CostOf(s.Selector).Memory
 	}
 	return uint64(bytes)
 }

@@ -20,6 +20,8 @@ import (
 //
 // A new view is admitted if the heaviest choice of branches that includes it stays within the bounds. Summing all views
 // that overlap it would be simpler, but would refuse "devices/#" beside 10,000 patterns "devices/<id>/#".
+//
+// A view with a list is in the tree once for each element.
 
 // Bounds on the filtered views that match one address.
 const (
@@ -35,8 +37,8 @@ func (s *Subscription) view() view { return view{s.Address, s.Selector} }
 // filtered reports whether v has a selector or a pattern. Other views are not counted, because an address has only one.
 func (v view) filtered() bool { return v.selector != "" || model.IsPattern(v.address) }
 
-// path returns the view's segments, each followed by '/'. Treating both separators alike can only raise a peak.
-func (v view) path() string { return strings.ReplaceAll(v.address, ".", "/") + "/" }
+// pathOf returns the segments of an address or pattern, each followed by '/'. Treating both separators alike can only raise a peak.
+func pathOf(address string) string { return strings.ReplaceAll(address, ".", "/") + "/" }
 
 func (v view) load() load {
 	return load{views: 1, weight: selector.CostOf(v.selector).Weight}
@@ -90,17 +92,17 @@ func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	own := x.byUser[s.payer()]
 	// Each user has this bound to itself. It limits the time that every router needs to match any address.
 	shapes := account.Claim{Resource: resourceShapes, Total: uint64(own.shapes.Segments()), Bound: model.MaxShapeSegments}
-	if model.IsPattern(v.address) {
-		shapes.Amount = uint64(own.shapes.Growth(v.address))
-	}
+	shapes.Amount = uint64(own.shapeGrowth(v))
 	if x.all.refs[v] > 0 {
 		return []account.Claim{shapes} // the view exists, but may outlast the subscriptions that have paid for its shape
 	}
-	cost := v.load()
-	held := viewNode{paths: own.paths}.peakThrough(v.path())
-	total := viewNode{paths: x.all.paths}.peakThrough(v.path())
+	var alone viewSet
+	alone.add(v)
+	cost := alone.peakThrough(v) // more than v.load() if elements of a list overlap
+	held := own.peakThrough(v)
+	total := x.all.peakThrough(v)
 	return []account.Claim{
-		{Resource: resourceViews, Amount: 1, Held: uint64(held.views), Total: uint64(total.views), Bound: maxViews},
+		{Resource: resourceViews, Amount: uint64(cost.views), Held: uint64(held.views), Total: uint64(total.views), Bound: maxViews},
 		{Resource: resourceWeight, Amount: uint64(cost.weight), Held: uint64(held.weight), Total: uint64(total.weight), Bound: maxWeight},
 		shapes,
 	}
@@ -134,14 +136,17 @@ func (vs *viewSet) add(v view) {
 	if vs.refs[v] > 1 {
 		return
 	}
-	if model.IsPattern(v.address) {
-		vs.shapes.Add(v.address)
+	cost := v.load()
+	for address := range model.Elements(v.address) {
+		if model.IsPattern(address) {
+			vs.shapes.Add(address)
+		}
+		i, found := findPath(vs.paths, pathOf(address))
+		if !found {
+			vs.paths = slices.Insert(vs.paths, i, pathLoad{path: pathOf(address)})
+		}
+		vs.paths[i].load = vs.paths[i].load.plus(cost)
 	}
-	i, found := findPath(vs.paths, v.path())
-	if !found {
-		vs.paths = slices.Insert(vs.paths, i, pathLoad{path: v.path()})
-	}
-	vs.paths[i].load = vs.paths[i].load.plus(v.load())
 }
 
 func (vs *viewSet) remove(v view) {
@@ -150,17 +155,39 @@ func (vs *viewSet) remove(v view) {
 		// A newer leader has created it, and this one has not noticed yet that it is deposed.
 	case 1:
 		delete(vs.refs, v)
-		if model.IsPattern(v.address) {
-			vs.shapes.Remove(v.address)
-		}
-		i, _ := findPath(vs.paths, v.path())
-		vs.paths[i].load = vs.paths[i].load.minus(v.load())
-		if vs.paths[i].load.views == 0 {
-			vs.paths = slices.Delete(vs.paths, i, i+1)
+		cost := v.load()
+		for address := range model.Elements(v.address) {
+			if model.IsPattern(address) {
+				vs.shapes.Remove(address)
+			}
+			i, _ := findPath(vs.paths, pathOf(address))
+			vs.paths[i].load = vs.paths[i].load.minus(cost)
+			if vs.paths[i].load.views == 0 {
+				vs.paths = slices.Delete(vs.paths, i, i+1)
+			}
 		}
 	default:
 		vs.refs[v]--
 	}
+}
+
+// shapeGrowth returns the segments that v's patterns would add to the set's shapes.
+func (vs *viewSet) shapeGrowth(v view) int {
+	var added model.ShapeSet
+	for address := range model.Elements(v.address) {
+		if model.IsPattern(address) && vs.shapes.Growth(address) > 0 {
+			added.Add(address)
+		}
+	}
+	return added.Segments()
+}
+
+// peakThrough returns a bound on the load that the set puts on any address of v.
+func (vs *viewSet) peakThrough(v view) (highest load) {
+	for address := range model.Elements(v.address) {
+		highest = highest.max(viewNode{paths: vs.paths}.peakThrough(pathOf(address)))
+	}
+	return highest
 }
 
 // viewNode is a node of the tree: the paths that share their first depth bytes, which are whole segments.

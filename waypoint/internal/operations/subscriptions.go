@@ -103,7 +103,7 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 // checkCreation validates a request for a new subscription, and converts it for meta.
 func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscriptionRequest,
 	userExists func(name string) bool) (*pb.CreateSubscriptionRequest, error) {
-	address := amqp.CanonicalAddress(req.Address)
+	address := model.CanonicalList(req.Address)
 	if req.Name == "" || req.Address == "" {
 		return nil, invalidf("name and address are required")
 	}

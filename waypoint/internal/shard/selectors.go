@@ -40,7 +40,8 @@ func (m *Machine) FilteredTopics(address string) (list []Topic, compared int) {
 		return true
 	})
 	slices.SortFunc(list, func(a, b Topic) int { return cmp.Compare(a.ID, b.ID) })
-	return list, compared
+	// A topic is found once for each element of its address list that matches.
+	return slices.CompactFunc(list, func(a, b Topic) bool { return a.ID == b.ID }), compared
 }
 
 // selects reports whether t is one of the address's FilteredTopics.
@@ -54,8 +55,10 @@ func (m *Machine) addTopic(t *topic) {
 	m.topicsByID[t.id] = t
 	m.changes.add(t)
 	if t.view.filtered() {
-		list, _ := m.filteredTopics.Get(t.view.Address)
-		m.filteredTopics.Set(t.view.Address, append(list, t))
+		for address := range model.Elements(t.view.Address) {
+			list, _ := m.filteredTopics.Get(address)
+			m.filteredTopics.Set(address, append(list, t))
+		}
 	}
 }
 
@@ -64,11 +67,13 @@ func (m *Machine) removeTopic(t *topic) {
 	delete(m.topicsByID, t.id)
 	m.nonEmptyTopics.delete(t.id)
 	m.changes.remove(t)
-	list, _ := m.filteredTopics.Get(t.view.Address)
-	if list = slices.DeleteFunc(list, func(o *topic) bool { return o == t }); len(list) > 0 {
-		m.filteredTopics.Set(t.view.Address, list)
-	} else {
-		m.filteredTopics.Delete(t.view.Address)
+	for address := range model.Elements(t.view.Address) {
+		list, _ := m.filteredTopics.Get(address)
+		if list = slices.DeleteFunc(list, func(o *topic) bool { return o == t }); len(list) > 0 {
+			m.filteredTopics.Set(address, list)
+		} else {
+			m.filteredTopics.Delete(address)
+		}
 	}
 }
 
