@@ -1,8 +1,6 @@
 package leader
 
 import (
-	"cmp"
-
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
@@ -110,7 +108,7 @@ func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint6
 		return false
 	}
 	sub := cur.Sub
-	to := c.cfg.Mover.DeadLetterAddress(cmp.Or(m.Address, cur.Address), model.CauseOperator)
+	to := c.cfg.Mover.DeadLetterAddress(cur.AddressOf(m.Address), model.CauseOperator)
 	c.deadLetters.skip(c.links.openCursor(sub), &m, func(err error) {
 		if err != nil {
 			reply(nil, err)

@@ -62,6 +62,21 @@ func (d *dispatcher) remove(c *cursor) {
 	delete(d.cursors, c.sub)
 }
 
+// moveTo follows a subscription to its topic after a rebind. Its messages have the same seqs and totals there, so the core and the
+// links continue.
+func (d *dispatcher) moveTo(sub uint64, t *topic) {
+	c := d.cursors[sub]
+	if c == nil || c.topic == t {
+		return
+	}
+	d.topicGrew(c.topic) // takes c off the list of waiters
+	c.topic.dispatch.links -= c.links
+	t.dispatch.links += c.links
+	c.topic = t
+	d.reads.discard(c)
+	d.changed(c)
+}
+
 // restart makes the core forget its entries and begin again at the floor, as after a seek. The links keep their deliveries,
 // but the outcomes are acknowledged and ignored, like those of dropped messages.
 func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub, seq uint64)) {

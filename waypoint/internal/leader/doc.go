@@ -20,6 +20,7 @@
 //	control*.go     control: requests from meta and operators that change subscriptions
 //	idle_queues.go  idleQueues: finding the queues that expire
 //	seek.go         seeker: moving cursors for replay
+//	rebind.go       rebinder: changing the address or selector of a cursor
 //	inspector.go    inspector: statistics, peek, find, diagnosis and dry runs
 //
 // # Invariants

@@ -473,7 +473,8 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 		messages, deleted, err := message.ReadAt(m, sub, topic, read.seqs, read.wanted)
 		r.epoch.Post(func() {
 			// If the last link has closed during the read, the cursor has released its buffers and needs no new ones.
-			if err == nil && c.links > 0 {
+			// If it has moved to another topic, the read may lack messages, and the core asks again.
+			if err == nil && c.links > 0 && c.topic.id == topic {
 				r.bufferWaiting(c, messages, deleted)
 			}
 			c.core.ReadDone()
@@ -549,6 +550,10 @@ func (r *readAhead) readChunk(l *link) {
 		chunk, last, err := message.ReadTail(m, topic, f.seq, f.offset)
 		r.epoch.Post(func() {
 			r.used -= message.ChunkBytes
+			if l.state != linkClosed && l.cursor.topic.id != topic {
+				r.readChunk(l) // the cursor has moved, so its old topic may have deleted the message
+				return
+			}
 			r.sendChunk(l, chunk, last, err)
 			r.admitWaiters()
 		})

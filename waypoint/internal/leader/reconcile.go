@@ -147,6 +147,10 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 				l.session.Reset("storage failed")
 				return
 			}
+			if l.state == linkLoading && c.topic.id != topic {
+				lm.load(l, unknown) // the cursor has moved, so its old topic may have deleted the messages
+				return
+			}
 			lm.loaded(l, messages, old)
 		})
 	})

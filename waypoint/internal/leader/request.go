@@ -32,6 +32,8 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.control.pause(req, reply)
 	case *pb.SeekRequest:
 		s.seeker.seek(req, reply)
+	case *pb.RebindRequest:
+		s.rebinder.rebind(req, reply)
 	case *pb.RequeueRequest:
 		s.deadLetters.requeue(req, reply)
 	case *pb.RedeliverRequest:

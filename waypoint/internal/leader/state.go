@@ -50,6 +50,7 @@ type leaderState struct {
 	control      *control
 	idleQueues   *idleQueues
 	seeker       *seeker
+	rebinder     *rebinder
 	keeper       *kept.Keeper
 	redeliverer  *kept.Redeliverer
 	inspector    *inspector
@@ -167,6 +168,7 @@ func (s *leaderState) wireRequests() {
 		env: e, dispatcher: s.dispatcher, links: s.links, deadLetters: s.deadLetters, onSought: s.cursorSought,
 		backfill: replay.NewBackfill(e.machine, e.epoch, s.reads.pacer),
 	}
+	s.rebinder = &rebinder{env: e, onRebound: s.cursorRebound}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
 		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest, keeper: s.keeper,
@@ -187,6 +189,7 @@ func (s *leaderState) End(reason string) {
 	unknown := &rpc.UnavailableError{Text: "the leader changed: " + reason}
 	s.control.failAll(unknown)
 	s.seeker.failAll(unknown)
+	s.rebinder.failAll(unknown)
 	s.redeliverer.FailAll(unknown)
 	s.deadLetters.failAll(unknown)
 	s.transactions.FailAll(unknown)
@@ -262,6 +265,9 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 		s.deadLetters.collectDead(b)
 	}
 	s.limiter.CollectResumes(b)
+	if !s.ingest.WaitsForLogSpace() {
+		s.rebinder.collect(b, s.ingest.HasPublishes())
+	}
 	s.seeker.collect(b, s.ingest.HasPublishes())
 	s.diskLimits.Collect(b)
 	s.keeper.Collect(b)
@@ -289,6 +295,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.ingest.StreamsOpened(res)
 	s.topics.applied(&b.Cmd)
+	s.rebinder.applied()
 	s.dispatcher.applied(b, res.Time)
 	s.outcomes.applied(s.deadLetters.begin)
 	s.limiter.Applied(b)
@@ -459,6 +466,19 @@ func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.trimmer.Watch(cur.Topic)
 }
 
+// cursorRebound is called with a cursor before and after it has got another view, and possibly another topic.
+func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
+	t := s.topics.open(after.Topic)
+	t.view = after.View
+	s.dispatcher.moveTo(after.Sub, t)
+	s.ingest.ForgetSelector(after.Topic)
+	s.backpressure.Rebound(before)
+	s.diskLimits.Update(after)
+	s.limitsChanged(after)
+	s.trimmer.Watch(before.Topic)
+	s.trimmer.Watch(after.Topic)
+}
+
 // cursorDeleted is called with a cursor as it was before it was deleted.
 func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 	s.limiter.CursorDeleted(cur.Sub)
@@ -469,7 +489,7 @@ func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 	s.deadLetters.cursorDeleted(cur.Sub)
 	if _, ok := s.machine.Topic(cur.Topic); !ok {
 		s.topics.remove(cur.Topic)
-		s.ingest.TopicDeleted(cur.Topic)
+		s.ingest.ForgetSelector(cur.Topic)
 		s.backpressure.TopicDeleted(cur.Topic)
 	}
 	s.trimmer.Watch(cur.Topic)

@@ -2090,9 +2090,10 @@ type ShardTopicRecord struct {
 	// The end of the last hole, apart from deleted copies; 0 if there is none.
 	BrokenThrough uint64 `protobuf:"varint,5,opt,name=broken_through,json=brokenThrough,proto3" json:"broken_through,omitempty"`
 	// See shard.View.
-	Sub           uint64 `protobuf:"varint,6,opt,name=sub,proto3" json:"sub,omitempty"`
-	FirstAddress  []byte `protobuf:"bytes,7,opt,name=first_address,json=firstAddress,proto3" json:"first_address,omitempty"`
-	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	Sub           uint64                 `protobuf:"varint,6,opt,name=sub,proto3" json:"sub,omitempty"`
+	FirstAddress  []byte                 `protobuf:"bytes,7,opt,name=first_address,json=firstAddress,proto3" json:"first_address,omitempty"`
+	Fork          *ShardTopicRecord_Fork `protobuf:"bytes,8,opt,name=fork,proto3" json:"fork,omitempty"`
+	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2176,6 +2177,13 @@ func (x *ShardTopicRecord) GetFirstAddress() []byte {
 	return nil
 }
 
+func (x *ShardTopicRecord) GetFork() *ShardTopicRecord_Fork {
+	if x != nil {
+		return x.Fork
+	}
+	return nil
+}
+
 func (x *ShardTopicRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
@@ -2223,13 +2231,9 @@ type ShardCursorRecord struct {
 	Takeover  uint64 `protobuf:"varint,23,opt,name=takeover,proto3" json:"takeover,omitempty"`
 	// The last ShardRebind.version.
 	BindingVersion uint64 `protobuf:"varint,24,opt,name=binding_version,json=bindingVersion,proto3" json:"binding_version,omitempty"`
-	// The unfinished fork, if any: the ID of its topic, where it begins, and the seq up to which it has the records.
-	ForkTopic     uint64         `protobuf:"varint,25,opt,name=fork_topic,json=forkTopic,proto3" json:"fork_topic,omitempty"`
-	ForkBegin     *ShardPosition `protobuf:"bytes,26,opt,name=fork_begin,json=forkBegin,proto3" json:"fork_begin,omitempty"`
-	ForkThrough   uint64         `protobuf:"varint,27,opt,name=fork_through,json=forkThrough,proto3" json:"fork_through,omitempty"`
-	MinVersion    uint32         `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MinVersion     uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ShardCursorRecord) Reset() {
@@ -2426,27 +2430,6 @@ func (x *ShardCursorRecord) GetTakeover() uint64 {
 func (x *ShardCursorRecord) GetBindingVersion() uint64 {
 	if x != nil {
 		return x.BindingVersion
-	}
-	return 0
-}
-
-func (x *ShardCursorRecord) GetForkTopic() uint64 {
-	if x != nil {
-		return x.ForkTopic
-	}
-	return 0
-}
-
-func (x *ShardCursorRecord) GetForkBegin() *ShardPosition {
-	if x != nil {
-		return x.ForkBegin
-	}
-	return nil
-}
-
-func (x *ShardCursorRecord) GetForkThrough() uint64 {
-	if x != nil {
-		return x.ForkThrough
 	}
 	return 0
 }
@@ -3172,6 +3155,75 @@ func (x *ShardPrepend_Message) GetValueKey() []byte {
 	return nil
 }
 
+// See fork in shard/rebind.go.
+type ShardTopicRecord_Fork struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Id            uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	Begin         *ShardPosition         `protobuf:"bytes,3,opt,name=begin,proto3" json:"begin,omitempty"`
+	Through       uint64                 `protobuf:"varint,4,opt,name=through,proto3" json:"through,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardTopicRecord_Fork) Reset() {
+	*x = ShardTopicRecord_Fork{}
+	mi := &file_shard_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardTopicRecord_Fork) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardTopicRecord_Fork) ProtoMessage() {}
+
+func (x *ShardTopicRecord_Fork) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardTopicRecord_Fork.ProtoReflect.Descriptor instead.
+func (*ShardTopicRecord_Fork) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{26, 0}
+}
+
+func (x *ShardTopicRecord_Fork) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *ShardTopicRecord_Fork) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ShardTopicRecord_Fork) GetBegin() *ShardPosition {
+	if x != nil {
+		return x.Begin
+	}
+	return nil
+}
+
+func (x *ShardTopicRecord_Fork) GetThrough() uint64 {
+	if x != nil {
+		return x.Through
+	}
+	return 0
+}
+
 // Holder is a link, or for a shared subscription a router, that may hold deliveries.
 type ShardCursorRecord_Holder struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3184,7 +3236,7 @@ type ShardCursorRecord_Holder struct {
 
 func (x *ShardCursorRecord_Holder) Reset() {
 	*x = ShardCursorRecord_Holder{}
-	mi := &file_shard_proto_msgTypes[37]
+	mi := &file_shard_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3196,7 +3248,7 @@ func (x *ShardCursorRecord_Holder) String() string {
 func (*ShardCursorRecord_Holder) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[37]
+	mi := &file_shard_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3244,7 +3296,7 @@ type ShardCursorRecord_Interruption struct {
 
 func (x *ShardCursorRecord_Interruption) Reset() {
 	*x = ShardCursorRecord_Interruption{}
-	mi := &file_shard_proto_msgTypes[38]
+	mi := &file_shard_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3256,7 +3308,7 @@ func (x *ShardCursorRecord_Interruption) String() string {
 func (*ShardCursorRecord_Interruption) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[38]
+	mi := &file_shard_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3300,7 +3352,7 @@ type ShardCursorRecord_Coverage struct {
 
 func (x *ShardCursorRecord_Coverage) Reset() {
 	*x = ShardCursorRecord_Coverage{}
-	mi := &file_shard_proto_msgTypes[39]
+	mi := &file_shard_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3312,7 +3364,7 @@ func (x *ShardCursorRecord_Coverage) String() string {
 func (*ShardCursorRecord_Coverage) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[39]
+	mi := &file_shard_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3568,7 +3620,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12#\n" +
 	"\rlast_recovery\x18\a \x01(\x04R\flastRecovery\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xb8\x02\n" +
+	"minVersion\"\xe2\x03\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
@@ -3576,9 +3628,16 @@ const file_shard_proto_rawDesc = "" +
 	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12%\n" +
 	"\x0ebroken_through\x18\x05 \x01(\x04R\rbrokenThrough\x12\x10\n" +
 	"\x03sub\x18\x06 \x01(\x04R\x03sub\x12#\n" +
-	"\rfirst_address\x18\a \x01(\fR\ffirstAddress\x12\x1f\n" +
+	"\rfirst_address\x18\a \x01(\fR\ffirstAddress\x124\n" +
+	"\x04fork\x18\b \x01(\v2 .posthouse.ShardTopicRecord.ForkR\x04fork\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x85\v\n" +
+	"minVersion\x1ar\n" +
+	"\x04Fork\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\x04R\x02id\x12.\n" +
+	"\x05begin\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x05begin\x12\x18\n" +
+	"\athrough\x18\x04 \x01(\x04R\athrough\"\x8a\n" +
+	"\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -3607,12 +3666,7 @@ const file_shard_proto_rawDesc = "" +
 	"\tinherited\x18\x15 \x03(\v2%.posthouse.ShardCursorRecord.CoverageR\tinherited\x12\x1c\n" +
 	"\tforwarder\x18\x16 \x01(\x04R\tforwarder\x12\x1a\n" +
 	"\btakeover\x18\x17 \x01(\x04R\btakeover\x12'\n" +
-	"\x0fbinding_version\x18\x18 \x01(\x04R\x0ebindingVersion\x12\x1d\n" +
-	"\n" +
-	"fork_topic\x18\x19 \x01(\x04R\tforkTopic\x127\n" +
-	"\n" +
-	"fork_begin\x18\x1a \x01(\v2\x18.posthouse.ShardPositionR\tforkBegin\x12!\n" +
-	"\ffork_through\x18\x1b \x01(\x04R\vforkThrough\x12\x1f\n" +
+	"\x0fbinding_version\x18\x18 \x01(\x04R\x0ebindingVersion\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +
@@ -3684,7 +3738,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardFork)(nil),                      // 1: posthouse.ShardFork
@@ -3723,14 +3777,15 @@ var file_shard_proto_goTypes = []any{
 	(*ShardFork_Record)(nil),               // 34: posthouse.ShardFork.Record
 	(*ShardPrepend_Source)(nil),            // 35: posthouse.ShardPrepend.Source
 	(*ShardPrepend_Message)(nil),           // 36: posthouse.ShardPrepend.Message
-	(*ShardCursorRecord_Holder)(nil),       // 37: posthouse.ShardCursorRecord.Holder
-	(*ShardCursorRecord_Interruption)(nil), // 38: posthouse.ShardCursorRecord.Interruption
-	(*ShardCursorRecord_Coverage)(nil),     // 39: posthouse.ShardCursorRecord.Coverage
-	(*Refusal)(nil),                        // 40: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 41: posthouse.ShardEndTransaction
+	(*ShardTopicRecord_Fork)(nil),          // 37: posthouse.ShardTopicRecord.Fork
+	(*ShardCursorRecord_Holder)(nil),       // 38: posthouse.ShardCursorRecord.Holder
+	(*ShardCursorRecord_Interruption)(nil), // 39: posthouse.ShardCursorRecord.Interruption
+	(*ShardCursorRecord_Coverage)(nil),     // 40: posthouse.ShardCursorRecord.Coverage
+	(*Refusal)(nil),                        // 41: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 42: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	40, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	41, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	4,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	5,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	6,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -3747,7 +3802,7 @@ var file_shard_proto_depIdxs = []int32{
 	17, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	18, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
 	22, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	41, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	42, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
 	19, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
 	20, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
 	21, // 20: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
@@ -3759,22 +3814,23 @@ var file_shard_proto_depIdxs = []int32{
 	36, // 26: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
 	35, // 27: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
 	3,  // 28: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	40, // 29: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	41, // 29: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
 	3,  // 30: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
 	3,  // 31: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
-	3,  // 32: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	37, // 33: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	38, // 34: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	38, // 35: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	39, // 36: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
-	3,  // 37: posthouse.ShardCursorRecord.fork_begin:type_name -> posthouse.ShardPosition
+	37, // 32: posthouse.ShardTopicRecord.fork:type_name -> posthouse.ShardTopicRecord.Fork
+	3,  // 33: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	38, // 34: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	39, // 35: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	39, // 36: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
+	40, // 37: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
 	3,  // 38: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
 	3,  // 39: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
-	40, // [40:40] is the sub-list for method output_type
-	40, // [40:40] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	3,  // 40: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
+	41, // [41:41] is the sub-list for method output_type
+	41, // [41:41] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -3790,7 +3846,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

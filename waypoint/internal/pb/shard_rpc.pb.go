@@ -2469,8 +2469,7 @@ func (x *PauseRequest) GetUntil() int64 {
 }
 
 // RebindRequest changes the address or the selector of a cursor, for later messages. The leader responds, without a body, once
-// that is applied. It may have to copy the index of the backlog first. If that takes long, it responds that it is unavailable,
-// and a repeated request continues the work.
+// that is applied. It may have to copy the index of the backlog first. That continues even if the caller times out.
 type RebindRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`

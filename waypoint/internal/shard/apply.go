@@ -47,6 +47,9 @@ func (ac *applyContext) begin(m *Machine, b batch, result *Result) {
 // run applies the operations of c in the order of its fields. The order matters, because each operation sees the
 // effects of the earlier ones and the leader relies on that. For example, Evict can drop what Publish has just stored.
 func (ac *applyContext) run(c *Command) {
+	for i, x := range c.Fork {
+		ac.extendFork(i, x)
+	}
 	for i := range c.OpenStream {
 		ac.openStream(i, c.OpenStream[i])
 	}
@@ -123,6 +126,9 @@ func (ac *applyContext) run(c *Command) {
 	}
 	each(c.SetStatus, ac.setStatus)
 	each(c.Rename, ac.rename)
+	for i, x := range c.Rebind {
+		ac.rebind(i, x)
+	}
 	if c.Recover != nil {
 		ac.recover(c.Recover)
 	}

@@ -59,6 +59,7 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 		return
 	}
 	delete(m.cursors, sub)
+	ac.discardForkOf(c)
 	m.retainers = slices.DeleteFunc(m.retainers, func(other *cursor) bool { return other == c })
 	c.topic.removeCursor(c)
 	m.Expiries.remove(c)

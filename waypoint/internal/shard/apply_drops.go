@@ -19,8 +19,7 @@ const (
 func (m *Machine) ensureDropLog(c *cursor) *DropLog {
 	if c.drops == nil {
 		c.drops = new(DropLog)
-		c.topic.dropping = append(c.topic.dropping, c)
-		m.droppingTopics.set(c.topic.id, c.topic)
+		m.addDropping(c)
 	}
 	return c.drops
 }
@@ -37,10 +36,20 @@ func (ac *applyContext) deleteDropLog(c *cursor) {
 	if len(c.drops.Folded) > 0 || c.drops.Redelivered > 0 {
 		ac.delete(keyDropSums, c.sub)
 	}
+	ac.m.removeDropping(c)
+}
+
+// addDropping lists c among the cursors that have a drop log.
+func (m *Machine) addDropping(c *cursor) {
+	c.topic.dropping = append(c.topic.dropping, c)
+	m.droppingTopics.set(c.topic.id, c.topic)
+}
+
+func (m *Machine) removeDropping(c *cursor) {
 	t := c.topic
 	t.dropping = slices.DeleteFunc(t.dropping, func(other *cursor) bool { return other == c })
 	if len(t.dropping) == 0 {
-		ac.m.droppingTopics.delete(t.id)
+		m.droppingTopics.delete(t.id)
 	}
 }
 

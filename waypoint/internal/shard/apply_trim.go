@@ -33,6 +33,9 @@ func (ac *applyContext) trim(i int, x *Trim) {
 
 func (ac *applyContext) deleteMessages(topic *topic, r Range) {
 	ac.deleteReferences(keyMessage, topic.id, r.From, r.Through)
+	if f := topic.fork; f != nil && r.From <= f.through {
+		ac.deleteReferences(keyMessage, f.id, r.From, r.Through)
+	}
 	ac.deleteTails(topic, r.From, r.Through)
 	ac.result.Trimmed = ac.result.Trimmed.Add(r.Totals())
 	if r.Before.Messages != topic.trimmed.Totals.Messages {

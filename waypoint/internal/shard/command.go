@@ -14,6 +14,7 @@ import (
 // A command carries everything that Apply would otherwise have to read from disk or decide: the totals of ranges,
 // whether a publish is stored, and which messages a limit drops.
 type Command struct {
+	Fork               []*Fork // first, so that it finds the state from which it was read
 	OpenStream         []*OpenStream
 	DeleteStream       []uint64 // stream IDs
 	CreateCursor       []CreateCursor
@@ -49,6 +50,7 @@ type Command struct {
 	Part               []Part      // after Publish, because a first part takes a seq that the leader does not project
 	SetStatus          []SetStatus
 	Rename             []*Rename
+	Rebind             []*Rebind
 	Recover            *Recover // only while the node is offline
 	MetaRequest        uint64   // the number of meta's request that this command carries out, or 0
 }
@@ -66,6 +68,8 @@ type (
 	AckGap             = pb.ShardAckGap
 	RaiseHighWaterMark = pb.ShardRaiseHighWaterMark
 	Rename             = pb.ShardRename
+	Fork               = pb.ShardFork
+	Rebind             = pb.ShardRebind
 	Prepend            = pb.ShardPrepend
 	Recover            = pb.ShardRecover
 )
@@ -75,7 +79,7 @@ func (c *Command) Empty() bool {
 	return len(c.OpenStream)+len(c.DeleteStream)+len(c.CreateCursor)+len(c.Share)+len(c.DeleteCursor)+len(c.SetLimits)+
 		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+
 		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
-		len(c.Prepend)+len(c.Seek)+len(c.DeleteSource)+len(c.Redeliver)+len(c.EditDrops)+
+		len(c.Prepend)+len(c.Seek)+len(c.DeleteSource)+len(c.Redeliver)+len(c.EditDrops)+len(c.Fork)+len(c.Rebind)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
 		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename)+len(c.EndTransaction) == 0 && c.MetaRequest == 0 &&
 		c.Recover == nil
@@ -111,7 +115,7 @@ func NewCursor(s *pb.StartCursor) CreateCursor {
 	}
 }
 
-func (s *CreateCursor) view() View { return View{s.Address, s.Selector} }
+func (s *CreateCursor) view() View { return View{Address: s.Address, Selector: s.Selector} }
 
 // SetLimits replaces a subscription's limits. Messages over the new limits remain until a Drop removes them.
 type SetLimits struct {

@@ -64,6 +64,8 @@ func fullCommand() Command {
 			{Stream: math.MaxUint64, Upload: math.MaxUint64, Offset: math.MaxUint64}},
 		SetStatus: []SetStatus{{Sub: math.MaxUint64, Status: SubscriptionStatus{Paused: math.MaxInt64, PausedAt: 1,
 			Removed: true, Version: 2, AtLimit: true, AtMaxAge: true}}, {}},
+		Fork:         []*Fork{{Sub: 1, After: 2, Through: 4, Records: []*pb.ShardFork_Record{{Seq: 3, Value: []byte("v")}}}},
+		Rebind:       []*Rebind{{Sub: 1, Address: []byte("b"), Selector: []byte("s"), Definition: []byte("d"), Version: 2}},
 		Rename:       []*Rename{{Sub: 1, Name: []byte("n")}, {}},
 		ResumeCursor: []uint64{1, math.MaxUint64},
 		Seek:         []Seek{{Sub: 1, ID: 2, To: Position{Seq: 3, Totals: totals(4, 500)}, Delivered: 6, Adjusted: true, GapCause: 3}, {}},

@@ -13,6 +13,8 @@ type cursor struct {
 	name       string
 	definition string // see CreateCursor
 
+	bindingVersion uint64 // of the last Rebind
+
 	limits  model.Limits
 	start   Position
 	gen     uint64

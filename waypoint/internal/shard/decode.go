@@ -78,6 +78,8 @@ func (d *decoder) readHeader(c *Command) {
 	c.DeleteDedupPage = h.DeleteDedupPage
 	c.DeleteSource = h.DeleteSource
 	c.Rename = h.Rename
+	c.Fork = h.Fork
+	c.Rebind = h.Rebind
 	c.MetaRequest = h.MetaRequest
 	c.EndTransaction = h.EndTransaction
 	c.Recover = h.Recover

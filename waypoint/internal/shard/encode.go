@@ -80,7 +80,7 @@ func (c *Command) header(level uint32) *pb.ShardCommand {
 		Attach: c.Attach, Detach: c.Detach, JoinShared: c.JoinShared, LeaveShared: c.LeaveShared,
 		AckRefusals: c.AckRefusals, Interrupt: c.Interrupt, Annotate: c.Annotate, AckGap: c.AckGap,
 		ResumeCursor: c.ResumeCursor, RaiseHighWaterMark: c.RaiseHighWaterMark,
-		DeleteDedupPage: c.DeleteDedupPage, Rename: c.Rename, MetaRequest: c.MetaRequest,
+		DeleteDedupPage: c.DeleteDedupPage, Rename: c.Rename, Fork: c.Fork, Rebind: c.Rebind, MetaRequest: c.MetaRequest,
 	}
 	h.EndTransaction = c.EndTransaction
 	h.Recover = c.Recover

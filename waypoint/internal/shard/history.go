@@ -183,6 +183,9 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		ac.fault("Prepend", item, 0, err.Error())
 		return
 	}
+	if t.fork != nil && t.fork.begin.Seq < t.trimmed.Seq {
+		ac.discardFork(t) // it would lack some of the new records
+	}
 	// The records are newest first. Write them oldest first, which keeps the tails sorted.
 	var tails partsList
 	for _, r := range slices.Backward(records) {
@@ -205,22 +208,22 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 	ac.touchTopic(t)
 }
 
-// prependedRecord is a message record that a Prepend adds.
-type prependedRecord struct {
+// copiedRecord is a message record that a Prepend or a Fork adds.
+type copiedRecord struct {
 	messageRecord
 	seq     uint64
 	payload storage.Pointer
 }
 
 // prependedRecords validates x, and returns its records, newest first, and the position before them.
-func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []prependedRecord, begin Position, err error) {
+func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []copiedRecord, begin Position, err error) {
 	begin = t.trimmed
 	for _, msg := range x.Messages {
 		if int(msg.Source) >= len(x.Sources) || msg.Seq <= x.Sources[msg.Source].Floor {
 			return nil, begin, fmt.Errorf("message %d is not in its source", msg.Seq)
 		}
 		source := ac.m.topicsByID[x.Sources[msg.Source].Topic]
-		r := prependedRecord{seq: msg.Seq, messageRecord: messageRecord{
+		r := copiedRecord{seq: msg.Seq, messageRecord: messageRecord{
 			time: msg.Time, after: begin.Totals, expiry: Expiry{TTL: msg.Ttl, Until: msg.Until}, shared: true,
 			delay: Delay{Millis: msg.Delay, Until: msg.DelayUntil}, group: msg.Group, priority: Priority(msg.Priority),
 		}}

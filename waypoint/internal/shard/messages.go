@@ -186,7 +186,15 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	if from = max(from, floor+1); from > through {
 		from = through + 1 // an empty range
 	}
-	return m.newIterator(topic, from, through, ranges)
+	it, err := m.newIterator(topic, from, through, ranges)
+	if current, exists := m.TopicOf(sub); err != nil || !exists || current == topic {
+		return it, err
+	}
+	// A Rebind has just moved the cursor, so its old topic may differ from the backlog already.
+	if err := it.Close(); err != nil {
+		return nil, err
+	}
+	return m.Pending(sub, from)
 }
 
 func (m *Machine) newIterator(topic, from, through uint64, skip spans) (*Iterator, error) {

@@ -446,7 +446,7 @@ func (m *reference) store(p StreamPublish, u *modelUpload, now int64) {
 	}
 	for _, k := range targets {
 		t, address := k.topic, ""
-		if t.view.Address != p.Address {
+		if t.view.Address != p.Address || t.view.Sub != 0 {
 			address = p.Address
 		}
 		t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Expiry.Deadline(now, nil),

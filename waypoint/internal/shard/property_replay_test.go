@@ -48,7 +48,7 @@ func (m *reference) prepend(x *Prepend) {
 	}
 	for _, added := range x.Messages {
 		y := source.messages[slices.IndexFunc(source.messages, func(y modelMessage) bool { return y.seq == added.Seq })]
-		if y.at, y.shared = t.base, true; !model.IsPattern(t.view.Address) {
+		if y.at, y.shared = t.base, true; !model.IsPattern(t.view.Address) && t.view.Sub == 0 {
 			y.address = ""
 		}
 		t.messages, t.base = slices.Insert(t.messages, 0, y), t.base.Sub(Size(y.size))

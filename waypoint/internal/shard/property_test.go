@@ -45,6 +45,7 @@ type history struct {
 
 	subs      uint64 // last subscription ID
 	collapsed map[uint64]bool
+	rebinding uint64 // the subscription that is being rebound, or 0
 }
 
 // missed is a command that the lagging replica applies later.
@@ -67,6 +68,7 @@ func (h *history) run(steps int) {
 		if h.rng.IntN(15) == 0 {
 			h.shrink()
 		}
+		h.rebind()
 		h.compare()
 		h.disturb()
 	}
@@ -181,6 +183,7 @@ func (h *history) compare() {
 		}
 	}
 	h.compareTransactions()
+	h.compareRecordOwners()
 	h.compareParts()
 	h.compareProducers()
 	h.compareAges()

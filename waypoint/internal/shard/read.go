@@ -188,7 +188,7 @@ func (c *cursor) describe() Cursor {
 		Gap: c.gap.describe(c.unknownGap), GapTotals: c.gap.totals, AckedAt: c.ackedAt,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
 		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition,
-		SeekAdjusted: c.seeks.adjusted}
+		SeekAdjusted: c.seeks.adjusted, BindingVersion: c.bindingVersion}
 	d.DiskBytes = c.diskBytes()
 	d.Kept = c.kept()
 	// The cursor counts the missed messages only when it resumes, but they are lost already.

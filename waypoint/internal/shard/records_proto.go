@@ -47,7 +47,10 @@ func (p partsRef) record() *pb.ShardPartsRecord {
 
 func (t *topic) record() *pb.ShardTopicRecord {
 	r := &pb.ShardTopicRecord{MinVersion: pb.BaseVersion, Address: []byte(t.view.Address), Selector: []byte(t.view.Selector),
-		Trimmed: t.trimmed.proto(), BrokenThrough: t.brokenThrough}
+		Trimmed: t.trimmed.proto(), BrokenThrough: t.brokenThrough, Sub: t.view.Sub, FirstAddress: []byte(t.view.FirstAddress)}
+	if f := t.fork; f != nil {
+		r.Fork = &pb.ShardTopicRecord_Fork{Sub: f.sub, Id: f.id, Begin: f.begin.proto(), Through: f.through}
+	}
 	if t.prependedAt != (Position{}) {
 		r.PrependedAt = t.prependedAt.proto()
 	}
@@ -73,6 +76,7 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 	r.LastSeekAdjusted = c.seeks.adjusted
 	r.Forwarder = c.forwarder.id
 	r.Takeover = c.forwarder.takeover
+	r.BindingVersion = c.bindingVersion
 	r.Definition = []byte(c.definition)
 	r.UnknownGapVersion = c.unknownGap.version
 	r.UnknownGapCause = uint32(c.unknownGap.cause)
@@ -118,6 +122,7 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 		c.inherited = append(c.inherited, part)
 	}
 	c.forwarder = forwarder{id: r.Forwarder, takeover: r.Takeover}
+	c.bindingVersion = r.BindingVersion
 	c.definition = string(r.Definition)
 	c.unknownGap.version = r.UnknownGapVersion
 	c.payer = payerOf(c.owner, c.definition)

@@ -145,13 +145,16 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
-	view := View{string(record.Address), string(record.Selector)}
+	view := View{Address: string(record.Address), Selector: string(record.Selector), Sub: record.Sub, FirstAddress: string(record.FirstAddress)}
 	if r.m.topics[view] != nil {
 		return fmt.Errorf("%w: two topics have the same address and selector", storage.ErrCorrupt)
 	}
 	t := newTopic(id, view, positionFromProto(record.Trimmed))
 	t.prependedAt = positionFromProto(record.PrependedAt)
 	t.brokenThrough = record.BrokenThrough
+	if f := record.Fork; f != nil {
+		t.fork = &fork{sub: f.Sub, id: f.Id, begin: positionFromProto(f.Begin), through: f.Through}
+	}
 	r.m.addTopic(t)
 	return nil
 }

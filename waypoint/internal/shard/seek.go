@@ -110,6 +110,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		return
 	}
 	ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
+	ac.discardForkOf(c) // it may begin after the target
 	if c.isHistory() {
 		// A history seeks in order to inherit older messages from related histories; see history.go.
 		ac.m.inheritCoverage(c)

@@ -20,9 +20,9 @@ import (
 // filtered reports whether the view is anything but all messages of one address.
 func (v View) filtered() bool { return v != Unfiltered(v.Address) || model.IsPattern(v.Address) }
 
-// compare orders views by address and then by selector.
+// compare orders views by address, selector and subscription.
 func (v View) compare(w View) int {
-	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector))
+	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector), cmp.Compare(v.Sub, w.Sub))
 }
 
 // FilteredTopics returns the topics, other than its unfiltered one, that may store a message to an address: those with a

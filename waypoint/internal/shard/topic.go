@@ -11,7 +11,7 @@ import (
 type topic struct {
 	id         uint64
 	view       View
-	pattern    bool // view.Address is a pattern, so each record has its message's address
+	pattern    bool // the view may cover several addresses, so each new record has its own
 	head       Position
 	trimmed    Position
 	holes      spans     // deleted ranges after trimmed
@@ -27,6 +27,8 @@ type topic struct {
 
 	prependedAt Position // the head at the last Prepend, after which Restore cannot derive it from the last message
 
+	fork *fork // nil unless one of its cursors is being rebound
+
 	producers map[model.Digest]*producer // allocated on first use
 
 	// For ExpiryTracker.
@@ -38,7 +40,8 @@ type topic struct {
 }
 
 func newTopic(id uint64, view View, begin Position) *topic {
-	t := &topic{id: id, view: view, pattern: model.IsPattern(view.Address), head: begin, trimmed: begin}
+	t := &topic{id: id, head: begin, trimmed: begin}
+	t.setView(view)
 	for o := range t.heaps {
 		t.heaps[o].order = heapOrder(o)
 	}
@@ -46,6 +49,12 @@ func newTopic(id uint64, view View, begin Position) *topic {
 		t.parked[rule].rule = rule
 	}
 	return t
+}
+
+// setView sets the view of a topic that is not in the Machine's indexes.
+func (t *topic) setView(view View) {
+	t.view = view
+	t.pattern = view.Sub != 0 || model.IsPattern(view.Address)
 }
 
 func (t *topic) addCursor(c *cursor) {

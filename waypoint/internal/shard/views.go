@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"cmp"
+
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -11,7 +13,22 @@ import (
 type View struct {
 	Address  string // or a pattern; see model.Subscribes
 	Selector string // empty to match every message
+
+	// These are set once a subscription has been rebound; see rebind.go.
+	Sub          uint64 // the only subscription that may use the topic
+	FirstAddress string // its first address, unless that was a pattern; the records from that time omit it
 }
+
+// Recorded returns what a record in the view's topic holds of its message's address: all of it, or "" if the view implies it.
+func (v *View) Recorded(address string) string {
+	if v.Sub == 0 && v.Address == address {
+		return ""
+	}
+	return address
+}
+
+// AddressOf returns the address of a message in the view's topic, given its Message.Address.
+func (v *View) AddressOf(recorded string) string { return cmp.Or(recorded, v.FirstAddress, v.Address) }
 
 // Unfiltered returns the view of all messages of an address.
 func Unfiltered(address string) View { return View{Address: address} }
@@ -45,6 +62,8 @@ type Cursor struct {
 	Holders       []Holder
 	HighWaterMark uint64 // no message after this seq has been delivered
 
+	BindingVersion uint64 // of the last Rebind, or 0
+
 	Start   Position
 	Floor   Position // every message up to here is settled
 	Ranges  int      // number of settled ranges above the floor
@@ -75,6 +94,9 @@ type Cursor struct {
 	SuspendedAt  int64
 	Missed       Totals
 }
+
+// IsQueue reports whether the cursor belongs to a queue.
+func (c *Cursor) IsQueue() bool { return c.Shared && c.Owner == model.QueueOwner }
 
 // SubscriptionStatus holds a subscription's flags. The zero value is the normal state, and is not stored.
 type SubscriptionStatus struct {
@@ -133,7 +155,7 @@ type Message struct {
 	TailSize uint64       // number of bytes after Payload; see Machine.ReadTail
 	Priority Priority
 	Shared   bool   // other topics stored it too, under the same Seq
-	Address  string // where it was published; empty unless the topic's view has a pattern
+	Address  string // where it was published; empty if the topic implies that; see View.AddressOf
 	Copy     *Copy  // nil unless it is a redelivered copy
 
 	pointer storage.Pointer

@@ -28,6 +28,7 @@ type Batch struct {
 	Searches message.SearchCache
 
 	ChangesDiskLimits bool
+	CompletesFork     bool // a publish would make the fork incomplete again
 }
 
 // Change is what a batch removes from one subscription's backlog.
@@ -85,6 +86,7 @@ func (b *Batch) Reset() {
 	b.Cmd.Reset()
 	b.Size = 0
 	b.ChangesDiskLimits = false
+	b.CompletesFork = false
 	clear(b.Changes)
 	clear(b.statuses)
 	b.Searches.Reset()
@@ -151,7 +153,8 @@ func (b *Batch) EditDrops(op shard.EditDrops) {
 
 // ChangesSubscriptions reports whether the batch creates, deletes or moves a cursor or changes limits.
 func (b *Batch) ChangesSubscriptions() bool {
-	return b.ChangesDiskLimits || len(b.Cmd.CreateCursor)+len(b.Cmd.DeleteCursor)+len(b.Cmd.SetLimits)+len(b.Cmd.Seek) > 0
+	changes := len(b.Cmd.CreateCursor) + len(b.Cmd.DeleteCursor) + len(b.Cmd.SetLimits) + len(b.Cmd.Seek) + len(b.Cmd.Rebind)
+	return b.ChangesDiskLimits || b.CompletesFork || changes > 0
 }
 
 // Suspended reports whether a subscription is suspended and the batch does not resume it.

@@ -71,6 +71,14 @@ func (d *Limits) add(sub, topic uint64) {
 	d.topics[topic]++
 }
 
+// Update records that the disk limit or the topic of a subscription has changed.
+func (d *Limits) Update(cur *shard.Cursor) {
+	d.Remove(cur.Sub)
+	if cur.Status.DiskLimit != 0 {
+		d.add(cur.Sub, cur.Topic)
+	}
+}
+
 // Remove forgets the limit of a subscription, if it has one. Call it when a subscription is deleted.
 func (d *Limits) Remove(sub uint64) {
 	topic, ok := d.limited[sub]
@@ -153,11 +161,7 @@ func (d *Limits) Applied(b *batch.Batch) {
 		if !ok {
 			continue
 		}
-		if cur.Status.DiskLimit == 0 {
-			d.Remove(sub)
-		} else {
-			d.add(sub, cur.Topic)
-		}
+		d.Update(&cur)
 		if i < maxDiskLimitLogs {
 			d.logChange(&cur)
 		}

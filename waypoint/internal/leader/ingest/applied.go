@@ -101,10 +101,7 @@ func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 			Before: at.Totals.Sub(p.sizeIn(t)), After: at.Totals, TailSize: op.TailSize,
 		}
 		m.Shared = len(p.into) > 1
-		if t.view.Address != op.Address {
-			// The topic of a pattern has many addresses, so each message names its own.
-			m.Address = op.Address
-		}
+		m.Address = t.view.Recorded(op.Address)
 		if t.topic.HasLinks() {
 			// Only a topic with links caches payloads. All topics of the message share one copy.
 			if payload == nil {

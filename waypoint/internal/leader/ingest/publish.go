@@ -31,10 +31,7 @@ type publish struct {
 // sizeIn returns what a publish adds to the totals of one of its topics.
 func (p *publish) sizeIn(t *batchTopic) shard.Totals {
 	size := shard.Size(len(p.item.Payload) + int(p.item.TailSize))
-	if t.view.Address == p.item.Address {
-		return size
-	}
-	return size.WithAddress(p.item.Address) // t is the topic of a pattern
+	return size.WithAddress(t.view.Recorded(p.item.Address))
 }
 
 // HasPublishes reports whether publishes or decided transactions wait for a batch.

@@ -105,8 +105,8 @@ func (in *Ingest) Unmatched(topic uint64) uint64 {
 	return 0
 }
 
-// TopicDeleted forgets the selector of a topic.
-func (in *Ingest) TopicDeleted(topic uint64) { delete(in.selectors, topic) }
+// ForgetSelector must be called when a topic is deleted, or gets another selector.
+func (in *Ingest) ForgetSelector(topic uint64) { delete(in.selectors, topic) }
 
 // filteredTopics lists the topics, except for the unfiltered one, that store the publish.
 func (p *publish) filteredTopics() (topics []shard.FilteredTopic) {

@@ -83,7 +83,7 @@ func (r *Reader) findMessage(topics []shard.Topic, req *pb.FindRequest, page *pb
 		case found != nil && m.Seq != last, search.Exhausted():
 			page.Next = last + 1
 			return false
-		case m.Seq == last, cmp.Or(m.Address, req.Address) != req.Address:
+		case m.Seq == last, m.Address != req.Address:
 			// Another topic had the same message, or this topic's pattern has matched another address.
 			search.Skip()
 		case search.Read(&m):
@@ -99,9 +99,11 @@ func (r *Reader) findMessage(topics []shard.Topic, req *pb.FindRequest, page *pb
 	return found, errors.Join(err, search.Err)
 }
 
-// scanTopics calls fn for the records of several topics in the order of their seqs, until fn returns false.
+// scanTopics calls fn for the records of several topics in the order of their seqs, until fn returns false. Each has its
+// address.
 func (r *Reader) scanTopics(topics []shard.Topic, from uint64, fn func(shard.Message) bool) (err error) {
 	var queue []*shard.Iterator // sorted by the seq of their current records
+	views := map[*shard.Iterator]*shard.View{}
 	advance := func(it *shard.Iterator) {
 		if it.Next() {
 			i, _ := slices.BinarySearchFunc(queue, it, func(a, b *shard.Iterator) int { return cmp.Compare(a.Message().Seq, b.Message().Seq) })
@@ -114,10 +116,16 @@ func (r *Reader) scanTopics(topics []shard.Topic, from uint64, fn func(shard.Mes
 			return openErr
 		}
 		defer func() { err = errors.Join(err, it.Close()) }()
+		views[it] = &t.View
 		advance(it)
 	}
-	for len(queue) > 0 && fn(queue[0].Message()) {
+	for len(queue) > 0 {
 		first := queue[0]
+		m := first.Message()
+		m.Address = views[first].AddressOf(m.Address)
+		if !fn(m) {
+			break
+		}
 		queue = slices.Delete(queue, 0, 1)
 		advance(first)
 	}
@@ -144,7 +152,7 @@ func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error
 	isFolded := slices.ContainsFunc(drops.Folded, func(f shard.FoldedDrops) bool { return f.From <= m.Seq && m.Seq <= f.Through })
 	wouldBeStored := !isSettled || m.Seq > topic.LastHole || drops.IsKept(m.Seq)
 
-	f := &pb.Finding{Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Message: r.peeked(cur.Sub, m, nil)}
+	f := &pb.Finding{Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Message: r.peeked(cur, m, nil)}
 	switch {
 	case m.Seq <= cur.Start.Seq:
 		f.Message.State = rpc.MessageNotForIt

@@ -62,7 +62,7 @@ func (p *peekPage) add(m *shard.Message, run *shard.DropRun) bool {
 		p.err = err
 		return false
 	}
-	peeked := p.reader.peeked(p.cur.Sub, m, shown)
+	peeked := p.reader.peeked(p.cur, m, shown)
 	if run != nil {
 		peeked.State = rpc.MessageDropped
 		peeked.Cause = run.Cause.String()
@@ -90,13 +90,13 @@ func (p *peekPage) shownPart(m *shard.Message) ([]byte, error) {
 func pageSize(req *pb.PeekRequest) int { return int(min(max(req.Count, 1), rpc.MaxPeekMessages)) }
 
 // peeked describes a message of a subscription. It copies shown, the part of the payload to return.
-func (r *Reader) peeked(sub uint64, m *shard.Message, shown []byte) *pb.PeekedMessage {
+func (r *Reader) peeked(cur *shard.Cursor, m *shard.Message, shown []byte) *pb.PeekedMessage {
 	timeline := r.clock.Timeline()
 	stored := timeline.Wall(m.Time)
 	peeked := &pb.PeekedMessage{
-		Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: r.machine.Failures(sub, m.Seq),
+		Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: r.machine.Failures(cur.Sub, m.Seq),
 		Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
-		Payload: slices.Clone(shown), Address: m.Address,
+		Payload: slices.Clone(shown), Address: cmp.Or(m.Address, cur.FirstAddress),
 	}
 	if m.Delay.Due(m.Time, timeline) > r.clock.Now() {
 		peeked.State = rpc.MessageDelayed

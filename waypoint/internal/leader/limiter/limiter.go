@@ -163,6 +163,9 @@ func New(cfg Config) *Limiter {
 
 // LimitsChanged makes the next batch enforce a subscription's new limits, or resume it if they allow that.
 func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
+	if _, ok := r.suspended[cur.Sub]; ok {
+		r.suspended[cur.Sub] = cur.Topic // it may have been rebound
+	}
 	r.recheck = append(r.recheck, cur.Topic)
 	r.MaybeResume(cur.Sub)
 }

@@ -1,7 +1,6 @@
 package move
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -60,8 +59,10 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 	for i := range j.Moves {
 		m := &j.Moves[i]
 		msg, err := j.build(m, mover)
-		if m.Discarded || errors.Is(err, storage.ErrNotFound) {
-			continue // nothing to publish, or dropped in the meantime
+		// A message that is missing but unsettled has moved to another topic with its subscription. The next attempt finds it.
+		wasDropped := errors.Is(err, storage.ErrNotFound) && j.Machine.IsSettled(j.Cursor.Sub, m.Seq)
+		if m.Discarded || wasDropped {
+			continue
 		}
 		m.Err = err
 		if err != nil {
@@ -85,7 +86,7 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 	if err != nil {
 		return Message{}, err
 	}
-	address := cmp.Or(stored.Address, j.Cursor.Address)
+	address := j.Cursor.AddressOf(stored.Address)
 	to := m.To
 	if m.Cause != model.CauseRequeued {
 		if to = mover.DeadLetterAddress(address, m.Cause); to == "" {

@@ -207,6 +207,18 @@ func (p *Backpressure) Update() {
 	}
 }
 
+// Rebound ends the refusal of a subscription's earlier view. LimitsChanged starts that of the new one.
+func (p *Backpressure) Rebound(before *shard.Cursor) {
+	t := p.byTopic[before.Topic]
+	if t == nil {
+		return
+	}
+	delete(t.refusals, before.Sub)
+	if len(t.refusals) == 0 {
+		p.stopRefusing(t)
+	}
+}
+
 // TopicDeleted ends a topic's refusal, if it has one.
 func (p *Backpressure) TopicDeleted(id uint64) {
 	if t := p.byTopic[id]; t != nil {
@@ -217,6 +229,13 @@ func (p *Backpressure) TopicDeleted(id uint64) {
 func (p *Backpressure) stopRefusing(t *refusingTopic) {
 	delete(p.byTopic, t.id)
 	p.refusing = slices.DeleteFunc(p.refusing, func(other *refusingTopic) bool { return other == t })
+	for _, other := range p.refusing {
+		if other.view.Address == t.view.Address && other.view.Selector == t.view.Selector {
+			// One of the two belongs to a rebound subscription. To the routers they are the same topic, which still refuses.
+			p.announce(other, other.refusal())
+			return
+		}
+	}
 	p.cfg.Log.Info("topic accepts publishes again", "address", t.view.Address, "selector", t.view.Selector)
 	p.announce(t, nil)
 }

@@ -1,0 +1,98 @@
+package leader
+
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// rebinder changes the address or selector of cursors, one at a time (see shard/rebind.go). Each step follows from the applied
+// state, so a new leader continues when meta repeats its request.
+type rebinder struct {
+	*env
+	onRebound func(before, after *shard.Cursor) // called after a batch has rebound a cursor
+
+	pending  []rebindJob   // the first is in progress
+	proposed *shard.Cursor // as it was before the batch that rebinds it; nil if the batch does not
+
+	// hadTurn is set from a Rebind until a batch has been open to publishes. Many edits would otherwise stop them (G15).
+	hadTurn bool
+}
+
+type rebindJob struct {
+	*pb.RebindRequest
+	reply replyFunc
+}
+
+// rebind handles pb.RebindRequest.
+func (r *rebinder) rebind(req *pb.RebindRequest, reply replyFunc) {
+	r.pending = append(r.pending, rebindJob{req, reply})
+}
+
+// collect answers the requests that are complete, and adds a step of the next one to the batch.
+func (r *rebinder) collect(b *batch.Batch, publishesWait bool) {
+	yields := r.hadTurn && publishesWait
+	r.hadTurn = false
+	for len(r.pending) > 0 && !yields {
+		job := r.pending[0]
+		done, err := r.step(b, job)
+		if !done {
+			return
+		}
+		job.reply(nil, err)
+		r.pending = r.pending[1:]
+	}
+}
+
+// step adds the next operation of a request to the batch, unless the request has succeeded or failed.
+func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
+	cur, ok := r.machine.Cursor(job.Sub)
+	switch {
+	case !ok:
+		return true, errNoCursor(job.Sub)
+	case job.Version <= cur.BindingVersion:
+		return true, nil
+	case job.Address == "" || cur.IsHistory() || cur.IsQueue():
+		return true, rpc.Errorf(cond.Precondition, "%q is not a subscription, or its new address is empty", cur.Name)
+	}
+	// A record is smaller than its publish, so with half of each command the fork gains on any traffic.
+	fork, size, err := r.machine.ReadFork(job.Sub, r.cfg.CommandBytes/2)
+	if err != nil {
+		return true, &rpc.UnavailableError{Text: err.Error()}
+	}
+	if fork != nil {
+		b.Cmd.Fork = append(b.Cmd.Fork, fork)
+		b.Size += size
+		// The Rebind takes a command of its own. Otherwise a read could find the new topic before its last records are in storage.
+		topic, _ := r.machine.Topic(cur.Topic)
+		b.CompletesFork = fork.Through == topic.Head.Seq
+		return false, nil
+	}
+	b.Cmd.Rebind = append(b.Cmd.Rebind, &shard.Rebind{
+		Sub: job.Sub, Address: []byte(job.Address), Selector: []byte(job.Selector), Definition: job.Definition, Version: job.Version,
+	})
+	r.proposed = &cur
+	r.hadTurn = true
+	return false, nil
+}
+
+func (r *rebinder) applied() {
+	before := r.proposed
+	if before == nil {
+		return
+	}
+	r.proposed = nil
+	// The Rebind is ignored if, for example, its command has added a cursor to the topic. The next step then begins a fork.
+	if after, ok := r.machine.Cursor(before.Sub); ok && after.BindingVersion != before.BindingVersion {
+		r.onRebound(before, &after)
+	}
+}
+
+// failAll fails all requests at the end of the epoch.
+func (r *rebinder) failAll(unknown error) {
+	for _, job := range r.pending {
+		job.reply(nil, unknown)
+	}
+}

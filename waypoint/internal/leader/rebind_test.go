@@ -1,0 +1,133 @@
+package leader
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+func (ts *testShard) rebind(sub uint64, address, selector string) {
+	ts.request(&pb.RebindRequest{Sub: sub, Address: address, Selector: selector, Version: ts.cursor(sub).BindingVersion + 1}, nil)
+	ts.wait()
+}
+
+func TestG03RebindKeepsTheBacklogAndItsLink(t *testing.T) {
+	for _, sharesTopic := range []bool{false, true} {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("shop.orders", model.Limits{})
+			other := ts.subscribe("shop.orders", model.Limits{})
+			if !sharesTopic {
+				ts.unsubscribe(other)
+			}
+			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+			c.attach(sub, 1, 3)
+			p.publishN("shop.orders", 4, 1)
+			held := wantSeqs(t, c, "1 2 3")
+			c.accept(sub, 1, held[1])
+			ts.sleep(time.Minute) // for the trimmer
+
+			ts.rebind(sub, "shop.refunds", "")
+			p.publish("shop.refunds", "5")
+			p.publish("shop.orders", "6")
+			if sharesTopic {
+				ts.wantPending(other, []uint64{1, 2, 3, 4, 6})
+				ts.unsubscribe(other)
+			}
+			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+			rest := wantSeqs(t, c, "4 5")
+			if rest[0].Address != "shop.orders" || rest[1].Address != "shop.refunds" {
+				t.Errorf("the messages came from %q and %q, want the old address and the new one", rest[0].Address, rest[1].Address)
+			}
+			c.accept(sub, 1, held[0], held[2], rest[0], rest[1])
+			ts.sleep(time.Minute)
+			if topic, _ := ts.machine.Topic(ts.cursor(sub).Topic); topic.Stored.Messages != 0 {
+				t.Errorf("%d messages are still stored", topic.Stored.Messages)
+			}
+		})
+	}
+}
+
+func TestG14RebindWakesAnIdleConsumerForTheNewAddress(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("shop.orders", model.Limits{})
+		ts.subscribe("shop.orders", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.attach(sub, 1, 10)
+		ts.rebind(sub, "shop.*", "")
+		ts.request(&pb.RebindRequest{Sub: sub, Address: "shop.stale", Version: 1}, nil)
+		p.publish("shop.refunds", "1")
+		wantSeqs(t, c, "1")
+	})
+}
+
+func TestRebindReplacesTheSelector(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeSelector("news", "JMSPriority = 9", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.publishValues("news", "unselected")
+		ts.rebind(sub, "news", "JMSPriority = 4")
+		p.publishValues("news", "selected")
+		ts.wantPending(sub, []uint64{1})
+	})
+}
+
+func TestG01RebindContinuesAfterAFailoverAndGainsOnPublishers(t *testing.T) {
+	withShard(t, func(c *Config) { c.CommandBytes = 4096 }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		other := ts.subscribe("news", model.Limits{})
+		ts.connect("r1", 1).publishN("news", 1000, 1)
+		start := func() {
+			ts.raft.set(func(f *fakeRaft) { f.hold = true })
+			ts.leader.Handle("meta", &pb.RebindRequest{Sub: sub, Address: "news.#", Version: 1}, func(proto.Message, error) {})
+			ts.wait()
+		}
+		start()
+		ts.raft.applyHeld(true)
+		ts.depose()
+		ts.raft.release()
+		ts.restart()
+		if next, _, _ := ts.machine.ReadFork(sub, 1); next.GetAfter() == 0 {
+			t.Fatalf("the next step is %v, want the middle of a fork", next)
+		}
+
+		p := ts.connect("r2", 1)
+		start()
+		for commands := 0; ts.cursor(sub).BindingVersion == 0; commands++ {
+			if commands == 100 {
+				t.Fatal("the fork does not reach the head")
+			}
+			p.publishN("news", 100, 1) // more than a command takes
+			ts.raft.applyHeld(true)
+			ts.sleep(10 * time.Millisecond)
+		}
+		ts.raft.release()
+		ts.sleep(time.Second)
+		if got, want := ts.pending(sub), ts.pending(other); !slices.Equal(got, want) {
+			t.Errorf("the backlog has %d messages, want the same %d as the other subscription", len(got), len(want))
+		}
+	})
+}
+
+func TestG06RebindMovesTheRefusalOfAFullBacklog(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("shop.orders", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
+		other := ts.subscribe("shop.orders", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.publishN("shop.orders", 3, 1)
+		p.receive()
+		ts.rebind(sub, "shop.refunds", "")
+		if got := p.receive(); !strings.Contains(got, "cleared shop.orders") || !strings.Contains(got, "refusing shop.refunds") {
+			t.Errorf("the router got %q, want only the new address refused", got)
+		}
+		p.publish("shop.orders", "stored")
+		p.publish("shop.refunds", "refused")
+		ts.wantPending(sub, []uint64{1, 2})
+		ts.wantPending(other, []uint64{1, 2, 3})
+	})
+}

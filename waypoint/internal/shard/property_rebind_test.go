@@ -1,0 +1,84 @@
+package shard
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// This file has the share of rebinds in TestReplicasAgreeWithTheModelInRandomHistories.
+
+// rebind takes a few steps toward rebinding a subscription. Any other command may come between two calls.
+func (h *history) rebind() {
+	if h.rng.IntN(10) == 0 {
+		h.rebinding = h.anySub() // this may abandon a fork
+	}
+	k, other := h.model.cursors[h.rebinding], h.model.cursors[h.anySub()]
+	if k == nil || other == nil || k.retains {
+		return
+	}
+	for range h.rng.IntN(4) {
+		fork, _, err := h.a.ReadFork(k.sub, 1+h.rng.IntN(300))
+		if err != nil {
+			h.t.Fatal(err)
+		}
+		view := other.topic.view
+		x := &Rebind{Sub: k.sub, Address: []byte(view.Address), Selector: []byte(view.Selector), Version: h.a.index}
+		h.apply(Command{Rebind: []*Rebind{x}}) // ignored while the fork is incomplete
+		if fork == nil {
+			id, _ := h.a.TopicOf(k.sub)
+			topic, _ := h.a.Topic(id)
+			h.moveInModel(k, x, topic)
+			h.rebinding = 0
+			return
+		}
+		h.apply(Command{Fork: []*Fork{fork}})
+		h.model.topicID = h.a.last.topic
+	}
+}
+
+// moveInModel applies a Rebind to the model. It takes only the ID and the beginning from the cursor's actual topic.
+func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Topic) {
+	old := k.topic.view
+	if len(h.model.cursorsOf(k.topic)) == 1 {
+		delete(h.model.topics, old)
+	} else {
+		pending := k.pending()
+		t := *k.topic
+		t.id = actual.ID
+		t.messages = slices.Clone(t.messages)
+		for i := range t.messages {
+			y := &t.messages[i]
+			isNeeded := k.keeps(y.seq) || slices.Contains(pending, y.seq)
+			y.deleted = y.deleted || (y.seq <= actual.Trimmed.Seq && !isNeeded)
+			y.shared = true
+		}
+		k.topic = &t
+	}
+	k.topic.view = View{Address: string(x.Address), Selector: string(x.Selector), Sub: k.sub, FirstAddress: old.FirstAddress}
+	if old.Sub == 0 && !model.IsPattern(old.Address) {
+		k.topic.view.FirstAddress = old.Address
+	}
+	h.model.topics[k.topic.view] = k.topic
+}
+
+// compareRecordOwners checks that no message record has outlived its topic or fork.
+func (h *history) compareRecordOwners() {
+	owners := map[uint64]bool{}
+	for id, t := range h.a.topicsByID {
+		owners[id] = true
+		if t.fork != nil {
+			owners[t.fork.id] = h.a.cursors[t.fork.sub] != nil
+		}
+	}
+	err := scan(h.a.state, keyMessage, func(topic, seq uint64, _ []byte) error {
+		if !owners[topic] {
+			return fmt.Errorf("message %d has no topic", seq)
+		}
+		return nil
+	})
+	if err != nil {
+		h.t.Fatal(err)
+	}
+}

@@ -1,0 +1,239 @@
+package shard
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"math"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// A Rebind gives a cursor another address or selector for later messages. The cursor's floor, ranges, gap and drop log are
+// all expressed in its topic's totals, so it can only continue in a topic with the same records:
+//
+//   - If the cursor is alone in its topic, the topic takes the new view.
+//   - Otherwise the leader first builds a fork. Each Fork operation copies some records, unchanged, to a new topic ID. They
+//     point to the same payloads. Nothing reads a fork, so the subscription works as usual meanwhile. Once the fork has
+//     reached the head, the Rebind turns it into a topic and moves the cursor there.
+//
+// Either way the topic then has messages of two views, so it stays private to the cursor (View.Sub).
+//
+// The rejected design was to requeue the backlog to a new subscription. That copies payloads, mixes old and new messages, and
+// loses the delivery counts and the drop log.
+
+// fork is an unfinished copy of a topic's records for one of its cursors. A topic has at most one.
+type fork struct {
+	sub     uint64
+	id      uint64   // of the future topic
+	begin   Position // the cursor needs nothing up to here
+	through uint64   // the records up to this seq are copied
+}
+
+func (f *fork) isFor(c *cursor) bool { return f != nil && f.sub == c.sub }
+
+// canRebind reports whether a Rebind of c needs no further Fork.
+func (c *cursor) canRebind() bool {
+	t := c.topic
+	return len(t.cursors) == 1 || (t.fork.isFor(c) && t.fork.through >= t.head.Seq)
+}
+
+// firstNeeded returns the position before the oldest stored message that c has in its backlog or keeps.
+func (c *cursor) firstNeeded() Position {
+	first := c.floor
+	if c.drops != nil {
+		if kept, ok := c.nextKept(1); ok && kept.From <= first.Seq {
+			first = kept.begin()
+		}
+	}
+	if first.Seq <= c.topic.trimmed.Seq {
+		return c.topic.trimmed
+	}
+	return first
+}
+
+// forkedThrough returns the seq after which the next Fork of c must continue.
+func (c *cursor) forkedThrough() uint64 {
+	if c.topic.fork.isFor(c) {
+		return c.topic.fork.through
+	}
+	return c.firstNeeded().Seq
+}
+
+// forkRecordBytes is about what a record adds to a command, apart from its value.
+const forkRecordBytes = 12
+
+// ReadFork returns the next operation that must precede a subscription's Rebind, or nil if there is none. size is that of
+// its records, which exceed maxBytes by at most one. No command may be in flight.
+func (m *Machine) ReadFork(sub uint64, maxBytes int) (x *Fork, size int, err error) {
+	m.mu.RLock()
+	c := m.cursors[sub]
+	if c == nil || c.canRebind() {
+		m.mu.RUnlock()
+		return nil, 0, nil
+	}
+	topic := c.topic.id
+	x = &Fork{Sub: sub, After: c.forkedThrough(), Through: c.topic.head.Seq}
+	m.mu.RUnlock()
+
+	messages, err := m.Messages(topic, x.After+1)
+	if err != nil {
+		return nil, 0, err
+	}
+	for messages.Next() {
+		record := &pb.ShardFork_Record{Seq: messages.Message().Seq, Value: bytes.Clone(messages.it.Value())}
+		x.Records = append(x.Records, record)
+		size += len(record.Value) + forkRecordBytes
+		if size >= maxBytes {
+			x.Through = record.Seq
+			break
+		}
+	}
+	return x, size, messages.Close()
+}
+
+// extendFork applies a Fork. It replaces the fork of any other cursor, which an earlier leader may have left.
+func (ac *applyContext) extendFork(item int, x *Fork) {
+	c := ac.m.cursors[x.Sub]
+	if c == nil || x.After != c.forkedThrough() {
+		return
+	}
+	t := c.topic
+	messages, err := ac.forkedMessages(t, x)
+	if err != nil {
+		ac.fault("Fork", item, x.Sub, err.Error())
+		return
+	}
+	if !t.fork.isFor(c) {
+		ac.discardFork(t)
+		ac.m.last.topic++
+		t.fork = &fork{sub: c.sub, id: ac.m.last.topic, begin: c.firstNeeded()}
+	}
+	for _, m := range messages {
+		ac.key = appendKey(ac.key[:0], keyMessage, t.fork.id, m.seq)
+		ac.value = m.append(ac.value[:0])
+		ac.batch.CopyReference(ac.result.Index, ac.key, m.payload, ac.value)
+	}
+	t.fork.through = x.Through
+	ac.touchTopic(t)
+}
+
+// forkedMessages validates x, and decodes its records.
+func (ac *applyContext) forkedMessages(t *topic, x *Fork) ([]copiedRecord, error) {
+	if x.Through < x.After || x.Through > t.head.Seq {
+		return nil, errors.New("the range is not within the topic")
+	}
+	records := make([]copiedRecord, len(x.Records))
+	last := max(x.After, t.trimmed.Seq)
+	for i, encoded := range x.Records {
+		r := &records[i]
+		r.seq = encoded.Seq
+		payload, value, err := storage.CutPointer(encoded.Value)
+		if err = cmp.Or(err, r.decode(value)); err != nil {
+			return nil, err
+		}
+		isStored := last < r.seq && r.seq <= x.Through && !t.holes.contains(r.seq)
+		if !isStored || payload.Index >= ac.result.Index {
+			return nil, fmt.Errorf("message %d is out of order or not stored", r.seq)
+		}
+		r.payload = payload
+		r.shared = true
+		last = r.seq
+	}
+	return records, nil
+}
+
+// discardFork deletes the fork of a topic, if it has one.
+func (ac *applyContext) discardFork(t *topic) {
+	if t.fork != nil {
+		ac.deleteReferences(keyMessage, t.fork.id, 0, math.MaxUint64)
+		t.fork = nil
+		ac.touchTopic(t)
+	}
+}
+
+// discardForkOf deletes the fork of a cursor, if it has one.
+func (ac *applyContext) discardForkOf(c *cursor) {
+	if c.topic.fork.isFor(c) {
+		ac.discardFork(c.topic)
+	}
+}
+
+func (ac *applyContext) rebind(item int, x *Rebind) {
+	c := ac.m.cursors[x.Sub]
+	if c == nil || x.Version <= c.bindingVersion || !c.canRebind() {
+		return
+	}
+	if len(x.Address) == 0 || c.isHistory() || c.isQueue() {
+		ac.fault("Rebind", item, x.Sub, "missing address, or the cursor is a history or a queue")
+		return
+	}
+	t := c.topic
+	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: c.sub, FirstAddress: t.view.FirstAddress}
+	if !t.pattern {
+		view.FirstAddress = t.view.Address
+	}
+	if len(t.cursors) == 1 {
+		ac.discardFork(t) // the other cursors have left since it began
+		ac.m.removeTopic(t)
+		t.setView(view)
+		ac.m.addTopic(t)
+	} else {
+		ac.finishFork(item, c, view)
+	}
+	c.bindingVersion = x.Version
+	c.definition = string(x.Definition)
+	ac.touch(c, dirtyCursor)
+	ac.touchTopic(t)
+}
+
+// finishFork turns the complete fork of c into a topic, and moves c there.
+func (ac *applyContext) finishFork(item int, c *cursor, view View) {
+	old := c.topic
+	f := old.fork
+	old.fork = nil
+
+	t := newTopic(f.id, view, old.trimmed)
+	t.head = old.head
+	t.prependedAt = old.prependedAt
+	t.brokenThrough = old.brokenThrough
+	t.lastExpiring = old.lastExpiring
+	for hole := range old.holes.from(0) {
+		ac.holesOf(t).add(hole)
+	}
+	for copies := range old.copies.from(0) {
+		ac.copiesOf(t).add(copies)
+	}
+	for _, tail := range old.tails {
+		t.tails = append(t.tails, tail)
+		ac.shareParts(tail.id)
+		ac.setProto(tail.record(), keyTail, t.id, tail.number)
+	}
+	ac.m.addTopic(t)
+	ac.touchTopic(t)
+	ac.m.moveCursor(c, t)
+
+	// The records before the fork's beginning were not copied. Trimming them frees nothing, so it is not counted.
+	if f.begin.Seq > t.trimmed.Seq {
+		trimmed := ac.result.Trimmed
+		ac.trim(item, &Trim{Topic: t.id, Range: between(t.trimmed, f.begin)})
+		ac.result.Trimmed = trimmed
+	}
+}
+
+// moveCursor moves c to a topic with the same positions as its own.
+func (m *Machine) moveCursor(c *cursor, to *topic) {
+	oldest := m.Expiries.oldestBound(c)
+	m.Expiries.remove(c)
+	m.removeDropping(c)
+	c.topic.removeCursor(c)
+
+	c.topic = to
+	to.addCursor(c)
+	if c.drops != nil {
+		m.addDropping(c)
+	}
+	m.Expiries.restart(c, oldest)
+}
