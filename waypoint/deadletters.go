@@ -37,7 +37,7 @@ func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause
 
 var (
 	errNotStored      = errors.New("the address has no queue, and no durable subscription that selects the message")
-	errTargetGone     = errors.New("its subscription no longer exists; requeue it to an address with --to")
+	errTargetGone     = errors.New("its subscription no longer exists, or no longer takes its address; requeue it to an address with --to")
 	errOutcomeUnknown = errors.New("the outcome of the publish is unknown")
 )
 

@@ -230,7 +230,7 @@ func (d *deadLetters) collectDead(b *batch.Batch) {
 		switch key := (dropKey{c.sub, cause}); {
 		case cause == 0:
 			d.dispatcher.release(c, e) // its limit was raised meanwhile
-		case movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
+		case movesDrops(d.cfg, c.name, c.topic.view.StoredAddresses(), cause):
 			d.begin(c, e, cause)
 		default:
 			// The message has no dead-letter address, or the subscription is a non-durable reader of a history.
@@ -282,7 +282,7 @@ func (d *deadLetters) dispose(b *batch.Batch, cur *shard.Cursor, cause model.Cau
 	switch {
 	case d.machine.IsSettled(cur.Sub, m.Seq), d.dispatcher.locks.has(cur.Sub, m.Seq), b.Changes[cur.Sub].Drops(m.Seq):
 		// The message has left the backlog, is locked by a transaction, or is dropped by this batch already.
-	case movesDrops(d.cfg, cur.Name, cur.Address, cause):
+	case movesDrops(d.cfg, cur.Name, cur.StoredAddresses(), cause):
 		c := d.links.openCursor(cur.Sub)
 		d.begin(c, d.dispatcher.track(c, &m), cause)
 	default:
@@ -292,7 +292,7 @@ func (d *deadLetters) dispose(b *batch.Batch, cur *shard.Cursor, cause model.Cau
 
 // MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
 func (d *deadLetters) MovesExpired(cur *shard.Cursor) bool {
-	return !cur.IsHistory() && movesDrops(d.cfg, cur.Name, cur.Address, model.CauseExpired)
+	return !cur.IsHistory() && movesDrops(d.cfg, cur.Name, cur.StoredAddresses(), model.CauseExpired)
 }
 
 // TooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.

@@ -230,8 +230,8 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 			response.InFlight++
 		}
 	}
-	if req.Seq != 0 && !req.Erase && movesDrops(in.cfg, cur.Name, cur.Address, model.CauseOperator) {
-		response.DeadLetterAddress = in.cfg.Mover.DeadLetterAddress(cur.Address, model.CauseOperator)
+	if req.Seq != 0 && !req.Erase && movesDrops(in.cfg, cur.Name, cur.StoredAddresses(), model.CauseOperator) {
+		response.DeadLetterAddress = in.cfg.Mover.DeadLetterAddress(cur.StoredAddresses(), model.CauseOperator)
 	}
 	reply(response, nil)
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 func (ts *testShard) rebind(sub uint64, address, selector string) {
@@ -129,5 +130,43 @@ func TestG06RebindMovesTheRefusalOfAFullBacklog(t *testing.T) {
 		p.publish("shop.refunds", "refused")
 		ts.wantPending(sub, []uint64{1, 2})
 		ts.wantPending(other, []uint64{1, 2, 3})
+	})
+}
+
+func TestSeekStopsAtTheLastRebind(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.retain("shop.#", model.Limits{})
+		sub := ts.subscribe("shop.orders", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.publish("shop.refunds", "1")
+		ts.rebind(sub, "shop.orders,shop.refunds", "")
+		p.publish("shop.refunds", "2")
+		ts.seek(sub, "latest", 0, 0, 1)
+		ts.seekFails(sub, "1", "was edited later")
+		ts.seek(sub, "earliest", 1, 1, 0)
+	})
+}
+
+// ordersMover has a dead-letter address only for shop.orders.
+type ordersMover struct{ *fakeMover }
+
+func (m ordersMover) DeadLetterAddress(address string, _ model.Cause) string {
+	if model.Subscribes(address, "shop.orders") {
+		return "dead"
+	}
+	return ""
+}
+
+func TestBacklogKeepsItsDeadLetterAddressAfterARebind(t *testing.T) {
+	mover := ordersMover{new(fakeMover)}
+	withShard(t, func(c *Config) { c.Mover = mover }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("shop.orders", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		p.publishValues("shop.orders", "a")
+		ts.rebind(sub, "shop.refunds", "")
+		c.attach(sub, 1, 10)
+		c.outcome(sub, 1, rpc.Rejected, 0, wantSeqs(t, c, "1")...)
+		ts.sleep(time.Second)
+		ts.wantMoved(mover.fakeMover, "dead:a(rejected shop.orders/1.1 of s1 x1)")
 	})
 }

@@ -2092,7 +2092,9 @@ type ShardTopicRecord struct {
 	// See shard.View.
 	Sub           uint64                 `protobuf:"varint,6,opt,name=sub,proto3" json:"sub,omitempty"`
 	FirstAddress  []byte                 `protobuf:"bytes,7,opt,name=first_address,json=firstAddress,proto3" json:"first_address,omitempty"`
-	Fork          *ShardTopicRecord_Fork `protobuf:"bytes,8,opt,name=fork,proto3" json:"fork,omitempty"`
+	AllAddresses  []byte                 `protobuf:"bytes,8,opt,name=all_addresses,json=allAddresses,proto3" json:"all_addresses,omitempty"`
+	Since         uint64                 `protobuf:"varint,9,opt,name=since,proto3" json:"since,omitempty"`
+	Fork          *ShardTopicRecord_Fork `protobuf:"bytes,10,opt,name=fork,proto3" json:"fork,omitempty"`
 	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2175,6 +2177,20 @@ func (x *ShardTopicRecord) GetFirstAddress() []byte {
 		return x.FirstAddress
 	}
 	return nil
+}
+
+func (x *ShardTopicRecord) GetAllAddresses() []byte {
+	if x != nil {
+		return x.AllAddresses
+	}
+	return nil
+}
+
+func (x *ShardTopicRecord) GetSince() uint64 {
+	if x != nil {
+		return x.Since
+	}
+	return 0
 }
 
 func (x *ShardTopicRecord) GetFork() *ShardTopicRecord_Fork {
@@ -3620,7 +3636,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12#\n" +
 	"\rlast_recovery\x18\a \x01(\x04R\flastRecovery\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xe2\x03\n" +
+	"minVersion\"\x9d\x04\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
@@ -3628,8 +3644,11 @@ const file_shard_proto_rawDesc = "" +
 	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12%\n" +
 	"\x0ebroken_through\x18\x05 \x01(\x04R\rbrokenThrough\x12\x10\n" +
 	"\x03sub\x18\x06 \x01(\x04R\x03sub\x12#\n" +
-	"\rfirst_address\x18\a \x01(\fR\ffirstAddress\x124\n" +
-	"\x04fork\x18\b \x01(\v2 .posthouse.ShardTopicRecord.ForkR\x04fork\x12\x1f\n" +
+	"\rfirst_address\x18\a \x01(\fR\ffirstAddress\x12#\n" +
+	"\rall_addresses\x18\b \x01(\fR\fallAddresses\x12\x14\n" +
+	"\x05since\x18\t \x01(\x04R\x05since\x124\n" +
+	"\x04fork\x18\n" +
+	" \x01(\v2 .posthouse.ShardTopicRecord.ForkR\x04fork\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1ar\n" +
 	"\x04Fork\x12\x10\n" +

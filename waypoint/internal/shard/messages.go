@@ -115,6 +115,9 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	topic, floor := c.topic.id, c.floor.Seq
 	m.mu.RUnlock()
 	first, found, err := m.firstAfter(topic, floor)
+	if m.HasMoved(sub, topic) {
+		return m.Oldest(sub)
+	}
 	if found {
 		// The read also tightens the max-age deadline, which saves the tracker a read of its own.
 		m.Expiries.observeOldest(c, floor, first.Time)
@@ -187,10 +190,9 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 		from = through + 1 // an empty range
 	}
 	it, err := m.newIterator(topic, from, through, ranges)
-	if current, exists := m.TopicOf(sub); err != nil || !exists || current == topic {
+	if err != nil || !m.HasMoved(sub, topic) {
 		return it, err
 	}
-	// A Rebind has just moved the cursor, so its old topic may differ from the backlog already.
 	if err := it.Close(); err != nil {
 		return nil, err
 	}

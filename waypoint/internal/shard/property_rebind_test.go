@@ -57,6 +57,8 @@ func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Topic) {
 		k.topic = &t
 	}
 	k.topic.view = View{Address: string(x.Address), Selector: string(x.Selector), Sub: k.sub, FirstAddress: old.FirstAddress}
+	k.topic.view.Since = h.model.seq
+	k.topic.view.AllAddresses = model.CanonicalList(old.StoredAddresses() + "," + string(x.Address))
 	if old.Sub == 0 && !model.IsPattern(old.Address) {
 		k.topic.view.FirstAddress = old.Address
 	}

@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
@@ -171,10 +173,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 		return
 	}
 	t := c.topic
-	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: c.sub, FirstAddress: t.view.FirstAddress}
-	if !t.pattern {
-		view.FirstAddress = t.view.Address
-	}
+	view := t.nextView(x, ac.m.last.seq)
 	if len(t.cursors) == 1 {
 		ac.discardFork(t) // the other cursors have left since it began
 		ac.m.removeTopic(t)
@@ -185,8 +184,28 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	}
 	c.bindingVersion = x.Version
 	c.definition = string(x.Definition)
+	c.payer = payerOf(c.owner, c.definition)
 	ac.touch(c, dirtyCursor)
 	ac.touchTopic(t)
+}
+
+// nextView returns the view that a Rebind gives to a cursor of t, for the messages after a seq.
+func (t *topic) nextView(x *Rebind, since uint64) View {
+	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: x.Sub, FirstAddress: t.view.FirstAddress, Since: since}
+	if !t.pattern {
+		view.FirstAddress = t.view.Address
+	}
+	earlier := slices.Collect(model.Elements(t.view.StoredAddresses()))
+	view.AllAddresses = model.JoinList(slices.AppendSeq(earlier, model.Elements(view.Address)))
+	if model.CheckListSize(view.AllAddresses) != nil {
+		view.AllAddresses = "#"
+	}
+	return view
+}
+
+// ReboundSince reports whether a cursor was rebound after a part was prepared. It scans all cursors.
+func (m *Machine) ReboundSince(p PreparedPart) bool {
+	return len(m.subsWhere(func(c *cursor) bool { return c.topic.view.Since >= p.parts })) > 0
 }
 
 // finishFork turns the complete fork of c into a topic, and moves c there.
@@ -236,4 +255,11 @@ func (m *Machine) moveCursor(c *cursor, to *topic) {
 		m.addDropping(c)
 	}
 	m.Expiries.restart(c, oldest)
+}
+
+// HasMoved reports whether a Rebind has moved a subscription out of a topic. A read of that topic must then be repeated, because
+// it may have lacked messages of the subscription.
+func (m *Machine) HasMoved(sub, topic uint64) bool {
+	current, exists := m.TopicOf(sub)
+	return exists && current != topic
 }

@@ -145,7 +145,8 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
-	view := View{Address: string(record.Address), Selector: string(record.Selector), Sub: record.Sub, FirstAddress: string(record.FirstAddress)}
+	view := View{Address: string(record.Address), Selector: string(record.Selector), Sub: record.Sub,
+		FirstAddress: string(record.FirstAddress), AllAddresses: string(record.AllAddresses), Since: record.Since}
 	if r.m.topics[view] != nil {
 		return fmt.Errorf("%w: two topics have the same address and selector", storage.ErrCorrupt)
 	}

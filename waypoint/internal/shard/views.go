@@ -17,7 +17,12 @@ type View struct {
 	// These are set once a subscription has been rebound; see rebind.go.
 	Sub          uint64 // the only subscription that may use the topic
 	FirstAddress string // its first address, unless that was a pattern; the records from that time omit it
+	AllAddresses string // a list or pattern that covers every address that it has had
+	Since        uint64 // the messages up to this seq were stored for earlier views
 }
+
+// StoredAddresses returns an address, pattern or list that covers every message in the view's topic.
+func (v *View) StoredAddresses() string { return cmp.Or(v.AllAddresses, v.Address) }
 
 // Recorded returns what a record in the view's topic holds of its message's address: all of it, or "" if the view implies it.
 func (v *View) Recorded(address string) string {

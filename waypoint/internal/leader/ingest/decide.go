@@ -261,7 +261,9 @@ func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal
 		return 0, nil
 	}
 	cur, ok := in.cfg.Machine.Cursor(p.item.TargetSub)
-	if !ok || !model.Subscribes(cur.Address, p.item.Address) {
+	if ok && cur.BindingVersion != 0 && !model.Subscribes(cur.Address, p.item.Address) {
+		ok = false // an operator has removed the address, and must say where its messages go now
+	} else if !ok || !model.Subscribes(cur.Address, p.item.Address) {
 		cur, ok = in.cfg.Machine.Cursor(in.queueOn(p.topic))
 	}
 	if !ok || cur.Status.Removed {

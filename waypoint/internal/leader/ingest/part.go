@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"errors"
 	"maps"
+	"math"
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
@@ -78,9 +80,12 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, top
 			part.items = nil // their sizes are unverified, and must not count toward any total
 		}
 	}
-	switch fit := in.matchPart(s, part, topics); {
+	switch fit := in.matchPart(s, part, topics, in.work+work.MaxTransaction); {
 	case fit == len(part.items):
 		// The whole part is within work.MaxTransaction.
+	case part.prepared != nil && in.cfg.Machine.ReboundSince(part.prepared.PreparedPart):
+		// The topics of the prepare may no longer include every subscription that existed then (G1).
+		in.matchPart(s, part, topics, math.MaxInt64)
 	case part.prepared != nil:
 		// New views have made the part too wide, but its transaction has committed and cannot be refused.
 		in.matchAsPrepared(part, topics)
@@ -125,9 +130,8 @@ func hasKeys(publishes []publish) bool {
 	return slices.ContainsFunc(publishes, func(p publish) bool { return p.item.Key != nil })
 }
 
-// matchPart matches a part's publishes to topics, and returns how many of them fit into work.MaxTransaction.
-func (in *Ingest) matchPart(s *Stream, part *batchPart, topics batchTopics) (fit int) {
-	limit := in.work + work.MaxTransaction
+// matchPart matches a part's publishes to topics, and returns how many of them fit until the batch's work exceeds limit.
+func (in *Ingest) matchPart(s *Stream, part *batchPart, topics batchTopics, limit time.Duration) (fit int) {
 	part.publishes = make([]publish, 0, len(part.items))
 	for _, item := range part.items {
 		p := publish{item: item, payer: part.payer, topic: in.topicsOn(topics, item.Address), complete: true, decided: part.prepared != nil}

@@ -62,6 +62,8 @@ func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Messa
 		switch err := r.read(p, &cur); {
 		case err != nil:
 			return err
+		case r.cfg.Machine.HasMoved(cur.Sub, cur.Topic):
+			return &rpc.UnavailableError{Text: "the subscription has just been edited; repeat the request"}
 		case len(p.originals) == 0:
 			r.respond(p)
 		default:

@@ -208,13 +208,14 @@ func (p *Backpressure) Update() {
 }
 
 // Rebound ends the refusal of a subscription's earlier view. LimitsChanged starts that of the new one.
-func (p *Backpressure) Rebound(before *shard.Cursor) {
+func (p *Backpressure) Rebound(before, after *shard.Cursor) {
 	t := p.byTopic[before.Topic]
 	if t == nil {
 		return
 	}
 	delete(t.refusals, before.Sub)
-	if len(t.refusals) == 0 {
+	// A topic that has changed its view has no other subscription.
+	if len(t.refusals) == 0 || after.Topic == before.Topic {
 		p.stopRefusing(t)
 	}
 }

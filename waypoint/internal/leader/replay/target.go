@@ -66,7 +66,8 @@ func (t *Target) earliest() uint64 {
 	if !t.retained {
 		return t.backlogStart()
 	}
-	floor := t.history.Floor
+	// Before a rebind, the topic lacks messages of the present view.
+	floor := max(t.history.Floor, t.topic.Since)
 	if t.topic.Contiguous > t.topic.Trimmed.Seq { // a hole cannot be filled
 		floor = max(floor, t.topic.Contiguous)
 	}
@@ -216,6 +217,9 @@ func (t *Target) isNoLocal() bool {
 func (t *Target) remedy() string {
 	if t.isNoLocal() {
 		return "a subscription with no-local cannot replay retained messages; use a selector instead"
+	}
+	if t.retained && t.topic.Since > t.history.Floor {
+		return `the subscription was edited later; use that or "earliest", or create another subscription with a start position`
 	}
 	if t.retained {
 		return `use that or "earliest"`
