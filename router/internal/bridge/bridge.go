@@ -368,6 +368,9 @@ var errOwnCluster = errors.New("this is a node of the rule's own cluster, not a 
 
 // Opened attaches the link.
 func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
+	if open.Properties["amqp:connection-establishment-failed"] == true {
+		return // a close with the reason follows
+	}
 	// The connection to the bridge's own router has no properties.
 	if formation, ok := open.Properties[wire.PropFormation].(string); ok && formation == h.relay.cfg.Router.Formation() {
 		h.fail(errOwnCluster)
@@ -386,7 +389,8 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	} else if err == nil {
 		_, err = s.NewReceiver(h.attach, 0, nil)
 	}
-	if err != nil {
+	// If the peer's close arrived together with its open, Conn.Run is about to return the peer's reason.
+	if err != nil && !errors.Is(err, endpoint.ErrClosed) {
 		h.fail(err)
 	}
 }

@@ -70,6 +70,9 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	if len(entries) > 0 {
 		edit.MessageAnnotations[2] = amqp.Set(annotationTrace, strings.Join(entries, " "))
 	}
+	if t.spec.Direction == model.BrokerOut {
+		edit.MessageAnnotations = appendPortable(edit.MessageAnnotations, &s)
+	}
 	// Posthouse stores a message whatever its header says, but brokers write only durable ones to disk (3.2.1).
 	if h, err := s.Header(); err == nil && !h.Durable && t.spec.Direction == model.BrokerOut {
 		h.Durable = true

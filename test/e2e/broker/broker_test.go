@@ -79,6 +79,8 @@ func TestWaypointRoutesEveryMessageThroughTheBroker(t *testing.T) {
 
 	if out, err := l.command("broker rule rm r% --yes"); err != nil || !strings.Contains(out, "a topic, which discards") {
 		t.Errorf("rule rm: got %v, %q; want a warning", err, out)
+	} else if !strings.Contains(out, "keeps filling at the broker") {
+		t.Errorf("rule rm: got %q; want it to name the backlog at the broker", out)
 	}
 	wantDetached(r)
 }

@@ -250,6 +250,7 @@ func newBrokerRuleRemove(env *command.Env) *cobra.Command {
 		Aliases: []string{"remove", "delete"},
 		Short:   "Remove a broker rule",
 		Long: `Remove a broker rule. Messages stay where they are: at the broker, or in the queue or subscription that fed the rule.
+That backlog keeps filling, as does a durable subscription that the broker has created for the rule. The command names it.
 
 Without its last waypoint or unstored out rule, an address is again what the policy says. By default that is a topic, which
 discards messages that have no subscriber. So stop the publishers first, or declare the address a queue.`,
@@ -269,6 +270,11 @@ discards messages that have no subscriber. So stop the publishers first, or decl
 			if warning != "" {
 				losses = append(losses, warning)
 			}
+			for _, r := range list.Rules {
+				if backlog := backlogLeftBy(&r.BrokerRule); r.Name == args[0] && backlog != "" {
+					losses[0] += "; " + backlog
+				}
+			}
 			return env.PreviewLosses(losses...), nil
 		}); !ok {
 			return err
@@ -277,16 +283,33 @@ discards messages that have no subscriber. So stop the publishers first, or decl
 		if err != nil {
 			return err
 		}
+		summary := "removed broker rule " + removed.Name
 		if warning != "" {
-			return env.Out.Printf(removed, "removed broker rule %s; this %s\n", removed.Name, human.Escape(warning))
+			summary += "; this " + warning
 		}
-		if removed.Forward {
-			return env.Out.Printf(removed, "removed broker rule %s; its backlog keeps filling until you run "+
-				"`posthouse subscription rm %s` at the sending side\n", removed.Name, human.Escape(removed.Backlog()))
+		if backlog := backlogLeftBy(&removed); backlog != "" {
+			summary += "; " + backlog
 		}
-		return env.Out.Printf(removed, "removed broker rule %s\n", removed.Name)
+		return env.Out.Printf(removed, "%s\n", human.Escape(summary))
 	}
 	return cmd
+}
+
+// backlogLeftBy describes the backlog that loses its consumer when a rule is removed. It returns "" if there is none.
+func backlogLeftBy(r *model.BrokerRule) string {
+	switch {
+	case r.Forward:
+		return fmt.Sprintf("its backlog keeps filling until you run `posthouse subscription rm %s` at the sending side", r.Backlog())
+	case r.Mode != model.BrokerOut:
+		// The rule's source is durable, so for a topic the broker has created a subscription.
+		return fmt.Sprintf("%s keeps filling at the broker %s: if it is a queue, consume or delete it there; if it is a topic or an "+
+			"exchange, delete the rule's durable subscription or queue (client ID and link name posthouse-%s-in)", r.BrokerAddress, r.Broker, r.Name)
+	case r.Subscription != "":
+		return fmt.Sprintf("without another consumer, its subscription keeps filling until you run `posthouse subscription rm %s`", r.Subscription)
+	case r.Queue:
+		return fmt.Sprintf("without another consumer, the queue %s keeps filling", r.Address)
+	}
+	return ""
 }
 
 // topicWarning returns the loss if removing the named rule turns its address into a topic, and otherwise "".

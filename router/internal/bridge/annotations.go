@@ -1,0 +1,48 @@
+package bridge
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// appendPortable appends the changes that turn Posthouse's own message annotations into strings and integers. ActiveMQ 5
+// converts annotations to JMS properties. If one is a timestamp or a map, it loses all of the message's headers, or rejects it.
+func appendPortable(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
+	annotations := s.Map(amqp.SectionMessageAnnotations)
+	for annotations.Next() {
+		key, _ := annotations.Key().Text()
+		if !bytes.HasPrefix(key, []byte(amqp.ReservedPrefix)) {
+			continue // the publisher's annotations stay as they are
+		}
+		switch value, _ := annotations.Value().Value(); value := value.(type) {
+		case string, uint64:
+		case time.Time:
+			changes = append(changes, amqp.Set(amqp.Symbol(key), value.UnixMilli()))
+		default:
+			encoded, _ := json.Marshal(jsonValue(value)) // jsonValue returns only encodable values
+			changes = append(changes, amqp.Set(amqp.Symbol(key), string(encoded)))
+		}
+	}
+	return changes
+}
+
+// jsonValue converts a decoded AMQP value for package json.
+func jsonValue(value any) any {
+	switch value := value.(type) {
+	case nil, bool, int32, int64, uint32, uint64:
+		return value
+	case time.Time:
+		return value.UnixMilli()
+	case amqp.Map:
+		object := map[string]any{}
+		for _, entry := range value {
+			object[fmt.Sprint(entry.Key)] = jsonValue(entry.Value)
+		}
+		return object
+	}
+	return fmt.Sprint(value)
+}
