@@ -1,6 +1,7 @@
 package naming
 
 import (
+	"fmt"
 	"net/url"
 	"strings"
 	"unicode/utf8"
@@ -65,8 +66,8 @@ func parseActiveMQ(spelling string) (ClientAddress, *amqp.Error) {
 	} else if name, ok := strings.CutPrefix(a.Name, "topic://"); ok {
 		a = ClientAddress{Name: name, Type: store.TopicType}
 	}
-	if a.Type != store.AnyType && (a.Name == ">" || strings.HasSuffix(a.Name, ".>")) {
-		return ClientAddress{}, errSpelling(spelling, "ends with ActiveMQ's wildcard >; write # instead")
+	if problem := foreignSyntax(a); problem != "" {
+		return ClientAddress{}, errSpelling(spelling, problem)
 	}
 	address, queue, qualified := strings.Cut(a.Name, "::")
 	switch {
@@ -82,6 +83,26 @@ func parseActiveMQ(spelling string) (ClientAddress, *amqp.Error) {
 	}
 	// Any other queue of Artemis is a subscription on a topic.
 	return ClientAddress{Name: address, Type: store.TopicType, Subscription: queue}, nil
+}
+
+// foreignSyntax describes a name that has a special meaning at ActiveMQ or Solace, and otherwise returns "". It also applies
+// without queue:// or topic://, because JMS clients give the type as a capability.
+func foreignSyntax(a ClientAddress) (problem string) {
+	name, options, hasOptions := strings.Cut(a.Name, "?")
+	// In a plain address, a question mark alone is no sign of ActiveMQ.
+	if hasOptions && (a.Type != store.AnyType || strings.HasPrefix(options, "consumer.")) {
+		return fmt.Sprintf("has ActiveMQ's destination options; write %.200q, and use the limit max-active-consumers for an exclusive "+
+			"consumer, link credit for prefetch, and the link property posthouse:start for a retroactive consumer", name)
+	}
+	if name == ">" || strings.HasSuffix(name, ".>") || strings.HasSuffix(name, "/>") {
+		return fmt.Sprintf("ends with the wildcard > of ActiveMQ and Solace; write # instead, as in %.200q", name[:len(name)-1]+"#")
+	}
+	if rest, ok := strings.CutPrefix(name, "Consumer."); ok {
+		if consumer, topic, _ := strings.Cut(rest, "."); strings.HasPrefix(topic, "VirtualTopic.") {
+			return fmt.Sprintf("is a queue of an ActiveMQ virtual topic; receive from the shared subscription %.200q", topic+"::"+consumer)
+		}
+	}
+	return ""
 }
 
 // unsupportedAddress returns a hint if an address stands for a feature of another broker, and otherwise "".
@@ -100,8 +121,10 @@ func unsupportedAddress(spelling string) (hint string) {
 	case strings.HasPrefix(spelling, "/queues/amq.rabbitmq.reply-to"), strings.HasPrefix(name, "temp-queue://"),
 		strings.HasPrefix(name, "temp-topic://"):
 		return "attach a receiver with a dynamic source, and use the address that it gets"
-	case spelling == "/management", name == "$management", name == "activemq.management":
-		return "there is no management over AMQP; a queue is created on first use, and the posthouse command or the admin API " +
+	case spelling == "/management":
+		return "attach a sender and a receiver with the same name to exactly /management"
+	case name == "$management", name == "activemq.management":
+		return "only RabbitMQ's /management is served; a queue is created on first use, and the posthouse command or the admin API " +
 			"does the rest"
 	case name == "$cbs":
 		return "there is no claims-based security; log in with SASL PLAIN, SCRAM or EXTERNAL"

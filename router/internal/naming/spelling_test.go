@@ -16,6 +16,10 @@ func TestParseAddress(t *testing.T) {
 		"":                        {},
 		"a%20b":                   {Name: "a%20b"},
 		"//queues/q":              {Name: "/queues/q"},
+		"why?":                    {Name: "why?"},
+		"a->":                     {Name: "a->"},
+		"Consumer.a.b":            {Name: "Consumer.a.b"},
+		"topic://VirtualTopic.a":  topic("VirtualTopic.a"),
 		"queues/q":                {Name: "queues/q"},
 		"exchange/rates":          {Name: "exchange/rates"},
 		"/exchangeable":           {Name: "exchangeable"},
@@ -47,7 +51,10 @@ func TestParseAddress(t *testing.T) {
 		"/": "no name", "/queues/": "no name", "queue://": "no name", "::q": "no name", "a::": "no subscription name",
 		"/queues/100%": "%25", "/queues/%ff": "UTF-8", "topic://a.>": "write #", "/queue": "/queues/NAME",
 		"/exchanges/amq.topic/k": "durable subscription", "/exchange/e": "no exchanges",
-		"/management": "admin API", "$management": "admin API", "$cbs": "SASL",
+		"queue://Consumer.billing.VirtualTopic.Orders": `"VirtualTopic.Orders::billing"`, "Consumer.a.VirtualTopic.b": "VirtualTopic.b::a",
+		"queue://jobs?x=1": `write "jobs"`, "jobs?consumer.exclusive=true": "max-active-consumers",
+		"topic://plant/>": `"plant/#"`, "plant.>": `"plant.#"`,
+		"/management": "same name", "$management": "admin API", "$cbs": "SASL",
 		"/queues/amq.rabbitmq.reply-to": "dynamic", "temp-queue://x": "dynamic", "amqps://host": "no name",
 	} {
 		if _, err := ParseAddress(spelling); err == nil || !strings.Contains(err.Description, hint) {
