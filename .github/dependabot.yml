@@ -2,7 +2,7 @@ version: 2
 updates:
   # The binary's dependencies. The two test modules import the main one, so they must change with it.
   - package-ecosystem: gomod
-    directories: [/, /test/compare, /test/e2e/console]
+    directories: [/, /test/compare, /test/e2e/console, /test/e2e/rabbitclient]
     schedule: {interval: weekly}
     groups:
       go:

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/forward/temporary"
+	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -24,7 +25,7 @@ import (
 )
 
 // clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
-// The data of each link is a *publisher.Publisher, a *consumer, a *durableLink, a *txn.Coordinator or a *quorumLink.
+// The data of each link is a *publisher.Publisher, a *consumer, a *durableLink, a *txn.Coordinator, a *management.Pair or a *quorumLink.
 type clientConn struct {
 	endpoint.BaseHandler
 	router       *Router
@@ -35,6 +36,7 @@ type clientConn struct {
 	bridge       *model.Bridge              // nil unless the connection is a bridge's
 	account      *account.Account           // nil before Opened
 	transactions txn.Conn
+	management   management.Conn
 	refusal      *amqp.Error     // why the connection was refused
 	sole         *soleConnection // nil unless the client has asked for a unique container-id
 	temporaries  ownedTemporaries
@@ -65,6 +67,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	h.work.conn.Store(c)
 	h.temporaries.router = h.router
 	h.temporaries.payer = h.account
+	management.ExtendOpen(c, open)
 	if isQpidJMS(open) {
 		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
 		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
@@ -389,7 +392,7 @@ func directTarget(requested *amqp.Target) *amqp.Target {
 	return &t
 }
 
-// Delivered routes a published message, or handles a request to a transaction coordinator.
+// Delivered routes a published message, or handles a request to a transaction coordinator or to /management.
 func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	switch l := r.Data().(type) {
 	case *publisher.Publisher:
@@ -403,6 +406,8 @@ func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 			l.Delivered(d, nil, r.Conn().Batch())
 		}
 	case *txn.Coordinator:
+		l.Delivered(d)
+	case *management.Pair:
 		l.Delivered(d)
 	}
 }
@@ -443,6 +448,8 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 		l.credit(b)
 	case *durableLink:
 		l.flow()
+	case *management.Pair:
+		l.Credit()
 	case *quorumLink:
 		if s.Draining() {
 			s.Drained(b)
@@ -468,6 +475,8 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		x.detached()
 	case *txn.Coordinator:
 		x.Detached(d)
+	case *management.Pair:
+		x.Detached(l)
 	case *publisher.Publisher:
 		x.Close(d)
 		h.orphans.remove(l)

@@ -6,6 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
+	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -21,6 +22,10 @@ import (
 // attach answers a client's attach, now or when the store has resolved the type of the address. It returns the reason
 // for an immediate refusal.
 func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
+	isClient := h.edge == nil && h.bridge == nil // the others use canonical addresses, of which /management is an ordinary one
+	if isClient && management.Serves(l) {
+		return h.attachManagement(l)
+	}
 	req, err := h.parseAttach(l)
 	if err != nil {
 		return err

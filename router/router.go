@@ -21,6 +21,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/txn"
@@ -45,6 +46,7 @@ type Router struct {
 
 	transactions *txn.Manager
 	bridges      *bridge.Manager
+	management   *management.Service
 
 	ledger      *account.Ledger
 	parsing     account.Slots // for selectors that are not charged yet
@@ -75,6 +77,7 @@ func New(cfg Config) (*Router, error) {
 		AddressMemory: cfg.AddressMemory, ActiveTicks: cfg.activeTicks, FlushTimeout: cfg.flushTimeout,
 		Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
+	r.SetQueueAdmin(nil)
 	r.quorum = quorumWatch{node: cfg.Node, partitionedFor: r.partitionedFor}
 	r.absence = absenceWatch{peerTimeout: cfg.PeerIdleTimeout, partitionedFor: r.partitionedFor}
 	r.ledger = r.newLedger()

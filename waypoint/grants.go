@@ -60,6 +60,9 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 			err = fmt.Errorf("router %s may not finish a transaction of router %.100q", from, m.Id.GetRouter())
 		}
 	case *pb.OpenQueueRequest:
+		if len(m.Limits) > 0 {
+			return fmt.Errorf("router %s is not a cluster member, so it cannot set the limits of a queue; use a member", from)
+		}
 		m.User = guard.Grant(from).Payer(m.User)
 		err = guard.Router(from).Check(auth.CreateQueue, m.Address)
 	case *pb.BrowseRequest:

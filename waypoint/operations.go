@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/operations"
@@ -29,6 +30,11 @@ type Backup = operations.Backup
 
 // NewAdmin returns the admin operations of w.
 func NewAdmin(w *Waypoint, nodes NodeView) *Admin { return operations.New(w.operationsConfig(), nodes) }
+
+// NewQueueAdmin returns the operations with which the clients of w's router manage queues.
+func NewQueueAdmin(w *Waypoint, nodes NodeView) store.QueueAdmin {
+	return operations.NewQueueAdmin(w.operationsConfig(), nodes)
+}
 
 func (w *Waypoint) operationsConfig() operations.Config {
 	cfg := operations.Config{

@@ -50,6 +50,9 @@ var allowedImports = map[string][]string{
 	"router/internal/unrouted": {},
 	"router/internal/anycast":  {"router/amqp", "router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/txn":      {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
+	"router/internal/management": {
+		"router/amqp", "router/auth", "router/endpoint", "router/model", "router/store", "router/internal/naming", "router/internal/wire",
+	},
 	"router/internal/bridge": {
 		"router/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil", "router/internal/content",
 	},
@@ -164,7 +167,7 @@ var allowedImports = map[string][]string{
 
 	// It reaches leaders only through package rpc, also those on its own node.
 	"waypoint/internal/operations": {
-		"router/amqp", "router/auth", "router/model", "raft", "storage", "waypoint/admin", "waypoint/backup",
+		"router/amqp", "router/auth", "router/model", "router/store", "raft", "storage", "waypoint/admin", "waypoint/backup",
 		"waypoint/internal/deadletter", "waypoint/internal/meta", "waypoint/internal/pb", "waypoint/internal/rpc", "waypoint/internal/shard",
 	},
 

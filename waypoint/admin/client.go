@@ -28,6 +28,7 @@ const (
 	PathCluster       = "/v1/cluster"
 	PathMembers       = "/v1/cluster/members"
 	PathSubscriptions = "/v1/subscriptions"
+	PathQueues        = "/v1/queues"
 	PathSearch        = "/v1/search/subscriptions"
 	PathMessages      = "/v1/messages"
 	PathDeadLetters   = "/v1/dead-letters"

@@ -198,6 +198,17 @@ type CreateSubscriptionRequest struct {
 	Shared   bool         `json:"shared,omitempty" doc:"Let several consumers attach. Each message goes to one of them."`
 }
 
+// CreateQueueRequest is the request of Client.CreateQueue.
+type CreateQueueRequest struct {
+	Address string       `json:"address" doc:"The queue's address."`
+	Limits  model.Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
+}
+
+// CreateQueue creates a queue. It returns an existing one unchanged, or fails with ErrConflict if a given limit differs.
+func (c *Client) CreateQueue(ctx context.Context, req CreateQueueRequest) (Subscription, error) {
+	return call[Subscription](ctx, c, http.MethodPost, PathQueues, req)
+}
+
 // SubscriptionPreview is the effect that creating a subscription would have on others.
 type SubscriptionPreview struct {
 	BrokerRules []BrokerRuleChange `json:"brokerRules" doc:"The rules that fill its address, and could then make a backlog drop messages."`

@@ -69,6 +69,7 @@ var apiOperations = map[string]int{
 
 	"GET /v1/search/messages":                        operator,
 	"POST /v1/messages":                              operator,
+	"POST /v1/queues":                                operator,
 	"POST /v1/subscriptions":                         operator,
 	"PATCH /v1/subscriptions/{name}":                 operator,
 	"DELETE /v1/subscriptions/{name}":                operator,

@@ -86,7 +86,12 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 	case s == nil:
 		policy, _ := qs.machine.Policy()
 		c := newQueue(policy, address, in.User)
-		if qs.admission.admit(q, c, false, func() { qs.open(q, in, 0) }) {
+		if err := requestLimits(policy, c, in); err != nil {
+			q.fail(err)
+			return
+		}
+		strict := rpc.Limits(in.Limits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
+		if qs.admission.admit(q, c, strict, func() { qs.open(q, in, 0) }) {
 			qs.lifecycle.create(c, func(out outcome) { qs.open(q, in, out.id) })
 		}
 	case s.State == Creating || s.isRetiring() || !qs.machine.allowsQueue(s):
@@ -202,6 +207,26 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: true, autoCreated: !declared})
 	c.Limits = limits.Encode()
 	return c
+}
+
+// requestLimits gives the new queue c the limits of the request that creates it.
+func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueRequest) error {
+	requested := rpc.Limits(in.Limits)
+	switch {
+	case in.User == "":
+		c.OperatorLimits = requested.Encode()
+	case c.Creator != "":
+		c.ClientLimits = requested.Encode()
+	default:
+		// The policy names the queue in full; see newQueue. The caller sees in the response whether its limits differ.
+		return nil
+	}
+	limits, adjusted := resolveFor(policy, c.Address, requested, newSubscription(c).limitsKind())
+	if len(adjusted) > 0 {
+		return errOverCap(adjusted)
+	}
+	c.Limits = limits.Encode()
+	return nil
 }
 
 // ResolveQueue returns the limits that the policy gives a declared queue.

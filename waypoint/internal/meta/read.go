@@ -305,7 +305,15 @@ func (m *Machine) Named(ref *pb.SubscriptionRef) *Subscription {
 func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	for key, id := range m.names {
+	names := m.names
+	if !ref.AnyOwner && ref.Owner == Operator {
+		// Any client can look up a queue, so that must not scan all names.
+		if id, found := m.names[nameKeyOf(queueIdentity(ref.Name))]; found {
+			return []*Subscription{m.subs[id]}
+		}
+		names = nil
+	}
+	for key, id := range names {
 		// Comparing the key first avoids building most names.
 		if !ref.AnyOwner && key.owner != ref.Owner {
 			continue

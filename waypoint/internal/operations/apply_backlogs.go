@@ -325,12 +325,7 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
 		return
 	}
-	// By default an unused queue is removed after a day, and its limits with it.
-	var lasting model.Limits
-	if defaults, _ := b.policy.ResolveQueue(address, model.Limits{}); defaults.ExpiresAfterMS == model.Unlimited {
-		lasting.ExpiresAfterMS = model.Unlimited
-	}
-	operator := wanted.Limits.Or(lasting)
+	operator := lastingLimits(b.policy, address, wanted.Limits)
 	if s != nil {
 		// An export must apply without a change. It lists only the queues that have an operator's limits.
 		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits && isConfigured(s) {

@@ -118,7 +118,7 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 			address, topic, name)
 	}
 	if req.Owner == admin.QueueOwner {
-		return nil, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)
+		return nil, invalidf("owner: %q is reserved for queues; use `posthouse queue create`, or declare a queue in the policy", req.Owner)
 	}
 	// Only a selector needs the receive permission: the size of the backlog would reveal what the messages contain.
 	if err := caller.Check(auth.Receive, address); err != nil && req.Selector != "" {

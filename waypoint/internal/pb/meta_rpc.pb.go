@@ -603,7 +603,10 @@ type OpenQueueRequest struct {
 	// auto_create creates the queue even if the policy does not declare it, because a client expects one.
 	AutoCreate bool `protobuf:"varint,2,opt,name=auto_create,json=autoCreate,proto3" json:"auto_create,omitempty"`
 	// user is the client's user, who is charged for a new queue. It is empty if the system needs the queue.
-	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	User string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	// limits apply only if this request creates the queue. They are the client's, or without a user the operator's. Limits
+	// above the policy's caps are refused.
+	Limits        []byte `protobuf:"bytes,4,opt,name=limits,proto3" json:"limits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -657,6 +660,13 @@ func (x *OpenQueueRequest) GetUser() string {
 		return x.User
 	}
 	return ""
+}
+
+func (x *OpenQueueRequest) GetLimits() []byte {
+	if x != nil {
+		return x.Limits
+	}
+	return nil
 }
 
 // OpenQueueResponse describes the subscription that all consumers of the queue share. The fields are those of
@@ -2536,12 +2546,13 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x13ReportDetachRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
-	"\x05event\x18\x03 \x01(\tR\x05event\"a\n" +
+	"\x05event\x18\x03 \x01(\tR\x05event\"y\n" +
 	"\x10OpenQueueRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1f\n" +
 	"\vauto_create\x18\x02 \x01(\bR\n" +
 	"autoCreate\x12\x12\n" +
-	"\x04user\x18\x03 \x01(\tR\x04user\"\xce\x01\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12\x16\n" +
+	"\x06limits\x18\x04 \x01(\fR\x06limits\"\xce\x01\n" +
 	"\x11OpenQueueResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +

@@ -131,6 +131,11 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		return a.CreateSubscription(ctx, caller, req.CreateSubscriptionRequest)
 	}))
 
+	route(api, "POST "+admin.PathQueues, auth.Operator, operation{
+		id: "create-queue", summary: "Create a queue", errors: []int{409, 429, 503},
+		description: "An existing queue is returned unchanged. It is a conflict if one of the given limits differs.",
+	}, a.CreateQueue)
+
 	ownerRoute(api, "GET "+admin.PathSubscription, auth.Monitor, operation{
 		id: "get-subscription", summary: "Get a subscription or queue", errors: []int{404, 503},
 	}, a.Subscription, waypoint.OwnerView.Subscription)

@@ -175,6 +175,9 @@ func (n *Node) openAdmin() {
 		cfg.Formed = n.raft.Formed()
 	}
 	n.inspect = inspect.New(cfg)
+	if !n.cfg.Edge() {
+		n.router.SetQueueAdmin(waypoint.NewQueueAdmin(n.waypoint, n.inspect))
+	}
 	scrapes := httpapi.NewScrapes(n.metrics)
 	n.adminServer = n.newHTTPServer(httpapi.New(httpapi.Config{
 		Node: n.cfg, Guard: n.guard, Admin: waypoint.NewAdmin(n.waypoint, n.inspect), Inspect: n.inspect, Metrics: scrapes,

@@ -22,16 +22,38 @@ func newQueue(env *command.Env) *cobra.Command {
 	return command.Group(&cobra.Command{
 		Use:     "queue",
 		Aliases: []string{"queues"},
-		Short:   "List, inspect, purge and remove queues",
-		Long: `List, inspect, purge and remove queues. A queue is a subscription that is named by its address, so the other
+		Short:   "Create, list, inspect, purge and remove queues",
+		Long: `Create, list, inspect, purge and remove queues. A queue is a subscription that is named by its address, so the other
 "posthouse subscription" commands, such as set, peek, pause and why, apply to it too.`,
 		Example: "  posthouse queue ls",
-	}, newQueueList(env), newQueueShow(env), newQueuePurge(env), newQueueRemove(env),
+	}, newQueueCreate(env), newQueueList(env), newQueueShow(env), newQueuePurge(env), newQueueRemove(env),
 		newDrops(env, queues, "queue"), newRedeliver(env, queues, "queue"))
 }
 
 func queueRef(address string) admin.SubscriptionRef {
 	return subscriptionRef(address, admin.QueueOwner)
+}
+
+func newQueueCreate(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "create ADDRESS",
+		Short: "Create a queue",
+		Long: `Create a queue. It stores every message that is published to the address after the command returns, and the address's
+receivers compete for them. An existing queue is not changed, and the command fails if one of the given limits differs.
+
+If the address has durable subscriptions, or the policy forbids auto-creating queues, set type: queue in the policy first.`,
+		Example: "  posthouse queue create jobs\n  posthouse queue create mail --max-messages 50000 --max-deliveries 5",
+		Args:    cobra.ExactArgs(1),
+	}
+	var limits model.Limits
+	readLimits := backlog.LimitFlags(cmd.Flags(), &limits)
+	cmd.RunE = command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
+		if err := readLimits(); err != nil {
+			return admin.Subscription{}, err
+		}
+		return env.Admin.CreateQueue(ctx, admin.CreateQueueRequest{Address: args[0], Limits: limits})
+	}, printSubscription)
+	return cmd
 }
 
 func newQueueList(env *command.Env) *cobra.Command {

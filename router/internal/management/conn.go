@@ -1,0 +1,177 @@
+package management
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+const (
+	address = "/management"
+	// maxRequestSize is in bytes, and has room for the longest percent-encoded address.
+	maxRequestSize = 8 << 10
+	// requestMemory estimates the bytes of a request, its goroutine and its reply, which repeats the message-id.
+	requestMemory = 4 * maxRequestSize
+)
+
+// ExtendOpen gives RabbitMQ's clients the version of RabbitMQ whose requests this package understands, because the Java and
+// .NET clients refuse a lower one. They are recognized by the virtual host in their open. Call it from Handler.Opened.
+func ExtendOpen(c *endpoint.Conn, open *amqp.Open) {
+	if strings.HasPrefix(open.Hostname, "vhost:") {
+		c.ExtendOpen(map[amqp.Symbol]any{"version": "4.0.0"})
+	}
+}
+
+// Serves reports whether a client's link is to or from /management.
+func Serves(l endpoint.Link) bool {
+	a := l.Remote()
+	if a.Role == amqp.RoleSender {
+		return a.Target != nil && a.Target.Address == address
+	}
+	return a.Source != nil && a.Source.Address == address
+}
+
+// Conn holds the management links of one connection. The zero value has none. The methods of Conn and Pair run on the
+// connection's reader goroutine.
+type Conn struct {
+	pairs map[string]*Pair // by link name
+}
+
+// Pair is the two links of one name, and is the data of both.
+type Pair struct {
+	conn     *Conn
+	service  *Service
+	actor    auth.Actor
+	requests *endpoint.Receiver // nil while it is not attached, as is replies
+	replies  *endpoint.Sender
+
+	cancel context.CancelFunc // set from the arrival of a request until its reply is sent
+	reply  []byte             // set while the reply waits for credit
+}
+
+// Attach accepts a link for which Serves is true, or returns the reason to refuse it.
+func (c *Conn) Attach(s *Service, l endpoint.Link, actor auth.Actor) *amqp.Error {
+	p := c.pairs[l.Name()]
+	if p == nil {
+		p = &Pair{conn: c, service: s, actor: actor}
+	}
+	response := l.AttachResponse()
+	response.Properties = map[amqp.Symbol]any{"paired": true}
+	switch requests, clientSends := l.(*endpoint.Receiver); {
+	case clientSends && p.requests == nil:
+		p.requests = requests
+		response.Target = &amqp.Target{Address: address}
+		response.MaxMessageSize = maxRequestSize
+		response.RcvSettleMode = amqp.ReceiverFirst
+		p.requests.Accept(response, 1)
+	case !clientSends && p.replies == nil:
+		p.replies = l.(*endpoint.Sender)
+		response.Source = &amqp.Source{Address: address}
+		response.SndSettleMode = amqp.SenderSettled
+		p.replies.Accept(response)
+	default:
+		return amqp.Errorf(amqp.ErrCondResourceLocked, "the link %.200q is already attached to %s; use another name", l.Name(), address)
+	}
+	l.SetData(p)
+	if c.pairs == nil {
+		c.pairs = map[string]*Pair{}
+	}
+	c.pairs[l.Name()] = p
+	return nil
+}
+
+// Delivered starts a request. One that can get no reply ends the link instead, because requests are usually presettled.
+func (p *Pair) Delivered(d *endpoint.Delivery) {
+	link := p.requests
+	link.Conn().CountRequest()
+	if err := p.admit(d); err != nil {
+		link.ForceDetach(err)
+		return
+	}
+	link.Settle(d.Ref, amqp.Accepted{}, nil)
+	request := bytes.Clone(d.Message.Bytes())
+	ctx, cancel := context.WithCancel(context.Background())
+	p.cancel = cancel
+	go func() {
+		reply := p.service.serve(ctx, p.actor, request)
+		link.Post(func() {
+			p.reply = reply
+			p.Credit()
+		})
+	}()
+}
+
+// admit charges the user for a request, or returns why it cannot start.
+func (p *Pair) admit(d *endpoint.Delivery) *amqp.Error {
+	if p.replies == nil {
+		return p.errNoReplyLink()
+	}
+	if _, transactional := d.State.(amqp.TransactionalState); transactional {
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "a request to %s cannot be rolled back; send it outside of transactions", address)
+	}
+	if p.cancel != nil {
+		return amqp.Errorf(amqp.ErrCondTransferLimitExceeded, "%s takes one request at a time; wait for credit", address)
+	}
+	if err := p.requests.Conn().Account().Take(account.ConnectionMemory, requestMemory); err != nil {
+		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "%v", err)
+	}
+	return nil
+}
+
+func (p *Pair) errNoReplyLink() *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondPreconditionFailed,
+		"there is no link for the reply; attach a receiver named %.200q to %s", p.requests.Name(), address)
+}
+
+// Credit sends a waiting reply, and completes a drain.
+func (p *Pair) Credit() {
+	if p.replies == nil {
+		return
+	}
+	if p.reply != nil {
+		switch _, err := p.replies.Send(&endpoint.Outgoing{Tail: p.reply}, nil); {
+		case err == nil:
+			p.endRequest()
+			p.requests.Grant(1, nil)
+		case errors.Is(err, endpoint.ErrTooLarge):
+			p.replies.ForceDetach(amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+				"the reply has %d bytes; raise the link's max-message-size", len(p.reply)))
+		}
+		// After any other error, Credit or Detached follows.
+	}
+	p.replies.Drained(nil)
+}
+
+// endRequest cancels the current request, if there is one, and frees its memory.
+func (p *Pair) endRequest() {
+	if p.cancel == nil {
+		return
+	}
+	p.cancel()
+	p.cancel = nil
+	p.reply = nil
+	p.requests.Conn().Account().Release(account.ConnectionMemory, requestMemory)
+}
+
+// Detached removes one of the links. A request without a reply may or may not take effect.
+func (p *Pair) Detached(l endpoint.Link) {
+	if _, clientSends := l.(*endpoint.Receiver); clientSends {
+		p.endRequest()
+		p.requests = nil
+	} else {
+		p.replies = nil
+	}
+	if p.cancel != nil {
+		// A later receiver with the same name would mistake the reply for that of its own request.
+		p.requests.ForceDetach(p.errNoReplyLink())
+	}
+	if p.requests == nil && p.replies == nil {
+		delete(p.conn.pairs, l.Name())
+	}
+}

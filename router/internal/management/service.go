@@ -1,0 +1,227 @@
+package management
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// maxRunning bounds the requests that a router executes at once. One user gets a quarter.
+const maxRunning = 32
+
+// Config is the part of its router that a Service uses.
+type Config struct {
+	Node   string
+	Queues store.QueueAdmin // nil if the router cannot manage queues
+	// CheckNewQueue returns an error if the address is a topic with non-durable subscribers.
+	CheckNewQueue func(address string) *amqp.Error
+	Timeout       time.Duration // how long a request waits for a quorum
+	Guard         *auth.Guard
+	Logger        *slog.Logger
+}
+
+// Service executes the requests of a router's clients. It is safe for concurrent use.
+type Service struct {
+	cfg   Config
+	slots account.Slots // requestMemory bounds the waiting list
+}
+
+// NewService returns a Service. It need not be closed: a request ends with its link.
+func NewService(cfg Config) *Service {
+	return &Service{cfg: cfg, slots: account.Slots{Count: maxRunning, PerName: maxRunning / 4}}
+}
+
+// statuses maps conditions to HTTP statuses. Any other error is an outage, with the status 503.
+var statuses = map[amqp.Symbol]string{
+	amqp.ErrCondInvalidField:          "400",
+	amqp.ErrCondNotAllowed:            "400",
+	amqp.ErrCondUnauthorizedAccess:    "403",
+	amqp.ErrCondResourceLimitExceeded: "403", // as at RabbitMQ
+	amqp.ErrCondNotFound:              "404",
+	amqp.ErrCondResourceDeleted:       "404",
+	amqp.ErrCondPreconditionFailed:    "409",
+	amqp.ErrCondResourceLocked:        "409",
+	amqp.ErrCondNotImplemented:        "501",
+}
+
+// serve returns the encoded reply to an encoded request, or nil if ctx ends before the request's turn.
+func (s *Service) serve(ctx context.Context, actor auth.Actor, encoded []byte) []byte {
+	// The wait for a slot counts, or an outage would delay a request by the timeouts of all earlier ones.
+	limited, cancel := context.WithTimeout(ctx, s.cfg.Timeout)
+	defer cancel()
+	release, err := s.slots.Acquire(ctx, actor.User)
+	if err != nil {
+		return nil
+	}
+	defer release()
+
+	m, err := amqp.DecodeMessage(encoded)
+	if err != nil {
+		return encodeReply(nil, "400", fmt.Sprintf("the request is not a valid message: %v", err))
+	}
+	p := cmp.Or(m.Properties, &amqp.Properties{})
+	r := &request{cfg: &s.cfg, actor: actor, method: p.Subject, path: p.To, body: m.Value}
+	body, refusal := r.execute(limited)
+	if refusal == nil {
+		return encodeReply(p.MessageID, "200", body)
+	}
+	if refusal.Condition == amqp.ErrCondUnauthorizedAccess {
+		s.cfg.Guard.Denied(actor, refusal, "request", r.String())
+	} else if refusal.Condition != amqp.ErrCondNotFound {
+		// RabbitMQ's Go client reports only the status, so the log is the only place where its user can find the reason.
+		s.cfg.Logger.Warn("refused a request to /management", "user", actor.User, "request", r.String(), "reason", refusal.Description)
+	}
+	// The body must not be a map, which the Go client treats as a success whatever the status.
+	return encodeReply(p.MessageID, cmp.Or(statuses[refusal.Condition], "503"), refusal.Description)
+}
+
+func encodeReply(requestID any, status string, body any) []byte {
+	m := amqp.Message{
+		Properties:            &amqp.Properties{Subject: status, CorrelationID: requestID},
+		ApplicationProperties: amqp.Map{{Key: "http:response", Value: "1.1"}},
+		Value:                 body,
+	}
+	return m.Append(nil)
+}
+
+// request is a decoded request.
+type request struct {
+	cfg          *Config
+	actor        auth.Actor
+	method, path string
+	body         any
+	queue        store.QueueRequest // set by execute
+}
+
+func (r *request) String() string { return fmt.Sprintf("%.20s %.1000s", r.method, r.path) }
+
+// execute returns the body of the reply.
+func (r *request) execute(ctx context.Context) (amqp.Map, *amqp.Error) {
+	rest, isQueue := strings.CutPrefix(r.path, "/queues/")
+	name, isMessages := strings.CutSuffix(rest, "/messages")
+	if !isQueue || strings.ContainsAny(name, "/?") {
+		return nil, r.errUnsupported()
+	}
+	if r.cfg.Queues == nil || !r.cfg.Guard.Trusts(r.cfg.Node) {
+		return nil, unsupportedf("node %s is not a cluster member, so it cannot manage queues; connect to a member, "+
+			"or omit the request, since a link to /queues/NAME creates its queue", r.cfg.Node)
+	}
+	queue, err := naming.ParseAddress("/queues/" + name)
+	if err := cmp.Or(err, naming.CheckAddress(queue.Name), naming.CheckPublishable(queue.Name)); err != nil {
+		return nil, invalidf("the queue's name: %s", err.Description)
+	}
+	if strings.HasPrefix(queue.Name, naming.TemporaryPrefix) {
+		return nil, invalidf("names that begin with %q are reserved for temporary addresses; use another", naming.TemporaryPrefix)
+	}
+	r.queue = store.QueueRequest{Address: queue.Name, User: r.actor.User}
+	switch {
+	case r.method == "PUT" && !isMessages:
+		return r.declare(ctx)
+	case r.method == "GET" && !isMessages:
+		return r.get(ctx)
+	case r.method == "DELETE" && isMessages:
+		return r.purge(ctx)
+	case r.method == "DELETE":
+		return r.delete(ctx)
+	}
+	return nil, r.errUnsupported()
+}
+
+func (r *request) errUnsupported() *amqp.Error {
+	remedy := "use PUT, GET or DELETE on /queues/NAME, DELETE on /queues/NAME/messages, or the posthouse command"
+	switch {
+	case strings.HasPrefix(r.path, "/exchanges"):
+		remedy = "there are no exchanges; publish to a topic, such as /topic/KEY, which needs no declaration"
+	case strings.HasPrefix(r.path, "/bindings"):
+		remedy = "there are no bindings; instead of a bound queue, use `posthouse subscription create NAME PATTERN --shared`"
+	case strings.HasPrefix(r.path, "/auth"):
+		remedy = "a login cannot be renewed; connect again with the new credentials"
+	}
+	return unsupportedf("%.200q is not supported: %s", r, remedy)
+}
+
+// check returns an error unless the user has a permission on the queue's address.
+func (r *request) check(action auth.Action) *amqp.Error {
+	if err := r.cfg.Guard.User(r.actor.User).Check(action, r.queue.Address); err != nil {
+		return wire.Unauthorized(err)
+	}
+	return nil
+}
+
+func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
+	denial := r.check(auth.CreateQueue)
+	mayReceive := r.check(auth.Receive) == nil
+	mayUse := mayReceive || r.check(auth.Send) == nil
+	if denial != nil && !mayUse {
+		return nil, denial
+	}
+	limits, err := parseDeclaration(r.body)
+	if err := cmp.Or(err, r.cfg.CheckNewQueue(r.queue.Address)); err != nil {
+		return nil, err
+	}
+	r.queue.AutoCreate = denial == nil
+	info, err := r.cfg.Queues.Declare(ctx, r.queue, limits)
+	if !mayReceive {
+		// A declaration must not reveal the backlog to a user who may not get it. Clients require the fields.
+		info.Waiting = 0
+		info.Consumers = 0
+	}
+	return describeQueue(r.queue.Address, &info), err
+}
+
+func (r *request) get(ctx context.Context) (amqp.Map, *amqp.Error) {
+	if err := r.check(auth.Receive); err != nil {
+		return nil, err
+	}
+	info, err := r.cfg.Queues.Get(ctx, r.queue)
+	return describeQueue(r.queue.Address, &info), err
+}
+
+func (r *request) purge(ctx context.Context) (amqp.Map, *amqp.Error) {
+	if err := r.check(auth.Receive); err != nil {
+		return nil, err
+	}
+	messages, err := r.cfg.Queues.Purge(ctx, r.queue)
+	r.audit(messages, err)
+	return amqp.Map{{Key: "message_count", Value: messages}}, err
+}
+
+func (r *request) delete(ctx context.Context) (amqp.Map, *amqp.Error) {
+	if err := cmp.Or(r.check(auth.CreateQueue), r.check(auth.Receive)); err != nil {
+		return nil, err
+	}
+	messages, err := r.cfg.Queues.Delete(ctx, r.queue)
+	r.audit(messages, err)
+	if err != nil && err.Condition == amqp.ErrCondNotFound {
+		err = nil // as at RabbitMQ, so that a client can repeat the request
+	}
+	return amqp.Map{{Key: "message_count", Value: messages}}, err
+}
+
+// audit records a purge or a deletion. Any user can cause such records, so their rate is limited.
+func (r *request) audit(messages uint64, err *amqp.Error) {
+	if err == nil {
+		r.cfg.Guard.Note(r.actor, "client action", "request", r.String(), "messages", messages)
+	} else if _, isRefusal := statuses[err.Condition]; !isRefusal {
+		// It may have taken effect.
+		r.cfg.Guard.Note(r.actor, "client action failed", "request", r.String(), "error", err.Description)
+	}
+}
+
+func invalidf(format string, args ...any) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondInvalidField, format, args...)
+}
+
+func unsupportedf(format string, args ...any) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotImplemented, format, args...)
+}

@@ -1,0 +1,176 @@
+package operations
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// CreateQueue creates a queue with an operator's limits, or returns the existing one if it has them.
+func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (s admin.Subscription, err error) {
+	defer a.translate(ctx, &err)
+	if err := amqp.CheckPlainAddress(req.Address); err != nil {
+		return s, invalidf("address: %v", err)
+	}
+	policy, err := a.Policy(ctx)
+	if err != nil {
+		return s, err
+	}
+	address := amqp.CanonicalAddress(req.Address)
+	limits := lastingLimits(&policy.Policy, address, req.Limits)
+	queue, err := callMeta[*pb.OpenQueueResponse](ctx, a, &pb.OpenQueueRequest{Address: address, AutoCreate: true, Limits: limits.Encode()})
+	if err != nil {
+		return s, err
+	}
+	if err := checkQueueLimits(address, req.Limits, rpc.Limits(queue.Limits), model.Limits{}); err != nil {
+		return s, err
+	}
+	return a.find(ctx, byID(queue.Sub))
+}
+
+// lastingLimits completes an operator's limits for a queue. By default an unused queue that the policy declares is
+// removed after a day, and its limits with it.
+func lastingLimits(policy *model.Policy, address string, limits model.Limits) model.Limits {
+	if defaults, _ := policy.ResolveQueue(address, model.Limits{}); defaults.ExpiresAfterMS == model.Unlimited {
+		return limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited})
+	}
+	return limits
+}
+
+// checkQueueLimits returns a conflict unless each wanted limit is in force, or was declared when the queue was created.
+// The latter lets an application start after an operator has overridden one of its limits.
+func checkQueueLimits(address string, wanted, inForce, declared model.Limits) error {
+	conflict := func(name, has, wants string) error {
+		return admin.Errorf(admin.ErrConflict, "the queue %q exists with %s %s, not %s; change it with `posthouse subscription set`",
+			address, name, has, wants)
+	}
+	for _, f := range model.LimitFields() {
+		if n := *f.At(&wanted); n != 0 && n != *f.At(&inForce) && n != *f.At(&declared) {
+			return conflict(f.Name, f.Get(&inForce), f.Get(&wanted))
+		}
+	}
+	if o := wanted.Overflow; o != model.OverflowUnset && o != inForce.Overflow && o != declared.Overflow {
+		return conflict("overflow", inForce.Overflow.String(), o.String())
+	}
+	return nil
+}
+
+// clientQueues implements store.QueueAdmin, which documents its methods.
+type clientQueues struct{ admin *Admin }
+
+// NewQueueAdmin returns the operations with which AMQP clients manage queues.
+func NewQueueAdmin(cfg Config, nodes NodeView) store.QueueAdmin {
+	// Admin logs every purge, which would let any user fill the log. The router audits clients at a limited rate.
+	cfg.Logger = slog.New(slog.DiscardHandler)
+	return clientQueues{New(cfg, nodes)}
+}
+
+func (c clientQueues) Declare(ctx context.Context, q store.QueueRequest, limits model.Limits) (store.QueueInfo, *amqp.Error) {
+	open := &pb.OpenQueueRequest{Address: q.Address, User: q.User, AutoCreate: q.AutoCreate}
+	if q.AutoCreate {
+		open.Limits = limits.Encode()
+	}
+	_, err := callMeta[*pb.OpenQueueResponse](ctx, c.admin, open)
+	if !q.AutoCreate && isRefusal(err, admin.ErrConflict) {
+		err = admin.Errorf(admin.ErrForbidden, "the queue %q does not exist, and creating it requires the create-queue permission", q.Address)
+	}
+	if err != nil {
+		return store.QueueInfo{}, c.toAMQP(ctx, err)
+	}
+	return c.describe(ctx, q.Address, limits)
+}
+
+func (c clientQueues) Get(ctx context.Context, q store.QueueRequest) (store.QueueInfo, *amqp.Error) {
+	return c.describe(ctx, q.Address, model.Limits{})
+}
+
+// describe returns a queue, unless it contradicts the wanted limits.
+func (c clientQueues) describe(ctx context.Context, address string, wanted model.Limits) (store.QueueInfo, *amqp.Error) {
+	s, err := c.find(ctx, address)
+	if err == nil {
+		err = checkQueueLimits(address, wanted, rpc.Limits(s.Limits), rpc.Limits(s.ClientLimits))
+	}
+	if err != nil {
+		return store.QueueInfo{}, c.toAMQP(ctx, err)
+	}
+	info := store.QueueInfo{
+		Limits:    rpc.Limits(s.Limits).Bounds(),
+		Waiting:   s.Stats.Messages - min(s.Stats.Messages, s.Stats.InFlight),
+		Consumers: uint32(s.Stats.Links),
+	}
+	cluster, _ := c.admin.nodes.Cluster(ctx) // clients use the nodes only as a hint where to connect
+	for _, g := range cluster.Groups {
+		if g.ID == s.Shard {
+			info.Leader = g.Leader
+			info.Replicas = g.Voters
+		}
+	}
+	return info, nil
+}
+
+func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, *amqp.Error) {
+	s, err := c.find(ctx, q.Address)
+	if err != nil {
+		return 0, c.toAMQP(ctx, err)
+	}
+	// Without Keep the purge would also erase earlier drops, which only an operator may do.
+	result, err := c.admin.Purge(ctx, admin.PurgeRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.Id}, Keep: true})
+	return result.Messages, c.toAMQP(ctx, err)
+}
+
+func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64, *amqp.Error) {
+	s, err := c.find(ctx, q.Address)
+	if err != nil {
+		return 0, c.toAMQP(ctx, err)
+	}
+	// A user could otherwise escape an operator's limits by declaring the queue again.
+	belongsToOperator := s.Creator == "" || isConfigured(s)
+	if belongsToOperator && c.admin.cfg.Guard.User(q.User).Level < auth.Operator {
+		return 0, amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"an operator has configured the queue %q, so deleting it requires the role operator", q.Address)
+	}
+	deleted, err := c.admin.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.Id}, Now: true})
+	return deleted.Messages, c.toAMQP(ctx, err)
+}
+
+// find returns the queue at a canonical address, with its statistics.
+func (c clientQueues) find(ctx context.Context, address string) (*pb.SubscriptionInfo, error) {
+	list := &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Name: address, Owner: model.QueueOwner}}
+	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, c.admin, list)
+	if err != nil {
+		return nil, err
+	}
+	notFound := admin.Errorf(admin.ErrNotFound, "there is no queue %q; declare it first", address)
+	// Meta also finds the queue "a" by the name "/a", but the user's permissions were checked only for the latter.
+	if len(page.Subscriptions) != 1 || page.Subscriptions[0].Address != address {
+		return nil, notFound
+	}
+	s := page.Subscriptions[0]
+	// Meta would omit the statistics during an election in the shard, whereas this call waits for the new leader.
+	resp, err := rpc.Call[*pb.StatsResponse](ctx, c.admin.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.Id}})
+	if err != nil {
+		return nil, err
+	}
+	if len(resp.Stats) == 0 {
+		return nil, notFound // it is still being created, or has just been removed
+	}
+	s.Stats = resp.Stats[0]
+	return s, nil
+}
+
+// toAMQP converts the error of an operation, which may be nil.
+func (c clientQueues) toAMQP(ctx context.Context, err error) *amqp.Error {
+	c.admin.translate(ctx, &err)
+	if e, ok := errors.AsType[*admin.Error](err); ok {
+		return &amqp.Error{Condition: amqp.Symbol(e.Condition), Description: e.Message}
+	}
+	return nil
+}
