@@ -207,10 +207,14 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	return nil
 }
 
-// attachAddress validates the address of a terminus, and registers the link if the address is temporary.
+// attachAddress validates the address of a publisher or a direct receiver, and registers the link if the address is temporary.
 func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error {
 	if err := naming.CheckAddress(address); err != nil {
 		return err
+	}
+	if model.IsList(address) { // only the store can match a list
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "the address list %.200q needs a durable or shared subscription; "+
+			"subscribe durably, use a pattern, or attach one receiver for each address", address)
 	}
 	if err := h.temporaries.attach(l, address); err != nil {
 		return err

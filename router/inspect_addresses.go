@@ -16,7 +16,7 @@ func ListedAddress(address string) string { return naming.Listed(address) }
 
 // AddressUse says that a client's link publishes or subscribes to an address.
 type AddressUse struct {
-	Address string // a result of ListedAddress; a subscriber's may be a pattern
+	Address string // a result of ListedAddress; a subscriber's may be a pattern or a list
 
 	conn *connectionEntry
 	link *endpoint.LinkInfo

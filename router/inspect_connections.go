@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // connectionList holds the open client connections for inspection. They are numbered from 1 since the node started.
@@ -124,7 +125,7 @@ type Filter struct {
 
 // matchLink reports whether a link passes the fields of f that apply to links.
 func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
-	if f.Address != "" && x.client.addressOf(l) != f.Address {
+	if f.Address != "" && !model.Includes(x.client.addressOf(l), f.Address) {
 		return false
 	}
 	if f.Subscription == "" && f.StalledFor == 0 {

@@ -31,7 +31,7 @@ type attachRequest struct {
 	*amqp.Attach
 	address string            // of that terminus; empty if it is null, dynamic or anonymous
 	expects store.AddressType // what its capabilities ask for
-	pattern bool              // address has wildcards
+	pattern bool              // address has wildcards, or is a list
 }
 
 // parseAttach normalizes the peer's attach, and refuses features that the router does not implement.
@@ -105,6 +105,9 @@ func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *
 		return naming.CheckPublishable(pattern)
 	}
 	if slices.Contains(capabilities, capabilityQueue) {
+		if model.IsList(pattern) {
+			return naming.ErrQueueList(pattern)
+		}
 		return amqp.Errorf(amqp.ErrCondNotAllowed,
 			"the pattern %q cannot be a queue; subscribe to it as a topic, or name one queue", pattern)
 	}

@@ -56,6 +56,11 @@ func EveryElement(address string, test func(element string) bool) bool {
 	return !AnyElement(address, func(element string) bool { return !test(element) })
 }
 
+// Includes reports whether address equals list, or one of its Elements. It does not expand wildcards.
+func Includes(list, address string) bool {
+	return list == address || AnyElement(list, func(element string) bool { return element == address })
+}
+
 // JoinList returns the list of some canonical addresses or patterns. If only one is distinct, it returns that one.
 func JoinList(elements []string) string {
 	sorted := slices.Sorted(slices.Values(elements))

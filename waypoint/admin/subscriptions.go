@@ -26,7 +26,7 @@ type Subscription struct {
 	ID         uint64       `json:"id" doc:"Unique in the cluster."`
 	Name       string       `json:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
 	Owner      string       `json:"owner" doc:"The user that owns it; $operator for a queue."`
-	Address    string       `json:"address" doc:"The address that it subscribes to."`
+	Address    string       `json:"address" doc:"Its address, its pattern, or a sorted, comma-separated list of them."`
 	Selector   string       `json:"selector,omitempty" doc:"JMS selector, after NO-LOCAL(HASH) if it excludes its own client. May be absent."`
 	State      string       `json:"state" doc:"active, except while it is being created or removed."`
 	Namespace  string       `json:"namespace" doc:"The namespace of its address, which chooses the shard."`
@@ -190,7 +190,7 @@ type BacklogSample struct {
 // CreateSubscriptionRequest is the request of Client.CreateSubscription.
 type CreateSubscriptionRequest struct {
 	Name     string       `json:"name" doc:"The name that subscribers give in the link property posthouse:subscription."`
-	Address  string       `json:"address" doc:"The address to subscribe to."`
+	Address  string       `json:"address" doc:"An address, a pattern, or a comma-separated list of them within one namespace."`
 	Owner    string       `json:"owner,omitempty" doc:"The user that may attach. Required if logins are; otherwise anonymous by default."`
 	Selector string       `json:"selector,omitempty" doc:"JMS selector. Default: every message."`
 	Start    string       `json:"start,omitempty" doc:"latest (default), earliest, a sequence number, an RFC 3339 time, or -2h."`

@@ -22,7 +22,7 @@ type Delivery struct {
 	// ID is the ID that the publisher gave the message. Message.ID is empty, so that publishing Message again makes a new
 	// message. With the old ID, the cluster could take it for a duplicate and discard it.
 	ID string
-	// Address is where the message was published. It differs from the subscription's address if that is a pattern.
+	// Address is where the message was published. It differs from the subscription's address if that is a pattern or a list.
 	Address string
 	// Sequence rises with each stored message of the address, but not by one. It is 0 for a direct message.
 	Sequence uint64

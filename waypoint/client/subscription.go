@@ -18,6 +18,8 @@ import (
 //	Subscription{Address: "orders"}                     // the messages published while it is connected
 type Subscription struct {
 	// Address is a topic, a queue, or a pattern in which * matches one word and a final # any number, such as "orders.*".
+	// With Durable it can also be a comma-separated list of up to 64 topics and patterns of one namespace, in any order, such as
+	// "orders.paid,orders.refund.#". A message that matches several arrives once.
 	Address string
 	// Durable names a durable subscription, which is created if it does not exist. Each user has its own names. If the name
 	// exists with another address or selector, subscribing fails and the subscription is unchanged.

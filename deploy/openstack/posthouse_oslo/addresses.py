@@ -15,7 +15,7 @@ in its routable mode, which leaves out HOST if the URL has no virtual host.
 """
 
 _PREFIX = "openstack.org/om/"
-_ESCAPES = {ord(c): f"%{ord(c):02X}" for c in "%/*#"}  # a name must neither add a segment nor be a wildcard
+_ESCAPES = {ord(c): f"%{ord(c):02X}" for c in "%/*#,"}  # a name must not add a segment, or be a wildcard or a list
 _NO_VIRTUAL_HOST = "_"
 
 

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -139,7 +140,9 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 			info.Source = *response.Source
 			if !sub.request.Queue {
 				// The address has a durable subscription now. The edge must know that even while it is disconnected.
-				sub.uplink.state.SetDurable(info.Source.Address, true)
+				for address := range model.Elements(info.Source.Address) {
+					sub.uplink.state.SetDurable(address, true)
+				}
 			}
 		}
 		sub.consumer.Attached(info)

@@ -16,9 +16,11 @@ const maxAddress = 1024
 // EventsPrefix begins the addresses that only nodes publish to. Clients may subscribe to them, also durably.
 const EventsPrefix = "$events."
 
-// CheckAddress returns an error if a is empty, too long, reserved or an invalid pattern.
+// CheckAddress returns an error if a is empty, too long, reserved or an invalid pattern or list.
 func CheckAddress(a string) *amqp.Error {
 	switch {
+	case model.IsList(a):
+		return checkList(a)
 	case a == "":
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the terminus has no address")
 	case strings.HasPrefix(a, "$") && !strings.HasPrefix(a, EventsPrefix):
@@ -40,6 +42,10 @@ func CheckAddress(a string) *amqp.Error {
 func CheckPublishable(a string) *amqp.Error {
 	if strings.HasPrefix(a, EventsPrefix) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to %q: only nodes publish events", a)
+	}
+	if model.IsList(a) {
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to %.200q, because a comma separates addresses; publish to each "+
+			"address, or to one topic that has a durable subscription for each consumer", a)
 	}
 	if model.IsPattern(a) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to the pattern %.200q: * and # are for subscribers; name one address", a)

@@ -7,6 +7,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -39,6 +40,9 @@ var rabbitPrefixes = [...]struct {
 // ParseAddress returns the meaning of a source address, a target address or the to field of a relayed message. It does not
 // allocate for a plain address.
 func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
+	if model.IsList(spelling) {
+		return parseList(spelling)
+	}
 	spelling, _ = amqp.CutURL(spelling)
 	if hint := unsupportedAddress(spelling); hint != "" {
 		return ClientAddress{}, amqp.Errorf(amqp.ErrCondNotFound, "address %.200q is not supported: %s", spelling, hint)

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	goamqp "github.com/Azure/go-amqp"
+
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -47,4 +49,19 @@ func awaitReceivers(t *testing.T, n *cluster.Node, address string) {
 		paths, _ := n.API().Paths(deadline(t), admin.PathsRequest{Address: address})
 		return len(paths.To) > 0
 	}, func() string { return "the interest in " + address + " has not arrived" })
+}
+
+func TestG13ListNeedsPermissionOnEachElement(t *testing.T) {
+	atEachKindOfNode(t, func(t *testing.T, c *cluster.Cluster, n *cluster.Node) {
+		root := unique("site/list")
+		conn := connect(t, n, addUser(t, c, "site-user", everything(root+"/a/#", root+"/b", "zone/#")))
+		durable := &goamqp.ReceiverOptions{Properties: map[string]any{"posthouse:subscription": "list"}}
+		wantUnauthorized(t, "a list that begins with a permitted address", errorOf(conn.receiver(root+"/a/x,"+root+"/secret", durable)))
+		if n.Name != "b" {
+			wantUnauthorized(t, "a list that exceeds the router's grant", errorOf(conn.receiver(root+"/b,zone/x", durable)))
+		}
+		r := must(conn.receiver(root+"/b,"+root+"/a/x", durable))(t)
+		must(0, connect(t, c.Nodes[2], "bob").send(root+"/b", text("hello")))(t)
+		receive(t, r)
+	})
 }

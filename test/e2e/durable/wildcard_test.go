@@ -148,3 +148,31 @@ func TestWildcardDeadLettersFollowThePolicyOfTheirAddress(t *testing.T) {
 	r.Leave(c.ctx)
 	s.Remove(node, name)
 }
+
+func TestListDeliversEachMatchingMessageOnce(t *testing.T) {
+	s := begin(t)
+	node, name, root := s.Cluster.Nodes[0], s.Name("list"), s.Name("sales")
+	paid, refunds, refundEU := root+".paid", root+".refund.#", root+".refund.eu"
+	command(t, node, paid, "subscription", "create", name, refunds+", "+paid+",/"+refundEU)
+	c := dialWildcardClient(t, s.Cluster.Nodes[1])
+	for _, address := range []string{refundEU, root + ".other", paid, root + ".refund.us"} {
+		c.publish(address, "x")
+	}
+	command(t, node, name, "address", "show", refunds)
+	r := c.subscribe(name, refundEU+","+refunds+","+paid)
+	for _, address := range []string{refundEU, paid, root + ".refund.us"} {
+		c.next(r, address)
+	}
+	for want, args := range map[string][]string{
+		"one subscription for each namespace": {"subscription", "create", s.Name("bad"), paid + ",elsewhere"},
+		"another broker's spelling":           {"subscription", "create", s.Name("bad"), paid + ",topic://" + refundEU},
+		"needs a durable or shared":           {"sub", paid + "," + refundEU},
+		"a comma separates addresses":         {"pub", paid + "," + refundEU, "x"},
+	} {
+		if _, err := node.Command(args...); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%v: got %v, want a refusal with %q", args, err, want)
+		}
+	}
+	r.Leave(c.ctx)
+	s.Remove(node, name)
+}

@@ -35,6 +35,7 @@ func TestReportedLossNeverShrinks(t *testing.T) {
 func TestG02PartitionLossReachesPatterns(t *testing.T) {
 	l := newLog(t)
 	want := map[uint64]uint64{l.active("all", "a.#"): 7, l.active("children", "a.*"): 3, l.active("other", "b.#"): 0}
+	want[l.active("list", "a.x,a.x.#")] = 5 // a.x matches twice, and counts once
 	l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1, Counts: []*pb.AddressCount{
 		{Address: "a.x", Messages: 1}, {Address: "a.y", Messages: 2}, {Address: "a.x.y", Messages: 4},
 	}}, codeOK)

@@ -169,11 +169,11 @@ func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptio
 	// A subscription outlives its user, so only a new one needs the user.
 	create, err := b.a.checkCreation(b.caller, *wanted, func(name string) bool { return s != nil || b.userExists(name) })
 	isValid := b.check(at, err)
-	_, refused := b.policy.Resolve(amqp.CanonicalAddress(wanted.Address), wanted.Limits)
+	_, refused := b.policy.Resolve(model.CanonicalList(wanted.Address), wanted.Limits)
 	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
 		if s == nil {
 			// The plan will not run. This keeps a broker rule that the subscription feeds from reporting it as missing.
-			b.added = append(b.added, &pb.SubscriptionInfo{Name: key.name, Owner: key.owner, Address: amqp.CanonicalAddress(wanted.Address)})
+			b.added = append(b.added, &pb.SubscriptionInfo{Name: key.name, Owner: key.owner, Address: model.CanonicalList(wanted.Address)})
 		}
 		return
 	}

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
@@ -139,7 +138,7 @@ func brokerRuleEntries(r *model.BrokerRule) []model.Entry {
 
 // describesRule reports whether wanted, with its defaults, is the existing rule. It ignores Disabled.
 func describesRule(wanted, existing model.BrokerRule, broker *model.Broker) bool {
-	wanted.Address = amqp.CanonicalAddress(wanted.Address)
+	wanted.Address = model.CanonicalList(wanted.Address)
 	if wanted.Subscription != "" {
 		wanted.Address = cmp.Or(wanted.Address, existing.Address)
 		wanted.Owner = cmp.Or(wanted.Owner, existing.Owner)

@@ -214,7 +214,7 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 	if err := amqp.CheckPlainAddress(rule.Address); err != nil {
 		return rule, invalidf("address: %v", err)
 	}
-	rule.Address = amqp.CanonicalAddress(rule.Address)
+	rule.Address = model.CanonicalList(rule.Address)
 	// The cluster sets these three fields, so the values in the request are ignored.
 	rule.Selector = ""
 	rule.Shared = false

@@ -177,7 +177,8 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		}
 		text := fmt.Sprintf("%s has been published to %q since the subscription was created %s ago; check %s",
 			what, i.Address, elapsed(i.CreatedAt), check)
-		if strings.ContainsAny(i.Address, "*#") && !model.IsPattern(i.Address) {
+		looksLikePattern := func(address string) bool { return strings.ContainsAny(address, "*#") && !model.IsPattern(address) }
+		if model.AnyElement(i.Address, looksLikePattern) {
 			text += " (* and # are wildcards only as whole segments)"
 		}
 		return text

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -43,7 +42,7 @@ func withFeed(subs []*pb.SubscriptionInfo, feed *admin.CreateSubscriptionRequest
 		return keyOf(s) == subscriptionKey(feed) && s.State != meta.Removing.String()
 	})
 	if i < 0 {
-		return append(subs, &pb.SubscriptionInfo{Name: feed.Name, Owner: feed.Owner, Address: amqp.CanonicalAddress(feed.Address)}), nil
+		return append(subs, &pb.SubscriptionInfo{Name: feed.Name, Owner: feed.Owner, Address: model.CanonicalList(feed.Address)}), nil
 	}
 	existing := rpc.Limits(subs[i].OperatorLimits)
 	// splitFeed has set these, not the operator.

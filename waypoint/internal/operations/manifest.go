@@ -82,6 +82,7 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 
 // spelling returns how an operator writes a stored address. One leading slash is stripped from what operators write.
 func spelling(address string) string {
+	address = strings.ReplaceAll(address, ",/", ",//") // the later elements of a list
 	if strings.HasPrefix(address, "/") {
 		return "/" + address
 	}

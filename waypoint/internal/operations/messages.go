@@ -222,7 +222,7 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	case req.To == "/":
 		return result, invalidf("to: %q is empty without its leading slash", req.To)
 	case model.IsPattern(to):
-		return result, invalidf("to: %q has a wildcard; name one address", to)
+		return result, invalidf("to: %q has a wildcard or a comma; name one address", to)
 	case to == s.Address:
 		return result, invalidf("to: %q is the dead-letter queue itself", to)
 	}

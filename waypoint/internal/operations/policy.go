@@ -333,6 +333,9 @@ func (a *Admin) Explain(ctx context.Context, req admin.ExplainRequest) (e admin.
 	if address == "" {
 		return e, invalidf("address is required")
 	}
+	if model.IsList(address) {
+		return e, invalidf("address: %.200q is a list; explain one of its addresses at a time", address)
+	}
 	cached, staleSince, err := a.nodes.CachedPolicy()
 	if err != nil {
 		return e, err

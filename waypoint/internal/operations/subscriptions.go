@@ -110,8 +110,10 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	if address == "" {
 		return nil, invalidf("address: %q is empty without its leading slash", req.Address)
 	}
-	if err := amqp.CheckPlainAddress(req.Address); err != nil {
-		return nil, invalidf("address: %v", err)
+	for element := range model.Elements(req.Address) {
+		if err := amqp.CheckPlainAddress(strings.TrimSpace(element)); err != nil {
+			return nil, invalidf("address: %v", err)
+		}
 	}
 	if topic, name, ok := strings.Cut(address, "::"); ok {
 		return nil, invalidf("address: %.200q is Artemis's spelling of a subscription; use the address %.200q and the name %.200q",

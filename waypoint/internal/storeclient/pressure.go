@@ -1,6 +1,7 @@
 package storeclient
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 
@@ -21,8 +22,14 @@ type refusals struct {
 	topics map[string]*amqp.Error
 	// selected holds the addresses at which only messages matching certain selectors are refused.
 	selected map[string]refusedSelectors
-	// topicPatterns and selectedPatterns index the keys of topics and selected that are patterns. Either may be nil.
-	topicPatterns, selectedPatterns *model.PatternMap[string]
+	// byElement indexes the entries of topics and selected whose keys are patterns or lists.
+	byElement model.PatternMap[*elementRefusals]
+}
+
+// elementRefusals holds the refusals of the patterns and lists that have one element in common.
+type elementRefusals struct {
+	err      *amqp.Error
+	selected refusedSelectors
 }
 
 // refusedSelectors lists the selectors of the full subscriptions at an address. It is immutable.
@@ -44,28 +51,52 @@ func (s refusedSelectors) check(client selector.ClientHash, head *amqp.Sections)
 	return nil
 }
 
-func (r *refusals) errorFor(address string) *amqp.Error {
+// index fills byElement.
+func (r *refusals) index() {
+	at := func(element string) *elementRefusals {
+		entry, found := r.byElement.Get(element)
+		if !found {
+			entry = &elementRefusals{}
+			r.byElement.Set(element, entry)
+		}
+		return entry
+	}
+	for key, err := range r.topics {
+		if model.IsPattern(key) {
+			for element := range model.Elements(key) {
+				at(element).err = err
+			}
+		}
+	}
+	for key, selectors := range r.selected {
+		if model.IsPattern(key) {
+			for element := range model.Elements(key) {
+				entry := at(element)
+				entry.selected = append(entry.selected, selectors...)
+			}
+		}
+	}
+}
+
+func (r *refusals) errorFor(address string) (err *amqp.Error) {
 	if r.all != nil {
 		return r.all
 	}
-	if r.topicPatterns != nil {
-		if pattern, ok := r.topicPatterns.First(address); ok {
-			return r.topics[pattern]
-		}
-	}
-	return r.topics[address]
+	r.byElement.Each(address, func(entry *elementRefusals) bool {
+		err = entry.err
+		return err == nil
+	})
+	return cmp.Or(err, r.topics[address])
 }
 
-// selectorsFor returns the refused selectors of an address and of the patterns that match it.
+// selectorsFor returns the refused selectors of an address and of the patterns and lists that match it.
 func (r *refusals) selectorsFor(address string) refusedSelectors {
 	// Clip makes append copy the slice, which belongs to a snapshot that other goroutines read.
 	list := slices.Clip(r.selected[address])
-	if r.selectedPatterns != nil {
-		r.selectedPatterns.Each(address, func(pattern string) bool {
-			list = append(list, r.selected[pattern]...)
-			return true
-		})
-	}
+	r.byElement.Each(address, func(entry *elementRefusals) bool {
+		list = append(list, entry.selected...)
+		return true
+	})
 	return list
 }
 
@@ -168,8 +199,7 @@ func (s *shard) setRefusals(topics map[string]*amqp.Error, selected map[string]r
 		next = &refusals{topics: topics, selected: selected}
 	}
 	if next != nil {
-		next.topicPatterns = indexPatterns(topics)
-		next.selectedPatterns = indexPatterns(selected)
+		next.index()
 	}
 	if old := s.refusals.Swap(next); old != nil || next != nil {
 		s.admissionChanged = true

@@ -80,7 +80,7 @@ func (t *addressTable) setBase(addresses map[string]interest) {
 }
 
 // indexPatterns returns an index of the keys of m that are patterns, or nil if there are none.
-func indexPatterns[V any](m map[string]V) (index *model.PatternMap[string]) {
+func indexPatterns(m map[string]interest) (index *model.PatternMap[string]) {
 	for key := range m {
 		if model.IsPattern(key) {
 			if index == nil {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -22,6 +23,7 @@ var templateFuncs = template.FuncMap{
 	"name":     human.Name,
 	"sentence": sentence,
 	"spans":    spans,
+	"elements": model.Elements,
 	"join":     strings.Join,
 	"list":     func(items ...any) []any { return items },
 	"count":    func(n any) string { return human.Count(int64(number(n))) },

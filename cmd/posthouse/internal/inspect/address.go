@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router"
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -14,7 +13,7 @@ import (
 
 // Address returns who uses an address at all nodes.
 func (s *Service) Address(ctx context.Context, cluster *waypoint.Admin, ref admin.AddressRef) (out admin.Address, err error) {
-	address := router.ListedAddress(amqp.CanonicalAddress(ref.Address))
+	address := router.ListedAddress(model.CanonicalList(ref.Address))
 	if address == "" {
 		return out, admin.Errorf(admin.ErrInvalid, "address is required")
 	}
@@ -57,7 +56,7 @@ func listsLessThanItCounts(a *admin.Address) bool {
 func (s *Service) receiversOf(address string) func(source string) bool {
 	reachesPatterns := !model.IsPattern(address) && s.router.ReachesPatterns(address)
 	return func(source string) bool {
-		return source == address || (reachesPatterns && model.Subscribes(source, address))
+		return model.Includes(source, address) || (reachesPatterns && model.Subscribes(source, address))
 	}
 }
 

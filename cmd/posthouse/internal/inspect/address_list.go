@@ -74,7 +74,9 @@ func (s *Service) Addresses(ctx context.Context, cluster *waypoint.Admin, req ad
 	var subscriptions []admin.SubscriptionSummary
 	subscriptions, list.ClusterError = awaitSubscriptions()
 	for _, sub := range subscriptions {
-		table.add(admin.AddressSummary{Address: sub.Address, Queue: sub.Queue, Subscriptions: 1})
+		for address := range model.Elements(sub.Address) {
+			table.add(admin.AddressSummary{Address: address, Queue: sub.Queue, Subscriptions: 1})
+		}
 	}
 
 	rows := []admin.AddressSummary{}
@@ -121,8 +123,10 @@ func (s *Service) localAddresses(_ context.Context, search addressSearch) (bound
 	for use := range s.router.AddressUses {
 		if use.Publisher() {
 			table.add(admin.AddressSummary{Address: use.Address, Publishers: 1})
-		} else {
-			table.add(admin.AddressSummary{Address: use.Address, Subscribers: 1})
+			continue
+		}
+		for address := range model.Elements(use.Address) {
+			table.add(admin.AddressSummary{Address: address, Subscribers: 1})
 		}
 	}
 	for _, entry := range s.router.Unrouted() {

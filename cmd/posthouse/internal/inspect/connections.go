@@ -63,7 +63,7 @@ func (s *Service) Links(ctx context.Context, req admin.ListLinksRequest) (out ad
 // on it, so any node can serve the next page. q holds the filters that req lacks.
 func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListConnectionsRequest, q pageQuery) (
 	items []T, next string, unreachable []admin.Unreachable, err error) {
-	q.Filter.User, q.Filter.Address = req.User, amqp.CanonicalAddress(req.Address)
+	q.Filter.User, q.Filter.Address = req.User, model.CanonicalList(req.Address)
 	if req.Stalled {
 		q.Filter.StalledFor = admin.MinStall
 	}

@@ -128,7 +128,7 @@ var subscriptionFields = append([]field[subscription]{
 	required(text("name", "The name that its subscribers give.", func(s *subscription) *string { return &s.Name })),
 	text("owner", "The user that attaches to it. Required if the cluster requires logins.",
 		func(s *subscription) *string { return &s.Owner }),
-	required(text("address", "An address or a pattern. It cannot change.", func(s *subscription) *string { return &s.Address })),
+	required(addressList("address", "An address, a pattern, or a list of them. It cannot change.", func(s *subscription) *string { return &s.Address })),
 	text("selector", "A JMS selector. It cannot change.", func(s *subscription) *string { return &s.Selector }),
 	flag("shared", "Let several consumers share its messages. It cannot change.", func(s *subscription) *bool { return &s.Shared }),
 	text("start", "Where a new subscription starts: latest, earliest, a sequence number, an RFC 3339 time, or -2h.",
@@ -286,6 +286,24 @@ func text[T any](name, doc string, at func(*T) *string) field[T] {
 		return nil
 	}
 	return scalar(name, doc, set, func(v *T) string { return quote(*at(v)) })
+}
+
+// addressList is a text field that may also be written as a YAML list, whose items it joins with commas.
+func addressList[T any](name, doc string, at func(*T) *string) field[T] {
+	single := text(name, doc, at)
+	several := texts(name, doc, func(items *[]string) *[]string { return items })
+	f := single
+	f.schema = object{"oneOf": []object{single.schema, several.schema}}
+	f.read = func(r *reader, e *entry, value ast.Node, to *T) error {
+		if value.Type() != ast.SequenceType {
+			return single.read(r, e, value, to)
+		}
+		var items []string
+		err := several.read(r, e, value, &items)
+		*at(to) = strings.Join(items, ",")
+		return err
+	}
+	return f
 }
 
 func flag[T any](name, doc string, at func(*T) *bool) field[T] {

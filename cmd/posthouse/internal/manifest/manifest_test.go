@@ -252,3 +252,10 @@ func TestReferenceNamesEverySectionAndField(t *testing.T) {
 		}
 	}
 }
+
+func TestSubscriptionAddressMayBeAYAMLList(t *testing.T) {
+	f := read(t, `subscriptions: [{name: s, address: [a.x, "a.y.#"]}]`, "")
+	if got := f.Manifest.Subscriptions[0].Address; got != "a.x,a.y.#" {
+		t.Errorf("got %q, with the problems %q", got, problemsOf(f))
+	}
+}

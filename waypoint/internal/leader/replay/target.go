@@ -224,6 +224,9 @@ func (t *Target) remedy() string {
 	if t.retained {
 		return `use that or "earliest"`
 	}
+	if model.IsList(t.cursor.Address) {
+		return fmt.Sprintf("no single rule retains all of %.200q; set retain-age or retain-bytes in a rule that covers the whole list", t.cursor.Address)
+	}
 	return fmt.Sprintf("no policy retains the messages of %q; set retain-age or retain-bytes in a rule that covers it", t.cursor.Address)
 }
 

@@ -48,7 +48,7 @@ func newSub(env *command.Env) *cobra.Command {
 		Long: `Subscribe to ADDRESS, and print and acknowledge each message.
 
 ADDRESS may be a pattern, in which * matches one word and a final # any number. Each message is then preceded by its
-address and a tab.
+address and a tab. With --durable or --since it may also be a list, such as orders.paid,orders.refund.#.
 
 With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
 subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.

@@ -136,6 +136,7 @@ func newSubscriptionCreate(env *command.Env, sel *selection) *cobra.Command {
 		Use:   "create NAME ADDRESS",
 		Short: "Create a durable subscription ahead of its subscriber",
 		Long: `Create a durable subscription. It stores every message that is published after the command returns.
+ADDRESS is an address, a pattern, or a comma-separated list of them within one namespace.
 A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.
 For a JMS client with a client ID, name it CLIENT-ID/NAME. For other clients, CONTAINER-ID/LINK-NAME works the same way.
 Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".
@@ -144,6 +145,7 @@ A broker rule with the mode in fills an address while any of its backlogs has ro
 one drop messages. The command then names them, and asks.`,
 		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
   posthouse subscription create workers orders --shared
+  posthouse subscription create ledger 'orders.paid,orders.refund.#'
   posthouse subscription create audit orders --start earliest
   posthouse subscription create urgent orders --selector "priority = 'high' AND region = 'eu'"`,
 		Args: cobra.ExactArgs(2),
