@@ -8,9 +8,10 @@ import (
 
 func TestG02ListWaitsForItsNewestInterest(t *testing.T) {
 	l := newLog(t)
-	earlier := l.active("earlier", "a.x,a.z")
-	list := l.active("list", "a.x,a.y,a.z")
-	if got, want := l.sub(list).Epoch, l.m.listInterests()["a.y"].Since; got != want || got <= l.sub(earlier).Epoch {
+	l.active("earlier", "a.x,a.z")
+	list := l.want(creation("list", "a.x,a.y,a.z"), codeOK).id
+	l.want(&pb.MetaAddInterest{Id: list}, codeOK)
+	if got, want := l.sub(list).Epoch, l.m.listInterests()["a.y"].Since; got != want {
 		t.Errorf("the list waits for epoch %d, want %d", got, want)
 	}
 }

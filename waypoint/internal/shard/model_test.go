@@ -429,7 +429,7 @@ func (m *reference) publish(p StreamPublish, now int64) {
 		l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 	case DecisionDuplicate:
 		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)),
-			func(t *modelTopic) bool { return model.Match(t.view.Address, p.Address) && m.isDuplicate(t, p.Key) }) {
+			func(t *modelTopic) bool { return model.Subscribes(t.view.Address, p.Address) && m.isDuplicate(t, p.Key) }) {
 			l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 		}
 	case DecisionStore, DecisionStoreSelected:
@@ -471,7 +471,7 @@ func (m *reference) targets(p StreamPublish) (list []modelTarget) {
 	last := uint64(0)
 	for _, x := range p.FilteredTopics {
 		for _, t := range m.topics {
-			if t.id == x.Topic && t.id > last && model.Match(t.view.Address, p.Address) && t.view != Unfiltered(p.Address) {
+			if t.id == x.Topic && t.id > last && model.Subscribes(t.view.Address, p.Address) && t.view != Unfiltered(p.Address) {
 				list, last = append(list, modelTarget{t, x.Page}), t.id
 			}
 		}

@@ -167,7 +167,7 @@ func (h *history) address() string { return [...]string{"t", "t.a", "t.b"}[h.rng
 // pattern returns an address or a pattern to subscribe to.
 func (h *history) pattern() string {
 	if h.rng.IntN(4) == 0 {
-		return [...]string{"t.*", "t.#", "t.*,t.0", "t.0,t.1"}[h.rng.IntN(4)]
+		return [...]string{"t.*", "t.#", "t.*,t.a", "t,t.b"}[h.rng.IntN(4)]
 	}
 	return h.address()
 }

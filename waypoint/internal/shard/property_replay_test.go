@@ -22,7 +22,7 @@ func (m *reference) topicByID(id uint64) *modelTopic {
 // histories returns the cursors that retain the messages of a view, sorted by ID.
 func (m *reference) histories(view View) (list []*modelCursor) {
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
-		if k := m.cursors[sub]; k.retains && model.Match(k.topic.view.Address, view.Address) {
+		if k := m.cursors[sub]; k.retains && model.Subscribes(k.topic.view.Address, view.Address) {
 			list = append(list, k)
 		}
 	}
@@ -152,7 +152,7 @@ func (h *history) prepend(c *Command, t *modelTopic) {
 		if y.Copy != nil {
 			continue // it is not part of the history
 		}
-		if (y.Address == "" || model.Match(t.view.Address, y.Address)) && (t.view.Selector == "" || h.rng.IntN(2) == 0) {
+		if (y.Address == "" || model.Subscribes(t.view.Address, y.Address)) && (t.view.Selector == "" || h.rng.IntN(2) == 0) {
 			x.Messages, size = append(x.Messages, y.Prepended()), size.Add(y.Range().Totals())
 		}
 	}
