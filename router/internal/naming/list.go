@@ -20,6 +20,11 @@ func parseList(spelling string) (ClientAddress, *amqp.Error) {
 			return ClientAddress{}, errSpelling(spelling, "has a comma after ::; write ADDRESS,ADDRESS::NAME")
 		}
 		a, err := ParseAddress(strings.TrimSpace(element))
+		inheritsPrefix := err == nil && a.Type == store.AnyType && list.Type == store.TopicType
+		if inheritsPrefix {
+			// ActiveMQ writes the prefix once, as in topic://a,b.>, and some spellings are refused only after it.
+			a, err = ParseAddress("topic://" + a.Name)
+		}
 		if err != nil {
 			return ClientAddress{}, err
 		}

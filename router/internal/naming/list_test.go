@@ -14,7 +14,7 @@ func TestListSpellings(t *testing.T) {
 	}
 	for spelling, want := range map[string]string{
 		"queue://left,right": "cannot be a queue", "a::s,b": "comma after", "a,": "empty", ",": "empty", "$events.a,$x": "reserved",
-		"a,b.#.c": "last segment", "a,b": "cannot publish", strings.Repeat("a,", 64) + "a": "65 elements",
+		"a,b.#.c": "last segment", "a,b": "cannot publish", strings.Repeat("a,", 64) + "a": "65 elements", "topic://a,b.>": "wildcard",
 	} {
 		a, err := ParseAddress(spelling)
 		if err = cmp.Or(err, CheckAddress(a.Name), CheckPublishable(a.Name)); err == nil || !strings.Contains(err.Description, want) {

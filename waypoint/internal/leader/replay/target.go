@@ -225,7 +225,7 @@ func (t *Target) remedy() string {
 		return `use that or "earliest"`
 	}
 	if model.IsList(t.cursor.Address) {
-		return fmt.Sprintf("no single rule retains all of %.200q; set retain-age or retain-bytes in a rule that covers the whole list", t.cursor.Address)
+		return fmt.Sprintf("no single rule retains all of %.200q; set retain-age or retain-bytes in a rule that covers the list", t.cursor.Address)
 	}
 	return fmt.Sprintf("no policy retains the messages of %q; set retain-age or retain-bytes in a rule that covers it", t.cursor.Address)
 }
