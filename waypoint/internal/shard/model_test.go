@@ -429,7 +429,9 @@ func (m *reference) publish(p StreamPublish, now int64) {
 		l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 	case DecisionDuplicate:
 		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)),
-			func(t *modelTopic) bool { return model.Subscribes(t.view.Address, p.Address) && m.isDuplicate(t, p.Key) }) {
+			func(t *modelTopic) bool {
+				return model.Subscribes(t.view.Address, p.Address) && m.isDuplicate(t, p.Key)
+			}) {
 			l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 		}
 	case DecisionStore, DecisionStoreSelected:
