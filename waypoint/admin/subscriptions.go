@@ -50,7 +50,7 @@ type Subscription struct {
 	DetachedSince *time.Time `json:"detachedSince,omitempty" doc:"Since when it has had no subscriber."`
 	Queue         bool       `json:"queue,omitempty" doc:"It is a queue, shared by all consumers of its address."`
 	Creator       string     `json:"creator,omitempty" doc:"The user whose caps a queue counts against."`
-	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client created by using it."`
+	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client or an operator created, not the policy."`
 	Shared        bool       `json:"shared,omitempty" doc:"It is a subscription whose consumers share its messages."`
 	NonDurable    bool       `json:"nonDurable,omitempty" doc:"It is shared, and is removed with its last consumer."`
 	Consumers     uint64     `json:"consumers,omitempty" doc:"Number of consumers of a queue or a shared subscription."`

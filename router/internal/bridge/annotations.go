@@ -37,6 +37,12 @@ func jsonValue(value any) any {
 		return value
 	case time.Time:
 		return value.UnixMilli()
+	case []any:
+		list := make([]any, len(value))
+		for i, item := range value {
+			list[i] = jsonValue(item)
+		}
+		return list
 	case amqp.Map:
 		object := map[string]any{}
 		for _, entry := range value {

@@ -14,7 +14,7 @@ import (
 
 func TestBrokerGetsOurAnnotationsAsStringsAndIntegers(t *testing.T) {
 	at := amqp.Timestamp(1234)
-	gap := amqp.Map{{Key: amqp.Symbol("causes"), Value: amqp.Map{{Key: amqp.Symbol("max-age"), Value: uint64(2)}}}}
+	gap := amqp.Map{{Key: amqp.Symbol("ranges"), Value: []any{amqp.Map{{Key: amqp.Symbol("from"), Value: uint64(2)}}}}}
 	stored := amqp.Message{Value: "body", MessageAnnotations: amqp.Map{
 		{Key: amqp.Symbol("x-opt-posthouse-time"), Value: at},
 		{Key: amqp.Symbol("x-opt-posthouse-gap"), Value: gap},
@@ -27,7 +27,7 @@ func TestBrokerGetsOurAnnotationsAsStringsAndIntegers(t *testing.T) {
 		t.Fatal(err)
 	}
 	for key, want := range map[string]any{
-		"x-opt-posthouse-time": int64(1234), "x-opt-posthouse-gap": `{"causes":{"max-age":2}}`,
+		"x-opt-posthouse-time": int64(1234), "x-opt-posthouse-gap": `{"ranges":[{"from":2}]}`,
 		"x-opt-posthouse-sequence": uint64(7), "x-opt-publisher": at,
 	} {
 		if got, _ := sent.MessageAnnotations.Get(key); got != want {

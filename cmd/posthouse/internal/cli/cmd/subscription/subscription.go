@@ -240,6 +240,9 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 		t.Row("  selector", human.Escape(s.Selector))
 	}
 	switch {
+	case s.AutoCreated && s.Creator == "":
+		// An operator has created it, or the caller may not see which user has.
+		t.Row("  type", "queue, not declared in the policy")
 	case s.AutoCreated:
 		t.Row("  type", "queue, auto-created by a client")
 	case s.NonDurable:
