@@ -86,6 +86,8 @@ func (r *BrokerRule) checkForward() error {
 		return errors.New("keep-dropped and keep-dropped-bytes: a forwarding rule keeps no dropped messages; leave them out")
 	case r.BrokerCapability != "" || r.DiscardUnmatched:
 		return errors.New("brokerCapability and discardUnmatched: a forwarding rule has neither; leave them out")
+	case r.Limits.PriorityDelivery == On:
+		return errors.New("priority-delivery: a forwarding rule keeps the order of publishing; turn it on at the receiving side instead")
 	case r.Shared:
 		return fmt.Errorf("subscription: %q is shared, so it cannot keep the order; use one that is not", r.Subscription)
 	case r.Mode == BrokerOut && r.BrokerSubscription != "":

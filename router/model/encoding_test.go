@@ -42,6 +42,11 @@ func fullPolicy() *Policy {
 	for _, r := range []*Rule{&p.Rules[0], &p.Default} {
 		r.Pattern = "x.#"               // one that may set namespace-depth
 		r.Caps.Overflow = OverflowUnset // there is no such field
+		for _, f := range limitFields {
+			if f.Unit == Switch {
+				*f.At(&r.Defaults), *f.At(&r.Caps) = On, 0
+			}
+		}
 		for _, f := range fields {
 			if f.Values != nil {
 				_ = f.Set(r, f.Values[0])

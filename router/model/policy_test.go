@@ -228,6 +228,8 @@ func TestFieldsRoundTrip(t *testing.T) {
 		text := texts[f.Name]
 		switch {
 		case text != "":
+		case f.Name == "default-last-value", f.Name == "default-priority-delivery":
+			text = "on"
 		case f.Name == "outage":
 			text = "reject"
 		case strings.HasSuffix(f.Name, "-age"), strings.HasSuffix(f.Name, "-timeout"), strings.HasSuffix(f.Name, "-after"), strings.HasSuffix(f.Name, "-window"),

@@ -33,6 +33,7 @@ var benchmarks = []benchmark{
 	{"isolation", 2, "p99 latency beside a misbehaving client, as a multiple of p99 alone; or the cost of a busy core", isolation},
 	{"replay", 2, "a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone", replayCost},
 	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
+	{"priority", 1, "seconds in which an urgent message passes a backlog of a million", priorityLatency},
 	{"overflow", 0.8, "a lower bound: the rate beside an overflowing subscription, as a fraction of that with keep-dropped off", overflowCost},
 	{"client", 0.9, "a lower bound: the Go client's rates, as a fraction of plain go-amqp's", clientRate},
 	{"site", 5000, "a lower bound: messages per second that a forwarding rule moves over a round trip of 100 ms", siteRate},
@@ -54,6 +55,7 @@ type scale struct {
 	length      time.Duration // of one measurement
 	history     int           // messages to replay; each step of growth stores half as many in each shard
 	waiting     int           // messages that wait in a queue, and good messages that pass them
+	routine     int           // messages that an urgent one passes
 	many        int           // subscriptions or patterns in one namespace
 	connections int           // to one node
 	links       int           // on one connection
@@ -65,11 +67,11 @@ type scale struct {
 var (
 	full = scale{
 		length: 3 * time.Second, history: 100_000, waiting: 90_000, many: 10_000, connections: 10_000, links: 5000, failovers: 30,
-		hosts: 1000, devices: 50_000,
+		hosts: 1000, devices: 50_000, routine: 1_000_000,
 	}
 	quick = scale{
 		length: 200 * time.Millisecond, history: 2000, waiting: 2000, many: 200, connections: 500, links: 500, failovers: 1,
-		hosts: 5, devices: 300,
+		hosts: 5, devices: 300, routine: 5000,
 	}
 )
 

@@ -148,6 +148,7 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/leader/trim":     leaderImports("batch"),
 	"waypoint/internal/leader/alarm":    leaderImports("batch", "capacity", "metrics", "timing"),
 	"waypoint/internal/leader/replay":   leaderImports("batch", "capacity", "cond", "message", "timing"),
+	"waypoint/internal/leader/priority": leaderImports("message"),
 	"waypoint/internal/leader/move":     leaderImports("message"),
 	"waypoint/internal/leader/metrics":  leaderImports("inspect", "message", "timing"),
 	"waypoint/internal/leader/inspect":  leaderImports("capacity", "message", "timing"),

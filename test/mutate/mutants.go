@@ -698,6 +698,18 @@ var mutants = []mutant{
 		assertion: `want a redelivery`,
 	},
 	{
+		name: "priority-mark-not-inherited", guarantee: "G4",
+		edits: []edit{{"waypoint/internal/leader/marks.go", `max(s.all, s.byPriority.At(m.Priority))`, `s.all`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG04FailoverFlagsUrgentMessagesButNotTheBacklog",
+		assertion: `want the urgent message, flagged`,
+	},
+	{
+		name: "priority-mark-covers-the-backlog", guarantee: "G4",
+		edits: []edit{{"waypoint/internal/leader/marks.go", `if c.core.IsPrioritized() {`, `if false {`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG04FailoverFlagsUrgentMessagesButNotTheBacklog",
+		assertion: `was only overtaken`,
+	},
+	{
 		name: "router-death-not-counted", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/leader/marks.go", `through = c.maybeSeen //`, `through = 0 //`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04RouterDeathRaisesDeliveryCount",

@@ -38,6 +38,9 @@ type Message struct {
 	ContentType string
 	// Group names a message group. A queue or shared subscription gives a group's messages to one consumer, in order.
 	Group string
+	// Priority is from 0 to 9, as in new(9). nil means the default of 4, also in a received message. Higher priorities go first
+	// in a queue or shared subscription with [Limits.PriorityDelivery].
+	Priority *int
 	// ReplyTo is the address for replies, and CorrelationID ties a reply to its request. [Client.Request] and
 	// [Delivery.Reply] set them.
 	ReplyTo       string
@@ -48,7 +51,7 @@ type Message struct {
 	// Delay is how long the message waits before it can be delivered. It is not set in a received message.
 	Delay time.Duration
 
-	// Base, if set, supplies the parts of an AMQP message that have no field here, such as its priority or annotations. The
+	// Base, if set, supplies the parts of an AMQP message that have no field here, such as its annotations. The
 	// fields above override it. Its contents must not change until the publish has its outcome. Its message-id acts like ID.
 	Base *goamqp.Message
 }
@@ -56,6 +59,7 @@ type Message struct {
 const (
 	annotationDelay = "x-opt-delivery-delay"
 	defaultPriority = 4 // AMQP 3.2.1; go-amqp would send 0
+	maxPriority     = 9
 	// maxAMQPDuration is the longest duration that AMQP can express (2.8.6).
 	maxAMQPDuration = math.MaxUint32 * time.Millisecond
 )
@@ -99,6 +103,9 @@ func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
 	if len(m.Properties) > 0 {
 		out.ApplicationProperties = maps.Clone(m.Properties)
 	}
+	if m.Priority != nil {
+		out.Header.Priority = uint8(*m.Priority)
+	}
 	out.Header.TTL = cmp.Or(m.TTL, out.Header.TTL)
 	if m.Delay != 0 {
 		annotations := goamqp.Annotations{}
@@ -136,6 +143,9 @@ func fromAMQP(raw *goamqp.Message) Message {
 	m := Message{Body: bodyOf(raw), Properties: raw.ApplicationProperties}
 	if raw.Header != nil {
 		m.TTL = raw.Header.TTL
+		if p := raw.Header.Priority; p != defaultPriority {
+			m.Priority = new(min(int(p), maxPriority))
+		}
 	}
 	if p := raw.Properties; p != nil {
 		m.CorrelationID = idText(p.CorrelationID)

@@ -36,6 +36,9 @@ func (m *Message) validate() error {
 	if m.Delay != 0 && m.Delay < time.Millisecond {
 		return fmt.Errorf("Message.Delay is %v; use at least 1ms, or 0 for no delay", m.Delay)
 	}
+	if p := m.Priority; p != nil && (*p < 0 || *p > maxPriority) {
+		return fmt.Errorf("Message.Priority is %d; use 0 to 9, or nil for the default of 4", *p)
+	}
 	return cmp.Or(
 		checkTTL("Message.TTL", m.TTL),
 		checkUTF8("Message.ID", m.ID),

@@ -3,6 +3,7 @@
 // Package progress tests that dispatch keeps going (G14) when its features are combined and nodes are killed.
 //
 //	publishers -> work.jobs    queue: good jobs among blockers -> workers, two of them transacted -> results
+//	           -> work.prioritized  queue: urgent jobs pass a growing backlog -> slow workers
 //	           -> ordered      queue: groups, retries, a window of 1 -> workers
 //	           -> work.events  topic -> audit, which is rewound; lossy, which overflows;
 //	                                    and recovered, which overflows and has its drops redelivered
@@ -40,6 +41,7 @@ const (
 	config = `
 policies:
   - {pattern: work.jobs, type: queue, retain-bytes: 16MiB, default-max-in-flight: 20}
+  - {pattern: work.prioritized, type: queue, default-priority-delivery: on}
   - {pattern: work.events, retain-bytes: 1MiB}
   - {pattern: ordered, type: queue, default-max-in-flight: 1}
   - {pattern: results, type: queue}
@@ -89,6 +91,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 		publishers.start(n, jobs.publisher(n.Name, uint64(10+i), 10*time.Millisecond))
 		publishers.start(n, ordered.publisher(n.Name, uint64(20+i), 100*time.Millisecond))
 	}
+	prioritized := startPrioritized(s, publishers, consumers, append(slices.Clone(c.Nodes), edge))
 	// An edge refuses transactions, so one of these workers uses its interior router.
 	consumers.start(c.Named("interior"), jobs.transactedWorker(results, 30))
 	consumers.start(c.Nodes[0], jobs.transactedWorker(results, 31))
@@ -150,6 +153,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	}
 
 	publishers.stop()
+	prioritized.checkFinished(s)
 	jobs.checkFinished(s)
 	ordered.checkFinished(s)
 	results.checkFinished(s)

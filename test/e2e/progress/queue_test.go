@@ -35,6 +35,7 @@ type job struct {
 	delay    time.Duration
 	failures int // how often workers fail it
 	size     int
+	priority *uint8 // nil for no header
 }
 
 // blocks reports whether the job stays in the queue until the end.
@@ -166,6 +167,9 @@ func (j job) message(id string, rng *rand.Rand) *amqp.Message {
 		Properties:            &amqp.Properties{MessageID: id, GroupID: j.group},
 		ApplicationProperties: amqp.Map{{Key: "colour", Value: j.colour}},
 		Data:                  [][]byte{body},
+	}
+	if j.priority != nil {
+		m.Header = &amqp.Header{Priority: *j.priority, FirstAcquirer: true}
 	}
 	if j.delay > 0 {
 		m.MessageAnnotations = amqp.Map{{Key: amqp.Symbol("x-opt-delivery-delay"), Value: j.delay.Milliseconds()}}

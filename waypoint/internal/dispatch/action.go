@@ -35,7 +35,8 @@ const (
 	WaitResume                // Conditions.Paused is true
 	WaitCommit                // a lone consumer is about to get back a message that it has failed
 	WaitRead                  // the caller must read the messages that Backlog.After has not found
-	WaitMark                  // the caller must raise the high-water mark to Seq
+	WaitMark                  // the caller must raise the high-water mark to Seq, for Entry
+	WaitFind                  // the caller is searching for the result of Backlog.NextAt
 )
 
 // An Action is the result of a Step. Its pointers are valid until the next call that changes the cursor.

@@ -15,6 +15,11 @@ type Backlog interface {
 	// After returns the first message after seq, whose payload must be in memory. It may be a settled one. The result is
 	// valid until the next call. m is nil if there is no message (atEnd), or if it has to be read.
 	After(seq uint64) (m *Message, atEnd bool)
+	// NextAt is like After for the messages with priority p and no group, but needs no payload. If the result is not known
+	// yet, it starts a search. No priority needs the messages up to scanned. The result of After stays valid.
+	NextAt(p shard.Priority, after, scanned uint64) (m *Message, atEnd bool)
+	// HasPriorityMark reports whether the high-water mark of its priority lets a message pass Conditions.Mark.
+	HasPriorityMark(m *Message) bool
 	// History returns what has happened to a message. It is asked only if anything may have.
 	History(m *Message) History
 	// IsLoaded reports whether the payload of a waiting message is in memory.
@@ -45,8 +50,10 @@ type Config struct {
 type Start struct {
 	// Floor is the position up to which every message is settled.
 	Floor shard.Position
-	// MaybeSeen is the seq up to which an earlier leader may have sent messages.
+	// MaybeSeen is the seq up to which an earlier leader may have sent messages of any priority.
 	MaybeSeen uint64
+	// LastSeen is the seq up to which it may have sent those of some priorities, if that is higher.
+	LastSeen uint64
 	// LastSettled is a seq after which no message is settled.
 	LastSettled uint64
 }
@@ -57,13 +64,15 @@ type Conditions struct {
 	// Applied is the time of the last command that was applied. A delayed message is due by this time, and not by Now. So a
 	// new leader knows that a message with a later delivery time was never sent, and need not flag it as redelivered (G4).
 	Applied int64
-	// Mark is the committed high-water mark. No message after it is sent.
+	// Mark is the committed high-water mark. No message after it is sent, unless Backlog.HasPriorityMark.
 	Mark uint64
 	// Paused stops all sending.
 	Paused bool
 	// MayGrow is false while the cursor has more than its share of memory. The scan then stops, but the waiting messages and
 	// the oldest one are still sent.
 	MayGrow bool
+	// MayOvertake is false while there is no memory to send messages ahead of the scan. It implies MayGrow.
+	MayOvertake bool
 }
 
 // A Cursor is the dispatch state of one subscription under one leader. It is not safe for concurrent use.
@@ -77,9 +86,11 @@ type Cursor struct {
 	now, applied    int64
 	mark            uint64
 	paused, mayGrow bool
+	mayOvertake     bool
 
 	table     table
 	marks     scanMarks
+	lanes     lanes
 	index     index
 	groups    groupTable
 	buckets   bucketTable
@@ -114,7 +125,8 @@ func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.table = table{next: start.Floor}
 	c.index = index{}
 	c.earlyNext = max(start.Floor.Seq, start.MaybeSeen)
-	c.marks = scanMarks{historyThrough: max(start.MaybeSeen, start.LastSettled)}
+	c.marks = scanMarks{historyThrough: max(start.MaybeSeen, start.LastSeen, start.LastSettled)}
+	c.lanes.restart()
 }
 
 // Set updates the conditions. Call it before any other method whenever they may have changed.
@@ -124,6 +136,7 @@ func (c *Cursor) Set(conditions Conditions) {
 	c.mark = conditions.Mark
 	c.paused = conditions.Paused
 	c.mayGrow = conditions.MayGrow
+	c.mayOvertake = conditions.MayOvertake
 	if c.nextPardon != 0 && c.nextPardon <= c.now {
 		c.pardonAll()
 	}
@@ -137,6 +150,7 @@ func (c *Cursor) SetLimits(limits model.Limits) {
 	c.limits = limits
 	c.consumers.window = int(min(limits.MaxInFlight, math.MaxInt32))
 	c.regroup()
+	c.setPrioritized(limits.PriorityDelivery == model.On && !c.groups.ordered)
 	for _, x := range c.consumers.all {
 		if limits.MaxActiveConsumers == 0 {
 			c.setStandby(x, false)
@@ -186,6 +200,7 @@ func (c *Cursor) regroup() {
 
 // Rescan makes the scan file all waiting messages again, because their delivery or expiry times have changed.
 func (c *Cursor) Rescan() {
+	c.lanes.restart()
 	c.marks.beginRescan(c.table.next.Seq)
 	if _, first, ok := c.table.waiting.Min(); ok {
 		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
@@ -204,6 +219,7 @@ func (c *Cursor) Rescan() {
 func (c *Cursor) Reconciled() {
 	if !c.reconciled {
 		c.reconciled = true
+		c.lanes.returnToSkipped()
 		c.elect()
 	}
 }
@@ -299,7 +315,7 @@ func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
 
 // The approximate heap sizes of an entry with its slots in the table and the index, and of a group with its slot.
 const (
-	entryBytes = 232
+	entryBytes = 248
 	groupBytes = 160
 )
 

@@ -56,6 +56,7 @@
 //
 //	table         the entries by seq, and the position of the scan
 //	scanMarks     which messages ahead of the scan may have a history
+//	lanes         how far the search for each priority is ahead of the scan
 //	index         the lists of waiting entries
 //	groupTable    the message groups, and whose turn it is in each
 //	bucketTable   which consumer owns which groups
@@ -65,12 +66,12 @@
 //	outcomeQueue  the outcomes that are not committed yet
 //
 // Cursor has the rules that span several parts: the transitions of an entry (filing.go), who may take a message
-// (maytake.go), the roles of consumers (roles.go), suspects (trial.go), and what to do next (step.go).
+// (maytake.go), the roles of consumers (roles.go), suspects (trial.go), priorities (priority.go), and what to do next (step.go).
 //
 // # Invariants
 //
 //   - Each unsettled message up to next has an entry. A message after next has an entry only if an earlier
-//     leader has sent it, it is withheld, or the scan has started again.
+//     leader has sent it, it is withheld, a lane has found it, or the scan has started again.
 //   - A message is with at most one consumer, and so is a group.
 //   - Only the first waiting message of a group is in ready, retry or backoff.
 //   - No message is sent before the high-water mark covers it (G4).

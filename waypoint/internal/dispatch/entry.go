@@ -15,6 +15,8 @@ type Message struct {
 	Expiry shard.Expiry
 	Due    int64  // when its delivery delay ends; 0 if it has none
 	Group  uint64 // the hash of its group-id (AMQP 3.2.4); 0 if it has none
+
+	Priority shard.Priority // the default if it has a group
 }
 
 // Range returns the range that contains only this message.
@@ -93,6 +95,9 @@ type Oversize struct{ Size, Limit uint64 }
 
 // Consumer returns the consumer that has the message, or nil unless it is Sent or Settling.
 func (e *Entry) Consumer() *Consumer { return e.consumer }
+
+// awaitsScan reports whether the entry is neither out nor filed.
+func (e *Entry) awaitsScan() bool { return e.State == Waiting && e.list == listNone }
 
 // freeReturns is how often in a row a message may be returned without a counted failure before that counts as a strike.
 // Qpid JMS releases the message when a listener throws, and that must not loop at full speed.

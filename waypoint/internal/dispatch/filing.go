@@ -135,7 +135,7 @@ func (c *Cursor) file(e *Entry) {
 // offer files an entry whose turn it is, and tells the consumers if they can take it now.
 func (c *Cursor) offer(e *Entry) {
 	l := listReady
-	rank := int64(0)
+	rank := c.lanes.rankOf(&e.Message)
 	if until := max(e.RetryAt, e.group.heldUntil(e)); until > c.now {
 		l, rank = listBackoff, until
 	} else if e.RetryAt != 0 {

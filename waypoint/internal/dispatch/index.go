@@ -11,7 +11,7 @@ type list uint8
 
 const (
 	listNone    list = iota // the entry is out, or waits for the scan to reach it
-	listReady               // 0: may be sent now
+	listReady               // 0, or see lanes.rankOf: may be sent now
 	listRetry               // the end of its redelivery delay, which has passed: may be sent now
 	listBackoff             // the time until which it has to wait, because it or its group has failed
 	listDelayed             // the end of its delivery delay, or Backlog.InDoubtUntil

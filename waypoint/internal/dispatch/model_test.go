@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // The model test runs seeded histories of all events, with late reads, late commits and failovers. The world checks each
@@ -33,6 +34,9 @@ type history struct {
 	groups []string
 	colors []string
 	joined int
+
+	priorities []uint8
+	failovers  int
 }
 
 // seeded adds the seed to a failure.
@@ -54,6 +58,7 @@ func newHistory(t *testing.T, seed uint64) *history {
 		MaxInFlight: pick[uint64](random, 1, 3, 1000), MaxDeliveries: pick[uint64](random, 0, 0, 4), AckTimeoutMS: 100,
 		RedeliveryDelayMS: pick[uint64](random, 0, 10, 300), MaxRedeliveryDelayMS: modelMaxDelay,
 	}
+	limits.PriorityDelivery = pick(random, model.Off, model.On)
 	exclusive := random.IntN(5) == 0
 	if !exclusive {
 		limits.MaxActiveConsumers = pick[uint64](random, 0, 0, 0, 1, 2)
@@ -61,6 +66,7 @@ func newHistory(t *testing.T, seed uint64) *history {
 	h := &history{world: newWorld(seeded{t, seed}, exclusive, limits), random: random}
 	h.groups = pick(random, []string{""}, []string{"a", "b"}, []string{"", "", "a", "b", "c", "d", "e"})
 	h.colors = pick(random, []string{""}, []string{"", "red", "blue"})
+	h.priorities = pick(random, []uint8{4, 4, 4, 9}, []uint8{0, 0, 4}, []uint8{0, 1, 3, 4, 5, 8, 9})
 	h.onDisk = random.IntN(2) == 0
 	return h
 }
@@ -78,7 +84,10 @@ func (h *history) randomEvent() {
 	h.cursor.Set(h.Conditions)
 	switch n := h.random.IntN(100); {
 	case n < 18:
-		h.publish(pick(h.random, h.groups...), pick(h.random, h.colors...), h.sometimes(8, 700), h.sometimes(12, 2000))
+		m := h.publish(pick(h.random, h.groups...), pick(h.random, h.colors...), h.sometimes(8, 700), h.sometimes(12, 2000))
+		if m.Group == 0 {
+			m.Priority = shard.PriorityOf(pick(h.random, h.priorities...))
+		}
 	case n < 45:
 		h.randomOutcome()
 	case n < 60:
@@ -150,8 +159,9 @@ func (h *history) randomClientEvent() {
 }
 
 func (h *history) randomLeaderEvent() {
-	switch h.random.IntN(11) {
+	switch h.random.IntN(12) {
 	case 0:
+		h.failovers++
 		h.failover()
 	case 1:
 		if backlog := h.where(func(*stored) bool { return true }); len(backlog) > 0 {
@@ -160,6 +170,7 @@ func (h *history) randomLeaderEvent() {
 		}
 	case 2:
 		h.MayGrow = h.oneIn(2)
+		h.MayOvertake = h.MayGrow && !h.oneIn(4)
 	case 3:
 		h.Paused = h.oneIn(4)
 	case 4:
@@ -173,6 +184,9 @@ func (h *history) randomLeaderEvent() {
 		clear(h.loaded)
 	case 6:
 		h.cursor.Shed(h.random.Int64N(5*entryBytes), 5)
+	case 7:
+		h.limits.PriorityDelivery = pick(h.random, model.Off, model.On)
+		h.cursor.SetLimits(h.limits)
 	default:
 		for _, m := range h.where(func(m *stored) bool { return m.locked }) {
 			if h.oneIn(2) {
@@ -220,6 +234,7 @@ func (h *history) checkedStep() bool {
 	for _, m := range wasWaiting {
 		if m.holder != nil {
 			h.checkOrder(m)
+			h.checkPriority(m)
 		}
 	}
 	return more
@@ -235,6 +250,23 @@ func (h *history) checkOrder(m *stored) {
 			h.t.Fatalf("%s got message %d while %s has %d of the same group", m.holder.name, m.Seq, other.holder.name, other.Seq)
 		case other.Seq < m.Seq && (isWaiting || isComingBack):
 			h.t.Fatalf("message %d has overtaken %+v", m.Seq, other)
+		}
+	}
+}
+
+// checkPriority checks that the consumer of a message that has just been sent could not have had a more urgent one, or an
+// earlier one of the same priority. Retries take turns with the other messages, and a message in a group overtakes none.
+func (h *history) checkPriority(m *stored) {
+	isPrioritized := h.limits.PriorityDelivery == model.On && !h.isOrdered()
+	if !isPrioritized || !h.MayOvertake || m.returns > 0 {
+		return
+	}
+	for _, other := range h.where(func(other *stored) bool { return other.Group == 0 && other.returns == 0 }) {
+		mayBeHeld := !h.cursor.reconciled && h.History(&other.Message).MaybeSeen
+		isAvailable := !mayBeHeld && other.Due <= h.Applied && other.expiresAt == 0 && h.surelyMayTake(m.holder, other)
+		isEarlier := other.Priority == m.Priority && other.Seq < m.Seq && m.Group == 0 && h.failovers == 0 && !h.cursor.Find(m.Seq).Redelivered
+		if isAvailable && (other.Priority > m.Priority || isEarlier) {
+			h.t.Fatalf("%s got %+v before %+v", m.holder.name, m, other)
 		}
 	}
 }

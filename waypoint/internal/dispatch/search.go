@@ -189,6 +189,11 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 		if e == nil {
 			return Action{}, false
 		}
+		if l == listReady && c.IsPrioritized() && c.mayOvertake {
+			if a, mustReturn := c.overtake(e.Priority); mustReturn {
+				return a, true
+			}
+		}
 		// Ask without the payload first, so that an entry that x must skip anyway costs no read.
 		v := c.mayTake(x, e, false)
 		askedSelector := v == verdictUnknown
@@ -229,7 +234,7 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 	if c.backlog.IsLoaded(e.Seq) {
 		return Action{}, true
 	}
-	if e.Seq > c.mark {
+	if !c.isMarked(e) {
 		// The caller may free the payload while the cursor waits for the mark, so a read before that could repeat without end.
 		return c.waitForMark(e), false
 	}

@@ -46,5 +46,6 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	// The scan will meet settled messages again, and only their History tells it to skip them.
 	c.marks.expectHistory(c.table.next.Seq)
 	c.table.moveNext(next)
+	c.lanes.restart()
 	return visited
 }

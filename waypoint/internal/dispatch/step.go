@@ -92,11 +92,17 @@ func (c *Cursor) scan(x *Consumer) Action {
 	if c.marks.mayHaveHistory(m.Seq) {
 		history = c.backlog.History(m)
 	}
-	// Until all routers have reported, a group may be with any of them. The scan returns to it afterward.
-	mustSkip := m.Group != 0 && !c.reconciled
+	// Until all routers have reported, any of them may have a group, or a message that was sent ahead of the scan.
+	// The scan returns to these afterward.
+	mustSkip := !c.reconciled && (m.Group != 0 || history.MaybeSeen)
 	if history.Settled || mustSkip {
 		c.advance(m)
 		return Action{Kind: Continue}
+	}
+	if c.IsPrioritized() && c.mayOvertake {
+		if a, mustReturn := c.overtake(m.Priority); mustReturn {
+			return a
+		}
 	}
 	if !c.hasMemory() {
 		return c.idle(WaitMemory)
@@ -137,8 +143,9 @@ func (c *Cursor) hasMemory() bool {
 // scanKnown passes a message that has an entry already.
 func (c *Cursor) scanKnown(m *Message, e *Entry) Action {
 	c.advance(m)
-	if e.State != Waiting || e.list != listNone {
-		return Action{Kind: Continue} // it is out, or filed already
+	mayBeHeld := !c.reconciled && c.backlog.History(m).MaybeSeen
+	if !e.awaitsScan() || mayBeHeld {
+		return Action{Kind: Continue}
 	}
 	e.Due = m.Due // the timeline may have changed
 	c.file(e)
@@ -164,7 +171,7 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 		taker = owner
 	}
 	v := c.mayTake(taker, e, true)
-	if v == verdictTake && e.Seq <= c.mark {
+	if v == verdictTake && c.isMarked(e) {
 		return c.send(taker, e)
 	}
 	// If only the high-water mark is in the way, the search finds the message again, and waits for the mark.
@@ -231,15 +238,20 @@ func (c *Cursor) stall(x *Consumer) bool {
 
 // sendIfMarked sends a waiting message, unless the high-water mark has to be raised first (G4).
 func (c *Cursor) sendIfMarked(x *Consumer, e *Entry) Action {
-	if e.Seq > c.mark {
+	if !c.isMarked(e) {
 		return c.waitForMark(e)
 	}
 	return c.send(x, e)
 }
 
+func (c *Cursor) isMarked(e *Entry) bool {
+	return e.Seq <= c.mark || c.backlog.HasPriorityMark(&e.Message)
+}
+
 func (c *Cursor) waitForMark(e *Entry) Action {
 	a := c.wait(WaitMark)
 	a.Seq = e.Seq
+	a.Entry = e
 	return a
 }
 

@@ -30,6 +30,10 @@ type world struct {
 	scanned     uint64          // the message that After has returned in this step
 	maybeSeen   uint64          // Start.MaybeSeen
 
+	priorityMarks shard.PriorityMarks
+	seenMarks     shard.PriorityMarks // priorityMarks when the cursor began
+	foundThrough  uint64              // NextAt knows the messages up to here
+
 	// What the cursor has asked for and not got yet.
 	wait        Action
 	readWaiting []uint64
@@ -74,7 +78,7 @@ type client struct {
 
 func newWorld(t testing.TB, exclusive bool, limits model.Limits) *world {
 	w := &world{t: t, exclusive: exclusive, limits: limits, loaded: map[uint64]bool{}}
-	w.Conditions = Conditions{Now: 1, Applied: 1, MayGrow: true}
+	w.Conditions = Conditions{Now: 1, Applied: 1, MayGrow: true, MayOvertake: true}
 	w.startCursor()
 	w.cursor.Reconciled()
 	return w
@@ -83,13 +87,18 @@ func newWorld(t testing.TB, exclusive bool, limits model.Limits) *world {
 // startCursor begins an epoch.
 func (w *world) startCursor() {
 	w.maybeSeen = min(w.Mark, uint64(len(w.messages)))
+	w.seenMarks = slices.Clone(w.priorityMarks)
+	for i, mark := range w.seenMarks {
+		w.seenMarks[i] = min(mark, uint64(len(w.messages)))
+	}
+	w.foundThrough = 0
 	w.cursor = New(Config{Backlog: w, Pool: &w.pool, Exclusive: w.exclusive, Limits: w.limits, Start: w.start()})
 	w.cursor.Set(w.Conditions)
 	w.readWaiting, w.disposed, w.wait = nil, nil, Action{}
 }
 
 func (w *world) start() Start {
-	start := Start{MaybeSeen: w.maybeSeen}
+	start := Start{MaybeSeen: w.maybeSeen, LastSeen: w.seenMarks.Max()}
 	for _, m := range w.messages {
 		if m.Settled && start.Floor.Seq == m.Seq-1 {
 			start.Floor = m.end()
@@ -116,8 +125,22 @@ func (w *world) After(seq uint64) (*Message, bool) {
 }
 
 func (w *world) History(m *Message) History {
-	return History{DeliveryState: w.message(m.Seq).DeliveryState, MaybeSeen: m.Seq <= w.maybeSeen}
+	return History{DeliveryState: w.message(m.Seq).DeliveryState, MaybeSeen: m.Seq <= max(w.maybeSeen, w.seenMarks.At(m.Priority))}
 }
+
+func (w *world) NextAt(p shard.Priority, after, _ uint64) (*Message, bool) {
+	for _, m := range w.messages[after:] {
+		if w.onDisk && m.Seq > w.foundThrough {
+			return nil, false
+		}
+		if m.Priority == p && m.Group == 0 {
+			return &m.Message, false
+		}
+	}
+	return nil, true
+}
+
+func (w *world) HasPriorityMark(m *Message) bool { return m.Seq <= w.priorityMarks.At(m.Priority) }
 
 func (w *world) IsLoaded(seq uint64) bool {
 	w.steps++
@@ -272,7 +295,9 @@ func (w *world) settle(m *stored, o Outcome) {
 func (w *world) commit() bool {
 	needed := w.cursor.Queued() > 0 || len(w.disposed) > 0 || w.wait.NeedsCommand || w.wait.Reason == WaitMark
 	w.Applied = w.Now
-	if w.wait.Reason == WaitMark {
+	if w.wait.Reason == WaitMark && w.cursor.IsPrioritized() {
+		w.priorityMarks.Raise(w.message(w.wait.Seq).Priority, w.wait.Seq+3)
+	} else if w.wait.Reason == WaitMark {
 		w.Mark = max(w.Mark, w.wait.Seq+3)
 	}
 	w.wait = Action{}
@@ -316,7 +341,11 @@ func (w *world) drop(from, through uint64) {
 
 // read finishes the reads that the cursor has asked for, and reports whether there were any.
 func (w *world) read() bool {
-	needed := w.readWaiting != nil || w.wait.Reason == WaitRead
+	needed := w.readWaiting != nil || w.wait.Reason == WaitRead || w.wait.Reason == WaitFind
+	if w.wait.Reason == WaitFind {
+		w.foundThrough += 8
+		w.wait = Action{}
+	}
 	if w.wait.Reason == WaitRead {
 		w.readThrough = w.cursor.scanPosition() + 64
 		w.wait = Action{}
@@ -374,7 +403,7 @@ func (w *world) send(c *client, e *Entry) {
 		w.t.Fatalf("%s got message %d, which may have expired", c.name, m.Seq)
 	case !c.wants(m):
 		w.t.Fatalf("%s got message %d, which it does not want", c.name, m.Seq)
-	case m.Seq > w.Mark, m.wasSent && !e.Redelivered, e.Attempts != m.Attempts:
+	case m.Seq > w.Mark && !w.HasPriorityMark(&m.Message), m.wasSent && !e.Redelivered, e.Attempts != m.Attempts:
 		w.t.Fatalf("G4: message %d was sent as %+v with the mark at %d: %+v", m.Seq, e, w.Mark, m)
 	case m.Seq != w.scanned && !w.IsLoaded(m.Seq):
 		w.t.Fatalf("message %d was sent, but is not in memory", m.Seq)

@@ -1,11 +1,15 @@
 package leader
 
 import (
+	"errors"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/priority"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -19,6 +23,8 @@ type cursorBacklog struct {
 	// loaded is the message that IsLoaded has last found during the present Step, or nil. A second lookup could fail, because
 	// Raft's goroutine may change the message's annotations at any time.
 	loaded *message.Message
+
+	finder *priority.Finder // nil until the core calls NextAt
 }
 
 // endStep forgets the messages of a Step, after its action has been carried out.
@@ -30,6 +36,9 @@ func (b *cursorBacklog) endStep() {
 // describe returns what the core has to know of a message.
 func (d *dispatcher) describe(m *message.Message) dispatch.Message {
 	described := dispatch.Message{Seq: m.Seq, Before: m.Before, After: m.After, Time: m.Time, Expiry: m.Expiry, Group: m.Group}
+	if m.Group == 0 {
+		described.Priority = m.Priority
+	}
 	if m.Delay != (shard.Delay{}) {
 		described.Due = m.Due(d.cfg.Raft.Timeline())
 	}
@@ -52,6 +61,49 @@ func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
 	return &d.described, false
 }
 
+func (b *cursorBacklog) NextAt(p shard.Priority, after, scanned uint64) (*dispatch.Message, bool) {
+	d, c := b.d, b.c
+	if b.finder == nil {
+		b.finder = new(priority.Finder)
+	}
+	backlog := priority.Backlog{Scanned: scanned, End: min(c.topic.head, c.end), Recent: &c.topic.recent}
+	m, atEnd := b.finder.Next(p, after, backlog)
+	if m != nil {
+		d.work += actionWork
+		return new(d.describe(m)), false
+	}
+	if !atEnd {
+		b.searchDisk(p, backlog)
+	}
+	return nil, atEnd
+}
+
+// searchDisk continues the search for a priority off the loop, and then wakes the cursor.
+func (b *cursorBacklog) searchDisk(p shard.Priority, backlog priority.Backlog) {
+	d, c := b.d, b.c
+	finder := b.finder // a seek may replace it meanwhile
+	search := finder.Begin(p, backlog)
+	if search == nil {
+		return
+	}
+	d.reader.Do(func(m *shard.Machine) {
+		err := search.Run(m, c.sub)
+		d.epoch.Post(func() {
+			finder.Finish(search)
+			if err == nil {
+				d.wake(c)
+			} else if !errors.Is(err, storage.ErrNotFound) { // otherwise the subscription has been deleted
+				d.log.Error("cannot search for urgent messages", "subscription", c.name, "error", err)
+				d.retryLater(c)
+			}
+		})
+	})
+}
+
+func (b *cursorBacklog) HasPriorityMark(m *dispatch.Message) bool {
+	return m.Seq <= b.c.sendLimit(b.c.mark.byPriority.At(m.Priority))
+}
+
 func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 	d, c := b.d, b.c
 	// A delayed message was not sent before its time. But that time moves when the clock is set back, and the history that a
@@ -59,7 +111,8 @@ func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 	timeline := d.cfg.Raft.Timeline()
 	timeHasMoved := timeline != nil && (timeline.SetBack != 0 || timeline.Reversal != nil)
 	wasDue := m.Due <= c.maybeSeenAt || timeHasMoved || m.Seq < d.machine.Recovery()
-	return dispatch.History{DeliveryState: d.machine.DeliveryState(c.sub, m.Seq), MaybeSeen: m.Seq <= c.maybeSeen && wasDue}
+	wasMarked := m.Seq <= c.maybeSeen && c.startMarks.cover(m)
+	return dispatch.History{DeliveryState: d.machine.DeliveryState(c.sub, m.Seq), MaybeSeen: wasMarked && wasDue}
 }
 
 // message returns a message with its payload and current annotations, or nil if it is not in memory.

@@ -42,9 +42,10 @@ type cursor struct {
 	links   int                       // the members that have a link
 	holders map[peer.RouterID]*holder // nil unless it is shared
 
-	maybeSeen   uint64 // messages up to this seq may have been sent before the core began
-	maybeSeenAt int64  // but no delayed message with a later delivery time
-	maxSent     uint64 // the highest seq sent in this epoch
+	maybeSeen   uint64     // messages up to this seq may have been sent before the core began
+	maybeSeenAt int64      // but no delayed message with a later delivery time
+	startMarks  startMarks // and none beyond these
+	maxSent     uint64     // the highest seq sent in this epoch
 
 	// Dispatch stops while any of these is set.
 	interruptThrough uint64 // the next batch interrupts deliveries up to this seq

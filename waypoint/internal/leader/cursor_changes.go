@@ -15,9 +15,8 @@ import (
 func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 	c := &cursor{
 		sub: cur.Sub, name: cur.Name, payer: cur.Payer, topic: t, shared: cur.Shared, limits: cur.Limits, status: cur.Status,
-		members: map[memberKey]*member{},
-		// The high-water mark is reserved ahead, so it may lie above the last message that an earlier leader had.
-		maybeSeen: min(cur.HighWaterMark, d.inheritedSeq), maybeSeenAt: d.inheritedTime,
+		members:   map[memberKey]*member{},
+		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
@@ -38,14 +37,18 @@ func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 		c.end = cur.End.Seq
 	}
 	c.charge.Tracked = d.machine.TrackedBytes(c.sub)
-	return dispatch.Start{Floor: cur.Floor, MaybeSeen: c.maybeSeen, LastSettled: d.machine.LastSettled(c.sub)}
+	c.startMarks = startMarks{all: cur.HighWaterMark, byPriority: cur.PriorityMarks}
+	c.backlog.finder = nil
+	return dispatch.Start{
+		Floor: cur.Floor, MaybeSeen: min(c.maybeSeen, cur.HighWaterMark), LastSeen: c.maybeSeen, LastSettled: d.machine.LastSettled(c.sub),
+	}
 }
 
 // copyHolder copies the link generation, its router and the high-water mark.
 func (c *cursor) copyHolder(cur *shard.Cursor) {
 	c.gen = cur.Gen
 	c.highWaterMark = cur.HighWaterMark
-	c.mark = cursorMark{reserve: minMarkReserve, queued: c.mark.queued}
+	c.mark = cursorMark{reserve: minMarkReserve, queued: c.mark.queued, byPriority: cur.PriorityMarks}
 	c.holder = shard.Holder{}
 	for _, h := range cur.Holders {
 		if h.Gen == cur.Gen {
@@ -73,6 +76,7 @@ func (d *dispatcher) moveTo(sub uint64, t *topic) {
 	c.topic.dispatch.links -= c.links
 	t.dispatch.links += c.links
 	c.topic = t
+	c.backlog.finder = nil // a running search may be reading the old topic
 	d.reads.discard(c)
 	d.changed(c)
 }
@@ -125,6 +129,10 @@ func (d *dispatcher) releaseIdle() {
 		c.active = !d.isIdle(c)
 		if c.active {
 			active[c] = struct{}{}
+		}
+		if finder := c.backlog.finder; finder.Bytes() > 0 && (!c.active || !c.core.IsPrioritized()) {
+			finder.Release()
+			d.charge(c)
 		}
 	}
 	d.active = active
@@ -242,7 +250,13 @@ func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
 	if len(cur.Holders) == 0 || isReconciled {
 		return 0
 	}
-	return min(cur.HighWaterMark, d.inheritedSeq)
+	return d.inheritedMark(cur)
+}
+
+// inheritedMark returns the highest seq that an earlier leader may have sent.
+func (d *dispatcher) inheritedMark(cur *shard.Cursor) uint64 {
+	// Marks are reserved ahead, so they may lie above the last message that an earlier leader had.
+	return min(max(cur.HighWaterMark, cur.PriorityMarks.Max()), d.inheritedSeq)
 }
 
 // track returns the entry of an unsettled message, which it gets if it has none.

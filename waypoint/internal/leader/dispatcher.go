@@ -75,19 +75,19 @@ func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
 // coreOf returns a cursor's core, after telling it the time and the other conditions.
 func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	c.core.Set(dispatch.Conditions{
-		Now: d.cfg.Raft.Now(), Applied: d.appliedTime, Mark: c.sendLimit(),
-		Paused: timing.PauseEnd(d.cfg.Raft, c.status) != 0, MayGrow: c.charge.MayGrow,
+		Now: d.cfg.Raft.Now(), Applied: d.appliedTime, Mark: c.sendLimit(c.highWaterMark),
+		Paused: timing.PauseEnd(d.cfg.Raft, c.status) != 0, MayGrow: c.charge.MayGrow, MayOvertake: c.charge.MayOvertake,
 	})
 	return c.core
 }
 
-// sendLimit returns the highest seq that may be sent now. That is the high-water mark, except that the newest message waits
+// sendLimit returns the highest seq that may be sent now. That is the given mark, except that the newest message waits
 // for drops that are about to be committed. Other messages do not wait for those, but one has to carry their gap report (G6).
-func (c *cursor) sendLimit() uint64 {
+func (c *cursor) sendLimit(mark uint64) uint64 {
 	if c.dead > 0 || c.dropping {
-		return min(c.highWaterMark, max(min(c.topic.head, c.end), 1)-1)
+		return min(mark, max(min(c.topic.head, c.end), 1)-1)
 	}
-	return c.highWaterMark
+	return mark
 }
 
 // takeDead removes the oldest dead message from the queue.
@@ -140,7 +140,10 @@ func (d *dispatcher) tick() {
 
 // charge charges the DispatchBudget for what a cursor holds now, which decides whether it may grow.
 func (d *dispatcher) charge(c *cursor) {
-	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes())
+	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes()+c.backlog.finder.Bytes())
+	if !c.charge.MayGrow {
+		c.backlog.finder.Release()
+	}
 }
 
 // maxShedMessages bounds the messages that one tick looks at to shed them, and so its time to a few milliseconds.
@@ -348,8 +351,8 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 		d.reads.requestNew(c)
 	case dispatch.WaitMark:
 		// The core may also be waiting at a lower sendLimit, which ends without a new mark.
-		if a.Seq > c.highWaterMark {
-			d.marks.request(c, a.Seq)
+		if a.Seq > c.markOf(a.Entry.Priority) {
+			d.marks.request(c, a.Entry.Priority, a.Seq)
 		}
 	case dispatch.WaitMemory:
 		d.retryLater(c) // other cursors may make room
@@ -381,7 +384,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 		Annotations: m.DeliveredAnnotations(), AgeMS: m.DeliveredAge(d.cfg.Raft),
 	}
 	if e.Redelivered {
-		out.Interrupted = d.machine.Interruptions(c.sub, m.Seq)
+		out.Interrupted = d.machine.Interruptions(c.sub, m.Seq, e.Priority)
 	}
 	if m.Copy != nil {
 		// The original may have been processed (G4). JMS recognizes that only by the delivery-count.
@@ -409,7 +412,8 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	d.metrics.Delivered(e.Redelivered)
 
 	d.reads.sent(c, e.Seq)
-	d.marks.sent(c, e.Seq)
+	d.marks.sent(c, e)
+	c.backlog.finder.Sent()
 	return size
 }
 

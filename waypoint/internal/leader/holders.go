@@ -231,6 +231,8 @@ func (t *holderTracker) applied() {
 		if cur, ok := t.machine.Cursor(c.sub); ok {
 			c.highWaterMark = cur.HighWaterMark
 			c.mark.wanted = 0
+			c.mark.byPriority = cur.PriorityMarks
+			c.mark.wantedByPriority = nil
 			t.dispatcher.wake(c) // a link that has joined since may need a higher mark
 		}
 	}

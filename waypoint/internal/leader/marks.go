@@ -2,6 +2,7 @@ package leader
 
 import (
 	"math"
+	"slices"
 
 	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
@@ -13,7 +14,8 @@ import (
 //
 // A cursor's high-water mark is committed before any message up to it is sent, so a new leader knows which messages may
 // have been seen. It is reserved ahead, so that it rarely needs a command of its own. The reserve is bounded because after
-// a leader change all stored messages below the mark are flagged as redelivered, seen or not.
+// a leader change all stored messages below the mark are flagged as redelivered, seen or not. A cursor that delivers by
+// priority raises the mark of each priority separately; see shard.PriorityMarks.
 //
 // A router reports an outcome for each unsettled delivery when a link ends, and that raises the delivery-count of
 // exactly those messages. A router that dies reports nothing. The leader then commits a shard.Interrupt, in the command
@@ -38,6 +40,29 @@ type cursorMark struct {
 	wanted  uint64 // the high-water mark to propose; 0 if none
 	reserve uint64 // how far ahead the next one is set
 	queued  bool   // in markKeeper.wanted
+
+	byPriority       shard.PriorityMarks // a copy of the applied state
+	wantedByPriority shard.PriorityMarks // requested or proposed; nil if none is
+}
+
+// startMarks are the high-water marks of a cursor when its core began.
+type startMarks struct {
+	all        uint64
+	byPriority shard.PriorityMarks
+}
+
+func (s startMarks) cover(m *dispatch.Message) bool {
+	return m.Seq <= max(s.all, s.byPriority.At(m.Priority))
+}
+
+// markOf returns the seq up to which messages of a priority may be dispatched.
+func (c *cursor) markOf(p shard.Priority) uint64 {
+	return max(c.highWaterMark, c.mark.byPriority.At(p))
+}
+
+// wantedFor returns the highest mark that is requested for messages of a priority.
+func (m *cursorMark) wantedFor(p shard.Priority) uint64 {
+	return max(m.wanted, m.wantedByPriority.At(p))
 }
 
 const (
@@ -56,13 +81,17 @@ func (k *markKeeper) initial(c *cursor) uint64 {
 	return max(c.highWaterMark, cur.Floor.Seq+2*minMarkReserve)
 }
 
-// request asks the next batch for a high-water mark of at least seq.
-func (k *markKeeper) request(c *cursor, seq uint64) {
+// request asks the next batch for a high-water mark of at least seq for messages of a priority.
+func (k *markKeeper) request(c *cursor, p shard.Priority, seq uint64) {
 	m := &c.mark
-	if m.wanted >= seq {
+	if m.wantedFor(p) >= seq {
 		return
 	}
-	m.wanted = seq + m.reserve
+	if c.core.IsPrioritized() {
+		m.wantedByPriority.Raise(p, seq+m.reserve)
+	} else {
+		m.wanted = seq + m.reserve
+	}
 	m.reserve = min(2*m.reserve, maxMarkReserve) // a replay needs ever fewer commands
 	if !m.queued {
 		m.queued = true
@@ -71,12 +100,13 @@ func (k *markKeeper) request(c *cursor, seq uint64) {
 }
 
 // sent requests the next mark early, so that dispatch does not have to stop for it.
-func (k *markKeeper) sent(c *cursor, seq uint64) {
-	soon := seq + c.mark.reserve/2
-	isRequested := c.mark.wanted > c.highWaterMark
+func (k *markKeeper) sent(c *cursor, e *dispatch.Entry) {
+	mark := c.markOf(e.Priority)
+	soon := e.Seq + c.mark.reserve/2
+	isRequested := c.mark.wantedFor(e.Priority) > mark
 	// If no stored message lies above the mark, collectAtHead raises it together with the next publish.
-	if soon > c.highWaterMark && c.topic.head > c.highWaterMark && !isRequested {
-		k.request(c, soon)
+	if soon > mark && c.topic.head > mark && !isRequested {
+		k.request(c, e.Priority, soon)
 	}
 }
 
@@ -84,11 +114,13 @@ func (k *markKeeper) sent(c *cursor, seq uint64) {
 func (k *markKeeper) collect(b *batch.Batch) {
 	for _, c := range k.wanted {
 		c.mark.queued = false
-		if c.links > 0 && c.mark.wanted > c.highWaterMark {
+		isWanted := c.mark.wanted > c.highWaterMark || c.mark.wantedByPriority != nil
+		if c.links > 0 && isWanted {
 			k.add(b, c)
 		} else {
 			// The mark is high enough, or no link needs it. Raising it would only flag more redeliveries.
 			c.mark.wanted = 0
+			c.mark.wantedByPriority = nil
 		}
 	}
 	k.wanted = queue.Emptied(k.wanted)
@@ -113,7 +145,9 @@ func (k *markKeeper) collectAtHead(b *batch.Batch, t *topic, last uint64) {
 }
 
 func (k *markKeeper) add(b *batch.Batch, c *cursor) {
-	b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.mark.wanted})
+	b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{
+		Sub: c.sub, HighWaterMark: c.mark.wanted, PriorityMarks: slices.Clone(c.mark.wantedByPriority),
+	})
 	k.proposedMarks = append(k.proposedMarks, c)
 }
 
@@ -170,6 +204,13 @@ func (k *markKeeper) applied(b *batch.Batch) {
 		// A higher mark may have been requested while the command was in flight. That request stays.
 		if c.mark.wanted <= c.highWaterMark {
 			c.mark.wanted = 0
+		}
+		if len(b.Cmd.RaiseHighWaterMark[i].PriorityMarks) > 0 {
+			cur, _ := k.machine.Cursor(c.sub)
+			c.mark.byPriority = cur.PriorityMarks
+		}
+		if !c.mark.queued {
+			c.mark.wantedByPriority = nil
 		}
 		k.wake(c)
 	}

@@ -115,7 +115,8 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		return withoutNil(stalls)
 	}
 	stalls = append(stalls, x.unselected(), x.held())
-	isBriefly := c.waitsFor == dispatch.WaitCommit || c.waitsFor == dispatch.WaitRead || c.waitsFor == dispatch.WaitMark
+	isReading := c.waitsFor == dispatch.WaitRead || c.waitsFor == dispatch.WaitFind
+	isBriefly := isReading || c.waitsFor == dispatch.WaitCommit || c.waitsFor == dispatch.WaitMark
 	waitsForOrder := x.Ordered || c.core.HasGroups()
 	switch {
 	case c.isAttaching() || timing.PauseEnd(d.cfg.Raft, c.status) != 0:

@@ -66,6 +66,9 @@ func newCreation(policy *model.Policy, in *pb.CreateSubscriptionRequest) (*pb.Me
 	if len(adjusted) > 0 {
 		return nil, errOverCap(adjusted)
 	}
+	if err := CheckPriority(rpc.Limits(in.Limits), limits, i.Shared); err != nil {
+		return nil, err
+	}
 	return &pb.MetaCreate{
 		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits,
 		Limits: limits.Encode(), CreatedBy: createdByOperator, Start: start,
@@ -190,6 +193,11 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !rpc.Limits(in.Limits).IsSet(a.Limit) })
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
+		return
+	}
+	err = CheckPriority(operator.Or(s.ClientLimits), wanted, s.Identity.Shared || s.Identity.Queue)
+	if err != nil && affectsPriority(rpc.Limits(in.Limits)) {
+		q.fail(err)
 		return
 	}
 	limits, ok := as.lifecycle.planLimits(q, s, wanted, func() { as.setLimits(q, in) })

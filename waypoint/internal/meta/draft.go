@@ -53,6 +53,9 @@ func (d *Draft) SetLimits(s *pb.SubscriptionInfo, operator model.Limits) error {
 	held := d.used[user]
 	caps := d.policy.CapsFor(user)
 	limits := d.Resolve(s, operator)
+	if err := CheckPriority(operator, limits, s.Shared || s.Queue); err != nil {
+		return err
+	}
 	granted := held.grant(caps, d.limits[s.Id].MaxBytes, limits.MaxBytes)
 	if granted < limits.MaxBytes && operator.MaxBytes != 0 {
 		return errUserBytes(user, caps, granted)

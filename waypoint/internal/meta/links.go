@@ -125,6 +125,10 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		q.fail(err)
 		return
 	}
+	if err := ls.checkPriority(o.in, current); err != nil {
+		q.fail(err)
+		return
+	}
 	switch {
 	case replacement != nil:
 		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed

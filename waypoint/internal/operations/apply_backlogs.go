@@ -321,7 +321,8 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	}
 	s := b.existing[key]
 	isValid := b.check(at, cmp.Or(amqp.CheckPlainAddress(wanted.Address), b.draft.CheckQueue(address, s)))
-	_, refused := b.policy.ResolveQueue(address, wanted.Limits)
+	effective, refused := b.policy.ResolveQueue(address, wanted.Limits)
+	isValid = b.check(at, meta.CheckPriority(wanted.Limits, effective, true)) && isValid
 	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
 		return
 	}

@@ -1323,6 +1323,8 @@ type ShardRaiseHighWaterMark struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
 	HighWaterMark uint64                 `protobuf:"varint,2,opt,name=high_water_mark,json=highWaterMark,proto3" json:"high_water_mark,omitempty"`
+	// A shard.PriorityMarks.
+	PriorityMarks []uint64 `protobuf:"varint,3,rep,packed,name=priority_marks,json=priorityMarks,proto3" json:"priority_marks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1369,6 +1371,13 @@ func (x *ShardRaiseHighWaterMark) GetHighWaterMark() uint64 {
 		return x.HighWaterMark
 	}
 	return 0
+}
+
+func (x *ShardRaiseHighWaterMark) GetPriorityMarks() []uint64 {
+	if x != nil {
+		return x.PriorityMarks
+	}
+	return nil
 }
 
 // ShardAbortUpload encodes shard.AbortUpload.
@@ -2245,6 +2254,8 @@ type ShardCursorRecord struct {
 	// The last ShardAttach.forwarder, and the generation of the link that has last changed it.
 	Forwarder uint64 `protobuf:"varint,22,opt,name=forwarder,proto3" json:"forwarder,omitempty"`
 	Takeover  uint64 `protobuf:"varint,23,opt,name=takeover,proto3" json:"takeover,omitempty"`
+	// Empty, or one for each priority from 0 to 9.
+	Priorities []*ShardCursorRecord_Priority `protobuf:"bytes,30,rep,name=priorities,proto3" json:"priorities,omitempty"`
 	// The last ShardRebind.version.
 	BindingVersion uint64 `protobuf:"varint,24,opt,name=binding_version,json=bindingVersion,proto3" json:"binding_version,omitempty"`
 	MinVersion     uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
@@ -2441,6 +2452,13 @@ func (x *ShardCursorRecord) GetTakeover() uint64 {
 		return x.Takeover
 	}
 	return 0
+}
+
+func (x *ShardCursorRecord) GetPriorities() []*ShardCursorRecord_Priority {
+	if x != nil {
+		return x.Priorities
+	}
+	return nil
 }
 
 func (x *ShardCursorRecord) GetBindingVersion() uint64 {
@@ -3354,6 +3372,59 @@ func (x *ShardCursorRecord_Interruption) GetTimes() uint32 {
 	return 0
 }
 
+// Priority has the high-water mark and the interruptions of the messages with one priority.
+type ShardCursorRecord_Priority struct {
+	state         protoimpl.MessageState            `protogen:"open.v1"`
+	Mark          uint64                            `protobuf:"varint,1,opt,name=mark,proto3" json:"mark,omitempty"`
+	Interruptions []*ShardCursorRecord_Interruption `protobuf:"bytes,2,rep,name=interruptions,proto3" json:"interruptions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardCursorRecord_Priority) Reset() {
+	*x = ShardCursorRecord_Priority{}
+	mi := &file_shard_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardCursorRecord_Priority) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardCursorRecord_Priority) ProtoMessage() {}
+
+func (x *ShardCursorRecord_Priority) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardCursorRecord_Priority.ProtoReflect.Descriptor instead.
+func (*ShardCursorRecord_Priority) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{27, 2}
+}
+
+func (x *ShardCursorRecord_Priority) GetMark() uint64 {
+	if x != nil {
+		return x.Mark
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord_Priority) GetInterruptions() []*ShardCursorRecord_Interruption {
+	if x != nil {
+		return x.Interruptions
+	}
+	return nil
+}
+
 // See shard.Coverage.
 type ShardCursorRecord_Coverage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3368,7 +3439,7 @@ type ShardCursorRecord_Coverage struct {
 
 func (x *ShardCursorRecord_Coverage) Reset() {
 	*x = ShardCursorRecord_Coverage{}
-	mi := &file_shard_proto_msgTypes[40]
+	mi := &file_shard_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3380,7 +3451,7 @@ func (x *ShardCursorRecord_Coverage) String() string {
 func (*ShardCursorRecord_Coverage) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[40]
+	mi := &file_shard_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3393,7 +3464,7 @@ func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Coverage.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Coverage) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27, 2}
+	return file_shard_proto_rawDescGZIP(), []int{27, 3}
 }
 
 func (x *ShardCursorRecord_Coverage) GetAddress() []byte {
@@ -3557,10 +3628,11 @@ const file_shard_proto_rawDesc = "" +
 	"\vannotations\x18\x03 \x01(\fR\vannotations\"9\n" +
 	"\vShardAckGap\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"S\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"z\n" +
 	"\x17ShardRaiseHighWaterMark\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12&\n" +
-	"\x0fhigh_water_mark\x18\x02 \x01(\x04R\rhighWaterMark\"B\n" +
+	"\x0fhigh_water_mark\x18\x02 \x01(\x04R\rhighWaterMark\x12%\n" +
+	"\x0epriority_marks\x18\x03 \x03(\x04R\rpriorityMarks\"B\n" +
 	"\x10ShardAbortUpload\x12\x16\n" +
 	"\x06stream\x18\x01 \x01(\x04R\x06stream\x12\x16\n" +
 	"\x06upload\x18\x02 \x01(\x04R\x06upload\"f\n" +
@@ -3655,8 +3727,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12.\n" +
 	"\x05begin\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x05begin\x12\x18\n" +
-	"\athrough\x18\x04 \x01(\x04R\athrough\"\x8a\n" +
-	"\n" +
+	"\athrough\x18\x04 \x01(\x04R\athrough\"\xc2\v\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -3684,7 +3755,10 @@ const file_shard_proto_rawDesc = "" +
 	"\x12last_seek_adjusted\x18\x14 \x01(\bR\x10lastSeekAdjusted\x12C\n" +
 	"\tinherited\x18\x15 \x03(\v2%.posthouse.ShardCursorRecord.CoverageR\tinherited\x12\x1c\n" +
 	"\tforwarder\x18\x16 \x01(\x04R\tforwarder\x12\x1a\n" +
-	"\btakeover\x18\x17 \x01(\x04R\btakeover\x12'\n" +
+	"\btakeover\x18\x17 \x01(\x04R\btakeover\x12E\n" +
+	"\n" +
+	"priorities\x18\x1e \x03(\v2%.posthouse.ShardCursorRecord.PriorityR\n" +
+	"priorities\x12'\n" +
 	"\x0fbinding_version\x18\x18 \x01(\x04R\x0ebindingVersion\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
@@ -3694,7 +3768,10 @@ const file_shard_proto_rawDesc = "" +
 	"\x03gen\x18\x03 \x01(\x04R\x03gen\x1a>\n" +
 	"\fInterruption\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12\x14\n" +
-	"\x05times\x18\x02 \x01(\rR\x05times\x1a\xa0\x01\n" +
+	"\x05times\x18\x02 \x01(\rR\x05times\x1ao\n" +
+	"\bPriority\x12\x12\n" +
+	"\x04mark\x18\x01 \x01(\x04R\x04mark\x12O\n" +
+	"\rinterruptions\x18\x02 \x03(\v2).posthouse.ShardCursorRecord.InterruptionR\rinterruptions\x1a\xa0\x01\n" +
 	"\bCoverage\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x14\n" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12\x1c\n" +
@@ -3757,7 +3834,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardFork)(nil),                      // 1: posthouse.ShardFork
@@ -3799,12 +3876,13 @@ var file_shard_proto_goTypes = []any{
 	(*ShardTopicRecord_Fork)(nil),          // 37: posthouse.ShardTopicRecord.Fork
 	(*ShardCursorRecord_Holder)(nil),       // 38: posthouse.ShardCursorRecord.Holder
 	(*ShardCursorRecord_Interruption)(nil), // 39: posthouse.ShardCursorRecord.Interruption
-	(*ShardCursorRecord_Coverage)(nil),     // 40: posthouse.ShardCursorRecord.Coverage
-	(*Refusal)(nil),                        // 41: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 42: posthouse.ShardEndTransaction
+	(*ShardCursorRecord_Priority)(nil),     // 40: posthouse.ShardCursorRecord.Priority
+	(*ShardCursorRecord_Coverage)(nil),     // 41: posthouse.ShardCursorRecord.Coverage
+	(*Refusal)(nil),                        // 42: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 43: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	41, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	42, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	4,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	5,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	6,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -3821,7 +3899,7 @@ var file_shard_proto_depIdxs = []int32{
 	17, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	18, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
 	22, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	42, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	43, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
 	19, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
 	20, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
 	21, // 20: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
@@ -3833,7 +3911,7 @@ var file_shard_proto_depIdxs = []int32{
 	36, // 26: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
 	35, // 27: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
 	3,  // 28: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	41, // 29: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	42, // 29: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
 	3,  // 30: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
 	3,  // 31: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
 	37, // 32: posthouse.ShardTopicRecord.fork:type_name -> posthouse.ShardTopicRecord.Fork
@@ -3841,15 +3919,17 @@ var file_shard_proto_depIdxs = []int32{
 	38, // 34: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
 	39, // 35: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
 	39, // 36: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	40, // 37: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
-	3,  // 38: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	3,  // 39: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
-	3,  // 40: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
-	41, // [41:41] is the sub-list for method output_type
-	41, // [41:41] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	41, // 37: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
+	40, // 38: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
+	3,  // 39: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	3,  // 40: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
+	3,  // 41: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
+	39, // 42: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -3865,7 +3945,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   41,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

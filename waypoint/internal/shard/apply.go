@@ -83,6 +83,7 @@ func (ac *applyContext) run(c *Command) {
 	each(c.ResumeCursor, ac.resumeCursor)
 	for i := range c.RaiseHighWaterMark {
 		ac.raiseHighWaterMark(c.RaiseHighWaterMark[i].Sub, c.RaiseHighWaterMark[i].HighWaterMark)
+		ac.raisePriorityMarks(c.RaiseHighWaterMark[i])
 	}
 	for i, x := range c.Prepend {
 		ac.prepend(i, x)

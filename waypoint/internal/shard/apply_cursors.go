@@ -146,6 +146,9 @@ func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark ui
 	ac.touch(c, dirtyCursor)
 	// While another holder remains, it may have deliveries above the mark that this one reports.
 	mayLower := mark != 0 && len(c.holders) == 0
+	if mayLower {
+		c.priorities.lowerMarks(mark)
+	}
 	if low := max(mark, c.floor.Seq); mayLower && low < c.highWaterMark {
 		c.highWaterMark = low
 		ac.touch(c, dirtyProgress)

@@ -34,6 +34,7 @@ type cursor struct {
 	status          SubscriptionStatus
 
 	interruptions interruptions
+	priorities    priorityRecords
 	seeks         seeks
 	forwarder     forwarder
 	truncation    Truncation // only for a history

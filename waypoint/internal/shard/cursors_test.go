@@ -224,10 +224,14 @@ func TestRecordsKeepDelayAndGroup(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	r.createCursor(1, "a", model.Limits{})
 	p := StreamPublish{Stream: r.openStream(), Number: 1, Address: "a", Payload: []byte("x"), Delay: Delay{Until: 5}, Group: 1 << 63}
+	p.Priority, p.ValueKey = MinPriority, model.Digest{15: 1}
 	seq := r.mustApply(Command{Publish: []StreamPublish{p}}).Publish[0].At.Seq
 	m := r.message(r.topicID("a"), seq)
 	if m.Delay != p.Delay || m.Group != p.Group {
 		t.Errorf("got delay %+v and group %d, want %+v and %d", m.Delay, m.Group, p.Delay, p.Group)
+	}
+	if m.Priority != p.Priority || m.ValueKey != p.ValueKey || Priority(m.Prepended().Priority) != p.Priority {
+		t.Errorf("got priority %d and key %x, want %d and %x", m.Priority, m.ValueKey, p.Priority, p.ValueKey)
 	}
 	if got := m.Prepended(); got.DelayUntil != p.Delay.Until || got.Group != p.Group {
 		t.Errorf("a backfill would copy %v", got)

@@ -49,17 +49,30 @@ func (l interruptions) count(seq uint64) (n uint32) {
 
 func (ac *applyContext) interrupt(x *Interrupt) {
 	if c := ac.m.cursors[x.Sub]; c != nil {
-		c.interruptions = c.interruptions.add(x.Through, c.floor.Seq)
+		c.interrupt(x.Through)
 		ac.touch(c, dirtyCursor)
 	}
 }
 
+func (c *cursor) interrupt(through uint64) {
+	c.interruptions = c.interruptions.add(through, c.floor.Seq)
+	for i := range c.priorities {
+		// The router cannot have held the messages that its urgent ones have overtaken.
+		r := &c.priorities[i]
+		r.interruptions = r.interruptions.add(min(through, max(r.mark, c.highWaterMark)), c.floor.Seq)
+	}
+}
+
 // Interruptions returns how often a router was lost while it may have held a message.
-func (m *Machine) Interruptions(sub, seq uint64) uint32 {
+func (m *Machine) Interruptions(sub, seq uint64, p Priority) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
+	switch c := m.cursors[sub]; {
+	case c == nil:
+		return 0
+	case c.priorities != nil:
+		return c.priorities[p.Level()].interruptions.count(seq)
+	default:
 		return c.interruptions.count(seq)
 	}
-	return 0
 }

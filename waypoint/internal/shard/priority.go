@@ -1,5 +1,11 @@
 package shard
 
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
 // Priority is the priority in a message's header (AMQP 3.2.1) minus the default of 4, so that the default is the zero value.
 type Priority int8
 
@@ -7,6 +13,8 @@ type Priority int8
 const (
 	MinPriority Priority = -4
 	MaxPriority Priority = 5
+
+	NumPriorities = int(MaxPriority-MinPriority) + 1
 )
 
 // PriorityOf converts the priority in a header. Values above 9 count as 9.
@@ -18,3 +26,82 @@ func PriorityOf(header uint8) Priority {
 func (p Priority) Level() int { return int(p - MinPriority) }
 
 func isPriority(n int32) bool { return int32(MinPriority) <= n && n <= int32(MaxPriority) }
+
+// PriorityMarks is nil, or has a high-water mark for each Priority.Level. A message may have been delivered if either the
+// cursor's high-water mark or that of its priority covers it (G4). With a single mark, one urgent message would make a new
+// leader flag the whole backlog before it as redelivered.
+type PriorityMarks []uint64
+
+// At returns the mark of a priority.
+func (m PriorityMarks) At(p Priority) uint64 {
+	if m == nil {
+		return 0
+	}
+	return m[p.Level()]
+}
+
+// Max returns the highest mark.
+func (m PriorityMarks) Max() uint64 {
+	if m == nil {
+		return 0
+	}
+	return slices.Max(m)
+}
+
+// Raise makes the mark of a priority at least seq.
+func (m *PriorityMarks) Raise(p Priority, seq uint64) {
+	if *m == nil {
+		*m = make(PriorityMarks, NumPriorities)
+	}
+	(*m)[p.Level()] = max(m.At(p), seq)
+}
+
+// priorityRecords is a cursor's record of deliveries for each Priority.Level. It is nil until a priority gets a mark, and
+// remains when priority delivery is turned off.
+type priorityRecords []priorityRecord
+
+type priorityRecord struct {
+	mark          uint64
+	interruptions interruptions // those of the cursor, each cut to the marks at its time
+}
+
+func (records priorityRecords) marks() (marks PriorityMarks) {
+	for _, r := range records {
+		marks = append(marks, r.mark)
+	}
+	return marks
+}
+
+func (records priorityRecords) lowerMarks(seq uint64) {
+	for i := range records {
+		records[i].mark = min(records[i].mark, seq)
+	}
+}
+
+func (records priorityRecords) proto() (list []*pb.ShardCursorRecord_Priority) {
+	for _, r := range records {
+		list = append(list, &pb.ShardCursorRecord_Priority{Mark: r.mark, Interruptions: r.interruptions.proto()})
+	}
+	return list
+}
+
+func prioritiesFromProto(list []*pb.ShardCursorRecord_Priority) (records priorityRecords, ok bool) {
+	for _, x := range list {
+		records = append(records, priorityRecord{mark: x.Mark, interruptions: interruptionsFromProto(x.Interruptions)})
+	}
+	return records, records == nil || len(records) == NumPriorities
+}
+
+func (ac *applyContext) raisePriorityMarks(x *RaiseHighWaterMark) {
+	c := ac.m.cursors[x.Sub]
+	if c == nil || len(x.PriorityMarks) != NumPriorities {
+		return
+	}
+	for len(c.priorities) < NumPriorities {
+		c.priorities = append(c.priorities, priorityRecord{interruptions: slices.Clone(c.interruptions)})
+	}
+	for i, mark := range x.PriorityMarks {
+		c.priorities[i].mark = max(c.priorities[i].mark, mark)
+	}
+	ac.touch(c, dirtyCursor)
+}

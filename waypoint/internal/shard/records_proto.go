@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -65,6 +66,7 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 		r.Holders = append(r.Holders, &pb.ShardCursorRecord_Holder{Router: h.Router, Incarnation: h.Incarnation, Gen: h.Gen})
 	}
 	r.Interruptions = c.interruptions.proto()
+	r.Priorities = c.priorities.proto()
 	r.Seeks, r.LastSeekId, r.LastSeekHead, r.Rewinds = c.seeks.count, c.seeks.lastID, c.seeks.lastHead, c.seeks.rewinds.proto()
 	r.Truncated = c.truncation.Time
 	r.TruncatedAge = c.truncation.Age
@@ -109,6 +111,10 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 		c.holders = append(c.holders, Holder{Router: h.Router, Incarnation: h.Incarnation, Gen: h.Gen})
 	}
 	c.interruptions = interruptionsFromProto(r.Interruptions)
+	var ok bool
+	if c.priorities, ok = prioritiesFromProto(r.Priorities); !ok {
+		return nil, recordError(codec.ErrRange)
+	}
 	c.seeks = seeks{count: r.Seeks, lastID: r.LastSeekId, lastHead: r.LastSeekHead, rewinds: interruptionsFromProto(r.Rewinds)}
 	c.seeks.adjusted = r.LastSeekAdjusted
 	c.truncation = Truncation{Time: r.Truncated, Age: r.TruncatedAge}

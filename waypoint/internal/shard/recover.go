@@ -58,7 +58,7 @@ func (ac *applyContext) recover(x *Recover) {
 		c.holders = nil
 		// Any message in the backlog may have been delivered, so its next delivery counts as a redelivery (G4).
 		c.highWaterMark = max(c.highWaterMark, c.topic.head.Seq)
-		c.interruptions = c.interruptions.add(c.topic.head.Seq, c.floor.Seq)
+		c.interrupt(c.topic.head.Seq)
 		ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
 	}
 }

@@ -65,7 +65,8 @@ type Cursor struct {
 	Gen           uint64
 	Shared        bool // several links compete for its messages
 	Holders       []Holder
-	HighWaterMark uint64 // no message after this seq has been delivered
+	HighWaterMark uint64 // no message after this seq has been delivered, except under PriorityMarks
+	PriorityMarks PriorityMarks
 
 	BindingVersion uint64 // of the last Rebind, or 0
 

@@ -43,8 +43,9 @@ type userCharge struct {
 
 // Charge is a cursor's state in the DispatchBudget.
 type Charge struct {
-	Tracked int64 // its Machine.TrackedBytes; the dispatcher keeps it up to date
-	MayGrow bool  // its scan may continue
+	Tracked     int64 // its Machine.TrackedBytes; the dispatcher keeps it up to date
+	MayGrow     bool  // its scan may continue
+	MayOvertake bool  // it may send urgent messages ahead of its scan
 
 	Total   int64 // bytes, as last charged; read-only
 	entries int64 // the part of the total that is in its core
@@ -99,15 +100,13 @@ func (b *Budget) Update(c *Charge, payer string, entries int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	user := b.chargeLocked(c, payer, entries, entries+c.Tracked)
-	if !b.isSpentLocked() {
-		c.MayGrow = true
-		return
-	}
 	used := b.tracked + b.entries
 	share := b.shareLocked(user)
 	holdsMuch := user.bytes > b.limit/16
 	holdsLittle := user.bytes < b.limit/16/int64(max(len(b.users), 1))
 	switch {
+	case !b.isSpentLocked():
+		c.MayGrow = true
 	case !b.isTightLocked():
 		// Between three quarters and seven eighths of the limit are in use.
 		c.MayGrow = c.Total < share-share/4
@@ -119,6 +118,9 @@ func (b *Budget) Update(c *Charge, payer string, entries int64) {
 		// exceed.
 		c.MayGrow = c.Total < share/4 && (holdsLittle || used < b.limit+b.limit/4)
 	}
+	// An urgent message leaves a settled range, which only the messages before it can free. So overtaking stops well before
+	// the scan does, and those go out at full speed.
+	c.MayOvertake = c.MayGrow && (used < b.limit/2 || c.Total < share/8)
 }
 
 // shareLocked returns the share of each cursor of a user, in bytes.

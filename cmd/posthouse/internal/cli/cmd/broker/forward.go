@@ -40,7 +40,7 @@ subscription on the pattern, or refuses a message for lack of room or permission
 	flags.StringVar(&rule.Owner, "owner", "", "with --to: `USER` who owns the backlog")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultForwardPrefetch, "at most `N` messages wait for an outcome")
 	readLimits := backlog.LimitFlags(flags, &rule.Limits)
-	for _, name := range []string{"expires-after", "keep-dropped", "keep-dropped-bytes"} {
+	for _, name := range []string{"expires-after", "keep-dropped", "keep-dropped-bytes", "priority-delivery"} {
 		flags.Lookup(name).Hidden = true // the cluster refuses it, and says why
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -30,6 +30,7 @@ type pub struct {
 	lines      bool
 	window     int
 	durable    bool
+	priority   int
 	ttl        time.Duration
 	delay      time.Duration
 	subject    string
@@ -76,6 +77,7 @@ each message's number and content, so use another producer name to publish the s
 	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
 	f.Var((*command.Duration)(&p.ttl), "ttl", "time to live of a stored message, such as 30s or 7d")
 	f.Var((*command.Duration)(&p.delay), "delay", "time before the message may be delivered, such as 30s or 12h")
+	f.IntVar(&p.priority, "priority", 4, "from 0 to 9; higher ones go first where priority-delivery is on")
 	f.StringVar(&p.subject, "subject", "", "message subject")
 	f.StringVar(&p.groupID, "group-id", "", "message group; the messages of a group go to one consumer, in order")
 	f.StringVar(&p.producer, "producer", "", "producer name, which makes it safe to rerun the command")
@@ -230,8 +232,10 @@ func (p *pub) template() (func([]byte) client.Message, error) {
 		}
 		properties[key] = value
 	}
-	const defaultPriority = 4 // AMQP 3.2.1
-	base := &goamqp.Message{Header: &goamqp.MessageHeader{Durable: p.durable, Priority: defaultPriority}}
+	if p.priority < 0 || p.priority > 9 {
+		return nil, exit.Usagef("--priority: must be between 0 and 9; got %d", p.priority)
+	}
+	base := &goamqp.Message{Header: &goamqp.MessageHeader{Durable: p.durable, Priority: uint8(p.priority)}}
 	return func(body []byte) client.Message {
 		return client.Message{Body: body, Properties: properties, Subject: p.subject, Group: p.groupID, TTL: p.ttl, Delay: p.delay, Base: base}
 	}, nil

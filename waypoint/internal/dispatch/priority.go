@@ -1,0 +1,108 @@
+package dispatch
+
+import "github.com/posthouse/posthouse/waypoint/internal/shard"
+
+// With priority-delivery, listReady is sorted by priority, and each priority has a lane: a second scan that sees only the
+// messages of that priority. Before a consumer gets a message, the lanes above its priority must be at their ends. The
+// messages that they find get entries ahead of the scan, a few at a time, and so go first.
+//
+//	       next                       lane 7            lane 9
+//	         │                          │                 │
+//	─────────┼─4──4──9──4──7──4──9──4──7┴─4──7──4──9──4──4┘
+//
+// The scan remains responsible for every message, so progress (G14) does not depend on the lanes. They leave the messages
+// of groups to it (G3), and they stop while memory is short. Retries take turns with other messages as usual.
+//
+// The rejected design was to let the scan sort the backlog. That takes an entry for each message, and reads all payloads.
+
+// lanes has a lane for each Priority.Level. It is nil unless the cursor delivers by priority.
+type lanes []lane
+
+type lane struct {
+	after   uint64 // the lane continues after this seq, or after table.next if that is higher
+	skipped uint64 // the first message that it has left out because the cursor was not reconciled; 0 if none
+}
+
+// rankOf returns the rank of a message in listReady.
+func (ls lanes) rankOf(m *Message) int64 {
+	if ls == nil {
+		return 0
+	}
+	return int64(shard.MaxPriority - m.Priority)
+}
+
+// restart moves the lanes back to the scan. It must be called when waiting entries are forgotten or lose their lists.
+func (ls lanes) restart() { clear(ls) }
+
+// returnToSkipped moves each lane back to the first message that it has left out.
+func (ls lanes) returnToSkipped() {
+	for i, l := range ls {
+		if l.skipped != 0 {
+			ls[i] = lane{after: l.skipped - 1}
+		}
+	}
+}
+
+// IsPrioritized reports whether the cursor delivers by priority. An ordered cursor never does.
+func (c *Cursor) IsPrioritized() bool { return c.lanes != nil }
+
+func (c *Cursor) setPrioritized(on bool) {
+	if on == c.IsPrioritized() {
+		return
+	}
+	c.lanes = nil
+	if on {
+		c.lanes = make(lanes, shard.NumPriorities)
+	}
+	c.Rescan() // the ranks have changed
+}
+
+// overtake looks ahead of the scan for messages with a priority above p. If there may be any, Step must return the action.
+func (c *Cursor) overtake(p shard.Priority) (a Action, mustReturn bool) {
+	for higher := shard.MaxPriority; higher > p; higher-- {
+		switch passed, atEnd := c.advanceLane(higher); {
+		case passed > 0:
+			return Action{Kind: Continue}, true
+		case !atEnd:
+			// Sending meanwhile would fill the consumer's prefetch, in which no message is overtaken.
+			return c.wait(WaitFind), true
+		}
+	}
+	return Action{}, false
+}
+
+// advanceLane passes several messages, so that their payloads are read together.
+func (c *Cursor) advanceLane(p shard.Priority) (passed int, atEnd bool) {
+	l := &c.lanes[p.Level()]
+	scanned := c.table.next.Seq
+	visitLimit := c.visits + maxStepVisits
+	for ; passed < maxStepEntries && c.visits < visitLimit; passed++ {
+		var m *Message
+		m, atEnd = c.backlog.NextAt(p, max(l.after, scanned), scanned)
+		if m == nil {
+			return passed, atEnd
+		}
+		l.after = m.Seq
+		if !c.expedite(m) && l.skipped == 0 {
+			l.skipped = m.Seq
+		}
+	}
+	return passed, false
+}
+
+// expedite files a message ahead of the scan, if it needs that. It returns false if that must wait for Reconciled.
+func (c *Cursor) expedite(m *Message) bool {
+	e := c.table.find(m.Seq)
+	history := c.backlog.History(m)
+	switch {
+	case history.Settled, e != nil && !e.awaitsScan():
+	case history.MaybeSeen && !c.reconciled:
+		return false // a router that has not reported yet may have it
+	case e == nil:
+		c.putBack(c.newEntry(m, &history))
+	default:
+		e.Due = m.Due // the timeline may have changed
+		c.file(e)
+	}
+	return true
+}

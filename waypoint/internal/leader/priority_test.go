@@ -1,0 +1,120 @@
+package leader
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+var byPriority = model.Limits{PriorityDelivery: model.On, MaxInFlight: 10_000}
+
+// publishPriorities publishes a message to "jobs" for each priority, and repeats that.
+func (a *fakeClient) publishPriorities(times int, priorities ...uint8) {
+	var payloads []string
+	for _, p := range priorities {
+		m := amqp.Message{Header: &amqp.Header{Priority: p}, Value: "x"}
+		payloads = append(payloads, string(m.Append(nil)))
+	}
+	a.publish("jobs", slices.Repeat(payloads, times)...)
+}
+
+func TestPriorityDeliverySortsAnExistingBacklog(t *testing.T) {
+	for _, cacheBytes := range []int64{16 << 20, 1} {
+		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
+			const times = 400 // several buffers of each priority
+			ts.subs++
+			sub := ts.subs
+			ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub, Address: "jobs", Owner: "me", Name: "s", Shared: true}}}, nil)
+			a := ts.connect("r1", 1)
+			a.publishPriorities(times, 0, 4, 200, 7)
+			a.attachAll(sub, 1, 1)
+			wantSeqs(t, a, "1")
+
+			ts.setLimits(sub, byPriority)
+			a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4 * times})
+			var got, want []uint64
+			for _, first := range []uint64{3, 4, 2, 5} {
+				for seq := first; seq <= 4*times; seq += 4 {
+					want = append(want, seq)
+				}
+			}
+			for _, d := range a.deliveries() {
+				got = append(got, d.Seq)
+			}
+			if !slices.Equal(got, want) {
+				t.Fatalf("got %v, want %v", got, want)
+			}
+
+			// New messages are sorted too, also after the subscription has moved to another topic.
+			a.publishPriorities(1, 4, 4, 9)
+			a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4*times + 2})
+			wantSeqs(t, a, "1603 1601")
+			ts.subscribe("jobs", model.Limits{})
+			ts.rebind(sub, "jobs", "JMSPriority > 0")
+			a.publishPriorities(1, 5)
+			a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4*times + 4})
+			wantSeqs(t, a, "1604 1602")
+		})
+	}
+}
+
+func TestG04FailoverFlagsUrgentMessagesButNotTheBacklog(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", byPriority)
+		a := ts.connect("r1", 1)
+		a.publishPriorities(3000, 4)
+		a.publishPriorities(1, 9)
+		a.attachAll(sub, 1, 2)
+		wantSeqs(t, a, "3001 1")
+
+		ts.restart()
+		// While r1 is absent, others get only what it cannot hold.
+		b := ts.connect("r2", 1)
+		b.publishPriorities(1, 9)
+		b.attachAll(sub, 1, 2)
+		early := b.deliveries()
+
+		ts.connect("r1", 2)
+		ts.sleep(time.Second)
+		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5000})
+		got := b.deliveries()
+		if d := got[0]; d.Seq != 3001 || !d.Redelivered || d.Interrupted != 1 {
+			t.Fatalf("got %+v, want the urgent message, flagged", d)
+		}
+		for _, d := range got[1:] {
+			if d.Redelivered && d.Seq > 2*minMarkReserve {
+				t.Fatalf("message %d is flagged, but was only overtaken", d.Seq)
+			}
+		}
+		if len(got) != 3000 || early[0].Seq != 3002 || !got[1].Redelivered {
+			t.Fatalf("got %+v, and then %d messages with %+v as the second", early, len(got), got[1])
+		}
+		b.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, got[len(got)-1])
+		if d := wantSeqs(t, b, "3000x1!")[0]; d.Attempts+d.Interrupted != 1 {
+			t.Errorf("after one failure, an overtaken message comes as %+v", d)
+		}
+	})
+}
+
+// Each urgent message leaves a settled range. Together they would take more than the budget.
+func TestG14MixedPrioritiesDrainWithinTheBudget(t *testing.T) {
+	budget := NewDispatchBudget(512 << 10)
+	withShard(t, func(c *Config) { c.DispatchBudget = budget }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{PriorityDelivery: model.On, MaxInFlight: 100})
+		a := ts.connect("r1", 1)
+		a.publishPriorities(5000, 4, 9)
+		a.attachAll(sub, 1, 1<<30)
+		for round := range 100 {
+			got := a.deliveries()
+			if u := budget.Usage(); len(got) != 100 || u.Tracked+u.Entries > u.Limit {
+				t.Fatalf("round %d has %d deliveries, want a full window; the usage is %+v", round, len(got), u)
+			}
+			a.accept(sub, 1, got...)
+		}
+	})
+}

@@ -1,0 +1,47 @@
+package meta
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// CheckPriority refuses a request for priority-delivery on a backlog that keeps the order of publishing (G3). A default of
+// the policy is not a request: dispatch ignores it for as long as the backlog is ordered. A queue counts as shared.
+func CheckPriority(requested, effective model.Limits, shared bool) error {
+	switch {
+	case requested.PriorityDelivery != model.On:
+		return nil
+	case !shared:
+		return rpc.Errorf(amqp.ErrCondInvalidField, "priority-delivery on is not allowed: an exclusive subscription keeps "+
+			"the order of publishing; use a shared subscription or a queue")
+	case effective.MaxActiveConsumers == 1:
+		return rpc.Errorf(amqp.ErrCondInvalidField, "priority-delivery on is not allowed: max-active-consumers 1 keeps "+
+			"the order of publishing; raise that limit, or turn priority-delivery off")
+	}
+	return nil
+}
+
+// affectsPriority reports whether a request needs CheckPriority. Others must not fail for a conflict that a new policy
+// has caused.
+func affectsPriority(request model.Limits) bool {
+	return request.PriorityDelivery != 0 || request.MaxActiveConsumers != 0
+}
+
+// checkPriority is CheckPriority for a link. s is its subscription, or nil.
+func (ls *linkService) checkPriority(in *pb.OpenRequest, s *Subscription) error {
+	requested := rpc.Limits(in.Limits)
+	// A link that reattaches is still attached at its edge router, and a new policy ends no link.
+	if in.Reattach || !affectsPriority(requested) {
+		return nil
+	}
+	address, shared := in.Address, in.Identity.Shared
+	if s != nil {
+		address, shared = s.Address, s.Identity.Shared
+		requested = s.OperatorLimits.Or(requested).Or(s.ClientLimits)
+	}
+	policy, _ := ls.machine.Policy()
+	effective, _ := policy.Resolve(address, requested)
+	return CheckPriority(requested, effective, shared)
+}
