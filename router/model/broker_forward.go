@@ -82,6 +82,8 @@ func (r *BrokerRule) checkForward() error {
 	case r.Limits.ExpiresAfter() > 0:
 		return fmt.Errorf("expires-after: %s would remove the backlog during an outage; use max-age instead",
 			FormatDuration(r.Limits.ExpiresAfter()))
+	case r.Limits.LastValue == On:
+		return errors.New("last-value on: a forwarding rule passes on every message; set it on the subscriptions of the receiving cluster")
 	case r.Limits.KeepDroppedMS != 0 || r.Limits.KeepDroppedBytes != 0:
 		return errors.New("keep-dropped and keep-dropped-bytes: a forwarding rule keeps no dropped messages; leave them out")
 	case r.BrokerCapability != "" || r.DiscardUnmatched:

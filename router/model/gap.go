@@ -27,6 +27,7 @@ const (
 	// Their counts are upper bounds, and appear only in gaps.
 	CauseUpstream
 	CauseFarUpstream
+	CauseSuperseded // last-value replaced it with a newer message; statistics count it apart from the drops
 
 	// NumCauses is the length of an array indexed by Cause.
 	NumCauses = iota + 1
@@ -35,7 +36,7 @@ const (
 var causeNames = [NumCauses]string{
 	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned",
 	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other", "seek", "recovered", "restored", "disk",
-	"upstream", "far-upstream",
+	"upstream", "far-upstream", "superseded",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.
@@ -47,8 +48,12 @@ func (c Cause) String() string {
 }
 
 // Reported reports whether messages dropped for this cause are part of the subscription's Gap. The subscriber already
-// knows what it rejected, and a message requeued for another subscription was never meant for it.
-func (c Cause) Reported() bool { return c != CauseRejected && c != CauseElsewhere }
+// knows what it rejected.
+func (c Cause) Reported() bool { return c != CauseRejected && c.IsLoss() }
+
+// IsLoss reports whether the drop log and the alarms cover this cause. A message requeued for another subscription was
+// never meant for this one, and a superseded one has a replacement.
+func (c Cause) IsLoss() bool { return c != CauseElsewhere && c != CauseSuperseded }
 
 // IsLimit reports whether the cause is a limit on the backlog.
 func (c Cause) IsLimit() bool {

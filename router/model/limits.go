@@ -334,6 +334,9 @@ func (l Limits) LoweredBy(next Limits) string {
 	return strings.Join(lowered, ", ")
 }
 
+// StartsLastValue reports whether next turns last-value on, which discards the older values in a backlog.
+func (l Limits) StartsLastValue(next Limits) bool { return l.LastValue != On && next.LastValue == On }
+
 // Overflow selects what happens when a backlog reaches one of its limits.
 type Overflow uint8
 

@@ -35,6 +35,7 @@ var benchmarks = []benchmark{
 	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
 	{"priority", 1, "seconds in which an urgent message passes a backlog of a million", priorityLatency},
 	{"overflow", 0.8, "a lower bound: the rate beside an overflowing subscription, as a fraction of that with keep-dropped off", overflowCost},
+	{"lastvalue", 0.3, "a lower bound: the rate of updates to 100,000 keys, as a fraction of that without last-value", lastValueCost},
 	{"client", 0.9, "a lower bound: the Go client's rates, as a fraction of plain go-amqp's", clientRate},
 	{"site", 5000, "a lower bound: messages per second that a forwarding rule moves over a round trip of 100 ms", siteRate},
 	{"shards", 0.7, "a lower bound: the rate on a slow disk with 12 shards, as a fraction of that with 3", shardCost},
@@ -62,16 +63,17 @@ type scale struct {
 	failovers   int           // leader kills
 	hosts       int           // of an OpenStack cloud
 	devices     int           // each with a durable subscription
+	keys        int           // in a backlog with last-value
 }
 
 var (
 	full = scale{
 		length: 3 * time.Second, history: 100_000, waiting: 90_000, many: 10_000, connections: 10_000, links: 5000, failovers: 30,
-		hosts: 1000, devices: 50_000, routine: 1_000_000,
+		hosts: 1000, devices: 50_000, keys: 100_000, routine: 1_000_000,
 	}
 	quick = scale{
 		length: 200 * time.Millisecond, history: 2000, waiting: 2000, many: 200, connections: 500, links: 500, failovers: 1,
-		hosts: 5, devices: 300, routine: 5000,
+		hosts: 5, devices: 300, keys: 1000, routine: 5000,
 	}
 )
 

@@ -137,11 +137,12 @@ var allowedImports = map[string][]string{
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 	// The subpackages of leader, from the top down.
-	"waypoint/internal/leader/kept": leaderImports("batch", "capacity", "cond", "ingest", "limiter", "message", "timing", "trim"),
+	"waypoint/internal/leader/kept":      leaderImports("batch", "capacity", "cond", "ingest", "limiter", "message", "timing", "trim"),
+	"waypoint/internal/leader/lastvalue": leaderImports("batch", "budget", "message"),
 	"waypoint/internal/leader/ingest": leaderImports(
-		"alarm", "batch", "capacity", "cond", "disk", "limiter", "message", "metrics", "peer", "pressure", "timing", "work",
+		"alarm", "batch", "capacity", "cond", "disk", "lastvalue", "limiter", "message", "metrics", "peer", "pressure", "timing", "work",
 	),
-	"waypoint/internal/leader/limiter":  leaderImports("alarm", "batch", "capacity", "message", "pressure", "timing", "trim"),
+	"waypoint/internal/leader/limiter":  leaderImports("alarm", "batch", "capacity", "lastvalue", "message", "pressure", "timing", "trim"),
 	"waypoint/internal/leader/peer":     leaderImports("pressure"),
 	"waypoint/internal/leader/pressure": leaderImports("alarm", "capacity", "cond", "work"),
 	"waypoint/internal/leader/disk":     leaderImports("alarm", "batch", "cond"),

@@ -43,6 +43,18 @@ var mutants = []mutant{
 		assertion: `no good job after`,
 	},
 	{
+		name: "failover-forgets-superseded-deliveries", guarantee: "G3",
+		edits: []edit{{"waypoint/internal/shard/restore.go", `f.superseded = record.Superseded`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestG03Scripts",
+		assertion: scriptDiffers("g03_older_value_never_follows"),
+	},
+	{
+		name: "skipped-update-supersedes", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/leader/limiter/append.go", `seq <= endOf(sub) &&`, `endOf != nil &&`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG06Scripts",
+		assertion: scriptDiffers("g06_updates_overflow_nothing"),
+	},
+	{
 		name: "split-delivery-costs-two-credits", guarantee: "G14",
 		edits: []edit{{"router/endpoint/sender.go", `if s.withinDeliveryLocked() && peerCount == s.count+1 {`, `if false {`}},
 		pkg:   "./router/endpoint", test: "TestG14FlowDuringADeliveryKeepsTheCredit",

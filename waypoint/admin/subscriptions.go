@@ -21,7 +21,7 @@ type SubscriptionRef struct {
 	ID    uint64 `json:"-" query:"id" minimum:"1" doc:"Needed only if one user has several subscriptions with this name, deleted or not."`
 }
 
-// Subscription is the state of a durable subscription or a queue. Enqueued = Acknowledged + Dropped + Messages.
+// Subscription is the state of a durable subscription or a queue. Enqueued = Acknowledged + Dropped + Superseded + Messages.
 type Subscription struct {
 	ID         uint64       `json:"id" doc:"Unique in the cluster."`
 	Name       string       `json:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
@@ -57,9 +57,10 @@ type Subscription struct {
 	ActiveNodes   []string   `json:"activeNodes,omitempty" doc:"With max-active-consumers: the nodes that have an active consumer."`
 	Standby       uint64     `json:"standby,omitempty" doc:"With max-active-consumers: the number of consumers that stand by."`
 
-	Enqueued     uint64            `json:"enqueued" doc:"Messages ever added: acknowledged + dropped + messages."`
+	Enqueued     uint64            `json:"enqueued" doc:"Messages ever added: acknowledged + dropped + superseded + messages."`
 	Acknowledged uint64            `json:"acknowledged" doc:"Messages ever acknowledged."`
 	Dropped      uint64            `json:"dropped" doc:"Messages ever dropped."`
+	Superseded   uint64            `json:"superseded,omitempty" doc:"Messages that last-value has replaced with newer ones."`
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"Dropped messages by cause."`
 	Seeks        uint64            `json:"seeks,omitempty" doc:"Number of seeks. Each restarts the counters above."`
 	Unreported   uint64            `json:"unreported" doc:"Dropped messages not yet reported to the subscriber."`

@@ -26,6 +26,7 @@ type Message struct {
 	Body []byte
 	// Properties are the application properties, which selectors can test. The values are strings, booleans, numbers, times
 	// or byte slices. A publish copies the map, but a slice in it must not change until the publish has its outcome.
+	// A subscription or queue with last-value keeps only the newest message for each value of "last_value_key".
 	Properties map[string]any
 
 	// ID identifies the message. The default is unique. Within the deduplication window, an address stores only the first

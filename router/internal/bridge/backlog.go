@@ -15,7 +15,7 @@ import (
 // requestedLimits returns the limits that a forwarding rule asks for. Its backlog must outlast any outage, whatever the
 // policy's default for expires-after, and keeps no dropped messages.
 func requestedLimits(rule *model.BrokerRule) model.Limits {
-	return rule.Limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited, KeepDroppedMS: model.Off})
+	return rule.Limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited, KeepDroppedMS: model.Off, LastValue: model.Off})
 }
 
 // backlogNotes tells the operator if a forwarding rule's backlog is a new one, or has other limits than the rule asks

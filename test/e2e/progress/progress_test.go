@@ -7,6 +7,7 @@
 //	           -> ordered      queue: groups, retries, a window of 1 -> workers
 //	           -> work.events  topic -> audit, which is rewound; lossy, which overflows;
 //	                                    and recovered, which overflows and has its drops redelivered
+//	           -> work.readings topic -> dashboard, which keeps the last value of each key
 //
 // Every publisher is a named producer that resends until it is answered. So each message is stored exactly once, and
 // the final counts are exact.
@@ -96,6 +97,9 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	consumers.start(c.Named("interior"), jobs.transactedWorker(results, 30))
 	consumers.start(c.Nodes[0], jobs.transactedWorker(results, 31))
 	consumers.start(c.Nodes[1], results.consume)
+	dashboard := newDashboard(s)
+	consumers.start(edge, dashboard.consumer())
+	publishers.start(c.Nodes[2], dashboard.publisher())
 	consumers.start(edge, events.audit.consume)
 	consumers.start(edge, events.lossy.consume)
 	consumers.start(c.Nodes[2], events.recovered.consume)
@@ -114,7 +118,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 		func() *cluster.Node { return edge },
 	}
 	queues := []*meter{jobs.meter, ordered.meter}
-	all := append([]*meter{results.meter, events.audit.meter, events.lossy.meter, events.recovered.meter}, queues...)
+	all := append([]*meter{results.meter, events.audit.meter, events.lossy.meter, events.recovered.meter, dashboard.meter}, queues...)
 	awaitProgress := func(meters []*meter) {
 		t.Helper()
 		for _, m := range meters {
@@ -156,6 +160,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	prioritized.checkFinished(s)
 	jobs.checkFinished(s)
 	ordered.checkFinished(s)
+	dashboard.checkFinished(s)
 	results.checkFinished(s)
 	events.checkFinished(s, kills)
 	consumers.stop()

@@ -162,6 +162,9 @@ func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	cfg := b.d.cfg
 	c := b.c
 	clock := cfg.Raft
+	if b.d.lastValues.IsSuperseded(c.sub, m.Seq) {
+		return model.CauseSuperseded
+	}
 	if m.Expiry != (shard.Expiry{}) && m.Expiry.Deadline(m.Time, clock.Timeline()) <= clock.Now() {
 		return model.CauseExpired
 	}

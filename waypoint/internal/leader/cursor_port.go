@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
@@ -48,6 +49,21 @@ func (p *cursorPort) Suspended(sub, end uint64) {
 func (p *cursorPort) Resumed(sub uint64) {
 	if c := p.dispatcher.find(sub); c != nil {
 		c.end = noEnd
+		p.dispatcher.wake(c)
+	}
+}
+
+// IsFree implements lastvalue.Dispatch.
+func (p *cursorPort) IsFree(cur *shard.Cursor, seq uint64) bool {
+	d := p.dispatcher
+	e := d.find(cur.Sub).find(seq)
+	isOut := e != nil && e.State != dispatch.Waiting
+	return !isOut && !d.locks.has(cur.Sub, seq) && seq > d.inDoubtThrough(cur)
+}
+
+// KeysLoaded implements lastvalue.Dispatch.
+func (p *cursorPort) KeysLoaded(sub uint64) {
+	if c := p.dispatcher.find(sub); c != nil {
 		p.dispatcher.wake(c)
 	}
 }

@@ -303,7 +303,7 @@ func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
 // movesDrops reports whether a subscription dead-letters the messages that it drops for cause. A non-durable reader of
 // a history never does: it only looks at messages that other subscriptions process.
 func movesDrops(cfg *Config, name, address string, cause model.Cause) bool {
-	return !model.IsReaderName(name) && cfg.Mover.DeadLetterAddress(address, cause) != ""
+	return cause.IsLoss() && !model.IsReaderName(name) && cfg.Mover.DeadLetterAddress(address, cause) != ""
 }
 
 // MoveExpired starts moving the free messages in x, up to maxExpiring.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -28,6 +29,7 @@ type dispatcher struct {
 	timers   wakeTimers
 
 	maybeResume func(sub uint64) // see limiter.Limiter.MaybeResume
+	lastValues  *lastvalue.Table
 
 	cursors   map[uint64]*cursor // by subscription
 	active    map[*cursor]struct{}
@@ -288,6 +290,11 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 		// A command is about to evict messages, seek, or remove a holder and interrupt its deliveries. That
 		// changes which messages may be sent, or their counts. The cursor is woken once the command is applied.
 		c.waitsFor = dispatch.WaitCommit
+		return sent, false
+	}
+	if d.lastValues.IsLoading(c.sub) {
+		// Any message may turn out to be superseded.
+		c.waitsFor = dispatch.WaitRead
 		return sent, false
 	}
 	defer d.charge(c)

@@ -249,12 +249,13 @@ func TestG06BacklogsObeyTheirLimitsInRandomRuns(t *testing.T) {
 			if seed%2 == 1 {
 				cacheBytes = 4000
 			}
-			withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) { runRandomLimits(t, ts, seed) })
+			withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) { runRandomLimits(t, ts, seed, nil) })
 		})
 	}
 }
 
-func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
+// runRandomLimits also uses keys and last-value, unless keys is nil.
+func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 	rnd := rand.New(rand.NewPCG(seed, 7))
 	p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 	type sub struct {
@@ -262,6 +263,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		limits  model.Limits
 		holds   map[uint64]rpc.Deliver
 		credit  uint64
+		bytes   uint64 // of the backlog after the previous step
 		lost    uint64 // dropped for max-messages and max-bytes
 	}
 	limits := func() model.Limits {
@@ -283,6 +285,9 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		case k < 11: // rare, because it blocks the other subscriptions too
 			l.Overflow = model.OverflowReject
 		}
+		if keys != nil && rnd.IntN(4) > 0 {
+			l.LastValue = model.On
+		}
 		return l
 	}
 	var subs []*sub
@@ -299,6 +304,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 			if _, twice := s.holds[d.Seq]; twice {
 				t.Fatalf("message %d was delivered to subscription %d while it was unacknowledged", d.Seq, s.id)
 			}
+			keys.checkDelivery(d)
 			s.holds[d.Seq] = d
 			s.credit--
 		}
@@ -311,6 +317,9 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		}
 		published, changed := false, uint64(0)
 		switch k := rnd.IntN(21); {
+		case k < 8 && keys != nil:
+			keys.publish(p, rnd)
+			published = true
 		case k < 8:
 			p.publishN("news", 1+rnd.IntN(30), rnd.IntN(300))
 			published = true
@@ -373,6 +382,15 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		for _, s := range subs {
 			cur := ts.cursor(s.id)
 			pending := ts.pending(s.id)
+			keys.checkBacklog(&cur, pending, s.holds)
+			had := before[s.id]
+			hasGrown := len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1])
+			if s.limits.LastValue == model.On {
+				// An update may replace any old message, even in a backlog that is above a lowered limit.
+				hasGrown = len(pending) > len(had) || (s.limits.MaxBytes > 0 && cur.Backlog.Bytes > max(s.bytes, s.limits.MaxBytes))
+				before[s.id] = keys.withoutReplaced(had, pending)
+			}
+			s.bytes = cur.Backlog.Bytes
 			var inFlight, exempt uint64
 			for _, seq := range pending {
 				if _, found := s.holds[seq]; found {
@@ -384,8 +402,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 			}
 			above := (s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages+exempt) ||
 				(s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes)
-			if had := before[s.id]; above &&
-				(s.limits.Overflow != model.OverflowReject || (len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1]))) {
+			if above && (s.limits.Overflow != model.OverflowReject || hasGrown) {
 				t.Fatalf("subscription %d has backlog %v, above its limits %+v", s.id, cur.Backlog, s.limits)
 			}
 			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published &&

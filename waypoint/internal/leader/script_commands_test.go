@@ -200,7 +200,8 @@ func (s *script) publish(c *command) {
 	address := c.text("address", "news")
 	size := int(c.number("size", 0))
 	ttls, delays, groups, targets := c.list("ttl"), c.list("delay"), c.list("group"), c.list("only-for")
-	count := int(c.number("count", uint64(max(1, len(ttls), len(delays), len(groups), len(targets)))))
+	keys := c.list("key")
+	count := int(c.number("count", uint64(max(1, len(keys), len(ttls), len(delays), len(groups), len(targets)))))
 	// at returns the value for message i. "none" stands for no value.
 	at := func(values []string, i int) string {
 		if len(values) == 0 || values[i%len(values)] == "none" {
@@ -222,6 +223,9 @@ func (s *script) publish(c *command) {
 		}
 		if group := at(groups, i); group != "" {
 			m.Properties = &amqp.Properties{GroupID: group}
+		}
+		if key := at(keys, i); key != "" {
+			m.ApplicationProperties = amqp.Map{{Key: "last_value_key", Value: key}}
 		}
 		item := rpc.PublishItem{StreamSeq: router.n, Address: address, Payload: m.Append(nil)}
 		if size > 0 {
@@ -365,7 +369,7 @@ func (s *script) stats(c *command) {
 		"unreported": stats.Unreported, "in-flight": stats.InFlight, "parked": stats.Parked, "floor": stats.Floor,
 		"links": stats.Links, "router": stats.Router, "active": stats.ActiveRouters, "standby": stats.Standby,
 		"stall": stalledBy(stats), "stalls": showScriptStalls(stats.Stalls),
-		"causes": stats.Causes,
+		"causes": stats.Causes, "superseded": stats.Superseded,
 		"ranges": cur.Ranges, "gen": cur.Gen, "holders": holders, "suspended": cur.SuspendCause != 0, "gap-version": cur.Gap.Version,
 	}
 	var line []string

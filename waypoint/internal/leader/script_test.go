@@ -36,7 +36,7 @@ import (
 //
 // Routers, which connect when they are first used and again after they have lost their session:
 //
-//	publish [address=news] [count=N] [size=BYTES | ttl=(D,...) | delay=(D,...) | group=(G,...) | only-for=(SUB,...)]
+//	publish [address=news] [count=N] [key=(K,...)] [size=BYTES | ttl=(D,...) | delay=(D,...) | group=(G,...) | only-for=(SUB,...)]
 //	attach consumer=NAME [sub=NAME] [router=NAME] [gen=N] [credit=N]      the router defaults to the consumer's name
 //	reattach consumer=NAME [credit=N] [holds=SEQS] [parked=SEQS] [active]
 //	credit consumer=NAME limit=N [drain]      limit counts from the attach on

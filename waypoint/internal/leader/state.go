@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
@@ -45,6 +46,7 @@ type leaderState struct {
 	diskLimits   *disk.Limits
 	trimmer      *trim.Trimmer
 	limiter      *limiter.Limiter
+	lastValues   *lastvalue.Table
 	transactions *ingest.Transactions
 	ingest       *ingest.Ingest
 	control      *control
@@ -122,9 +124,14 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 		Machine: s.machine, CommandBytes: cfg.CommandBytes, TrimBytes: cfg.TrimBytes, HasDiskLimit: s.diskLimits.Affects,
 		Now: s.epoch.Now, Log: s.log, Trimmed: s.metrics.Trimmed,
 	})
+	s.lastValues = lastvalue.New(lastvalue.Config{
+		Machine: s.machine, Epoch: s.epoch, Reader: s.reader, Budget: cfg.DispatchBudget, Dispatch: cursors,
+		Log: s.log, Unindexed: s.metrics.Unindexed,
+	})
+	s.dispatcher.lastValues = s.lastValues
 	s.limiter = limiter.New(limiter.Config{
 		Machine: s.machine, Raft: cfg.Raft, Clock: cfg.Clock, Now: s.epoch.Now, Started: s.epoch.Started(),
-		CommandBytes: cfg.CommandBytes, Log: s.log,
+		CommandBytes: cfg.CommandBytes, Log: s.log, LastValues: s.lastValues,
 		Cursors: cursors, DeadLetters: s.deadLetters, Alarms: s.alarms, Backpressure: s.backpressure, Trimmer: s.trimmer,
 	})
 	s.dispatcher.maybeResume = s.limiter.MaybeResume
@@ -134,7 +141,7 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 func (s *leaderState) wireIngest(cursors *cursorPort) {
 	cfg := &ingest.Config{
 		Shard: s.cfg.Shard, ShardCount: s.cfg.ShardCount, Shards: s.cfg.Shards,
-		Machine: s.machine, Raft: s.cfg.Raft, Epoch: s.epoch, Reader: s.reader, Log: s.log, Metrics: s.metrics,
+		Machine: s.machine, Raft: s.cfg.Raft, Epoch: s.epoch, Reader: s.reader, Log: s.log, Metrics: s.metrics, LastValues: s.lastValues,
 		Memory: s.cfg.Memory, DiskShare: s.cfg.DiskShare, UploadSpace: s.cfg.UploadSpace,
 		ShortOfLog: s.cfg.ShortOfLog, Volume: s.cfg.Volume, SourceBytes: s.cfg.SourceBytes, IsStuck: s.deadLetters.isStuck,
 		CommandBytes: s.cfg.CommandBytes, DedupBytes: s.cfg.DedupBytes, StreamIdleTimeout: s.cfg.StreamIdleTimeout,
@@ -179,6 +186,7 @@ func (s *leaderState) wireRequests() {
 // End implements loop.State. It closes the sessions and fails the requests that wait.
 func (s *leaderState) End(reason string) {
 	s.ingest.End()
+	s.lastValues.End()
 	for _, c := range s.dispatcher.cursors {
 		s.cfg.DispatchBudget.Release(&c.charge, c.payer)
 	}
@@ -261,6 +269,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	if mayDrop {
 		s.control.collectOperations(b) // after outcomes, which are older; before limits, which then have less to drop
 		s.alarms.Collect(b)
+		s.lastValues.Collect(b)
 		s.limiter.CollectDrops(b) // before publishes, so that a new leader restores the limits first
 		s.deadLetters.collectDead(b)
 	}
@@ -277,7 +286,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	// changes subscriptions or limits, because admission would use stale state.
 	s.ingest.CollectCleanup(b)
 	if !s.ingest.WaitsForLogSpace() {
-		if mayDrop && !b.ChangesSubscriptions() {
+		if mayDrop && !b.ChangesSubscriptions() && !s.lastValues.DelaysPublishes() {
 			// Both predict the positions of their messages, so they take turns.
 			if !s.redeliverer.Collect(b, s.ingest.HasPublishes()) {
 				s.ingest.CollectPublishes(b)
@@ -299,6 +308,7 @@ func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.dispatcher.applied(b, res.Time)
 	s.outcomes.applied(s.deadLetters.begin)
 	s.limiter.Applied(b)
+	s.lastValues.Applied(b)
 	s.seeker.applied()
 	s.dispatcher.gapsGrew(res.UpstreamGaps)
 	s.ingest.Applied(b, res)
@@ -384,6 +394,7 @@ func (s *leaderState) tick() {
 	}
 	s.holders.tick()
 	s.limiter.Tick()
+	s.lastValues.Tick()
 	s.keeper.Tick()
 	s.trimmer.Tick()
 	s.transactions.Tick()
@@ -444,6 +455,7 @@ func (s *leaderState) sessionClosed(closed *session) {
 
 func (s *leaderState) limitsChanged(cur *shard.Cursor) {
 	s.limiter.LimitsChanged(cur)
+	s.lastValues.Update(cur.Sub)
 	s.deadLetters.scanLater(cur.Sub)
 	s.backpressure.LimitsChanged(cur)
 	s.dispatcher.limitsChanged(cur)
@@ -482,6 +494,7 @@ func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
 // cursorDeleted is called with a cursor as it was before it was deleted.
 func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 	s.limiter.CursorDeleted(cur.Sub)
+	s.lastValues.Update(cur.Sub)
 	s.diskLimits.Remove(cur.Sub)
 	s.rates.Remove(cur.Sub)
 	s.idleQueues.remove(cur.Sub)

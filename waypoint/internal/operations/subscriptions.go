@@ -346,6 +346,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Enqueued = x.Stored
 	s.Acknowledged = x.Acked
 	s.Dropped = x.Dropped
+	s.Superseded = x.Superseded
 	s.Causes = x.Causes
 	s.Kept = admin.Amount{Messages: x.Kept.GetMessages(), Bytes: x.Kept.GetBytes()}
 	s.Redelivered = x.Redelivered

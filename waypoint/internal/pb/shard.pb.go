@@ -55,6 +55,7 @@ type ShardCommand struct {
 	LeaveShared        []*ShardLeaveShared        `protobuf:"bytes,19,rep,name=leave_shared,json=leaveShared,proto3" json:"leave_shared,omitempty"`
 	AckRefusals        []*ShardAckRefusals        `protobuf:"bytes,20,rep,name=ack_refusals,json=ackRefusals,proto3" json:"ack_refusals,omitempty"`
 	Interrupt          []*ShardInterrupt          `protobuf:"bytes,21,rep,name=interrupt,proto3" json:"interrupt,omitempty"`
+	FlagSuperseded     []*ShardFlagSuperseded     `protobuf:"bytes,50,rep,name=flag_superseded,json=flagSuperseded,proto3" json:"flag_superseded,omitempty"`
 	Annotate           []*ShardAnnotate           `protobuf:"bytes,22,rep,name=annotate,proto3" json:"annotate,omitempty"`
 	AckGap             []*ShardAckGap             `protobuf:"bytes,23,rep,name=ack_gap,json=ackGap,proto3" json:"ack_gap,omitempty"`
 	ResumeCursor       []uint64                   `protobuf:"varint,24,rep,packed,name=resume_cursor,json=resumeCursor,proto3" json:"resume_cursor,omitempty"`
@@ -264,6 +265,13 @@ func (x *ShardCommand) GetAckRefusals() []*ShardAckRefusals {
 func (x *ShardCommand) GetInterrupt() []*ShardInterrupt {
 	if x != nil {
 		return x.Interrupt
+	}
+	return nil
+}
+
+func (x *ShardCommand) GetFlagSuperseded() []*ShardFlagSuperseded {
+	if x != nil {
+		return x.FlagSuperseded
 	}
 	return nil
 }
@@ -1202,6 +1210,60 @@ func (x *ShardInterrupt) GetThrough() uint64 {
 	return 0
 }
 
+// ShardFlagSuperseded records that newer messages have the last-value keys of some that a consumer may hold. The leader drops
+// those instead of delivering them again.
+type ShardFlagSuperseded struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Seqs          []uint64               `protobuf:"varint,2,rep,packed,name=seqs,proto3" json:"seqs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardFlagSuperseded) Reset() {
+	*x = ShardFlagSuperseded{}
+	mi := &file_shard_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardFlagSuperseded) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardFlagSuperseded) ProtoMessage() {}
+
+func (x *ShardFlagSuperseded) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardFlagSuperseded.ProtoReflect.Descriptor instead.
+func (*ShardFlagSuperseded) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ShardFlagSuperseded) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *ShardFlagSuperseded) GetSeqs() []uint64 {
+	if x != nil {
+		return x.Seqs
+	}
+	return nil
+}
+
 // ShardAnnotate replaces the annotations that a subscriber added to an unacknowledged message. Apply reads no records,
 // so the leader merges them with the previous ones.
 type ShardAnnotate struct {
@@ -1215,7 +1277,7 @@ type ShardAnnotate struct {
 
 func (x *ShardAnnotate) Reset() {
 	*x = ShardAnnotate{}
-	mi := &file_shard_proto_msgTypes[13]
+	mi := &file_shard_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1227,7 +1289,7 @@ func (x *ShardAnnotate) String() string {
 func (*ShardAnnotate) ProtoMessage() {}
 
 func (x *ShardAnnotate) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[13]
+	mi := &file_shard_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1240,7 +1302,7 @@ func (x *ShardAnnotate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAnnotate.ProtoReflect.Descriptor instead.
 func (*ShardAnnotate) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{13}
+	return file_shard_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ShardAnnotate) GetSub() uint64 {
@@ -1275,7 +1337,7 @@ type ShardAckGap struct {
 
 func (x *ShardAckGap) Reset() {
 	*x = ShardAckGap{}
-	mi := &file_shard_proto_msgTypes[14]
+	mi := &file_shard_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1287,7 +1349,7 @@ func (x *ShardAckGap) String() string {
 func (*ShardAckGap) ProtoMessage() {}
 
 func (x *ShardAckGap) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[14]
+	mi := &file_shard_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1300,7 +1362,7 @@ func (x *ShardAckGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAckGap.ProtoReflect.Descriptor instead.
 func (*ShardAckGap) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{14}
+	return file_shard_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShardAckGap) GetSub() uint64 {
@@ -1331,7 +1393,7 @@ type ShardRaiseHighWaterMark struct {
 
 func (x *ShardRaiseHighWaterMark) Reset() {
 	*x = ShardRaiseHighWaterMark{}
-	mi := &file_shard_proto_msgTypes[15]
+	mi := &file_shard_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1343,7 +1405,7 @@ func (x *ShardRaiseHighWaterMark) String() string {
 func (*ShardRaiseHighWaterMark) ProtoMessage() {}
 
 func (x *ShardRaiseHighWaterMark) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[15]
+	mi := &file_shard_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1356,7 +1418,7 @@ func (x *ShardRaiseHighWaterMark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRaiseHighWaterMark.ProtoReflect.Descriptor instead.
 func (*ShardRaiseHighWaterMark) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{15}
+	return file_shard_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ShardRaiseHighWaterMark) GetSub() uint64 {
@@ -1391,7 +1453,7 @@ type ShardAbortUpload struct {
 
 func (x *ShardAbortUpload) Reset() {
 	*x = ShardAbortUpload{}
-	mi := &file_shard_proto_msgTypes[16]
+	mi := &file_shard_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1403,7 +1465,7 @@ func (x *ShardAbortUpload) String() string {
 func (*ShardAbortUpload) ProtoMessage() {}
 
 func (x *ShardAbortUpload) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[16]
+	mi := &file_shard_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1416,7 +1478,7 @@ func (x *ShardAbortUpload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAbortUpload.ProtoReflect.Descriptor instead.
 func (*ShardAbortUpload) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{16}
+	return file_shard_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ShardAbortUpload) GetStream() uint64 {
@@ -1445,7 +1507,7 @@ type ShardSuspendCursor struct {
 
 func (x *ShardSuspendCursor) Reset() {
 	*x = ShardSuspendCursor{}
-	mi := &file_shard_proto_msgTypes[17]
+	mi := &file_shard_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1457,7 +1519,7 @@ func (x *ShardSuspendCursor) String() string {
 func (*ShardSuspendCursor) ProtoMessage() {}
 
 func (x *ShardSuspendCursor) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[17]
+	mi := &file_shard_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1470,7 +1532,7 @@ func (x *ShardSuspendCursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardSuspendCursor.ProtoReflect.Descriptor instead.
 func (*ShardSuspendCursor) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{17}
+	return file_shard_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ShardSuspendCursor) GetSub() uint64 {
@@ -1505,7 +1567,7 @@ type ShardSetStatus struct {
 
 func (x *ShardSetStatus) Reset() {
 	*x = ShardSetStatus{}
-	mi := &file_shard_proto_msgTypes[18]
+	mi := &file_shard_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1517,7 +1579,7 @@ func (x *ShardSetStatus) String() string {
 func (*ShardSetStatus) ProtoMessage() {}
 
 func (x *ShardSetStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[18]
+	mi := &file_shard_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1530,7 +1592,7 @@ func (x *ShardSetStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardSetStatus.ProtoReflect.Descriptor instead.
 func (*ShardSetStatus) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{18}
+	return file_shard_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ShardSetStatus) GetSub() uint64 {
@@ -1562,7 +1624,7 @@ type ShardPrepend struct {
 
 func (x *ShardPrepend) Reset() {
 	*x = ShardPrepend{}
-	mi := &file_shard_proto_msgTypes[19]
+	mi := &file_shard_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1574,7 +1636,7 @@ func (x *ShardPrepend) String() string {
 func (*ShardPrepend) ProtoMessage() {}
 
 func (x *ShardPrepend) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[19]
+	mi := &file_shard_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1587,7 +1649,7 @@ func (x *ShardPrepend) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPrepend.ProtoReflect.Descriptor instead.
 func (*ShardPrepend) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{19}
+	return file_shard_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ShardPrepend) GetTopic() uint64 {
@@ -1640,7 +1702,7 @@ type ShardSeek struct {
 
 func (x *ShardSeek) Reset() {
 	*x = ShardSeek{}
-	mi := &file_shard_proto_msgTypes[20]
+	mi := &file_shard_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1652,7 +1714,7 @@ func (x *ShardSeek) String() string {
 func (*ShardSeek) ProtoMessage() {}
 
 func (x *ShardSeek) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[20]
+	mi := &file_shard_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1665,7 +1727,7 @@ func (x *ShardSeek) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardSeek.ProtoReflect.Descriptor instead.
 func (*ShardSeek) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{20}
+	return file_shard_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ShardSeek) GetSub() uint64 {
@@ -1723,7 +1785,7 @@ type ShardRecover struct {
 
 func (x *ShardRecover) Reset() {
 	*x = ShardRecover{}
-	mi := &file_shard_proto_msgTypes[21]
+	mi := &file_shard_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +1797,7 @@ func (x *ShardRecover) String() string {
 func (*ShardRecover) ProtoMessage() {}
 
 func (x *ShardRecover) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[21]
+	mi := &file_shard_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +1810,7 @@ func (x *ShardRecover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRecover.ProtoReflect.Descriptor instead.
 func (*ShardRecover) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{21}
+	return file_shard_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ShardRecover) GetId() uint64 {
@@ -1776,7 +1838,7 @@ type ShardRename struct {
 
 func (x *ShardRename) Reset() {
 	*x = ShardRename{}
-	mi := &file_shard_proto_msgTypes[22]
+	mi := &file_shard_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1788,7 +1850,7 @@ func (x *ShardRename) String() string {
 func (*ShardRename) ProtoMessage() {}
 
 func (x *ShardRename) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[22]
+	mi := &file_shard_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1801,7 +1863,7 @@ func (x *ShardRename) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRename.ProtoReflect.Descriptor instead.
 func (*ShardRename) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{22}
+	return file_shard_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ShardRename) GetSub() uint64 {
@@ -1829,7 +1891,7 @@ type ShardRefusalRecord struct {
 
 func (x *ShardRefusalRecord) Reset() {
 	*x = ShardRefusalRecord{}
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1841,7 +1903,7 @@ func (x *ShardRefusalRecord) String() string {
 func (*ShardRefusalRecord) ProtoMessage() {}
 
 func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1854,7 +1916,7 @@ func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRefusalRecord.ProtoReflect.Descriptor instead.
 func (*ShardRefusalRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{23}
+	return file_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ShardRefusalRecord) GetRefusal() *Refusal {
@@ -1890,7 +1952,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1902,7 +1964,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1915,7 +1977,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{24}
+	return file_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShardStatus) GetPaused() int64 {
@@ -2001,7 +2063,7 @@ type ShardHeaderRecord struct {
 
 func (x *ShardHeaderRecord) Reset() {
 	*x = ShardHeaderRecord{}
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2013,7 +2075,7 @@ func (x *ShardHeaderRecord) String() string {
 func (*ShardHeaderRecord) ProtoMessage() {}
 
 func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2026,7 +2088,7 @@ func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardHeaderRecord.ProtoReflect.Descriptor instead.
 func (*ShardHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25}
+	return file_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ShardHeaderRecord) GetLastSeq() uint64 {
@@ -2111,7 +2173,7 @@ type ShardTopicRecord struct {
 
 func (x *ShardTopicRecord) Reset() {
 	*x = ShardTopicRecord{}
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2123,7 +2185,7 @@ func (x *ShardTopicRecord) String() string {
 func (*ShardTopicRecord) ProtoMessage() {}
 
 func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2136,7 +2198,7 @@ func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTopicRecord.ProtoReflect.Descriptor instead.
 func (*ShardTopicRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{26}
+	return file_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShardTopicRecord) GetAddress() []byte {
@@ -2265,7 +2327,7 @@ type ShardCursorRecord struct {
 
 func (x *ShardCursorRecord) Reset() {
 	*x = ShardCursorRecord{}
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2339,7 @@ func (x *ShardCursorRecord) String() string {
 func (*ShardCursorRecord) ProtoMessage() {}
 
 func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2352,7 @@ func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27}
+	return file_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardCursorRecord) GetTopic() uint64 {
@@ -2496,7 +2558,7 @@ type ShardLossRecord struct {
 
 func (x *ShardLossRecord) Reset() {
 	*x = ShardLossRecord{}
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2508,7 +2570,7 @@ func (x *ShardLossRecord) String() string {
 func (*ShardLossRecord) ProtoMessage() {}
 
 func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2521,7 +2583,7 @@ func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLossRecord.ProtoReflect.Descriptor instead.
 func (*ShardLossRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28}
+	return file_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ShardLossRecord) GetSince() int64 {
@@ -2586,6 +2648,7 @@ type ShardDeliveriesRecord struct {
 	Count         uint32                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
 	Failures      uint32                 `protobuf:"varint,2,opt,name=failures,proto3" json:"failures,omitempty"`
 	RetryAt       int64                  `protobuf:"varint,3,opt,name=retry_at,json=retryAt,proto3" json:"retry_at,omitempty"`
+	Superseded    bool                   `protobuf:"varint,4,opt,name=superseded,proto3" json:"superseded,omitempty"`
 	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2593,7 +2656,7 @@ type ShardDeliveriesRecord struct {
 
 func (x *ShardDeliveriesRecord) Reset() {
 	*x = ShardDeliveriesRecord{}
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2605,7 +2668,7 @@ func (x *ShardDeliveriesRecord) String() string {
 func (*ShardDeliveriesRecord) ProtoMessage() {}
 
 func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2618,7 +2681,7 @@ func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDeliveriesRecord.ProtoReflect.Descriptor instead.
 func (*ShardDeliveriesRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{29}
+	return file_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ShardDeliveriesRecord) GetCount() uint32 {
@@ -2642,6 +2705,13 @@ func (x *ShardDeliveriesRecord) GetRetryAt() int64 {
 	return 0
 }
 
+func (x *ShardDeliveriesRecord) GetSuperseded() bool {
+	if x != nil {
+		return x.Superseded
+	}
+	return false
+}
+
 func (x *ShardDeliveriesRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
@@ -2662,7 +2732,7 @@ type ShardAnnotationsRecord struct {
 
 func (x *ShardAnnotationsRecord) Reset() {
 	*x = ShardAnnotationsRecord{}
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2674,7 +2744,7 @@ func (x *ShardAnnotationsRecord) String() string {
 func (*ShardAnnotationsRecord) ProtoMessage() {}
 
 func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2687,7 +2757,7 @@ func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAnnotationsRecord.ProtoReflect.Descriptor instead.
 func (*ShardAnnotationsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{30}
+	return file_shard_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ShardAnnotationsRecord) GetVersion() uint32 {
@@ -2728,7 +2798,7 @@ type ShardStreamRecord struct {
 
 func (x *ShardStreamRecord) Reset() {
 	*x = ShardStreamRecord{}
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2740,7 +2810,7 @@ func (x *ShardStreamRecord) String() string {
 func (*ShardStreamRecord) ProtoMessage() {}
 
 func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2753,7 +2823,7 @@ func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStreamRecord.ProtoReflect.Descriptor instead.
 func (*ShardStreamRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{31}
+	return file_shard_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ShardStreamRecord) GetRouter() string {
@@ -2810,7 +2880,7 @@ type ShardPartsRecord struct {
 
 func (x *ShardPartsRecord) Reset() {
 	*x = ShardPartsRecord{}
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2822,7 +2892,7 @@ func (x *ShardPartsRecord) String() string {
 func (*ShardPartsRecord) ProtoMessage() {}
 
 func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2835,7 +2905,7 @@ func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPartsRecord.ProtoReflect.Descriptor instead.
 func (*ShardPartsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{32}
+	return file_shard_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ShardPartsRecord) GetId() uint64 {
@@ -2876,7 +2946,7 @@ type ShardDedupPageRecord struct {
 
 func (x *ShardDedupPageRecord) Reset() {
 	*x = ShardDedupPageRecord{}
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2888,7 +2958,7 @@ func (x *ShardDedupPageRecord) String() string {
 func (*ShardDedupPageRecord) ProtoMessage() {}
 
 func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2901,7 +2971,7 @@ func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDedupPageRecord.ProtoReflect.Descriptor instead.
 func (*ShardDedupPageRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{33}
+	return file_shard_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ShardDedupPageRecord) GetTopic() uint64 {
@@ -2956,7 +3026,7 @@ type ShardFork_Record struct {
 
 func (x *ShardFork_Record) Reset() {
 	*x = ShardFork_Record{}
-	mi := &file_shard_proto_msgTypes[34]
+	mi := &file_shard_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2968,7 +3038,7 @@ func (x *ShardFork_Record) String() string {
 func (*ShardFork_Record) ProtoMessage() {}
 
 func (x *ShardFork_Record) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[34]
+	mi := &file_shard_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3009,7 +3079,7 @@ type ShardPrepend_Source struct {
 
 func (x *ShardPrepend_Source) Reset() {
 	*x = ShardPrepend_Source{}
-	mi := &file_shard_proto_msgTypes[35]
+	mi := &file_shard_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3021,7 +3091,7 @@ func (x *ShardPrepend_Source) String() string {
 func (*ShardPrepend_Source) ProtoMessage() {}
 
 func (x *ShardPrepend_Source) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[35]
+	mi := &file_shard_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3034,7 +3104,7 @@ func (x *ShardPrepend_Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPrepend_Source.ProtoReflect.Descriptor instead.
 func (*ShardPrepend_Source) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{19, 0}
+	return file_shard_proto_rawDescGZIP(), []int{20, 0}
 }
 
 func (x *ShardPrepend_Source) GetTopic() uint64 {
@@ -3077,7 +3147,7 @@ type ShardPrepend_Message struct {
 
 func (x *ShardPrepend_Message) Reset() {
 	*x = ShardPrepend_Message{}
-	mi := &file_shard_proto_msgTypes[36]
+	mi := &file_shard_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3089,7 +3159,7 @@ func (x *ShardPrepend_Message) String() string {
 func (*ShardPrepend_Message) ProtoMessage() {}
 
 func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[36]
+	mi := &file_shard_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3102,7 +3172,7 @@ func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPrepend_Message.ProtoReflect.Descriptor instead.
 func (*ShardPrepend_Message) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{19, 1}
+	return file_shard_proto_rawDescGZIP(), []int{20, 1}
 }
 
 func (x *ShardPrepend_Message) GetSeq() uint64 {
@@ -3202,7 +3272,7 @@ type ShardTopicRecord_Fork struct {
 
 func (x *ShardTopicRecord_Fork) Reset() {
 	*x = ShardTopicRecord_Fork{}
-	mi := &file_shard_proto_msgTypes[37]
+	mi := &file_shard_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3214,7 +3284,7 @@ func (x *ShardTopicRecord_Fork) String() string {
 func (*ShardTopicRecord_Fork) ProtoMessage() {}
 
 func (x *ShardTopicRecord_Fork) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[37]
+	mi := &file_shard_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3227,7 +3297,7 @@ func (x *ShardTopicRecord_Fork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTopicRecord_Fork.ProtoReflect.Descriptor instead.
 func (*ShardTopicRecord_Fork) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{26, 0}
+	return file_shard_proto_rawDescGZIP(), []int{27, 0}
 }
 
 func (x *ShardTopicRecord_Fork) GetSub() uint64 {
@@ -3270,7 +3340,7 @@ type ShardCursorRecord_Holder struct {
 
 func (x *ShardCursorRecord_Holder) Reset() {
 	*x = ShardCursorRecord_Holder{}
-	mi := &file_shard_proto_msgTypes[38]
+	mi := &file_shard_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3282,7 +3352,7 @@ func (x *ShardCursorRecord_Holder) String() string {
 func (*ShardCursorRecord_Holder) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[38]
+	mi := &file_shard_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3295,7 +3365,7 @@ func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Holder.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Holder) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27, 0}
+	return file_shard_proto_rawDescGZIP(), []int{28, 0}
 }
 
 func (x *ShardCursorRecord_Holder) GetRouter() string {
@@ -3330,7 +3400,7 @@ type ShardCursorRecord_Interruption struct {
 
 func (x *ShardCursorRecord_Interruption) Reset() {
 	*x = ShardCursorRecord_Interruption{}
-	mi := &file_shard_proto_msgTypes[39]
+	mi := &file_shard_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +3412,7 @@ func (x *ShardCursorRecord_Interruption) String() string {
 func (*ShardCursorRecord_Interruption) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[39]
+	mi := &file_shard_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +3425,7 @@ func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Interruption.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Interruption) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27, 1}
+	return file_shard_proto_rawDescGZIP(), []int{28, 1}
 }
 
 func (x *ShardCursorRecord_Interruption) GetThrough() uint64 {
@@ -3383,7 +3453,7 @@ type ShardCursorRecord_Priority struct {
 
 func (x *ShardCursorRecord_Priority) Reset() {
 	*x = ShardCursorRecord_Priority{}
-	mi := &file_shard_proto_msgTypes[40]
+	mi := &file_shard_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3395,7 +3465,7 @@ func (x *ShardCursorRecord_Priority) String() string {
 func (*ShardCursorRecord_Priority) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Priority) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[40]
+	mi := &file_shard_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3408,7 +3478,7 @@ func (x *ShardCursorRecord_Priority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Priority.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Priority) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27, 2}
+	return file_shard_proto_rawDescGZIP(), []int{28, 2}
 }
 
 func (x *ShardCursorRecord_Priority) GetMark() uint64 {
@@ -3439,7 +3509,7 @@ type ShardCursorRecord_Coverage struct {
 
 func (x *ShardCursorRecord_Coverage) Reset() {
 	*x = ShardCursorRecord_Coverage{}
-	mi := &file_shard_proto_msgTypes[41]
+	mi := &file_shard_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3451,7 +3521,7 @@ func (x *ShardCursorRecord_Coverage) String() string {
 func (*ShardCursorRecord_Coverage) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[41]
+	mi := &file_shard_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3464,7 +3534,7 @@ func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Coverage.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Coverage) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27, 3}
+	return file_shard_proto_rawDescGZIP(), []int{28, 3}
 }
 
 func (x *ShardCursorRecord_Coverage) GetAddress() []byte {
@@ -3506,7 +3576,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xb3\x0f\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xfc\x0f\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -3538,7 +3608,8 @@ const file_shard_proto_rawDesc = "" +
 	"joinShared\x12>\n" +
 	"\fleave_shared\x18\x13 \x03(\v2\x1b.posthouse.ShardLeaveSharedR\vleaveShared\x12>\n" +
 	"\fack_refusals\x18\x14 \x03(\v2\x1b.posthouse.ShardAckRefusalsR\vackRefusals\x127\n" +
-	"\tinterrupt\x18\x15 \x03(\v2\x19.posthouse.ShardInterruptR\tinterrupt\x124\n" +
+	"\tinterrupt\x18\x15 \x03(\v2\x19.posthouse.ShardInterruptR\tinterrupt\x12G\n" +
+	"\x0fflag_superseded\x182 \x03(\v2\x1e.posthouse.ShardFlagSupersededR\x0eflagSuperseded\x124\n" +
 	"\bannotate\x18\x16 \x03(\v2\x18.posthouse.ShardAnnotateR\bannotate\x12/\n" +
 	"\aack_gap\x18\x17 \x03(\v2\x16.posthouse.ShardAckGapR\x06ackGap\x12#\n" +
 	"\rresume_cursor\x18\x18 \x03(\x04R\fresumeCursor\x12U\n" +
@@ -3621,7 +3692,10 @@ const file_shard_proto_rawDesc = "" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\"<\n" +
 	"\x0eShardInterrupt\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
-	"\athrough\x18\x02 \x01(\x04R\athrough\"U\n" +
+	"\athrough\x18\x02 \x01(\x04R\athrough\";\n" +
+	"\x13ShardFlagSuperseded\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
+	"\x04seqs\x18\x02 \x03(\x04R\x04seqs\"U\n" +
 	"\rShardAnnotate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12 \n" +
@@ -3787,11 +3861,14 @@ const file_shard_proto_rawDesc = "" +
 	"\x12elsewhere_messages\x18\x06 \x01(\x04R\x11elsewhereMessages\x12'\n" +
 	"\x0felsewhere_bytes\x18\a \x01(\x04R\x0eelsewhereBytes\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x85\x01\n" +
+	"minVersion\"\xa5\x01\n" +
 	"\x15ShardDeliveriesRecord\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x1a\n" +
 	"\bfailures\x18\x02 \x01(\rR\bfailures\x12\x19\n" +
-	"\bretry_at\x18\x03 \x01(\x03R\aretryAt\x12\x1f\n" +
+	"\bretry_at\x18\x03 \x01(\x03R\aretryAt\x12\x1e\n" +
+	"\n" +
+	"superseded\x18\x04 \x01(\bR\n" +
+	"superseded\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"u\n" +
 	"\x16ShardAnnotationsRecord\x12\x18\n" +
@@ -3834,7 +3911,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardFork)(nil),                      // 1: posthouse.ShardFork
@@ -3849,40 +3926,41 @@ var file_shard_proto_goTypes = []any{
 	(*ShardLeaveShared)(nil),               // 10: posthouse.ShardLeaveShared
 	(*ShardAckRefusals)(nil),               // 11: posthouse.ShardAckRefusals
 	(*ShardInterrupt)(nil),                 // 12: posthouse.ShardInterrupt
-	(*ShardAnnotate)(nil),                  // 13: posthouse.ShardAnnotate
-	(*ShardAckGap)(nil),                    // 14: posthouse.ShardAckGap
-	(*ShardRaiseHighWaterMark)(nil),        // 15: posthouse.ShardRaiseHighWaterMark
-	(*ShardAbortUpload)(nil),               // 16: posthouse.ShardAbortUpload
-	(*ShardSuspendCursor)(nil),             // 17: posthouse.ShardSuspendCursor
-	(*ShardSetStatus)(nil),                 // 18: posthouse.ShardSetStatus
-	(*ShardPrepend)(nil),                   // 19: posthouse.ShardPrepend
-	(*ShardSeek)(nil),                      // 20: posthouse.ShardSeek
-	(*ShardRecover)(nil),                   // 21: posthouse.ShardRecover
-	(*ShardRename)(nil),                    // 22: posthouse.ShardRename
-	(*ShardRefusalRecord)(nil),             // 23: posthouse.ShardRefusalRecord
-	(*ShardStatus)(nil),                    // 24: posthouse.ShardStatus
-	(*ShardHeaderRecord)(nil),              // 25: posthouse.ShardHeaderRecord
-	(*ShardTopicRecord)(nil),               // 26: posthouse.ShardTopicRecord
-	(*ShardCursorRecord)(nil),              // 27: posthouse.ShardCursorRecord
-	(*ShardLossRecord)(nil),                // 28: posthouse.ShardLossRecord
-	(*ShardDeliveriesRecord)(nil),          // 29: posthouse.ShardDeliveriesRecord
-	(*ShardAnnotationsRecord)(nil),         // 30: posthouse.ShardAnnotationsRecord
-	(*ShardStreamRecord)(nil),              // 31: posthouse.ShardStreamRecord
-	(*ShardPartsRecord)(nil),               // 32: posthouse.ShardPartsRecord
-	(*ShardDedupPageRecord)(nil),           // 33: posthouse.ShardDedupPageRecord
-	(*ShardFork_Record)(nil),               // 34: posthouse.ShardFork.Record
-	(*ShardPrepend_Source)(nil),            // 35: posthouse.ShardPrepend.Source
-	(*ShardPrepend_Message)(nil),           // 36: posthouse.ShardPrepend.Message
-	(*ShardTopicRecord_Fork)(nil),          // 37: posthouse.ShardTopicRecord.Fork
-	(*ShardCursorRecord_Holder)(nil),       // 38: posthouse.ShardCursorRecord.Holder
-	(*ShardCursorRecord_Interruption)(nil), // 39: posthouse.ShardCursorRecord.Interruption
-	(*ShardCursorRecord_Priority)(nil),     // 40: posthouse.ShardCursorRecord.Priority
-	(*ShardCursorRecord_Coverage)(nil),     // 41: posthouse.ShardCursorRecord.Coverage
-	(*Refusal)(nil),                        // 42: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 43: posthouse.ShardEndTransaction
+	(*ShardFlagSuperseded)(nil),            // 13: posthouse.ShardFlagSuperseded
+	(*ShardAnnotate)(nil),                  // 14: posthouse.ShardAnnotate
+	(*ShardAckGap)(nil),                    // 15: posthouse.ShardAckGap
+	(*ShardRaiseHighWaterMark)(nil),        // 16: posthouse.ShardRaiseHighWaterMark
+	(*ShardAbortUpload)(nil),               // 17: posthouse.ShardAbortUpload
+	(*ShardSuspendCursor)(nil),             // 18: posthouse.ShardSuspendCursor
+	(*ShardSetStatus)(nil),                 // 19: posthouse.ShardSetStatus
+	(*ShardPrepend)(nil),                   // 20: posthouse.ShardPrepend
+	(*ShardSeek)(nil),                      // 21: posthouse.ShardSeek
+	(*ShardRecover)(nil),                   // 22: posthouse.ShardRecover
+	(*ShardRename)(nil),                    // 23: posthouse.ShardRename
+	(*ShardRefusalRecord)(nil),             // 24: posthouse.ShardRefusalRecord
+	(*ShardStatus)(nil),                    // 25: posthouse.ShardStatus
+	(*ShardHeaderRecord)(nil),              // 26: posthouse.ShardHeaderRecord
+	(*ShardTopicRecord)(nil),               // 27: posthouse.ShardTopicRecord
+	(*ShardCursorRecord)(nil),              // 28: posthouse.ShardCursorRecord
+	(*ShardLossRecord)(nil),                // 29: posthouse.ShardLossRecord
+	(*ShardDeliveriesRecord)(nil),          // 30: posthouse.ShardDeliveriesRecord
+	(*ShardAnnotationsRecord)(nil),         // 31: posthouse.ShardAnnotationsRecord
+	(*ShardStreamRecord)(nil),              // 32: posthouse.ShardStreamRecord
+	(*ShardPartsRecord)(nil),               // 33: posthouse.ShardPartsRecord
+	(*ShardDedupPageRecord)(nil),           // 34: posthouse.ShardDedupPageRecord
+	(*ShardFork_Record)(nil),               // 35: posthouse.ShardFork.Record
+	(*ShardPrepend_Source)(nil),            // 36: posthouse.ShardPrepend.Source
+	(*ShardPrepend_Message)(nil),           // 37: posthouse.ShardPrepend.Message
+	(*ShardTopicRecord_Fork)(nil),          // 38: posthouse.ShardTopicRecord.Fork
+	(*ShardCursorRecord_Holder)(nil),       // 39: posthouse.ShardCursorRecord.Holder
+	(*ShardCursorRecord_Interruption)(nil), // 40: posthouse.ShardCursorRecord.Interruption
+	(*ShardCursorRecord_Priority)(nil),     // 41: posthouse.ShardCursorRecord.Priority
+	(*ShardCursorRecord_Coverage)(nil),     // 42: posthouse.ShardCursorRecord.Coverage
+	(*Refusal)(nil),                        // 43: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 44: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	42, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	43, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	4,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	5,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	6,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -3892,44 +3970,45 @@ var file_shard_proto_depIdxs = []int32{
 	10, // 7: posthouse.ShardCommand.leave_shared:type_name -> posthouse.ShardLeaveShared
 	11, // 8: posthouse.ShardCommand.ack_refusals:type_name -> posthouse.ShardAckRefusals
 	12, // 9: posthouse.ShardCommand.interrupt:type_name -> posthouse.ShardInterrupt
-	13, // 10: posthouse.ShardCommand.annotate:type_name -> posthouse.ShardAnnotate
-	14, // 11: posthouse.ShardCommand.ack_gap:type_name -> posthouse.ShardAckGap
-	15, // 12: posthouse.ShardCommand.raise_high_water_mark:type_name -> posthouse.ShardRaiseHighWaterMark
-	16, // 13: posthouse.ShardCommand.abort_upload:type_name -> posthouse.ShardAbortUpload
-	17, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
-	18, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
-	22, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	43, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
-	19, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
-	20, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
-	21, // 20: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
-	1,  // 21: posthouse.ShardCommand.fork:type_name -> posthouse.ShardFork
-	2,  // 22: posthouse.ShardCommand.rebind:type_name -> posthouse.ShardRebind
-	34, // 23: posthouse.ShardFork.records:type_name -> posthouse.ShardFork.Record
-	3,  // 24: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
-	24, // 25: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
-	36, // 26: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
-	35, // 27: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
-	3,  // 28: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	42, // 29: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
-	3,  // 30: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	3,  // 31: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
-	37, // 32: posthouse.ShardTopicRecord.fork:type_name -> posthouse.ShardTopicRecord.Fork
-	3,  // 33: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	38, // 34: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	39, // 35: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	39, // 36: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	41, // 37: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
-	40, // 38: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
-	3,  // 39: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	3,  // 40: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
-	3,  // 41: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
-	39, // 42: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	43, // [43:43] is the sub-list for method output_type
-	43, // [43:43] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	13, // 10: posthouse.ShardCommand.flag_superseded:type_name -> posthouse.ShardFlagSuperseded
+	14, // 11: posthouse.ShardCommand.annotate:type_name -> posthouse.ShardAnnotate
+	15, // 12: posthouse.ShardCommand.ack_gap:type_name -> posthouse.ShardAckGap
+	16, // 13: posthouse.ShardCommand.raise_high_water_mark:type_name -> posthouse.ShardRaiseHighWaterMark
+	17, // 14: posthouse.ShardCommand.abort_upload:type_name -> posthouse.ShardAbortUpload
+	18, // 15: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
+	19, // 16: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
+	23, // 17: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
+	44, // 18: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	20, // 19: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
+	21, // 20: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
+	22, // 21: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
+	1,  // 22: posthouse.ShardCommand.fork:type_name -> posthouse.ShardFork
+	2,  // 23: posthouse.ShardCommand.rebind:type_name -> posthouse.ShardRebind
+	35, // 24: posthouse.ShardFork.records:type_name -> posthouse.ShardFork.Record
+	3,  // 25: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
+	25, // 26: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
+	37, // 27: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
+	36, // 28: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
+	3,  // 29: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
+	43, // 30: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	3,  // 31: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
+	3,  // 32: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
+	38, // 33: posthouse.ShardTopicRecord.fork:type_name -> posthouse.ShardTopicRecord.Fork
+	3,  // 34: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	39, // 35: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	40, // 36: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	40, // 37: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
+	42, // 38: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
+	41, // 39: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
+	3,  // 40: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	3,  // 41: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
+	3,  // 42: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
+	40, // 43: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	44, // [44:44] is the sub-list for method output_type
+	44, // [44:44] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -3945,7 +4024,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   42,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -829,6 +829,8 @@ type CursorStats struct {
 	Dropped uint64 `protobuf:"varint,9,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// causes breaks dropped down by the name of the model.Cause.
 	Causes map[string]uint64 `protobuf:"bytes,10,rep,name=causes,proto3" json:"causes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// superseded counts the messages that last-value has replaced. They are not part of dropped.
+	Superseded uint64 `protobuf:"varint,50,opt,name=superseded,proto3" json:"superseded,omitempty"`
 	// unreported counts the dropped messages whose gap the consumer has not acknowledged.
 	Unreported uint64 `protobuf:"varint,11,opt,name=unreported,proto3" json:"unreported,omitempty"`
 	// pinned is the bytes on disk from the cursor's floor on.
@@ -970,6 +972,13 @@ func (x *CursorStats) GetCauses() map[string]uint64 {
 		return x.Causes
 	}
 	return nil
+}
+
+func (x *CursorStats) GetSuperseded() uint64 {
+	if x != nil {
+		return x.Superseded
+	}
+	return 0
 }
 
 func (x *CursorStats) GetUnreported() uint64 {
@@ -3122,7 +3131,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\rBacklogSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xb9\b\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xd9\b\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -3135,6 +3144,9 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\adropped\x18\t \x01(\x04R\adropped\x12:\n" +
 	"\x06causes\x18\n" +
 	" \x03(\v2\".posthouse.CursorStats.CausesEntryR\x06causes\x12\x1e\n" +
+	"\n" +
+	"superseded\x182 \x01(\x04R\n" +
+	"superseded\x12\x1e\n" +
 	"\n" +
 	"unreported\x18\v \x01(\x04R\n" +
 	"unreported\x12\x16\n" +

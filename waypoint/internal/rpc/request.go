@@ -47,6 +47,8 @@ const (
 	MessageAcknowledged = "acknowledged"
 	MessageNotForIt     = "not-for-it" // it was never in the subscription's backlog
 	MessageUnknown      = "unknown"
+	// MessageMaybeSuperseded is one state, because superseded messages are only counted.
+	MessageMaybeSuperseded = "acknowledged-or-superseded"
 )
 
 // Limits decodes a limits field that is known to be valid: this process has encoded it, or the Hub or the decoder of a

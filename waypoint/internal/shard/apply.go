@@ -73,6 +73,7 @@ func (ac *applyContext) run(c *Command) {
 	}
 	each(c.Interrupt, ac.interrupt)
 	each(c.Annotate, ac.annotate)
+	each(c.FlagSuperseded, ac.flagSuperseded)
 	for i := range c.Rejected {
 		ac.settle("Rejected", i, c.Rejected[i].Sub, c.Rejected[i].Ranges, model.CauseRejected)
 	}

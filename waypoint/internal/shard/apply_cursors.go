@@ -292,7 +292,7 @@ func (ac *applyContext) pruneFailed(c *cursor, from, through uint64) {
 		if !ok || f.seq > through {
 			return
 		}
-		hasDeliveriesRecord := f.count > 0 || f.failures > 0 || f.retryAt != 0
+		hasDeliveriesRecord := f.count > 0 || f.failures > 0 || f.retryAt != 0 || f.superseded
 		if hasDeliveriesRecord {
 			ac.delete(keyDeliveries, c.sub, f.seq)
 		}
@@ -327,12 +327,17 @@ func (ac *applyContext) failDelivery(x *FailDelivery) {
 	f.count = max(f.count, x.Count)
 	c.failed.setFailures(f, max(f.failures, x.Failures))
 	f.retryAt = x.RetryAt
+	ac.writeDeliveries(c, f)
+}
+
+func (ac *applyContext) writeDeliveries(c *cursor, f *failedMessage) {
 	r := &ac.deliveriesRecord
 	r.RetryAt = f.retryAt
 	r.MinVersion = pb.BaseVersion
 	r.Count = f.count
 	r.Failures = f.failures
-	ac.setProto(r, keyDeliveries, x.Sub, x.Seq)
+	r.Superseded = f.superseded
+	ac.setProto(r, keyDeliveries, c.sub, f.seq)
 }
 
 func (ac *applyContext) annotate(x *Annotate) {

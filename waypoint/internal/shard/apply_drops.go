@@ -67,8 +67,8 @@ func (ac *applyContext) dropsOf(c *cursor) dropWriter {
 
 // logDrop records messages that c has just dropped.
 func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
-	// Neither the end of retention nor a message for another subscription is a loss.
-	if c.isHistory() || cause == model.CauseElsewhere || r.After == r.Before {
+	// The end of retention is not a loss.
+	if !cause.IsLoss() || c.isHistory() || r.After == r.Before {
 		return
 	}
 	ac.dropsOf(c).add(c.newRun(r, cause, ac.m.time))

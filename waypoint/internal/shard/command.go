@@ -30,6 +30,7 @@ type Command struct {
 	FailDelivery       []FailDelivery
 	Interrupt          []*Interrupt
 	Annotate           []*Annotate
+	FlagSuperseded     []*FlagSuperseded
 	Rejected           []Ack // ranges to drop with CauseRejected
 	Drop               []Drop
 	AckGap             []*AckGap
@@ -65,6 +66,7 @@ type (
 	AckRefusals        = pb.ShardAckRefusals
 	Interrupt          = pb.ShardInterrupt
 	Annotate           = pb.ShardAnnotate
+	FlagSuperseded     = pb.ShardFlagSuperseded
 	AckGap             = pb.ShardAckGap
 	RaiseHighWaterMark = pb.ShardRaiseHighWaterMark
 	Rename             = pb.ShardRename
@@ -77,7 +79,7 @@ type (
 // Empty reports whether the command has no operations.
 func (c *Command) Empty() bool {
 	return len(c.OpenStream)+len(c.DeleteStream)+len(c.CreateCursor)+len(c.Share)+len(c.DeleteCursor)+len(c.SetLimits)+
-		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+
+		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+len(c.FlagSuperseded)+
 		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
 		len(c.Prepend)+len(c.Seek)+len(c.DeleteSource)+len(c.Redeliver)+len(c.EditDrops)+len(c.Fork)+len(c.Rebind)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+

@@ -58,6 +58,7 @@ type failedMessage struct {
 	failures          uint32
 	annotationVersion uint32
 	annotationBytes   uint32
+	superseded        bool // see FlagSuperseded
 }
 
 // setAnnotationBytes records the size of the annotations of f, which is one of c.failed.

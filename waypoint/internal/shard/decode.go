@@ -71,6 +71,7 @@ func (d *decoder) readHeader(c *Command) {
 	c.LeaveShared = h.LeaveShared
 	c.AckRefusals = h.AckRefusals
 	c.Interrupt = h.Interrupt
+	c.FlagSuperseded = h.FlagSuperseded
 	c.Annotate = h.Annotate
 	c.AckGap = h.AckGap
 	c.ResumeCursor = h.ResumeCursor

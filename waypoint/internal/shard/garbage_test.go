@@ -110,6 +110,9 @@ func garbage(rng *rand.Rand, a *replica) Command {
 			c.FailDelivery = append(c.FailDelivery, FailDelivery{sub(), rng.Uint64N(last + 2), uint32(num()), uint32(num()), int64(num())})
 		},
 		func() { c.Interrupt = append(c.Interrupt, &Interrupt{Sub: sub(), Through: num()}) },
+		func() {
+			c.FlagSuperseded = append(c.FlagSuperseded, &FlagSuperseded{Sub: sub(), Seqs: []uint64{num()}})
+		},
 		func() { c.Rejected = append(c.Rejected, Ack{sub(), spans()}) },
 		func() { c.Drop = append(c.Drop, Drop{sub(), model.Cause(rng.IntN(int(model.NumCauses))), spans()}) },
 		func() { c.AckGap = append(c.AckGap, &AckGap{Sub: sub(), Version: rng.Uint64N(a.index + 2)}) },

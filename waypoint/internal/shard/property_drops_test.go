@@ -42,7 +42,7 @@ func (k *modelCursor) keeps(seq uint64) bool { return k.log.entries[seq].fate ==
 
 // logDrop records a settled or missed message, if it is a loss.
 func (m *reference) logDrop(k *modelCursor, x modelMessage, cause model.Cause) {
-	if cause == 0 || cause == model.CauseElsewhere || k.retains {
+	if cause == 0 || cause == model.CauseElsewhere || cause == model.CauseSuperseded || k.retains {
 		return
 	}
 	drop := loggedDrop{seq: x.seq, size: Size(x.size), time: m.now, cause: cause, missed: k.misses(x.seq)}

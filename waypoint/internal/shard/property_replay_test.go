@@ -169,7 +169,7 @@ func (h *history) compareGeneration(k *modelCursor, c Cursor) {
 		stored = stored.Add(t)
 	}
 	for _, x := range k.topic.messages[k.start:] {
-		if k.settled[x.seq] != model.CauseElsewhere {
+		if cause := k.settled[x.seq]; cause != model.CauseElsewhere && cause != model.CauseSuperseded {
 			stored = stored.Add(Size(x.size))
 		}
 	}

@@ -299,6 +299,10 @@ func (h *history) compareCursor(k *modelCursor) {
 	by, backlog := k.counts()
 	acked := by[0]
 	by[0], by[model.CauseElsewhere] = Totals{}, Totals{}
+	if want := by[model.CauseSuperseded].Messages; c.Superseded != want {
+		h.t.Fatalf("cursor %d has %d superseded messages, want %d", k.sub, c.Superseded, want)
+	}
+	by[model.CauseSuperseded] = Totals{}
 	if !ok || c.View != k.topic.view || c.Limits != k.limits || c.Gen != k.gen || c.HighWaterMark != k.mark ||
 		c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
 		c.Status != k.status || c.Name != k.name {

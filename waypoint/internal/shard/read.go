@@ -113,7 +113,7 @@ func (m *Machine) eachCursor(subs []uint64, fn func(*cursor)) {
 func (t *topic) describe() Topic {
 	hole, _ := t.holes.last()
 	return Topic{ID: t.id, View: t.view, Head: t.head, Trimmed: t.trimmed, Floor: t.floor(), Stored: t.stored(),
-		Cursors: len(t.cursors), Contiguous: t.contiguousAfter(), LastHole: max(hole.Through, t.trimmed.Seq)}
+		Cursors: len(t.cursors), Holes: t.holes.len(), Contiguous: t.contiguousAfter(), LastHole: max(hole.Through, t.trimmed.Seq)}
 }
 
 // Cursor returns a subscription's cursor.
@@ -195,6 +195,8 @@ func (c *cursor) describe() Cursor {
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	// These messages were meant for another subscription, so they are no loss to this one.
 	d.ByCause[model.CauseElsewhere] = Totals{}
+	d.Superseded = c.dropped[model.CauseSuperseded].Messages
+	d.ByCause[model.CauseSuperseded] = Totals{}
 	for _, t := range d.ByCause {
 		d.Dropped = d.Dropped.Add(t)
 	}

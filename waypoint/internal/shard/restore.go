@@ -222,6 +222,7 @@ func (r *restorer) deliveries(c *cursor, seq uint64, value []byte) error {
 	f.count = record.Count
 	c.failed.setFailures(f, record.Failures)
 	f.retryAt = record.RetryAt
+	f.superseded = record.Superseded
 	return err
 }
 

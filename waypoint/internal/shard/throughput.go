@@ -3,7 +3,7 @@ package shard
 import "github.com/posthouse/posthouse/router/model"
 
 // Throughput holds a subscription's cumulative counters. In is what it has received. Out is what has been acknowledged,
-// rejected, dead-lettered, expired or requeued; it excludes drops by a limit or an operator. Through is the seq of the
+// rejected, dead-lettered, expired, requeued or superseded; it excludes drops by a limit or an operator. Through is the seq of the
 // floor: while it does not move, the oldest message stays the same.
 type Throughput struct {
 	In, Out Totals
@@ -13,7 +13,8 @@ type Throughput struct {
 func (c *cursor) throughput() Throughput {
 	elsewhere := c.dropped[model.CauseElsewhere].Add(c.suspension.elsewhere)
 	tp := Throughput{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(elsewhere), Out: c.acked, Through: c.floor.Seq}
-	for _, cause := range [...]model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired, model.CauseRequeued} {
+	causes := [...]model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired, model.CauseRequeued, model.CauseSuperseded}
+	for _, cause := range causes {
 		tp.Out = tp.Out.Add(c.dropped[cause])
 	}
 	return tp

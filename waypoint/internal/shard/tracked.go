@@ -10,6 +10,9 @@ const (
 // DropRunMemory is the approximate heap bytes that a run of a drop log costs, with the hole that may follow it.
 const DropRunMemory = dropRunBytes + spanBytes
 
+// SpanMemory is the approximate heap bytes of a settled range or a hole.
+const SpanMemory = spanBytes
+
 func (s *spans) heapBytes() int64 { return int64(s.len()) * spanBytes }
 
 func (c *cursor) trackedBytes() int64 {

@@ -47,6 +47,7 @@ type Topic struct {
 	Floor   Position // no cursor needs anything up to here
 	Stored  Totals   // the messages on disk
 	Cursors int
+	Holes   int
 
 	Contiguous uint64 // every message after this seq is stored, apart from redelivered copies
 	LastHole   uint64 // the seq at which the last hole ends, or the trimmed position
@@ -77,12 +78,13 @@ type Cursor struct {
 	Acked   Totals
 	Dropped Totals                  // sum of ByCause
 	Kept    Totals                  // the dropped messages that can be redelivered, from any generation
-	ByCause [model.NumCauses]Totals // dropped messages, except those that were meant for another subscription
+	ByCause [model.NumCauses]Totals // dropped messages, for the causes with IsLoss
 	Gap     model.Gap
 	// GapTotals is Gap.Total by cause.
 	GapTotals [model.NumCauses]uint64
 	Status    SubscriptionStatus
 
+	Superseded uint64 // messages that last-value has replaced
 	Throughput Throughput
 	DiskBytes  uint64 // Backlog.Bytes plus the annotations that the subscriber has added to the backlog's messages
 

@@ -344,7 +344,7 @@ func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
 	}
 	if p.Expires {
 		c.Effects = append(c.Effects, "Removes the subscription: it has been idle for longer than expires-after.")
-	} else if !c.Destructive {
+	} else if !c.Destructive && !p.Before.StartsLastValue(p.After) {
 		c.Effects = append(c.Effects, "Drops no messages from the current backlog.")
 	}
 	if erased := loss.OfKeepingLess(p); erased != nil {

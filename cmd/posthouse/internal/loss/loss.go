@@ -263,10 +263,14 @@ func AndKept(n uint64) string {
 	return " and " + human.Plural(n, "recoverable drop")
 }
 
-// OfKeepingLess describes a change that lowers keep-dropped or keep-dropped-bytes.
-func OfKeepingLess(p admin.LimitsPreview) []string {
+// OfKeepingLess describes a change that lowers keep-dropped or keep-dropped-bytes, or turns last-value on. A preview
+// does not count those messages.
+func OfKeepingLess(p admin.LimitsPreview) (losses []string) {
 	if p.After.KeepDroppedMS < p.Before.KeepDroppedMS || p.After.KeepDroppedBytes < p.Before.KeepDroppedBytes {
-		return []string{"erases the recoverable drops of " + p.Name + " beyond the new keep-dropped and keep-dropped-bytes"}
+		losses = append(losses, "erases the recoverable drops of "+p.Name+" beyond the new keep-dropped and keep-dropped-bytes")
 	}
-	return nil
+	if p.Before.StartsLastValue(p.After) {
+		losses = append(losses, "permanently discards all but the newest message for each key in "+p.Name)
+	}
+	return losses
 }

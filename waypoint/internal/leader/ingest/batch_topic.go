@@ -115,13 +115,20 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchTopic) {
 	}
 	reserved := in.transactions.reserved[t.ID]
 	t.near = in.limiter.FindNearLimit(t.ID, t.Head.Totals.Add(t.offered).Add(reserved))
+	var withLastValue []quota // each grows differently, so splitQuotas cannot leave any out
 	for i := range t.near.Reject {
 		cur := &t.near.Reject[i]
-		t.quotas = append(t.quotas, quota{cur: cur, backlog: b.Remaining(cur.Sub, cur.Backlog).Add(reserved)})
+		q := quota{cur: cur, backlog: b.Remaining(cur.Sub, cur.Backlog).Add(reserved), updates: in.cfg.LastValues.Forecast(b, cur)}
+		if q.updates != nil {
+			withLastValue = append(withLastValue, q)
+		} else {
+			t.quotas = append(t.quotas, q)
+		}
 	}
 	if !t.hasTargeted { // otherwise the backlogs grow differently
 		t.quotas, t.slackQuotas = splitQuotas(t.quotas)
 	}
+	t.quotas = append(t.quotas, withLastValue...)
 }
 
 // chargeLimits counts each topic's subscriptions near a limit toward the turn of its first publisher. They do not count

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
@@ -28,6 +29,7 @@ type Config struct {
 	Reader     *message.Reader // reads the publishes of prepared parts
 	Log        *slog.Logger
 	Metrics    *metrics.Metrics
+	LastValues *lastvalue.Table
 
 	Memory        *pressure.Memory
 	DiskShare     func() *disk.Share

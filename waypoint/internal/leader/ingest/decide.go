@@ -155,7 +155,7 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 			t.Messages = make([]message.Message, 0, t.offered.Messages)
 		}
 		// Its time is not known yet, and no max-age may apply to it.
-		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after}
+		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after, ValueKey: op.ValueKey}
 		t.Messages = append(t.Messages, m)
 		target := in.recipients(p, t, targetSub)
 		target.At = m.Range()
@@ -164,7 +164,7 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 		}
 		for i := range t.quotas {
 			if q := &t.quotas[i]; target.IsFor(q.cur.Sub) {
-				q.add(size)
+				q.admit(p, op.ValueKey, size)
 			}
 		}
 	}
@@ -200,7 +200,7 @@ func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 			if neverFits && (p.isForwarded() || p.isFirstPart) {
 				return sizeRefusal(q.cur, p.sizeIn(t).Bytes)
 			}
-			if refusal := checkFit(q.cur, q.backlog, p.sizeIn(t)); refusal != nil {
+			if refusal := in.checkQuota(q, p, p.sizeIn(t)); refusal != nil {
 				q.reached = true
 				return refusal
 			}

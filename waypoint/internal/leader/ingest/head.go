@@ -6,12 +6,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // setHeadFields sets the message.Head of op, or refuses its delay.
 func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
-	head := message.ParseHead(op.Payload, in.cfg.Raft)
+	head := message.ParseHead(op.Address, op.Payload, in.cfg.Raft)
 	// A committed transaction cannot be refused. Its delays were checked when it was prepared.
 	if head.Delay != (shard.Delay{}) && !p.decided {
 		if refusal := in.checkDelay(p, head.Delay); refusal != nil {
@@ -22,7 +23,17 @@ func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal
 	op.Delay = head.Delay
 	op.Group = head.Group
 	op.Priority = head.Priority
+	op.ValueKey = p.valueKey(&head)
 	return nil
+}
+
+// valueKey returns the key under which a publish replaces older messages, or zero. A delayed message cannot stand in for
+// the current value. A dead letter or a requeued message is older than its position suggests.
+func (p *publish) valueKey(head *message.Head) model.Digest {
+	if head.Delay != (shard.Delay{}) || rpc.IsMoved(p.item.User) || p.item.TargetSub != 0 {
+		return model.Digest{}
+	}
+	return head.ValueKey
 }
 
 // checkDelay refuses a message that max-age would drop before it is due, in its queue or else in every subscription

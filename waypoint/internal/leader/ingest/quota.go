@@ -5,6 +5,10 @@ import (
 	"math"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -13,6 +17,34 @@ type quota struct {
 	cur     *shard.Cursor
 	backlog shard.Totals
 	reached bool // it has refused a publish, or is exactly at a limit
+
+	updates *lastvalue.Forecast // nil without last-value
+}
+
+// mayReplace reports whether a publish can take the room of the message that it supersedes. That of a transaction cannot,
+// because the message may be in flight by the time of the commit. The first part of an upload has no key.
+func (q *quota) mayReplace(p *publish) bool { return q.updates != nil && p.stream != nil }
+
+// checkQuota returns a refusal if a publish of the given size does not fit, and otherwise nil.
+func (in *Ingest) checkQuota(q *quota, p *publish, size shard.Totals) *pb.Refusal {
+	refusal := checkFit(q.cur, q.backlog, size)
+	if refusal == nil || !q.mayReplace(p) {
+		return refusal
+	}
+	head := message.ParseHead(p.item.Address, p.item.Payload, in.cfg.Raft)
+	freed := q.updates.Frees(p.valueKey(&head))
+	if freed.Messages > 0 && size.Bytes-min(size.Bytes, freed.Bytes) <= q.bytesLeft() {
+		return nil
+	}
+	return refusal
+}
+
+// admit counts an admitted publish with the given key and size.
+func (q *quota) admit(p *publish, key model.Digest, size shard.Totals) {
+	if q.mayReplace(p) {
+		q.backlog = q.backlog.Sub(q.updates.Add(key, size))
+	}
+	q.add(size)
 }
 
 // add counts messages that were admitted.

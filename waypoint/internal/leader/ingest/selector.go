@@ -24,6 +24,10 @@ func (in *Ingest) match(p *publish) {
 		p.into = in.appendSelected(slices.Clone(p.into), p)
 		in.work += p.storeWork()
 	}
+	for _, t := range p.into {
+		// Each subscription with last-value may drop a message. The size of the batch bounds that work for the first.
+		in.work += work.Times(max(in.cfg.LastValues.Subscribers(t.ID)-1, 0), work.Record)
+	}
 }
 
 // offer counts a matched publish toward its topics. Call it before the publish or its part joins proposedPublishes.

@@ -171,6 +171,9 @@ func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error
 		f.Message.State = rpc.MessageUnknown
 	case isSettled:
 		f.Message.State = rpc.MessageAcknowledged
+		if cur.Superseded > 0 {
+			f.Message.State = rpc.MessageMaybeSuperseded
+		}
 		f.Conditional = !inTopic || (m.Copy == nil && r.machine.MayHavePassedOver(cur.Sub, m.Seq))
 	}
 	return f, nil

@@ -33,7 +33,8 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	s.Bytes = cur.Backlog.Bytes
 	s.Acked = cur.Acked.Messages
 	s.Dropped = cur.Dropped.Messages
-	s.Stored = s.Acked + s.Dropped + s.Messages
+	s.Superseded = cur.Superseded
+	s.Stored = s.Acked + s.Dropped + s.Superseded + s.Messages
 	// Missed counts the messages that were skipped during a suspension, which are not in Gap yet.
 	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
 	if cause := cur.Gap.UnknownCause; cause != 0 {

@@ -9,11 +9,9 @@
 package limiter
 
 import (
-	"cmp"
 	"log/slog"
 	"maps"
 	"slices"
-	"sort"
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
@@ -22,6 +20,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
@@ -45,6 +44,7 @@ type Config struct {
 	Alarms       *alarm.Alarms
 	Backpressure *pressure.Backpressure
 	Trimmer      *trim.Trimmer
+	LastValues   *lastvalue.Table
 }
 
 // Cursors is the side of the leader that sends messages. It knows which ones are out, and follows the limiter's changes.
@@ -206,90 +206,6 @@ func (r *Limiter) FindNearLimit(topic uint64, head shard.Totals) (near Near) {
 		}
 	}
 	return near
-}
-
-// Enforce adds the suspensions and drops that the appended messages cause to the batch.
-func (r *Limiter) Enforce(b *batch.Batch, a *TopicAppend, near *Near) {
-	// Suspensions come first, because dropTargeted must know where each backlog will end. Evictions come last, so that
-	// they do not count the messages for other subscriptions.
-	for i := range near.Suspend {
-		cur := &near.Suspend[i]
-		suspendIfFull(b, a, cur, r.grantExemption(b, cur))
-	}
-	if len(a.Targeted) > 0 {
-		r.dropTargeted(b, a)
-	}
-	end := shard.Position{Seq: a.Messages[len(a.Messages)-1].Seq, Totals: a.Head.Totals.Add(a.Added)}
-	for i := range near.DropOldest {
-		cur := &near.DropOldest[i]
-		backlog := b.Remaining(cur.Sub, cur.Backlog.Add(a.Added))
-		b.Cmd.Evict = append(b.Cmd.Evict, r.shrink(b, cur, backlog, end, a.Messages)...)
-	}
-}
-
-// suspendIfFull suspends a cursor before the first appended message that exceeds its limits, if there is one.
-func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor, exempt uint64) {
-	before := b.Remaining(cur.Sub, cur.Backlog)
-	l := cur.SizeLimits()
-	backlogWith := func(i int) shard.Totals {
-		m := &a.Messages[i]
-		backlog := before.Add(m.After.Sub(a.Head.Totals)).Sub(a.ForOthers(cur.Sub, m.Seq))
-		return withoutExempt(backlog, exempt)
-	}
-	// The backlog grows with each message, so a binary search finds how many of them fit.
-	fit := sort.Search(len(a.Messages), func(i int) bool { return capacity.Excess(l, backlogWith(i)) != shard.Totals{} })
-	if fit == len(a.Messages) {
-		return
-	}
-	at := a.Head
-	if fit > 0 {
-		at = shard.Position{Seq: a.Messages[fit-1].Seq, Totals: a.Messages[fit-1].After}
-	}
-	cause := cur.BytesCause()
-	if capacity.Excess(l, backlogWith(fit)).Messages > 0 {
-		cause = model.CauseMaxMessages
-	}
-	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {
-		// The cause disk stays, so that the gap names the true reason (G6). capacity.AwaitsResume recognizes both causes.
-		cause = model.CauseSuspended
-	}
-	b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
-}
-
-// dropTargeted drops each targeted message from the other subscriptions. A suspended one would not store it, but
-// would count it as missed, and could have it redelivered.
-func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
-	ends := make(map[uint64]uint64, len(b.Cmd.SuspendCursor))
-	for _, op := range b.Cmd.SuspendCursor {
-		ends[op.Sub] = op.At.Seq
-	}
-	for _, sub := range r.cfg.Machine.Subscribers(a.ID) {
-		end, endsEarly := ends[sub]
-		if _, suspended := r.suspended[sub]; suspended && !slices.Contains(b.Cmd.ResumeCursor, sub) {
-			end, endsEarly = a.Head.Seq, true
-		}
-		var byCause [model.NumCauses][]shard.Range
-		var inBacklog []shard.Range
-		for _, m := range a.Targeted {
-			if m.IsFor(sub) {
-				continue
-			}
-			cause := cmp.Or(m.NoRoom[sub], model.CauseElsewhere)
-			byCause[cause] = shard.AppendRange(byCause[cause], m.At)
-			if !endsEarly || m.At.Through <= end {
-				inBacklog = shard.AppendRange(inBacklog, m.At)
-			}
-		}
-		for cause, ranges := range byCause {
-			if len(ranges) > 0 {
-				b.Cmd.Evict = append(b.Cmd.Evict, shard.Drop{Sub: sub, Cause: model.Cause(cause), Ranges: ranges})
-				b.Size += batch.RangesBytes(len(ranges))
-			}
-		}
-		for _, x := range inBacklog {
-			b.Change(sub).Drop(x)
-		}
-	}
 }
 
 // shrink returns the drops that bring a backlog down to its size limits. The backlog ends at end, and includes appended

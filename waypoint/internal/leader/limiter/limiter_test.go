@@ -25,7 +25,7 @@ func TestG06SuspensionBeginsBeforeTheFirstMessageThatDoesNotFit(t *testing.T) {
 		{MaxBytes: 5, Overflow: model.OverflowSuspend}:       "suspended after 0",
 	} {
 		var b batch.Batch
-		suspendIfFull(&b, &appended, &shard.Cursor{Limits: limits}, 0)
+		suspendIfFull(&b, &appended, &shard.Cursor{Limits: limits}, 0, nil)
 		got := ""
 		for _, op := range b.Cmd.SuspendCursor {
 			got += fmt.Sprintf("%s after %d", op.Cause, op.At.Seq)

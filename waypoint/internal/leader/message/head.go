@@ -6,6 +6,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -26,10 +27,11 @@ type Head struct {
 	Delay    shard.Delay
 	Group    uint64
 	Priority shard.Priority
+	ValueKey model.Digest
 }
 
-// ParseHead extracts the Head of an encoded message. It ignores values that are malformed.
-func ParseHead(payload []byte, clock timing.Clock) Head {
+// ParseHead extracts the Head of an encoded message that is published to address. It ignores values that are malformed.
+func ParseHead(address string, payload []byte, clock timing.Clock) Head {
 	var s amqp.Sections
 	if _, err := s.ScanHead(payload); err != nil {
 		return Head{}
@@ -38,7 +40,10 @@ func ParseHead(payload []byte, clock timing.Clock) Head {
 	if err != nil {
 		header = amqp.DefaultHeader()
 	}
-	return Head{Expiry: expiryOf(&s, header), Delay: delayOf(&s, clock), Group: groupOf(&s), Priority: shard.PriorityOf(header.Priority)}
+	return Head{
+		Expiry: expiryOf(&s, header), Delay: delayOf(&s, clock), Group: groupOf(&s), Priority: shard.PriorityOf(header.Priority),
+		ValueKey: hashKey(address, keyOf(&s)),
+	}
 }
 
 // expiryOf returns a message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4). It ignores values that cannot be

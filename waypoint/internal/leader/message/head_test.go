@@ -28,11 +28,11 @@ func TestParseHeadReadsTheExpiryAndIgnoresInvalidTimes(t *testing.T) {
 			shard.Expiry{TTL: 1<<32 - 1, Until: firstAMQP}},
 	} {
 		x.m.Value = "x"
-		if got := ParseHead(x.m.Append(nil), nil).Expiry; got != x.want {
+		if got := ParseHead("a", x.m.Append(nil), nil).Expiry; got != x.want {
 			t.Errorf("%+v: got %+v, want %+v", x.m, got, x.want)
 		}
 	}
-	if got := ParseHead([]byte("nonsense"), nil).Expiry; got != (shard.Expiry{}) {
+	if got := ParseHead("a", []byte("nonsense"), nil).Expiry; got != (shard.Expiry{}) {
 		t.Errorf("malformed message: got %+v, want no expiry", got)
 	}
 }

@@ -48,6 +48,8 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) }},
 	{"acknowledged_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return always(b.Acked.Messages) }},
+	{"superseded_messages_total", "Messages that last-value replaced with newer ones; absent if there are none.", prometheus.CounterValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Superseded)) }},
 	{"lost_messages_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return always(b.lost) }},
 	{"last_loss_timestamp_seconds", "Unix time at which a limit last dropped messages, to within a scrape; absent if none has.",

@@ -43,6 +43,8 @@ type Metrics struct {
 	batchBytes    prometheus.Histogram
 	Overloads     prometheus.Counter
 	Faults        prometheus.Counter
+	Superseded    prometheus.Counter
+	Unindexed     prometheus.Counter
 	Trimmed       prometheus.Counter
 	Pressure      prometheus.Gauge
 	Full          prometheus.Gauge
@@ -109,13 +111,15 @@ func New(cfg Config) *Metrics {
 	m.redeliveries = counter("redeliveries_total", "Deliveries flagged as possibly seen before.")
 	m.Outcomes = vec("outcomes_total", "Outcomes received from subscribers.", "outcome")
 	m.Dropped = vec("dropped_total", "Messages dropped, by cause, summed over subscriptions.", "cause")
+	m.Superseded = counter("superseded_total", "Messages that last-value replaced with newer ones, summed over subscriptions.")
+	m.Unindexed = counter("last_value_unindexed_total", "Messages whose key last-value ignored for lack of memory.")
 	m.DeadLetters = vec("dead_letters_total",
 		"Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause")
 	// Prometheus cannot see the first increase of a series that did not exist before.
 	for cause := model.CauseMaxMessages; cause < model.NumCauses; cause++ {
 		switch cause {
 		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored,
-			model.CauseUpstream, model.CauseFarUpstream: // never counted here
+			model.CauseUpstream, model.CauseFarUpstream, model.CauseSuperseded: // never counted here
 		default:
 			m.Dropped.WithLabelValues(cause.String())
 		}

@@ -33,6 +33,9 @@ type Config struct {
 // Backpressure knows when publishers are throttled or refused, and keeps all routers informed so that they can refuse
 // without asking. There are two causes: the node is short of disk or memory (Config.Pressure), or a subscription with
 // overflow reject has reached a limit. Its topic then refuses until the backlog has fallen to the low mark.
+//
+// A full subscription with last-value still takes updates, which only the leader can recognize. So its topic does not
+// refuse, and ingest decides on each publish.
 type Backpressure struct {
 	cfg    Config
 	alarms *alarm.Alarms
@@ -152,12 +155,22 @@ func (p *Backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
 	return nil
 }
 
+// takesUpdates reports whether a subscription has last-value.
+func (p *Backpressure) takesUpdates(sub uint64) bool {
+	_, limits, _ := p.cfg.Machine.Usage(sub)
+	return limits.LastValue == model.On
+}
+
 // LimitReached makes a subscription's topic refuse, if its overflow is reject and its backlog is above the low mark.
 func (p *Backpressure) LimitReached(sub uint64) {
 	id, _ := p.cfg.Machine.TopicOf(sub)
 	stored, ok := p.cfg.Machine.Topic(id)
 	refusal := p.ongoingRefusal(sub)
 	if !ok || refusal == nil {
+		return
+	}
+	if p.takesUpdates(sub) {
+		p.alarms.LimitReached(sub)
 		return
 	}
 	if t := p.byTopic[id]; t != nil {
@@ -190,7 +203,7 @@ func (p *Backpressure) Update() {
 	for i := 0; i < len(p.refusing); {
 		t := p.refusing[i]
 		for sub := range t.refusals {
-			if refusal := p.ongoingRefusal(sub); refusal != nil {
+			if refusal := p.ongoingRefusal(sub); refusal != nil && !p.takesUpdates(sub) {
 				t.refusals[sub] = refusal // with the current usage
 				continue
 			}

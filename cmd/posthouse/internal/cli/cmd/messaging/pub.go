@@ -63,6 +63,7 @@ each message's number and content, so use another producer name to publish the s
   tail -f app.log | posthouse pub logs --lines
   posthouse pub orders --file order.json --property type=new --subject order
   posthouse pub reminders 'call back' --delay 2h
+  posthouse pub temperatures 21.5 --property last_value_key=kitchen
   posthouse pub orders --lines --producer import-7 < orders.txt   # safe to rerun
   posthouse pub orders 'order 4711' --trace frames`,
 		Args: cobra.RangeArgs(1, 2),

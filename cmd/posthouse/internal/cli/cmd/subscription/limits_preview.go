@@ -51,7 +51,7 @@ func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
 		t.Flush()
 		return
 	}
-	if len(p.Drops) == 0 {
+	if len(p.Drops) == 0 && !p.Before.StartsLastValue(p.After) {
 		t.Row("  would drop", "nothing")
 	}
 	for _, text := range loss.OfKeepingLess(p) {

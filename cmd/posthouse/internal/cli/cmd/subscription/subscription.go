@@ -276,8 +276,7 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	for i, w := range s.BlockedReasons {
 		t.Row([2]string{"  blocked", ""}[min(i, 1)], w.String())
 	}
-	t.Row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", human.Count(s.Enqueued),
-		human.Count(s.Acknowledged), human.Count(s.Dropped), human.Count(s.Messages)))
+	t.Row("  enqueued", enqueuedText(&s))
 	if s.Seeks > 0 {
 		t.Row("  seeks", human.Count(s.Seeks)+"; the counters start at the last one")
 	}
@@ -359,4 +358,13 @@ func partitionLossText(i *admin.PartitionLoss) string {
 // subscriptionRef refers to a subscription. owner may be empty if the name is unique.
 func subscriptionRef(name, owner string) admin.SubscriptionRef {
 	return admin.SubscriptionRef{Name: name, Owner: owner}
+}
+
+// enqueuedText shows where the messages of a subscription have gone.
+func enqueuedText(s *admin.Subscription) string {
+	text := fmt.Sprintf("%s = acknowledged %s + dropped %s", human.Count(s.Enqueued), human.Count(s.Acknowledged), human.Count(s.Dropped))
+	if s.Superseded > 0 {
+		text += " + superseded " + human.Count(s.Superseded)
+	}
+	return text + " + backlog " + human.Count(s.Messages)
 }

@@ -1,0 +1,98 @@
+package lastvalue
+
+import (
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// keyBytes is the approximate heap size of one key in an index.
+const keyBytes = 112
+
+// index has the keys of one backlog.
+type index struct {
+	sub, topic, seeks uint64
+	payer             string
+	isLoading         bool
+
+	// Both may have messages that were settled since.
+	newest  map[model.Digest]shard.Range
+	flagged map[uint64]shard.Range // by seq; bounded by the consumers' windows
+
+	// These do not change while a batch admits publishes, so that a Forecast agrees with put.
+	charge    budget.Charge // its MayGrow allows new keys
+	mayUpdate bool          // the known keys may supersede messages
+
+	unindexed int // messages that it has had no memory for, and that are not reported yet
+	hasWarned bool
+}
+
+func newIndex(cur *shard.Cursor) *index {
+	return &index{
+		sub: cur.Sub, topic: cur.Topic, seeks: cur.Seeks, payer: cur.Payer, isLoading: cur.Backlog.Messages > 0,
+		newest: map[model.Digest]shard.Range{}, flagged: map[uint64]shard.Range{},
+	}
+}
+
+func (x *index) isFlagged(seq uint64) bool {
+	_, ok := x.flagged[seq]
+	return ok
+}
+
+// hasMemoryFor reports whether the index takes a message with a key.
+func (x *index) hasMemoryFor(key model.Digest) bool {
+	if x.charge.MayGrow {
+		return true
+	}
+	_, isKnown := x.newest[key]
+	return isKnown && x.mayUpdate
+}
+
+// put records a message, whose key may be zero. If it knows another one with that key, it appends the older of the two.
+func (x *index) put(key model.Digest, m shard.Range, older []shard.Range) []shard.Range {
+	if key == (model.Digest{}) {
+		return older
+	}
+	if !x.hasMemoryFor(key) {
+		x.unindexed++
+		return older
+	}
+	other, isKnown := x.newest[key]
+	if other.From > m.From {
+		// Loading has found m after a publish with its key.
+		return append(older, m)
+	}
+	x.newest[key] = m
+	if isKnown {
+		return append(older, other)
+	}
+	return older
+}
+
+// prune forgets the settled messages once they are the majority, which takes constant time per message on average.
+func (x *index) prune(machine *shard.Machine, backlog uint64) {
+	if uint64(len(x.newest)) <= 2*backlog {
+		return
+	}
+	unsettled := map[model.Digest]shard.Range{} // a map does not shrink
+	for key, m := range x.newest {
+		if !machine.IsSettled(x.sub, m.From) {
+			unsettled[key] = m
+		}
+	}
+	x.newest = unsettled
+}
+
+// updateCharge charges the index, given the numbers of its cursor's ranges and its topic's holes, and decides how it may grow.
+//
+// Updates can leave a range and a hole behind each message that stays. A key pays for them in advance, so that it can
+// still be updated when the budget is spent. Messages without a key have not paid, so their ranges end the updates then.
+func (x *index) updateCharge(b *budget.Budget, ranges, holes int) {
+	keys := len(x.newest)
+	expected := max(keys, ranges)
+	existing := ranges + min(holes, expected) // the budget counts these by itself
+	prepaid := 2*expected - existing
+	x.charge.Tracked = int64(existing) * shard.SpanMemory
+	b.Update(&x.charge, x.payer, int64(keys)*keyBytes+int64(prepaid)*shard.SpanMemory)
+	x.mayUpdate = ranges <= keys
+}

@@ -1,0 +1,269 @@
+// Package lastvalue keeps only the newest message for each key in the backlogs that have the limit last-value.
+//
+// Each such subscription has an index from a key to its newest message. The command that stores a message supersedes the
+// previous one with its key, in one of two ways:
+//
+//   - If that message is free, the command drops it with model.CauseSuperseded.
+//   - Otherwise a consumer may be working on it, and its outcome must count. The command flags it, and it is dropped if
+//     it returns. The flag is replicated, because the successor may be acknowledged and deleted before a new leader starts.
+//
+// So before a message is sent, every older one with its key is dropped or flagged, and is never sent again.
+//
+// The index is not replicated. It is loaded from the message records after a leader change, a seek, or when the limit is
+// turned on (load.go). Dispatch waits for that. An index in the state machine would need no loading, but would take
+// memory on every replica, and Apply does not know which messages are in flight.
+//
+// The dispatch budget bounds the indexes. A message that an index has no memory for is treated as having no key.
+//
+// All methods belong to the loop.
+package lastvalue
+
+import (
+	"log/slog"
+	"maps"
+	"slices"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Config is what the table of one epoch needs. All fields are required.
+type Config struct {
+	Machine   *shard.Machine
+	Epoch     *loop.Epoch
+	Reader    *message.Reader
+	Budget    *budget.Budget
+	Dispatch  Dispatch
+	Log       *slog.Logger
+	Unindexed prometheus.Counter // counts the messages that an index had no memory for
+}
+
+// Dispatch is the side of the leader that sends messages.
+type Dispatch interface {
+	// IsFree reports whether a message of a backlog is neither out, locked, nor possibly with an absent router.
+	IsFree(cur *shard.Cursor, seq uint64) bool
+	// KeysLoaded reports that Table.IsLoading has become false for a subscription.
+	KeysLoaded(sub uint64)
+}
+
+// Table has the indexes of one shard.
+type Table struct {
+	cfg     Config
+	bySub   map[uint64]*index
+	byTopic map[uint64]map[uint64]*index // by topic and subscription
+	loader  loader
+
+	withFlags map[*index]struct{} // may have flagged messages
+	flagsDue  bool                // the next batch looks for flagged messages that have returned
+
+	proposedHeads map[uint64]shard.Position // by topic, the head that its indexes expect after the batch
+}
+
+// New returns a table that loads the indexes of all subscriptions with last-value.
+func New(cfg Config) *Table {
+	t := &Table{
+		cfg: cfg, bySub: map[uint64]*index{}, byTopic: map[uint64]map[uint64]*index{},
+		withFlags: map[*index]struct{}{}, proposedHeads: map[uint64]shard.Position{},
+	}
+	for _, sub := range cfg.Machine.WithLastValue() {
+		t.Update(sub)
+	}
+	return t
+}
+
+// Update follows a subscription that was created or deleted, or whose limits, position or topic have changed.
+func (t *Table) Update(sub uint64) {
+	cur, exists := t.cfg.Machine.Cursor(sub)
+	needsIndex := exists && cur.Limits.LastValue == model.On
+	if x := t.bySub[sub]; x != nil {
+		if needsIndex && x.topic == cur.Topic && x.seeks == cur.Seeks {
+			return
+		}
+		t.remove(x)
+	}
+	if needsIndex {
+		t.add(&cur)
+	}
+}
+
+func (t *Table) add(cur *shard.Cursor) {
+	x := newIndex(cur)
+	t.bySub[x.sub] = x
+	if t.byTopic[x.topic] == nil {
+		t.byTopic[x.topic] = map[uint64]*index{}
+	}
+	t.byTopic[x.topic][x.sub] = x
+	t.account(x)
+	if x.isLoading {
+		t.loader.waiting.Push(&page{index: x, from: cur.Floor.Seq + 1, through: cur.End.Seq})
+	}
+}
+
+func (t *Table) remove(x *index) {
+	t.cfg.Budget.Release(&x.charge, x.payer)
+	delete(t.bySub, x.sub)
+	delete(t.withFlags, x)
+	delete(t.byTopic[x.topic], x.sub)
+	if len(t.byTopic[x.topic]) == 0 {
+		delete(t.byTopic, x.topic)
+	}
+}
+
+// End releases the memory of all indexes at the end of the epoch.
+func (t *Table) End() {
+	for _, x := range t.bySub {
+		t.remove(x)
+	}
+}
+
+// Subscribers returns how many subscriptions of a topic have last-value.
+func (t *Table) Subscribers(topic uint64) int { return len(t.byTopic[topic]) }
+
+// IsSuperseded reports whether a message is flagged, and so must be dropped instead of sent.
+func (t *Table) IsSuperseded(sub, seq uint64) bool {
+	x := t.bySub[sub]
+	return x != nil && x.isFlagged(seq)
+}
+
+// Append adds to the batch what the projected messages of a topic supersede. They must not be empty. enters reports
+// whether one of them enters a subscription's backlog.
+func (t *Table) Append(b *batch.Batch, topic uint64, messages []message.Message, enters func(sub, seq uint64) bool) {
+	last := &messages[len(messages)-1]
+	t.proposedHeads[topic] = shard.Position{Seq: last.Seq, Totals: last.After}
+	for _, sub := range slices.Sorted(maps.Keys(t.byTopic[topic])) {
+		x := t.bySub[sub]
+		var older []shard.Range
+		for i := range messages {
+			if m := &messages[i]; enters(sub, m.Seq) {
+				older = x.put(m.ValueKey, m.Range(), older)
+			}
+		}
+		t.supersede(b, x, older, &b.Cmd.Evict)
+	}
+}
+
+// supersede drops or flags the messages that are still in the backlog. ops is the list of the command that takes the drop.
+func (t *Table) supersede(b *batch.Batch, x *index, messages []shard.Range, ops *[]shard.Drop) {
+	if len(messages) == 0 {
+		return
+	}
+	cur, _ := t.cfg.Machine.Cursor(x.sub)
+	lastStored := t.cfg.Machine.LastSeq()
+	var drops []shard.Range
+	var flags []uint64
+	batch.SortRanges(messages) // so that adjacent ones merge
+	for _, m := range messages {
+		switch isInBatch := m.From > lastStored; {
+		case !isInBatch && t.isGone(b, x, m.From):
+			delete(x.flagged, m.From)
+		case isInBatch || t.cfg.Dispatch.IsFree(&cur, m.From):
+			drops = shard.AppendRange(drops, m)
+		case !x.isFlagged(m.From):
+			x.flagged[m.From] = m
+			flags = append(flags, m.From)
+		}
+	}
+	if len(drops)+len(flags) == 0 {
+		return
+	}
+	// Dispatch waits for the command. If that were lost, a message that was sent meanwhile would have overtaken these (G3).
+	change := b.Change(x.sub)
+	change.Evicts = true
+	b.Size += batch.RangesBytes(len(drops) + len(flags))
+	for _, r := range drops {
+		change.Drop(r)
+	}
+	if len(drops) > 0 {
+		*ops = append(*ops, shard.Drop{Sub: x.sub, Cause: model.CauseSuperseded, Ranges: drops})
+	}
+	if len(flags) > 0 {
+		b.Cmd.FlagSuperseded = append(b.Cmd.FlagSuperseded, &shard.FlagSuperseded{Sub: x.sub, Seqs: flags})
+		t.withFlags[x] = struct{}{}
+	}
+}
+
+// isGone reports whether a stored message has left the backlog, or the batch drops it already.
+func (t *Table) isGone(b *batch.Batch, x *index, seq uint64) bool {
+	return t.cfg.Machine.IsSettled(x.sub, seq) || b.Changes[x.sub].Drops(seq)
+}
+
+// Tick schedules a check of the flagged messages, and the retry of a failed read.
+func (t *Table) Tick() {
+	t.flagsDue = true
+	t.loader.hasFailed = false
+}
+
+// Collect adds the drops that no publish causes: of messages that loading finds, and of flagged ones that have returned.
+// Dispatch would also drop the latter, but only when a consumer has credit.
+func (t *Table) Collect(b *batch.Batch) {
+	if b.ChangesSubscriptions() {
+		return // it may turn last-value off
+	}
+	t.collectPages(b)
+	if !t.flagsDue {
+		return
+	}
+	t.flagsDue = false
+	for x := range t.withFlags {
+		t.supersede(b, x, slices.Collect(maps.Values(x.flagged)), &b.Cmd.Drop)
+		if len(x.flagged) == 0 {
+			x.flagged = map[uint64]shard.Range{} // a map does not shrink
+			delete(t.withFlags, x)
+		}
+	}
+}
+
+// Applied follows the subscriptions that a batch has created, and the backlogs that it has changed.
+func (t *Table) Applied(b *batch.Batch) {
+	for i := range b.Cmd.CreateCursor {
+		t.Update(b.Cmd.CreateCursor[i].Sub)
+	}
+	for id, head := range t.proposedHeads {
+		topic, _ := t.cfg.Machine.Topic(id)
+		for _, x := range slices.Collect(maps.Values(t.byTopic[id])) {
+			t.account(x)
+			if topic.Head != head {
+				// The state machine has refused a publish, so the index has positions that belong to other messages.
+				t.remove(x)
+				t.Update(x.sub)
+			}
+		}
+	}
+	clear(t.proposedHeads)
+	for i, trim := range b.Cmd.Trim {
+		if isNextTopic := i == 0 || b.Cmd.Trim[i-1].Topic != trim.Topic; isNextTopic {
+			for _, x := range t.byTopic[trim.Topic] {
+				t.account(x)
+			}
+		}
+	}
+	for sub := range b.Changes {
+		if x := t.bySub[sub]; x != nil {
+			t.account(x)
+		}
+	}
+}
+
+// account prunes an index, charges the budget for it, and reports the messages that it has had no memory for.
+func (t *Table) account(x *index) {
+	cur, _ := t.cfg.Machine.Cursor(x.sub)
+	x.prune(t.cfg.Machine, cur.Backlog.Messages)
+	topic, _ := t.cfg.Machine.Topic(x.topic)
+	x.updateCharge(t.cfg.Budget, cur.Ranges, topic.Holes)
+	if x.unindexed == 0 {
+		return
+	}
+	t.cfg.Unindexed.Add(float64(x.unindexed))
+	x.unindexed = 0
+	if !x.hasWarned {
+		x.hasWarned = true
+		t.cfg.Log.Warn("last-value has no memory for more keys, so the backlog keeps older values too; raise memory",
+			"subscription", cur.Name, "address", cur.Address, "keys", len(x.newest))
+	}
+}

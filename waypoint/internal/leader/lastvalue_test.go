@@ -1,0 +1,251 @@
+package leader
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+var lastValue = model.Limits{LastValue: model.On}
+
+// keyed returns an encoded message with a last-value key. Key 0 stands for none.
+func keyed(key uint64, size int) string {
+	m := amqp.Message{Value: strings.Repeat("x", size)}
+	if key != 0 {
+		m.ApplicationProperties = amqp.Map{{Key: "last_value_key", Value: key}}
+	}
+	return string(m.Append(nil))
+}
+
+func (a *fakeClient) publishKeys(keys ...uint64) {
+	for chunk := range slices.Chunk(keys, 100) {
+		var bodies []string
+		for _, key := range chunk {
+			bodies = append(bodies, keyed(key, 1))
+		}
+		a.publish("news", bodies...)
+	}
+}
+
+func TestG06LastValueObeysTheLimitsInRandomRuns(t *testing.T) {
+	for seed := range testenv.Seeds(*seeds) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				keys := &keyModel{ts: ts, keyOf: []model.Digest{{}}, delivered: map[uint64]map[model.Digest]uint64{}}
+				runRandomLimits(t, ts, seed, keys)
+				if keys.superseded == 0 {
+					t.Error("no message was superseded")
+				}
+			})
+		})
+	}
+}
+
+// keyModel checks the promises of last-value for runRandomLimits. A nil model checks nothing.
+type keyModel struct {
+	ts         *testShard
+	keyOf      []model.Digest                     // by seq
+	delivered  map[uint64]map[model.Digest]uint64 // by subscription and key, the highest seq since last-value is on
+	commands   int                                // that are checked
+	superseded int
+}
+
+func (k *keyModel) publish(p *fakeClient, rnd *rand.Rand) {
+	var bodies []string
+	for range 1 + rnd.IntN(20) {
+		bodies = append(bodies, keyed(rnd.Uint64N(16), rnd.IntN(200)))
+	}
+	p.publish("news", bodies...)
+}
+
+// checkCommands learns the keys of new messages, and checks that every superseded message has a successor.
+func (k *keyModel) checkCommands() {
+	for _, cmd := range k.ts.raft.all()[k.commands:] {
+		k.commands++
+		for _, p := range cmd.Publish {
+			if p.Decision == shard.DecisionStore {
+				k.keyOf = append(k.keyOf, p.ValueKey)
+			}
+		}
+		for _, drop := range slices.Concat(cmd.Drop, cmd.Evict) {
+			if drop.Cause == model.CauseSuperseded {
+				k.checkSuperseded(drop.Ranges)
+			}
+		}
+	}
+}
+
+func (k *keyModel) checkSuperseded(ranges []shard.Range) {
+	for _, r := range ranges {
+		for _, seq := range span(r.From, r.Through) {
+			k.superseded++
+			if !k.hasSuccessor(seq, span(seq, uint64(len(k.keyOf)-1))) {
+				k.ts.t.Fatalf("message %d was superseded, but is the newest with its key", seq)
+			}
+		}
+	}
+}
+
+func (k *keyModel) hasSuccessor(seq uint64, among []uint64) bool {
+	key := k.keyOf[seq]
+	return key != model.Digest{} && slices.ContainsFunc(among, func(other uint64) bool { return other > seq && k.keyOf[other] == key })
+}
+
+func (k *keyModel) checkDelivery(d rpc.Deliver) {
+	if k == nil || k.delivered[d.Sub] == nil || k.ts.cursor(d.Sub).Limits.LastValue != model.On {
+		return
+	}
+	k.checkCommands()
+	key := k.keyOf[d.Seq]
+	if newer := k.delivered[d.Sub][key]; newer > d.Seq && key != (model.Digest{}) {
+		k.ts.t.Fatalf("subscription %d got the older value %d after %d", d.Sub, d.Seq, newer)
+	}
+	k.delivered[d.Sub][key] = d.Seq
+}
+
+// checkBacklog checks that only messages in flight have a successor in a backlog with last-value.
+func (k *keyModel) checkBacklog(cur *shard.Cursor, pending []uint64, holds map[uint64]rpc.Deliver) {
+	if k == nil {
+		return
+	}
+	k.checkCommands()
+	if cur.Limits.LastValue != model.On {
+		delete(k.delivered, cur.Sub)
+		return
+	}
+	if k.delivered[cur.Sub] == nil {
+		k.delivered[cur.Sub] = map[model.Digest]uint64{}
+	}
+	for _, seq := range pending {
+		if _, inFlight := holds[seq]; !inFlight && k.hasSuccessor(seq, pending) {
+			k.ts.t.Fatalf("subscription %d still has the older value %d in %v", cur.Sub, seq, pending)
+		}
+	}
+}
+
+// withoutReplaced returns an earlier backlog without the messages that have left it for a successor in the present one.
+func (k *keyModel) withoutReplaced(earlier, present []uint64) []uint64 {
+	return slices.DeleteFunc(earlier, func(seq uint64) bool { return !slices.Contains(present, seq) && k.hasSuccessor(seq, present) })
+}
+
+func TestG14DiskFollowsTheNumberOfKeys(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{LastValue: model.On, KeepDroppedMS: 1e6, KeepDroppedBytes: 1e9})
+		p := ts.connect("r1", 1)
+		for cold := range uint64(10) {
+			p.publishKeys(100 + cold)
+			p.publishKeys(span(1, 20)...)
+		}
+		ts.sleep(5 * time.Second)
+		if topic, _ := ts.machine.Topic(ts.cursor(sub).Topic); topic.Stored.Messages != 30 {
+			t.Errorf("the topic stores %d messages for 30 keys", topic.Stored.Messages)
+		}
+	})
+}
+
+func TestG07LastValueIgnoresKeysBeyondItsMemory(t *testing.T) {
+	const limit = 256 << 10
+	budget := NewDispatchBudget(limit)
+	withShard(t, func(c *Config) { c.DispatchBudget = budget }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", lastValue)
+		p := ts.connect("r1", 1)
+		p.publishKeys(span(1, 1000)...)
+		p.publishKeys(1, 1000)
+		ts.wantPending(sub, span(2, 1002))
+
+		// Each of these updates leaves a range between two messages without a key.
+		p.publishKeys(slices.Repeat([]uint64{1, 0}, 2000)...)
+		ts.sleep(5 * time.Second)
+		if u := budget.Usage(); u.Entries+u.Tracked > limit {
+			t.Errorf("the budget is exceeded: %+v", u)
+		}
+
+		c := ts.connect("r2", 1)
+		c.attach(sub, 1, 1<<40)
+		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
+			c.accept(sub, 1, list...)
+		}
+		ts.wantPending(sub, nil)
+		if u := budget.Usage(); u.Entries != 0 {
+			t.Errorf("an empty backlog is still charged: %+v", u)
+		}
+	})
+}
+
+// The backlog needs several reads, and an update arrives before the first has ended.
+func TestSeekLoadsTheKeysBeforeAnyDelivery(t *testing.T) {
+	var mayRead chan struct{}
+	hook := func(step string) {
+		if step == "read" {
+			<-mayRead
+		}
+	}
+	withShard(t, func(c *Config) { c.TestHook = hook }, func(t *testing.T, ts *testShard) {
+		mayRead = make(chan struct{})
+		sub := ts.subscribe("news", lastValue)
+		ts.retain("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		p.publishKeys(4)
+		p.publishKeys(slices.Repeat([]uint64{1, 2, 3}, 3000)...)
+		ts.sleep(2 * time.Second)
+		ts.request(ts.seekRequest(sub, "1"), nil)
+		c.attach(sub, 1, 100)
+		p.publishKeys(2)
+		close(mayRead)
+		wantSeqs(t, c, "1 8999 9001 9002")
+	})
+}
+
+func TestG06UpdateWaitsForTheKeysOfANewLeader(t *testing.T) {
+	var mayRead chan struct{}
+	hook := func(step string) {
+		if step == "read" {
+			<-mayRead
+		}
+	}
+	withShard(t, func(c *Config) { c.TestHook = hook }, func(t *testing.T, ts *testShard) {
+		mayRead = make(chan struct{})
+		sub := ts.subscribe("news", model.Limits{LastValue: model.On, MaxMessages: 2})
+		p := ts.connect("r1", 1)
+		p.publishKeys(1, 2)
+		ts.restart()
+		ts.reconnect(p).publishKeys(2)
+		close(mayRead)
+		ts.wait()
+		ts.wantPending(sub, []uint64{1, 3})
+	})
+}
+
+func TestLastValueFollowsItsCursorToAnotherTopic(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", lastValue)
+		ts.subscribe("news", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.publishKeys(1, 2, 2, 3)
+		ts.rebind(sub, "news", "last_value_key < 3")
+		p.publishKeys(2, 3)
+		ts.wantPending(sub, []uint64{1, 4, 5})
+	})
+}
+
+func TestTransactionSupersedesOnlyWhenItCommits(t *testing.T) {
+	withTransactions(t, model.Limits{}, lastValue, func(t *testing.T, x *txnTest) {
+		x.a.commit(part(nil, keyed(1, 1), keyed(1, 1)), 0)
+		first := x.pending(2)
+		x.finish(x.prepare(part(nil, keyed(1, 1)), 0), false)
+		x.wantPending(2, first)
+		x.finish(x.prepare(part(nil, keyed(1, 1)), 0), true)
+		if got := x.stats(2); got.Messages != 1 || got.Superseded != 2 {
+			t.Errorf("got %d messages and %d superseded ones, want 1 and 2", got.Messages, got.Superseded)
+		}
+	})
+}

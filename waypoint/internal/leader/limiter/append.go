@@ -1,0 +1,143 @@
+package limiter
+
+import (
+	"cmp"
+	"slices"
+	"sort"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Enforce adds the suspensions and drops that the appended messages cause to the batch.
+func (r *Limiter) Enforce(b *batch.Batch, a *TopicAppend, near *Near) {
+	// Suspensions come first, because the next steps must know where each backlog will end. Evictions come last, so that
+	// they count neither superseded messages nor those for other subscriptions.
+	for i := range near.Suspend {
+		cur := &near.Suspend[i]
+		suspendIfFull(b, a, cur, r.grantExemption(b, cur), r.cfg.LastValues.Forecast(b, cur))
+	}
+	if len(a.Targeted) > 0 {
+		r.dropTargeted(b, a)
+	}
+	if r.cfg.LastValues.Subscribers(a.ID) > 0 {
+		r.supersede(b, a)
+	}
+	end := shard.Position{Seq: a.Messages[len(a.Messages)-1].Seq, Totals: a.Head.Totals.Add(a.Added)}
+	for i := range near.DropOldest {
+		cur := &near.DropOldest[i]
+		backlog := b.Remaining(cur.Sub, cur.Backlog.Add(a.Added))
+		b.Cmd.Evict = append(b.Cmd.Evict, r.shrink(b, cur, backlog, end, a.Messages)...)
+	}
+}
+
+// suspendIfFull suspends a cursor before the first appended message that exceeds its limits, if there is one.
+// forecast is nil without last-value.
+func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor, exempt uint64, forecast *lastvalue.Forecast) {
+	before := b.Remaining(cur.Sub, cur.Backlog)
+	l := cur.SizeLimits()
+	backlogWith := func(i int) shard.Totals {
+		m := &a.Messages[i]
+		backlog := before.Add(m.After.Sub(a.Head.Totals)).Sub(a.ForOthers(cur.Sub, m.Seq))
+		return withoutExempt(backlog, exempt)
+	}
+	if forecast != nil {
+		peaks := a.peaks(cur.Sub, before, forecast)
+		backlogWith = func(i int) shard.Totals { return withoutExempt(peaks[i], exempt) }
+	}
+	// backlogWith never decreases, so a binary search finds how many of them fit.
+	fit := sort.Search(len(a.Messages), func(i int) bool { return capacity.Excess(l, backlogWith(i)) != shard.Totals{} })
+	if fit == len(a.Messages) {
+		return
+	}
+	at := a.Head
+	if fit > 0 {
+		at = shard.Position{Seq: a.Messages[fit-1].Seq, Totals: a.Messages[fit-1].After}
+	}
+	cause := cur.BytesCause()
+	if capacity.Excess(l, backlogWith(fit)).Messages > 0 {
+		cause = model.CauseMaxMessages
+	}
+	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {
+		// The cause disk stays, so that the gap names the true reason (G6). capacity.AwaitsResume recognizes both causes.
+		cause = model.CauseSuspended
+	}
+	b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
+}
+
+// peaks returns, for each appended message, the largest size that a backlog with last-value has up to that message.
+func (a *TopicAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalue.Forecast) []shard.Totals {
+	peaks := make([]shard.Totals, len(a.Messages))
+	var peak shard.Totals
+	for i := range a.Messages {
+		if m := &a.Messages[i]; a.isFor(sub, m.Seq) {
+			size := m.Range().Totals()
+			backlog = backlog.Add(size).Sub(forecast.Add(m.ValueKey, size))
+		}
+		peak = shard.Totals{Messages: backlog.Messages, Bytes: max(peak.Bytes, backlog.Bytes)}
+		peaks[i] = peak
+	}
+	return peaks
+}
+
+// isFor reports whether a subscription gets the appended message at seq, unless it is suspended.
+func (a *TopicAppend) isFor(sub, seq uint64) bool {
+	i, isTargeted := sort.Find(len(a.Targeted), func(i int) int { return cmp.Compare(seq, a.Targeted[i].At.From) })
+	return !isTargeted || a.Targeted[i].IsFor(sub)
+}
+
+// backlogEnds returns a function that gives the seq at which a backlog of the topic ends after the batch.
+func (r *Limiter) backlogEnds(b *batch.Batch, a *TopicAppend) func(sub uint64) uint64 {
+	ends := make(map[uint64]uint64, len(b.Cmd.SuspendCursor))
+	for _, op := range b.Cmd.SuspendCursor {
+		ends[op.Sub] = op.At.Seq
+	}
+	return func(sub uint64) uint64 {
+		if _, suspended := r.suspended[sub]; suspended && !slices.Contains(b.Cmd.ResumeCursor, sub) {
+			return a.Head.Seq
+		}
+		if end, ok := ends[sub]; ok {
+			return end
+		}
+		return a.Messages[len(a.Messages)-1].Seq
+	}
+}
+
+// supersede applies last-value. A message replaces an older one only in the backlogs that it enters.
+func (r *Limiter) supersede(b *batch.Batch, a *TopicAppend) {
+	endOf := r.backlogEnds(b, a)
+	r.cfg.LastValues.Append(b, a.ID, a.Messages, func(sub, seq uint64) bool { return seq <= endOf(sub) && a.isFor(sub, seq) })
+}
+
+// dropTargeted drops each targeted message from the other subscriptions. A suspended one would not store it, but
+// would count it as missed, and could have it redelivered.
+func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
+	endOf := r.backlogEnds(b, a)
+	for _, sub := range r.cfg.Machine.Subscribers(a.ID) {
+		end := endOf(sub)
+		var byCause [model.NumCauses][]shard.Range
+		var inBacklog []shard.Range
+		for _, m := range a.Targeted {
+			if m.IsFor(sub) {
+				continue
+			}
+			cause := cmp.Or(m.NoRoom[sub], model.CauseElsewhere)
+			byCause[cause] = shard.AppendRange(byCause[cause], m.At)
+			if m.At.Through <= end {
+				inBacklog = shard.AppendRange(inBacklog, m.At)
+			}
+		}
+		for cause, ranges := range byCause {
+			if len(ranges) > 0 {
+				b.Cmd.Evict = append(b.Cmd.Evict, shard.Drop{Sub: sub, Cause: model.Cause(cause), Ranges: ranges})
+				b.Size += batch.RangesBytes(len(ranges))
+			}
+		}
+		for _, x := range inBacklog {
+			b.Change(sub).Drop(x)
+		}
+	}
+}

@@ -1,0 +1,25 @@
+package shard
+
+import "github.com/posthouse/posthouse/router/model"
+
+// WithLastValue returns the sorted IDs of the subscriptions that have last-value. It scans all cursors.
+func (m *Machine) WithLastValue() []uint64 {
+	return m.subsWhere(func(c *cursor) bool { return c.limits.LastValue == model.On })
+}
+
+// IsSuperseded reports whether FlagSuperseded has named a message that is still in the backlog.
+func (m *Machine) IsSuperseded(sub, seq uint64) bool { return m.failedMessage(sub, seq).superseded }
+
+func (ac *applyContext) flagSuperseded(x *FlagSuperseded) {
+	c := ac.m.cursors[x.Sub]
+	if c == nil {
+		return
+	}
+	for _, seq := range x.Seqs {
+		if seq <= c.topic.head.Seq && !c.settled(seq) {
+			f := ac.m.ensureFailed(c, seq)
+			f.superseded = true
+			ac.writeDeliveries(c, f)
+		}
+	}
+}
