@@ -11,9 +11,15 @@ import (
 // before Run, and not for an edge, which cannot check that a new queue's address has no topic subscribers.
 func (r *Router) SetQueueAdmin(queues store.QueueAdmin) {
 	r.management = management.NewService(management.Config{
-		Node: r.cfg.Node, Queues: queues, CheckNewQueue: r.fwd.Publishers.CheckNewQueue,
+		Node: r.cfg.Node, Queues: queues, CheckNewQueue: r.CheckNewQueue,
 		Timeout: r.cfg.outageTimeout, Guard: r.cfg.Guard, Logger: r.cfg.Logger,
 	})
+}
+
+// CheckNewQueue returns an error if a queue at the address would make the non-durable subscribers of a topic compete.
+// An edge cannot check that, and returns nil.
+func (r *Router) CheckNewQueue(address string) *amqp.Error {
+	return r.fwd.Publishers.CheckNewQueue(address)
 }
 
 func (h *clientConn) attachManagement(l endpoint.Link) *amqp.Error {

@@ -10,14 +10,16 @@ import (
 // QueueAdmin manages queues for AMQP clients. The caller checks the user's permissions on the address, and audits changes.
 // The methods retry across leader changes until ctx is done, and are safe for concurrent use.
 type QueueAdmin interface {
-	// Declare creates a missing queue, with limits only if q.AutoCreate is set. It never changes an existing queue, and
+	// Declare creates a missing queue; choosing its limits requires q.AutoCreate. It never changes an existing queue, and
 	// fails with amqp:precondition-failed if the queue contradicts limits.
 	Declare(ctx context.Context, q QueueRequest, limits model.Limits) (QueueInfo, *amqp.Error)
 	// Get describes a queue, or fails with amqp:not-found.
 	Get(ctx context.Context, q QueueRequest) (QueueInfo, *amqp.Error)
-	// Purge drops a queue's messages, and keeps them for redelivery within the queue's limits.
+	// Purge drops the messages that are not in flight, and keeps them for redelivery within the queue's limits.
+	// Only an operator may purge a paused queue.
 	Purge(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
-	// Delete removes a queue and its messages. Only an operator may delete a queue that an operator has configured.
+	// Delete removes a queue and its messages. Only an operator may delete a queue that is paused, that an operator
+	// has configured, or that another user has created.
 	Delete(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
 }
 
@@ -26,6 +28,4 @@ type QueueInfo struct {
 	Limits    model.Limits // those in force; 0 means no bound
 	Waiting   uint64       // messages that are not in flight
 	Consumers uint32
-	Leader    string   // of the queue's shard; empty if unknown
-	Replicas  []string // the nodes that store it
 }

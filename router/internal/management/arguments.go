@@ -1,7 +1,6 @@
 package management
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -55,10 +54,6 @@ func parseDeclaration(body any) (limits model.Limits, _ *amqp.Error) {
 		if err := setArgument(&limits, name, value); err != nil {
 			return limits, invalidf("argument %.100q is %.100q: %v", name, value, err)
 		}
-	}
-	if limits.MaxMessages != 0 || limits.MaxBytes != 0 {
-		// The application expects RabbitMQ's default, whereas a queue here would reject.
-		limits.Overflow = cmp.Or(limits.Overflow, model.OverflowDropOldest)
 	}
 	return limits, nil
 }
@@ -128,10 +123,6 @@ func parseDeliveryLimit(value string) (uint64, error) {
 
 // describeQueue returns the reply to a GET or PUT. Clients require all of its fields, with exactly these types.
 func describeQueue(name string, q *store.QueueInfo) amqp.Map {
-	replicas := amqp.Array{Constructor: []byte{0xa1}} // of strings, even if it is empty
-	for _, node := range q.Replicas {
-		replicas.Items = append(replicas.Items, node)
-	}
 	return amqp.Map{
 		{Key: "name", Value: name},
 		{Key: "vhost", Value: "/"},
@@ -140,8 +131,8 @@ func describeQueue(name string, q *store.QueueInfo) amqp.Map {
 		{Key: "auto_delete", Value: false},
 		{Key: "exclusive", Value: false},
 		{Key: "arguments", Value: describeLimits(&q.Limits)},
-		{Key: "leader", Value: q.Leader},
-		{Key: "replicas", Value: replicas},
+		{Key: "leader", Value: ""},                                      // any member serves any queue, so clients need no hint where to connect
+		{Key: "replicas", Value: amqp.Array{Constructor: []byte{0xa1}}}, // an empty array of strings
 		{Key: "message_count", Value: q.Waiting},
 		{Key: "consumer_count", Value: q.Consumers},
 	}

@@ -99,7 +99,11 @@ func (p *Pair) Delivered(d *endpoint.Delivery) {
 	ctx, cancel := context.WithCancel(context.Background())
 	p.cancel = cancel
 	go func() {
-		reply := p.service.serve(ctx, p.actor, request)
+		reply, outage := p.service.serve(ctx, p.actor, request)
+		if outage != nil {
+			link.Conn().Close(outage)
+			return
+		}
 		link.Post(func() {
 			p.reply = reply
 			p.Credit()

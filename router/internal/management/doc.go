@@ -9,6 +9,8 @@
 //	DELETE /queues/NAME/messages  receive, because the user could also consume the messages
 //	DELETE /queues/NAME           receive and create-queue
 //
+// Some purges and deletions also require the role operator; see store.QueueAdmin.
+//
 // Any other request gets an error that names Posthouse's equivalent. Attaching needs neither a permission nor a store, so
 // that clients can connect at any router. Each request is checked against the user's current permissions.
 //

@@ -3,6 +3,7 @@ package management
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -41,7 +42,7 @@ func NewService(cfg Config) *Service {
 	return &Service{cfg: cfg, slots: account.Slots{Count: maxRunning, PerName: maxRunning / 4}}
 }
 
-// statuses maps conditions to HTTP statuses. Any other error is an outage, with the status 503.
+// statuses maps conditions to HTTP statuses. Any other error has the status 503, unless the request has timed out.
 var statuses = map[amqp.Symbol]string{
 	amqp.ErrCondInvalidField:          "400",
 	amqp.ErrCondNotAllowed:            "400",
@@ -55,25 +56,31 @@ var statuses = map[amqp.Symbol]string{
 }
 
 // serve returns the encoded reply to an encoded request, or nil if ctx ends before the request's turn.
-func (s *Service) serve(ctx context.Context, actor auth.Actor, encoded []byte) []byte {
+// If an outage outlasts the timeout, it returns the error with which to close the connection instead.
+func (s *Service) serve(ctx context.Context, actor auth.Actor, encoded []byte) ([]byte, *amqp.Error) {
 	// The wait for a slot counts, or an outage would delay a request by the timeouts of all earlier ones.
 	limited, cancel := context.WithTimeout(ctx, s.cfg.Timeout)
 	defer cancel()
 	release, err := s.slots.Acquire(ctx, actor.User)
 	if err != nil {
-		return nil
+		return nil, nil
 	}
 	defer release()
 
 	m, err := amqp.DecodeMessage(encoded)
 	if err != nil {
-		return encodeReply(nil, "400", fmt.Sprintf("the request is not a valid message: %v", err))
+		return encodeReply(nil, "400", fmt.Sprintf("the request is not a valid message: %v", err)), nil
 	}
 	p := cmp.Or(m.Properties, &amqp.Properties{})
 	r := &request{cfg: &s.cfg, actor: actor, method: p.Subject, path: p.To, body: m.Value}
 	body, refusal := r.execute(limited)
 	if refusal == nil {
-		return encodeReply(p.MessageID, "200", body)
+		return encodeReply(p.MessageID, "200", body), nil
+	}
+	status, isRefusal := statuses[refusal.Condition]
+	if !isRefusal && errors.Is(limited.Err(), context.DeadlineExceeded) {
+		// Clients treat any status as final, whereas they recover from a close. Another node may have a quorum.
+		return nil, amqp.Errorf(amqp.ErrCondConnectionForced, "%s; connect again, and repeat %.200q", refusal.Description, r)
 	}
 	if refusal.Condition == amqp.ErrCondUnauthorizedAccess {
 		s.cfg.Guard.Denied(actor, refusal, "request", r.String())
@@ -82,7 +89,7 @@ func (s *Service) serve(ctx context.Context, actor auth.Actor, encoded []byte) [
 		s.cfg.Logger.Warn("refused a request to /management", "user", actor.User, "request", r.String(), "reason", refusal.Description)
 	}
 	// The body must not be a map, which the Go client treats as a success whatever the status.
-	return encodeReply(p.MessageID, cmp.Or(statuses[refusal.Condition], "503"), refusal.Description)
+	return encodeReply(p.MessageID, cmp.Or(status, "503"), refusal.Description), nil
 }
 
 func encodeReply(requestID any, status string, body any) []byte {

@@ -31,7 +31,11 @@ func TestG15OneUsersRequestsAreBoundedAndEndInAnOutage(t *testing.T) {
 		s := NewService(Config{Queues: queues, Timeout: time.Second, Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler)})
 		get := amqp.Message{Properties: &amqp.Properties{Subject: "GET", To: "/queues/q"}}
 		statusFor := func(user string) string {
-			reply, err := amqp.DecodeMessage(s.serve(t.Context(), auth.Actor{User: user}, get.Append(nil)))
+			encoded, outage := s.serve(t.Context(), auth.Actor{User: user}, get.Append(nil))
+			if outage != nil {
+				return string(outage.Condition)
+			}
+			reply, err := amqp.DecodeMessage(encoded)
 			if err != nil {
 				return err.Error()
 			}
@@ -50,8 +54,8 @@ func TestG15OneUsersRequestsAreBoundedAndEndInAnOutage(t *testing.T) {
 			t.Errorf("another user got %s after %v, want 403 at once", status, time.Since(start))
 		}
 		for range cap(replies) {
-			if status := <-replies; status != "503" || time.Since(start) != time.Second {
-				t.Errorf("got %s after %v, want 503 after the timeout", status, time.Since(start))
+			if status := <-replies; status != "amqp:connection:forced" || time.Since(start) != time.Second {
+				t.Errorf("got %s after %v, want a close after the timeout", status, time.Since(start))
 			}
 		}
 	})

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/Azure/go-amqp"
 	rmq "github.com/rabbitmq/rabbitmq-amqp-go-client/pkg/rabbitmqamqp"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
@@ -102,6 +103,7 @@ func TestRabbitMQsGoClient(t *testing.T) {
 	t.Run("limits", func(t *testing.T) { argumentsBecomeLimits(t, connect(t, member)) })
 	t.Run("member", func(t *testing.T) { purgesAndDeletes(t, connect(t, member)) })
 	t.Run("router", func(t *testing.T) { purgesAndDeletes(t, connect(t, c.Named("router"))) })
+	t.Run("rpc", func(t *testing.T) { callsWithANamedReplyQueue(t, connect(t, member)) })
 	t.Run("refusals", func(t *testing.T) { continuesAfterRefusals(t, connect(t, c.Named("edge"))) })
 	t.Run("restart", func(t *testing.T) { recoversAfterARestart(t, c.Leader(0, timeout)) })
 }
@@ -120,8 +122,8 @@ func argumentsBecomeLimits(t *testing.T, a app) {
 	a.expect(a.consumer(spec.Name), "2", "3")
 	info := a.info(spec.Name)
 	hasLimits := info.Arguments()["x-delivery-limit"] == int64(5) && info.Arguments()["x-single-active-consumer"] == true
-	if !hasLimits || info.ConsumerCount() != 1 || len(info.Members()) != 3 {
-		t.Errorf("got %+v, want the declared limits, one consumer and three members", info)
+	if !hasLimits || info.ConsumerCount() != 1 || len(info.Members()) != 0 {
+		t.Errorf("got %+v, want the declared limits, one consumer and no members", info)
 	}
 
 	if a.publish(a.declare(&rmq.ClassicQueueSpecification{Name: "brief", MessageTTL: 100}), "1") != 1 {
@@ -142,6 +144,28 @@ func purgesAndDeletes(t *testing.T, a app) {
 	if _, err := a.Management().QueueInfo(a.ctx, "jobs"); !errors.Is(err, rmq.ErrDoesNotExist) {
 		t.Errorf("after the deletion: got %v, want ErrDoesNotExist", err)
 	}
+}
+
+// callsWithANamedReplyQueue follows the migration guide's replacement for NewRequester.
+func callsWithANamedReplyQueue(t *testing.T, a app) {
+	requests := a.declare(&rmq.QuorumQueueSpecification{Name: "echo"})
+	echo := func(_ context.Context, m *amqp.Message) (*amqp.Message, error) {
+		return rmq.NewMessage(m.GetData()), nil
+	}
+	responder, err := a.NewResponder(a.ctx, rmq.ResponderOptions{RequestQueue: "echo", Handler: echo})
+	a.must(err)
+	defer responder.Close(a.ctx)
+
+	a.declare(&rmq.ClassicQueueSpecification{Name: "replies", AutoExpire: 60_000, MessageTTL: 60_000})
+	_, err = a.NewRequester(a.ctx, &rmq.RequesterOptions{RequestQueueName: "echo", ReplyToQueueName: "replies"})
+	if err == nil || !strings.Contains(err.Error(), "declare reply queue") {
+		t.Errorf("NewRequester: got %v, want a refusal of its exclusive queue", err)
+	}
+	request := rmq.NewMessage([]byte("ping"))
+	request.Properties = &amqp.MessageProperties{MessageID: "1", ReplyTo: new("/queues/replies")}
+	_, err = requests.Publish(a.ctx, request)
+	a.must(err)
+	a.expect(a.consumer("replies"), "ping")
 }
 
 func continuesAfterRefusals(t *testing.T, atEdge app) {

@@ -6,12 +6,12 @@ go 1.26.0
 replace github.com/posthouse/posthouse => ../../..
 
 require (
+	github.com/Azure/go-amqp v1.7.0
 	github.com/posthouse/posthouse v0.0.0
 	github.com/rabbitmq/rabbitmq-amqp-go-client v0.4.0
 )
 
 require (
-	github.com/Azure/go-amqp v1.7.0 // indirect
 	github.com/google/uuid v1.6.0 // indirect
 	golang.org/x/sys v0.49.0 // indirect
 	google.golang.org/protobuf v1.36.12 // indirect

@@ -253,7 +253,7 @@ func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
 	case in.Now && s.Identity.Queue:
 		// The backlog is lost. A tombstone makes routers reject publishes to the address for the undelete window.
-		as.lifecycle.commitRemoval(q, s, as.lifecycle.queueRemoval(s, removedByOperator))
+		as.lifecycle.commitRemoval(q, s, as.lifecycle.queueRemoval(s, removedOnRequest))
 	case in.Now:
 		as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
 	case s.Identity.Queue:

@@ -307,7 +307,7 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 			q.fail(rpc.Errorf(amqp.ErrCondStolen, "subscription %q has since been attached by another link", s.Name()))
 			return
 		}
-		if o.Reason == removedByOperator { // a link that unsubscribes needs no notice
+		if o.Reason == removedByOperator || o.Reason == removedOnRequest { // a link that unsubscribes needs no notice
 			lc.leases.notifyRemoved(s.ID, out, o.Reason)
 		}
 		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", o.Reason)
@@ -362,4 +362,8 @@ func cursorLimits(s *Subscription) *pb.CursorLimits {
 	return &pb.CursorLimits{Sub: s.ID, Limits: limits.Encode(), Version: s.LimitsVersion, Name: s.Name(), Removed: s.State == Deleted}
 }
 
-const removedByOperator = "removed by an operator"
+// Reasons for a removal.
+const (
+	removedByOperator = "removed by an operator"
+	removedOnRequest  = "removed on request" // of an operator or a client; the audit log names the user
+)

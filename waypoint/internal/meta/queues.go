@@ -215,11 +215,16 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 	switch {
 	case in.User == "":
 		c.OperatorLimits = requested.Encode()
-	case c.Creator != "":
-		c.ClientLimits = requested.Encode()
-	default:
+	case c.Creator == "":
 		// The policy names the queue in full; see newQueue. The caller sees in the response whether its limits differ.
 		return nil
+	case !in.AutoCreate && requested != model.Limits{}:
+		// A queue without these limits would contradict every later declaration.
+		return rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"the queue %q does not exist, and choosing its limits requires the create-queue permission", c.Address)
+	default:
+		requested = withImpliedLimits(policy, c.Address, requested)
+		c.ClientLimits = requested.Encode()
 	}
 	limits, adjusted := resolveFor(policy, c.Address, requested, newSubscription(c).limitsKind())
 	if len(adjusted) > 0 {
@@ -227,6 +232,16 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 	}
 	c.Limits = limits.Encode()
 	return nil
+}
+
+// withImpliedLimits completes a client's declaration. At RabbitMQ a length limit drops the oldest message, and is the only one.
+// max-bytes still keeps its default, because a higher one could use up the user's cap on bytes.
+func withImpliedLimits(policy *model.Policy, address string, declared model.Limits) model.Limits {
+	if declared.MaxMessages == 0 && declared.MaxBytes == 0 {
+		return declared
+	}
+	highest, _ := policy.ResolveQueue(address, model.Limits{MaxMessages: model.Unlimited})
+	return declared.Or(model.Limits{MaxMessages: highest.MaxMessages, Overflow: model.OverflowDropOldest})
 }
 
 // ResolveQueue returns the limits that the policy gives a declared queue.

@@ -71,6 +71,8 @@ type NodeView interface {
 	Subscriber(ctx context.Context, s *admin.Subscription) *admin.ClientInfo
 	// Brokers returns the broker rules with the state of their bridges.
 	Brokers(ctx context.Context) (admin.BrokerList, error)
+	// CheckNewQueue returns an *admin.Error if the address may be a topic with non-durable subscribers.
+	CheckNewQueue(address string) error
 	// CachedPolicy returns the policy that this node applies while it is partitioned, and since when it may be out of
 	// date. The policy is nil if the node is not partitioned.
 	CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
@@ -25,6 +26,12 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 		return s, err
 	}
 	address := amqp.CanonicalAddress(req.Address)
+	// Meta knows only the durable subscribers. An address that the policy declares is a queue already.
+	if !policy.For(address).IsQueue() {
+		if err := a.nodes.CheckNewQueue(address); err != nil {
+			return s, err
+		}
+	}
 	limits := lastingLimits(&policy.Policy, address, req.Limits)
 	queue, err := callMeta[*pb.OpenQueueResponse](ctx, a, &pb.OpenQueueRequest{Address: address, AutoCreate: true, Limits: limits.Encode()})
 	if err != nil {
@@ -74,10 +81,7 @@ func NewQueueAdmin(cfg Config, nodes NodeView) store.QueueAdmin {
 }
 
 func (c clientQueues) Declare(ctx context.Context, q store.QueueRequest, limits model.Limits) (store.QueueInfo, *amqp.Error) {
-	open := &pb.OpenQueueRequest{Address: q.Address, User: q.User, AutoCreate: q.AutoCreate}
-	if q.AutoCreate {
-		open.Limits = limits.Encode()
-	}
+	open := &pb.OpenQueueRequest{Address: q.Address, User: q.User, AutoCreate: q.AutoCreate, Limits: limits.Encode()}
 	_, err := callMeta[*pb.OpenQueueResponse](ctx, c.admin, open)
 	if !q.AutoCreate && isRefusal(err, admin.ErrConflict) {
 		err = admin.Errorf(admin.ErrForbidden, "the queue %q does not exist, and creating it requires the create-queue permission", q.Address)
@@ -101,19 +105,11 @@ func (c clientQueues) describe(ctx context.Context, address string, wanted model
 	if err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
-	info := store.QueueInfo{
+	return store.QueueInfo{
 		Limits:    rpc.Limits(s.Limits).Bounds(),
 		Waiting:   s.Stats.Messages - min(s.Stats.Messages, s.Stats.InFlight),
 		Consumers: uint32(s.Stats.Links),
-	}
-	cluster, _ := c.admin.nodes.Cluster(ctx) // clients use the nodes only as a hint where to connect
-	for _, g := range cluster.Groups {
-		if g.ID == s.Shard {
-			info.Leader = g.Leader
-			info.Replicas = g.Voters
-		}
-	}
-	return info, nil
+	}, nil
 }
 
 func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, *amqp.Error) {
@@ -121,8 +117,11 @@ func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, 
 	if err != nil {
 		return 0, c.toAMQP(ctx, err)
 	}
-	// Without Keep the purge would also erase earlier drops, which only an operator may do.
-	result, err := c.admin.Purge(ctx, admin.PurgeRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.Id}, Keep: true})
+	if isPaused(s) && !c.isOperator(q.User) {
+		return 0, errNeedsOperator("purging", q.Address, "it is paused")
+	}
+	// As at RabbitMQ, other consumers keep their unacknowledged work. Only an operator may erase messages.
+	result, err := c.admin.drop(ctx, admin.SubscriptionRef{ID: s.Id}, &pb.DropMessagesRequest{SpareInFlight: true}, false)
 	return result.Messages, c.toAMQP(ctx, err)
 }
 
@@ -131,14 +130,31 @@ func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64,
 	if err != nil {
 		return 0, c.toAMQP(ctx, err)
 	}
-	// A user could otherwise escape an operator's limits by declaring the queue again.
-	belongsToOperator := s.Creator == "" || isConfigured(s)
-	if belongsToOperator && c.admin.cfg.Guard.User(q.User).Level < auth.Operator {
-		return 0, amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
-			"an operator has configured the queue %q, so deleting it requires the role operator", q.Address)
+	switch {
+	case c.isOperator(q.User):
+	case isPaused(s):
+		return 0, errNeedsOperator("deleting", q.Address, "it is paused")
+	case s.Creator == "" || isConfigured(s):
+		// A user could otherwise escape an operator's limits by declaring the queue again.
+		return 0, errNeedsOperator("deleting", q.Address, "an operator has configured it")
+	case s.Creator != q.User:
+		return 0, errNeedsOperator("deleting", q.Address, "another user has created it")
 	}
 	deleted, err := c.admin.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.Id}, Now: true})
 	return deleted.Messages, c.toAMQP(ctx, err)
+}
+
+func (c clientQueues) isOperator(user string) bool {
+	return c.admin.cfg.Guard.User(user).Level >= auth.Operator
+}
+
+// isPaused reports whether an operator has paused a queue, so that its users cannot consume the messages.
+func isPaused(s *pb.SubscriptionInfo) bool {
+	return slices.ContainsFunc(s.Stats.Stalls, func(stall *pb.Stall) bool { return stall.Reason == rpc.StallPaused })
+}
+
+func errNeedsOperator(action, address, reason string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "%s the queue %q requires the role operator, because %s", action, address, reason)
 }
 
 // find returns the queue at a canonical address, with its statistics.

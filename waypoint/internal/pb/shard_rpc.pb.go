@@ -2143,7 +2143,9 @@ type DropMessagesRequest struct {
 	Seq     uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
 	Through uint64                 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
 	// erase means that the messages are neither kept nor dead-lettered. It also applies to those that were dropped earlier.
-	Erase         bool `protobuf:"varint,4,opt,name=erase,proto3" json:"erase,omitempty"`
+	Erase bool `protobuf:"varint,4,opt,name=erase,proto3" json:"erase,omitempty"`
+	// spare_in_flight keeps the messages up to through that a consumer may hold.
+	SpareInFlight bool `protobuf:"varint,5,opt,name=spare_in_flight,json=spareInFlight,proto3" json:"spare_in_flight,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2202,6 +2204,13 @@ func (x *DropMessagesRequest) GetThrough() uint64 {
 func (x *DropMessagesRequest) GetErase() bool {
 	if x != nil {
 		return x.Erase
+	}
+	return false
+}
+
+func (x *DropMessagesRequest) GetSpareInFlight() bool {
+	if x != nil {
+		return x.SpareInFlight
 	}
 	return false
 }
@@ -3254,12 +3263,13 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\aaddress\x18\t \x01(\tR\aaddress\x12\x14\n" +
 	"\x05cause\x18\n" +
 	" \x01(\tR\x05cause\x12\x17\n" +
-	"\acopy_of\x18\v \x01(\x04R\x06copyOf\"i\n" +
+	"\acopy_of\x18\v \x01(\x04R\x06copyOf\"\x91\x01\n" +
 	"\x13DropMessagesRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x18\n" +
 	"\athrough\x18\x03 \x01(\x04R\athrough\x12\x14\n" +
-	"\x05erase\x18\x04 \x01(\bR\x05erase\"\x88\x01\n" +
+	"\x05erase\x18\x04 \x01(\bR\x05erase\x12&\n" +
+	"\x0fspare_in_flight\x18\x05 \x01(\bR\rspareInFlight\"\x88\x01\n" +
 	"\x14DropMessagesResponse\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x12\n" +
 	"\x04gone\x18\x02 \x01(\bR\x04gone\x12.\n" +

@@ -78,6 +78,17 @@ func (s *Service) staleSince() *time.Time {
 	return new(since.UTC().Truncate(time.Millisecond))
 }
 
+// CheckNewQueue implements waypoint.NodeView.
+func (s *Service) CheckNewQueue(address string) error {
+	if s.cfg.Node.Edge() {
+		return admin.Errorf(admin.ErrConflict, "an edge cannot check whether %q is a topic with subscribers; create the queue at a member", address)
+	}
+	if err := s.router.CheckNewQueue(address); err != nil {
+		return &admin.Error{Condition: string(err.Condition), Message: err.Description}
+	}
+	return nil
+}
+
 // CachedPolicy implements waypoint.NodeView.
 func (s *Service) CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error) {
 	switch {

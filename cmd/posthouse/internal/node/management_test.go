@@ -12,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -91,6 +92,9 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	m.want("DELETE /queues/jobs", nil, "200", "message_count:1")
 	m.want("DELETE /queues/jobs", nil, "200", "message_count:0")
 	m.want("PUT /queues/urgent", argument("x-max-priority", 5), "200", "x-max-priority:9")
+	m.want("PUT /queues/sized", argument("x-max-length-bytes", 1<<20), "200", "x-max-length:10000000 ")
+	m.want("PUT /queues/counted", argument("x-max-length", 5), "200", "x-max-length-bytes:1073741824 ")
+	m.want("GET /queues/sized", nil, "200", "replicas:[]")
 
 	m.want("PUT /queues/q", argument("x-max-length", 1<<40), "400", "caps it")
 	m.want("PUT /queues/q", argument("x-message-ttl", 0), "400", "at least 1")
@@ -103,6 +107,14 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	m.want("PUT /queues/a.%23", plainQueue, "400", "pattern")
 	m.receiver("news")
 	m.want("PUT /queues/news", plainQueue, "400", "topic with subscribers")
+	wantNoQueue := func(at *testNode, reason string) {
+		t.Helper()
+		_, err := at.client().CreateQueue(m.ctx, admin.CreateQueueRequest{Address: "news"})
+		if err == nil || !strings.Contains(err.Error(), reason) {
+			t.Errorf("creating a queue at a topic: got %v, want an error with %q", err, reason)
+		}
+	}
+	wantNoQueue(n, "topic with subscribers")
 	m.want("PUT /exchanges/e", nil, "501", "/topic/KEY")
 	m.want("POST /bindings", nil, "501", "subscription create")
 
@@ -114,12 +126,13 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 
 	edge := start(t, "--node", "edge", "--waypoint=false", "--connectors", "role=edge,address="+n.edgeListeners[0].Addr().String())
 	newManager(connect(t, edge)).want("PUT /queues/q", plainQueue, "501", "connect to a member")
+	wantNoQueue(edge, "member")
 }
 
 func TestG13ManagementChecksPermissionsAndIsAudited(t *testing.T) {
 	t.Parallel()
 	auditFile := filepath.Join(t.TempDir(), "audit")
-	cfg := testConfig(t)
+	cfg := testConfig(t, "--policies", "pattern=app.declared.#,type=queue")
 	cfg.AMQP.PlainWithoutTLS = true
 	cfg.Log.AuditFile = auditFile
 	n := startConfig(t, cfg)
@@ -139,8 +152,25 @@ func TestG13ManagementChecksPermissionsAndIsAudited(t *testing.T) {
 	producer.want("DELETE /queues/app.jobs/messages", nil, "403", "receive")
 	producer.want("DELETE /queues/app.jobs", nil, "403", "receive")
 	worker.want("DELETE /queues/app.jobs", nil, "403", "create-queue")
+	jobs := admin.SubscriptionRef{Name: "app.jobs", Owner: admin.QueueOwner}
+	if _, err := n.client().Pause(app.ctx, admin.PauseRequest{SubscriptionRef: jobs, For: "1h"}); err != nil {
+		t.Fatal(err)
+	}
+	app.want("DELETE /queues/app.jobs/messages", nil, "403", "paused")
+	app.want("DELETE /queues/app.jobs", nil, "403", "paused")
+	if _, err := n.client().Resume(app.ctx, jobs); err != nil {
+		t.Fatal(err)
+	}
 	worker.want("DELETE /queues/app.jobs/messages", nil, "200", "message_count:1")
 	app.want("DELETE /queues/app.jobs", nil, "200", "message_count:0")
+
+	worker.want("PUT /queues/app.declared.plain", plainQueue, "200", "name:app.declared.plain")
+	short := argument("x-max-length", 7)
+	worker.want("PUT /queues/app.declared.short", short, "403", "create-queue")
+	producer.want("PUT /queues/app.declared.short", short, "200", "x-max-length:7")
+	worker.want("PUT /queues/app.declared.short", short, "200", "x-max-length:7")
+	app.want("DELETE /queues/app.declared.short", nil, "403", "another user")
+	newManager(connect(t, n)).want("DELETE /queues/app.declared.short", nil, "200", "message_count:0")
 
 	create := admin.CreateQueueRequest{Address: "app.fixed", Limits: model.Limits{MaxMessages: 5}}
 	for range 2 {
@@ -152,6 +182,7 @@ func TestG13ManagementChecksPermissionsAndIsAudited(t *testing.T) {
 	if _, err := n.client().CreateQueue(app.ctx, create); !errors.Is(err, admin.ErrConflict) {
 		t.Errorf("creating the queue again with a lower limit: got %v, want a conflict", err)
 	}
+	app.want("PUT /queues/app.fixed", argument("x-max-length", 5), "200", "x-overflow:reject-publish")
 	app.want("DELETE /queues/app.fixed", nil, "403", "role operator")
 
 	audit, err := os.ReadFile(auditFile)
@@ -160,4 +191,46 @@ func TestG13ManagementChecksPermissionsAndIsAudited(t *testing.T) {
 			t.Errorf("the audit log lacks %s: %v\n%s", want, err, audit)
 		}
 	}
+}
+
+func TestManagementPurgeSparesMessagesInFlightAndDeadLettersNothing(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=jobs,type=queue,dead-letter-address=dead", "--policies", "pattern=dead,type=queue")
+	m := newManager(connect(t, n))
+	jobs := m.sender("jobs")
+	for _, body := range []string{"held", "waiting", "waiting"} {
+		m.send(jobs, message(body))
+	}
+	sibling, err := m.NewReceiver(m.ctx, "jobs", &goamqp.ReceiverOptions{Credit: -1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	creditErr := sibling.IssueCredit(1)
+	held, err := sibling.Receive(m.ctx, nil)
+	if err := errors.Join(creditErr, err); err != nil {
+		t.Fatal(err)
+	}
+	m.want("DELETE /queues/jobs/messages", nil, "200", "message_count:2")
+
+	// The held message is still in the queue, so rejecting it makes it the first dead letter.
+	if err := sibling.RejectMessage(m.ctx, held, nil); err != nil {
+		t.Fatal(err)
+	}
+	m.expect(m.receiver("dead"), "held")
+
+	m.want("DELETE /queues/jobs", nil, "200", "message_count")
+	_, err = sibling.Receive(m.ctx, nil)
+	wantCondition(t, "a consumer of the deleted queue", err, goamqp.ErrCondResourceDeleted)
+	if strings.Contains(fmt.Sprint(err), "operator") {
+		t.Errorf("a client's deletion is attributed to an operator: %v", err)
+	}
+}
+
+func TestManagementClosesTheConnectionWithoutAQuorum(t *testing.T) {
+	testenv.SoakOnly(t) // it waits for 30 s
+	t.Parallel()
+	m := newManager(connect(t, startUnready(t, "--waypoint=false", "--listeners", "address=127.0.0.1:0")))
+	m.send(m.requests, &goamqp.Message{Properties: &goamqp.MessageProperties{Subject: new("PUT"), To: new("/queues/q")}, Value: plainQueue})
+	_, err := m.replies.Receive(m.ctx, nil)
+	wantCondition(t, "a request without a quorum", err, goamqp.ErrCondConnectionForced)
 }

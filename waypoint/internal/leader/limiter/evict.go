@@ -269,9 +269,14 @@ func (e *eviction) findForOperator(seq uint64) (message.Message, bool) {
 	return e.finder.First(shard.Range{From: seq, Through: seq}, message.Target{})
 }
 
-// dropThrough drops all messages up to seq for an operator.
-func (e *eviction) dropThrough(seq uint64) {
-	ranges := e.outWhere(func(entry *dispatch.Entry) bool { return entry.Seq <= seq && staysInBacklog(entry) })
+// dropThrough drops the messages up to seq for a purge.
+func (e *eviction) dropThrough(seq uint64, spareInFlight bool) {
+	var ranges []shard.Range
+	if spareInFlight {
+		e.spareInDoubt()
+	} else {
+		ranges = e.outWhere(func(entry *dispatch.Entry) bool { return entry.Seq <= seq && staysInBacklog(entry) })
+	}
 	e.takeUpTo(message.Target{SeqAbove: seq}, func(x shard.Range) bool {
 		e.free.consume(x)
 		ranges = append(ranges, x)

@@ -415,7 +415,7 @@ func (r *Limiter) suspendApplied(sub uint64) {
 	r.MaybeResume(sub) // a single message above the limit suspends even an empty backlog
 }
 
-// DropRequested returns the drops for an operator's request. They include messages in flight, whose outcomes are then
+// DropRequested returns the drops for a skip or a purge. They may include messages in flight, whose outcomes are then
 // acknowledged and ignored. missing reports that the request names one message and it is not in the backlog.
 func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
 	topic, ok := r.cfg.Machine.Topic(cur.Topic)
@@ -430,7 +430,7 @@ func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropM
 		}
 		missing = !found
 	} else {
-		e.dropThrough(min(req.Through, topic.Head.Seq))
+		e.dropThrough(min(req.Through, topic.Head.Seq), req.SpareInFlight)
 	}
 	return e.drops, missing
 }

@@ -41,7 +41,7 @@ func newQueueCreate(env *command.Env) *cobra.Command {
 		Long: `Create a queue. It stores every message that is published to the address after the command returns, and the address's
 receivers compete for them. An existing queue is not changed, and the command fails if one of the given limits differs.
 
-If the address has durable subscriptions, or the policy forbids auto-creating queues, set type: queue in the policy first.`,
+If the address is a topic with subscribers, or the policy forbids auto-creating queues, set type: queue in the policy first.`,
 		Example: "  posthouse queue create jobs\n  posthouse queue create mail --max-messages 50000 --max-deliveries 5",
 		Args:    cobra.ExactArgs(1),
 	}
