@@ -230,6 +230,9 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 	if len(adjusted) > 0 {
 		return errOverCap(adjusted)
 	}
+	if err := CheckPriority(requested, limits, true); err != nil {
+		return err
+	}
 	c.Limits = limits.Encode()
 	return nil
 }

@@ -102,6 +102,8 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	m.want("PUT /queues/q", argument("x-queue-type", "stream"), "400", "retain-age")
 	m.want("PUT /queues/q", argument("x-unknown", 1), "400", "x-unknown")
 	m.want("PUT /queues/q", map[string]any{"exclusive": true}, "400", "dynamic source")
+	ordered := map[string]any{"x-max-priority": 5, "x-single-active-consumer": true}
+	m.want("PUT /queues/q", map[string]any{"arguments": ordered}, "400", "order of publishing")
 	m.want("GET /queues/q", nil, "404", "no queue")
 	m.want("PUT /queues/named", argument("x-message-ttl", 1), "409", "max-age none")
 	m.want("PUT /queues/a.%23", plainQueue, "400", "pattern")
