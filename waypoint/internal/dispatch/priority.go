@@ -71,12 +71,24 @@ func (c *Cursor) overtake(p shard.Priority) (a Action, mustReturn bool) {
 	return Action{}, false
 }
 
-// advanceLane passes several messages, so that their payloads are read together.
+// overtakeEntry is overtake for an entry of listReady.
+func (c *Cursor) overtakeEntry(e *Entry) (a Action, mustReturn bool) {
+	if e.isAhead && c.lanes[e.Priority.Level()].after < e.Seq {
+		// Its own lane has yet to get to it, as after Shed, and may find earlier messages of the same priority.
+		return c.overtake(e.Priority - 1)
+	}
+	return c.overtake(e.Priority)
+}
+
+// LaneBatch is the most messages that a lane passes in one Step. Their payloads are read together.
+const LaneBatch = 256
+
+// advanceLane passes the next messages of a priority.
 func (c *Cursor) advanceLane(p shard.Priority) (passed int, atEnd bool) {
 	l := &c.lanes[p.Level()]
 	scanned := c.table.next.Seq
 	visitLimit := c.visits + maxStepVisits
-	for ; passed < maxStepEntries && c.visits < visitLimit; passed++ {
+	for ; passed < LaneBatch && c.visits < visitLimit; passed++ {
 		var m *Message
 		m, atEnd = c.backlog.NextAt(p, max(l.after, scanned), scanned)
 		if m == nil {

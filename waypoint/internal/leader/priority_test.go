@@ -26,7 +26,7 @@ func (a *fakeClient) publishPriorities(times int, priorities ...uint8) {
 func TestPriorityDeliverySortsAnExistingBacklog(t *testing.T) {
 	for _, cacheBytes := range []int64{16 << 20, 1} {
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
-			const times = 400 // several buffers of each priority
+			const times = 400 // more than one buffer of each priority
 			ts.subs++
 			sub := ts.subs
 			ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub, Address: "jobs", Owner: "me", Name: "s", Shared: true}}}, nil)

@@ -7,13 +7,14 @@
 package priority
 
 import (
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 const (
 	// maxFound bounds the buffer of one priority.
-	maxFound = 128
+	maxFound = dispatch.LaneBatch
 	// maxDiskRecords bounds one search on disk, so that other reads wait only for milliseconds.
 	maxDiskRecords = 32 << 10
 )
