@@ -124,6 +124,9 @@ func (h *clientConn) reauthorizeLink(l endpoint.Link) {
 			l.ForceDetach(h.deny(l, err))
 		}
 	}
+	if d, ok := l.Data().(*durableLink); ok {
+		d.authorizeAddress()
+	}
 	if p, ok := l.Data().(*publisher.Publisher); ok {
 		p.SetPermissions(h.permissionsOf(l))
 	}

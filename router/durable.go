@@ -41,6 +41,8 @@ type durableLink struct {
 	ended        bool
 	blocked      bool                              // the link is about to end because of an oversized message, and sends nothing more
 	name         string                            // of the subscription, once attached
+	address      string                            // of the subscription, if the store has reported it
+	shared       bool                              // as last reported by the store
 	backlog      uint64                            // as last reported by the store
 	backlogSince time.Time                         // when the backlog became non-empty
 	delivered    uint64                            // calls of Deliver
@@ -70,7 +72,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	}
 	permissions := h.permissionsOf(l)
 	d.request.NoCreate = remote.Source != nil && permissions.Check(auth.Create, remote.Source.Address) != nil
-	d.request.CheckAddress = func(address string) error { return permissions.Check(auth.Receive, address) }
+	d.request.CheckAddress = func(address string) error { return h.permissionsOf(l).Check(auth.Receive, address) }
 	setSharing(&d.request, remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
@@ -106,6 +108,7 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 		d.credit()
 		return
 	}
+	d.followEdit(info.Address, info.Properties)
 	response := d.link.AttachResponse()
 	source := info.Source
 	if response.Source != nil {
@@ -134,8 +137,7 @@ func (d *durableLink) Refused(err *amqp.Error) {
 		return
 	}
 	if err != nil && err.Condition == amqp.ErrCondUnauthorizedAccess {
-		actor := auth.Actor{Via: auth.ViaAMQP, User: d.request.Owner, Remote: d.link.Conn().NetConn().RemoteAddr().String()}
-		d.router.cfg.Guard.Denied(actor, errors.New(err.Description))
+		d.recordDenial(errors.New(err.Description))
 	}
 	d.Ended(err)
 }
@@ -326,6 +328,7 @@ func (d *durableLink) Drained(limit uint64) {
 
 // State sends the subscription's backlog and properties to the client.
 func (d *durableLink) State(s store.SubscriptionState) {
+	d.followEdit(s.Address, s.Properties)
 	d.mu.Lock()
 	if d.backlog == 0 && s.Backlog > 0 {
 		d.backlogSince = time.Now()

@@ -25,7 +25,7 @@ func (d *durableLink) returnOversizedLocked(m *store.Delivery, size uint64) {
 	if d.sub != nil {
 		d.sub.Oversized(m.Handle, size, limit)
 	}
-	if d.request.Competes() {
+	if d.request.Competes() || d.shared {
 		return
 	}
 	d.blocked = true

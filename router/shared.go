@@ -13,13 +13,10 @@ import (
 // capabilitySharedSubs offers shared subscriptions on a connection or a link (AMQP JMS mapping).
 const capabilitySharedSubs amqp.Symbol = "SHARED-SUBS"
 
-// propShared is the link property that shares the subscription named by posthouse:subscription.
-const propShared amqp.Symbol = "posthouse:shared"
-
 // isShared reports whether a link with a source asks for a shared subscription. The store checks the property's value.
 func isShared(a *amqp.Attach) bool {
-	text, _ := wire.PropertyText(a.Properties[propShared])
-	return slices.Contains(a.Source.Capabilities, capabilityShared) || a.Properties[propShared] == true || text == "true"
+	text, _ := wire.PropertyText(a.Properties[wire.PropShared])
+	return slices.Contains(a.Source.Capabilities, capabilityShared) || a.Properties[wire.PropShared] == true || text == "true"
 }
 
 // sharingCapabilities returns those of a source's capabilities that the router honors for a shared subscription. The

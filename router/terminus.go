@@ -150,7 +150,7 @@ func joinSubscription(a *amqp.Attach, address naming.ClientAddress) *amqp.Error 
 	properties := map[amqp.Symbol]any{}
 	maps.Copy(properties, a.Properties)
 	properties[wire.PropSubscription] = address.Subscription
-	properties[propShared] = true
+	properties[wire.PropShared] = true
 	a.Properties = properties
 	// The client takes the subscription for a queue, whose lifetime does not depend on a source. JMS, for example, asks for
 	// the source to expire with the link. The default values leave the lifetime to the store.

@@ -171,7 +171,7 @@ func (r *recovery) repair(apply func(group uint32, command []byte) (any, error))
 			cursors[s.id] = append(cursors[s.id], meta.Cursor{
 				Sub: c.Sub, Owner: c.Owner, Name: c.Name, Address: c.Address, Selector: c.Selector, Definition: c.Definition,
 				Limits: c.Limits, Messages: c.Backlog.Messages, Bytes: c.Backlog.Bytes, Seeks: c.Seeks,
-				Shared: c.Shared, History: c.IsHistory(), Removed: c.Status.Removed,
+				Shared: c.Shared, History: c.IsHistory(), Removed: c.Status.Removed, BindingVersion: c.BindingVersion,
 			})
 		}
 	}
@@ -240,6 +240,9 @@ func (r *recovery) updateCursors(s *offlineShard, update *pb.UpdateCursorsReques
 			cur, _ := s.Cursor(x.Sub)
 			if limits := rpc.Limits(x.Limits).Enforced(); limits != cur.Limits {
 				c.SetLimits = append(c.SetLimits, shard.SetLimits{Sub: x.Sub, Limits: limits})
+			}
+			if x.Shared && !cur.Shared {
+				c.Share = append(c.Share, x.Sub)
 			}
 			if x.Name != cur.Name {
 				c.Rename = append(c.Rename, &shard.Rename{Sub: x.Sub, Name: []byte(x.Name)})

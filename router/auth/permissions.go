@@ -87,6 +87,11 @@ func (s *State) permissions(name string) *Permissions {
 	return p
 }
 
+// CheckReceive returns an error unless the roles of a user permit it to receive from a canonical address.
+func (s *State) CheckReceive(user, address string) error {
+	return s.permissions(user).Check(Receive, address)
+}
+
 // MayBackUp reports whether the principal may create a backup.
 func (p *Permissions) MayBackUp() bool {
 	return p.Level >= Administrator || slices.Contains(p.Roles, BackupRole)

@@ -33,7 +33,7 @@ type SubscribeRequest struct {
 	WaitsInOutage bool
 	// ReportedGaps, with Reattach, is what the client's link has been told already.
 	ReportedGaps ReportedGaps
-	// CheckAddress returns an error unless the link may look up or replace a subscription on an address that its source does
+	// CheckAddress returns an error unless the link may look up, use or replace a subscription on an address that its source does
 	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
 	CheckAddress func(address string) error
 	Source       *amqp.Source // nil with Lookup
@@ -153,6 +153,7 @@ type DeliveryTail interface {
 // SubscriptionInfo holds the effective settings of a subscription, for the attach response.
 type SubscriptionInfo struct {
 	Name       string
+	Address    string // all addresses of a subscription, which the link may not have named; empty for a queue and at an edge
 	Source     amqp.Source
 	Properties map[amqp.Symbol]any // the limits and the backlog
 }
@@ -160,6 +161,7 @@ type SubscriptionInfo struct {
 // SubscriptionState is the current state of a subscription, for a flow frame.
 type SubscriptionState struct {
 	Backlog    uint64 // messages
+	Address    string // set after an edit, and reported before the first message of a new address
 	Properties map[amqp.Symbol]any
 }
 

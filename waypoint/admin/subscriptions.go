@@ -28,7 +28,7 @@ type Subscription struct {
 	Owner      string       `json:"owner" doc:"The user that owns it; $operator for a queue."`
 	Address    string       `json:"address" doc:"Its address, its pattern, or a sorted, comma-separated list of them."`
 	Selector   string       `json:"selector,omitempty" doc:"JMS selector, after NO-LOCAL(HASH) if it excludes its own client. May be absent."`
-	State      string       `json:"state" doc:"active, except while it is being created or removed."`
+	State      string       `json:"state" doc:"active, except while it is being created, edited or removed."`
 	Namespace  string       `json:"namespace" doc:"The namespace of its address, which chooses the shard."`
 	Shard      uint32       `json:"shard" doc:"The shard that stores its backlog."`
 	Generation uint64       `json:"generation" doc:"Increases with each link that attaches to it."`

@@ -64,7 +64,7 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 
 // withSiteAdvice replaces a hub's advice to remove a backlog that has another pattern, because that may be another site's.
 func withSiteAdvice(err *amqp.Error) *amqp.Error {
-	problem, found := strings.CutSuffix(err.Description, "; correct the address, use another name, or remove the subscription first")
+	problem, _, found := strings.Cut(err.Description, "; correct the address, use another name, or remove the subscription first")
 	if !found {
 		return err
 	}

@@ -300,6 +300,7 @@ func (uc *uplinkConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef
 // SenderFlow passes a subscription's backlog and properties to its client.
 func (uc *uplinkConn) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
 	if x, ok := r.Data().(*subscription); ok {
+		x.noteSharing(properties)
 		x.consumer.State(store.SubscriptionState{Backlog: uint64(r.Available()), Properties: properties})
 	}
 }

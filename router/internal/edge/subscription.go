@@ -29,6 +29,8 @@ type subscription struct {
 	conn         *uplinkConn        // the connection of the link, attached or not; may be nil
 	link         *endpoint.Receiver // nil until attached
 	attached     bool               // consumer.Attached has been called
+	shared       bool               // the interior router has reported that the subscription is shared
+	contested    bool               // another local link arrived before the first attach response; see stolen
 	delivered    uint64             // deliveries given to the consumer
 	allowed      uint64             // the value that delivered may reach with the client's credit
 	drain        bool
@@ -115,6 +117,7 @@ const propBacklog amqp.Symbol = "posthouse:backlog-messages"
 // accepted handles the attach response. The first one answers the client's attach.
 func (sub *subscription) accepted(l *endpoint.Receiver) {
 	response := l.Remote()
+	sub.noteSharing(response.Properties)
 	sub.mu.Lock()
 	if sub.closed { // the attach has timed out
 		sub.mu.Unlock()
@@ -127,6 +130,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 	first := !sub.attached
 	sub.attached = true
 	ending := sub.ending
+	contested := sub.contested
 	sub.mu.Unlock()
 	if ending != nil {
 		// The client's link ended while there was no link to detach. The interior router learns of it now.
@@ -146,9 +150,13 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 			}
 		}
 		sub.consumer.Attached(info)
+		if contested {
+			sub.settleContest()
+		}
 	}
 	// After a new attach, a link on a queue or a shared subscription passes its current state to the client.
-	if backlog, ok := response.Properties[propBacklog].(uint64); ok && !first && sub.request.Competes() {
+	competes := sub.request.Competes() || response.Properties[wire.PropShared] == true
+	if backlog, ok := response.Properties[propBacklog].(uint64); ok && !first && competes {
 		sub.consumer.State(store.SubscriptionState{Backlog: backlog, Properties: response.Properties}) // it may now stand by
 	}
 	sub.mu.Lock()

@@ -38,7 +38,7 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 }
 
 // misaddressed reports whether sub uses the posthouse:subscription name of an attached link with another address. The
-// interior router will refuse sub, so sub must not steal the subscription from that link.
+// interior router may refuse sub, so sub must not steal the subscription from that link.
 func (sub *subscription) misaddressed(holder *subscription) bool {
 	_, named := sub.request.Properties[wire.PropSubscription]
 	return named && holder.request.Source != nil && holder.request.Source.Address != sub.request.Source.Address
@@ -51,13 +51,23 @@ func (sub *subscription) isEnding() bool {
 	return sub.ending != nil || sub.closed
 }
 
-// stolen ends a link because another local link has taken over its subscription.
+// noteSharing records whether the interior router reports a shared subscription, which the client may not have asked for.
+func (sub *subscription) noteSharing(properties map[amqp.Symbol]any) {
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	sub.shared = sub.shared || properties[wire.PropShared] == true
+}
+
+// stolen ends a link because another local link has taken over its subscription, unless the two can share it.
 func (sub *subscription) stolen() {
 	sub.mu.Lock()
 	live := sub.ending == nil && !sub.closed
 	attached := sub.attached
+	// An operator may have shared a named subscription. Only the attach response shows that, so settleContest decides.
+	sub.contested = !attached && sub.request.Properties[wire.PropSubscription] != nil
+	stays := sub.shared || sub.contested
 	sub.mu.Unlock()
-	if !live {
+	if !live || stays {
 		return
 	}
 	err := amqp.Errorf(amqp.ErrCondStolen, "the subscription was attached by another link")
@@ -71,16 +81,32 @@ func (sub *subscription) stolen() {
 	}()
 }
 
-// awaitsPrevious reports whether any predecessor has not ended yet. They can end in any order.
+// settleContest ends a contested link that has turned out to be exclusive. If it is shared, its successors attach beside it.
+func (sub *subscription) settleContest() {
+	sub.stolen()
+	u := sub.uplink
+	u.mu.Lock()
+	newest := u.holders[wire.SubscriptionID(&sub.request)]
+	u.mu.Unlock()
+	if newest == nil {
+		return
+	}
+	for _, waiting := range append(newest.predecessors(), newest) {
+		waiting.attach()
+	}
+}
+
+// awaitsPrevious reports whether any exclusive predecessor has not ended yet. They can end in any order.
 func (sub *subscription) awaitsPrevious() bool {
 	sub.mu.Lock()
 	before := sub.previous
 	sub.mu.Unlock()
 	for before != nil {
 		before.mu.Lock()
-		closed, next := before.closed, before.previous
+		precedes := !before.closed && !before.shared
+		next := before.previous
 		before.mu.Unlock()
-		if !closed {
+		if precedes {
 			return true
 		}
 		// Unlink the predecessor that has ended, so that the chain does not grow with each takeover.

@@ -8,6 +8,9 @@ import (
 // PropSubscription is the link property that names a durable subscription.
 const PropSubscription amqp.Symbol = "posthouse:subscription"
 
+// PropShared is the link property that shares that subscription. In an attach response or a flow, it reports a shared one.
+const PropShared amqp.Symbol = "posthouse:shared"
+
 // PropertyText returns the value of a link property, and whether it is a string or a symbol.
 func PropertyText(v any) (text string, ok bool) {
 	if s, ok := v.(amqp.Symbol); ok {

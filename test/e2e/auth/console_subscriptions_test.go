@@ -41,6 +41,11 @@ func TestConsoleCreatesRepairsDeletesAndRestoresASubscription(t *testing.T) {
 		t.Errorf("the diagnosis names a command:\n%s", v.body)
 	}
 
+	edit := []string{"action", "edit", "new-selector", "v = 2", "share", "on"}
+	v.post(page, edit...).want(http.StatusOK, "cannot be undone")
+	v.post(page, append(edit, "confirm", "yes")...).want(http.StatusOK, "Remove the current selector")
+	v.post(page, edit...).want(http.StatusBadRequest, "Nothing to change")
+
 	v.post(page, "action", "delete").want(http.StatusOK, "Deletes a backlog of 1 message")
 	v.post(page, "action", "delete", "confirm", "yes").want(http.StatusOK, "Deleted "+name)
 	v.get(page).want(http.StatusNotFound, "no subscription")

@@ -73,6 +73,7 @@ var apiOperations = map[string]int{
 	"POST /v1/subscriptions":                         operator,
 	"PATCH /v1/subscriptions/{name}":                 operator,
 	"DELETE /v1/subscriptions/{name}":                operator,
+	"POST /v1/subscriptions/{name}/edit":             operator,
 	"POST /v1/subscriptions/{name}/undelete":         operator,
 	"POST /v1/subscriptions/{name}/pause":            operator,
 	"POST /v1/subscriptions/{name}/seek":             operator,

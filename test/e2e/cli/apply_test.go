@@ -252,7 +252,7 @@ broker-rules:
 		`:12:5: subscription "c": cannot subscribe durably to "calls"`,
 		`:13:49: subscription "d": invalid selector`,
 		`:15:5: subscription "f": `,
-		`:16:40: subscription "old": address: cannot change from "orders" to "other" without losing the backlog`,
+		`:16:40: subscription "old": address: "other" is outside the namespace "orders"`,
 		`:18:5: queue "calls": "calls" is not a queue`,
 		`:19:27: queue "q": max-age: "soon" is not a duration`,
 		`:21:23: broker rule "r": broker "none" not found`,
@@ -409,4 +409,25 @@ func TestApplyCopesWithSubscriptionsThatOthersHaveDeletedOrTaken(t *testing.T) {
 
 	// Nor does a client that uses up its user's cap.
 	s.run("apply -f -", "{roles: [{name: q}], subscriptions: [{name: third, address: orders}]}", 1, "role q created\n", "max-subscriptions")
+}
+
+func TestApplyAndSetEditASubscriptionInPlace(t *testing.T) {
+	t.Parallel()
+	s, _ := newSite(t, cluster.Options{})
+	s.run("subscription create billing orders.paid", "", 0)
+	s.run("pub orders.paid first", "", 0)
+	const manifest = `subscriptions: [{name: billing, address: "orders.refunded, orders.paid",
+  shared: true, priority-delivery: "on", max-messages: 200000}]`
+	s.refuses("diff -f -", manifest, 1, "orders.paid,orders.refunded", "cannot be undone")
+	s.run("apply -f -", manifest, 0, "changed")
+	s.run("diff -f -", manifest, 0)
+	s.run("pub orders.refunded second", "", 0)
+	s.wantBacklog("billing", 2, 200000)
+
+	s.refuses("subscription set billing --remove-address orders.paid --dry-run", "", 0, "-> orders.refunded")
+	s.refuses("subscription set billing --shared=false", "", 1, "cannot become exclusive")
+	s.run("subscription set billing --remove-address orders.paid", "", 0)
+	s.run("pub orders.paid unwanted", "", 0)
+	s.wantBacklog("billing", 2, 200000)
+	s.run("sub orders.paid --durable billing --count 2", "", 0, "first\norders.refunded\tsecond\n")
 }

@@ -82,6 +82,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	jobs := newQueue(s, jobsQueue, mixedJobs)
 	ordered := newQueue(s, orderedQueue, orderedJobs)
 	results := newResults(s)
+	edited := newEdited(s)
 	events := newEvents(s)
 
 	edge := c.Named("edge")
@@ -106,6 +107,8 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	publishers.start(c.Nodes[1], events.publisher())
 	stopOperators := startOperators(s)
 	defer stopOperators()
+	consumers.start(edge, edited.consume)
+	defer edited.startEditor(s)()
 
 	rng := testenv.Rand(1)
 	victims := []func() *cluster.Node{
@@ -119,6 +122,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	}
 	queues := []*meter{jobs.meter, ordered.meter}
 	all := append([]*meter{results.meter, events.audit.meter, events.lossy.meter, events.recovered.meter, dashboard.meter}, queues...)
+	all = append(all, edited.meter)
 	awaitProgress := func(meters []*meter) {
 		t.Helper()
 		for _, m := range meters {
@@ -163,6 +167,7 @@ func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	dashboard.checkFinished(s)
 	results.checkFinished(s)
 	events.checkFinished(s, kills)
+	edited.checkFinished(s, events)
 	consumers.stop()
 	s.End()
 }

@@ -160,6 +160,12 @@ func (c *Cursor) SetLimits(limits model.Limits) {
 	c.elect()
 }
 
+// Share makes an exclusive cursor shared. Its consumer keeps its deliveries.
+func (c *Cursor) Share() {
+	c.exclusive = false
+	c.SetLimits(c.limits)
+}
+
 // regroup rebuilds the groups if the limits change which messages belong together.
 func (c *Cursor) regroup() {
 	ordered := c.exclusive || c.limits.MaxActiveConsumers == 1

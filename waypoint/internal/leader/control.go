@@ -222,7 +222,7 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	c.limiter.Resume(req.Resume)
 }
 
-// collectSettings adds a subscription's new name and its removed flag to the batch, and returns the limits to set. An
+// collectSettings adds a subscription's new name, sharing and removed flag to the batch, and returns the limits to set. An
 // update with an old version changes nothing.
 func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model.Limits {
 	limits := rpc.Limits(update.Limits).Enforced()
@@ -236,6 +236,9 @@ func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model
 		status := b.EditStatus(&cur)
 		status.Removed = update.Removed
 		status.Version = update.Version
+	}
+	if update.Shared && !cur.Shared {
+		b.Cmd.Share = append(b.Cmd.Share, update.Sub)
 	}
 	if update.Name != "" && update.Name != cur.Name {
 		b.Cmd.Rename = append(b.Cmd.Rename, &shard.Rename{Sub: update.Sub, Name: []byte(update.Name)})

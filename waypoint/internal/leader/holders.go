@@ -64,6 +64,15 @@ func (t *holderTracker) add(c *cursor, holders []shard.Holder) {
 		h := &holder{RouterID: id, joined: true, inherited: true, unusedSince: t.epoch.Now()}
 		c.holders[h.RouterID] = h
 	}
+	for _, m := range c.members {
+		// The cursor was exclusive until now, and this is its link.
+		m.holder = c.holders[m.RouterID]
+		m.holder.members++
+		if m.link != nil && m.link.state == linkLoading {
+			m.link.loadingFor = m.holder
+			m.holder.loading++
+		}
+	}
 	for _, h := range c.holders {
 		t.tryReconcile(c, h)
 	}

@@ -72,6 +72,7 @@ func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 		stats[i] = &pb.CursorStats{Sub: sub, Volume: volume}
 		if cur, ok := in.machine.Cursor(sub); ok {
 			stats[i].Stalls = in.stalls(&cur)
+			stats[i].Forwarded = cur.Forwarded
 		}
 		in.dispatcher.find(sub).addStats(stats[i])
 	}

@@ -405,6 +405,7 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 	lm.proposedAttaches = queue.Emptied(lm.proposedAttaches)
 	lm.proposedDetaches = queue.Emptied(lm.proposedDetaches)
 	lm.proposedJoins = queue.Emptied(lm.proposedJoins)
+	lm.editsApplied(b)
 
 	for _, op := range b.Cmd.SetStatus {
 		if c := lm.dispatcher.find(op.Sub); c != nil {

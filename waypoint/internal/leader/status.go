@@ -133,6 +133,13 @@ func (n *statusNotifier) attached(c *cursor, m *member, old message.Oldest) *pb.
 	return m.withRole(status)
 }
 
+// edited sends the links their subscription's new address or sharing, ahead of any further delivery.
+func (n *statusNotifier) edited(c *cursor) {
+	n.send(c, message.Oldest{})
+	c.report.last = nil // the next update has the age of the backlog
+	n.markDirty(c.topic)
+}
+
 // roleChanged tells a member's client that it has become active, or stands by.
 func (n *statusNotifier) roleChanged(c *cursor, m *member) {
 	m.sendStatus(n.status(c, message.Oldest{}))
@@ -162,7 +169,10 @@ func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionS
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
 		Limits: capacity.Effective(cur.Limits).Encode(), PausedUntil: uint64(timing.PauseEnd(n.cfg.Raft, c.status)),
 		UnknownGap: uint32(cur.Gap.UnknownCause), GapAcknowledged: cur.Gap.Total - cur.Gap.Messages,
-		StartAdjusted: cur.SeekAdjusted,
+		StartAdjusted: cur.SeekAdjusted, Shared: cur.Shared && !cur.IsQueue(),
+	}
+	if cur.BindingVersion != 0 {
+		status.Address = cur.Address
 	}
 	if c.forwards {
 		notice := n.machine.Stamp(c.sub)

@@ -374,7 +374,7 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 		DeletedAt: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
 		Shared: s.Identity.Shared, Volatile: s.Identity.Volatile, Creator: s.Creator,
 		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(),
-		DurablePattern: as.machine.durablePatternOver(s),
+		DurablePattern: as.machine.durablePatternOver(s), BindingVersion: s.Revision.GetVersion(), Editing: s.Pending != nil,
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
 		i.Router = s.LinkRouter.Router

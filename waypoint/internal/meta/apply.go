@@ -102,6 +102,12 @@ func (a *applyContext) applyOp(o op) outcome {
 		return a.adjustLimits(o)
 	case *pb.MetaLimitsApplied:
 		return a.limitsApplied(o)
+	case *pb.MetaShare:
+		return a.share(o)
+	case *pb.MetaBeginRebind:
+		return a.beginRebind(o)
+	case *pb.MetaFinishRebind:
+		return a.finishRebind(o)
 	case *pb.MetaExpire:
 		return a.expire(o)
 	case *pb.MetaRemove:
@@ -131,7 +137,7 @@ func (a *applyContext) applyOp(o op) outcome {
 func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	s := *a.subs[id]
 	before := map[string]rpc.Subscribers{}
-	addresses := s.addresses()
+	addresses := s.interestAddresses()
 	for _, address := range addresses {
 		before[address] = a.subscribers.of(address)
 	}

@@ -3,6 +3,8 @@ package meta
 import (
 	"cmp"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -90,7 +92,9 @@ func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
 		s.State = Active
 		s.Reason = ""
 		s.Deletion = deletion{}
-		s.Identity = o.Identity
+		// A MetaShare may have been applied since the leader read the identity.
+		s.Identity = proto.CloneOf(o.Identity)
+		s.Identity.Shared = s.Identity.Shared || s.Revision.GetWasExclusive()
 		s.LimitsVersion = a.index // the shard learns of the restoration with the limits
 		s.DetachedAt = a.time
 		s.DetachEvent = connectionClosed
@@ -136,7 +140,7 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 		return outcome{}
 	}
 	epoch := s.Epoch
-	for _, address := range s.addresses() {
+	for _, address := range s.interestAddresses() {
 		epoch = max(epoch, a.releaseInterest(address, s.Identity.Queue))
 	}
 	a.update(o.Id, func(s *Subscription) {

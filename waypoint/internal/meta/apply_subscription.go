@@ -23,6 +23,8 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 		return outcome{code: codeNotFound} // the subscription to replace is gone, so the leader must decide again
 	case taken && a.subs[current].Identity.Shared && a.subs[current].Gen != o.ReplacesGen:
 		return outcome{code: codeStale} // a link has attached to the subscription to replace
+	case taken && a.subs[current].Pending != nil:
+		return outcome{code: codeStale} // an edit has begun, and may give the link what it asks for
 	case a.created == maxCreatesPerEntry:
 		// The entry has no IDs left; see subscriptionID.
 		return outcome{code: codeTooEarly}
@@ -41,7 +43,7 @@ func newSubscription(o *pb.MetaCreate) *Subscription {
 		Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,
 		OperatorLimits: rpc.Limits(o.OperatorLimits), ClientLimits: rpc.Limits(o.ClientLimits), Limits: rpc.Limits(o.Limits),
 		State: Creating, DetachEvent: connectionClosed,
-		CreatedBy: o.CreatedBy, Creator: o.Creator, Start: o.Start, Replaces: o.Replaces,
+		CreatedBy: o.CreatedBy, Creator: o.Creator, Start: o.Start, Replaces: o.Replaces, Revision: o.Revision,
 	}
 }
 

@@ -44,7 +44,7 @@ func (m *Machine) checkInvariants() error {
 		s := m.subs[id]
 		used[s.payer()] = used[s.payer()].plus(s.usage())
 		var since uint64 // of the newest interest
-		for _, address := range s.addresses() {
+		for _, address := range s.interestAddresses() {
 			since = max(since, m.interests[address].GetSince())
 			if s.HasInterest {
 				counts[address]++

@@ -13,6 +13,7 @@ import (
 // lifecycle takes each subscription through its steps:
 //
 //	creating:    start cursor (shard), add interest (meta), wait for routers, seek to its start (shard), activate (meta)
+//	editing:     add interest (meta), wait for routers, rebind cursor (shard), finish and remove the old interest (meta)
 //	removing:    remove interest (meta), wait for routers, end cursor (shard), delete record (meta)
 //	idle queue:  remove interest (meta), wait for routers, end cursor if idle (shard), then removing
 //
@@ -57,7 +58,7 @@ func (lc *lifecycle) isOrphan(id uint64) bool {
 // task exists while a subscription has steps left. It is busy while a step is in progress.
 type task struct {
 	busy        bool
-	seekFailure string // why the seek of a history last failed, so that each reason is logged once
+	lastFailure string // why a rebind or the seek of a history last failed, so that each reason is logged once
 }
 
 // advance starts a subscription's next step, unless one is in progress, and retries the requests that are parked on it.
@@ -99,6 +100,9 @@ func (lc *lifecycle) advance(id uint64) {
 				lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
 			})
 		})
+	case s.Pending != nil && s.State != Removing:
+		// A deleted subscription continues too, because it still stores messages and may be restored.
+		lc.whenEpochAcked(t, s, func() { lc.rebind(t, s) })
 	case s.State == Deleted:
 		// No step is left until it is purged or restored.
 		delete(lc.tasks, id)
@@ -179,6 +183,9 @@ func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 	lc.callShard(t, s, &pb.UpdateCursorsRequest{End: []uint64{s.ID}}, func(*rpc.Error) {
 		lc.quotas.views.remove(s)
+		if s.Pending != nil {
+			lc.quotas.views.remove(s.rebound(s.Pending))
+		}
 		lc.commitStep(t, s.ID, &pb.MetaFinishRemoval{Id: s.ID})
 	})
 }
@@ -359,7 +366,9 @@ func cursorLimits(s *Subscription) *pb.CursorLimits {
 	if s.State == Deleted {
 		limits.Overflow = model.OverflowDropOldest
 	}
-	return &pb.CursorLimits{Sub: s.ID, Limits: limits.Encode(), Version: s.LimitsVersion, Name: s.Name(), Removed: s.State == Deleted}
+	return &pb.CursorLimits{
+		Sub: s.ID, Limits: limits.Encode(), Version: s.LimitsVersion, Name: s.Name(), Removed: s.State == Deleted, Shared: s.Identity.Shared,
+	}
 }
 
 // Reasons for a removal.

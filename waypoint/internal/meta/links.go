@@ -142,33 +142,12 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current.State == Creating:
 		// Links attach only to an active subscription (G2). The creation may also fail and free the name.
 		ls.await(q, o, current.ID)
-	case current.Identity.Shared != o.in.Identity.Shared, current.Identity.Volatile != o.in.Identity.Volatile:
+	case !current.servesSharing(o.in.Identity):
 		q.fail(errSharing(current))
-	case current.Address != o.in.Address, current.Selector != o.in.Selector && !o.in.KeepSelector:
-		// KeepSelector is set for a link that names its subscription and has no filter. It accepts any selector.
-		if hasExplicitName(current.Identity) || hasExplicitName(o.in.Identity) {
-			// Only the JMS rule replaces a subscription. Here the name may be another application's.
-			q.fail(errRedefined(current, o.in))
-			return
-		}
-		if current.Address != o.in.Address && current.Address != o.in.MayReplace {
-			// Replacing removes a backlog on the old address. The error names that address, so that the router can
-			// check the user's permission there and repeat the request.
-			err := rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q has another address; attach again", current.Name())
-			err.Info = map[string]string{rpc.InfoReplaces: current.Address}
-			q.fail(err)
-			return
-		}
-		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
-		// only once the new subscription is active.
-		if !current.Identity.Shared {
-			ls.create(q, o, current)
-			return
-		}
-		// A shared subscription may have other consumers, and is replaced only if its shard finds none.
-		refusal := rpc.Errorf(amqp.ErrCondPreconditionFailed, "shared subscription %q is in use with another address or selector; "+
-			"use the same ones, or close its consumers first", current.Name())
-		ls.checker.ifUnused(q, current, true, refusal, func() { ls.create(q, o, current) })
+	case !current.serves(o.in):
+		ls.redefine(q, o, current)
+	case needsAddressCheck(current, o.in):
+		q.fail(errUncheckedAddress(current))
 	case !o.limitsRecorded && current.ClientLimits != rpc.Limits(o.in.Limits).Or(current.ClientLimits):
 		// The link requests new limits. Each request records them only once, so that two links with different limits
 		// cannot overwrite each other forever.
@@ -181,11 +160,50 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	}
 }
 
+// redefine handles a link that asks for another address or selector than its subscription s has.
+func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
+	switch {
+	case s.Pending != nil:
+		// The link may ask for the result of the edit.
+		ls.await(q, o, s.ID)
+	case hasExplicitName(s.Identity) || hasExplicitName(o.in.Identity):
+		// Only the JMS rule replaces a subscription. Here the name may be another application's.
+		q.fail(errRedefined(s, o.in))
+	case needsAddressCheck(s, o.in):
+		q.fail(errUncheckedAddress(s))
+	case !s.Identity.Shared:
+		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
+		// only once the new subscription is active.
+		ls.create(q, o, s)
+	default:
+		// A shared subscription may have other consumers, and is replaced only if its shard finds none.
+		refusal := rpc.Errorf(amqp.ErrCondPreconditionFailed, "shared subscription %q is in use with another address or selector; "+
+			"use the same ones, or close its consumers first", s.Name())
+		ls.checker.ifUnused(q, s, true, refusal, func() { ls.create(q, o, s) })
+	}
+}
+
+// needsAddressCheck reports whether the link's router has yet to check the user's permission on the address of s.
+func needsAddressCheck(s *Subscription, in *pb.OpenRequest) bool {
+	return s.Address != in.Address && s.Address != in.MayReplace
+}
+
+// errUncheckedAddress names the address of s, so that the router can check it and repeat the request.
+func errUncheckedAddress(s *Subscription) *rpc.Error {
+	err := rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q has another address; attach again", s.Name())
+	err.Info = map[string]string{rpc.InfoReplaces: s.Address}
+	return err
+}
+
 // checkOverflow refuses a link that requests an overflow mode which it may not have. With another mode, its subscription
 // would drop the messages that it asked to keep. s is the link's subscription, or nil.
 func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.Error {
 	requested := model.Limits{Overflow: rpc.Limits(in.Limits).Overflow}
-	grantedEarlier := s != nil && s.Address == in.Address && s.ClientLimits.Overflow == requested.Overflow
+	address := in.Address
+	if s != nil && s.serves(in) {
+		address = s.Address // the link may name an earlier address, whose policy no longer applies
+	}
+	grantedEarlier := s != nil && s.Address == address && s.ClientLimits.Overflow == requested.Overflow
 	switch {
 	case in.Reattach:
 		// The client's link is still attached at its edge router, and a new policy ends no link.
@@ -198,7 +216,7 @@ func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.E
 			"subscribe durably, or choose another mode")
 	}
 	policy, _ := ls.machine.Policy()
-	if _, refused := policy.Resolve(in.Address, requested); len(refused) > 0 {
+	if _, refused := policy.Resolve(address, requested); len(refused) > 0 {
 		return errOverCap(refused)
 	}
 	return nil
@@ -246,8 +264,9 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 		requested = in.Selector
 	}
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed,
-		"subscription %q has the %s %.1024q, not %.1024q; correct the %s, use another name, or remove the subscription first",
-		s.Name(), field, stored, requested, field)
+		"subscription %q has the %s %.1024q, not %.1024q; correct the %s, use another name, or remove the subscription first; "+
+			"an operator can change it and keep the backlog with `posthouse subscription set --%s`",
+		s.Name(), field, stored, requested, field, field)
 }
 
 // errSharing refuses a request that disagrees with s about whether it is shared.
@@ -257,6 +276,8 @@ func errSharing(s *Subscription) *rpc.Error {
 		kind, remedy = "shared and not durable", "attach without durability"
 	} else if s.Identity.Shared {
 		kind, remedy = "shared and durable", "pass the capability shared, posthouse:shared or --shared"
+	} else if hasExplicitName(s.Identity) {
+		remedy = "share it with `posthouse subscription set --shared`, " + remedy
 	}
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q is %s; %s, use another name, or remove the subscription first",
 		s.Name(), kind, remedy)

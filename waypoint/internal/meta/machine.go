@@ -227,7 +227,7 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	}
 	inTransition := s.State != Active && s.State != Deleted
 	shardLacksLimits := s.ShardLimitsVersion != s.LimitsVersion
-	if inTransition || shardLacksLimits || s.isRetiring() {
+	if inTransition || shardLacksLimits || s.isRetiring() || s.Pending != nil {
 		m.unfinished[s.ID] = struct{}{}
 	}
 	if at, ends := s.expiresAt(m.nextExpiryTimeline); ends {

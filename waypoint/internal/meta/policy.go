@@ -56,13 +56,13 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 		if s.State == Removing || s.Identity.Queue || s.isHistory() {
 			return true
 		}
-		return !slices.ContainsFunc(s.addresses(), becomesAnycast)
+		return !slices.ContainsFunc(s.interestAddresses(), becomesAnycast)
 	})
 	if len(stranded) == 0 {
 		return nil
 	}
 	first := stranded[0]
-	addresses := first.addresses()
+	addresses := first.interestAddresses()
 	address := addresses[slices.IndexFunc(addresses, becomesAnycast)]
 	return rpc.Errorf(amqp.ErrCondNotAllowed,
 		"durable subscriptions would stop receiving messages: %d, e.g. %q on %q, where each message would go to one consumer "+

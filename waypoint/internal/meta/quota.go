@@ -16,11 +16,14 @@ type quotaLedger struct {
 	*env
 	reserved accounts
 	creating map[nameKey]*pb.MetaCreate // creations that have not been applied yet
-	views    *viewIndex                 // of all records, and of creating
+	views    *viewIndex                 // of all records, their pending edits, and creating
 }
 
 func newQuotaLedger(e *env) *quotaLedger {
 	filtered := e.machine.subsWhere(func(s *Subscription) bool { return s.view().filtered() })
+	for _, s := range e.machine.subsWhere(func(s *Subscription) bool { return s.Pending != nil }) {
+		filtered = append(filtered, s.rebound(s.Pending))
+	}
 	return &quotaLedger{env: e, creating: map[nameKey]*pb.MetaCreate{}, views: newViewIndex(filtered)}
 }
 

@@ -147,6 +147,7 @@ func (s *Subscription) record() *pb.MetaSubscriptionRecord {
 		DetachedAt: s.DetachedAt, DetachEvent: uint32(s.DetachEvent), FirstDetachedAt: s.FirstDetachedAt,
 		CreatedAt: s.CreatedAt, CreatedBy: s.CreatedBy, Creator: s.Creator, Start: s.Start, Replaces: s.Replaces, Reason: s.Reason,
 		AckedLoss: s.AckedLoss.Proto(), DeletedAt: s.Deletion.At, DeletedUntil: s.Deletion.Until,
+		Revision: s.Revision, Pending: s.Pending,
 	}
 	for _, l := range s.Losses {
 		r.Losses = append(r.Losses, &pb.MetaRouterLoss{Router: l.Router, Incarnation: l.Incarnation, Known: l.Known, AtMost: l.AtMost})
@@ -174,6 +175,7 @@ func decodeSubscription(b []byte) (*Subscription, error) {
 		DetachedAt: r.DetachedAt, DetachEvent: detachEvent(r.DetachEvent), FirstDetachedAt: r.FirstDetachedAt,
 		CreatedAt: r.CreatedAt, CreatedBy: r.CreatedBy, Creator: r.Creator, Start: r.Start, Replaces: r.Replaces, Reason: r.Reason,
 		AckedLoss: rpc.PartitionLossFromProto(r.AckedLoss), Deletion: deletion{r.DeletedAt, r.DeletedUntil},
+		Revision: r.Revision, Pending: r.Pending,
 	}
 	for _, l := range r.Losses {
 		s.Losses = append(s.Losses, routerLoss{routerID: routerOf(l), Known: l.Known, AtMost: l.AtMost})

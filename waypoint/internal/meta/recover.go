@@ -20,6 +20,7 @@ import (
 //   - A cursor without a record gets one, unless meta's policy or a newer subscription leaves no place for it.
 //   - A record without a cursor gets an empty one.
 //   - A cursor takes its settings from its record, whose limits are first raised if they would drop part of the backlog.
+//   - Edits have versions, so the later address and selector win. A subscription is shared if either side says so.
 
 // Recovery describes a recovery or restore to Machine.Recover.
 type Recovery struct {
@@ -41,6 +42,7 @@ type Cursor struct {
 	Limits            model.Limits
 	Messages, Bytes   uint64 // the backlog
 	Seeks             uint64
+	BindingVersion    uint64
 	Shared            bool
 	History           bool // it retains messages for replay
 	Removed           bool // it is deleted, but can still be undeleted
@@ -94,7 +96,7 @@ func (m *Machine) Recover(recovery Recovery) (updates map[uint32]*pb.UpdateCurso
 	if err := r.adoptCursors(); err != nil {
 		return nil, nil, err
 	}
-	ops := slices.Concat(r.preserveBacklogs(), r.disableBrokerRules(), r.replaceAuthKey(), []op{&pb.MetaRecover{Id: r.ID}})
+	ops := slices.Concat(r.preserveBacklogs(), r.disableBrokerRules(), r.replaceAuthKey(), []op{&pb.MetaRecover{Id: r.ID}}, r.reconcileEdits())
 	if _, err := r.apply(ops...); err != nil {
 		return nil, nil, err
 	}
@@ -172,9 +174,7 @@ func (r *recoverer) adoptCursors() error {
 	for _, c := range all {
 		if s := r.machine.sub(c.Sub); s != nil {
 			// The end of a recovered log may never have been committed, and another leader may have used its IDs.
-			sameSubscription := r.machine.Shard(s.Address) == c.shard && c.Address == s.Address && c.Selector == s.Selector &&
-				c.Owner == s.Identity.Owner && c.Shared == s.isShared()
-			if !sameSubscription {
+			if r.machine.Shard(s.Address) != c.shard || !c.belongsTo(s) {
 				r.remove(c, "meta has another subscription with its ID")
 			} else {
 				r.cursors[c.Sub] = c.Cursor
@@ -217,7 +217,7 @@ func (s *Subscription) definition() []byte {
 	// Only invalid UTF-8 fails, and every string has come from a decoded command or record.
 	b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(&pb.MetaCreate{
 		Identity: s.Identity, Terminus: s.Terminus, CreatedBy: s.CreatedBy, Creator: s.Creator,
-		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(),
+		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(), Revision: s.Revision,
 	})
 	return b
 }
@@ -240,7 +240,7 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 		return nil, errors.New("the recovered policy does not retain these messages")
 	}
 	if displayName(create.Identity) != c.Name { // it was undeleted under another name
-		create.Identity = &pb.Identity{Owner: c.Owner, Name: c.Name, Shared: c.Shared}
+		create.Identity = &pb.Identity{Owner: c.Owner, Name: c.Name, Shared: create.Identity.Shared}
 	}
 	if create.Identity.Queue && !rule.IsQueue() {
 		create.CreatedBy = createdByLink // the policy that declared it is lost
@@ -269,7 +269,8 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 			// history.
 			continue
 		}
-		if s.State == Creating && c.Seeks > 0 {
+		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared() // only an active subscription can be
+		if s.State == Creating && (c.Seeks > 0 || wasEdited) {
 			// The cursor has already moved to its start. If it has moved again since, the shard would refuse the
 			// repeated seek, and that would undo the creation.
 			ops = append(ops, &pb.MetaAddInterest{Id: id, ShardLimitsVersion: s.LimitsVersion},

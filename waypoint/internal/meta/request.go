@@ -132,6 +132,8 @@ func (c *controller) dispatch(q *request) {
 		c.admin.list(q, in)
 	case *pb.SetLimitsRequest:
 		c.admin.setLimits(q, in)
+	case *pb.EditSubscriptionRequest:
+		c.admin.edit(q, in)
 	case *pb.DeleteSubscriptionRequest:
 		c.admin.remove(q, in)
 	case *pb.UndeleteRequest:

@@ -212,8 +212,8 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 			case refused:
 				lc.refuseStart(t, s, refusal)
 			case err != nil:
-				if s.isHistory() && err.Error() != t.seekFailure {
-					t.seekFailure = err.Error()
+				if s.isHistory() && err.Error() != t.lastFailure {
+					t.lastFailure = err.Error()
 					lc.log.Warn("a new retention rule has not taken over the older messages yet; retrying",
 						"pattern", s.Address, "error", err)
 				}

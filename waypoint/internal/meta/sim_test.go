@@ -329,6 +329,9 @@ func (s *simShards) CallLeader(ctx context.Context, shard uint32, req proto.Mess
 	if check, ok := req.(*pb.CheckLinksRequest); ok {
 		return s.checkLinks(check), nil
 	}
+	if rebind, ok := req.(*pb.RebindRequest); ok {
+		return nil, s.rebind(rebind)
+	}
 	if _, ok := req.(*pb.SeekRequest); ok {
 		return s.seek()
 	}

@@ -46,6 +46,9 @@ func (m *Machine) movedByLocked(policy *model.Policy, addresses []string) (moved
 	}
 	for _, s := range m.subs {
 		check(s.Address)
+		if s.Pending != nil {
+			check(s.Pending.Address)
+		}
 	}
 	slices.Sort(moved)
 	return slices.Compact(moved)

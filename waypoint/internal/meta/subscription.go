@@ -40,7 +40,7 @@ func (s State) String() string {
 	return fmt.Sprintf("state-%d", uint8(s))
 }
 
-// Subscription is a durable subscription or a queue. Copies share Identity, Terminus and Losses, which must not be
+// Subscription is a durable subscription or a queue. Copies share their pointers and Losses, which must not be
 // modified. Times are the cluster's elapsed time in milliseconds.
 type Subscription struct {
 	// ID is never reused. See subscriptionID.
@@ -92,6 +92,9 @@ type Subscription struct {
 	AckedLoss rpc.PartitionLoss
 
 	Deletion deletion // set if Deleted
+
+	Revision *pb.MetaRevision    // nil until an operator edits it
+	Pending  *pb.MetaBeginRebind // the address and selector that an edit is about to give it, or nil
 }
 
 // requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.

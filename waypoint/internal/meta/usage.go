@@ -68,6 +68,9 @@ func (s *Subscription) memory() uint64 {
 	if s.view().filtered() {
 		bytes += viewBytes*model.CountElements(s.Address) + selector.CostOf(s.Selector).Memory
 	}
+	if s.Pending != nil {
+		return uint64(bytes) + s.rebound(s.Pending).memory()
+	}
 	return uint64(bytes)
 }
 

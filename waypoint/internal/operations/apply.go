@@ -39,7 +39,8 @@ const (
 	// stageAccess creates and changes roles, users, grants and brokers in one commit. So a user whose permission moves
 	// from one role to another never lacks it.
 	stageAccess stage = iota
-	// stageHold keeps the limits that the new policy would lower until the manifest's limits raise them again.
+	// stageHold keeps the limits that the new policy would lower until the manifest's limits raise them again. It also shares
+	// subscriptions.
 	stageHold
 	stagePolicy
 	// stageRelease creates queues, before a subscription makes their address a topic. It also sets the limits that take
@@ -49,6 +50,8 @@ const (
 	stageClaim
 	// stageRemainder sets and creates the rest, which accept what their user's max-bytes leaves.
 	stageRemainder
+	// stageEdit changes addresses and selectors, once the limits that must outlast them are set.
+	stageEdit
 	// stageConflict fails if a client has taken the name of a listed subscription. Refusing the whole manifest would let
 	// that client block every change, even the loss of its own roles. The later stages rely on the listed subscriptions.
 	stageConflict
@@ -85,11 +88,12 @@ type plan struct {
 	policy *model.Policy // with the current broker rules
 	subs   []*pb.SubscriptionInfo
 
-	added    []*pb.SubscriptionInfo // the subscriptions and queues that the plan creates
-	mayPurge []string               // the deleted subscriptions for which it leaves no room
-	changes  []*admin.Change
-	stages   [numStages][]step
-	result   admin.ApplyResult // without Changes
+	added          []*pb.SubscriptionInfo // the subscriptions and queues that the plan creates
+	addedAddresses []string               // those that its edits add to existing subscriptions
+	mayPurge       []string               // the deleted subscriptions for which it leaves no room
+	changes        []*admin.Change
+	stages         [numStages][]step
+	result         admin.ApplyResult // without Changes
 }
 
 // Apply validates a manifest and, unless the request is a dry run, changes the cluster to match it. The caller must be
@@ -209,6 +213,7 @@ func (p *plan) addEffect(ctx context.Context, rules []model.BrokerRule) (err err
 	subs := slices.Concat(p.subs, p.added)
 	for _, rule := range rules {
 		getsBacklog := slices.ContainsFunc(p.added, func(s *pb.SubscriptionInfo) bool { return rule.Fills(s.Address) })
+		getsBacklog = getsBacklog || slices.ContainsFunc(p.addedAddresses, rule.Fills)
 		if takesMessages(&rule) && (getsBacklog || !slices.Contains(p.current.BrokerRules, rule)) {
 			change := admin.BrokerRuleChange{BrokerRule: rule, DryRun: p.req.DryRun}
 			addRisks(p.policy, subs, &change)
@@ -223,7 +228,16 @@ func (p *plan) run(ctx context.Context) error {
 	for _, c := range p.changes {
 		c.Pending = c.Action != admin.ActionUnchanged
 	}
-	for _, steps := range p.stages {
+	// A subscription that is edited can have steps in several stages.
+	lastStage := map[*admin.Change]int{}
+	for i, steps := range p.stages {
+		for _, s := range steps {
+			for _, c := range s.changes {
+				lastStage[c] = i
+			}
+		}
+	}
+	for i, steps := range p.stages {
 		group, failed := errgroup.WithContext(ctx)
 		group.SetLimit(concurrentSteps)
 		for _, s := range steps {
@@ -236,7 +250,7 @@ func (p *plan) run(ctx context.Context) error {
 					return err
 				}
 				for _, c := range s.changes {
-					c.Pending = false
+					c.Pending = i < lastStage[c]
 				}
 				return nil
 			})

@@ -181,16 +181,15 @@ func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptio
 		b.createSubscription(at, create)
 		return
 	}
-	switch conflicts := conflictsOf(s, create); {
-	case len(conflicts) == 0:
-		b.setLimits(at, s, wanted.Limits)
+	edit := editTo(s, create.Address, create.Selector, create.Shared)
+	switch conflict := b.checkEdit(edit, wanted.Limits); {
+	case conflict == nil:
+		b.scheduleEdit(edit, b.setLimits(at, s, wanted.Limits))
 	case meta.CreatedByOperator(s):
-		for _, conflict := range conflicts {
-			b.check(at, conflict)
-		}
+		b.check(at, conflict)
 	default:
 		// The manifest is not at fault; see stageConflict.
-		failure := admin.Errorf(admin.ErrConflict, "a client of %s has created another subscription %q: %v", s.Owner, s.Name, conflicts[0])
+		failure := admin.Errorf(admin.ErrConflict, "a client of %s has created another subscription %q: %v", s.Owner, s.Name, conflict)
 		if b.req.DryRun {
 			b.warnf("the file can be applied only in part: %v", failure)
 		}
@@ -199,19 +198,61 @@ func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptio
 	}
 }
 
-// conflictsOf returns the reasons why s cannot become the wanted subscription by a change of its limits.
-func conflictsOf(s *pb.SubscriptionInfo, wanted *pb.CreateSubscriptionRequest) (conflicts []error) {
-	if belongsToOneClient(s) {
-		return []error{fmt.Errorf("name: %q belongs to one client, or is not durable; choose another name", s.Name)}
+// checkEdit returns why an existing subscription cannot become the wanted one, which has these operator's limits.
+func (b *backlogPlan) checkEdit(e subscriptionEdit, operator model.Limits) error {
+	if belongsToOneClient(e.from) {
+		return fmt.Errorf("name: %q belongs to one client, or is not durable; choose another name", e.from.Name)
 	}
-	for _, field := range diffEntries(
-		subscriptionEntries(s.Address, s.Selector, s.Shared, model.Limits{}),
-		subscriptionEntries(wanted.Address, wanted.Selector, wanted.Shared, model.Limits{}),
-	) {
-		conflicts = append(conflicts, fmt.Errorf("%s: cannot change from %q to %q without losing the backlog of %q; "+
-			"give the subscription a new name, or remove it first with `posthouse subscription rm`", field.Name, field.From, field.To, s.Name))
+	if len(e.changes()) == 0 {
+		return nil
 	}
-	return conflicts
+	mayReceive := func(user, address string) error {
+		if user == auth.Anonymous && !b.a.cfg.Guard.Required() {
+			return nil
+		}
+		return b.access.CheckReceive(user, address)
+	}
+	err := cmp.Or(e.check(b.policy, operator.Or(rpc.Limits(e.from.ClientLimits))), e.authorize(b.caller, mayReceive))
+	if refusal, ok := errors.AsType[*rpc.Error](err); ok {
+		return errors.New(refusal.Description)
+	}
+	return err
+}
+
+// scheduleEdit adds an edit to c, which has the change of the subscription's limits.
+func (b *backlogPlan) scheduleEdit(e subscriptionEdit, c *admin.Change) {
+	fields := e.changes()
+	if len(fields) == 0 {
+		return
+	}
+	c.Action = admin.ActionChanged
+	c.Fields = append(fields, c.Fields...)
+	if warning := e.warning(); warning != "" {
+		b.warnf("%s", warning)
+	}
+	if added := uncovered(e.to.Address, e.from.Address); added != "" {
+		b.addedAddresses = append(b.addedAddresses, added)
+	}
+	schedule := func(when stage, part subscriptionEdit) {
+		b.schedule(when, []*admin.Change{c}, func(ctx context.Context) error {
+			_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, part.to)
+			return naming(e.from, err)
+		})
+	}
+	if e.to.Shared && !e.from.Shared {
+		// Sharing precedes the limits, because priority-delivery requires it.
+		schedule(stageHold, editTo(e.from, e.from.Address, e.from.Selector, true))
+	}
+	schedule(stageEdit, e)
+	// The broker rules are planned against the result.
+	e.from.Address = e.to.Address
+	e.from.Selector = e.to.Selector
+	e.from.Shared = e.to.Shared
+}
+
+// isDefinedAs reports whether s is the wanted subscription, apart from its limits.
+func isDefinedAs(s *pb.SubscriptionInfo, wanted *pb.CreateSubscriptionRequest) bool {
+	return !belongsToOneClient(s) && s.Address == wanted.Address && s.Selector == wanted.Selector && s.Shared == wanted.Shared
 }
 
 // claimingStage returns the stage of a request that takes more of its user's max-bytes.
@@ -238,7 +279,7 @@ func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscription
 	var request proto.Message = create
 	switch old := b.restorable[keyOf(added)]; {
 	case old == nil:
-	case len(conflictsOf(old, create)) == 0 && rpc.Limits(old.OperatorLimits) == operator:
+	case isDefinedAs(old, create) && rpc.Limits(old.OperatorLimits) == operator:
 		// Applying the file again is the natural way to undo a deletion. A new subscription would strand the backlog.
 		request = &pb.UndeleteRequest{Ref: byID(old.Id)}
 		b.restored[old.Id] = true

@@ -75,7 +75,7 @@ func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 		texts = append(texts, r.String())
 	}
 	switch {
-	case s.State != "active":
+	case s.State != "active" && s.State != stateEditing:
 		texts = append(texts, "the subscription is "+s.State)
 	case len(texts) == 0:
 		texts = append(texts, fmt.Sprintf("not blocked: %d of %s in flight", s.InFlight, countMessages(s.Messages)))

@@ -103,21 +103,12 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 // checkCreation validates a request for a new subscription, and converts it for meta.
 func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscriptionRequest,
 	userExists func(name string) bool) (*pb.CreateSubscriptionRequest, error) {
-	address := model.CanonicalList(req.Address)
 	if req.Name == "" || req.Address == "" {
 		return nil, invalidf("name and address are required")
 	}
-	if address == "" {
-		return nil, invalidf("address: %q is empty without its leading slash", req.Address)
-	}
-	for element := range model.Elements(req.Address) {
-		if err := amqp.CheckPlainAddress(strings.TrimSpace(element)); err != nil {
-			return nil, invalidf("address: %v", err)
-		}
-	}
-	if topic, name, ok := strings.Cut(address, "::"); ok {
-		return nil, invalidf("address: %.200q is Artemis's spelling of a subscription; use the address %.200q and the name %.200q",
-			address, topic, name)
+	address, err := parseSubscriptionAddress(req.Address)
+	if err != nil {
+		return nil, err
 	}
 	if req.Owner == admin.QueueOwner {
 		return nil, invalidf("owner: %q is reserved for queues; use `posthouse queue create`, or declare a queue in the policy", req.Owner)
@@ -137,6 +128,24 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 		Owner: owner, Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(), Shared: req.Shared,
 		Start: req.Start,
 	}, nil
+}
+
+// parseSubscriptionAddress returns the canonical form of an address, pattern or list that an operator has written.
+func parseSubscriptionAddress(text string) (string, error) {
+	address := model.CanonicalList(text)
+	if address == "" {
+		return "", invalidf("address: %q is empty without its leading slash", text)
+	}
+	for element := range model.Elements(text) {
+		if err := amqp.CheckPlainAddress(strings.TrimSpace(element)); err != nil {
+			return "", invalidf("address: %v", err)
+		}
+	}
+	if topic, name, ok := strings.Cut(address, "::"); ok {
+		return "", invalidf("address: %.200q is Artemis's spelling of a subscription; use the address %.200q and the name %.200q",
+			address, topic, name)
+	}
+	return address, nil
 }
 
 // change sends meta a request that creates or changes a subscription, and returns the subscription with its statistics.
@@ -329,6 +338,9 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	}
 	if i.Router == "" && !i.Queue && i.Stats.GetLinks() == 0 && i.State == meta.Active.String() {
 		s.DetachedSince = optionalTime(i.DetachedAt)
+	}
+	if i.Editing && i.State == meta.Active.String() {
+		s.State = stateEditing
 	}
 	if i.DurablePattern != "" {
 		s.DurablePattern = i.DurablePattern

@@ -103,6 +103,9 @@ type MetaOp struct {
 	//	*MetaOp_SetLimits
 	//	*MetaOp_AdjustLimits
 	//	*MetaOp_LimitsApplied
+	//	*MetaOp_Share
+	//	*MetaOp_BeginRebind
+	//	*MetaOp_FinishRebind
 	//	*MetaOp_Expire
 	//	*MetaOp_Remove
 	//	*MetaOp_Undelete
@@ -308,6 +311,33 @@ func (x *MetaOp) GetLimitsApplied() *MetaLimitsApplied {
 	return nil
 }
 
+func (x *MetaOp) GetShare() *MetaShare {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_Share); ok {
+			return x.Share
+		}
+	}
+	return nil
+}
+
+func (x *MetaOp) GetBeginRebind() *MetaBeginRebind {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_BeginRebind); ok {
+			return x.BeginRebind
+		}
+	}
+	return nil
+}
+
+func (x *MetaOp) GetFinishRebind() *MetaFinishRebind {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_FinishRebind); ok {
+			return x.FinishRebind
+		}
+	}
+	return nil
+}
+
 func (x *MetaOp) GetExpire() *MetaExpire {
 	if x != nil {
 		if x, ok := x.Op.(*MetaOp_Expire); ok {
@@ -470,6 +500,18 @@ type MetaOp_LimitsApplied struct {
 	LimitsApplied *MetaLimitsApplied `protobuf:"bytes,15,opt,name=limits_applied,json=limitsApplied,proto3,oneof"`
 }
 
+type MetaOp_Share struct {
+	Share *MetaShare `protobuf:"bytes,26,opt,name=share,proto3,oneof"`
+}
+
+type MetaOp_BeginRebind struct {
+	BeginRebind *MetaBeginRebind `protobuf:"bytes,27,opt,name=begin_rebind,json=beginRebind,proto3,oneof"`
+}
+
+type MetaOp_FinishRebind struct {
+	FinishRebind *MetaFinishRebind `protobuf:"bytes,28,opt,name=finish_rebind,json=finishRebind,proto3,oneof"`
+}
+
 type MetaOp_Expire struct {
 	Expire *MetaExpire `protobuf:"bytes,16,opt,name=expire,proto3,oneof"`
 }
@@ -543,6 +585,12 @@ func (*MetaOp_SetLimits) isMetaOp_Op() {}
 func (*MetaOp_AdjustLimits) isMetaOp_Op() {}
 
 func (*MetaOp_LimitsApplied) isMetaOp_Op() {}
+
+func (*MetaOp_Share) isMetaOp_Op() {}
+
+func (*MetaOp_BeginRebind) isMetaOp_Op() {}
+
+func (*MetaOp_FinishRebind) isMetaOp_Op() {}
 
 func (*MetaOp_Expire) isMetaOp_Op() {}
 
@@ -1064,7 +1112,9 @@ type MetaCreate struct {
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
 	Start string `protobuf:"bytes,11,opt,name=start,proto3" json:"start,omitempty"`
 	// creator is the user whose account a queue is charged to. It is empty if that is the owner.
-	Creator       string `protobuf:"bytes,12,opt,name=creator,proto3" json:"creator,omitempty"`
+	Creator string `protobuf:"bytes,12,opt,name=creator,proto3" json:"creator,omitempty"`
+	// revision is set only in a cursor's definition, and in MetaAdopt.
+	Revision      *MetaRevision `protobuf:"bytes,13,opt,name=revision,proto3" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1181,6 +1231,13 @@ func (x *MetaCreate) GetCreator() string {
 		return x.Creator
 	}
 	return ""
+}
+
+func (x *MetaCreate) GetRevision() *MetaRevision {
+	if x != nil {
+		return x.Revision
+	}
+	return nil
 }
 
 // MetaAddInterest counts a subscription in its address's interest, once its cursor exists. It also returns a retiring
@@ -1661,6 +1718,238 @@ func (x *MetaLimitsApplied) GetVersion() uint64 {
 	return 0
 }
 
+// MetaShare makes an exclusive subscription shared.
+type MetaShare struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaShare) Reset() {
+	*x = MetaShare{}
+	mi := &file_meta_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaShare) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaShare) ProtoMessage() {}
+
+func (x *MetaShare) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaShare.ProtoReflect.Descriptor instead.
+func (*MetaShare) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *MetaShare) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+// MetaBeginRebind gives a subscription a pending address and selector, and counts it in their interest. It fails if the
+// subscription has pending ones or is being replaced, or if the address belongs to another shard.
+type MetaBeginRebind struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Id       uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Address  string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	Selector string                 `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
+	// version must exceed MetaRevision.version.
+	Version       uint64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaBeginRebind) Reset() {
+	*x = MetaBeginRebind{}
+	mi := &file_meta_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaBeginRebind) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaBeginRebind) ProtoMessage() {}
+
+func (x *MetaBeginRebind) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaBeginRebind.ProtoReflect.Descriptor instead.
+func (*MetaBeginRebind) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *MetaBeginRebind) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *MetaBeginRebind) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *MetaBeginRebind) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
+}
+
+func (x *MetaBeginRebind) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+// MetaFinishRebind makes the pending address and selector of that version current, and releases the old interest.
+type MetaFinishRebind struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaFinishRebind) Reset() {
+	*x = MetaFinishRebind{}
+	mi := &file_meta_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaFinishRebind) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaFinishRebind) ProtoMessage() {}
+
+func (x *MetaFinishRebind) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaFinishRebind.ProtoReflect.Descriptor instead.
+func (*MetaFinishRebind) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *MetaFinishRebind) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *MetaFinishRebind) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+// MetaRevision records how operators have edited a subscription.
+type MetaRevision struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// version is that of the last finished rebind.
+	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	// former lists the original definition, and then the most recent ones.
+	Former        []*MetaRevision_Former `protobuf:"bytes,2,rep,name=former,proto3" json:"former,omitempty"`
+	WasExclusive  bool                   `protobuf:"varint,3,opt,name=was_exclusive,json=wasExclusive,proto3" json:"was_exclusive,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaRevision) Reset() {
+	*x = MetaRevision{}
+	mi := &file_meta_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaRevision) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaRevision) ProtoMessage() {}
+
+func (x *MetaRevision) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaRevision.ProtoReflect.Descriptor instead.
+func (*MetaRevision) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *MetaRevision) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *MetaRevision) GetFormer() []*MetaRevision_Former {
+	if x != nil {
+		return x.Former
+	}
+	return nil
+}
+
+func (x *MetaRevision) GetWasExclusive() bool {
+	if x != nil {
+		return x.WasExclusive
+	}
+	return false
+}
+
 // MetaExpire starts removing a subscription if, at the entry's time, it has had no link for longer than it may.
 type MetaExpire struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1673,7 +1962,7 @@ type MetaExpire struct {
 
 func (x *MetaExpire) Reset() {
 	*x = MetaExpire{}
-	mi := &file_meta_proto_msgTypes[19]
+	mi := &file_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1685,7 +1974,7 @@ func (x *MetaExpire) String() string {
 func (*MetaExpire) ProtoMessage() {}
 
 func (x *MetaExpire) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[19]
+	mi := &file_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1698,7 +1987,7 @@ func (x *MetaExpire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpire.ProtoReflect.Descriptor instead.
 func (*MetaExpire) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{19}
+	return file_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MetaExpire) GetId() uint64 {
@@ -1733,7 +2022,7 @@ type MetaRemove struct {
 
 func (x *MetaRemove) Reset() {
 	*x = MetaRemove{}
-	mi := &file_meta_proto_msgTypes[20]
+	mi := &file_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1745,7 +2034,7 @@ func (x *MetaRemove) String() string {
 func (*MetaRemove) ProtoMessage() {}
 
 func (x *MetaRemove) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[20]
+	mi := &file_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1758,7 +2047,7 @@ func (x *MetaRemove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemove.ProtoReflect.Descriptor instead.
 func (*MetaRemove) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{20}
+	return file_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MetaRemove) GetId() uint64 {
@@ -1808,7 +2097,7 @@ type MetaUndelete struct {
 
 func (x *MetaUndelete) Reset() {
 	*x = MetaUndelete{}
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1820,7 +2109,7 @@ func (x *MetaUndelete) String() string {
 func (*MetaUndelete) ProtoMessage() {}
 
 func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1833,7 +2122,7 @@ func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaUndelete.ProtoReflect.Descriptor instead.
 func (*MetaUndelete) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{21}
+	return file_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *MetaUndelete) GetId() uint64 {
@@ -1862,7 +2151,7 @@ type MetaPurge struct {
 
 func (x *MetaPurge) Reset() {
 	*x = MetaPurge{}
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1874,7 +2163,7 @@ func (x *MetaPurge) String() string {
 func (*MetaPurge) ProtoMessage() {}
 
 func (x *MetaPurge) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1887,7 +2176,7 @@ func (x *MetaPurge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPurge.ProtoReflect.Descriptor instead.
 func (*MetaPurge) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{22}
+	return file_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *MetaPurge) GetId() uint64 {
@@ -1914,7 +2203,7 @@ type MetaRetireQueue struct {
 
 func (x *MetaRetireQueue) Reset() {
 	*x = MetaRetireQueue{}
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1926,7 +2215,7 @@ func (x *MetaRetireQueue) String() string {
 func (*MetaRetireQueue) ProtoMessage() {}
 
 func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1939,7 +2228,7 @@ func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRetireQueue.ProtoReflect.Descriptor instead.
 func (*MetaRetireQueue) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{23}
+	return file_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MetaRetireQueue) GetId() uint64 {
@@ -1959,7 +2248,7 @@ type MetaRemoveInterest struct {
 
 func (x *MetaRemoveInterest) Reset() {
 	*x = MetaRemoveInterest{}
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1971,7 +2260,7 @@ func (x *MetaRemoveInterest) String() string {
 func (*MetaRemoveInterest) ProtoMessage() {}
 
 func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1984,7 +2273,7 @@ func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemoveInterest.ProtoReflect.Descriptor instead.
 func (*MetaRemoveInterest) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{24}
+	return file_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetaRemoveInterest) GetId() uint64 {
@@ -2004,7 +2293,7 @@ type MetaFinishRemoval struct {
 
 func (x *MetaFinishRemoval) Reset() {
 	*x = MetaFinishRemoval{}
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2016,7 +2305,7 @@ func (x *MetaFinishRemoval) String() string {
 func (*MetaFinishRemoval) ProtoMessage() {}
 
 func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2029,7 +2318,7 @@ func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaFinishRemoval.ProtoReflect.Descriptor instead.
 func (*MetaFinishRemoval) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{25}
+	return file_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MetaFinishRemoval) GetId() uint64 {
@@ -2049,7 +2338,7 @@ type MetaExpireTombstone struct {
 
 func (x *MetaExpireTombstone) Reset() {
 	*x = MetaExpireTombstone{}
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +2350,7 @@ func (x *MetaExpireTombstone) String() string {
 func (*MetaExpireTombstone) ProtoMessage() {}
 
 func (x *MetaExpireTombstone) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2363,7 @@ func (x *MetaExpireTombstone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpireTombstone.ProtoReflect.Descriptor instead.
 func (*MetaExpireTombstone) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{26}
+	return file_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MetaExpireTombstone) GetAddress() string {
@@ -2099,7 +2388,7 @@ type MetaAdopt struct {
 
 func (x *MetaAdopt) Reset() {
 	*x = MetaAdopt{}
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2111,7 +2400,7 @@ func (x *MetaAdopt) String() string {
 func (*MetaAdopt) ProtoMessage() {}
 
 func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2124,7 +2413,7 @@ func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAdopt.ProtoReflect.Descriptor instead.
 func (*MetaAdopt) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{27}
+	return file_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MetaAdopt) GetId() uint64 {
@@ -2160,7 +2449,7 @@ type MetaRecover struct {
 
 func (x *MetaRecover) Reset() {
 	*x = MetaRecover{}
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2172,7 +2461,7 @@ func (x *MetaRecover) String() string {
 func (*MetaRecover) ProtoMessage() {}
 
 func (x *MetaRecover) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2185,7 +2474,7 @@ func (x *MetaRecover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRecover.ProtoReflect.Descriptor instead.
 func (*MetaRecover) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{28}
+	return file_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MetaRecover) GetId() uint64 {
@@ -2211,7 +2500,7 @@ type MetaHeaderRecord struct {
 
 func (x *MetaHeaderRecord) Reset() {
 	*x = MetaHeaderRecord{}
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2223,7 +2512,7 @@ func (x *MetaHeaderRecord) String() string {
 func (*MetaHeaderRecord) ProtoMessage() {}
 
 func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2236,7 +2525,7 @@ func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaHeaderRecord.ProtoReflect.Descriptor instead.
 func (*MetaHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{29}
+	return file_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetaHeaderRecord) GetSeeded() bool {
@@ -2285,7 +2574,7 @@ type MetaPolicyRecord struct {
 
 func (x *MetaPolicyRecord) Reset() {
 	*x = MetaPolicyRecord{}
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2297,7 +2586,7 @@ func (x *MetaPolicyRecord) String() string {
 func (*MetaPolicyRecord) ProtoMessage() {}
 
 func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2310,7 +2599,7 @@ func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPolicyRecord.ProtoReflect.Descriptor instead.
 func (*MetaPolicyRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{30}
+	return file_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MetaPolicyRecord) GetPolicy() []byte {
@@ -2338,7 +2627,7 @@ type MetaAuthRecord struct {
 
 func (x *MetaAuthRecord) Reset() {
 	*x = MetaAuthRecord{}
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2350,7 +2639,7 @@ func (x *MetaAuthRecord) String() string {
 func (*MetaAuthRecord) ProtoMessage() {}
 
 func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2363,7 +2652,7 @@ func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAuthRecord.ProtoReflect.Descriptor instead.
 func (*MetaAuthRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{31}
+	return file_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MetaAuthRecord) GetState() []byte {
@@ -2391,7 +2680,7 @@ type MetaEditsRecord struct {
 
 func (x *MetaEditsRecord) Reset() {
 	*x = MetaEditsRecord{}
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2692,7 @@ func (x *MetaEditsRecord) String() string {
 func (*MetaEditsRecord) ProtoMessage() {}
 
 func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2705,7 @@ func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaEditsRecord.ProtoReflect.Descriptor instead.
 func (*MetaEditsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{32}
+	return file_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MetaEditsRecord) GetIds() []uint64 {
@@ -2444,7 +2733,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2456,7 +2745,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2469,7 +2758,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{33}
+	return file_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -2504,7 +2793,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2516,7 +2805,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2529,7 +2818,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{34}
+	return file_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -2581,7 +2870,7 @@ type MetaTombstoneRecord struct {
 
 func (x *MetaTombstoneRecord) Reset() {
 	*x = MetaTombstoneRecord{}
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2593,7 +2882,7 @@ func (x *MetaTombstoneRecord) String() string {
 func (*MetaTombstoneRecord) ProtoMessage() {}
 
 func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2606,7 +2895,7 @@ func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaTombstoneRecord.ProtoReflect.Descriptor instead.
 func (*MetaTombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{35}
+	return file_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MetaTombstoneRecord) GetRemovedAt() int64 {
@@ -2658,7 +2947,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2670,7 +2959,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2683,7 +2972,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{36}
+	return file_meta_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -2776,15 +3065,17 @@ type MetaSubscriptionRecord struct {
 	DeletedUntil       int64                  `protobuf:"varint,29,opt,name=deleted_until,json=deletedUntil,proto3" json:"deleted_until,omitempty"`
 	MinVersion         uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
-	Start         string `protobuf:"bytes,30,opt,name=start,proto3" json:"start,omitempty"`
-	Creator       string `protobuf:"bytes,31,opt,name=creator,proto3" json:"creator,omitempty"`
+	Start         string           `protobuf:"bytes,30,opt,name=start,proto3" json:"start,omitempty"`
+	Creator       string           `protobuf:"bytes,31,opt,name=creator,proto3" json:"creator,omitempty"`
+	Revision      *MetaRevision    `protobuf:"bytes,32,opt,name=revision,proto3" json:"revision,omitempty"`
+	Pending       *MetaBeginRebind `protobuf:"bytes,33,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2796,7 +3087,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2809,7 +3100,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{37}
+	return file_meta_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -3036,6 +3327,20 @@ func (x *MetaSubscriptionRecord) GetCreator() string {
 	return ""
 }
 
+func (x *MetaSubscriptionRecord) GetRevision() *MetaRevision {
+	if x != nil {
+		return x.Revision
+	}
+	return nil
+}
+
+func (x *MetaSubscriptionRecord) GetPending() *MetaBeginRebind {
+	if x != nil {
+		return x.Pending
+	}
+	return nil
+}
+
 // MetaRouterLoss is one router's share of a subscription's partition loss.
 type MetaRouterLoss struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -3050,7 +3355,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[38]
+	mi := &file_meta_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3062,7 +3367,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[38]
+	mi := &file_meta_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3075,7 +3380,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{38}
+	return file_meta_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -3106,6 +3411,59 @@ func (x *MetaRouterLoss) GetAtMost() uint64 {
 	return 0
 }
 
+// Former holds the hashes of an earlier address and selector.
+type MetaRevision_Former struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Address       uint64                 `protobuf:"fixed64,1,opt,name=address,proto3" json:"address,omitempty"`
+	Selector      uint64                 `protobuf:"fixed64,2,opt,name=selector,proto3" json:"selector,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaRevision_Former) Reset() {
+	*x = MetaRevision_Former{}
+	mi := &file_meta_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaRevision_Former) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaRevision_Former) ProtoMessage() {}
+
+func (x *MetaRevision_Former) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaRevision_Former.ProtoReflect.Descriptor instead.
+func (*MetaRevision_Former) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{22, 0}
+}
+
+func (x *MetaRevision_Former) GetAddress() uint64 {
+	if x != nil {
+		return x.Address
+	}
+	return 0
+}
+
+func (x *MetaRevision_Former) GetSelector() uint64 {
+	if x != nil {
+		return x.Selector
+	}
+	return 0
+}
+
 var File_meta_proto protoreflect.FileDescriptor
 
 const file_meta_proto_rawDesc = "" +
@@ -3115,7 +3473,7 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xbd\f\n" +
+	"minVersion\"\xf0\r\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
@@ -3138,7 +3496,10 @@ const file_meta_proto_rawDesc = "" +
 	"\n" +
 	"set_limits\x18\r \x01(\v2\x18.posthouse.MetaSetLimitsH\x00R\tsetLimits\x12B\n" +
 	"\radjust_limits\x18\x0e \x01(\v2\x1b.posthouse.MetaAdjustLimitsH\x00R\fadjustLimits\x12E\n" +
-	"\x0elimits_applied\x18\x0f \x01(\v2\x1c.posthouse.MetaLimitsAppliedH\x00R\rlimitsApplied\x12/\n" +
+	"\x0elimits_applied\x18\x0f \x01(\v2\x1c.posthouse.MetaLimitsAppliedH\x00R\rlimitsApplied\x12,\n" +
+	"\x05share\x18\x1a \x01(\v2\x14.posthouse.MetaShareH\x00R\x05share\x12?\n" +
+	"\fbegin_rebind\x18\x1b \x01(\v2\x1a.posthouse.MetaBeginRebindH\x00R\vbeginRebind\x12B\n" +
+	"\rfinish_rebind\x18\x1c \x01(\v2\x1b.posthouse.MetaFinishRebindH\x00R\ffinishRebind\x12/\n" +
 	"\x06expire\x18\x10 \x01(\v2\x15.posthouse.MetaExpireH\x00R\x06expire\x12/\n" +
 	"\x06remove\x18\x11 \x01(\v2\x15.posthouse.MetaRemoveH\x00R\x06remove\x125\n" +
 	"\bundelete\x18\x12 \x01(\v2\x17.posthouse.MetaUndeleteH\x00R\bundelete\x12,\n" +
@@ -3181,7 +3542,7 @@ const file_meta_proto_rawDesc = "" +
 	"incomplete\"K\n" +
 	"\vMetaAckLoss\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12,\n" +
-	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\x98\x03\n" +
+	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\xcd\x03\n" +
 	"\n" +
 	"MetaCreate\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
@@ -3197,7 +3558,8 @@ const file_meta_proto_rawDesc = "" +
 	"\freplaces_gen\x18\n" +
 	" \x01(\x04R\vreplacesGen\x12\x14\n" +
 	"\x05start\x18\v \x01(\tR\x05start\x12\x18\n" +
-	"\acreator\x18\f \x01(\tR\acreator\"S\n" +
+	"\acreator\x18\f \x01(\tR\acreator\x123\n" +
+	"\brevision\x18\r \x01(\v2\x17.posthouse.MetaRevisionR\brevision\"S\n" +
 	"\x0fMetaAddInterest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x120\n" +
 	"\x14shard_limits_version\x18\x02 \x01(\x04R\x12shardLimitsVersion\"?\n" +
@@ -3230,7 +3592,24 @@ const file_meta_proto_rawDesc = "" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\"=\n" +
 	"\x11MetaLimitsApplied\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\".\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"\x1b\n" +
+	"\tMetaShare\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\"q\n" +
+	"\x0fMetaBeginRebind\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
+	"\bselector\x18\x03 \x01(\tR\bselector\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\x04R\aversion\"<\n" +
+	"\x10MetaFinishRebind\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"\xc5\x01\n" +
+	"\fMetaRevision\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x126\n" +
+	"\x06former\x18\x02 \x03(\v2\x1e.posthouse.MetaRevision.FormerR\x06former\x12#\n" +
+	"\rwas_exclusive\x18\x03 \x01(\bR\fwasExclusive\x1a>\n" +
+	"\x06Former\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\x06R\aaddress\x12\x1a\n" +
+	"\bselector\x18\x02 \x01(\x06R\bselector\".\n" +
 	"\n" +
 	"MetaExpire\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
@@ -3314,7 +3693,7 @@ const file_meta_proto_rawDesc = "" +
 	"\floss_periods\x18\x06 \x01(\x04R\vlossPeriods\x12#\n" +
 	"\rloss_messages\x18\a \x01(\x04R\flossMessages\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xc2\b\n" +
+	"minVersion\"\xad\t\n" +
 	"\x16MetaSubscriptionRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
 	"\bidentity\x18\x02 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
@@ -3354,7 +3733,9 @@ const file_meta_proto_rawDesc = "" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x12\x14\n" +
 	"\x05start\x18\x1e \x01(\tR\x05start\x12\x18\n" +
-	"\acreator\x18\x1f \x01(\tR\acreator\"y\n" +
+	"\acreator\x18\x1f \x01(\tR\acreator\x123\n" +
+	"\brevision\x18  \x01(\v2\x17.posthouse.MetaRevisionR\brevision\x124\n" +
+	"\apending\x18! \x01(\v2\x1a.posthouse.MetaBeginRebindR\apending\"y\n" +
 	"\x0eMetaRouterLoss\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +
@@ -3373,7 +3754,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -3394,30 +3775,35 @@ var file_meta_proto_goTypes = []any{
 	(*MetaSetLimits)(nil),          // 16: posthouse.MetaSetLimits
 	(*MetaAdjustLimits)(nil),       // 17: posthouse.MetaAdjustLimits
 	(*MetaLimitsApplied)(nil),      // 18: posthouse.MetaLimitsApplied
-	(*MetaExpire)(nil),             // 19: posthouse.MetaExpire
-	(*MetaRemove)(nil),             // 20: posthouse.MetaRemove
-	(*MetaUndelete)(nil),           // 21: posthouse.MetaUndelete
-	(*MetaPurge)(nil),              // 22: posthouse.MetaPurge
-	(*MetaRetireQueue)(nil),        // 23: posthouse.MetaRetireQueue
-	(*MetaRemoveInterest)(nil),     // 24: posthouse.MetaRemoveInterest
-	(*MetaFinishRemoval)(nil),      // 25: posthouse.MetaFinishRemoval
-	(*MetaExpireTombstone)(nil),    // 26: posthouse.MetaExpireTombstone
-	(*MetaAdopt)(nil),              // 27: posthouse.MetaAdopt
-	(*MetaRecover)(nil),            // 28: posthouse.MetaRecover
-	(*MetaHeaderRecord)(nil),       // 29: posthouse.MetaHeaderRecord
-	(*MetaPolicyRecord)(nil),       // 30: posthouse.MetaPolicyRecord
-	(*MetaAuthRecord)(nil),         // 31: posthouse.MetaAuthRecord
-	(*MetaEditsRecord)(nil),        // 32: posthouse.MetaEditsRecord
-	(*MetaSlotsRecord)(nil),        // 33: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 34: posthouse.MetaInterestRecord
-	(*MetaTombstoneRecord)(nil),    // 35: posthouse.MetaTombstoneRecord
-	(*MetaRouterRecord)(nil),       // 36: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 37: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 38: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 39: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 40: posthouse.PartitionLoss
-	(*Identity)(nil),               // 41: posthouse.Identity
-	(*Terminus)(nil),               // 42: posthouse.Terminus
+	(*MetaShare)(nil),              // 19: posthouse.MetaShare
+	(*MetaBeginRebind)(nil),        // 20: posthouse.MetaBeginRebind
+	(*MetaFinishRebind)(nil),       // 21: posthouse.MetaFinishRebind
+	(*MetaRevision)(nil),           // 22: posthouse.MetaRevision
+	(*MetaExpire)(nil),             // 23: posthouse.MetaExpire
+	(*MetaRemove)(nil),             // 24: posthouse.MetaRemove
+	(*MetaUndelete)(nil),           // 25: posthouse.MetaUndelete
+	(*MetaPurge)(nil),              // 26: posthouse.MetaPurge
+	(*MetaRetireQueue)(nil),        // 27: posthouse.MetaRetireQueue
+	(*MetaRemoveInterest)(nil),     // 28: posthouse.MetaRemoveInterest
+	(*MetaFinishRemoval)(nil),      // 29: posthouse.MetaFinishRemoval
+	(*MetaExpireTombstone)(nil),    // 30: posthouse.MetaExpireTombstone
+	(*MetaAdopt)(nil),              // 31: posthouse.MetaAdopt
+	(*MetaRecover)(nil),            // 32: posthouse.MetaRecover
+	(*MetaHeaderRecord)(nil),       // 33: posthouse.MetaHeaderRecord
+	(*MetaPolicyRecord)(nil),       // 34: posthouse.MetaPolicyRecord
+	(*MetaAuthRecord)(nil),         // 35: posthouse.MetaAuthRecord
+	(*MetaEditsRecord)(nil),        // 36: posthouse.MetaEditsRecord
+	(*MetaSlotsRecord)(nil),        // 37: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 38: posthouse.MetaInterestRecord
+	(*MetaTombstoneRecord)(nil),    // 39: posthouse.MetaTombstoneRecord
+	(*MetaRouterRecord)(nil),       // 40: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 41: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 42: posthouse.MetaRouterLoss
+	(*MetaRevision_Former)(nil),    // 43: posthouse.MetaRevision.Former
+	(*AddressCount)(nil),           // 44: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 45: posthouse.PartitionLoss
+	(*Identity)(nil),               // 46: posthouse.Identity
+	(*Terminus)(nil),               // 47: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -3438,32 +3824,39 @@ var file_meta_proto_depIdxs = []int32{
 	16, // 15: posthouse.MetaOp.set_limits:type_name -> posthouse.MetaSetLimits
 	17, // 16: posthouse.MetaOp.adjust_limits:type_name -> posthouse.MetaAdjustLimits
 	18, // 17: posthouse.MetaOp.limits_applied:type_name -> posthouse.MetaLimitsApplied
-	19, // 18: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
-	20, // 19: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
-	21, // 20: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
-	22, // 21: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
-	23, // 22: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
-	24, // 23: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
-	25, // 24: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
-	26, // 25: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
-	27, // 26: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
-	28, // 27: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
-	39, // 28: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	40, // 29: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	41, // 30: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	42, // 31: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	42, // 32: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	41, // 33: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	10, // 34: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
-	41, // 35: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	42, // 36: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	38, // 37: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	40, // 38: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	39, // [39:39] is the sub-list for method output_type
-	39, // [39:39] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	19, // 18: posthouse.MetaOp.share:type_name -> posthouse.MetaShare
+	20, // 19: posthouse.MetaOp.begin_rebind:type_name -> posthouse.MetaBeginRebind
+	21, // 20: posthouse.MetaOp.finish_rebind:type_name -> posthouse.MetaFinishRebind
+	23, // 21: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
+	24, // 22: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
+	25, // 23: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
+	26, // 24: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
+	27, // 25: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
+	28, // 26: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
+	29, // 27: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
+	30, // 28: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
+	31, // 29: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
+	32, // 30: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
+	44, // 31: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	45, // 32: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	46, // 33: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	47, // 34: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	22, // 35: posthouse.MetaCreate.revision:type_name -> posthouse.MetaRevision
+	47, // 36: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	43, // 37: posthouse.MetaRevision.former:type_name -> posthouse.MetaRevision.Former
+	46, // 38: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	10, // 39: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
+	46, // 40: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	47, // 41: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	42, // 42: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	45, // 43: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	22, // 44: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
+	20, // 45: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -3490,6 +3883,9 @@ func file_meta_proto_init() {
 		(*MetaOp_SetLimits)(nil),
 		(*MetaOp_AdjustLimits)(nil),
 		(*MetaOp_LimitsApplied)(nil),
+		(*MetaOp_Share)(nil),
+		(*MetaOp_BeginRebind)(nil),
+		(*MetaOp_FinishRebind)(nil),
 		(*MetaOp_Expire)(nil),
 		(*MetaOp_Remove)(nil),
 		(*MetaOp_Undelete)(nil),
@@ -3507,7 +3903,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   39,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

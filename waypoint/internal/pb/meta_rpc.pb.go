@@ -42,8 +42,8 @@ type OpenRequest struct {
 	Incarnation uint64 `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// no_create refuses the link instead of creating or replacing a subscription.
 	NoCreate bool `protobuf:"varint,9,opt,name=no_create,json=noCreate,proto3" json:"no_create,omitempty"`
-	// may_replace is the other address from which the link may remove a subscription of the same name. Without it, meta
-	// refuses the replacement and names the address, so that the router can check the subscriber's permission there.
+	// may_replace is the other address on which the link may use or replace a subscription of the same name. Without it, meta
+	// refuses the link and names the address, so that the router can check the subscriber's permission there.
 	MayReplace string `protobuf:"bytes,10,opt,name=may_replace,json=mayReplace,proto3" json:"may_replace,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
 	Start string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
@@ -1595,6 +1595,94 @@ func (x *SetLimitsRequest) GetDryRun() bool {
 	return false
 }
 
+// EditSubscriptionRequest gives a subscription this address, selector and sharing. The response is a SubscriptionInfo, sent
+// once they apply to every later publish.
+type EditSubscriptionRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Id       uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Address  string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	Selector string                 `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
+	Shared   bool                   `protobuf:"varint,4,opt,name=shared,proto3" json:"shared,omitempty"`
+	// base_version is the binding_version on which the caller has based the request. After another edit, the request fails.
+	BaseVersion uint64 `protobuf:"varint,5,opt,name=base_version,json=baseVersion,proto3" json:"base_version,omitempty"`
+	// dry_run only validates the request.
+	DryRun        bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EditSubscriptionRequest) Reset() {
+	*x = EditSubscriptionRequest{}
+	mi := &file_meta_rpc_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EditSubscriptionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EditSubscriptionRequest) ProtoMessage() {}
+
+func (x *EditSubscriptionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_rpc_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EditSubscriptionRequest.ProtoReflect.Descriptor instead.
+func (*EditSubscriptionRequest) Descriptor() ([]byte, []int) {
+	return file_meta_rpc_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *EditSubscriptionRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *EditSubscriptionRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *EditSubscriptionRequest) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
+}
+
+func (x *EditSubscriptionRequest) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *EditSubscriptionRequest) GetBaseVersion() uint64 {
+	if x != nil {
+		return x.BaseVersion
+	}
+	return 0
+}
+
+func (x *EditSubscriptionRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
 // DeleteSubscriptionRequest deletes a subscription. Meta responds once its names are free. The backlog remains for as
 // long as the subscription can be undeleted.
 type DeleteSubscriptionRequest struct {
@@ -1608,7 +1696,7 @@ type DeleteSubscriptionRequest struct {
 
 func (x *DeleteSubscriptionRequest) Reset() {
 	*x = DeleteSubscriptionRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[20]
+	mi := &file_meta_rpc_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1620,7 +1708,7 @@ func (x *DeleteSubscriptionRequest) String() string {
 func (*DeleteSubscriptionRequest) ProtoMessage() {}
 
 func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[20]
+	mi := &file_meta_rpc_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1633,7 +1721,7 @@ func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{20}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteSubscriptionRequest) GetRef() *SubscriptionRef {
@@ -1663,7 +1751,7 @@ type UndeleteRequest struct {
 
 func (x *UndeleteRequest) Reset() {
 	*x = UndeleteRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[21]
+	mi := &file_meta_rpc_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1675,7 +1763,7 @@ func (x *UndeleteRequest) String() string {
 func (*UndeleteRequest) ProtoMessage() {}
 
 func (x *UndeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[21]
+	mi := &file_meta_rpc_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1688,7 +1776,7 @@ func (x *UndeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteRequest.ProtoReflect.Descriptor instead.
 func (*UndeleteRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{21}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UndeleteRequest) GetRef() *SubscriptionRef {
@@ -1762,13 +1850,16 @@ type SubscriptionInfo struct {
 	ClientLimits   []byte `protobuf:"bytes,35,opt,name=client_limits,json=clientLimits,proto3" json:"client_limits,omitempty"`
 	// durable_pattern is set for an auto-created queue whose address matches that pattern of a durable subscription.
 	DurablePattern string `protobuf:"bytes,36,opt,name=durable_pattern,json=durablePattern,proto3" json:"durable_pattern,omitempty"`
+	// binding_version counts the finished edits of address or selector. editing means that another is in progress.
+	BindingVersion uint64 `protobuf:"varint,37,opt,name=binding_version,json=bindingVersion,proto3" json:"binding_version,omitempty"`
+	Editing        bool   `protobuf:"varint,38,opt,name=editing,proto3" json:"editing,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SubscriptionInfo) Reset() {
 	*x = SubscriptionInfo{}
-	mi := &file_meta_rpc_proto_msgTypes[22]
+	mi := &file_meta_rpc_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1780,7 +1871,7 @@ func (x *SubscriptionInfo) String() string {
 func (*SubscriptionInfo) ProtoMessage() {}
 
 func (x *SubscriptionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[22]
+	mi := &file_meta_rpc_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1793,7 +1884,7 @@ func (x *SubscriptionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionInfo.ProtoReflect.Descriptor instead.
 func (*SubscriptionInfo) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{22}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SubscriptionInfo) GetId() uint64 {
@@ -2048,6 +2139,20 @@ func (x *SubscriptionInfo) GetDurablePattern() string {
 	return ""
 }
 
+func (x *SubscriptionInfo) GetBindingVersion() uint64 {
+	if x != nil {
+		return x.BindingVersion
+	}
+	return 0
+}
+
+func (x *SubscriptionInfo) GetEditing() bool {
+	if x != nil {
+		return x.Editing
+	}
+	return false
+}
+
 // GetAccountRequest requests what a user holds in the whole cluster.
 type GetAccountRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2058,7 +2163,7 @@ type GetAccountRequest struct {
 
 func (x *GetAccountRequest) Reset() {
 	*x = GetAccountRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[23]
+	mi := &file_meta_rpc_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2070,7 +2175,7 @@ func (x *GetAccountRequest) String() string {
 func (*GetAccountRequest) ProtoMessage() {}
 
 func (x *GetAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[23]
+	mi := &file_meta_rpc_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2083,7 +2188,7 @@ func (x *GetAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccountRequest.ProtoReflect.Descriptor instead.
 func (*GetAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{23}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetAccountRequest) GetUser() string {
@@ -2103,7 +2208,7 @@ type AccountResponse struct {
 
 func (x *AccountResponse) Reset() {
 	*x = AccountResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[24]
+	mi := &file_meta_rpc_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2115,7 +2220,7 @@ func (x *AccountResponse) String() string {
 func (*AccountResponse) ProtoMessage() {}
 
 func (x *AccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[24]
+	mi := &file_meta_rpc_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2128,7 +2233,7 @@ func (x *AccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccountResponse.ProtoReflect.Descriptor instead.
 func (*AccountResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{24}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *AccountResponse) GetUsage() []*ResourceUsage {
@@ -2153,7 +2258,7 @@ type ResourceUsage struct {
 
 func (x *ResourceUsage) Reset() {
 	*x = ResourceUsage{}
-	mi := &file_meta_rpc_proto_msgTypes[25]
+	mi := &file_meta_rpc_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2165,7 +2270,7 @@ func (x *ResourceUsage) String() string {
 func (*ResourceUsage) ProtoMessage() {}
 
 func (x *ResourceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[25]
+	mi := &file_meta_rpc_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2178,7 +2283,7 @@ func (x *ResourceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResourceUsage.ProtoReflect.Descriptor instead.
 func (*ResourceUsage) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{25}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ResourceUsage) GetResource() string {
@@ -2232,7 +2337,7 @@ type GetPolicyRequest struct {
 
 func (x *GetPolicyRequest) Reset() {
 	*x = GetPolicyRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[26]
+	mi := &file_meta_rpc_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2349,7 @@ func (x *GetPolicyRequest) String() string {
 func (*GetPolicyRequest) ProtoMessage() {}
 
 func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[26]
+	mi := &file_meta_rpc_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2362,7 @@ func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{26}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{27}
 }
 
 // SetPolicyRequest replaces the policy. The response is a PolicyResponse, sent once every router with a lease applies
@@ -2278,7 +2383,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[27]
+	mi := &file_meta_rpc_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2290,7 +2395,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[27]
+	mi := &file_meta_rpc_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2303,7 +2408,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{27}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SetPolicyRequest) GetPolicy() []byte {
@@ -2348,7 +2453,7 @@ type PolicyResponse struct {
 
 func (x *PolicyResponse) Reset() {
 	*x = PolicyResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[28]
+	mi := &file_meta_rpc_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2360,7 +2465,7 @@ func (x *PolicyResponse) String() string {
 func (*PolicyResponse) ProtoMessage() {}
 
 func (x *PolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[28]
+	mi := &file_meta_rpc_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2373,7 +2478,7 @@ func (x *PolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyResponse.ProtoReflect.Descriptor instead.
 func (*PolicyResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{28}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PolicyResponse) GetVersion() string {
@@ -2406,7 +2511,7 @@ type GetAuthRequest struct {
 
 func (x *GetAuthRequest) Reset() {
 	*x = GetAuthRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[29]
+	mi := &file_meta_rpc_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2418,7 +2523,7 @@ func (x *GetAuthRequest) String() string {
 func (*GetAuthRequest) ProtoMessage() {}
 
 func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[29]
+	mi := &file_meta_rpc_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2431,7 +2536,7 @@ func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuthRequest.ProtoReflect.Descriptor instead.
 func (*GetAuthRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{29}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{30}
 }
 
 // SetAuthRequest replaces the users, roles and router grants. Meta responds once every router with a lease applies them.
@@ -2448,7 +2553,7 @@ type SetAuthRequest struct {
 
 func (x *SetAuthRequest) Reset() {
 	*x = SetAuthRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[30]
+	mi := &file_meta_rpc_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2460,7 +2565,7 @@ func (x *SetAuthRequest) String() string {
 func (*SetAuthRequest) ProtoMessage() {}
 
 func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[30]
+	mi := &file_meta_rpc_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2473,7 +2578,7 @@ func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAuthRequest.ProtoReflect.Descriptor instead.
 func (*SetAuthRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{30}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SetAuthRequest) GetState() []byte {
@@ -2627,13 +2732,20 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x16\n" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\x12\x18\n" +
 	"\areplace\x18\x03 \x01(\bR\areplace\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"[\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xb3\x01\n" +
+	"\x17EditSubscriptionRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
+	"\bselector\x18\x03 \x01(\tR\bselector\x12\x16\n" +
+	"\x06shared\x18\x04 \x01(\bR\x06shared\x12!\n" +
+	"\fbase_version\x18\x05 \x01(\x04R\vbaseVersion\x12\x17\n" +
+	"\adry_run\x18\x06 \x01(\bR\x06dryRun\"[\n" +
 	"\x19DeleteSubscriptionRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x10\n" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\xa2\t\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\xe5\t\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2679,7 +2791,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\acreator\x18! \x01(\tR\acreator\x12'\n" +
 	"\x0foperator_limits\x18\" \x01(\fR\x0eoperatorLimits\x12#\n" +
 	"\rclient_limits\x18# \x01(\fR\fclientLimits\x12'\n" +
-	"\x0fdurable_pattern\x18$ \x01(\tR\x0edurablePattern\"'\n" +
+	"\x0fdurable_pattern\x18$ \x01(\tR\x0edurablePattern\x12'\n" +
+	"\x0fbinding_version\x18% \x01(\x04R\x0ebindingVersion\x12\x18\n" +
+	"\aediting\x18& \x01(\bR\aediting\"'\n" +
 	"\x11GetAccountRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\"A\n" +
 	"\x0fAccountResponse\x12.\n" +
@@ -2718,7 +2832,7 @@ func file_meta_rpc_proto_rawDescGZIP() []byte {
 	return file_meta_rpc_proto_rawDescData
 }
 
-var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_meta_rpc_proto_goTypes = []any{
 	(*OpenRequest)(nil),               // 0: posthouse.OpenRequest
 	(*OpenResponse)(nil),              // 1: posthouse.OpenResponse
@@ -2740,52 +2854,53 @@ var file_meta_rpc_proto_goTypes = []any{
 	(*ListSubscriptionsRequest)(nil),  // 17: posthouse.ListSubscriptionsRequest
 	(*ListSubscriptionsResponse)(nil), // 18: posthouse.ListSubscriptionsResponse
 	(*SetLimitsRequest)(nil),          // 19: posthouse.SetLimitsRequest
-	(*DeleteSubscriptionRequest)(nil), // 20: posthouse.DeleteSubscriptionRequest
-	(*UndeleteRequest)(nil),           // 21: posthouse.UndeleteRequest
-	(*SubscriptionInfo)(nil),          // 22: posthouse.SubscriptionInfo
-	(*GetAccountRequest)(nil),         // 23: posthouse.GetAccountRequest
-	(*AccountResponse)(nil),           // 24: posthouse.AccountResponse
-	(*ResourceUsage)(nil),             // 25: posthouse.ResourceUsage
-	(*GetPolicyRequest)(nil),          // 26: posthouse.GetPolicyRequest
-	(*SetPolicyRequest)(nil),          // 27: posthouse.SetPolicyRequest
-	(*PolicyResponse)(nil),            // 28: posthouse.PolicyResponse
-	(*GetAuthRequest)(nil),            // 29: posthouse.GetAuthRequest
-	(*SetAuthRequest)(nil),            // 30: posthouse.SetAuthRequest
-	nil,                               // 31: posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
-	(*Identity)(nil),                  // 32: posthouse.Identity
-	(*Terminus)(nil),                  // 33: posthouse.Terminus
-	(*PartitionLoss)(nil),             // 34: posthouse.PartitionLoss
-	(*AddressCount)(nil),              // 35: posthouse.AddressCount
-	(*CursorStats)(nil),               // 36: posthouse.CursorStats
+	(*EditSubscriptionRequest)(nil),   // 20: posthouse.EditSubscriptionRequest
+	(*DeleteSubscriptionRequest)(nil), // 21: posthouse.DeleteSubscriptionRequest
+	(*UndeleteRequest)(nil),           // 22: posthouse.UndeleteRequest
+	(*SubscriptionInfo)(nil),          // 23: posthouse.SubscriptionInfo
+	(*GetAccountRequest)(nil),         // 24: posthouse.GetAccountRequest
+	(*AccountResponse)(nil),           // 25: posthouse.AccountResponse
+	(*ResourceUsage)(nil),             // 26: posthouse.ResourceUsage
+	(*GetPolicyRequest)(nil),          // 27: posthouse.GetPolicyRequest
+	(*SetPolicyRequest)(nil),          // 28: posthouse.SetPolicyRequest
+	(*PolicyResponse)(nil),            // 29: posthouse.PolicyResponse
+	(*GetAuthRequest)(nil),            // 30: posthouse.GetAuthRequest
+	(*SetAuthRequest)(nil),            // 31: posthouse.SetAuthRequest
+	nil,                               // 32: posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
+	(*Identity)(nil),                  // 33: posthouse.Identity
+	(*Terminus)(nil),                  // 34: posthouse.Terminus
+	(*PartitionLoss)(nil),             // 35: posthouse.PartitionLoss
+	(*AddressCount)(nil),              // 36: posthouse.AddressCount
+	(*CursorStats)(nil),               // 37: posthouse.CursorStats
 }
 var file_meta_rpc_proto_depIdxs = []int32{
-	32, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
-	33, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
-	33, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
-	34, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
-	34, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	32, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
-	33, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
-	34, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
-	34, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	34, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
-	34, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	35, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
-	34, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
+	33, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
+	34, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
+	34, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
+	35, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
+	35, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	33, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
+	34, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
+	35, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
+	35, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	35, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
+	35, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	36, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
+	35, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
 	14, // 13: posthouse.FindDeadRoutersRequest.routers:type_name -> posthouse.RouterIncarnation
 	14, // 14: posthouse.FindDeadRoutersResponse.dead:type_name -> posthouse.RouterIncarnation
-	33, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
+	34, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
 	15, // 16: posthouse.ListSubscriptionsRequest.ref:type_name -> posthouse.SubscriptionRef
-	31, // 17: posthouse.ListSubscriptionsRequest.unreachable_shards:type_name -> posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
-	22, // 18: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
+	32, // 17: posthouse.ListSubscriptionsRequest.unreachable_shards:type_name -> posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
+	23, // 18: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
 	15, // 19: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
 	15, // 20: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
 	15, // 21: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
-	33, // 22: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
-	34, // 23: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
-	34, // 24: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
-	36, // 25: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
-	25, // 26: posthouse.AccountResponse.usage:type_name -> posthouse.ResourceUsage
+	34, // 22: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
+	35, // 23: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
+	35, // 24: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
+	37, // 25: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
+	26, // 26: posthouse.AccountResponse.usage:type_name -> posthouse.ResourceUsage
 	27, // [27:27] is the sub-list for method output_type
 	27, // [27:27] is the sub-list for method input_type
 	27, // [27:27] is the sub-list for extension type_name
@@ -2806,7 +2921,7 @@ func file_meta_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_rpc_proto_rawDesc), len(file_meta_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

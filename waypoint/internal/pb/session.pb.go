@@ -1513,7 +1513,11 @@ type SubscriptionStatus struct {
 	// start_adjusted means that the history lacked messages since the position that the subscription asked for.
 	StartAdjusted bool `protobuf:"varint,12,opt,name=start_adjusted,json=startAdjusted,proto3" json:"start_adjusted,omitempty"`
 	// notice is an encoded model.Stamp without a message. It is empty unless the link forwards.
-	Notice        []byte `protobuf:"bytes,13,opt,name=notice,proto3" json:"notice,omitempty"`
+	Notice []byte `protobuf:"bytes,13,opt,name=notice,proto3" json:"notice,omitempty"`
+	// address is the subscription's address, if an operator has edited it or the selector.
+	Address string `protobuf:"bytes,14,opt,name=address,proto3" json:"address,omitempty"`
+	// shared marks a shared subscription other than a queue.
+	Shared        bool `protobuf:"varint,15,opt,name=shared,proto3" json:"shared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1637,6 +1641,20 @@ func (x *SubscriptionStatus) GetNotice() []byte {
 		return x.Notice
 	}
 	return nil
+}
+
+func (x *SubscriptionStatus) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *SubscriptionStatus) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
 }
 
 // StatusUpdate reports a change in a subscription's status (leader to client).
@@ -2507,7 +2525,7 @@ const file_session_proto_rawDesc = "" +
 	"\bAttached\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\xa4\x03\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\xd6\x03\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -2524,7 +2542,9 @@ const file_session_proto_rawDesc = "" +
 	"unknownGap\x12)\n" +
 	"\x10gap_acknowledged\x18\v \x01(\x04R\x0fgapAcknowledged\x12%\n" +
 	"\x0estart_adjusted\x18\f \x01(\bR\rstartAdjusted\x12\x16\n" +
-	"\x06notice\x18\r \x01(\fR\x06notice\"i\n" +
+	"\x06notice\x18\r \x01(\fR\x06notice\x12\x18\n" +
+	"\aaddress\x18\x0e \x01(\tR\aaddress\x12\x16\n" +
+	"\x06shared\x18\x0f \x01(\bR\x06shared\"i\n" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +

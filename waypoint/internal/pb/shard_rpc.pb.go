@@ -240,7 +240,9 @@ type CursorLimits struct {
 	// name is the subscription's new name, or empty if unchanged.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
 	// version orders updates. One that is older than the last deletion or undeletion is ignored.
-	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	// shared makes an exclusive cursor shared, permanently. Its link stays attached.
+	Shared        bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -308,6 +310,13 @@ func (x *CursorLimits) GetVersion() uint64 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *CursorLimits) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
 }
 
 // UpdateCursorsResponse responds to UpdateCursorsRequest.
@@ -870,8 +879,10 @@ type CursorStats struct {
 	// dropped_from and dropped_through bound the seqs in the drop log. They are 0 if it is empty.
 	DroppedFrom    uint64 `protobuf:"varint,44,opt,name=dropped_from,json=droppedFrom,proto3" json:"dropped_from,omitempty"`
 	DroppedThrough uint64 `protobuf:"varint,45,opt,name=dropped_through,json=droppedThrough,proto3" json:"dropped_through,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// forwarded means that a forwarding rule, of this cluster or another, has attached to the subscription.
+	Forwarded     bool `protobuf:"varint,51,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CursorStats) Reset() {
@@ -1140,6 +1151,13 @@ func (x *CursorStats) GetDroppedThrough() uint64 {
 		return x.DroppedThrough
 	}
 	return 0
+}
+
+func (x *CursorStats) GetForwarded() bool {
+	if x != nil {
+		return x.Forwarded
+	}
+	return false
 }
 
 // Amount measures part of a backlog.
@@ -3107,13 +3125,14 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x06shared\x18\a \x01(\bR\x06shared\x12\x1e\n" +
 	"\n" +
 	"definition\x18\b \x01(\fR\n" +
-	"definition\"\x80\x01\n" +
+	"definition\"\x98\x01\n" +
 	"\fCursorLimits\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x16\n" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\x12\x18\n" +
 	"\aremoved\x18\x03 \x01(\bR\aremoved\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x18\n" +
-	"\aversion\x18\x05 \x01(\x04R\aversion\"t\n" +
+	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x16\n" +
+	"\x06shared\x18\x06 \x01(\bR\x06shared\"t\n" +
 	"\x15UpdateCursorsResponse\x122\n" +
 	"\arefused\x18\x01 \x03(\v2\x18.posthouse.CursorRefusalR\arefused\x12'\n" +
 	"\x0fexpected_number\x18\x02 \x01(\x04R\x0eexpectedNumber\"P\n" +
@@ -3140,7 +3159,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\rBacklogSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xd9\b\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xf7\b\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -3183,7 +3202,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x04kept\x18* \x01(\v2\x11.posthouse.AmountR\x04kept\x12 \n" +
 	"\vredelivered\x18+ \x01(\x04R\vredelivered\x12!\n" +
 	"\fdropped_from\x18, \x01(\x04R\vdroppedFrom\x12'\n" +
-	"\x0fdropped_through\x18- \x01(\x04R\x0edroppedThrough\x1a9\n" +
+	"\x0fdropped_through\x18- \x01(\x04R\x0edroppedThrough\x12\x1c\n" +
+	"\tforwarded\x183 \x01(\bR\tforwarded\x1a9\n" +
 	"\vCausesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\":\n" +

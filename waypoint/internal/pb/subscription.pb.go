@@ -34,8 +34,7 @@ type Identity struct {
 	// queue marks the operator-owned subscription that backs the queue at address `name`. Clients cannot reach it by name.
 	Queue bool `protobuf:"varint,5,opt,name=queue,proto3" json:"queue,omitempty"`
 	// shared marks a subscription, other than a queue, for whose messages several links compete. volatile marks any
-	// subscription that ends with its last link. They never change, and do not distinguish two subscriptions of the same
-	// name.
+	// subscription that ends with its last link. They do not distinguish two subscriptions of the same name.
 	Shared   bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
 	Volatile bool `protobuf:"varint,7,opt,name=volatile,proto3" json:"volatile,omitempty"`
 	// named_by_link means that name comes from the name of a link with the capability "global", as in JMS, and not from

@@ -158,7 +158,10 @@ func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark ui
 func (ac *applyContext) share(sub uint64) {
 	if c := ac.m.cursors[sub]; c != nil && !c.shared {
 		c.shared = true
-		c.holders = nil
+		// The router of the exclusive link may still hold deliveries. The holders of a shared cursor have no generation.
+		for i := range c.holders {
+			c.holders[i].Gen = 0
+		}
 		ac.touch(c, dirtyCursor)
 	}
 }

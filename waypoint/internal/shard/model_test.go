@@ -133,7 +133,10 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	}
 	for _, sub := range c.Share {
 		if k := m.cursors[sub]; k != nil && !k.shared {
-			k.shared, k.holders = true, nil
+			k.shared = true
+			for i := range k.holders {
+				k.holders[i].Gen = 0
+			}
 		}
 	}
 	for _, sub := range c.DeleteCursor {

@@ -191,6 +191,7 @@ func (c *cursor) describe() Cursor {
 		SeekAdjusted: c.seeks.adjusted, BindingVersion: c.bindingVersion}
 	d.DiskBytes = c.diskBytes()
 	d.Kept = c.kept()
+	d.Forwarded = c.forwarder.id != 0
 	// The cursor counts the missed messages only when it resumes, but they are lost already.
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	// These messages were meant for another subscription, so they are no loss to this one.

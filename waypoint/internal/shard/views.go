@@ -101,6 +101,8 @@ type Cursor struct {
 	SuspendCause model.Cause
 	SuspendedAt  int64
 	Missed       Totals
+
+	Forwarded bool // a forwarding rule has attached to it
 }
 
 // IsQueue reports whether the cursor belongs to a queue.

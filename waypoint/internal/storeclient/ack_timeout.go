@@ -297,7 +297,7 @@ func (s *subscription) checkAckTimeout() {
 	if verdict == consumerIsStuck {
 		s.returnWaiting()
 	}
-	if s.req.Competes() {
+	if s.req.Queue || s.isShared() {
 		s.returnHeld() // another consumer may want them by now
 	}
 	s.shard.markDirty(s) // the leader's credit depends on the probation

@@ -34,7 +34,7 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	s.detached = true
 	s.detachInfo = e
 	s.done = done
-	if s.req.Shared && s.phase != opening && s.removesShared(e) {
+	if s.isShared() && s.phase != opening && s.removesShared(e) {
 		// Meta removes a shared subscription only when it is unused, so this link must leave the shard first.
 		s.done = s.thenRemoveShared(done)
 	}
@@ -97,7 +97,7 @@ func (s *subscription) ParentEnded(e store.EndEvent) {
 // deletesOnDetach reports whether the way the link ended deletes a subscription that has no other links. For a shared one,
 // see removesShared.
 func (s *subscription) deletesOnDetach() bool {
-	return !s.req.Competes() && s.unsubscribes(s.detachInfo)
+	return !s.req.Queue && !s.isShared() && s.unsubscribes(s.detachInfo)
 }
 
 // unsubscribes reports whether a link that ends in this way asks for the removal of its subscription. The caller holds s.mu.

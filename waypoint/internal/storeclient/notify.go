@@ -1,6 +1,7 @@
 package storeclient
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/posthouse/posthouse/router/store"
@@ -43,7 +44,7 @@ func (s *subscription) notifyNext() bool {
 		// The callbacks below are only for a link that the consumer knows to be attached.
 		s.mu.Unlock()
 		return false
-	case len(s.waiting) > 0 && s.delivered < s.limit:
+	case len(s.waiting) > 0 && s.delivered < s.limit && !o.rebound:
 		// The limit is checked here too, because the consumer may have lowered its credit after the leader sent these.
 		d := s.waiting[0]
 		s.waiting[0] = nil
@@ -81,8 +82,9 @@ func (s *subscription) notifyNext() bool {
 	case o.state:
 		state := s.currentState()
 		o.state = false
+		o.rebound = false
 		s.mu.Unlock()
-		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Properties: state.flowProperties()})
+		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Address: state.Address, Properties: state.flowProperties()})
 	case o.drained:
 		// This comes last, because the deliveries must use their credit before the drain consumes the rest.
 		o.drained = false
@@ -112,7 +114,7 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 	}
 	st.Gap = s.gaps.report(d, s.link.sub, s.state.GapAcknowledged)
 	if st.Gap != nil {
-		st.Gap.Address = s.info.Source.Address
+		st.Gap.Address = cmp.Or(s.state.Address, s.info.Source.Address)
 		st.Gap.Shard = s.shard.id
 	}
 	if d.tail != nil {

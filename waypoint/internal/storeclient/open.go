@@ -1,6 +1,7 @@
 package storeclient
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -106,15 +107,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
 		Start: s.options.start, Reattach: s.req.Reattach, RefuseLowerLimits: s.options.refuseLowerLimits,
 	}
-	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
-	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {
-		// The link would replace a subscription of the same name on another address. That removes it, so first check
-		// that the user may receive from that old address (G13), and then repeat the request with that permission.
-		req.MayReplace, _ = refusal.Info[rpc.InfoReplaces].(string)
-		if err = s.checkAddress(req.MayReplace); err == nil {
-			r, err = queryMeta[*pb.OpenResponse](ctx, s.client, req)
-		}
-	}
+	r, err := s.requestOpen(ctx, req)
 	if err != nil {
 		return err
 	}
@@ -125,7 +118,10 @@ func (s *subscription) openLink(ctx context.Context) error {
 	if s.shard != nil && s.shard.id != r.Shards[0] { // see openQueueLink
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}
-	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
+	s.info = store.SubscriptionInfo{Name: r.Name, Address: r.Address, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
+	if hasSelector && r.Selector != expression {
+		s.info.Source.Filter = editedFilters(src.Filter, r.Selector)
+	}
 	s.gaps.loss = rpc.PartitionLossFromProto(r.Loss)
 	s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.AckedLoss)
 	s.info.Properties = openProperties(&s.options, r)
@@ -138,7 +134,27 @@ func (s *subscription) openLink(ctx context.Context) error {
 	return nil
 }
 
-// checkAddress returns an error unless the link may remove the subscription that it has found on an address. The error does
+// requestOpen sends req to meta. If the subscription has another address than the link names, the link would read or replace
+// a backlog of that address. Meta then names it, and the request is repeated if the user may receive from it (G13).
+func (s *subscription) requestOpen(ctx context.Context, req *pb.OpenRequest) (*pb.OpenResponse, error) {
+	for {
+		r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
+		refusal, refused := err.(*amqp.Error)
+		if !refused {
+			return r, err
+		}
+		address, named := refusal.Info[rpc.InfoReplaces].(string)
+		if !named || address == req.MayReplace {
+			return nil, err
+		}
+		if err := s.checkAddress(address); err != nil {
+			return nil, err
+		}
+		req.MayReplace = address
+	}
+}
+
+// checkAddress returns an error unless the link may use the subscription that it has found on an address. The error does
 // not reveal the address.
 func (s *subscription) checkAddress(address string) error {
 	if s.req.CheckAddress == nil || s.req.CheckAddress(address) == nil {
@@ -311,4 +327,21 @@ func effectiveSource(requested *amqp.Source, address, expression string, t *pb.T
 		src.Capabilities = append(src.Capabilities, amqp.Symbol(c))
 	}
 	return src
+}
+
+// editedFilters returns the filters in force for a link that asks for the selector from before an edit. If the selector was
+// removed, the response has one that is always true, because some clients fail if their filter is missing.
+func editedFilters(requested amqp.FilterSet, expression string) amqp.FilterSet {
+	filters := slices.Clone(requested)
+	_, text := selector.CutExcluded(expression)
+	own, found := requested.Find(amqp.FilterSelectorCode, amqp.FilterSelectorName)
+	for i := range filters {
+		if found && filters[i].Name == own.Name {
+			filters[i].Value = cmp.Or(text, "TRUE")
+		}
+	}
+	if found && text == "" {
+		expression += " TRUE" // it may have a no-local prefix
+	}
+	return selector.ResponseFilters(filters, expression)
 }

@@ -300,6 +300,8 @@ type subscriptionState struct {
 	Paused           bool
 	Standby          bool
 	StartAdjusted    bool
+	Shared           bool
+	Address          string       // empty unless the subscription was edited
 	Notice           *model.Stamp // nil unless the link forwards
 }
 
@@ -314,6 +316,7 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
 		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
 		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged, StartAdjusted: s.StartAdjusted, Notice: notice,
+		Shared: s.Shared, Address: s.Address,
 	}
 }
 
@@ -340,6 +343,9 @@ func (s subscriptionState) flowProperties() map[amqp.Symbol]any {
 		PropertyGapMessages: s.GapMessages, PropertyGapTotal: s.GapTotal,
 		PropertyGapPartitioned: s.PartitionLoss, PropertyGapPartitionedUnknown: s.PartitionUnknown,
 		PropertyPaused: s.Paused, PropertyActive: !s.Standby,
+	}
+	if s.Shared {
+		p[PropertyShared] = true
 	}
 	if s.Notice != nil {
 		p[propertyForwardNotice] = s.Notice.Append(nil)

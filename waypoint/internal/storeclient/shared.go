@@ -34,6 +34,9 @@ func (s *subscription) identity() *pb.Identity {
 	return i
 }
 
+// isShared reports whether the link has asked for a shared subscription, or an operator has made it one. The caller holds s.mu.
+func (s *subscription) isShared() bool { return s.req.Shared || s.state.Shared }
+
 // removesShared reports whether the way in which a link ended removes its shared subscription, if no other link is left.
 func (s *subscription) removesShared(e store.DetachInfo) bool {
 	if s.req.Volatile {

@@ -1,6 +1,7 @@
 package storeclient
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"sync"
@@ -114,6 +115,7 @@ type notifications struct {
 	unconfirmed []store.Handle
 	overdue     []store.Handle
 	state       bool
+	rebound     bool // with state: the address has changed, and the consumer must authorize it before the next delivery
 	drained     bool
 	readable    []func() // OnReadable callbacks of tails
 	ended       *amqp.Error
@@ -340,6 +342,7 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 		maps.Copy(properties, s.info.Properties)
 		adjustStart(properties, s.state)
 		s.info.Properties = properties
+		s.info.Address = cmp.Or(s.state.Address, s.info.Address) // the shard learns of an edit before meta finishes it
 		s.pending.attached = true
 	case attached:
 		// The link has attached again in a new session. The consumer sees only a state update.
@@ -361,6 +364,7 @@ func (s *subscription) handleStatus(st *pb.SubscriptionStatus) {
 }
 
 func (s *subscription) setState(st *pb.SubscriptionStatus) {
+	s.pending.rebound = s.pending.rebound || st.GetAddress() != s.state.Address
 	s.state = stateOf(st)
 	s.pending.state = true
 	if s.ackTimeout.probation {

@@ -207,6 +207,7 @@ var subscriptionActions = map[string]action{
 	"seek":      onSubscription(previewSeek, seek),
 	"purge":     onSubscription(previewPurge, purge),
 	"limits":    onSubscription(previewLimits, setLimits),
+	"edit":      onSubscription(previewEdit, editSubscription),
 	"skip":      onSubscription(previewSkip, skip),
 	"delete":    deleteAction(),
 	"redeliver": redeliverAction(),

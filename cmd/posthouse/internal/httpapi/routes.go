@@ -152,6 +152,11 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		return a.SetLimits(ctx, req.SetLimitsRequest)
 	})
 
+	route(api, "POST "+admin.PathSubscription+"/edit", auth.Operator, operation{
+		id: "edit-subscription", summary: "Change a subscription's addresses or selector, or share it", errors: []int{404, 409, 429, 503},
+		description: "The change applies to later messages. The backlog and the consumers stay. The namespace cannot change.",
+	}, withCaller(a.EditSubscription))
+
 	route(api, "DELETE "+admin.PathSubscription, auth.Operator, operation{
 		id: "delete-subscription", summary: "Delete a subscription or queue", errors: []int{404, 409, 503},
 		description: "Returns the last state. The backlog stays, and the subscription can be undeleted, until `deletedUntil` " +

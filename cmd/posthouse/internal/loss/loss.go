@@ -274,3 +274,11 @@ func OfKeepingLess(p admin.LimitsPreview) (losses []string) {
 	}
 	return losses
 }
+
+// OfEdit describes the drops that a subscription's new addresses can cause.
+func OfEdit(edit admin.SubscriptionEdit) (losses []string) {
+	for _, rule := range edit.BrokerRules {
+		losses = append(losses, OfBrokerRule(rule)...)
+	}
+	return losses
+}

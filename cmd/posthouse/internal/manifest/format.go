@@ -128,10 +128,10 @@ var subscriptionFields = append([]field[subscription]{
 	required(text("name", "The name that its subscribers give.", func(s *subscription) *string { return &s.Name })),
 	text("owner", "The user that attaches to it. Required if the cluster requires logins.",
 		func(s *subscription) *string { return &s.Owner }),
-	required(addressList("address", "An address, a pattern, or a list of them. It cannot change.",
+	required(addressList("address", "An address, a pattern, or a list of them. Its namespace cannot change.",
 		func(s *subscription) *string { return &s.Address })),
-	text("selector", "A JMS selector. It cannot change.", func(s *subscription) *string { return &s.Selector }),
-	flag("shared", "Let several consumers share its messages. It cannot change.", func(s *subscription) *bool { return &s.Shared }),
+	text("selector", "A JMS selector. A change applies to later messages.", func(s *subscription) *string { return &s.Selector }),
+	flag("shared", "Let several consumers share its messages. This cannot be undone.", func(s *subscription) *bool { return &s.Shared }),
 	text("start", "Where a new subscription starts: latest, earliest, a sequence number, an RFC 3339 time, or -2h.",
 		func(s *subscription) *string { return &s.Start }),
 }, limitFields(func(s *subscription) *model.Limits { return &s.Limits })...)

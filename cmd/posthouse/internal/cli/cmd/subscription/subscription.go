@@ -188,23 +188,38 @@ func newSubscriptionSet(env *command.Env, sel *selection) *cobra.Command {
 	var reset bool
 	cmd := &cobra.Command{
 		Use:   "set NAME",
-		Short: "Change the limits of a subscription or queue",
+		Short: "Change a subscription's limits, addresses, selector or sharing, or a queue's limits",
 		Long: `Change the given limits and keep the others. The subscriber does not need to reconnect. A limit below the current
 backlog takes effect at once: with drop-oldest, the leader drops the oldest messages and notifies the subscriber.
 The command asks before it lowers a limit or drops messages. --dry-run shows the effect and changes nothing.
-Limits set here override those that the subscriber requests, until --reset clears them.`,
-		Example: "  posthouse subscription set billing --max-messages 200000\n  posthouse subscription set billing --max-age 12h --dry-run",
-		Args:    cobra.ExactArgs(1),
+Limits set here override those that the subscriber requests, until --reset clears them.
+
+New addresses or a new selector apply to later messages. The backlog stays, and consumers keep running, even if they still
+ask for the old ones. All addresses must be in the subscription's namespace. --shared cannot be undone.`,
+		Example: `  posthouse subscription set billing --max-messages 200000
+  posthouse subscription set billing --max-age 12h --dry-run
+  posthouse subscription set billing --add-address orders.refunded
+  posthouse subscription set billing --shared`,
+		Args: cobra.ExactArgs(1),
 	}
 	readLimits := backlog.LimitFlags(cmd.Flags(), &limits)
 	confirm := command.NewConfirmation(cmd)
+	readEdit := editFlags(cmd.Flags())
 	cmd.Flags().BoolVar(&reset, "reset", false, "first clear all limits that an operator set earlier")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := readLimits(); err != nil {
 			return err
 		}
-		if limits == (model.Limits{}) && !reset {
-			return exit.Usagef("nothing to change: pass at least one limit, such as --max-messages 50000")
+		edit, edits := readEdit(sel.ref(args[0]))
+		setsLimits := limits != (model.Limits{}) || reset
+		switch {
+		case edits && setsLimits:
+			// They are two requests, so a failure could leave half of the command done.
+			return exit.Usagef("change the limits with one command, and the addresses, selector or sharing with another")
+		case edits:
+			return runEdit(cmd, env, confirm, edit)
+		case !setsLimits:
+			return exit.Usagef("nothing to change: pass at least one limit, such as --max-messages 50000, or --address, --selector or --shared")
 		}
 		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {

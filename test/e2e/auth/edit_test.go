@@ -1,0 +1,119 @@
+//go:build e2e
+
+package auth
+
+import (
+	"errors"
+	"slices"
+	"sync"
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func TestG13EditedSubscriptionNeedsPermissionOnItsRealAddresses(t *testing.T) {
+	atEachKindOfNode(t, func(t *testing.T, c *cluster.Cluster, n *cluster.Node) {
+		ctx, api := deadline(t), c.Nodes[0].API()
+		old, added := unique("site/old"), unique("site/added")
+		user := addUser(t, c, "site-user", everything(old, added))
+		conn := connect(t, n, user)
+		firstVersion := durable("s")
+		firstVersion.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter("v = 1")}
+		running := must(conn.receiver(old, firstVersion))(t)
+
+		ref := admin.SubscriptionRef{Name: "s", Owner: user}
+		_, err := api.EditSubscription(ctx, admin.EditSubscriptionRequest{SubscriptionRef: ref, AddAddresses: []string{"site/secret"}})
+		if !errors.Is(err, admin.ErrConflict) {
+			t.Errorf("adding an address that the owner may not receive: %v", err)
+		}
+		must(api.EditSubscription(ctx, admin.EditSubscriptionRequest{SubscriptionRef: ref, AddAddresses: []string{added}, Selector: new("")}))(t)
+		must(0, connect(t, c.Nodes[2], "bob").send(added, text("hello")))(t)
+		receive(t, running)
+		restarted := must(conn.receiver(old, firstVersion))(t)
+
+		operator := apiAs(c.Nodes[0], addUser(t, c, "operator", everything(old), "operator"))
+		_, err = operator.EditSubscription(ctx, admin.EditSubscriptionRequest{SubscriptionRef: ref, RemoveAddresses: []string{added}})
+		if !errors.Is(err, admin.ErrForbidden) {
+			t.Errorf("removing an address whose backlog the caller may not read: %v", err)
+		}
+
+		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: &[]string{old}}))(t)
+		for err = nil; err == nil; {
+			_, err = restarted.Receive(ctx, nil) // the takeover may have repeated the message
+		}
+		wantUnauthorized(t, "an attached link", err)
+		wantUnauthorized(t, "a new link", errorOf(conn.receiver(old, firstVersion)))
+	})
+}
+
+func TestG13EditEndsALinkWhoseRouterLacksTheNewAddress(t *testing.T) {
+	c := sharedCluster.For(t)
+	for _, node := range []string{"edge", "far"} {
+		// It is in the namespace site, but outside the grant site/#.
+		ungranted := unique("site.other")
+		ref := admin.SubscriptionRef{Name: unique("s"), Owner: "alice"}
+		running := must(connect(t, c.Named(node), "alice").receiver(unique("site/old"), durable(ref.Name)))(t)
+		must(c.Nodes[0].API().EditSubscription(deadline(t), admin.EditSubscriptionRequest{SubscriptionRef: ref, Address: &ungranted}))(t)
+		must(0, connect(t, c.Nodes[2], "bob").send(ungranted, text("secret")))(t)
+		wantUnauthorized(t, "the link at "+node, errorOf(running.Receive(deadline(t), nil)))
+	}
+}
+
+func TestG16ConsumerKeepsItsDeliveriesWhenItsSubscriptionIsShared(t *testing.T) {
+	atEachKindOfNode(t, func(t *testing.T, c *cluster.Cluster, n *cluster.Node) {
+		ctx, address := deadline(t), unique("site/work")
+		ref := admin.SubscriptionRef{Name: unique("s"), Owner: "alice"}
+		options := durable(ref.Name)
+		options.Credit = -1
+		first := must(connect(t, n, "alice").receiver(address, options))(t)
+		publisher := connect(t, c.Nodes[2], "bob")
+		next := func(r *goamqp.Receiver, body string) {
+			t.Helper()
+			must(0, publisher.send(address, text(body)))(t)
+			must(0, r.IssueCredit(1))(t)
+			if got := string(must(r.Receive(ctx, nil))(t).GetData()); got != body {
+				t.Fatalf("got %q, want %q", got, body)
+			}
+		}
+		next(first, "held while exclusive")
+		must(c.Nodes[0].API().EditSubscription(ctx, admin.EditSubscriptionRequest{SubscriptionRef: ref, Shared: new(true)}))(t)
+		next(first, "held while shared")
+		second := must(connect(t, n, "alice").receiver(address, options))(t)
+		next(second, "for the second copy")
+		next(first, "for the first copy")
+
+		must(0, first.Close(ctx))(t)
+		must(0, second.IssueCredit(3))(t)
+		got := []string{receive(t, second), receive(t, second), receive(t, second)}
+		slices.Sort(got)
+		if !slices.Equal(got, []string{"for the first copy", "held while exclusive", "held while shared"}) {
+			t.Errorf("after the first copy has left, the second gets %q", got)
+		}
+	})
+}
+
+// The edge cannot know that the subscription is shared until its first link has attached.
+func TestCopiesThatAttachTogetherAtAnEdgeShareAnEditedSubscription(t *testing.T) {
+	c := sharedCluster.For(t)
+	ctx, api, address := deadline(t), c.Nodes[0].API(), unique("site/work")
+	ref := admin.SubscriptionRef{Name: unique("s"), Owner: "alice"}
+	must(api.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: ref.Name, Owner: ref.Owner, Address: address}))(t)
+	must(api.EditSubscription(ctx, admin.EditSubscriptionRequest{SubscriptionRef: ref, Shared: new(true)}))(t)
+	conn := connect(t, c.Named("edge"), "alice")
+	const copies = 5
+	var attaching sync.WaitGroup
+	for range copies {
+		attaching.Go(func() {
+			if _, err := conn.receiver(address, durable(ref.Name)); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	attaching.Wait()
+	if got := must(api.Subscription(ctx, ref))(t).Consumers; got != copies {
+		t.Errorf("%d consumers are attached, want %d", got, copies)
+	}
+}

@@ -1,0 +1,114 @@
+package meta
+
+import (
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// CheckEdit returns an *rpc.Error unless the policy and the kind of subscription allow an edit. requested has the limits that
+// the operator and the client have set.
+func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Limits, in *pb.EditSubscriptionRequest) error {
+	refuse := func(format string, args ...any) error {
+		return rpc.Errorf(amqp.ErrCondPreconditionFailed, format, args...)
+	}
+	switch {
+	case s.Queue:
+		return refuse("%q is a queue, which is shared and has one address; create a shared subscription instead", s.Name)
+	case s.Volatile:
+		return refuse("subscription %q is not durable; change its consumers instead", s.Name)
+	case s.Shared && !in.Shared:
+		return refuse("shared: %q cannot become exclusive again; for one consumer at a time, set max-active-consumers to 1", s.Name)
+	case in.Shared && !s.Shared && s.LinkName != "":
+		return refuse("shared: only the container-id (client ID) %q can attach to %q; first give it a name with "+
+			"`posthouse subscription rm` and `posthouse subscription undelete --as NAME`", s.ContainerId, s.Name)
+	}
+	identity := &pb.Identity{Name: s.Name}
+	if s.LinkName != "" {
+		identity = &pb.Identity{LinkName: s.LinkName}
+	}
+	if err := checkSubscription(identity, in.Address, in.Selector, nil); err != nil {
+		return err
+	}
+	if err := checkStorable(policy, in.Address); err != nil {
+		return err
+	}
+	if namespace := policy.Namespace(s.Address); policy.Namespace(in.Address) != namespace {
+		return refuse("address: %.200q is outside the namespace %q, which has the backlog of %q; create another subscription for it",
+			in.Address, namespace, s.Name)
+	}
+	// Another address may come under another rule of the policy. An edit must not drop messages.
+	before, _ := policy.Resolve(s.Address, requested)
+	after, _ := policy.Resolve(in.Address, requested)
+	if lowered := before.LoweredBy(after); lowered != "" {
+		return refuse("address: the policy for %.200q would lower the limits of %q: %s; "+
+			"first set those limits on the subscription, or change the policy", in.Address, s.Name, lowered)
+	}
+	return nil
+}
+
+// edit takes the next step of a request to edit a subscription. It reads the state afresh each time, so a request that is
+// repeated after a leader change continues where the first one stopped.
+func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
+	if q.answered {
+		return
+	}
+	s := as.machine.sub(in.Id)
+	if s == nil || s.State.ended() || s.isHistory() {
+		q.fail(rpc.Errorf(amqp.ErrCondResourceDeleted, "the subscription was removed or replaced"))
+		return
+	}
+	policy, _ := as.machine.Policy()
+	if err := CheckEdit(policy, as.info(s), s.requested(), in); err != nil {
+		q.fail(err)
+		return
+	}
+	retry := func() { as.edit(q, in) }
+	rebinds := s.view() != view{in.Address, in.Selector}
+	_, replacement := as.machine.find(s.Identity)
+	switch stopped := as.admission.checkShard(s.Address); {
+	case stopped != nil:
+		q.fail(stopped)
+	case replacement != nil:
+		as.lifecycle.await(replacement.ID, q, retry)
+	case s.State == Creating || s.Pending != nil:
+		as.lifecycle.await(s.ID, q, retry)
+	case rebinds && s.Revision.GetVersion() != in.BaseVersion:
+		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q has just been edited; check it, and try again", s.Name()))
+	case rebinds:
+		as.admitRebind(q, s, in, retry)
+	case in.DryRun:
+		q.respond(as.info(s))
+	case in.Shared && !s.Identity.Shared:
+		// This comes last, because it can be neither refused nor undone.
+		as.proposer.add(&pb.MetaShare{Id: s.ID}, func(outcome) {
+			as.lifecycle.advance(s.ID)
+			retry()
+		})
+	default:
+		as.awaitLimits(q, s.ID)
+	}
+}
+
+// admitRebind begins a rebind if there is room for the new view beside the old one.
+func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubscriptionRequest, retry func()) {
+	o := &pb.MetaBeginRebind{Id: s.ID, Address: in.Address, Selector: in.Selector, Version: s.Revision.GetVersion() + 1}
+	target := s.rebound(o)
+	memory := account.Claim{
+		Resource: resourceMemory, Amount: target.memory(),
+		Held: as.quotas.held(s.payer()).memory, Total: as.quotas.total().memory, Bound: as.cfg.MaxMemory,
+	}
+	switch refusal := firstRefusal(s.payer(), append(as.quotas.views.claims(target), memory)...); {
+	case refusal != nil && !as.quotas.isExact():
+		// The ledger may count a pending operation twice.
+		as.turns.afterCommand(q, retry)
+	case refusal != nil:
+		q.fail(errRefused(refusal))
+	case in.DryRun:
+		q.respond(as.info(s))
+	default:
+		as.lifecycle.beginRebind(s, o, retry)
+	}
+}

@@ -1,0 +1,65 @@
+package meta
+
+import (
+	"context"
+
+	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// beginRebind commits a pending address and selector. The subscription pays for both views until the rebind has finished.
+func (lc *lifecycle) beginRebind(s *Subscription, o *pb.MetaBeginRebind, done func()) {
+	target := s.rebound(o)
+	lc.quotas.views.add(target)
+	release := lc.quotas.reserve(s.payer(), usage{memory: target.memory()})
+	lc.proposer.add(o, func(out outcome) {
+		release()
+		if out.code != codeOK {
+			lc.quotas.views.remove(target)
+		}
+		lc.advance(s.ID)
+		done()
+	})
+}
+
+// rebind gives a cursor its pending address and selector. It never gives up, because a failed call may have been applied.
+func (lc *lifecycle) rebind(t *task, s *Subscription) {
+	t.busy = true
+	shard := lc.machine.Shard(s.Address)
+	to := s.Pending
+	request := &pb.RebindRequest{
+		Sub: s.ID, Address: to.Address, Selector: to.Selector, Version: to.Version, Definition: s.rebound(to).definition(),
+	}
+	lc.loop.Go(func() {
+		ctx, cancel := context.WithTimeout(lc.loop.Context(), callTimeout)
+		defer cancel()
+		_, err := lc.cfg.Shards.CallLeader(ctx, shard, request)
+		if err == nil {
+			lc.loop.Post(func() { lc.finishRebind(t, s) })
+			return
+		}
+		tick.Sleep(lc.loop.Context(), seekRetryDelay)
+		lc.loop.Post(func() {
+			if err.Error() != t.lastFailure {
+				t.lastFailure = err.Error()
+				lc.log.Warn("a shard has not finished editing a subscription; retrying", "subscription", s.Name(), "error", err)
+			}
+			t.busy = false
+			lc.advance(s.ID)
+		})
+	})
+}
+
+func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
+	lc.proposer.add(&pb.MetaFinishRebind{Id: s.ID, Version: s.Pending.Version}, func(out outcome) {
+		// It fails if the subscription is being removed. endCursor then releases both views.
+		if edited := lc.machine.sub(s.ID); out.code == codeOK && edited != nil {
+			lc.quotas.views.remove(s)
+			lc.leases.notifyLoss(edited)
+			lc.log.Info("edited a durable subscription", "subscription", s.Name(), "id", s.ID,
+				"address", s.Address, "new-address", edited.Address, "selector", s.Selector, "new-selector", edited.Selector)
+		}
+		t.busy = false
+		lc.advance(s.ID)
+	})
+}

@@ -1,0 +1,55 @@
+package meta
+
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// belongsTo reports whether c is the cursor of s, which has its ID. Either may have an edit that the other lacks.
+func (c *Cursor) belongsTo(s *Subscription) bool {
+	// A cursor that was shared keeps its name, but one that was undeleted may not.
+	sameKind := c.Shared == s.isShared() || c.Name == s.Name() || s.Revision.GetWasExclusive()
+	wasRebound := c.BindingVersion > 0 || s.Revision.GetVersion() > 0
+	sameView := s.view() == view{c.Address, c.Selector}
+	return c.Owner == s.Identity.Owner && sameKind && (sameView || wasRebound)
+}
+
+// reconcileEdits returns the operations that make the records agree with the edits of their cursors. A cursor that only
+// meta has shared needs none, because it follows with its limits.
+func (r *recoverer) reconcileEdits() (ops []op) {
+	for _, id := range r.machine.ids() {
+		s := r.machine.sub(id)
+		c := r.cursors[id]
+		if c == nil {
+			continue
+		}
+		if c.Shared && !s.isShared() {
+			ops = append(ops, &pb.MetaShare{Id: id})
+		}
+		ops = append(ops, r.reconcileBinding(s, c)...)
+	}
+	return ops
+}
+
+func (r *recoverer) reconcileBinding(s *Subscription, c *Cursor) (ops []op) {
+	if s.Pending != nil {
+		if c.BindingVersion < s.Pending.Version {
+			return nil // the next leader continues the edit
+		}
+		ops = append(ops, &pb.MetaFinishRebind{Id: s.ID, Version: s.Pending.Version})
+		s = s.rebound(s.Pending)
+	}
+	policy, _ := r.machine.Policy()
+	shardIsAhead := c.BindingVersion > s.Revision.GetVersion()
+	fitsPolicy := r.machine.Shard(c.Address) == r.machine.Shard(s.Address) && policy.CheckStoredPattern(c.Address) == nil
+	switch {
+	case shardIsAhead && fitsPolicy:
+		return append(ops,
+			&pb.MetaBeginRebind{Id: s.ID, Address: c.Address, Selector: c.Selector, Version: c.BindingVersion},
+			&pb.MetaFinishRebind{Id: s.ID, Version: c.BindingVersion})
+	case s.view() != view{c.Address, c.Selector}:
+		// The next leader gives the cursor the address and selector of its record.
+		version := max(c.BindingVersion, s.Revision.GetVersion()) + 1
+		return append(ops, &pb.MetaBeginRebind{Id: s.ID, Address: s.Address, Selector: s.Selector, Version: version})
+	}
+	return ops
+}

@@ -1,0 +1,159 @@
+package meta
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"testing"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+func (s *simShards) rebind(req *pb.RebindRequest) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c, exists := s.cursors[req.Sub]
+	if s.seekError != nil || !exists {
+		return errShard
+	}
+	c.address = req.Address
+	s.cursors[req.Sub] = c
+	return nil
+}
+
+func (c *cluster) edit(id uint64, address, selector string) error {
+	base := c.machine().sub(id).Revision.GetVersion()
+	return send(c.sim, c.client, &pb.EditSubscriptionRequest{Id: id, Address: address, Selector: selector, BaseVersion: base})
+}
+
+func wantInterests(t *testing.T, m *Machine, want ...string) {
+	t.Helper()
+	if got := slices.Sorted(maps.Keys(m.listInterests())); !slices.Equal(got, want) {
+		t.Errorf("the interests are %q, want %q", got, want)
+	}
+}
+
+func TestJMSLinkWithAnEarlierDefinitionKeepsTheSubscription(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		link := attachRequest("l", "a.old", c.routers[0])
+		id := c.open(link).Sub
+		for version := 1; version <= maxFormer+1; version++ {
+			wantGranted(t, c.edit(id, "a.new", fmt.Sprint("v = ", version)))
+		}
+		wantInterests(t, c.machine(), "a.new")
+		wantRefused(t, send(c.sim, c.client, link), amqp.ErrCondPreconditionFailed, "has another address")
+		link.MayReplace = "a.new"
+		if c.open(link).Sub != id {
+			t.Fatal("the original definition has replaced the subscription")
+		}
+		link.Address = "a.new"
+		link.Selector = "v = 2"
+		if c.open(link).Sub != id {
+			t.Fatal("a recent definition has replaced the subscription")
+		}
+		link.Selector = "v = 1"
+		if c.open(link).Sub == id {
+			t.Fatal("a forgotten definition has not replaced the subscription")
+		}
+	})
+}
+
+func TestNewLeaderFinishesAnEdit(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		id := c.open(attachRequest("l", "a.old", c.routers[0])).Sub
+		c.shards.failSeeks(errShard)
+		result := make(chan error)
+		go func() { result <- c.edit(id, "a.new", "") }()
+		c.until("the edit has begun", func() bool { return c.machine().sub(id).Pending != nil })
+		wantInterests(t, c.machine(), "a.new", "a.old")
+		c.elect(c.nodes[1], 0)
+		c.shards.failSeeks(nil)
+		wantGranted(t, <-result)
+		c.awaitCursor(id, func(x cursor) bool { return x.address == "a.new" })
+		wantInterests(t, c.nodes[1].machine, "a.new")
+	})
+}
+
+func TestEditIsRefused(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		c.setPolicy(model.Policy{Rules: []model.Rule{{Pattern: "a.small", Defaults: model.Limits{MaxMessages: 1}}}})
+		id := c.open(attachRequest("l", "a.old", c.routers[0])).Sub
+		wantRefused(t, c.edit(id, "b.new", ""), amqp.ErrCondPreconditionFailed, "outside the namespace")
+		wantRefused(t, c.edit(id, "a.small", ""), amqp.ErrCondPreconditionFailed, "would lower the limits")
+		wantRefused(t, c.edit(id, "a.old", "x ="), amqp.ErrCondInvalidField, "invalid selector")
+		wantGranted(t, c.edit(id, "a.new", ""))
+		stale := &pb.EditSubscriptionRequest{Id: id, Address: "a.other"}
+		wantRefused(t, send(c.sim, c.client, stale), amqp.ErrCondPreconditionFailed, "has just been edited")
+	})
+	inCluster(t, 1, func(c *Config) { c.MaxMemory = 10_000 }, func(t *testing.T, c *cluster) {
+		id := c.open(attachRequest("l", "a.old", c.routers[0])).Sub
+		wantRefused(t, c.edit(id, "a.new", ""), amqp.ErrCondResourceLimitExceeded, "subscription memory")
+	})
+}
+
+func TestRemovalDuringAnEditReleasesBothInterests(t *testing.T) {
+	l := newLog(t)
+	id := l.active("s", "a.old")
+	l.want(&pb.MetaBeginRebind{Id: id, Address: "a.new,a.old", Version: 1}, codeOK)
+	if got := dump(t, l.restored()); got != dump(t, l.m) {
+		t.Errorf("restored:\n%s", got)
+	}
+	l.want(&pb.MetaRemove{Id: id}, codeOK)
+	l.want(&pb.MetaFinishRebind{Id: id, Version: 1}, codeNotFound)
+	l.want(&pb.MetaRemoveInterest{Id: id}, codeOK)
+	wantInterests(t, l.m)
+}
+
+func TestG02AddressAddedDuringAPartitionHasAnUnknownLoss(t *testing.T) {
+	l := newLog(t)
+	id := l.active("s", "a.old")
+	before := l.sub(id).loss()
+	l.applyAll(&pb.MetaRegisterRouter{Router: "r", Incarnation: 1}, &pb.MetaExpireLease{Router: "r", Incarnation: 1})
+	l.applyAll(&pb.MetaBeginRebind{Id: id, Address: "a.new", Version: 1}, &pb.MetaFinishRebind{Id: id, Version: 1})
+	if got := before.Latest(l.sub(id).loss()); got.Unknown != 1 {
+		t.Errorf("the subscriber sees the loss %+v, want one unknown", got)
+	}
+}
+
+func TestRecoveryKeepsACursorAtAnyPointOfAnEdit(t *testing.T) {
+	for metaSteps := range 4 {
+		for _, shardHasIt := range []bool{false, true} {
+			t.Run(fmt.Sprint(metaSteps, shardHasIt), func(t *testing.T) { recoverDuringEdit(t, metaSteps, shardHasIt) })
+		}
+	}
+}
+
+func recoverDuringEdit(t *testing.T, metaSteps int, shardHasIt bool) {
+	l := newLog(t)
+	id := l.active("s", "a.old")
+	steps := []op{&pb.MetaBeginRebind{Id: id, Address: "a.new", Version: 1}, &pb.MetaFinishRebind{Id: id, Version: 1}, &pb.MetaShare{Id: id}}
+	l.applyAll(steps[:metaSteps]...)
+	c := Cursor{Sub: id, Owner: "anna", Name: l.sub(id).Name(), Address: "a.old", Shared: shardHasIt}
+	if shardHasIt {
+		c.Address = "a.new"
+		c.BindingVersion = 1
+	}
+	shard := l.m.Shard(c.Address)
+	updates, repairs, err := l.m.Recover(Recovery{ID: 100, Cursors: map[uint32][]Cursor{shard: {c}}, Apply: func(command []byte) (any, error) {
+		l.index++
+		return l.m.apply(l.state, l.index, l.time, nil, command), l.m.checkInvariants()
+	}})
+	if err != nil || len(repairs) > 0 {
+		t.Fatalf("repairs %+v, error %v", repairs, err)
+	}
+	s := l.sub(id)
+	if s.Pending.GetVersion() > c.BindingVersion {
+		// This is the next leader's work.
+		s = s.rebound(s.Pending)
+		c.Address = s.Address
+	}
+	wasEdited := metaSteps > 0 || shardHasIt
+	if s.Address != c.Address || (s.Address == "a.new") != wasEdited {
+		t.Errorf("meta has %q, and the shard %q", s.Address, c.Address)
+	}
+	if want := metaSteps == len(steps) || shardHasIt; s.Identity.Shared != want || updates[shard].Limits[0].Shared != want {
+		t.Errorf("meta has %v, and the shard gets %v; want shared=%t", s.Identity, updates[shard], want)
+	}
+}

@@ -1,0 +1,173 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// stateEditing is shown for an active subscription whose address or selector is being changed.
+const stateEditing = "editing"
+
+// EditSubscription changes a subscription's addresses, selector or sharing.
+func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
+	req admin.EditSubscriptionRequest) (result admin.SubscriptionEdit, err error) {
+	defer a.translate(ctx, &err)
+	found, err := a.listPage(ctx, &pb.ListSubscriptionsRequest{Ref: metaRef(req.SubscriptionRef), Stats: true})
+	if err != nil {
+		return result, err
+	}
+	e, err := newEdit(found.Subscriptions[0], &req)
+	if err != nil {
+		return result, err
+	}
+	policy, err := a.Policy(ctx)
+	if err != nil {
+		return result, err
+	}
+	mayReceive := func(user, address string) error { return a.cfg.Guard.User(user).Check(auth.Receive, address) }
+	if err := cmp.Or(e.check(&policy.Policy, rpc.Limits(e.from.RequestedLimits)), e.authorize(caller, mayReceive)); err != nil {
+		return result, err
+	}
+	result = admin.SubscriptionEdit{Name: e.from.Name, DryRun: req.DryRun, Changes: e.changes(), Warning: e.warning()}
+	if added := uncovered(e.to.Address, e.from.Address); added != "" {
+		grown := backlog{name: e.from.Name, owner: e.from.Owner, limits: rpc.Limits(e.from.Limits).Enforced()}
+		if result.BrokerRules, err = a.rulesEndangeredBy(ctx, &policy.Policy, added, grown); err != nil {
+			return result, err
+		}
+	}
+	_, err = callMeta[*pb.SubscriptionInfo](ctx, a, e.to)
+	return result, err
+}
+
+// subscriptionEdit is a subscription, and the request that changes it.
+type subscriptionEdit struct {
+	from *pb.SubscriptionInfo
+	to   *pb.EditSubscriptionRequest
+}
+
+// editTo returns the edit that gives s a canonical address, a selector and a sharing.
+func editTo(s *pb.SubscriptionInfo, address, selector string, shared bool) subscriptionEdit {
+	return subscriptionEdit{s, &pb.EditSubscriptionRequest{
+		Id: s.Id, Address: address, Selector: selector, Shared: shared, BaseVersion: s.BindingVersion,
+	}}
+}
+
+func newEdit(s *pb.SubscriptionInfo, req *admin.EditSubscriptionRequest) (e subscriptionEdit, err error) {
+	address, err := editAddresses(s.Address, req)
+	if err != nil {
+		return e, err
+	}
+	e = editTo(s, address, s.Selector, *cmp.Or(req.Shared, &s.Shared))
+	e.to.DryRun = req.DryRun
+	if req.Selector == nil {
+		return e, nil
+	}
+	if err := selector.CheckNoExclusion(*req.Selector); err != nil {
+		return e, invalidf("selector: %s", err.Description)
+	}
+	e.to.Selector = *req.Selector
+	if client, _ := selector.CutExcluded(s.Selector); client != 0 {
+		// No-local is stored with the selector, and stays.
+		e.to.Selector = selector.Exclude(client, *req.Selector)
+	}
+	return e, nil
+}
+
+// editAddresses returns the canonical list that req makes of the current one.
+func editAddresses(current string, req *admin.EditSubscriptionRequest) (string, error) {
+	var list []string
+	given := req.AddAddresses
+	if req.Address == nil {
+		list = slices.Collect(model.Elements(current))
+	} else {
+		given = append([]string{*req.Address}, given...)
+	}
+	for _, text := range given {
+		address, err := parseSubscriptionAddress(text)
+		if err != nil {
+			return "", err
+		}
+		list = slices.AppendSeq(list, model.Elements(address))
+	}
+	for _, text := range req.RemoveAddresses {
+		for address := range model.Elements(model.CanonicalList(text)) {
+			if !slices.Contains(list, address) {
+				return "", invalidf("cannot remove %.200q: the addresses are %s", address, strings.Join(list, ", "))
+			}
+			list = slices.DeleteFunc(list, func(kept string) bool { return kept == address })
+		}
+	}
+	if len(list) == 0 {
+		return "", invalidf("cannot remove the last address; add another, or use `posthouse subscription rm`")
+	}
+	return model.JoinList(list), nil
+}
+
+// uncovered returns the list of those elements of list that a subscription to other does not receive in full.
+func uncovered(list, other string) string {
+	elements := slices.Collect(model.Elements(list))
+	return model.JoinList(slices.DeleteFunc(elements, func(address string) bool { return model.Subscribes(other, address) }))
+}
+
+func (e subscriptionEdit) changes() []admin.FieldChange {
+	return diffEntries(
+		subscriptionEntries(e.from.Address, e.from.Selector, e.from.Shared, model.Limits{}),
+		subscriptionEntries(e.to.Address, e.to.Selector, e.to.Shared, model.Limits{}))
+}
+
+func (e subscriptionEdit) warning() string {
+	if e.from.Shared || !e.to.Shared {
+		return ""
+	}
+	return fmt.Sprintf("sharing %s cannot be undone, and its messages then keep their order only within a group-id, "+
+		"or with max-active-consumers 1", e.from.Name)
+}
+
+// check returns an error unless the subscription can be edited in this way. See meta.CheckEdit.
+func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) error {
+	s := e.from
+	feeds := slices.IndexFunc(policy.BrokerRules, func(r model.BrokerRule) bool { return r.IsFedBy(s.Owner, s.Name) })
+	switch {
+	case feeds >= 0:
+		return admin.Errorf(admin.ErrConflict, "%q feeds the broker rule %q, and cannot be edited; add a rule with another name, "+
+			"or remove this one with `posthouse broker rule rm` first", s.Name, policy.BrokerRules[feeds].Name)
+	case s.Stats.GetForwarded():
+		return admin.Errorf(admin.ErrConflict, "%q belongs to a forwarding rule, and cannot be edited; add a rule with another name", s.Name)
+	case s.ShardUnreachable:
+		// Only the shard knows whether another cluster's rule uses the subscription.
+		return admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.StatsError)
+	}
+	return meta.CheckEdit(policy, s, requested, e.to)
+}
+
+// authorize returns an error if the edit would reveal messages to a user who may not receive them (G13).
+func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(user, address string) error) error {
+	if added := uncovered(e.to.Address, e.from.Address); added != "" {
+		if err := mayReceive(e.from.Owner, added); err != nil {
+			return admin.Errorf(admin.ErrConflict, "address: the owner of %q could no longer attach: %v", e.from.Name, err)
+		}
+	}
+	// The messages of a removed address stay in the backlog, which only the remaining addresses then protect.
+	if removed := uncovered(e.from.Address, e.to.Address); removed != "" {
+		if err := caller.Check(auth.Receive, removed); err != nil {
+			return admin.Errorf(admin.ErrForbidden, "address: removing one requires the permission to read its backlog: %v", err)
+		}
+	}
+	// As at creation, the size of the backlog would reveal what the messages contain.
+	rebinds := e.to.Address != e.from.Address || e.to.Selector != e.from.Selector
+	if err := caller.Check(auth.Receive, e.to.Address); err != nil && rebinds && e.to.Selector != "" {
+		return admin.Errorf(admin.ErrForbidden, "selector: %v", err)
+	}
+	return nil
+}
