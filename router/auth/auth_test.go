@@ -23,6 +23,16 @@ func guardWith(t *testing.T, cfg Config, edit func(*State)) *Guard {
 	return g
 }
 
+func TestG13UserVariableCannotFormAList(t *testing.T) {
+	g := guardWith(t, Config{Required: true}, func(s *State) {
+		s.Roles["own"] = &Role{Forward: []string{"${user}/#", "public"}}
+		s.Users["orders,x"] = &User{Roles: []string{"own"}}
+	})
+	if got := g.User("orders,x").Patterns(Forward); len(got) != 1 || got[0] != "public" {
+		t.Errorf("got %q, want only public", got)
+	}
+}
+
 func TestUserVariableMatchesOnlyTheUsersOwnAddresses(t *testing.T) {
 	g := guardWith(t, Config{Required: true}, func(s *State) {
 		s.Roles["own"] = &Role{Send: []string{"inbox/${user}/#", "dotted.${user}.#", "dev-${user}"}}

@@ -77,8 +77,7 @@ func (s *State) permissions(name string) *Permissions {
 		}
 		for action, patterns := range role.patterns() {
 			for _, pattern := range patterns {
-				// Under "${user}.#", the addresses of user a.b would lie within those of user a.
-				if !strings.Contains(name, ".") || !strings.Contains(pattern, UserVariable+".") {
+				if appliesTo(pattern, name) {
 					p.patterns[action] = append(p.patterns[action], strings.ReplaceAll(pattern, UserVariable, name))
 				}
 			}
@@ -90,6 +89,15 @@ func (s *State) permissions(name string) *Permissions {
 // CheckReceive returns an error unless the roles of a user permit it to receive from a canonical address.
 func (s *State) CheckReceive(user, address string) error {
 	return s.permissions(user).Check(Receive, address)
+}
+
+// appliesTo reports whether a user's name can safely replace UserVariable in a role's pattern.
+func appliesTo(pattern, name string) bool {
+	// Under "${user}.#", the addresses of user a.b would lie within those of user a.
+	nests := strings.Contains(name, ".") && strings.Contains(pattern, UserVariable+".")
+	// For user "a,b", "${user}/#" would be a list of the address a and the addresses of user b.
+	splits := model.IsList(name) && strings.Contains(pattern, UserVariable)
+	return !nests && !splits
 }
 
 // MayBackUp reports whether the principal may create a backup.

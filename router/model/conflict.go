@@ -166,18 +166,19 @@ func Overlap(a, b string) bool {
 
 // overlapElements is Overlap for patterns that are not lists.
 func overlapElements(a, b string) bool {
-	wordsA, shapeA := parseShape(a)
-	wordsB, shapeB := parseShape(b)
-	if len(wordsA) > len(wordsB) {
-		return overlapElements(b, a)
-	}
-	for i, word := range wordsA {
-		if word != wordsB[i] && !shapeA.star[i] && !shapeB.star[i] {
+	for a != "#" && b != "#" {
+		wordA, sepA, tailA := cutSegment(a)
+		wordB, sepB, tailB := cutSegment(b)
+		if wordA != wordB && wordA != "*" && wordB != "*" {
 			return false
 		}
+		if sepA == 0 || sepA != sepB {
+			// Only an address that ends here can match both. "a/#" also matches "a".
+			return (sepA == 0 || tailA == "#") && (sepB == 0 || tailB == "#")
+		}
+		a, b = tailA, tailB
 	}
-	_, _, _, ok := overlapShapes(shapeA, shapeB)
-	return ok
+	return true
 }
 
 // Intersect returns the pattern of the addresses that match both patterns, or false if there are none.

@@ -58,3 +58,12 @@ func TestListCombinesThePoliciesOfItsElements(t *testing.T) {
 		t.Errorf("got %v, want both requests refused", refused)
 	}
 }
+
+func TestListHasLastValueOnlyIfEveryElementDoes(t *testing.T) {
+	p := Policy{Rules: []Rule{{Pattern: "dev.state.#", Defaults: Limits{LastValue: On}}}}
+	for list, want := range map[string]uint64{"dev.orders,dev.state": Off, "dev.state,dev.tasks": Off, "dev.state.a,dev.state.b": On} {
+		if got, _ := p.Resolve(list, Limits{}); got.LastValue != want {
+			t.Errorf("%s: got %d, want %d", list, got.LastValue, want)
+		}
+	}
+}

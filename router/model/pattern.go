@@ -85,7 +85,7 @@ func AreNested(a, b string) bool { return Subscribes(a, b) || Subscribes(b, a) }
 // Match reports whether an address matches a pattern. See Rule.Pattern for the syntax. If address is itself a pattern,
 // Match reports whether everything that it matches also matches pattern.
 //
-// address may be a list. pattern is never split, so a user name with a comma cannot widen the pattern of a role.
+// address may be a list. pattern is never split.
 func Match(pattern, address string) bool {
 	return EveryElement(address, func(element string) bool { return matchElement(pattern, element) })
 }

@@ -106,3 +106,30 @@ func TestOverlap(t *testing.T) {
 		}
 	}
 }
+
+func TestOverlapAgreesWithMatch(t *testing.T) {
+	// join returns every name of up to three of the words.
+	join := func(words ...string) []string {
+		names := slices.Clone(words)
+		for i := 0; ShapeOf(names[i]).Segments < 3; i++ {
+			for _, word := range words {
+				if !strings.HasSuffix(names[i], "#") {
+					names = append(names, names[i]+"."+word, names[i]+"/"+word)
+				}
+			}
+		}
+		return names
+	}
+	addresses, patterns := join("a", ""), join("a", "", "*", "#")
+	for _, a := range patterns {
+		for _, b := range patterns {
+			want := slices.ContainsFunc(addresses, func(address string) bool { return Match(a, address) && Match(b, address) })
+			if Overlap(a, b) != want {
+				t.Fatalf("%q and %q: want %t", a, b, want)
+			}
+		}
+	}
+	if n := testing.AllocsPerRun(10, func() { Overlap("a.*.x,a.b", "a.c,b.#") }); n != 0 {
+		t.Errorf("Overlap allocates %v times", n)
+	}
+}

@@ -195,6 +195,7 @@ var systemRule Rule
 
 // For returns the rule for an address, with inherited fields filled in. The caller must not modify it. For does not
 // allocate once the policy is prepared. For a pattern it returns the most specific rule that covers the whole pattern.
+// A list has no rule of its own; look up each of its Elements.
 func (p *Policy) For(address string) *Rule {
 	if strings.HasPrefix(address, "$") {
 		if strings.HasPrefix(address, waypointPrefix) {
@@ -202,27 +203,11 @@ func (p *Policy) For(address string) *Rule {
 		}
 		return &systemRule
 	}
-	if IsList(address) {
-		return p.forList(address)
-	}
 	// The first match is the most specific one, provided that the policy has no Conflicts.
 	if rule, ok := p.patterns().First(address); ok {
 		return rule
 	}
 	return &p.Default
-}
-
-// forList returns the most specific rule that covers every element of a list.
-func (p *Policy) forList(list string) *Rule {
-	found := &p.Default
-	p.patterns().Each(firstElement(list), func(rule *Rule) bool {
-		covers := Match(rule.Pattern, list)
-		if covers {
-			found = rule
-		}
-		return !covers
-	})
-	return found
 }
 
 // noPatterns is the trie of a policy without rules.

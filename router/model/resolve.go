@@ -106,7 +106,7 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 
 // limitsRule returns the rule that supplies the limits of a subscription on address.
 //
-// A list combines the rules of its elements. It gets the lowest caps, so that it evades none. It gets the highest defaults,
+// A list combines the rules of its elements. It gets the lowest caps, so that it evades none. It gets the loosest defaults,
 // so that the default of one address does not drop the messages of another.
 func (p *Policy) limitsRule(address string) *Rule {
 	if !IsList(address) {
@@ -131,7 +131,7 @@ func (p *Policy) limitsRule(address string) *Rule {
 	return combined
 }
 
-// combineLimits raises r's numeric defaults and lowers its caps to those of one more element of a list.
+// combineLimits relaxes r's defaults and lowers its caps to those of one more element of a list.
 func (r *Rule) combineLimits(defaults, caps Limits) {
 	for _, f := range limitFields {
 		value := *f.At(&defaults)
@@ -139,7 +139,14 @@ func (r *Rule) combineLimits(defaults, caps Limits) {
 		if !f.onlyPaces {
 			value = cmp.Or(value, f.Default)
 		}
-		*f.At(&r.Defaults) = max(*f.At(&r.Defaults), value)
+		combined := f.At(&r.Defaults)
+		switch {
+		case f.onlyPaces:
+			*combined = max(*combined, value)
+		case *combined == 0 || f.IsStricter(*combined, value):
+			// A switch that drops messages, such as last-value, stays on only if it is on for every element.
+			*combined = value
+		}
 		*f.At(&r.Caps) = min(cmp.Or(*f.At(&r.Caps), Unlimited), *f.At(&caps))
 	}
 }

@@ -8,6 +8,16 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
+// spellsList reports whether a client's address is a list. In orders::a,b the comma is part of the subscription's name.
+func spellsList(spelling string) bool {
+	if !model.IsList(spelling) {
+		return false
+	}
+	path, _ := amqp.CutURL(spelling) // an IPv6 host may contain ::
+	addresses, _, _ := strings.Cut(path, "::")
+	return model.IsList(addresses)
+}
+
 // parseList is ParseAddress for a list. Each element can have any spelling, and a final ::NAME applies to the whole list.
 func parseList(spelling string) (ClientAddress, *amqp.Error) {
 	if err := model.CheckListSize(spelling); err != nil {

@@ -40,7 +40,7 @@ var rabbitPrefixes = [...]struct {
 // ParseAddress returns the meaning of a source address, a target address or the to field of a relayed message. It does not
 // allocate for a plain address.
 func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
-	if model.IsList(spelling) {
+	if spellsList(spelling) {
 		return parseList(spelling)
 	}
 	spelling, _ = amqp.CutURL(spelling)
@@ -55,6 +55,9 @@ func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
 			}
 			if name == "" {
 				return ClientAddress{}, errSpelling(spelling, "has no name after its prefix")
+			}
+			if model.IsList(name) {
+				return ClientAddress{}, errSpelling(spelling, "has a comma in its name, but a comma separates addresses; choose another name")
 			}
 			return ClientAddress{Name: name, Type: prefix.expects}, nil
 		}

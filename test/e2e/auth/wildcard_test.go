@@ -54,14 +54,24 @@ func awaitReceivers(t *testing.T, n *cluster.Node, address string) {
 func TestG13ListNeedsPermissionOnEachElement(t *testing.T) {
 	atEachKindOfNode(t, func(t *testing.T, c *cluster.Cluster, n *cluster.Node) {
 		root := unique("site/list")
-		conn := connect(t, n, addUser(t, c, "site-user", everything(root+"/a/#", root+"/b", "zone/#")))
+		user := addUser(t, c, "site-user", everything(root+"/a/#", root+"/b", "zone/#"))
+		conn := connect(t, n, user)
 		durable := &goamqp.ReceiverOptions{Properties: map[string]any{"posthouse:subscription": "list"}}
 		wantUnauthorized(t, "a list that begins with a permitted address", errorOf(conn.receiver(root+"/a/x,"+root+"/secret", durable)))
 		if n.Name != "b" {
 			wantUnauthorized(t, "a list that exceeds the router's grant", errorOf(conn.receiver(root+"/b,zone/x", durable)))
 		}
-		r := must(conn.receiver(root+"/b,"+root+"/a/x", durable))(t)
+		// The list is longer than any single address may be.
+		list := root + "/b"
+		for _, letter := range []string{"w", "x", "y", "z"} {
+			list += "," + root + "/a/" + strings.Repeat(letter, 950)
+		}
+		r := must(conn.receiver(list, durable))(t)
 		must(0, connect(t, c.Nodes[2], "bob").send(root+"/b", text("hello")))(t)
 		receive(t, r)
+
+		revoke := admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: &[]string{root + "/a/#"}}
+		must(c.Nodes[2].API().UpdateRole(deadline(t), revoke))(t)
+		wantUnauthorized(t, "a receiver that has lost one element", errorOf(r.Receive(deadline(t), nil)))
 	})
 }

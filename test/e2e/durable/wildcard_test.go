@@ -123,9 +123,14 @@ func TestG02WildcardStoresNewAddressesFromTheFirstMessage(t *testing.T) {
 // A message that a wildcard subscriber rejects goes where the policy of its own address says, and is requeued from there.
 func TestWildcardDeadLettersFollowThePolicyOfTheirAddress(t *testing.T) {
 	s := begin(t)
-	node, name := s.Cluster.Nodes[0], s.Name("all")
+	rejectAndRequeue(t, s, s.Name("all"), "mixed.#")
+	rejectAndRequeue(t, s, s.Name("list"), "mixed.dlq,mixed.failing,mixed.plain")
+}
+
+func rejectAndRequeue(t *testing.T, s *actor.Scenario, name, pattern string) {
+	node := s.Cluster.Nodes[0]
 	c := dialWildcardClient(t, node)
-	r := c.subscribe(name, "mixed.#")
+	r := c.subscribe(name, pattern)
 	reject := func(address string) {
 		t.Helper()
 		if err := r.RejectMessage(c.ctx, c.next(r, address), nil); err != nil {

@@ -1,8 +1,11 @@
 package meta
 
 import (
+	"fmt"
+	"reflect"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -31,4 +34,42 @@ func TestG15ListCountsAtEachOfItsAddresses(t *testing.T) {
 	if len(index.all.paths) > 0 || index.all.shapes.Segments() > 0 {
 		t.Errorf("the removed list has left %+v", index.all)
 	}
+}
+
+// fullLists returns n subscriptions with 64 elements each. format takes the number of the element and that of the list.
+func fullLists(n int, format string) (subs []*Subscription) {
+	for i := range n {
+		var elements []string
+		for j := range 64 {
+			elements = append(elements, fmt.Sprintf(format, j, i))
+		}
+		subs = append(subs, &Subscription{Identity: &pb.Identity{Owner: fmt.Sprint("u", i%2)}, Address: model.JoinList(elements)})
+	}
+	return subs
+}
+
+func TestNewLeaderBuildsTheSameViewIndex(t *testing.T) {
+	subs := append(fullLists(5, "a.%d.%d"), fullLists(2, "a/%d/%d")...)
+	want := newViewIndex(nil)
+	for _, s := range subs {
+		want.add(s)
+	}
+	if !reflect.DeepEqual(newViewIndex(subs), want) {
+		t.Error("the index differs from one that has grown by single subscriptions")
+	}
+}
+
+func BenchmarkViewIndexOfLists(b *testing.B) {
+	subs := fullLists(3000, "a.%d.%d")
+	b.Run("build", func(b *testing.B) {
+		for b.Loop() {
+			newViewIndex(subs)
+		}
+	})
+	b.Run("claims", func(b *testing.B) {
+		index, wildcards := newViewIndex(subs), fullLists(1, "a.*.%d.%d")[0]
+		for b.Loop() {
+			index.claims(wildcards)
+		}
+	})
 }

@@ -57,10 +57,17 @@ type viewIndex struct {
 	byUser map[string]viewSet
 }
 
+// newViewIndex returns the index of subs, whose views must be filtered.
 func newViewIndex(subs []*Subscription) *viewIndex {
-	x := &viewIndex{byUser: map[string]viewSet{}}
-	// In this order, each path is appended instead of inserted.
-	slices.SortFunc(subs, func(a, b *Subscription) int { return strings.Compare(a.Address, b.Address) })
+	byUser := map[string][]*Subscription{}
+	for _, s := range subs {
+		byUser[s.payer()] = append(byUser[s.payer()], s)
+	}
+	// With all paths in place, add inserts none. Inserting them one by one would take quadratic time.
+	x := &viewIndex{all: viewSet{paths: sortedPaths(subs)}, byUser: map[string]viewSet{}}
+	for user, own := range byUser {
+		x.byUser[user] = viewSet{paths: sortedPaths(own)}
+	}
 	for _, s := range subs {
 		x.add(s)
 	}
@@ -124,6 +131,17 @@ type pathLoad struct {
 	load load
 }
 
+// sortedPaths returns the distinct paths of some subscriptions, without any load.
+func sortedPaths(subs []*Subscription) (paths []pathLoad) {
+	for _, s := range subs {
+		for address := range model.Elements(s.Address) {
+			paths = append(paths, pathLoad{path: pathOf(address)})
+		}
+	}
+	slices.SortFunc(paths, func(a, b pathLoad) int { return strings.Compare(a.path, b.path) })
+	return slices.Compact(paths)
+}
+
 func findPath(paths []pathLoad, path string) (int, bool) {
 	return slices.BinarySearchFunc(paths, path, func(p pathLoad, path string) int { return strings.Compare(p.path, path) })
 }
@@ -184,8 +202,9 @@ func (vs *viewSet) shapeGrowth(v view) int {
 
 // peakThrough returns a bound on the load that the set puts on any address of v.
 func (vs *viewSet) peakThrough(v view) (highest load) {
+	siblings := map[fork]load{}
 	for address := range model.Elements(v.address) {
-		highest = highest.max(viewNode{paths: vs.paths}.peakThrough(pathOf(address)))
+		highest = highest.max(viewNode{paths: vs.paths}.peakThrough(pathOf(address), siblings))
 	}
 	return highest
 }
@@ -258,15 +277,26 @@ func (n viewNode) wildcardPeak(except string) (sum load) {
 	return sum
 }
 
-// peakThrough is peak, for the choices of branches that include path.
-func (n viewNode) peakThrough(path string) (sum load) {
+// fork identifies a node by its path, and the wildcard branch taken there. wildcard is empty for any literal branch.
+type fork struct{ node, wildcard string }
+
+// peakThrough is peak, for the choices of branches that include path. n must be the root.
+// siblings caches the load of the other branches at each fork, so that the elements of a list share one scan of them.
+func (n viewNode) peakThrough(path string, siblings map[fork]load) (sum load) {
 	for segment := range strings.SplitAfterSeq(path, "/") {
-		// An address that takes this branch also takes the other wildcard branches.
-		sum = sum.plus(n.wildcardPeak(segment))
+		at := fork{node: path[:n.depth]}
 		if slices.Contains(wildcardSegments, segment) {
-			// A wildcard leaves the address's segment open, so the address may also take the heaviest literal branch.
-			sum = sum.plus(n.literalPeak())
+			at.wildcard = segment
 		}
+		if _, cached := siblings[at]; !cached {
+			// An address that takes this branch also takes the other wildcard branches.
+			siblings[at] = n.wildcardPeak(at.wildcard)
+			if at.wildcard != "" {
+				// A wildcard leaves the address's segment open, so the address may also take the heaviest literal branch.
+				siblings[at] = siblings[at].plus(n.literalPeak())
+			}
+		}
+		sum = sum.plus(siblings[at])
 		n = n.branch(segment) // the last segment is empty, and leaves n unchanged
 	}
 	end, _ := n.cutEnd()

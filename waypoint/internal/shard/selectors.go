@@ -31,17 +31,19 @@ func (v View) compare(w View) int {
 func (m *Machine) FilteredTopics(address string) (list []Topic, compared int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
+	var found []*topic
 	compared = m.filteredTopics.Each(address, func(topics []*topic) bool {
-		for _, t := range topics {
-			if t.selects(address) {
-				list = append(list, t.describe())
-			}
-		}
+		found = append(found, topics...)
 		return true
 	})
-	slices.SortFunc(list, func(a, b Topic) int { return cmp.Compare(a.ID, b.ID) })
+	slices.SortFunc(found, func(a, b *topic) int { return cmp.Compare(a.id, b.id) })
 	// A topic is found once for each element of its address list that matches.
-	return slices.CompactFunc(list, func(a, b Topic) bool { return a.ID == b.ID }), compared
+	for _, t := range slices.Compact(found) {
+		if t.selects(address) {
+			list = append(list, t.describe())
+		}
+	}
+	return list, compared
 }
 
 // selects reports whether t is one of the address's FilteredTopics.

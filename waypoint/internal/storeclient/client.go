@@ -150,7 +150,7 @@ func (c *Client) Drain(ctx context.Context) error {
 // OnAdmissionChange implements store.Store.
 func (c *Client) OnAdmissionChange(f func()) { c.onAdmission.Store(&f) }
 
-// Admit implements store.Store. It takes no lock.
+// Admit implements store.Store. It takes no lock, except a read lock while the shard refuses something.
 func (c *Client) Admit(address string) store.Admission {
 	l := c.lease
 	t := l.table.Load()
@@ -222,12 +222,12 @@ func (s *shard) admit(address string) store.Admission {
 	if s.stopped.Load() {
 		return store.Admission{Kind: store.Reject, Err: s.errStopped}
 	}
-	var selected refusedSelectors
+	var selected refusedViews
 	if r := s.refusals.Load(); r != nil {
-		if err := r.errorFor(address); err != nil {
+		var err *amqp.Error
+		if selected, err = r.lookUp(address); err != nil {
 			return store.Admission{Kind: store.Reject, Err: err}
 		}
-		selected = r.selectorsFor(address)
 	}
 	if !s.full.Load() {
 		a := store.Admission{Kind: store.Durable}

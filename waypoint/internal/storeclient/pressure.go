@@ -1,9 +1,8 @@
 package storeclient
 
 import (
-	"cmp"
-	"maps"
 	"slices"
+	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
@@ -16,32 +15,27 @@ import (
 // pressureDivisor divides the bounds of a publish stream while its shard is at rpc.LevelLow or above.
 const pressureDivisor = 64
 
-// refusals is an immutable snapshot of the publishes that a shard refuses.
+// refusals holds the publishes that a shard refuses.
 type refusals struct {
-	all    *amqp.Error // if set, every publish is refused with it
-	topics map[string]*amqp.Error
-	// selected holds the addresses at which only messages matching certain selectors are refused.
-	selected map[string]refusedSelectors
-	// byElement indexes the entries of topics and selected whose keys are patterns or lists.
-	byElement model.PatternMap[*elementRefusals]
+	mu       sync.RWMutex
+	all      *amqp.Error  // if set, every publish is refused with it
+	topics   refusalIndex // the views without a selector
+	selected refusalIndex // the views with one
 }
 
-// elementRefusals holds the refusals of the patterns and lists that have one element in common.
-type elementRefusals struct {
-	err      *amqp.Error
-	selected refusedSelectors
-}
-
-// refusedSelectors lists the selectors of the full subscriptions at an address. It is immutable.
-type refusedSelectors []refusedSelection
-
-type refusedSelection struct {
+// refusedView is the address and the selector of a full subscription.
+type refusedView struct {
+	address  string // or a pattern or list
+	text     string // of the selector
 	selector *selector.Selector
 	err      *amqp.Error
 }
 
+// refusedViews is immutable, because an admission uses it without a lock.
+type refusedViews []*refusedView
+
 // check is the store.Admission.Check of the address.
-func (s refusedSelectors) check(client selector.ClientHash, head *amqp.Sections) *amqp.Error {
+func (s refusedViews) check(client selector.ClientHash, head *amqp.Sections) *amqp.Error {
 	message := selector.NewMessage(head)
 	for _, x := range s {
 		if x.selector.MatchFrom(client, &message) {
@@ -51,53 +45,44 @@ func (s refusedSelectors) check(client selector.ClientHash, head *amqp.Sections)
 	return nil
 }
 
-// index fills byElement.
-func (r *refusals) index() {
-	at := func(element string) *elementRefusals {
-		entry, found := r.byElement.Get(element)
-		if !found {
-			entry = &elementRefusals{}
-			r.byElement.Set(element, entry)
+// refusalIndex holds each view under every element of its address.
+type refusalIndex struct{ model.PatternMap[refusedViews] }
+
+// update replaces the refusal of a view, or removes it if v.err is nil.
+func (x *refusalIndex) update(v *refusedView) {
+	for element := range model.Elements(v.address) {
+		views, _ := x.Get(element)
+		views = slices.DeleteFunc(slices.Clone(views), func(old *refusedView) bool { return old.address == v.address && old.text == v.text })
+		if v.err != nil {
+			views = append(views, v)
 		}
-		return entry
-	}
-	for key, err := range r.topics {
-		if model.IsPattern(key) {
-			for element := range model.Elements(key) {
-				at(element).err = err
-			}
-		}
-	}
-	for key, selectors := range r.selected {
-		if model.IsPattern(key) {
-			for element := range model.Elements(key) {
-				entry := at(element)
-				entry.selected = append(entry.selected, selectors...)
-			}
+		if len(views) > 0 {
+			x.Set(element, views)
+		} else {
+			x.Delete(element)
 		}
 	}
 }
 
-func (r *refusals) errorFor(address string) (err *amqp.Error) {
+// lookUp returns the error for all publishes to an address, or else the views whose selectors refuse some of them.
+func (r *refusals) lookUp(address string) (selected refusedViews, err *amqp.Error) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
 	if r.all != nil {
-		return r.all
+		return nil, r.all
 	}
-	r.byElement.Each(address, func(entry *elementRefusals) bool {
-		err = entry.err
-		return err == nil
-	})
-	return cmp.Or(err, r.topics[address])
-}
-
-// selectorsFor returns the refused selectors of an address and of the patterns and lists that match it.
-func (r *refusals) selectorsFor(address string) refusedSelectors {
-	// Clip makes append copy the slice, which belongs to a snapshot that other goroutines read.
-	list := slices.Clip(r.selected[address])
-	r.byElement.Each(address, func(entry *elementRefusals) bool {
-		list = append(list, entry.selected...)
+	if views, found := r.topics.First(address); found {
+		return nil, views[0].err
+	}
+	r.selected.Each(address, func(views refusedViews) bool {
+		if selected == nil {
+			selected = slices.Clip(views) // so that append copies it
+		} else {
+			selected = append(selected, views...)
+		}
 		return true
 	})
-	return list
+	return selected, nil
 }
 
 // OnPressure implements store.Store.
@@ -147,24 +132,14 @@ func (s *shard) bounds() (messages int, bytes int64) {
 func (s *shard) handleTopicStatus(m *pb.TopicStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	next, selected := s.copyRefusals()
-	for _, address := range m.Cleared {
-		delete(next, address)
-	}
-	for _, t := range m.Refusing {
-		next[t.Address] = refusalError(s.id, t.Refusal)
-	}
-	s.setRefusals(next, selected, rpc.PressureFromProto(m.Pressure))
-}
-
-// copyRefusals returns a mutable copy of the refusals caused by limits. The caller holds s.mu.
-func (s *shard) copyRefusals() (topics map[string]*amqp.Error, selected map[string]refusedSelectors) {
-	topics, selected = map[string]*amqp.Error{}, map[string]refusedSelectors{}
-	if old := s.refusals.Load(); old != nil {
-		maps.Copy(topics, old.topics)
-		maps.Copy(selected, old.selected)
-	}
-	return topics, selected
+	s.updateRefusals(rpc.PressureFromProto(m.Pressure), func(r *refusals) {
+		for _, address := range m.Cleared {
+			r.topics.update(&refusedView{address: address})
+		}
+		for _, t := range m.Refusing {
+			r.topics.update(&refusedView{address: t.Address, err: refusalError(s.id, t.Refusal)})
+		}
+	})
 }
 
 // handleSelectorStatus adds or removes a refused selector of an address.
@@ -177,29 +152,33 @@ func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	topics, selected := s.copyRefusals()
-	list := slices.DeleteFunc(slices.Clone(selected[m.Address]), func(x refusedSelection) bool { return x.selector.String() == m.Selector })
+	view := &refusedView{address: m.Address, text: m.Selector, selector: parsed}
 	if m.Refusal != nil {
-		list = append(list, refusedSelection{parsed, refusalError(s.id, m.Refusal)})
+		view.err = refusalError(s.id, m.Refusal)
 	}
-	if selected[m.Address] = list; len(list) == 0 {
-		delete(selected, m.Address)
-	}
-	s.setRefusals(topics, selected, s.pressure)
+	s.updateRefusals(s.pressure, func(r *refusals) { r.selected.update(view) })
 }
 
-// setRefusals replaces the refusals and the pressure. The next step notifies the router. The caller holds s.mu.
-func (s *shard) setRefusals(topics map[string]*amqp.Error, selected map[string]refusedSelectors, p rpc.Pressure) {
-	// next stays nil if nothing is refused, which is the fast path of admit.
-	var next *refusals
+// clearViews removes the refusals caused by limits. The caller holds r.mu.
+func (r *refusals) clearViews() { r.topics, r.selected = refusalIndex{}, refusalIndex{} }
+
+// updateRefusals sets the pressure and changes the refusals. The next step notifies the router. The caller holds s.mu.
+func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
+	next := s.refusals.Load()
+	if next == nil {
+		next = new(refusals)
+	}
+	next.mu.Lock()
+	change(next)
+	next.all = nil
 	if p.Level >= rpc.LevelFull {
 		// Keep the refusals of single addresses, which apply again when the pressure ends.
-		next = &refusals{all: refusalError(s.id, p.Refusal()), topics: topics, selected: selected}
-	} else if len(topics)+len(selected) > 0 {
-		next = &refusals{topics: topics, selected: selected}
+		next.all = refusalError(s.id, p.Refusal())
 	}
-	if next != nil {
-		next.index()
+	isEmpty := next.all == nil && next.topics.Len()+next.selected.Len() == 0
+	next.mu.Unlock()
+	if isEmpty {
+		next = nil // the fast path of admit
 	}
 	if old := s.refusals.Swap(next); old != nil || next != nil {
 		s.admissionChanged = true

@@ -40,7 +40,7 @@ func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 		// An earlier generation must send its outcomes before a later one attaches.
 		slices.SortFunc(s.dirty, func(a, b *subscription) int { return a.link.compare(b.link) })
 		// A session starts without refusals. The leader sends those that still apply.
-		s.setRefusals(nil, nil, rpc.PressureFromProto(w.Pressure))
+		s.updateRefusals(rpc.PressureFromProto(w.Pressure), (*refusals).clearViews)
 		s.leaderless.Store(false)
 		s.stopped.Store(false)
 		s.disconnected.Store(false)

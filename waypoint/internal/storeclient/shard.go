@@ -33,7 +33,7 @@ type shard struct {
 	wake        chan struct{} // capacity 1
 	progress    shardProgress
 
-	// Admit reads these without a lock.
+	// Admit reads these without holding mu.
 	full         atomic.Bool
 	disconnected atomic.Bool               // session is nil
 	leaderless   atomic.Bool               // disconnected for at least Config.LeaderTimeout

@@ -42,7 +42,10 @@ func TestRouterRefusesTheAddressesOfAFullPattern(t *testing.T) {
 	full := &amqp.Error{}
 	all, _ := selector.Parse("TRUE")
 	s := new(shard)
-	s.setRefusals(map[string]*amqp.Error{"a.*": full}, map[string]refusedSelectors{"b.#": {{all, full}}}, s.pressure)
+	s.updateRefusals(s.pressure, func(r *refusals) {
+		r.topics.update(&refusedView{address: "a.*", err: full})
+		r.selected.update(&refusedView{address: "b.#", selector: all, err: full})
+	})
 	for address, want := range map[string][2]bool{"a.x": {true, false}, "a.x.y": {}, "b.x.y": {false, true}} {
 		if a := s.admit(address); [2]bool{a.Err == full, a.Check != nil} != want {
 			t.Errorf("%s: got %+v", address, a)

@@ -75,6 +75,7 @@ func (in *Ingest) topicsOn(topics batchTopics, address string) *batchTopic {
 		filtered, compared := in.cfg.Machine.FilteredTopics(address)
 		for i := range filtered {
 			t.selected = append(t.selected, in.addTopic(topics, &filtered[i]))
+			in.work += work.List(filtered[i].Address) + work.List(filtered[i].AllAddresses)
 		}
 		in.work += work.Times(compared, work.Segment) // also for the patterns that do not match
 		in.work += work.Times(len(t.selected), work.ViewLookup+work.Address(address))

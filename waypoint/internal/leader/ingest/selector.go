@@ -128,5 +128,9 @@ func (p *publish) storeWork() time.Duration {
 	if p.item.Key != nil {
 		each += work.Record
 	}
-	return work.Times(max(len(p.into)-1, 0), each)
+	total := work.Times(max(len(p.into)-1, 0), each)
+	for _, t := range p.into {
+		total += work.List(t.view.Address) // Apply matches the address again, also for the first topic
+	}
+	return total
 }

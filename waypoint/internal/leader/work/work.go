@@ -37,6 +37,7 @@ const (
 	ViewLookup  = 300 * time.Nanosecond // finding one view of an address
 	Segment     = 40 * time.Nanosecond  // comparing a segment of an address with one of a pattern
 	KeyCopy     = 200 * time.Nanosecond // saving a deduplication key of the batch, for the rollback of a transaction
+	listByte    = 4 * time.Nanosecond   // scanning or hashing a byte of a view's address list
 	addressByte = 16 * time.Nanosecond  // matching and storing a byte of a long address, in one view
 
 	shortAddress = 64 // bytes that the other estimates include
@@ -44,6 +45,14 @@ const (
 
 // Times returns the work of n steps.
 func Times(n int, work time.Duration) time.Duration { return time.Duration(n) * work }
+
+// List returns the additional work of one pass over a view's address, if that is a list.
+func List(address string) time.Duration {
+	if !model.IsList(address) {
+		return 0
+	}
+	return Times(len(address), listByte)
+}
 
 // Address returns the additional work of a long address in one view.
 func Address(address string) time.Duration {
