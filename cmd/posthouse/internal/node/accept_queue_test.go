@@ -137,7 +137,12 @@ func TestG07FullQueueClosesOnlySocketsThatHaveWaitedLong(t *testing.T) {
 	if _, err := clients[0].Read(make([]byte, 1)); err != io.EOF {
 		t.Fatalf("the oldest client: %v", err)
 	}
-	waitFor(t, "one client has taken its place", func() bool { return q.pools.pooled(&q.waiting) == room })
+	waitFor(t, "one client has taken its place", func() bool {
+		// The client sees the close before its socket has left the queue.
+		q.pools.mu.Lock()
+		defer q.pools.mu.Unlock()
+		return oldest.closed && q.waiting.count == room
+	})
 	if want := clients[1].LocalAddr().String(); !slices.Contains([]string{q.serveOne(), q.serveOne()}, want) {
 		t.Error("the second client has lost its place")
 	}
