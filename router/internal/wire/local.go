@@ -36,7 +36,7 @@ const (
 
 // ProtocolVersion must be equal at both ends of a connection between routers. Raising it would prevent a rolling
 // upgrade, so add only parts that an older router can ignore.
-const ProtocolVersion = 10
+const ProtocolVersion = 11
 
 // InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
 // for slow clients wait in those clients' buffers and not on this link, so that no address blocks another.
