@@ -26,7 +26,11 @@ func newMessage(t *testing.T, body string, options map[string]string) *amqp.Mess
 			m.Properties.MessageID = value
 		case "group":
 			m.Properties.GroupID = value
-		case "region":
+		case "priority":
+			priority, err := strconv.ParseUint(value, 10, 8)
+			noError(t, err)
+			m.Header.Priority = uint8(priority)
+		case "region", "last_value_key":
 			m.ApplicationProperties = amqp.Map{{Key: key, Value: value}}
 		case "footer":
 			m.Footer = amqp.Map{{Key: amqp.Symbol("x-opt-footer"), Value: value}}
@@ -78,7 +82,7 @@ func describe(m *amqp.Message) string {
 		addUnlessZero(&b, "group", p.GroupID)
 		addUnlessZero(&b, "expires", p.AbsoluteExpiryTime.Value)
 	}
-	addEntries(&b, m.ApplicationProperties, "region")
+	addEntries(&b, m.ApplicationProperties, "region", "last_value_key")
 	addEntries(&b, m.MessageAnnotations, "x-opt-reason", "x-opt-posthouse-address")
 	addEntries(&b, m.Footer, "x-opt-footer")
 	// After a restore every subscription reports a gap, but one without causes.
