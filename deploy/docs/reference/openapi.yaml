@@ -1198,6 +1198,18 @@ components:
         - broker
         - mode
       type: object
+    CreateQueueRequest:
+      additionalProperties: false
+      properties:
+        address:
+          description: The queue's address.
+          type: string
+        limits:
+          $ref: "#/components/schemas/Limits"
+          description: Limits that override the policy's defaults.
+      required:
+        - address
+      type: object
     CreateRoleRequest:
       additionalProperties: false
       properties:
@@ -1246,7 +1258,7 @@ components:
       additionalProperties: false
       properties:
         address:
-          description: The address to subscribe to.
+          description: An address, a pattern, or a comma-separated list of them within one namespace.
           type: string
         limits:
           $ref: "#/components/schemas/Limits"
@@ -1533,6 +1545,33 @@ components:
       required:
         - groups
         - total
+      type: object
+    EditSubscriptionRequest:
+      additionalProperties: false
+      properties:
+        addAddresses:
+          description: Addresses or patterns to add.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        address:
+          description: "Replaces all addresses: an address, a pattern, or a comma-separated list of them."
+          type: string
+        removeAddresses:
+          description: Addresses or patterns to remove. The subscription must have them.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        selector:
+          description: The new JMS selector. An empty one selects all messages.
+          type: string
+        shared:
+          description: Let several consumers share the messages. This cannot be undone.
+          type: boolean
       type: object
     Error:
       properties:
@@ -1956,6 +1995,9 @@ components:
           description: "Limit: size of the dropped messages that are kept. 1 keeps nothing."
           format: int64
           type: integer
+        lastValue:
+          description: Whether to keep only the newest message for each key.
+          type: boolean
         maxActiveConsumers:
           description: "Limit: consumers that get messages while the others stand by. In a request, -1 turns it off."
           format: int64
@@ -1990,6 +2032,9 @@ components:
             - drop-newest
             - suspend
           type: string
+        priorityDelivery:
+          description: Whether to deliver messages with a higher priority first.
+          type: boolean
         redeliveryDelay:
           description: "Limit: wait after a failed delivery, doubling each time, such as \"36h\". In a request, \"none\" turns it off."
           type: string
@@ -3227,6 +3272,8 @@ components:
           description: "Default of this limit: time for which dropped messages can be recovered."
         default-keep-dropped-bytes:
           description: "Default of this limit: size of the dropped messages that are kept."
+        default-last-value:
+          description: "Default of this limit: keep only the newest message for each key."
         default-max-active-consumers:
           description: "Default of this limit: consumers that get messages while the others stand by."
         default-max-age:
@@ -3243,6 +3290,8 @@ components:
           description: "Default of this limit: wait at which redelivery-delay stops doubling."
         default-overflow:
           description: One of drop-oldest, reject, drop-newest, suspend.
+        default-priority-delivery:
+          description: "Default of this limit: deliver messages with a higher priority first."
         default-redelivery-delay:
           description: "Default of this limit: wait after a failed delivery, doubling each time."
         distribution:
@@ -3884,13 +3933,13 @@ components:
             - array
             - "null"
         address:
-          description: The address that it subscribes to.
+          description: Its address, its pattern, or a sorted, comma-separated list of them.
           type: string
         attachedNode:
           description: The node that its subscriber is attached to.
           type: string
         autoCreated:
-          description: It is a queue that a client created by using it.
+          description: It is a queue that a client or an operator created, not the policy.
           type: boolean
         blockedReasons:
           description: Why no messages flow, most important first.
@@ -3959,7 +4008,7 @@ components:
           description: A durable subscription's pattern that matches this undeclared queue.
           type: string
         enqueued:
-          description: "Messages ever added: acknowledged + dropped + messages."
+          description: "Messages ever added: acknowledged + dropped + superseded + messages."
           format: int64
           minimum: 0
           type: integer
@@ -4062,8 +4111,13 @@ components:
           minimum: 0
           type: integer
         state:
-          description: active, except while it is being created or removed.
+          description: active, except while it is being created, edited or removed.
           type: string
+        superseded:
+          description: Messages that last-value has replaced with newer ones.
+          format: int64
+          minimum: 0
+          type: integer
         unknownGap:
           description: "Cause of an unacknowledged gap of unknown size: recovered, restored, or the limit of a history."
           type: string
@@ -4096,6 +4150,34 @@ components:
         - unreported
         - kept
         - redelivered
+      type: object
+    SubscriptionEdit:
+      properties:
+        brokerRules:
+          description: The rules that fill a new address, and can make a backlog drop messages.
+          items:
+            $ref: "#/components/schemas/BrokerRuleChange"
+          type:
+            - array
+            - "null"
+        changes:
+          description: Absent if the subscription already was as requested.
+          items:
+            $ref: "#/components/schemas/FieldChange"
+          type:
+            - array
+            - "null"
+        dryRun:
+          description: Nothing was changed.
+          type: boolean
+        name:
+          description: Subscription name.
+          type: string
+        warning:
+          description: Present if the subscription becomes shared.
+          type: string
+      required:
+        - name
       type: object
     SubscriptionPreview:
       properties:
@@ -4574,6 +4656,7 @@ info:
     | `in-doubt` | The leader has changed, and the client's node has not yet reported whether it has the message. |
     | `dropped` | It was dropped. Peek shows it only while it is kept for redelivery. |
     | `acknowledged` | It has left the backlog without being dropped. Only find reports this state and the next two. |
+    | `acknowledged-or-superseded` | It was acknowledged, or `last-value` has replaced it. |
     | `not-for-it` | It is older than the subscription, or was not selected. |
     | `unknown` | The drop log has only sums left at its position, or a recovery or restore may have lost it. |
 
@@ -6416,6 +6499,63 @@ paths:
       tags:
         - policy
       x-role: monitor
+  /v1/queues:
+    post:
+      description: An existing queue is returned unchanged. It is a conflict if one of the given limits differs.
+      operationId: create-queue
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/CreateQueueRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Subscription"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Create a queue
+      tags:
+        - queues
+      x-role: operator
   /v1/roles:
     get:
       operationId: list-roles
@@ -7478,6 +7618,99 @@ paths:
       tags:
         - subscriptions
       x-role: monitor
+  /v1/subscriptions/{name}/edit:
+    post:
+      description: The change applies to later messages. The backlog and the consumers stay. The namespace cannot change.
+      operationId: edit-subscription
+      parameters:
+        - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+            type: string
+        - description: Needed only if several users have a subscription with this name.
+          explode: false
+          in: query
+          name: owner
+          schema:
+            description: Needed only if several users have a subscription with this name.
+            type: string
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
+          explode: false
+          in: query
+          name: id
+          schema:
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
+            format: int64
+            minimum: 1
+            type: integer
+        - description: Report the changes, and make none.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Report the changes, and make none.
+            type: boolean
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/EditSubscriptionRequest"
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/SubscriptionEdit"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Change a subscription's addresses or selector, or share it
+      tags:
+        - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}/export:
     get:
       description: It also needs the receive permission on the address. A large message spans several pages. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
