@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -67,10 +68,18 @@ func (k *keyModel) publish(p *fakeClient, rnd *rand.Rand) {
 	p.publish("news", bodies...)
 }
 
+// redeliver appends copies of older values to a backlog, if it has kept any.
+func (k *keyModel) redeliver(sub uint64) {
+	if k != nil && k.ts.cursor(sub).SuspendCause == 0 {
+		k.ts.request(&pb.RedeliverRequest{Sub: sub, Filter: new(pb.DropFilter), Through: k.ts.machine.LastSeq()}, nil)
+	}
+}
+
 // checkCommands learns the keys of new messages, and checks that every superseded message has a successor.
 func (k *keyModel) checkCommands() {
 	for _, cmd := range k.ts.raft.all()[k.commands:] {
 		k.commands++
+		k.keyOf = append(k.keyOf, make([]model.Digest, len(cmd.Redeliver))...)
 		for _, p := range cmd.Publish {
 			if p.Decision == shard.DecisionStore {
 				k.keyOf = append(k.keyOf, p.ValueKey)

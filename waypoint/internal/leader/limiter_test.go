@@ -287,6 +287,8 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 		}
 		if keys != nil && rnd.IntN(4) > 0 {
 			l.LastValue = model.On
+			l.KeepDroppedMS = 1e6
+			l.KeepDroppedBytes = 1000
 		}
 		return l
 	}
@@ -361,6 +363,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 			}
 		case k < 20:
 			ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{s.id}}, nil)
+			keys.redeliver(s.id)
 		default:
 			if s.gen > 0 {
 				take()

@@ -295,7 +295,7 @@ func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	c.drops.Redelivered++
 	ac.touch(c, dirtyDropSums)
 
-	record := messageRecord{expiry: x.Expiry, delay: x.Delay, group: x.Group, priority: x.Priority, valueKey: x.ValueKey, copy: x.Copy}
+	record := messageRecord{expiry: x.Expiry, delay: x.Delay, group: x.Group, priority: x.Priority, copy: x.Copy}
 	if i, ok := c.topic.tails.find(x.Original.From); ok {
 		record.tail = c.topic.tails[i].partsRef
 		ac.shareParts(record.tail.id)

@@ -172,6 +172,7 @@ type EditDrops struct {
 
 // Redeliver appends a copy of a kept message to the topic of Copy.Sub, and marks the original as redelivered. The command
 // must also drop the copy from the topic's other cursors. The remaining fields are as in StreamPublish.
+// A copy has no ValueKey: it is older than its position suggests, so it must not supersede anything.
 type Redeliver struct {
 	Original Range
 	Copy     Copy
@@ -181,7 +182,6 @@ type Redeliver struct {
 	Delay         Delay
 	Group         uint64
 	Priority      Priority
-	ValueKey      model.Digest
 	Payload       []byte
 	PayloadOffset int
 }

@@ -166,7 +166,8 @@ func (d *decoder) redeliver(x *Redeliver) {
 	x.Expiry = Expiry{TTL: d.Uint32(), Until: int64(d.Uint())}
 	x.Delay = Delay{Millis: int64(d.Uint()), Until: int64(d.Uint())}
 	x.Group = d.Uint()
-	x.Priority, x.ValueKey = d.extension()
+	x.Priority = Priority(d.Byte())
+	d.Require(isPriority(int32(x.Priority)))
 	x.Payload, x.PayloadOffset = d.payload()
 	// At most one field of a delay is set, and no time is negative.
 	d.Require(x.Expiry.Until >= 0 && min(x.Delay.Millis, x.Delay.Until) == 0)

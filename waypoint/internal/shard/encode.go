@@ -135,7 +135,7 @@ func appendRedeliver(b []byte, x *Redeliver) []byte {
 	b = codec.AppendUints(b, uint64(x.Expiry.TTL), uint64(x.Expiry.Until))
 	b = appendDelay(b, x.Delay)
 	b = binary.AppendUvarint(b, x.Group)
-	b = appendExtension(b, x.Priority, x.ValueKey)
+	b = append(b, byte(x.Priority))
 	return codec.AppendBytes(b, x.Payload)
 }
 

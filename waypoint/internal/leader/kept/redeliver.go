@@ -219,7 +219,7 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 		a.Messages = append(a.Messages, message.Message{
 			Seq: seq, Before: before, After: before.Add(size), Copy: new(op.Copy), TailSize: original.TailSize,
 			Address: op.Address, Expiry: op.Expiry, Delay: op.Delay, Group: op.Group, Payload: op.Payload,
-			Priority: op.Priority, ValueKey: op.ValueKey,
+			Priority: op.Priority,
 		})
 	}
 	if len(a.Messages) == 0 {
@@ -259,7 +259,7 @@ func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
 	age := r.cfg.Raft.Timeline().Presumed().Age(m.Time, r.cfg.Raft.Now())
 	op := shard.Redeliver{
 		Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload,
-		Priority: m.Priority, ValueKey: m.ValueKey,
+		Priority: m.Priority,
 	}
 	op.Copy = *cmp.Or(m.Copy, &shard.Copy{Sub: sub, Seq: m.Seq})
 	op.Copy.Age += uint64(age)

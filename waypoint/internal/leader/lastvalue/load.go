@@ -88,8 +88,7 @@ func (p *page) read(machine *shard.Machine, n int) error {
 	for ; n > 0 && it.Next() && it.Message().Seq <= p.through; n-- {
 		m := it.Message()
 		p.from = m.Seq + 1
-		// A redelivered copy is older than its position suggests, so it must not supersede anything.
-		if m.ValueKey != (model.Digest{}) && m.Copy == nil {
+		if m.ValueKey != (model.Digest{}) {
 			p.records = append(p.records, record{m.ValueKey, m.Range()})
 		}
 	}

@@ -85,7 +85,8 @@ func (a *TopicAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalu
 
 // isFor reports whether a subscription gets the appended message at seq, unless it is suspended.
 func (a *TopicAppend) isFor(sub, seq uint64) bool {
-	i, isTargeted := sort.Find(len(a.Targeted), func(i int) int { return cmp.Compare(seq, a.Targeted[i].At.From) })
+	i := sort.Search(len(a.Targeted), func(i int) bool { return a.Targeted[i].At.Through >= seq })
+	isTargeted := i < len(a.Targeted) && a.Targeted[i].At.From <= seq
 	return !isTargeted || a.Targeted[i].IsFor(sub)
 }
 
