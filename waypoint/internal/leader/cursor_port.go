@@ -53,19 +53,14 @@ func (p *cursorPort) Resumed(sub uint64) {
 	}
 }
 
-// IsFree implements lastvalue.Dispatch.
-func (p *cursorPort) IsFree(cur *shard.Cursor, seq uint64) bool {
+// isFree is lastvalue.Config.IsFree.
+func (p *cursorPort) isFree(cur *shard.Cursor, seq uint64, priority shard.Priority) bool {
 	d := p.dispatcher
 	e := d.find(cur.Sub).find(seq)
 	isOut := e != nil && e.State != dispatch.Waiting
-	return !isOut && !d.locks.has(cur.Sub, seq) && seq > d.inDoubtThrough(cur)
-}
-
-// KeysLoaded implements lastvalue.Dispatch.
-func (p *cursorPort) KeysLoaded(sub uint64) {
-	if c := p.dispatcher.find(sub); c != nil {
-		p.dispatcher.wake(c)
-	}
+	mayHaveBeenSent := seq <= max(cur.HighWaterMark, cur.PriorityMarks.At(priority))
+	isInDoubt := mayHaveBeenSent && seq <= d.inDoubtThrough(cur)
+	return !isOut && !isInDoubt && !d.locks.has(cur.Sub, seq)
 }
 
 // Appending implements ingest.Dispatch.

@@ -192,14 +192,7 @@ func TestG07LastValueIgnoresKeysBeyondItsMemory(t *testing.T) {
 
 // The backlog needs several reads, and an update arrives before the first has ended.
 func TestSeekLoadsTheKeysBeforeAnyDelivery(t *testing.T) {
-	var mayRead chan struct{}
-	hook := func(step string) {
-		if step == "read" {
-			<-mayRead
-		}
-	}
-	withShard(t, func(c *Config) { c.TestHook = hook }, func(t *testing.T, ts *testShard) {
-		mayRead = make(chan struct{})
+	withHeldReads(t, func(t *testing.T, ts *testShard, finishLoading func()) {
 		sub := ts.subscribe("news", lastValue)
 		ts.retain("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -209,28 +202,8 @@ func TestSeekLoadsTheKeysBeforeAnyDelivery(t *testing.T) {
 		ts.request(ts.seekRequest(sub, "1"), nil)
 		c.attach(sub, 1, 100)
 		p.publishKeys(2)
-		close(mayRead)
+		finishLoading()
 		wantSeqs(t, c, "1 8999 9001 9002")
-	})
-}
-
-func TestG06UpdateWaitsForTheKeysOfANewLeader(t *testing.T) {
-	var mayRead chan struct{}
-	hook := func(step string) {
-		if step == "read" {
-			<-mayRead
-		}
-	}
-	withShard(t, func(c *Config) { c.TestHook = hook }, func(t *testing.T, ts *testShard) {
-		mayRead = make(chan struct{})
-		sub := ts.subscribe("news", model.Limits{LastValue: model.On, MaxMessages: 2})
-		p := ts.connect("r1", 1)
-		p.publishKeys(1, 2)
-		ts.restart()
-		ts.reconnect(p).publishKeys(2)
-		close(mayRead)
-		ts.wait()
-		ts.wantPending(sub, []uint64{1, 3})
 	})
 }
 

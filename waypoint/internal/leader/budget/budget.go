@@ -45,7 +45,7 @@ type userCharge struct {
 type Charge struct {
 	Tracked     int64 // its Machine.TrackedBytes; the dispatcher keeps it up to date
 	MayGrow     bool  // its scan may continue
-	MayOvertake bool  // it may send urgent messages ahead of its scan
+	MayOvertake bool  // it may send urgent messages ahead of its scan, or take new last-value keys
 
 	Total   int64 // bytes, as last charged; read-only
 	entries int64 // the part of the total that is in its core

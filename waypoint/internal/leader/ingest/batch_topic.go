@@ -31,7 +31,8 @@ type batchTopic struct {
 	ageLimit    *shard.AgeLimit // nil until it is needed; see ingest.ageLimitFor
 	withRoom    *shard.Cursor   // the subscription that had room for the last message from a broker; see admitFromBroker
 
-	byName map[subscriptionName]uint64 // its subscriptions; nil until offerEcho needs them
+	byName     map[subscriptionName]uint64 // its subscriptions; nil until offerEcho needs them
+	ruleQuotas map[uint64]*quota           // by subscription with last-value; nil until hasRoom needs them
 
 	// Only for the topic without a selector.
 	selected         []*batchTopic  // the address's topics with a selector or a matching pattern

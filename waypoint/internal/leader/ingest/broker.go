@@ -50,7 +50,7 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 	for _, t := range p.into {
 		size := p.sizeIn(t)
 		// The subscription that took the previous message probably takes this one too, which saves the search.
-		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, size) {
+		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, p) {
 			return nil
 		}
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
@@ -59,7 +59,7 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 				// Neither a history nor its reader is a reason to take the message.
 			case cur.Status.Removed:
 				removed = cur.Name
-			case in.hasRoom(b, t, &cur, size):
+			case in.hasRoom(b, t, &cur, p):
 				t.withRoom = &cur
 				return nil
 			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
@@ -110,11 +110,32 @@ func (p *publish) isUnmatched(stored bool) bool {
 	return !stored
 }
 
-// hasRoom reports whether a subscription of t would store a further message of the batch without dropping one.
-func (in *Ingest) hasRoom(b *batch.Batch, t *batchTopic, cur *shard.Cursor, size shard.Totals) bool {
+// hasRoom reports whether a subscription of t would store a further message of the batch without losing one.
+func (in *Ingest) hasRoom(b *batch.Batch, t *batchTopic, cur *shard.Cursor, p *publish) bool {
 	if cur.Limits.Overflow == model.OverflowReject {
 		return true // checkLimits has admitted the message
 	}
-	backlog := b.Remaining(cur.Sub, cur.Backlog).Add(t.Added).Add(in.transactions.reserved[t.ID])
-	return !b.Suspended(cur) && capacity.Excess(cur.SizeLimits(), backlog.Add(size)) == shard.Totals{}
+	if b.Suspended(cur) {
+		return false
+	}
+	before := b.Remaining(cur.Sub, cur.Backlog).Add(in.transactions.reserved[t.ID])
+	fits := capacity.Excess(cur.SizeLimits(), before.Add(t.Added).Add(p.sizeIn(t))) == shard.Totals{}
+	if fits || cur.Limits.LastValue != model.On {
+		return fits
+	}
+	// This message and the earlier ones of the batch may be updates, which take no room.
+	if t.ruleQuotas == nil {
+		t.ruleQuotas = map[uint64]*quota{}
+	}
+	q := t.ruleQuotas[cur.Sub]
+	if q == nil {
+		q = &quota{cur: cur, backlog: before, updates: in.cfg.LastValues.Forecast(b, cur)}
+		t.ruleQuotas[cur.Sub] = q
+	}
+	for ; q.counted < len(t.Messages); q.counted++ {
+		m := &t.Messages[q.counted]
+		size := m.Range().Totals()
+		q.backlog = q.backlog.Add(size).Sub(q.updates.Add(m.ValueKey, size))
+	}
+	return in.checkQuota(q, p, p.sizeIn(t)) == nil
 }

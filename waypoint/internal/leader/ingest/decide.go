@@ -155,7 +155,7 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 			t.Messages = make([]message.Message, 0, t.offered.Messages)
 		}
 		// Its time is not known yet, and no max-age may apply to it.
-		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after, ValueKey: op.ValueKey}
+		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after, ValueKey: op.ValueKey, Priority: op.Priority}
 		t.Messages = append(t.Messages, m)
 		target := in.recipients(p, t, targetSub)
 		target.At = m.Range()

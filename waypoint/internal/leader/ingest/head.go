@@ -36,6 +36,12 @@ func (p *publish) valueKey(head *message.Head) model.Digest {
 	return head.ValueKey
 }
 
+// parseValueKey is valueKey for a publish whose head is not parsed yet.
+func (in *Ingest) parseValueKey(p *publish) model.Digest {
+	head := message.ParseHead(p.item.Address, p.item.Payload, in.cfg.Raft)
+	return p.valueKey(&head)
+}
+
 // checkDelay refuses a message that max-age would drop before it is due, in its queue or else in every subscription
 // that would store it. One subscription that keeps it is enough, because the limits of the others must not cost it
 // anything (G6).

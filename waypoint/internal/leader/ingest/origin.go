@@ -108,7 +108,7 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 	for _, t := range p.into {
 		size := p.sizeIn(t)
 		// The subscription that took the previous message probably takes this one too, which saves the search.
-		if t.withRoom != nil && !p.returnsThrough(t.withRoom) && in.hasRoom(b, t, t.withRoom, size) {
+		if t.withRoom != nil && !p.returnsThrough(t.withRoom) && in.hasRoom(b, t, t.withRoom, p) {
 			return nil
 		}
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
@@ -116,7 +116,7 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 			case !ok || !isLasting(&cur) || p.returnsThrough(&cur):
 			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
 				// The message would not fit into an empty backlog, so waiting for this subscription cannot help.
-			case in.hasRoom(b, t, &cur, size):
+			case in.hasRoom(b, t, &cur, p):
 				// A full backlog must cost other subscribers nothing (G6).
 				t.withRoom = &cur
 				return nil

@@ -7,16 +7,17 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// quota tracks the backlog of a subscription with overflow reject while publishes are admitted.
+// quota tracks the backlog of a subscription while publishes are admitted: one with overflow reject, or one that a rule waits for.
 type quota struct {
 	cur     *shard.Cursor
 	backlog shard.Totals
 	reached bool // it has refused a publish, or is exactly at a limit
+
+	counted int // for hasRoom: how many of the batch's messages backlog includes
 
 	updates *lastvalue.Forecast // nil without last-value
 }
@@ -31,8 +32,7 @@ func (in *Ingest) checkQuota(q *quota, p *publish, size shard.Totals) *pb.Refusa
 	if refusal == nil || !q.mayReplace(p) {
 		return refusal
 	}
-	head := message.ParseHead(p.item.Address, p.item.Payload, in.cfg.Raft)
-	freed := q.updates.Frees(p.valueKey(&head))
+	freed := q.updates.Frees(in.parseValueKey(p))
 	if freed.Messages > 0 && size.Bytes-min(size.Bytes, freed.Bytes) <= q.bytesLeft() {
 		return nil
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -24,9 +25,13 @@ func (in *Ingest) match(p *publish) {
 		p.into = in.appendSelected(slices.Clone(p.into), p)
 		in.work += p.storeWork()
 	}
+	// Each subscription with last-value may drop a message. The size of the batch bounds that work for a topic's first.
+	drops := 0
 	for _, t := range p.into {
-		// Each subscription with last-value may drop a message. The size of the batch bounds that work for the first.
-		in.work += work.Times(max(in.cfg.LastValues.Subscribers(t.ID)-1, 0), work.Record)
+		drops += max(in.cfg.LastValues.Subscribers(t.ID)-1, 0)
+	}
+	if drops > 0 && in.parseValueKey(p) != (model.Digest{}) {
+		in.work += work.Times(drops, work.Record)
 	}
 }
 

@@ -38,7 +38,7 @@ func (f *Forecast) Frees(key model.Digest) shard.Totals {
 		return size
 	}
 	m, isKnown := f.index.newest[key]
-	if !isKnown || f.table.isGone(f.batch, f.index, m.From) || !f.table.cfg.Dispatch.IsFree(f.cur, m.From) {
+	if !isKnown || f.table.isGone(f.batch, f.index, m.From) || !f.table.cfg.IsFree(f.cur, m.From, m.priority) {
 		return shard.Totals{}
 	}
 	return m.Totals()

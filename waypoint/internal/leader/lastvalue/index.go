@@ -6,8 +6,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// keyBytes is the approximate heap size of one key in an index.
-const keyBytes = 112
+// keyBytes is the approximate heap size of one entry in an index.
+const keyBytes = 128
+
+// entry is one message of a backlog.
+type entry struct {
+	shard.Range
+	priority shard.Priority
+}
 
 // index has the keys of one backlog.
 type index struct {
@@ -16,12 +22,12 @@ type index struct {
 	isLoading         bool
 
 	// Both may have messages that were settled since.
-	newest  map[model.Digest]shard.Range
-	flagged map[uint64]shard.Range // by seq; bounded by the consumers' windows
+	newest  map[model.Digest]entry
+	flagged map[uint64]entry // by seq
 
 	// These do not change while a batch admits publishes, so that a Forecast agrees with put.
-	charge    budget.Charge // its MayGrow allows new keys
-	mayUpdate bool          // the known keys may supersede messages
+	charge    budget.Charge
+	mayUpdate bool // the known keys may supersede messages
 
 	unindexed int // messages that it has had no memory for, and that are not reported yet
 	hasWarned bool
@@ -30,7 +36,7 @@ type index struct {
 func newIndex(cur *shard.Cursor) *index {
 	return &index{
 		sub: cur.Sub, topic: cur.Topic, seeks: cur.Seeks, payer: cur.Payer, isLoading: cur.Backlog.Messages > 0,
-		newest: map[model.Digest]shard.Range{}, flagged: map[uint64]shard.Range{},
+		newest: map[model.Digest]entry{}, flagged: map[uint64]entry{},
 	}
 }
 
@@ -41,18 +47,16 @@ func (x *index) isFlagged(seq uint64) bool {
 
 // hasMemoryFor reports whether the index takes a message with a key.
 func (x *index) hasMemoryFor(key model.Digest) bool {
-	if x.charge.MayGrow {
+	// An index cannot shed keys, and only deliveries free them. So like overtaking, it stops well before the scans do.
+	if x.charge.MayOvertake {
 		return true
 	}
 	_, isKnown := x.newest[key]
 	return isKnown && x.mayUpdate
 }
 
-// put records a message, whose key may be zero. If it knows another one with that key, it appends the older of the two.
-func (x *index) put(key model.Digest, m shard.Range, older []shard.Range) []shard.Range {
-	if key == (model.Digest{}) {
-		return older
-	}
+// put records a message. If it knows another one with its key, it appends the older of the two.
+func (x *index) put(key model.Digest, m entry, older []entry) []entry {
 	if !x.hasMemoryFor(key) {
 		x.unindexed++
 		return older
@@ -74,7 +78,7 @@ func (x *index) prune(machine *shard.Machine, backlog uint64) {
 	if uint64(len(x.newest)) <= 2*backlog {
 		return
 	}
-	unsettled := map[model.Digest]shard.Range{} // a map does not shrink
+	unsettled := map[model.Digest]entry{} // a map does not shrink
 	for key, m := range x.newest {
 		if !machine.IsSettled(x.sub, m.From) {
 			unsettled[key] = m
@@ -88,11 +92,11 @@ func (x *index) prune(machine *shard.Machine, backlog uint64) {
 // Updates can leave a range and a hole behind each message that stays. A key pays for them in advance, so that it can
 // still be updated when the budget is spent. Messages without a key have not paid, so their ranges end the updates then.
 func (x *index) updateCharge(b *budget.Budget, ranges, holes int) {
-	keys := len(x.newest)
+	keys := len(x.newest) + len(x.flagged)
 	expected := max(keys, ranges)
-	existing := ranges + min(holes, expected) // the budget counts these by itself
-	prepaid := 2*expected - existing
-	x.charge.Tracked = int64(existing) * shard.SpanMemory
+	holes = min(holes, expected)
+	prepaid := 2*expected - ranges - holes             // the budget counts the existing ones by itself
+	x.charge.Tracked = int64(holes) * shard.SpanMemory // dispatch charges the user for the ranges
 	b.Update(&x.charge, x.payer, int64(keys)*keyBytes+int64(prepaid)*shard.SpanMemory)
 	x.mayUpdate = ranges <= keys
 }

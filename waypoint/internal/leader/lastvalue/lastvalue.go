@@ -10,8 +10,8 @@
 // So before a message is sent, every older one with its key is dropped or flagged, and is never sent again.
 //
 // The index is not replicated. It is loaded from the message records after a leader change, a seek, or when the limit is
-// turned on (load.go). Dispatch waits for that. An index in the state machine would need no loading, but would take
-// memory on every replica, and Apply does not know which messages are in flight.
+// turned on (load.go). Dispatch and evictions wait for that. An index in the state machine would need no loading, but would
+// take memory on every replica, and Apply does not know which messages are in flight.
 //
 // The dispatch budget bounds the indexes. A message that an index has no memory for is treated as having no key.
 //
@@ -39,17 +39,13 @@ type Config struct {
 	Epoch     *loop.Epoch
 	Reader    *message.Reader
 	Budget    *budget.Budget
-	Dispatch  Dispatch
 	Log       *slog.Logger
 	Unindexed prometheus.Counter // counts the messages that an index had no memory for
-}
 
-// Dispatch is the side of the leader that sends messages.
-type Dispatch interface {
 	// IsFree reports whether a message of a backlog is neither out, locked, nor possibly with an absent router.
-	IsFree(cur *shard.Cursor, seq uint64) bool
-	// KeysLoaded reports that Table.IsLoading has become false for a subscription.
-	KeysLoaded(sub uint64)
+	IsFree func(cur *shard.Cursor, seq uint64, priority shard.Priority) bool
+	// OnLoaded is called when Table.IsLoading has become false for a subscription.
+	OnLoaded func(cur *shard.Cursor)
 }
 
 // Table has the indexes of one shard.
@@ -131,17 +127,26 @@ func (t *Table) IsSuperseded(sub, seq uint64) bool {
 	return x != nil && x.isFlagged(seq)
 }
 
-// Append adds to the batch what the projected messages of a topic supersede. They must not be empty. enters reports
+// Append adds to the batch what the projected messages of a topic supersede. enters reports
 // whether one of them enters a subscription's backlog.
 func (t *Table) Append(b *batch.Batch, topic uint64, messages []message.Message, enters func(sub, seq uint64) bool) {
+	var keyed []*message.Message
+	for i := range messages {
+		if m := &messages[i]; m.ValueKey != (model.Digest{}) {
+			keyed = append(keyed, m)
+		}
+	}
+	if len(keyed) == 0 {
+		return
+	}
 	last := &messages[len(messages)-1]
 	t.proposedHeads[topic] = shard.Position{Seq: last.Seq, Totals: last.After}
 	for _, sub := range slices.Sorted(maps.Keys(t.byTopic[topic])) {
 		x := t.bySub[sub]
-		var older []shard.Range
-		for i := range messages {
-			if m := &messages[i]; enters(sub, m.Seq) {
-				older = x.put(m.ValueKey, m.Range(), older)
+		var older []entry
+		for _, m := range keyed {
+			if enters(sub, m.Seq) {
+				older = x.put(m.ValueKey, entry{m.Range(), m.Priority}, older)
 			}
 		}
 		t.supersede(b, x, older, &b.Cmd.Evict)
@@ -149,25 +154,28 @@ func (t *Table) Append(b *batch.Batch, topic uint64, messages []message.Message,
 }
 
 // supersede drops or flags the messages that are still in the backlog. ops is the list of the command that takes the drop.
-func (t *Table) supersede(b *batch.Batch, x *index, messages []shard.Range, ops *[]shard.Drop) {
+func (t *Table) supersede(b *batch.Batch, x *index, messages []entry, ops *[]shard.Drop) {
 	if len(messages) == 0 {
 		return
 	}
 	cur, _ := t.cfg.Machine.Cursor(x.sub)
 	lastStored := t.cfg.Machine.LastSeq()
-	var drops []shard.Range
+	var free, drops []shard.Range
 	var flags []uint64
-	batch.SortRanges(messages) // so that adjacent ones merge
 	for _, m := range messages {
 		switch isInBatch := m.From > lastStored; {
 		case !isInBatch && t.isGone(b, x, m.From):
 			delete(x.flagged, m.From)
-		case isInBatch || t.cfg.Dispatch.IsFree(&cur, m.From):
-			drops = shard.AppendRange(drops, m)
+		case isInBatch || t.cfg.IsFree(&cur, m.From, m.priority):
+			free = append(free, m.Range)
 		case !x.isFlagged(m.From):
 			x.flagged[m.From] = m
 			flags = append(flags, m.From)
 		}
+	}
+	batch.SortRanges(free) // so that adjacent ones merge
+	for _, r := range free {
+		drops = shard.AppendRange(drops, r)
 	}
 	if len(drops)+len(flags) == 0 {
 		return
@@ -206,15 +214,29 @@ func (t *Table) Collect(b *batch.Batch) {
 		return // it may turn last-value off
 	}
 	t.collectPages(b)
-	if !t.flagsDue {
-		return
+	if t.flagsDue {
+		t.flagsDue = false
+		t.collectReturned(b)
 	}
-	t.flagsDue = false
+}
+
+// collectReturned checks up to maxRecords flagged messages. Maps have a random order, so each gets its turn.
+func (t *Table) collectReturned(b *batch.Batch) {
+	left := maxRecords
 	for x := range t.withFlags {
-		t.supersede(b, x, slices.Collect(maps.Values(x.flagged)), &b.Cmd.Drop)
+		var sample []entry
+		for _, m := range x.flagged {
+			if len(sample) == left {
+				break
+			}
+			sample = append(sample, m)
+		}
+		left -= len(sample)
+		t.supersede(b, x, sample, &b.Cmd.Drop)
 		if len(x.flagged) == 0 {
-			x.flagged = map[uint64]shard.Range{} // a map does not shrink
+			x.flagged = map[uint64]entry{} // a map does not shrink
 			delete(t.withFlags, x)
+			t.account(x)
 		}
 	}
 }

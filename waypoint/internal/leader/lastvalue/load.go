@@ -1,20 +1,14 @@
 package lastvalue
 
 import (
-	"time"
-
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-const (
-	// maxReadRecords bounds one read, and so the drops that loading adds to a batch.
-	maxReadRecords = 8192
-	// maxPublishDelay bounds Table.DelaysPublishes, so that a failover stays short (G8).
-	maxPublishDelay = time.Second
-)
+// maxRecords bounds one read and one check of flagged messages, and so the drops that each adds to a batch.
+const maxRecords = 8192
 
 // loader reads the records of backlogs off the loop. It has one read at a time, which the loading indexes share equally.
 // Publishes go straight into an index, so loading ends where the backlog ended when it began.
@@ -36,20 +30,14 @@ type page struct {
 // record is a stored message with a key.
 type record struct {
 	key model.Digest
-	at  shard.Range
+	at  entry
 }
 
-// IsLoading reports whether a subscription's index is incomplete. None of its messages may be sent until then.
+// IsLoading reports whether a subscription's index is incomplete. Any of its messages may turn out to be superseded, so
+// none may be sent, and the size of the backlog is no reason to drop or skip any.
 func (t *Table) IsLoading(sub uint64) bool {
 	x := t.bySub[sub]
 	return x != nil && x.isLoading
-}
-
-// DelaysPublishes reports whether a new leader should let publishes wait for the indexes. An update of a key that is not
-// loaded yet takes room, so a full backlog would refuse it, or drop the only value of another key.
-func (t *Table) DelaysPublishes() bool {
-	isLoading := t.loader.waiting.Len()+len(t.loader.reading) > 0
-	return isLoading && t.cfg.Epoch.Now().Sub(t.cfg.Epoch.Started()) < maxPublishDelay
 }
 
 // collectPages loads the pages that have been read, and starts the next read.
@@ -67,13 +55,13 @@ func (t *Table) collectPages(b *batch.Batch) {
 	if l.reading != nil || l.hasFailed || l.waiting.Len() == 0 {
 		return
 	}
-	for range min(l.waiting.Len(), maxReadRecords) {
+	for range min(l.waiting.Len(), maxRecords) {
 		l.reading = append(l.reading, l.waiting.Pop())
 	}
 	pages := l.reading
 	t.cfg.Reader.Do(func(m *shard.Machine) {
 		for _, p := range pages {
-			p.err = p.read(m, maxReadRecords/len(pages))
+			p.err = p.read(m, maxRecords/len(pages))
 		}
 		t.cfg.Epoch.Post(func() { l.isRead = true })
 	})
@@ -89,7 +77,7 @@ func (p *page) read(machine *shard.Machine, n int) error {
 		m := it.Message()
 		p.from = m.Seq + 1
 		if m.ValueKey != (model.Digest{}) {
-			p.records = append(p.records, record{m.ValueKey, m.Range()})
+			p.records = append(p.records, record{m.ValueKey, entry{m.Range(), m.Priority}})
 		}
 	}
 	err = it.Close()
@@ -102,7 +90,7 @@ func (p *page) read(machine *shard.Machine, n int) error {
 // load puts the records of a page into its index, and adds what they supersede to the batch.
 func (t *Table) load(b *batch.Batch, p *page) {
 	x := p.index
-	var older []shard.Range
+	var older []entry
 	for _, r := range p.records {
 		switch {
 		case t.isGone(b, x, r.at.From):
@@ -120,10 +108,12 @@ func (t *Table) load(b *batch.Batch, p *page) {
 		t.cfg.Log.Error("cannot read the keys of a backlog with last-value", "subscription", x.sub, "error", p.err)
 		t.loader.hasFailed = true
 	}
-	if p.from <= p.through {
+	// After the last drops it takes one more turn, so that the limits and alarms see the backlog without them.
+	if p.from <= p.through || len(older) > 0 {
 		t.loader.waiting.Push(p)
 		return
 	}
 	x.isLoading = false
-	t.cfg.Dispatch.KeysLoaded(x.sub)
+	cur, _ := t.cfg.Machine.Cursor(x.sub)
+	t.cfg.OnLoaded(&cur)
 }

@@ -12,13 +12,14 @@ import (
 // stored, so its credit counts anyway. Either way, a consumer exempts at most one window.
 
 // Counted returns the part of a backlog that counts toward its size limits. isExact is false while routers may still report
-// deliveries to a new leader. The number of messages may then be too high.
+// deliveries to a new leader, or last-value is loading its keys. The number of messages may then be too high.
 func (r *Limiter) Counted(cur *shard.Cursor) (counted shard.Totals, isExact bool) {
 	if cur.Limits.Overflow == model.OverflowReject {
 		return cur.Backlog, true
 	}
 	view := r.cfg.Cursors.View(cur)
-	return withoutExempt(cur.Backlog, view.exempt(cur.Limits)), !r.expectsReports(view.InDoubt)
+	isExact = !r.expectsReports(view.InDoubt) && !r.cfg.LastValues.IsLoading(cur.Sub)
+	return withoutExempt(cur.Backlog, view.exempt(cur.Limits)), isExact
 }
 
 // exempt returns how many messages the known consumers exempt.

@@ -183,7 +183,7 @@ func (r *Limiter) Tick() {
 }
 
 // FindNearLimit returns the subscriptions that would reach a limit if the topic's totals grew to head. It does not
-// visit the others.
+// visit the others. It leaves out those that would lose messages while their keys load, which are checked afterwards.
 func (r *Limiter) FindNearLimit(topic uint64, head shard.Totals) (near Near) {
 	// One more message also finds the subscriptions that end exactly at the limit.
 	subs := r.cfg.Machine.Overflowing(topic, head.Add(shard.Size(0)))
@@ -197,10 +197,11 @@ func (r *Limiter) FindNearLimit(topic uint64, head shard.Totals) (near Near) {
 	for _, sub := range subs {
 		switch cur, ok := r.cfg.Machine.Cursor(sub); {
 		case !ok:
-		case capacity.SuspendsAtLimit(cur.Limits):
-			near.Suspend = append(near.Suspend, cur)
 		case cur.Limits.Overflow == model.OverflowReject:
 			near.Reject = append(near.Reject, cur)
+		case r.cfg.LastValues.IsLoading(sub):
+		case capacity.SuspendsAtLimit(cur.Limits):
+			near.Suspend = append(near.Suspend, cur)
 		default:
 			near.DropOldest = append(near.DropOldest, cur)
 		}
@@ -265,6 +266,9 @@ func (r *Limiter) recheckExempted(b *batch.Batch) {
 
 // restoreLimits drops what a backlog has beyond its size limits, when no publish is the cause.
 func (r *Limiter) restoreLimits(b *batch.Batch, cur *shard.Cursor, head shard.Position) {
+	if r.cfg.LastValues.IsLoading(cur.Sub) {
+		return // it is checked again when its keys are loaded
+	}
 	drops := r.shrink(b, cur, b.Remaining(cur.Sub, cur.Backlog), head, nil)
 	b.Cmd.Drop = append(b.Cmd.Drop, drops...)
 	if len(drops) > 0 && cur.Limits.Overflow == model.OverflowSuspend && cur.SuspendCause == 0 {

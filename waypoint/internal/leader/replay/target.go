@@ -287,8 +287,11 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 // checkSize returns an error if a backlog exceeds the subscription's size limits. qualifier precedes the size.
 func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 	const format = "the backlog would have %s%d %s, but %s is %s; raise that limit, or choose a later position"
-	switch l, over := t.cursor.Limits, capacity.Excess(t.cursor.Limits, backlog); {
-	case over.Messages > 0:
+	l := t.cursor.Limits
+	// The number of keys is unknown until they are loaded. The limiter then drops any excess, unless the overflow is reject.
+	isCountedLater := l.LastValue == model.On && l.Overflow != model.OverflowReject
+	switch over := capacity.Excess(l, backlog); {
+	case over.Messages > 0 && !isCountedLater:
 		return rpc.Errorf(cond.Limit, format, qualifier, backlog.Messages, "messages", "max-messages", model.Count.Format(l.MaxMessages))
 	case over.Bytes > 0:
 		return rpc.Errorf(cond.Limit, format, qualifier, backlog.Bytes, "bytes", "max-bytes", model.Bytes.Format(l.MaxBytes))

@@ -1,0 +1,76 @@
+package leader
+
+import (
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// These methods broadcast an event to the components that it concerns.
+
+func (s *leaderState) sessionClosed(closed *session) {
+	s.ingest.SessionClosed(closed.stream)
+	s.links.sessionClosed(closed)
+}
+
+func (s *leaderState) limitsChanged(cur *shard.Cursor) {
+	s.limiter.LimitsChanged(cur)
+	s.lastValues.Update(cur.Sub)
+	s.deadLetters.scanLater(cur.Sub)
+	s.backpressure.LimitsChanged(cur)
+	s.dispatcher.limitsChanged(cur)
+}
+
+// keysLoaded starts the evictions and deliveries that have waited for a last-value index.
+func (s *leaderState) keysLoaded(cur *shard.Cursor) {
+	s.limiter.LimitsChanged(cur)
+	if c := s.dispatcher.find(cur.Sub); c != nil {
+		s.dispatcher.wake(c)
+	}
+}
+
+func (s *leaderState) diskLimitChanged(cur *shard.Cursor) {
+	s.limiter.MaybeResume(cur.Sub)
+	s.trimmer.Watch(cur.Topic)
+}
+
+// cursorSought is called with a cursor as a seek has left it.
+func (s *leaderState) cursorSought(cur *shard.Cursor) {
+	s.dispatcher.restart(s.dispatcher.find(cur.Sub), cur, s.deadLetters.moveDropped)
+	s.limiter.CursorDeleted(cur.Sub) // it is no longer suspended
+	for cause, dropped := range cur.ByCause {
+		s.alarms.CountDropped(cur.Sub, model.Cause(cause), dropped.Messages)
+	}
+	s.limitsChanged(cur)
+	s.rates.Restart(cur, s.epoch.Now())
+	s.trimmer.Watch(cur.Topic)
+}
+
+// cursorRebound is called with a cursor before and after it has got another view, and possibly another topic.
+func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
+	t := s.topics.open(after.Topic)
+	t.view = after.View
+	s.dispatcher.moveTo(after.Sub, t)
+	s.ingest.ForgetSelector(after.Topic)
+	s.backpressure.Rebound(before, after)
+	s.diskLimits.Update(after)
+	s.limitsChanged(after)
+	s.trimmer.Watch(before.Topic)
+	s.trimmer.Watch(after.Topic)
+}
+
+// cursorDeleted is called with a cursor as it was before it was deleted.
+func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
+	s.limiter.CursorDeleted(cur.Sub)
+	s.lastValues.Update(cur.Sub)
+	s.diskLimits.Remove(cur.Sub)
+	s.rates.Remove(cur.Sub)
+	s.idleQueues.remove(cur.Sub)
+	s.links.cursorDeleted(cur.Sub)
+	s.deadLetters.cursorDeleted(cur.Sub)
+	if _, ok := s.machine.Topic(cur.Topic); !ok {
+		s.topics.remove(cur.Topic)
+		s.ingest.ForgetSelector(cur.Topic)
+		s.backpressure.TopicDeleted(cur.Topic)
+	}
+	s.trimmer.Watch(cur.Topic)
+}
