@@ -21,7 +21,7 @@ type SubscriptionEdit struct {
 	Name    string        `json:"name" doc:"Subscription name."`
 	DryRun  bool          `json:"dryRun,omitempty" doc:"Nothing was changed."`
 	Changes []FieldChange `json:"changes,omitempty" doc:"Absent if the subscription already was as requested."`
-	Warning string        `json:"warning,omitempty" doc:"Present if the subscription becomes shared."`
+	Warning string        `json:"warning,omitempty" doc:"Consequences for order, access to the backlog, or consumers at restricted routers."`
 
 	BrokerRules []BrokerRuleChange `json:"brokerRules,omitempty" doc:"The rules that fill a new address, and can make a backlog drop messages."`
 }

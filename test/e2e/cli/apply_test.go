@@ -431,3 +431,22 @@ func TestApplyAndSetEditASubscriptionInPlace(t *testing.T) {
 	s.wantBacklog("billing", 2, 200000)
 	s.run("sub orders.paid --durable billing --count 2", "", 0, "first\norders.refunded\tsecond\n")
 }
+
+func TestApplyRefusesToLowerLimitsUntilAnEdit(t *testing.T) {
+	t.Parallel()
+	s, _ := newSite(t, cluster.Options{})
+	manifest := func(limitOfA int, subscription string) string {
+		return fmt.Sprintf(`{policies: [{pattern: o.a, default-max-messages: %d}, {pattern: o.b, default-max-messages: 10}],
+  subscriptions: [{name: s, %s}]}`, limitOfA, subscription)
+	}
+	final := manifest(1, "address: o.b")
+	s.run("apply -f -", manifest(10, "address: o.a"), 0)
+	s.run("pub o.a first", "", 0)
+	s.run("pub o.a second", "", 0)
+	s.refuses("apply -f - --yes", final, 1, "max-messages from 10 to 1", "two steps")
+	s.run("apply -f -", manifest(1, "address: o.a, max-messages: 10"), 0)
+	s.refuses("apply -f - --yes", final, 1, "two steps")
+	s.run("apply -f -", manifest(1, "address: o.b, max-messages: 10"), 0, "stay readable")
+	s.run("apply -f -", final, 0)
+	s.wantBacklog("s", 2, 10)
+}

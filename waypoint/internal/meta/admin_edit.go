@@ -39,12 +39,28 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 		return refuse("address: %.200q is outside the namespace %q, which has the backlog of %q; create another subscription for it",
 			in.Address, namespace, s.Name)
 	}
-	// Another address may come under another rule of the policy. An edit must not drop messages.
-	before, _ := policy.Resolve(s.Address, requested)
-	after, _ := policy.Resolve(in.Address, requested)
-	if lowered := before.LoweredBy(after); lowered != "" {
+	if lowered := loweredByMove(policy, s.Address, in.Address, requested); lowered != "" {
 		return refuse("address: the policy for %.200q would lower the limits of %q: %s; "+
 			"first set those limits on the subscription, or change the policy", in.Address, s.Name, lowered)
+	}
+	return nil
+}
+
+// loweredByMove describes the limits that are lower at another address, under its rule of the policy. An edit must not drop messages.
+func loweredByMove(policy *model.Policy, from, to string, requested model.Limits) string {
+	before, _ := policy.Resolve(from, requested)
+	after, _ := policy.Resolve(to, requested)
+	return before.LoweredBy(after)
+}
+
+// checkPendingEdit refuses a policy or requested limits with which the end of an edit in progress would lower the limits of s.
+func (s *Subscription) checkPendingEdit(policy *model.Policy, requested model.Limits) error {
+	if s.Pending == nil || s.State == Removing {
+		return nil
+	}
+	if lowered := loweredByMove(policy, s.Address, s.Pending.Address, requested); lowered != "" {
+		return rpc.Errorf(amqp.ErrCondNotAllowed, "subscription %q is moving to %.200q, where this change would lower its limits: %s; "+
+			"try again when its state is no longer editing", s.Name(), s.Pending.Address, lowered)
 	}
 	return nil
 }
@@ -101,6 +117,9 @@ func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubs
 		Held: as.quotas.held(s.payer()).memory, Total: as.quotas.total().memory, Bound: as.cfg.MaxMemory,
 	}
 	switch refusal := firstRefusal(s.payer(), append(as.quotas.views.claims(target), memory)...); {
+	case len(target.Revision.Former) > maxFormer:
+		q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "subscription %q cannot remember more than %d earlier definitions "+
+			"and removed addresses, which its consumers may still ask for; create another subscription", s.Name(), maxFormer))
 	case refusal != nil && !as.quotas.isExact():
 		// The ledger may count a pending operation twice.
 		as.turns.afterCommand(q, retry)

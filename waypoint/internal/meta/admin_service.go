@@ -200,7 +200,7 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		q.fail(err)
 		return
 	}
-	limits, ok := as.lifecycle.planLimits(q, s, wanted, func() { as.setLimits(q, in) })
+	limits, ok := as.lifecycle.planLimits(q, s, operator.Or(s.ClientLimits), wanted, func() { as.setLimits(q, in) })
 	if !ok {
 		return
 	}

@@ -257,8 +257,10 @@ func (lc *lifecycle) dropFinishedWaiters() {
 
 // planLimits returns the wanted limits, reduced to the owner's quota. If that depends on pending operations, it returns
 // false and calls retry later.
-func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
-	if _, changing := lc.changing[s.ID]; changing {
+func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
+	policy, _ := lc.machine.Policy()
+	dependsOnEdit := s.checkPendingEdit(policy, requested) != nil // the request must be judged on the new address
+	if _, changing := lc.changing[s.ID]; changing || dependsOnEdit {
 		lc.park(s.ID, q, retry)
 		return limits, false
 	}

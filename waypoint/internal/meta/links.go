@@ -364,7 +364,7 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	policy, _ := ls.machine.Policy()
 	client := rpc.Limits(o.in.Limits).Or(s.ClientLimits)
 	wanted, _ := policy.Resolve(s.Address, s.OperatorLimits.Or(client))
-	limits, ok := ls.lifecycle.planLimits(q, s, wanted, func() { ls.continueOpen(q, o) })
+	limits, ok := ls.lifecycle.planLimits(q, s, s.OperatorLimits.Or(client), wanted, func() { ls.continueOpen(q, o) })
 	if !ok {
 		return
 	}

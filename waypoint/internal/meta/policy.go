@@ -105,6 +105,12 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		return
 	}
 	policy.Prepare()
+	for _, s := range as.machine.subsWhere(func(s *Subscription) bool { return s.Pending != nil }) {
+		if err := s.checkPendingEdit(policy, s.requested()); err != nil {
+			q.fail(err)
+			return
+		}
+	}
 	var unaffected map[uint64]bool
 	if isRepeated := bytes.Equal(current, encoded); !isRepeated { // the first command may have changed any history
 		var refusal *rpc.Error

@@ -290,8 +290,12 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 		return nil
 	}
 	policy, _ := r.machine.Policy()
+	address := s.Address
+	if r.adoptsBinding(s, c) {
+		address = c.Address
+	}
 	resolve := func(operator model.Limits) model.Limits {
-		limits, _ := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.limitsKind())
+		limits, _ := resolveFor(policy, address, operator.Or(s.ClientLimits), s.limitsKind())
 		return limits
 	}
 	// needed returns the cursor's limits that are higher than l, if l may drop messages because of them.
@@ -306,6 +310,9 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 		if l.MaxAgeMS < own.MaxAgeMS {
 			// The age of the backlog is not known here, so any lower max-age may drop messages.
 			higher.MaxAgeMS = own.MaxAgeMS
+		}
+		if own.StartsLastValue(l) {
+			higher.LastValue = model.Off
 		}
 		return higher
 	}

@@ -38,11 +38,8 @@ func (r *recoverer) reconcileBinding(s *Subscription, c *Cursor) (ops []op) {
 		ops = append(ops, &pb.MetaFinishRebind{Id: s.ID, Version: s.Pending.Version})
 		s = s.rebound(s.Pending)
 	}
-	policy, _ := r.machine.Policy()
-	shardIsAhead := c.BindingVersion > s.Revision.GetVersion()
-	fitsPolicy := r.machine.Shard(c.Address) == r.machine.Shard(s.Address) && policy.CheckStoredPattern(c.Address) == nil
 	switch {
-	case shardIsAhead && fitsPolicy:
+	case r.adoptsBinding(s, c):
 		return append(ops,
 			&pb.MetaBeginRebind{Id: s.ID, Address: c.Address, Selector: c.Selector, Version: c.BindingVersion},
 			&pb.MetaFinishRebind{Id: s.ID, Version: c.BindingVersion})
@@ -52,4 +49,11 @@ func (r *recoverer) reconcileBinding(s *Subscription, c *Cursor) (ops []op) {
 		return append(ops, &pb.MetaBeginRebind{Id: s.ID, Address: s.Address, Selector: s.Selector, Version: version})
 	}
 	return ops
+}
+
+// adoptsBinding reports whether s gets the address and selector of its cursor.
+func (r *recoverer) adoptsBinding(s *Subscription, c *Cursor) bool {
+	policy, _ := r.machine.Policy()
+	fitsPolicy := r.machine.Shard(c.Address) == r.machine.Shard(s.Address) && policy.CheckStoredPattern(c.Address) == nil
+	return fitsPolicy && c.BindingVersion > s.Revision.GetVersion()
 }

@@ -15,8 +15,8 @@ import (
 // An application is deployed before or after an operator edits its subscription, and may be rolled back. So a subscription
 // remembers its earlier definitions, and a link that asks for one of them attaches as if it had asked for the current one.
 
-// maxFormer bounds the earlier definitions that a subscription remembers.
-const maxFormer = 8
+// maxFormer bounds the earlier definitions of a subscription. None is forgotten, because an absent client may still use it.
+const maxFormer = 1024
 
 func hashText(text string) uint64 {
 	sum := sha256.Sum256([]byte(text))
@@ -32,16 +32,22 @@ func (s *Subscription) copyRevision() *pb.MetaRevision {
 func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	revision := s.copyRevision()
 	revision.Version = to.Version
-	revision.Former = append(revision.Former, &pb.MetaRevision_Former{Address: hashText(s.Address), Selector: hashText(s.Selector)})
-	if len(revision.Former) > maxFormer {
-		// The original stays, because an application that is never updated keeps asking for it.
-		revision.Former = slices.Delete(revision.Former, 1, 2)
-	}
 	next := *s
 	next.Address = to.Address
 	next.Selector = to.Selector
 	next.Revision = revision
 	next.Pending = nil
+	for _, address := range append(s.addresses(), s.Address) {
+		// A link that names its subscription may ask for only some of the addresses, so each removed one counts too.
+		isNeeded := address == s.Address || (hasExplicitName(s.Identity) && !next.hasAddresses(address))
+		former := &pb.MetaRevision_Former{Address: hashText(address), Selector: hashText(s.Selector)}
+		isSame := func(f *pb.MetaRevision_Former) bool {
+			return f.Address == former.Address && f.Selector == former.Selector
+		}
+		if isNeeded && !slices.ContainsFunc(revision.Former, isSame) {
+			revision.Former = append(revision.Former, former)
+		}
+	}
 	return &next
 }
 
@@ -63,7 +69,11 @@ func (s *Subscription) hasAddresses(list string) bool {
 func (s *Subscription) serves(in *pb.OpenRequest) bool {
 	// KeepSelector is set for a link that names its subscription and has no filter. It accepts any selector.
 	selectorFits := in.KeepSelector || in.Selector == s.Selector
-	namesSubset := hasExplicitName(s.Identity) && s.hasAddresses(in.Address)
+	namesSubset := hasExplicitName(s.Identity) && model.EveryElement(in.Address, func(address string) bool {
+		hash := hashText(address)
+		hadIt := slices.ContainsFunc(s.Revision.GetFormer(), func(former *pb.MetaRevision_Former) bool { return former.Address == hash })
+		return hadIt || s.hasAddresses(address)
+	})
 	switch {
 	case selectorFits && (in.Address == s.Address || namesSubset):
 		return true

@@ -4,7 +4,9 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
@@ -39,7 +41,7 @@ func TestJMSLinkWithAnEarlierDefinitionKeepsTheSubscription(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		link := attachRequest("l", "a.old", c.routers[0])
 		id := c.open(link).Sub
-		for version := 1; version <= maxFormer+1; version++ {
+		for version := 1; version <= 12; version++ {
 			wantGranted(t, c.edit(id, "a.new", fmt.Sprint("v = ", version)))
 		}
 		wantInterests(t, c.machine(), "a.new")
@@ -49,13 +51,13 @@ func TestJMSLinkWithAnEarlierDefinitionKeepsTheSubscription(t *testing.T) {
 			t.Fatal("the original definition has replaced the subscription")
 		}
 		link.Address = "a.new"
-		link.Selector = "v = 2"
-		if c.open(link).Sub != id {
-			t.Fatal("a recent definition has replaced the subscription")
-		}
 		link.Selector = "v = 1"
+		if c.open(link).Sub != id {
+			t.Fatal("an earlier definition has replaced the subscription")
+		}
+		link.Selector = "v = 0"
 		if c.open(link).Sub == id {
-			t.Fatal("a forgotten definition has not replaced the subscription")
+			t.Fatal("an unknown definition has not replaced the subscription")
 		}
 	})
 }
@@ -155,5 +157,129 @@ func recoverDuringEdit(t *testing.T, metaSteps int, shardHasIt bool) {
 	}
 	if want := metaSteps == len(steps) || shardHasIt; s.Identity.Shared != want || updates[shard].Limits[0].Shared != want {
 		t.Errorf("meta has %v, and the shard gets %v; want shared=%t", s.Identity, updates[shard], want)
+	}
+}
+
+func TestG16NamedLinkMayAskForRemovedAddresses(t *testing.T) {
+	s := &Subscription{Identity: &pb.Identity{Name: "s"}, Address: "o.a,o.b,o.c"}
+	s = s.rebound(&pb.MetaBeginRebind{Address: "o.b,o.d", Selector: "v = 2", Version: 1})
+	for address, want := range map[string]bool{"o.a": true, "o.a,o.b": true, "o.a,o.c": true, "o.x": false, "o.a,o.x": false} {
+		if got := s.serves(&pb.OpenRequest{Address: address}); got != want {
+			t.Errorf("serves %s: %t, want %t", address, got, want)
+		}
+	}
+	if s.serves(&pb.OpenRequest{Address: "o.a", Selector: "v = 3"}) {
+		t.Error("it serves an unknown selector")
+	}
+}
+
+func TestEarlierDefinitionsAreBounded(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		link := attachRequest("l", "a.old", c.routers[0])
+		link.Identity = &pb.Identity{Owner: "anna", Name: "s"}
+		id := c.open(link).Sub
+		const length = 64
+		moveToList := func(n int) error {
+			var list []string
+			for i := range length {
+				list = append(list, fmt.Sprintf("a.%d.%d", n, i))
+			}
+			return c.edit(id, model.JoinList(list), "")
+		}
+		for n := range maxFormer / length {
+			wantGranted(t, moveToList(0)) // a repeated definition counts once
+			wantGranted(t, moveToList(n))
+		}
+		wantRefused(t, moveToList(maxFormer), amqp.ErrCondResourceLimitExceeded, "earlier definitions")
+	})
+}
+
+// stallEdit begins an edit that the shard fails until finish is called.
+func (c *cluster) stallEdit(id uint64, address string) (finish func()) {
+	c.shards.failSeeks(errShard)
+	result := make(chan error, 1)
+	go func() { result <- c.edit(id, address, "") }()
+	c.until("the edit has begun", func() bool { return c.machine().sub(id).Pending != nil })
+	return func() {
+		c.shards.failSeeks(nil)
+		<-result // it fails after a deletion, although the edit continues
+		c.until("the edit has finished", func() bool { return c.machine().sub(id).Address == address })
+	}
+}
+
+func TestChangeDuringAnEditIsJudgedOnTheNewAddress(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		policy := model.Policy{Rules: []model.Rule{{Pattern: "a.new", Defaults: model.Limits{MaxMessages: 1}}}}
+		c.setPolicy(policy)
+		id := c.open(attachRequest("l", "a.old", c.routers[0])).Sub
+		setLimits := func(l model.Limits) error {
+			return send(c.sim, c.client, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Id: id, AnyOwner: true}, Limits: l.Encode(), Replace: true})
+		}
+		wantGranted(t, setLimits(model.Limits{MaxMessages: 10}))
+		finish := c.stallEdit(id, "a.new")
+		cleared := make(chan error, 1)
+		go func() { cleared <- setLimits(model.Limits{}) }()
+		time.Sleep(time.Second)
+		if len(cleared) > 0 {
+			t.Error("clearing the limit was judged on the old address")
+		}
+		wantGranted(t, setLimits(model.Limits{MaxMessages: 20}))
+		policy.Rules[0].Defaults.MaxAgeMS = 60_000
+		wantRefused(t, send(c.sim, c.client, &pb.SetPolicyRequest{Policy: policy.Encode()}), amqp.ErrCondNotAllowed, "max-age")
+		finish()
+		wantGranted(t, <-cleared)
+		c.setPolicy(policy)
+	})
+}
+
+func TestUndeleteDuringAnEditFinishesIt(t *testing.T) {
+	inClusterWithUndelete(t, nil, func(t *testing.T, c *cluster) {
+		id := c.open(attachRequest("l", "a.old", c.routers[0])).Sub
+		ref := &pb.SubscriptionRef{Id: id, AnyOwner: true}
+		finish := c.stallEdit(id, "a.new")
+		wantGranted(t, send(c.sim, c.client, &pb.DeleteSubscriptionRequest{Ref: ref}))
+		wantGranted(t, send(c.sim, c.client, &pb.UndeleteRequest{Ref: ref}))
+		finish()
+		c.awaitCursor(id, func(x cursor) bool { return x.address == "a.new" })
+		wantInterests(t, c.machine(), "a.new")
+		wantGranted(t, c.edit(id, "a.old", ""))
+	})
+}
+
+func TestG15EditsCountAgainstTheViewBounds(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		heavy := func(i int) string { return fmt.Sprint("p = ", i, strings.Repeat(" OR p LIKE '%a_b%'", 30)) }
+		var ids []uint64
+		var err error
+		for i := 0; err == nil && i < maxViews; i++ {
+			ids = append(ids, c.open(attachRequest(fmt.Sprint(i), "a", c.routers[0])).Sub)
+			err = c.edit(ids[i], "a", heavy(i))
+		}
+		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "selector weight")
+		wantGranted(t, c.edit(ids[0], "a", "")) // this releases its view
+		last := len(ids) - 1
+		wantGranted(t, c.edit(ids[last], "a", heavy(last)))
+	})
+}
+
+func TestRecoveryRaisesTheLimitsOfAnAdoptedAddress(t *testing.T) {
+	l := newLog(t)
+	policy := model.Policy{Rules: []model.Rule{{Pattern: "a.new", Defaults: model.Limits{MaxMessages: 1, LastValue: model.On}}}}
+	l.applyAll(&pb.MetaSetPolicy{Policy: policy.Encode()})
+	id := l.active("s", "a.old")
+	policy.Prepare()
+	limits, _ := policy.Resolve("a.old", model.Limits{})
+	l.applyAll(&pb.MetaSetLimits{Id: id, Limits: limits.Encode()})
+	c := Cursor{Sub: id, Owner: "anna", Name: l.sub(id).Name(), Address: "a.new", BindingVersion: 1, Messages: 5, Limits: limits.Bounds()}
+	apply := func(command []byte) (any, error) {
+		l.index++
+		return l.m.apply(l.state, l.index, l.time, nil, command), l.m.checkInvariants()
+	}
+	_, repairs, err := l.m.Recover(Recovery{ID: 100, Cursors: map[uint32][]Cursor{l.m.Shard(c.Address): {c}}, Apply: apply})
+	if err != nil || len(repairs) != 1 || repairs[0].Kind != LimitsRaised {
+		t.Fatalf("repairs %+v, error %v", repairs, err)
+	}
+	if next, _ := policy.Resolve("a.new", l.sub(id).requested()); limits.LoweredBy(next) != "" {
+		t.Errorf("the next leader lowers %s", limits.LoweredBy(next))
 	}
 }

@@ -40,7 +40,7 @@ const (
 	// from one role to another never lacks it.
 	stageAccess stage = iota
 	// stageHold keeps the limits that the new policy would lower until the manifest's limits raise them again. It also shares
-	// subscriptions.
+	// the subscriptions that get priority-delivery.
 	stageHold
 	stagePolicy
 	// stageRelease creates queues, before a subscription makes their address a topic. It also sets the limits that take
@@ -50,7 +50,7 @@ const (
 	stageClaim
 	// stageRemainder sets and creates the rest, which accept what their user's max-bytes leaves.
 	stageRemainder
-	// stageEdit changes addresses and selectors, once the limits that must outlast them are set.
+	// stageEdit changes addresses, selectors and sharing, once the limits that must outlast them are set.
 	stageEdit
 	// stageConflict fails if a client has taken the name of a listed subscription. Refusing the whole manifest would let
 	// that client block every change, even the loss of its own roles. The later stages rely on the listed subscriptions.

@@ -184,7 +184,8 @@ func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptio
 	edit := editTo(s, create.Address, create.Selector, create.Shared)
 	switch conflict := b.checkEdit(edit, wanted.Limits); {
 	case conflict == nil:
-		b.scheduleEdit(edit, b.setLimits(at, s, wanted.Limits))
+		b.check(at, b.checkInterimLimits(edit, wanted.Limits))
+		b.scheduleEdit(edit, wanted.Limits, b.setLimits(at, s, wanted.Limits))
 	case meta.CreatedByOperator(s):
 		b.check(at, conflict)
 	default:
@@ -219,15 +220,27 @@ func (b *backlogPlan) checkEdit(e subscriptionEdit, operator model.Limits) error
 	return err
 }
 
+// checkInterimLimits refuses an edit if the manifest could drop messages before stageEdit, while the old address still applies.
+func (b *backlogPlan) checkInterimLimits(e subscriptionEdit, operator model.Limits) error {
+	interim := b.draft.Resolve(e.from, operator)
+	final, _ := b.policy.Resolve(e.to.Address, operator.Or(rpc.Limits(e.from.ClientLimits)))
+	needed := limitsToHold(rpc.Limits(e.from.Limits), interim, final).Or(interim)
+	if lowered := needed.LoweredBy(interim); lowered != "" {
+		return fmt.Errorf("address: the file would lower the limits of %q until it has left %.200q: %s; apply in two steps, "+
+			"and keep its limits and the policy for its old address in the first", e.from.Name, e.from.Address, lowered)
+	}
+	return nil
+}
+
 // scheduleEdit adds an edit to c, which has the change of the subscription's limits.
-func (b *backlogPlan) scheduleEdit(e subscriptionEdit, c *admin.Change) {
+func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c *admin.Change) {
 	fields := e.changes()
 	if len(fields) == 0 {
 		return
 	}
 	c.Action = admin.ActionChanged
 	c.Fields = append(fields, c.Fields...)
-	if warning := e.warning(); warning != "" {
+	for _, warning := range e.warnings(b.access) {
 		b.warnf("%s", warning)
 	}
 	if added := uncovered(e.to.Address, e.from.Address); added != "" {
@@ -239,11 +252,14 @@ func (b *backlogPlan) scheduleEdit(e subscriptionEdit, c *admin.Change) {
 			return naming(e.from, err)
 		})
 	}
-	if e.to.Shared && !e.from.Shared {
-		// Sharing precedes the limits, because priority-delivery requires it.
+	// Sharing cannot be undone, so it precedes the limits and the rest of the edit only if priority-delivery requires it.
+	sharesEarly := e.to.Shared && !e.from.Shared && operator.PriorityDelivery == model.On
+	if sharesEarly {
 		schedule(stageHold, editTo(e.from, e.from.Address, e.from.Selector, true))
 	}
-	schedule(stageEdit, e)
+	if hasMore := len(fields) > 1; hasMore || !sharesEarly {
+		schedule(stageEdit, e)
+	}
 	// The broker rules are planned against the result.
 	e.from.Address = e.to.Address
 	e.from.Selector = e.to.Selector

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -39,7 +40,8 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	if err := cmp.Or(e.check(&policy.Policy, rpc.Limits(e.from.RequestedLimits)), e.authorize(caller, mayReceive)); err != nil {
 		return result, err
 	}
-	result = admin.SubscriptionEdit{Name: e.from.Name, DryRun: req.DryRun, Changes: e.changes(), Warning: e.warning()}
+	access := cmp.Or(a.cfg.Guard.State(), new(auth.State))
+	result = admin.SubscriptionEdit{Name: e.from.Name, DryRun: req.DryRun, Changes: e.changes(), Warning: strings.Join(e.warnings(access), "; ")}
 	if added := uncovered(e.to.Address, e.from.Address); added != "" {
 		grown := backlog{name: e.from.Name, owner: e.from.Owner, limits: rpc.Limits(e.from.Limits).Enforced()}
 		if result.BrokerRules, err = a.rulesEndangeredBy(ctx, &policy.Policy, added, grown); err != nil {
@@ -126,12 +128,24 @@ func (e subscriptionEdit) changes() []admin.FieldChange {
 		subscriptionEntries(e.to.Address, e.to.Selector, e.to.Shared, model.Limits{}))
 }
 
-func (e subscriptionEdit) warning() string {
-	if e.from.Shared || !e.to.Shared {
-		return ""
+func (e subscriptionEdit) warnings(access *auth.State) (warnings []string) {
+	if e.to.Shared && !e.from.Shared {
+		warnings = append(warnings, fmt.Sprintf("sharing %s cannot be undone, and its messages then keep their order only within a group-id, "+
+			"or with max-active-consumers 1", e.from.Name))
 	}
-	return fmt.Sprintf("sharing %s cannot be undone, and its messages then keep their order only within a group-id, "+
-		"or with max-active-consumers 1", e.from.Name)
+	if removed := uncovered(e.from.Address, e.to.Address); removed != "" {
+		warnings = append(warnings, fmt.Sprintf("the messages that %s has stored from %.200q stay readable, "+
+			"also without a permission or a router's grant for that address", e.from.Name, removed))
+	}
+	for _, router := range slices.Sorted(maps.Keys(access.Routers)) {
+		grant := access.Routers[router]
+		mayHaveConsumers := grant.AllowsUser(e.from.Owner) && grant.AllowsAddress(e.from.Address)
+		if mayHaveConsumers && !grant.AllowsAddress(e.to.Address) {
+			warnings = append(warnings, fmt.Sprintf("consumers of %s at router %s are detached and refused until its grant covers %.200q",
+				e.from.Name, router, e.to.Address))
+		}
+	}
+	return warnings
 }
 
 // check returns an error unless the subscription can be edited in this way. See meta.CheckEdit.

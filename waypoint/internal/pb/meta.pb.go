@@ -1892,7 +1892,7 @@ type MetaRevision struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// version is that of the last finished rebind.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	// former lists the original definition, and then the most recent ones.
+	// former lists every earlier definition, and each address removed from a named subscription.
 	Former        []*MetaRevision_Former `protobuf:"bytes,2,rep,name=former,proto3" json:"former,omitempty"`
 	WasExclusive  bool                   `protobuf:"varint,3,opt,name=was_exclusive,json=wasExclusive,proto3" json:"was_exclusive,omitempty"`
 	unknownFields protoimpl.UnknownFields

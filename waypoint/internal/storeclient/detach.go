@@ -197,7 +197,8 @@ func (s *subscription) handleEnded(condition, text string) {
 		return
 	}
 	c := amqp.Symbol(condition)
-	mayReopen := c == amqp.ErrCondResourceDeleted || c == amqp.ErrCondDetachForced
+	// Any link can meet a fence. Until it has joined, it does not know whether an operator has shared its subscription.
+	mayReopen := c == amqp.ErrCondDetachForced || (c == amqp.ErrCondResourceDeleted && s.req.Competes())
 	if mayReopen && s.reopenLocked() {
 		// The attach is not answered yet, so the link starts over without the consumer noticing.
 		s.mu.Unlock()

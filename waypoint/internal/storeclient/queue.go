@@ -284,11 +284,11 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 // maxReopens bounds how often one link is reopened.
 const maxReopens = 3
 
-// reopenLocked prepares to open a queue or a shared subscription again, after it was deleted or taken for unused before
+// reopenLocked prepares to open a queue or a subscription again, after it was deleted or taken for unused before
 // the link had reached the shard. It returns false if the link cannot be reopened.
 func (s *subscription) reopenLocked() bool {
 	// Only a joining link can start over unnoticed. After that, the consumer gets its attach response.
-	if !s.req.Competes() || s.phase != joining || s.reopens == maxReopens || s.detached {
+	if s.phase != joining || s.reopens == maxReopens || s.detached {
 		return false
 	}
 	s.reopens++

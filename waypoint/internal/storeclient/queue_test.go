@@ -252,3 +252,20 @@ func TestG15QueueRequestsOfOneUserDelayNoOther(t *testing.T) {
 		w.wantQueueRequests("notify.alice")
 	})
 }
+
+// An operator may have shared the subscription, although the link does not ask for that.
+func TestG16FencedLinkOpensAgain(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.lead("b", 1)
+		c := &consumer{t: t}
+		s := w.client.Subscribe(request(), c).(*subscription)
+		w.wait("meta's response", func() bool {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			return s.phase == joining
+		})
+		s.handleEnded(string(amqp.ErrCondDetachForced), "the subscription was taken for unused")
+		w.shard.lead("b", 1)
+		w.wait("the attach", func() bool { return slices.Contains(c.take(), "attached") })
+	})
+}
