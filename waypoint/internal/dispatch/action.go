@@ -35,7 +35,7 @@ const (
 	WaitResume                // Conditions.Paused is true
 	WaitCommit                // a lone consumer is about to get back a message that it has failed
 	WaitRead                  // the caller must read the messages that Backlog.After has not found
-	WaitMark                  // the caller must raise the high-water mark to Seq, for Entry
+	WaitMark                  // the caller must raise the high-water mark for Entry
 	WaitFind                  // the caller is searching for the result of Backlog.NextAt
 )
 
@@ -44,7 +44,7 @@ type Action struct {
 	Kind     Kind
 	Consumer *Consumer
 	Entry    *Entry
-	Seq      uint64   // for ReadWaiting and WaitMark
+	Seq      uint64   // for ReadWaiting
 	Seqs     []uint64 // sorted; the caller owns them
 
 	// For Wait.

@@ -17,6 +17,7 @@ type Backlog interface {
 	After(seq uint64) (m *Message, atEnd bool)
 	// NextAt is like After for the messages with priority p and no group, but needs no payload. If the result is not known
 	// yet, it starts a search. No priority needs the messages up to scanned. The result of After stays valid.
+	// It also reports atEnd if the cursor must not wait for the search. A later call may then return a message.
 	NextAt(p shard.Priority, after, scanned uint64) (m *Message, atEnd bool)
 	// HasPriorityMark reports whether the high-water mark of its priority lets a message pass Conditions.Mark.
 	HasPriorityMark(m *Message) bool
@@ -52,10 +53,8 @@ type Start struct {
 	Floor shard.Position
 	// MaybeSeen is the seq up to which an earlier leader may have sent messages of any priority.
 	MaybeSeen uint64
-	// LastSeen is the seq up to which it may have sent those of some priorities, if that is higher.
-	LastSeen uint64
-	// LastSettled is a seq after which no message is settled.
-	LastSettled uint64
+	// LastHistory is a seq after which no message has a History: none is settled, or may have been sent.
+	LastHistory uint64
 }
 
 // Conditions are the facts that change without an event. Times are elapsed milliseconds on the Raft group's clock.
@@ -125,7 +124,7 @@ func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.table = table{next: start.Floor}
 	c.index = index{}
 	c.earlyNext = max(start.Floor.Seq, start.MaybeSeen)
-	c.marks = scanMarks{historyThrough: max(start.MaybeSeen, start.LastSeen, start.LastSettled)}
+	c.marks = scanMarks{historyThrough: start.LastHistory}
 	c.lanes.restart()
 }
 
@@ -225,7 +224,7 @@ func (c *Cursor) Rescan() {
 func (c *Cursor) Reconciled() {
 	if !c.reconciled {
 		c.reconciled = true
-		c.lanes.returnToSkipped()
+		c.lanes.restart()
 		c.elect()
 	}
 }
@@ -321,7 +320,7 @@ func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
 
 // The approximate heap sizes of an entry with its slots in the table and the index, and of a group with its slot.
 const (
-	entryBytes = 248
+	entryBytes = 232
 	groupBytes = 160
 )
 

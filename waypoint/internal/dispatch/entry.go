@@ -12,12 +12,17 @@ type Message struct {
 	Before shard.Totals // the topic's running totals without the message
 	After  shard.Totals // and with it
 	Time   int64        // when it was stored
-	Expiry shard.Expiry
-	Due    int64  // when its delivery delay ends; 0 if it has none
-	Group  uint64 // the hash of its group-id (AMQP 3.2.4); 0 if it has none
+	Due    int64        // when its delivery delay ends; 0 if it has none
+	Group  uint64       // the hash of its group-id (AMQP 3.2.4); 0 if it has none
 
+	// The fields of shard.Expiry are separate, so that Priority fills their padding. That saves 16 bytes for each Entry.
+	Until    int64
+	TTL      uint32
 	Priority shard.Priority // the default if it has a group
 }
+
+// Expiry returns the message's TTL and absolute expiry time.
+func (m *Message) Expiry() shard.Expiry { return shard.Expiry{TTL: m.TTL, Until: m.Until} }
 
 // Range returns the range that contains only this message.
 func (m *Message) Range() shard.Range {

@@ -15,13 +15,9 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 //
 // The rejected design was to let the scan sort the backlog. That takes an entry for each message, and reads all payloads.
 
-// lanes has a lane for each Priority.Level. It is nil unless the cursor delivers by priority.
-type lanes []lane
-
-type lane struct {
-	after   uint64 // the lane continues after this seq, or after table.next if that is higher
-	skipped uint64 // the first message that it has left out because the cursor was not reconciled; 0 if none
-}
+// lanes has, for each Priority.Level, the seq after which its lane continues, unless table.next is higher.
+// It is nil unless the cursor delivers by priority.
+type lanes []uint64
 
 // rankOf returns the rank of a message in listReady.
 func (ls lanes) rankOf(m *Message) int64 {
@@ -33,15 +29,6 @@ func (ls lanes) rankOf(m *Message) int64 {
 
 // restart moves the lanes back to the scan. It must be called when waiting entries are forgotten or lose their lists.
 func (ls lanes) restart() { clear(ls) }
-
-// returnToSkipped moves each lane back to the first message that it has left out.
-func (ls lanes) returnToSkipped() {
-	for i, l := range ls {
-		if l.skipped != 0 {
-			ls[i] = lane{after: l.skipped - 1}
-		}
-	}
-}
 
 // IsPrioritized reports whether the cursor delivers by priority. An ordered cursor never does.
 func (c *Cursor) IsPrioritized() bool { return c.lanes != nil }
@@ -71,50 +58,38 @@ func (c *Cursor) overtake(p shard.Priority) (a Action, mustReturn bool) {
 	return Action{}, false
 }
 
-// overtakeEntry is overtake for an entry of listReady.
-func (c *Cursor) overtakeEntry(e *Entry) (a Action, mustReturn bool) {
-	if e.isAhead && c.lanes[e.Priority.Level()].after < e.Seq {
-		// Its own lane has yet to get to it, as after Shed, and may find earlier messages of the same priority.
-		return c.overtake(e.Priority - 1)
-	}
-	return c.overtake(e.Priority)
-}
-
 // LaneBatch is the most messages that a lane passes in one Step. Their payloads are read together.
 const LaneBatch = 256
 
 // advanceLane passes the next messages of a priority.
 func (c *Cursor) advanceLane(p shard.Priority) (passed int, atEnd bool) {
-	l := &c.lanes[p.Level()]
+	after := &c.lanes[p.Level()]
 	scanned := c.table.next.Seq
 	visitLimit := c.visits + maxStepVisits
 	for ; passed < LaneBatch && c.visits < visitLimit; passed++ {
 		var m *Message
-		m, atEnd = c.backlog.NextAt(p, max(l.after, scanned), scanned)
+		m, atEnd = c.backlog.NextAt(p, max(*after, scanned), scanned)
 		if m == nil {
 			return passed, atEnd
 		}
-		l.after = m.Seq
-		if !c.expedite(m) && l.skipped == 0 {
-			l.skipped = m.Seq
-		}
+		*after = m.Seq
+		c.expedite(m)
 	}
 	return passed, false
 }
 
-// expedite files a message ahead of the scan, if it needs that. It returns false if that must wait for Reconciled.
-func (c *Cursor) expedite(m *Message) bool {
+// expedite files a message ahead of the scan, if it needs that.
+func (c *Cursor) expedite(m *Message) {
 	e := c.table.find(m.Seq)
 	history := c.backlog.History(m)
 	switch {
 	case history.Settled, e != nil && !e.awaitsScan():
 	case history.MaybeSeen && !c.reconciled:
-		return false // a router that has not reported yet may have it
+		// A router that has not reported yet may have it. Reconciled restarts the lanes.
 	case e == nil:
 		c.putBack(c.newEntry(m, &history))
 	default:
 		e.Due = m.Due // the timeline may have changed
 		c.file(e)
 	}
-	return true
 }

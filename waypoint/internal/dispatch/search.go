@@ -190,7 +190,7 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 			return Action{}, false
 		}
 		if l == listReady && c.IsPrioritized() && c.mayOvertake {
-			if a, mustReturn := c.overtakeEntry(e); mustReturn {
+			if a, mustReturn := c.overtake(e.Priority); mustReturn {
 				return a, true
 			}
 		}

@@ -2,15 +2,19 @@ package dispatch
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// Shed frees up to about the given number of bytes. It forgets the messages that the scan has passed last, and moves the scan
-// back so that it finds them again. It returns how many messages it has looked at, at most limit.
+// Shed frees up to about the given number of bytes. It forgets the newest waiting messages, and moves the lanes and the scan
+// back so that they find them again. It returns how many messages it has looked at, at most limit.
 //
 // It keeps the oldest waiting message, which the scan would take again at once, and the messages that have been with a
 // consumer, whose entries know more than the scan would. All that it keeps can still be sent without memory.
 func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	// During a rescan, the scan has to get to the entries ahead. It could not cross a gap without memory.
-	if c.marks.isRescanning(c.table.next.Seq) || c.table.waiting.Len() < 2 {
+	if c.marks.isRescanning(c.table.next.Seq) {
 		return 0
+	}
+	// The messages ahead go first. If they stayed, they would overtake earlier ones of their priority.
+	if n := c.shedAhead(bytes, limit); n > 0 || c.table.waiting.Len() < 2 {
+		return n
 	}
 	// The walk goes from the newest to the oldest, and must stop before the oldest.
 	limit = min(limit, c.table.waiting.Len()-1)
@@ -24,7 +28,7 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	}
 	var shed []*Entry
 	c.table.waiting.Reverse(func(seq uint64, e *Entry) bool {
-		mustKeep := e.sentTo != 0 || e.hasRefusals()
+		mustKeep := e.wasWithConsumer()
 		if seq < lastGrouped || (mustKeep && c.groups.isGrouped(&e.Message)) {
 			return false
 		}
@@ -49,3 +53,22 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	c.lanes.restart()
 	return visited
 }
+
+// shedAhead is Shed for the messages ahead of the scan. It returns how many it has forgotten.
+func (c *Cursor) shedAhead(bytes int64, limit int) int {
+	var shed []*Entry
+	c.table.ahead.Reverse(func(seq uint64, e *Entry) bool {
+		isPassed := seq <= c.scanPosition() // by the provisional scan, which does not move back
+		if e.State == Waiting && !isPassed && !e.wasWithConsumer() {
+			shed = append(shed, e)
+		}
+		return !isPassed && len(shed) < limit && int64(len(shed))*entryBytes < bytes
+	})
+	for _, e := range shed {
+		c.discard(e)
+		c.lanes.restart()
+	}
+	return len(shed)
+}
+
+func (e *Entry) wasWithConsumer() bool { return e.sentTo != 0 || e.hasRefusals() }

@@ -250,7 +250,6 @@ func (c *Cursor) isMarked(e *Entry) bool {
 
 func (c *Cursor) waitForMark(e *Entry) Action {
 	a := c.wait(WaitMark)
-	a.Seq = e.Seq
 	a.Entry = e
 	return a
 }

@@ -98,13 +98,13 @@ func (w *world) startCursor() {
 }
 
 func (w *world) start() Start {
-	start := Start{MaybeSeen: w.maybeSeen, LastSeen: w.seenMarks.Max()}
+	start := Start{MaybeSeen: w.maybeSeen, LastHistory: max(w.maybeSeen, w.seenMarks.Max())}
 	for _, m := range w.messages {
 		if m.Settled && start.Floor.Seq == m.Seq-1 {
 			start.Floor = m.end()
 		}
 		if m.Settled {
-			start.LastSettled = m.Seq
+			start.LastHistory = max(start.LastHistory, m.Seq)
 		}
 	}
 	return start
@@ -369,6 +369,9 @@ func (w *world) step() bool {
 	switch a.Kind {
 	case Wait:
 		w.wait = a
+		if a.Reason == WaitMark {
+			w.wait.Seq = a.Entry.Seq // the entry may be reused before the commit
+		}
 	case Send:
 		w.send(a.Consumer.Data.(*client), a.Entry)
 	case Dispose:

@@ -35,7 +35,9 @@ func (b *cursorBacklog) endStep() {
 
 // describe returns what the core has to know of a message.
 func (d *dispatcher) describe(m *message.Message) dispatch.Message {
-	described := dispatch.Message{Seq: m.Seq, Before: m.Before, After: m.After, Time: m.Time, Expiry: m.Expiry, Group: m.Group}
+	described := dispatch.Message{
+		Seq: m.Seq, Before: m.Before, After: m.After, Time: m.Time, TTL: m.Expiry.TTL, Until: m.Expiry.Until, Group: m.Group,
+	}
 	if m.Group == 0 {
 		described.Priority = m.Priority
 	}
@@ -72,29 +74,29 @@ func (b *cursorBacklog) NextAt(p shard.Priority, after, scanned uint64) (*dispat
 		d.work += actionWork
 		return new(d.describe(m)), false
 	}
-	if !atEnd {
-		b.searchDisk(p, backlog)
+	if atEnd {
+		return nil, true
 	}
-	return nil, atEnd
+	search, wait := b.finder.Begin(p, backlog, d.epoch.Now())
+	if search != nil {
+		b.searchDisk(search)
+	}
+	return nil, !wait
 }
 
-// searchDisk continues the search for a priority off the loop, and then wakes the cursor.
-func (b *cursorBacklog) searchDisk(p shard.Priority, backlog priority.Backlog) {
+// searchDisk runs a search off the loop, and then wakes the cursor.
+func (b *cursorBacklog) searchDisk(search *priority.Search) {
 	d, c := b.d, b.c
 	finder := b.finder // a seek may replace it meanwhile
-	search := finder.Begin(p, backlog)
-	if search == nil {
-		return
-	}
 	d.reader.Do(func(m *shard.Machine) {
 		err := search.Run(m, c.sub)
 		d.epoch.Post(func() {
-			finder.Finish(search)
+			finder.Finish(search, d.epoch.Now())
 			if err == nil {
 				d.wake(c)
 			} else if !errors.Is(err, storage.ErrNotFound) { // otherwise the subscription has been deleted
 				d.log.Error("cannot search for urgent messages", "subscription", c.name, "error", err)
-				d.retryLater(c)
+				finder.Pause(d.epoch.Now()) // the next tick wakes a cursor in WaitFind
 			}
 		})
 	})
@@ -146,15 +148,15 @@ func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool { return b.expiryCau
 // InDoubtUntil covers the time in which the cluster cannot tell downtime from a wrong clock. Sending the message would be
 // wrong after downtime, and dropping it would be wrong otherwise. dispatcher.timelineChanged ends the wait.
 func (b *cursorBacklog) InDoubtUntil(m *dispatch.Message) int64 {
-	if m.Expiry == (shard.Expiry{}) {
+	if m.Expiry() == (shard.Expiry{}) {
 		return 0
 	}
 	clock := b.d.cfg.Raft
 	timeline := clock.Timeline()
-	if timeline.Settled() || m.Expiry.Deadline(m.Time, timeline.Presumed()) > clock.Now() {
+	if timeline.Settled() || m.Expiry().Deadline(m.Time, timeline.Presumed()) > clock.Now() {
 		return 0
 	}
-	return m.Expiry.Deadline(m.Time, timeline)
+	return m.Expiry().Deadline(m.Time, timeline)
 }
 
 // expiryCause returns why a message is too old to be sent, or 0.
@@ -165,7 +167,7 @@ func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	if b.d.lastValues.IsSuperseded(c.sub, m.Seq) {
 		return model.CauseSuperseded
 	}
-	if m.Expiry != (shard.Expiry{}) && m.Expiry.Deadline(m.Time, clock.Timeline()) <= clock.Now() {
+	if m.Expiry() != (shard.Expiry{}) && m.Expiry().Deadline(m.Time, clock.Timeline()) <= clock.Now() {
 		return model.CauseExpired
 	}
 	// The limiter enforces max-age. But a move is not replicated, so an earlier leader may have stored the dead letter and sent

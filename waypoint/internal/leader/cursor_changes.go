@@ -39,9 +39,8 @@ func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 	c.charge.Tracked = d.machine.TrackedBytes(c.sub)
 	c.startMarks = startMarks{all: cur.HighWaterMark, byPriority: cur.PriorityMarks}
 	c.backlog.finder = nil
-	return dispatch.Start{
-		Floor: cur.Floor, MaybeSeen: min(c.maybeSeen, cur.HighWaterMark), LastSeen: c.maybeSeen, LastSettled: d.machine.LastSettled(c.sub),
-	}
+	lastHistory := max(c.maybeSeen, d.machine.LastSettled(c.sub))
+	return dispatch.Start{Floor: cur.Floor, MaybeSeen: min(c.maybeSeen, cur.HighWaterMark), LastHistory: lastHistory}
 }
 
 // copyHolder copies the link generation, its router and the high-water mark.

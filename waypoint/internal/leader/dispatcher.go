@@ -143,8 +143,11 @@ func (d *dispatcher) tick() {
 // charge charges the DispatchBudget for what a cursor holds now, which decides whether it may grow.
 func (d *dispatcher) charge(c *cursor) {
 	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes()+c.backlog.finder.Bytes())
-	if !c.charge.MayGrow {
-		c.backlog.finder.Release()
+	if finder := c.backlog.finder; !c.charge.MayOvertake && finder.Bytes() > 0 {
+		// Without the pause, the same search would take the freed memory again before the scan could use it (G14).
+		finder.Release()
+		finder.Pause(d.epoch.Now())
+		d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes())
 	}
 }
 
@@ -358,11 +361,11 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 		d.reads.requestNew(c)
 	case dispatch.WaitMark:
 		// The core may also be waiting at a lower sendLimit, which ends without a new mark.
-		if a.Seq > c.markOf(a.Entry.Priority) {
-			d.marks.request(c, a.Entry.Priority, a.Seq)
+		if e := a.Entry; e.Seq > c.markOf(e.Priority) {
+			d.marks.request(c, e.Priority, e.Seq)
 		}
-	case dispatch.WaitMemory:
-		d.retryLater(c) // other cursors may make room
+	case dispatch.WaitMemory, dispatch.WaitFind:
+		d.retryLater(c) // other cursors may make room, and the wait for a search also ends by time
 	case dispatch.WaitResume:
 		// A pause with a duration ends without a command, so tick has to watch it.
 		if c.status.Paused != rpc.UntilResumed {
@@ -427,7 +430,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 // returned must be called for a delivery that comes back from its consumer.
 func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 	c.gaps.Returned(&e.GapTicket)
-	if e.Expiry != (shard.Expiry{}) {
+	if e.Expiry() != (shard.Expiry{}) {
 		// The expiry scan skips messages in flight, so it has to look at this one again.
 		d.machine.Expiries.FrontMoved(c.sub)
 	}

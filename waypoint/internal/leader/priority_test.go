@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 var byPriority = model.Limits{PriorityDelivery: model.On, MaxInFlight: 10_000}
@@ -115,6 +116,82 @@ func TestG14MixedPrioritiesDrainWithinTheBudget(t *testing.T) {
 				t.Fatalf("round %d has %d deliveries, want a full window; the usage is %+v", round, len(got), u)
 			}
 			a.accept(sub, 1, got...)
+		}
+	})
+}
+
+// The result of one search takes more than the budget.
+func TestG14SearchBeyondTheBudgetDoesNotStopDelivery(t *testing.T) {
+	configure := func(c *Config) {
+		c.CacheBytes = 1
+		c.DispatchBudget = NewDispatchBudget(40_000)
+	}
+	withShard(t, configure, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", byPriority)
+		a := ts.connect("r1", 1)
+		a.publishPriorities(1, 4)
+		a.attachAll(sub, 1, 1)
+		wantSeqs(t, a, "1")
+		a.publishPriorities(300, 4, 9)
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 11})
+		ts.sleep(3 * time.Second)
+		if got := len(a.deliveries()); got != 10 {
+			t.Errorf("got %d messages, want 10", got)
+		}
+	})
+}
+
+func TestUrgentMessageOvertakesLongAfterASearchWithoutDelivery(t *testing.T) {
+	withShard(t, func(c *Config) { c.CacheBytes = 1 }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", byPriority)
+		a := ts.connect("r1", 1)
+		a.publish("jobs", delayedBy(t, time.Hour), delayedBy(t, time.Hour))
+		a.attachAll(sub, 1, 1)
+		a.send(&pb.Credit{Sub: sub, Gen: 1})
+		a.publishPriorities(1, 4, 4, 9)
+		ts.sleep(2 * time.Second)
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
+		wantSeqs(t, a, "5")
+	})
+}
+
+func TestG08SlowSearchDelaysDeliveryOnlyBriefly(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", byPriority)
+		a := ts.connect("r1", 1)
+		a.attachAll(sub, 1, 0)       // so that the messages are cached
+		a.publishPriorities(3000, 4) // too many to search on the loop
+		a.publishPriorities(1, 9)
+		for range 64 { // more than there are readers
+			until := time.Now().Add(3 * time.Second)
+			ts.leader.reader.Do(func(*shard.Machine) { time.Sleep(time.Until(until)) })
+		}
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
+		wantSeqs(t, a, "")
+		ts.sleep(2 * time.Second)
+		wantSeqs(t, a, "1 2")
+		ts.sleep(1500 * time.Millisecond)
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
+		wantSeqs(t, a, "3001")
+	})
+}
+
+func TestG06OvertakenMessagesAreNotDroppedAsInFlight(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", byPriority)
+		a := ts.connect("r1", 1)
+		a.publishPriorities(3000, 4)
+		a.publishPriorities(1, 9, 4)
+		a.attachAll(sub, 1, 1)
+		wantSeqs(t, a, "3001")
+
+		ts.restart()
+		limits := byPriority
+		limits.MaxBytes = 1
+		ts.setLimits(sub, limits)
+		cur := ts.cursor(sub)
+		if got, want := cur.ByCause[model.CauseInFlight].Messages, cur.HighWaterMark+1; got != want || cur.Backlog.Messages > 1 {
+			t.Errorf("the drops are %s, want %d in flight", ts.dropCauses(sub), want)
 		}
 	})
 }

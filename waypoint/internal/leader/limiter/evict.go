@@ -16,12 +16,14 @@ import (
 // processed with model.CauseInFlight.
 type eviction struct {
 	sub    uint64
+	cursor *shard.Cursor
 	core   *dispatch.Cursor // may be nil
 	change *batch.Change
 	finder message.Finder
 
 	locked  map[uint64]shard.Range // by seq; neither free nor in flight
 	inDoubt uint64                 // see View.InDoubt
+	checked int                    // the records that dropInDoubt has read
 	free    freeRanges
 	drops   []shard.Drop // the result, one for each cause
 }
@@ -36,7 +38,7 @@ func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Posit
 	}
 	view := r.cfg.Cursors.View(cur)
 	e := &eviction{
-		sub: cur.Sub, core: view.Core, change: b.Change(cur.Sub), locked: view.Locked, inDoubt: view.InDoubt,
+		sub: cur.Sub, cursor: cur, core: view.Core, change: b.Change(cur.Sub), locked: view.Locked, inDoubt: view.InDoubt,
 		finder: message.Finder{
 			Machine: r.cfg.Machine, Log: r.cfg.Log, Cache: &b.Searches,
 			Topic: cur.Topic, Recent: view.Recent, Appended: appended, Applied: end.Seq,
@@ -91,7 +93,7 @@ func (e *eviction) drop(cause model.Cause, x shard.Range) {
 // dropFront drops x, which is a prefix of the first free range.
 func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	e.free.consume(x)
-	// A router that has not reattached may hold the messages up to inDoubt, so they count as in flight. If x extends
+	// A router that has not reattached may hold the messages up to inDoubt. If x extends
 	// beyond that seq, it is split there. A failed search leaves all of x in doubt.
 	if x.From <= e.inDoubt {
 		doubtful := x
@@ -101,11 +103,36 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 				doubtful.After = m.Before
 			}
 		}
-		e.drop(model.CauseInFlight, doubtful)
+		e.dropInDoubt(cause, doubtful)
 		x.From = doubtful.Through + 1
 		x.Before = doubtful.After
 	}
 	e.drop(cause, x)
+}
+
+// maxCheckedRecords bounds the records that dropInDoubt reads for one eviction, because it runs on the loop.
+const maxCheckedRecords = 16 << 10
+
+// dropInDoubt drops x as in flight, except for the messages that urgent ones have only overtaken.
+func (e *eviction) dropInDoubt(cause model.Cause, x shard.Range) {
+	if cur := e.cursor; cur.PriorityMarks != nil && e.checked < maxCheckedRecords {
+		// A failed read leaves the rest of x in doubt.
+		_, _ = message.ScanBacklog(e.finder.Machine, e.sub, x.From, func(m *shard.Message) bool {
+			e.checked++
+			var p shard.Priority // the default applies within a group
+			if m.Group == 0 {
+				p = m.Priority
+			}
+			if mark := max(cur.HighWaterMark, cur.PriorityMarks.At(p)); mark < m.Seq && m.Seq <= x.Through {
+				e.drop(model.CauseInFlight, shard.Range{From: x.From, Through: m.Seq - 1, Before: x.Before, After: m.Before})
+				e.drop(cause, m.Range())
+				x.From = m.Seq + 1
+				x.Before = m.After
+			}
+			return m.Seq < x.Through && e.checked < maxCheckedRecords
+		})
+	}
+	e.drop(model.CauseInFlight, x)
 }
 
 // outWhere returns, in order, the messages that are out, that the batch may drop, and that match.
@@ -198,7 +225,7 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 		dropped = dropped.Add(x.Totals())
 		if x.From <= e.inDoubt {
 			// A router that has not reattached may hold some of x.
-			e.drop(model.CauseInFlight, x)
+			e.dropInDoubt(cause, x)
 		} else {
 			e.drop(cause, x)
 		}

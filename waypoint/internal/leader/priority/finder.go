@@ -7,6 +7,8 @@
 package priority
 
 import (
+	"time"
+
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -17,6 +19,8 @@ const (
 	maxFound = dispatch.LaneBatch
 	// maxDiskRecords bounds one search on disk, so that other reads wait only for milliseconds.
 	maxDiskRecords = 32 << 10
+	// maxWait bounds the time for which searches stop delivery (G8), and for which a horizon or a pause stops searches.
+	maxWait = time.Second
 )
 
 // A Finder belongs to one cursor, and to the loop. It must be replaced when a seek brings messages back. The zero value is
@@ -27,7 +31,10 @@ type Finder struct {
 
 	// horizon is the end of the backlog as of the last search on disk, or 0 if a message has been sent since. Later
 	// messages wait for that delivery. Otherwise publishers that outrun the cache could keep the cursor searching (G14).
-	horizon uint64
+	horizon     uint64
+	began       time.Time // of the present series of searches; zero if a delivery has ended it
+	finished    time.Time // of the last search
+	pausedUntil time.Time
 }
 
 // level has, in found, all unsettled messages of one priority with after < seq <= through. It may have settled ones too.
@@ -72,22 +79,38 @@ func (f *Finder) Next(p shard.Priority, after uint64, b Backlog) (m *message.Mes
 	if len(l.found) > 0 && l.found[0].Seq <= b.End {
 		return &l.found[0], false
 	}
-	isAtHorizon := f.horizon != 0 && l.through >= f.horizon
-	return nil, l.through >= b.End || isAtHorizon
+	return nil, l.through >= b.End
 }
 
-// Begin returns a search on disk for priority p, or nil if one is running. The caller must Run it, and then call Finish.
-func (f *Finder) Begin(p shard.Priority, b Backlog) *Search {
-	if f.running {
-		return nil
+// Begin returns the next search on disk for priority p, if one is due. The caller must Run it, and then call Finish.
+// wait is false if the cursor must send other messages meanwhile.
+func (f *Finder) Begin(p shard.Priority, b Backlog, now time.Time) (s *Search, wait bool) {
+	if !f.running && now.Sub(f.finished) >= maxWait {
+		// The earlier searches have led to no delivery, and must not count for this one.
+		f.horizon = 0
+		f.began = now
 	}
-	f.running = true
-	return new(f.newSearch(p, b))
+	isAtHorizon := f.horizon != 0 && f.levels[p.Level()].through >= f.horizon
+	if isAtHorizon || now.Before(f.pausedUntil) {
+		return nil, false
+	}
+	if f.began.IsZero() {
+		f.began = now
+	}
+	if !f.running {
+		f.running = true
+		s = new(f.newSearch(p, b))
+	}
+	return s, now.Sub(f.began) < maxWait
 }
+
+// Pause lets the cursor send without searches on disk for a while, because the next one would be of no use either.
+func (f *Finder) Pause(now time.Time) { f.pausedUntil = now.Add(maxWait) }
 
 // Finish takes the result of a search, which is valid as far as it goes even if Run has failed.
-func (f *Finder) Finish(s *Search) {
+func (f *Finder) Finish(s *Search, now time.Time) {
 	f.running = false
+	f.finished = now
 	if f.horizon == 0 && s.through == s.end {
 		f.horizon = s.end
 	}
@@ -96,8 +119,13 @@ func (f *Finder) Finish(s *Search) {
 
 // Sent records that the cursor has sent a message. f may be nil.
 func (f *Finder) Sent() {
-	if f != nil {
-		f.horizon = 0
+	if f == nil {
+		return
+	}
+	f.horizon = 0
+	// During a search, the next message must not have to wait for maxWait again.
+	if !f.running {
+		f.began = time.Time{}
 	}
 }
 
@@ -118,8 +146,11 @@ func (f *Finder) newSearch(p shard.Priority, b Backlog) Search {
 func (f *Finder) merge(s *Search) {
 	for i, part := range s.parts {
 		l := &f.levels[i]
-		if l.through != part.after {
-			continue // it has moved during the search
+		if l.through < part.after {
+			continue // it has moved back during the search
+		}
+		for len(part.found) > 0 && part.found[0].Seq <= l.through {
+			part.found = part.found[1:] // the scan has passed it during the search
 		}
 		l.found = append(l.found, part.found...)
 		if part.room > 0 {
@@ -141,11 +172,8 @@ func (f *Finder) Bytes() (n int64) {
 	return n
 }
 
-// Release frees the buffers. Each priority continues at its first buffered message. f may be nil.
+// Release frees the buffers. Each priority continues at its first buffered message.
 func (f *Finder) Release() {
-	if f == nil {
-		return
-	}
 	for i, l := range f.levels {
 		if len(l.found) > 0 {
 			f.levels[i] = level{after: l.after, through: l.found[0].Seq - 1}

@@ -2,6 +2,7 @@ package priority
 
 import (
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
@@ -32,14 +33,14 @@ func TestFinderAgreesWithANaiveSearch(t *testing.T) {
 			f.Release()
 		case roll < 20 && running != nil:
 			running.readCache(b.Recent)
-			f.Finish(running)
+			f.Finish(running, time.Now())
 			running = nil
 		}
 		var got, want uint64
 		if m, atEnd := f.Next(p, *at, b); m != nil {
 			got = m.Seq
 		} else if !atEnd {
-			if s := f.Begin(p, b); s != nil {
+			if s, _ := f.Begin(p, b, time.Now()); s != nil {
 				running = s
 			}
 			continue
@@ -59,14 +60,15 @@ func TestFinderAgreesWithANaiveSearch(t *testing.T) {
 func TestG14PublishersCannotKeepAFinderSearching(t *testing.T) {
 	uncached := func(end uint64) Backlog { return Backlog{End: end, Recent: new(message.NewRecent(end))} }
 	var f Finder
-	s := f.Begin(shard.MaxPriority, uncached(10))
+	now := time.Now()
+	s, _ := f.Begin(shard.MaxPriority, uncached(10), now)
 	s.through = s.end
-	f.Finish(s)
-	if _, atEnd := f.Next(shard.MaxPriority, 0, uncached(20)); !atEnd {
+	f.Finish(s, now)
+	if _, wait := f.Begin(shard.MaxPriority, uncached(20), now); wait {
 		t.Error("a second search is needed before the first delivery")
 	}
 	f.Sent()
-	if _, atEnd := f.Next(shard.MaxPriority, 0, uncached(20)); atEnd {
+	if _, wait := f.Begin(shard.MaxPriority, uncached(20), now); !wait {
 		t.Error("the new messages are not searched after the delivery")
 	}
 }
