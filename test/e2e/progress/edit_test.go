@@ -71,11 +71,12 @@ func (e *edited) startEditor(s *actor.Scenario) (stop func()) {
 
 func nthEdit(n int) admin.EditSubscriptionRequest {
 	req := admin.EditSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: "edited"}, Address: new(eventsTopic), Selector: new("")}
+	variant := n % 120 // a subscription can have only a bounded number of different definitions
 	if n%2 == 0 {
-		req.AddAddresses = []string{fmt.Sprintf("work.unused%d.#", n)}
+		req.AddAddresses = []string{fmt.Sprintf("work.unused%d.#", variant)}
 	}
 	if n%3 == 0 {
-		req.Selector = new(fmt.Sprintf("absent%d IS NULL", n))
+		req.Selector = new(fmt.Sprintf("absent%d IS NULL", variant))
 	}
 	if n >= editsBeforeSharing {
 		req.Shared = new(true)
