@@ -23,6 +23,11 @@ func CutURL(address string) (path string, isURL bool) {
 // foreignPrefixes begin the addresses of RabbitMQ, ActiveMQ and Artemis that name a queue or a topic.
 var foreignPrefixes = [...]string{"/queues/", "/queue/", "/amq/queue/", "/topic/", "queue://", "topic://", "/queue://", "/topic://"}
 
+// HasForeignWildcard reports whether the last segment of an address is '>', which ActiveMQ, NATS and Solace write for '#'.
+func HasForeignWildcard(address string) bool {
+	return address == ">" || strings.HasSuffix(address, ".>") || strings.HasSuffix(address, "/>")
+}
+
 // CheckPlainAddress returns an error if an operator has written an address or a pattern in another broker's spelling. For a
 // client that spelling means a different address, so a subscription or a rule with it would silently match nothing.
 //
@@ -30,6 +35,9 @@ var foreignPrefixes = [...]string{"/queues/", "/queue/", "/amq/queue/", "/topic/
 func CheckPlainAddress(address string) error {
 	if path, isURL := CutURL(address); isURL {
 		return fmt.Errorf("%.200q is a URL, which only clients may use; write %.200q", address, CanonicalAddress(path))
+	}
+	if HasForeignWildcard(address) {
+		return fmt.Errorf("%.200q ends with another broker's wildcard; write %.200q", address, address[:len(address)-1]+"#")
 	}
 	for _, prefix := range foreignPrefixes {
 		if name, ok := strings.CutPrefix(address, prefix); ok {

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // withoutQuorum is a store in which no Get finishes.
@@ -26,7 +27,7 @@ func (w *withoutQuorum) Get(ctx context.Context, _ store.QueueRequest) (store.Qu
 }
 
 func TestG15OneUsersRequestsAreBoundedAndEndInAnOutage(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
 		queues := new(withoutQuorum)
 		s := NewService(Config{Queues: queues, Timeout: time.Second, Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler)})
 		get := amqp.Message{Properties: &amqp.Properties{Subject: "GET", To: "/queues/q"}}

@@ -101,7 +101,7 @@ func foreignSyntax(a ClientAddress) (problem string) {
 		return fmt.Sprintf("has ActiveMQ's destination options; write %.200q, and use the limit max-active-consumers for an exclusive "+
 			"consumer, link credit for prefetch, and the link property posthouse:start for a retroactive consumer", name)
 	}
-	if name == ">" || strings.HasSuffix(name, ".>") || strings.HasSuffix(name, "/>") {
+	if amqp.HasForeignWildcard(name) {
 		return fmt.Sprintf("ends with the wildcard > of ActiveMQ and Solace; write # instead, as in %.200q", name[:len(name)-1]+"#")
 	}
 	if rest, ok := strings.CutPrefix(name, "Consumer."); ok {

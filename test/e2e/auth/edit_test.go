@@ -49,6 +49,30 @@ func TestG13EditedSubscriptionNeedsPermissionOnItsRealAddresses(t *testing.T) {
 	})
 }
 
+func TestG13RemovingAnAddressDoesNotRevealItsBacklog(t *testing.T) {
+	c := sharedCluster.For(t)
+	ctx, api := deadline(t), c.Nodes[0].API()
+	public, secret := unique("site/public"), unique("site/secret")
+	ref := admin.SubscriptionRef{Name: "s", Owner: addUser(t, c, "site-user", everything(public, secret))}
+	allow := func(addresses ...string) {
+		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: ref.Owner}, Receive: &addresses}))(t)
+	}
+	must(api.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: ref.Name, Owner: ref.Owner, Address: public + "," + secret}))(t)
+	allow(public)
+	must(0, connect(t, c.Nodes[2], "bob").send(secret, text("secret")))(t)
+
+	removal := admin.EditSubscriptionRequest{SubscriptionRef: ref, RemoveAddresses: []string{secret}}
+	if _, err := api.EditSubscription(ctx, removal); !errors.Is(err, admin.ErrConflict) {
+		t.Fatalf("removing an address that the owner may not receive: %v", err)
+	}
+	allow(public, secret)
+	must(api.EditSubscription(ctx, removal))(t)
+	operator := apiAs(c.Nodes[0], addUser(t, c, "operator", everything(public), "operator"))
+	if _, err := operator.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref}); !errors.Is(err, admin.ErrForbidden) {
+		t.Errorf("peeking at a message of the removed address: %v", err)
+	}
+}
+
 func TestG13EditEndsALinkWhoseRouterLacksTheNewAddress(t *testing.T) {
 	c := sharedCluster.For(t)
 	for _, node := range []string{"edge", "far"} {

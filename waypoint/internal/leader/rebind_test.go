@@ -142,8 +142,9 @@ func TestSeekStopsAtTheLastRebind(t *testing.T) {
 		ts.rebind(sub, "shop.orders,shop.refunds", "")
 		p.publish("shop.refunds", "2")
 		ts.seek(sub, "latest", 0, 0, 1)
-		ts.seekFails(sub, "1", "was edited later")
-		ts.seek(sub, "earliest", 1, 1, 0)
+		ts.seekFails(sub, "1", "last edit")
+		ts.seekFails(sub, "earliest", "the earliest is sequence 2")
+		ts.seek(sub, "2", 1, 1, 0)
 	})
 }
 

@@ -117,8 +117,8 @@ func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubs
 		Held: as.quotas.held(s.payer()).memory, Total: as.quotas.total().memory, Bound: as.cfg.MaxMemory,
 	}
 	switch refusal := firstRefusal(s.payer(), append(as.quotas.views.claims(target), memory)...); {
-	case len(target.Revision.Former) > maxFormer:
-		q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "subscription %q cannot remember more than %d earlier definitions "+
+	case countFormer(target.Revision) > maxFormer:
+		q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "subscription %q cannot remember more than %d earlier selectors "+
 			"and removed addresses, which its consumers may still ask for; create another subscription", s.Name(), maxFormer))
 	case refusal != nil && !as.quotas.isExact():
 		// The ledger may count a pending operation twice.

@@ -13,9 +13,9 @@ import (
 )
 
 // An application is deployed before or after an operator edits its subscription, and may be rolled back. So a subscription
-// remembers its earlier definitions, and a link that asks for one of them attaches as if it had asked for the current one.
+// remembers its earlier addresses and selectors, and a link that asks for those attaches as if it had asked for the current ones.
 
-// maxFormer bounds the earlier definitions of a subscription. None is forgotten, because an absent client may still use it.
+// maxFormer bounds the earlier addresses and selectors of a subscription. None is forgotten, because an absent client may still use it.
 const maxFormer = 1024
 
 func hashText(text string) uint64 {
@@ -37,16 +37,19 @@ func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	next.Selector = to.Selector
 	next.Revision = revision
 	next.Pending = nil
-	for _, address := range append(s.addresses(), s.Address) {
-		// A link that names its subscription may ask for only some of the addresses, so each removed one counts too.
-		isNeeded := address == s.Address || (hasExplicitName(s.Identity) && !next.hasAddresses(address))
-		former := &pb.MetaRevision_Former{Address: hashText(address), Selector: hashText(s.Selector)}
-		isSame := func(f *pb.MetaRevision_Former) bool {
-			return f.Address == former.Address && f.Selector == former.Selector
+	remember := func(hashes *[]uint64, text string) {
+		if hash := hashText(text); !slices.Contains(*hashes, hash) {
+			*hashes = append(*hashes, hash)
 		}
-		if isNeeded && !slices.ContainsFunc(revision.Former, isSame) {
-			revision.Former = append(revision.Former, former)
+	}
+	remaining := next.addresses()
+	for _, address := range s.addresses() {
+		if !slices.Contains(remaining, address) {
+			remember(&revision.FormerAddresses, address)
 		}
+	}
+	if s.Selector != to.Selector {
+		remember(&revision.FormerSelectors, s.Selector)
 	}
 	return &next
 }
@@ -65,28 +68,22 @@ func (s *Subscription) hasAddresses(list string) bool {
 	return model.EveryElement(list, func(address string) bool { return slices.Contains(own, address) })
 }
 
+// countFormer returns the number of earlier addresses and selectors that a revision has. r may be nil.
+func countFormer(r *pb.MetaRevision) int {
+	return len(r.GetFormerAddresses()) + len(r.GetFormerSelectors())
+}
+
 // serves reports whether a link may attach to s with the address and selector that it asks for.
 func (s *Subscription) serves(in *pb.OpenRequest) bool {
 	// KeepSelector is set for a link that names its subscription and has no filter. It accepts any selector.
-	selectorFits := in.KeepSelector || in.Selector == s.Selector
-	namesSubset := hasExplicitName(s.Identity) && model.EveryElement(in.Address, func(address string) bool {
-		hash := hashText(address)
-		hadIt := slices.ContainsFunc(s.Revision.GetFormer(), func(former *pb.MetaRevision_Former) bool { return former.Address == hash })
-		return hadIt || s.hasAddresses(address)
-	})
-	switch {
-	case selectorFits && (in.Address == s.Address || namesSubset):
-		return true
-	case s.Revision.GetVersion() == 0:
-		return false
-	case in.Reattach:
-		// The client's link is still attached at its edge router, and no number of edits may end it (G16).
-		return true
+	selectorFits := in.KeepSelector || in.Selector == s.Selector || slices.Contains(s.Revision.GetFormerSelectors(), hashText(in.Selector))
+	if wasEdited := s.Revision.GetVersion() != 0; !wasEdited && !hasExplicitName(s.Identity) {
+		// Only its JMS client has defined it, and may replace it with fewer addresses.
+		return selectorFits && in.Address == s.Address
 	}
-	address := hashText(in.Address)
-	selector := hashText(in.Selector)
-	return slices.ContainsFunc(s.Revision.Former, func(former *pb.MetaRevision_Former) bool {
-		return (namesSubset || former.Address == address) && (in.KeepSelector || former.Selector == selector)
+	own := s.addresses()
+	return selectorFits && model.EveryElement(in.Address, func(address string) bool {
+		return slices.Contains(own, address) || slices.Contains(s.Revision.GetFormerAddresses(), hashText(address))
 	})
 }
 

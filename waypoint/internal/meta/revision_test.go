@@ -173,6 +173,16 @@ func TestG16NamedLinkMayAskForRemovedAddresses(t *testing.T) {
 	}
 }
 
+func TestJMSLinkMayCombineItsTopicWithTheNewSelector(t *testing.T) {
+	s := &Subscription{Identity: &pb.Identity{ContainerId: "c", LinkName: "l"}, Address: "o.a", Selector: "v = 1"}
+	s = s.rebound(&pb.MetaBeginRebind{Address: "o.a,o.b", Selector: "v = 2", Version: 1})
+	for selector, want := range map[string]bool{"v = 1": true, "v = 2": true, "v = 3": false, "": false} {
+		if got := s.serves(&pb.OpenRequest{Address: "o.a", Selector: selector}); got != want {
+			t.Errorf("serves %q: %t, want %t", selector, got, want)
+		}
+	}
+}
+
 func TestEarlierDefinitionsAreBounded(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		link := attachRequest("l", "a.old", c.routers[0])
@@ -190,7 +200,7 @@ func TestEarlierDefinitionsAreBounded(t *testing.T) {
 			wantGranted(t, moveToList(0)) // a repeated definition counts once
 			wantGranted(t, moveToList(n))
 		}
-		wantRefused(t, moveToList(maxFormer), amqp.ErrCondResourceLimitExceeded, "earlier definitions")
+		wantRefused(t, moveToList(maxFormer), amqp.ErrCondResourceLimitExceeded, "earlier selectors")
 	})
 }
 

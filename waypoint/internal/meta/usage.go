@@ -58,7 +58,7 @@ func (s *Subscription) memory() uint64 {
 	const (
 		recordBytes    = 7168 // the record, the cursor with a full gap, its dispatcher, a topic, and their entries in indexes
 		viewBytes      = 1024 // the entries of a pattern, a selector or an element of a list in indexes
-		formerBytes    = 128  // an earlier definition, in the record and the cursor
+		formerBytes    = 32   // an earlier address or selector, in the record and the cursor
 		nameCopies     = 4    // in meta, the cursor, its definition and the shard's leader
 		addressCopies  = 8    // also in the topic, the router's table and its file, and the pattern indexes
 		selectorCopies = 4    // as for names
@@ -66,7 +66,7 @@ func (s *Subscription) memory() uint64 {
 	id := s.Identity
 	names := len(s.payer()) + len(id.Name) + len(id.ContainerId) + len(id.LinkName) + capabilityBytes(s.Terminus)
 	bytes := recordBytes + nameCopies*names + addressCopies*len(s.Address) + selectorCopies*len(s.Selector)
-	bytes += formerBytes * len(s.Revision.GetFormer())
+	bytes += formerBytes * countFormer(s.Revision)
 	if s.view().filtered() {
 		bytes += viewBytes*model.CountElements(s.Address) + selector.CostOf(s.Selector).Memory
 	}

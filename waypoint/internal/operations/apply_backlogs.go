@@ -240,7 +240,7 @@ func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c 
 	}
 	c.Action = admin.ActionChanged
 	c.Fields = append(fields, c.Fields...)
-	for _, warning := range e.warnings(b.access) {
+	for _, warning := range e.warnings(b.policy, b.access) {
 		b.warnf("%s", warning)
 	}
 	if added := uncovered(e.to.Address, e.from.Address); added != "" {

@@ -40,8 +40,8 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	if err := cmp.Or(e.check(&policy.Policy, rpc.Limits(e.from.RequestedLimits)), e.authorize(caller, mayReceive)); err != nil {
 		return result, err
 	}
-	access := cmp.Or(a.cfg.Guard.State(), new(auth.State))
-	result = admin.SubscriptionEdit{Name: e.from.Name, DryRun: req.DryRun, Changes: e.changes(), Warning: strings.Join(e.warnings(access), "; ")}
+	warnings := e.warnings(&policy.Policy, cmp.Or(a.cfg.Guard.State(), new(auth.State)))
+	result = admin.SubscriptionEdit{Name: e.from.Name, DryRun: req.DryRun, Changes: e.changes(), Warning: strings.Join(warnings, "; ")}
 	if added := uncovered(e.to.Address, e.from.Address); added != "" {
 		grown := backlog{name: e.from.Name, owner: e.from.Owner, limits: rpc.Limits(e.from.Limits).Enforced()}
 		if result.BrokerRules, err = a.rulesEndangeredBy(ctx, &policy.Policy, added, grown); err != nil {
@@ -128,14 +128,29 @@ func (e subscriptionEdit) changes() []admin.FieldChange {
 		subscriptionEntries(e.to.Address, e.to.Selector, e.to.Shared, model.Limits{}))
 }
 
-func (e subscriptionEdit) warnings(access *auth.State) (warnings []string) {
+func (e subscriptionEdit) rebinds() bool {
+	return e.to.Address != e.from.Address || e.to.Selector != e.from.Selector
+}
+
+func (e subscriptionEdit) warnings(policy *model.Policy, access *auth.State) (warnings []string) {
 	if e.to.Shared && !e.from.Shared {
 		warnings = append(warnings, fmt.Sprintf("sharing %s cannot be undone, and its messages then keep their order only within a group-id, "+
 			"or with max-active-consumers 1", e.from.Name))
 	}
 	if removed := uncovered(e.from.Address, e.to.Address); removed != "" {
-		warnings = append(warnings, fmt.Sprintf("the messages that %s has stored from %.200q stay readable, "+
+		warnings = append(warnings, fmt.Sprintf("the messages that %s has stored from %.200q stay readable for its consumers, "+
 			"also without a permission or a router's grant for that address", e.from.Name, removed))
+	}
+	if e.to.Selector != e.from.Selector && e.to.Selector != "" {
+		warnings = append(warnings, fmt.Sprintf("consumers of %s must spell this selector, or an earlier one, exactly; with any other "+
+			"they are refused, or replace the subscription and lose its backlog if JMS has created it", e.from.Name))
+	}
+	isRetained := model.AnyElement(e.from.Address, func(address string) bool {
+		_, retains := policy.For(address).Retention()
+		return retains
+	})
+	if isRetained && e.rebinds() {
+		warnings = append(warnings, fmt.Sprintf("%s cannot seek back to before this change", e.from.Name))
 	}
 	for _, router := range slices.Sorted(maps.Keys(access.Routers)) {
 		grant := access.Routers[router]
@@ -177,10 +192,14 @@ func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(us
 		if err := caller.Check(auth.Receive, removed); err != nil {
 			return admin.Errorf(admin.ErrForbidden, "address: removing one requires the permission to read its backlog: %v", err)
 		}
+		hasMessages := e.from.Stats.GetMessages() > 0 || e.from.Stats.GetKept().GetMessages() > 0
+		if err := mayReceive(e.from.Owner, removed); err != nil && hasMessages {
+			return admin.Errorf(admin.ErrConflict, "address: the owner of %q would get its stored messages, but %v; "+
+				"purge the backlog first, or grant the permission until the address is removed", e.from.Name, err)
+		}
 	}
 	// As at creation, the size of the backlog would reveal what the messages contain.
-	rebinds := e.to.Address != e.from.Address || e.to.Selector != e.from.Selector
-	if err := caller.Check(auth.Receive, e.to.Address); err != nil && rebinds && e.to.Selector != "" {
+	if err := caller.Check(auth.Receive, e.to.Address); err != nil && e.rebinds() && e.to.Selector != "" {
 		return admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}
 	return nil

@@ -38,7 +38,7 @@ func TestEditWarnsOfReadableBacklogAndMissingGrant(t *testing.T) {
 		"other-user":    {Users: []string{"bob"}, Addresses: []string{"o.a"}},
 		"other-address": {Users: []string{"anna"}, Addresses: []string{"x"}},
 	}}
-	got := editTo(&pb.SubscriptionInfo{Owner: "anna", Address: "o.a"}, "o.b", "", false).warnings(access)
+	got := editTo(&pb.SubscriptionInfo{Owner: "anna", Address: "o.a"}, "o.b", "", false).warnings(new(model.Policy), access)
 	if len(got) != 2 || !strings.Contains(got[0], `"o.a" stay readable`) || !strings.Contains(got[1], "router narrow") {
 		t.Errorf("got %q", got)
 	}

@@ -109,7 +109,14 @@ func (a *Admin) readBacklog(ctx context.Context, caller *auth.Permissions, ref a
 		return nil, admin.Errorf(admin.ErrForbidden, "%v", err)
 	}
 	peek.Sub = s.ID
-	return rpc.Call[*pb.PeekResponse](ctx, a.cfg.Leaders, s.Shard, peek)
+	resp, err := rpc.Call[*pb.PeekResponse](ctx, a.cfg.Leaders, s.Shard, peek)
+	// The backlog may still have messages of an address that an edit has removed.
+	for _, m := range resp.GetMessages() {
+		if err := caller.Check(auth.Receive, cmp.Or(m.Address, s.Address)); err != nil {
+			return nil, admin.Errorf(admin.ErrForbidden, "message %d: %v", m.Seq, err)
+		}
+	}
+	return resp, err
 }
 
 // deadLetterView returns the origin of a message, or nil if it is not a dead letter.

@@ -1892,11 +1892,12 @@ type MetaRevision struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// version is that of the last finished rebind.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	// former lists every earlier definition, and each address removed from a named subscription.
-	Former        []*MetaRevision_Former `protobuf:"bytes,2,rep,name=former,proto3" json:"former,omitempty"`
-	WasExclusive  bool                   `protobuf:"varint,3,opt,name=was_exclusive,json=wasExclusive,proto3" json:"was_exclusive,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The hashes of the addresses that edits have removed, and of the selectors that they have replaced.
+	FormerAddresses []uint64 `protobuf:"fixed64,2,rep,packed,name=former_addresses,json=formerAddresses,proto3" json:"former_addresses,omitempty"`
+	FormerSelectors []uint64 `protobuf:"fixed64,3,rep,packed,name=former_selectors,json=formerSelectors,proto3" json:"former_selectors,omitempty"`
+	WasExclusive    bool     `protobuf:"varint,4,opt,name=was_exclusive,json=wasExclusive,proto3" json:"was_exclusive,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *MetaRevision) Reset() {
@@ -1936,9 +1937,16 @@ func (x *MetaRevision) GetVersion() uint64 {
 	return 0
 }
 
-func (x *MetaRevision) GetFormer() []*MetaRevision_Former {
+func (x *MetaRevision) GetFormerAddresses() []uint64 {
 	if x != nil {
-		return x.Former
+		return x.FormerAddresses
+	}
+	return nil
+}
+
+func (x *MetaRevision) GetFormerSelectors() []uint64 {
+	if x != nil {
+		return x.FormerSelectors
 	}
 	return nil
 }
@@ -3411,59 +3419,6 @@ func (x *MetaRouterLoss) GetAtMost() uint64 {
 	return 0
 }
 
-// Former holds the hashes of an earlier address and selector.
-type MetaRevision_Former struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Address       uint64                 `protobuf:"fixed64,1,opt,name=address,proto3" json:"address,omitempty"`
-	Selector      uint64                 `protobuf:"fixed64,2,opt,name=selector,proto3" json:"selector,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *MetaRevision_Former) Reset() {
-	*x = MetaRevision_Former{}
-	mi := &file_meta_proto_msgTypes[43]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *MetaRevision_Former) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*MetaRevision_Former) ProtoMessage() {}
-
-func (x *MetaRevision_Former) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[43]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use MetaRevision_Former.ProtoReflect.Descriptor instead.
-func (*MetaRevision_Former) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{22, 0}
-}
-
-func (x *MetaRevision_Former) GetAddress() uint64 {
-	if x != nil {
-		return x.Address
-	}
-	return 0
-}
-
-func (x *MetaRevision_Former) GetSelector() uint64 {
-	if x != nil {
-		return x.Selector
-	}
-	return 0
-}
-
 var File_meta_proto protoreflect.FileDescriptor
 
 const file_meta_proto_rawDesc = "" +
@@ -3602,14 +3557,12 @@ const file_meta_proto_rawDesc = "" +
 	"\aversion\x18\x04 \x01(\x04R\aversion\"<\n" +
 	"\x10MetaFinishRebind\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"\xc5\x01\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"\xa3\x01\n" +
 	"\fMetaRevision\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\x126\n" +
-	"\x06former\x18\x02 \x03(\v2\x1e.posthouse.MetaRevision.FormerR\x06former\x12#\n" +
-	"\rwas_exclusive\x18\x03 \x01(\bR\fwasExclusive\x1a>\n" +
-	"\x06Former\x12\x18\n" +
-	"\aaddress\x18\x01 \x01(\x06R\aaddress\x12\x1a\n" +
-	"\bselector\x18\x02 \x01(\x06R\bselector\".\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12)\n" +
+	"\x10former_addresses\x18\x02 \x03(\x06R\x0fformerAddresses\x12)\n" +
+	"\x10former_selectors\x18\x03 \x03(\x06R\x0fformerSelectors\x12#\n" +
+	"\rwas_exclusive\x18\x04 \x01(\bR\fwasExclusive\".\n" +
 	"\n" +
 	"MetaExpire\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
@@ -3754,7 +3707,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -3799,11 +3752,10 @@ var file_meta_proto_goTypes = []any{
 	(*MetaRouterRecord)(nil),       // 40: posthouse.MetaRouterRecord
 	(*MetaSubscriptionRecord)(nil), // 41: posthouse.MetaSubscriptionRecord
 	(*MetaRouterLoss)(nil),         // 42: posthouse.MetaRouterLoss
-	(*MetaRevision_Former)(nil),    // 43: posthouse.MetaRevision.Former
-	(*AddressCount)(nil),           // 44: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 45: posthouse.PartitionLoss
-	(*Identity)(nil),               // 46: posthouse.Identity
-	(*Terminus)(nil),               // 47: posthouse.Terminus
+	(*AddressCount)(nil),           // 43: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 44: posthouse.PartitionLoss
+	(*Identity)(nil),               // 45: posthouse.Identity
+	(*Terminus)(nil),               // 46: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -3837,26 +3789,25 @@ var file_meta_proto_depIdxs = []int32{
 	30, // 28: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
 	31, // 29: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
 	32, // 30: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
-	44, // 31: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	45, // 32: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	46, // 33: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	47, // 34: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	43, // 31: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	44, // 32: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	45, // 33: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	46, // 34: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
 	22, // 35: posthouse.MetaCreate.revision:type_name -> posthouse.MetaRevision
-	47, // 36: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	43, // 37: posthouse.MetaRevision.former:type_name -> posthouse.MetaRevision.Former
-	46, // 38: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	10, // 39: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
-	46, // 40: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	47, // 41: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	42, // 42: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	45, // 43: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	22, // 44: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
-	20, // 45: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
-	46, // [46:46] is the sub-list for method output_type
-	46, // [46:46] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	46, // 36: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	45, // 37: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	10, // 38: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
+	45, // 39: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	46, // 40: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	42, // 41: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	44, // 42: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	22, // 43: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
+	20, // 44: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -3903,7 +3854,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   44,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

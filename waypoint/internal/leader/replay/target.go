@@ -93,6 +93,8 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 		// This is a history's own seek, and a hole in its topic keeps it from inheriting some older messages.
 		// The histories that it inherits from are removed after this seek, so it must wait until it can take everything.
 		return 0, &rpc.UnavailableError{Text: "a subscription to the same pattern has settled some of the messages out of order"}
+	case start.Earliest && t.isCutByRebind():
+		return 0, t.errTooOld("the start of the history", fmt.Sprint("sequence ", t.earliest()+1))
 	case start.Earliest:
 		return t.earliest(), nil
 	case start.Seq > last+1:
@@ -203,9 +205,14 @@ func (t *Target) errTooOld(target, earliest string) error {
 	what := "what is retained"
 	if t.completeAfter() > t.earliest() {
 		what = "what is retained for some of the addresses"
+	} else if t.isCutByRebind() {
+		what = "the subscription's last edit"
 	}
 	return rpc.Errorf(cond.Precondition, "%s is older than %s; the earliest is %s: %s", target, what, earliest, t.remedy())
 }
+
+// isCutByRebind reports whether the history has messages from before the cursor got its present view.
+func (t *Target) isCutByRebind() bool { return t.retained && t.topic.Since > t.history.Floor }
 
 // isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name
 // theirs.
@@ -218,8 +225,8 @@ func (t *Target) remedy() string {
 	if t.isNoLocal() {
 		return "a subscription with no-local cannot replay retained messages; use a selector instead"
 	}
-	if t.retained && t.topic.Since > t.history.Floor {
-		return `the subscription was edited later; use that or "earliest", or create another subscription with a start position`
+	if t.isCutByRebind() {
+		return "use that, or create another subscription with a start position"
 	}
 	if t.retained {
 		return `use that or "earliest"`
