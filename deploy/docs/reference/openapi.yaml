@@ -4174,7 +4174,7 @@ components:
           description: Subscription name.
           type: string
         warning:
-          description: Present if the subscription becomes shared.
+          description: Consequences for order, access to the backlog, or consumers at restricted routers.
           type: string
       required:
         - name
