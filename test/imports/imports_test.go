@@ -309,8 +309,8 @@ func TestAndInsideOrHasBrackets(t *testing.T) {
 
 func TestOnlyKnownTopLevelDirectoriesExist(t *testing.T) {
 	allowed := []string{"cmd", "deploy", "raft", "router", "storage", "test", "waypoint"}
-	// Running a node, building a release or the site, and the endurance test leave these. Git ignores them.
-	allowed = append(allowed, "posthouse-data", "dist", "endurance-results")
+	// Running a node, building a release or the site, and the soak leave these. Git ignores them.
+	allowed = append(allowed, "posthouse-data", "dist", "endurance-results", "openstack-logs")
 	entries, err := os.ReadDir(testenv.Root())
 	if err != nil {
 		t.Fatal(err)

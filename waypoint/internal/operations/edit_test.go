@@ -50,7 +50,7 @@ func TestApplySharesEarlyOnlyForPriorityDelivery(t *testing.T) {
 		priority    uint64
 		early, late int
 	}{{"o.a", 0, 0, 1}, {"o.b", 0, 0, 1}, {"o.a", model.On, 1, 0}, {"o.b", model.On, 1, 1}} {
-		b := &backlogPlan{plan: &plan{access: new(auth.State)}}
+		b := &backlogPlan{plan: &plan{policy: new(model.Policy), access: new(auth.State)}}
 		e := editTo(&pb.SubscriptionInfo{Address: "o.a"}, test.address, "", true)
 		b.scheduleEdit(e, model.Limits{PriorityDelivery: test.priority}, new(admin.Change))
 		if early, late := len(b.stages[stageHold]), len(b.stages[stageEdit]); early != test.early || late != test.late {
