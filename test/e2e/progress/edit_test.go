@@ -29,7 +29,8 @@ type edited struct {
 }
 
 func newEdited(s *actor.Scenario) *edited {
-	s.Create(s.Cluster.Nodes[0], "edited", eventsTopic, model.Limits{})
+	// The ledger checks the order, which a shared subscription keeps only with a single active consumer.
+	s.Create(s.Cluster.Nodes[0], "edited", eventsTopic, model.Limits{MaxActiveConsumers: 1})
 	e := &edited{record: s.Ledger.Subscriber("edited", eventsTopic), meter: &meter{name: "edited"}, edits: &meter{name: "edited"}}
 	e.record.MayRepeat()
 	return e
