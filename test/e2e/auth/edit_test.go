@@ -67,10 +67,16 @@ func TestG13RemovingAnAddressDoesNotRevealItsBacklog(t *testing.T) {
 	}
 	allow(public, secret)
 	must(api.EditSubscription(ctx, removal))(t)
-	operator := apiAs(c.Nodes[0], addUser(t, c, "operator", everything(public), "operator"))
-	if _, err := operator.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref}); !errors.Is(err, admin.ErrForbidden) {
+	outlet := unique("site/outlet")
+	operator := apiAs(c.Nodes[0], addUser(t, c, "operator", everything(public, outlet), "operator"))
+	if _, err := operator.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref, Selector: "guess = 1"}); !errors.Is(err, admin.ErrForbidden) {
 		t.Errorf("peeking at a message of the removed address: %v", err)
 	}
+	if _, err := operator.Requeue(ctx, admin.RequeueRequest{SubscriptionRef: ref, To: outlet}); !errors.Is(err, admin.ErrForbidden) {
+		t.Errorf("moving it to another address: %v", err)
+	}
+	must(api.Purge(ctx, admin.PurgeRequest{SubscriptionRef: ref}))(t)
+	must(operator.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref}))(t)
 }
 
 func TestG13EditEndsALinkWhoseRouterLacksTheNewAddress(t *testing.T) {

@@ -78,6 +78,9 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	if denial != nil {
 		return page, admin.Errorf(admin.ErrForbidden, "%v", denial)
 	}
+	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil {
+		return page, err
+	}
 	// A position beyond the head would include the copies, which could then be dropped and redelivered forever.
 	through := min(cmp.Or(req.Through, s.Head), s.Head)
 	if through == 0 {

@@ -108,15 +108,23 @@ func (a *Admin) readBacklog(ctx context.Context, caller *auth.Permissions, ref a
 	if err := caller.Check(auth.Receive, s.Address); err != nil {
 		return nil, admin.Errorf(admin.ErrForbidden, "%v", err)
 	}
+	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil {
+		return nil, err
+	}
 	peek.Sub = s.ID
-	resp, err := rpc.Call[*pb.PeekResponse](ctx, a.cfg.Leaders, s.Shard, peek)
-	// The backlog may still have messages of an address that an edit has removed.
-	for _, m := range resp.GetMessages() {
-		if err := caller.Check(auth.Receive, cmp.Or(m.Address, s.Address)); err != nil {
-			return nil, admin.Errorf(admin.ErrForbidden, "message %d: %v", m.Seq, err)
+	return rpc.Call[*pb.PeekResponse](ctx, a.cfg.Leaders, s.Shard, peek)
+}
+
+// checkRemovedAddresses returns an error if s may still have messages of an address that an edit has removed, and that the caller
+// may not receive (G13).
+func (a *Admin) checkRemovedAddresses(ctx context.Context, caller *auth.Permissions, s *admin.Subscription) error {
+	resp, err := rpc.Call[*pb.StatsResponse](ctx, a.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.ID}})
+	for _, stats := range resp.GetStats() {
+		if denial := caller.Check(auth.Receive, cmp.Or(stats.StoredAddresses, s.Address)); denial != nil {
+			return admin.Errorf(admin.ErrForbidden, "%q still has messages from before an edit: %v", s.Name, denial)
 		}
 	}
-	return resp, err
+	return err
 }
 
 // deadLetterView returns the origin of a message, or nil if it is not a dead letter.
@@ -239,6 +247,9 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	}
 	if denial != nil {
 		return result, admin.Errorf(admin.ErrForbidden, "%v", denial)
+	}
+	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil {
+		return result, err
 	}
 	// Without To, each message returns to its origin, which is recorded in its payload. So the shard checks the send
 	// permission per message, against Origins. Administrators skip that check, because they may send anywhere.

@@ -873,6 +873,8 @@ type CursorStats struct {
 	DiskLimit uint64 `protobuf:"varint,40,opt,name=disk_limit,json=diskLimit,proto3" json:"disk_limit,omitempty"`
 	// volume is the size of the members' volumes in bytes, or 0 if it is unknown.
 	Volume uint64 `protobuf:"varint,41,opt,name=volume,proto3" json:"volume,omitempty"`
+	// stored_addresses is set while messages from before an edit may be readable. It covers their addresses.
+	StoredAddresses string `protobuf:"bytes,52,opt,name=stored_addresses,json=storedAddresses,proto3" json:"stored_addresses,omitempty"`
 	// kept measures the dropped messages that can be recovered, and redelivered counts those that ever were.
 	Kept        *Amount `protobuf:"bytes,42,opt,name=kept,proto3" json:"kept,omitempty"`
 	Redelivered uint64  `protobuf:"varint,43,opt,name=redelivered,proto3" json:"redelivered,omitempty"`
@@ -1123,6 +1125,13 @@ func (x *CursorStats) GetVolume() uint64 {
 		return x.Volume
 	}
 	return 0
+}
+
+func (x *CursorStats) GetStoredAddresses() string {
+	if x != nil {
+		return x.StoredAddresses
+	}
+	return ""
 }
 
 func (x *CursorStats) GetKept() *Amount {
@@ -3159,7 +3168,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\rBacklogSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xf7\b\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xa2\t\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -3198,7 +3207,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"unknownGap\x12\x1d\n" +
 	"\n" +
 	"disk_limit\x18( \x01(\x04R\tdiskLimit\x12\x16\n" +
-	"\x06volume\x18) \x01(\x04R\x06volume\x12%\n" +
+	"\x06volume\x18) \x01(\x04R\x06volume\x12)\n" +
+	"\x10stored_addresses\x184 \x01(\tR\x0fstoredAddresses\x12%\n" +
 	"\x04kept\x18* \x01(\v2\x11.posthouse.AmountR\x04kept\x12 \n" +
 	"\vredelivered\x18+ \x01(\x04R\vredelivered\x12!\n" +
 	"\fdropped_from\x18, \x01(\x04R\vdroppedFrom\x12'\n" +

@@ -62,6 +62,10 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 			s.Causes[model.Cause(cause).String()] = dropped.Messages
 		}
 	}
+	backlogPrecedesEdit := cur.Backlog.Messages > 0 && cur.Floor.Seq < cur.Since
+	if run, ok := drops.NextKept(0); backlogPrecedesEdit || (ok && run.From <= cur.Since) {
+		s.StoredAddresses = cur.StoredAddresses()
+	}
 	if t, ok := r.machine.Topic(cur.Topic); ok {
 		s.Head = t.Head.Seq
 		s.Pinned = PinnedBytes(t, *cur)

@@ -295,8 +295,8 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 	const format = "the backlog would have %s%d %s, but %s is %s; raise that limit, or choose a later position"
 	l := t.cursor.Limits
-	// The number of keys is unknown until they are loaded. The limiter then drops any excess, unless the overflow is reject.
-	isCountedLater := l.LastValue == model.On && l.Overflow != model.OverflowReject
+	// The number of keys is unknown until they are loaded. The limiter then drops any excess, which must not be the newest messages.
+	isCountedLater := l.LastValue == model.On && l.Overflow != model.OverflowReject && !capacity.SuspendsAtLimit(l)
 	switch over := capacity.Excess(l, backlog); {
 	case over.Messages > 0 && !isCountedLater:
 		return rpc.Errorf(cond.Limit, format, qualifier, backlog.Messages, "messages", "max-messages", model.Count.Format(l.MaxMessages))
