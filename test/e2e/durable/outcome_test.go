@@ -32,7 +32,7 @@ func TestOutcomeDecidesWhetherAMessageIsRedelivered(t *testing.T) {
 		{"accepted", func(h *actor.ManualLink, m *goamqp.Message) error { return h.AcceptMessage(ctx, m) }, redelivery{}, nil},
 		{"released", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ReleaseMessage(ctx, m) }, redelivery{redelivered: true}, nil},
 		{"modified", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ModifyMessage(ctx, m, nil) }, redelivery{redelivered: true}, nil},
-		{"modified, failed", func(h *actor.ManualLink, m *goamqp.Message) error {
+		{"modified and failed", func(h *actor.ManualLink, m *goamqp.Message) error {
 			return h.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true})
 		}, redelivery{redelivered: true, count: 1}, nil},
 		{"rejected", func(h *actor.ManualLink, m *goamqp.Message) error {

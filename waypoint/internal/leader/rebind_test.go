@@ -143,6 +143,7 @@ func TestSeekStopsAtTheLastRebind(t *testing.T) {
 		p.publish("shop.refunds", "2")
 		ts.seek(sub, "latest", 0, 0, 1)
 		ts.seekFails(sub, "1", "last edit")
+		ts.seekFails(sub, "-1h", "the earliest is sequence 2")
 		ts.seekFails(sub, "earliest", "the earliest is sequence 2")
 		ts.seek(sub, "2", 1, 1, 0)
 	})

@@ -195,7 +195,7 @@ func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(us
 		hasMessages := e.from.Stats.GetMessages() > 0 || e.from.Stats.GetKept().GetMessages() > 0
 		if err := mayReceive(e.from.Owner, removed); err != nil && hasMessages {
 			return admin.Errorf(admin.ErrConflict, "address: the owner of %q would get its stored messages, but %v; "+
-				"purge the backlog first, or grant the permission until the address is removed", e.from.Name, err)
+				"grant the permission until the address is removed, or replace the subscription", e.from.Name, err)
 		}
 	}
 	// As at creation, the size of the backlog would reveal what the messages contain.

@@ -121,7 +121,7 @@ func (a *Admin) checkRemovedAddresses(ctx context.Context, caller *auth.Permissi
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, a.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.ID}})
 	for _, stats := range resp.GetStats() {
 		if denial := caller.Check(auth.Receive, cmp.Or(stats.StoredAddresses, s.Address)); denial != nil {
-			return admin.Errorf(admin.ErrForbidden, "%q still has messages from before an edit: %v", s.Name, denial)
+			return admin.Errorf(admin.ErrForbidden, "%q may have messages from before an edit: %v", s.Name, denial)
 		}
 	}
 	return err

@@ -63,8 +63,11 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 		}
 	}
 	backlogPrecedesEdit := cur.Backlog.Messages > 0 && cur.Floor.Seq < cur.Since
-	if run, ok := drops.NextKept(0); backlogPrecedesEdit || (ok && run.From <= cur.Since) {
-		s.StoredAddresses = cur.StoredAddresses()
+	run, keeps := drops.NextKept(0)
+	keptPrecedeEdit := keeps && run.From <= cur.Since
+	mayHaveCopies := drops.Redelivered > 0 // a copy of an old message has a new seq
+	if backlogPrecedesEdit || keptPrecedeEdit || mayHaveCopies {
+		s.StoredAddresses = cur.AllAddresses
 	}
 	if t, ok := r.machine.Topic(cur.Topic); ok {
 		s.Head = t.Head.Seq

@@ -151,6 +151,9 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 		oldest = min(oldest, c.complete)
 	}
 	// No candidate goes back far enough.
+	if t.isCutByRebind() {
+		return 0, t.errTooOld(formatTime(at), fmt.Sprint("sequence ", t.earliest()+1))
+	}
 	if !t.isAdjustable() {
 		return 0, t.errTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
 	}
