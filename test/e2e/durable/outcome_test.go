@@ -32,7 +32,7 @@ func TestOutcomeDecidesWhetherAMessageIsRedelivered(t *testing.T) {
 		{"accepted", func(h *actor.ManualLink, m *goamqp.Message) error { return h.AcceptMessage(ctx, m) }, redelivery{}, nil},
 		{"released", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ReleaseMessage(ctx, m) }, redelivery{redelivered: true}, nil},
 		{"modified", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ModifyMessage(ctx, m, nil) }, redelivery{redelivered: true}, nil},
-		{"modified and failed", func(h *actor.ManualLink, m *goamqp.Message) error {
+		{"modified, failed", func(h *actor.ManualLink, m *goamqp.Message) error {
 			return h.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true})
 		}, redelivery{redelivered: true, count: 1}, nil},
 		{"rejected", func(h *actor.ManualLink, m *goamqp.Message) error {
@@ -245,7 +245,7 @@ func TestDefaultOutcomeAppliesWhenTheConnectionIsLost(t *testing.T) {
 		{"none", nil, 1, true},
 		{"released", amqp.Released{}, 0, true},
 		{"modified", amqp.Modified{}, 0, true},
-		{"modified, failed", amqp.Modified{DeliveryFailed: true}, 1, true},
+		{"modified and failed", amqp.Modified{DeliveryFailed: true}, 1, true},
 		{"accepted", amqp.Accepted{}, 0, false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
