@@ -424,6 +424,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	d.reads.sent(c, e.Seq)
 	d.marks.sent(c, e)
 	c.backlog.finder.Sent()
+	d.lastValues.Sent(c.sub, e.Seq)
 	return size
 }
 

@@ -121,7 +121,7 @@ func (k *keyModel) checkDelivery(d rpc.Deliver) {
 	k.delivered[d.Sub][key] = d.Seq
 }
 
-// checkBacklog checks that only messages in flight have a successor in a backlog with last-value.
+// checkBacklog checks that only messages in flight, and one spared message for each key, have a successor in a backlog with last-value.
 func (k *keyModel) checkBacklog(cur *shard.Cursor, pending []uint64, holds map[uint64]rpc.Deliver) {
 	if k == nil {
 		return
@@ -134,10 +134,17 @@ func (k *keyModel) checkBacklog(cur *shard.Cursor, pending []uint64, holds map[u
 	if k.delivered[cur.Sub] == nil {
 		k.delivered[cur.Sub] = map[model.Digest]uint64{}
 	}
+	spared := map[model.Digest]bool{}
 	for _, seq := range pending {
-		if _, inFlight := holds[seq]; !inFlight && k.hasSuccessor(seq, pending) {
+		if _, inFlight := holds[seq]; inFlight || !k.hasSuccessor(seq, pending) {
+			continue
+		}
+		key := k.keyOf[seq]
+		awaitsConsumer := len(cur.Holders) > 0 && seq > k.delivered[cur.Sub][key]
+		if !awaitsConsumer || spared[key] || !k.ts.machine.IsSuperseded(cur.Sub, seq) {
 			k.ts.t.Fatalf("subscription %d still has the older value %d in %v", cur.Sub, seq, pending)
 		}
+		spared[key] = true
 	}
 }
 
@@ -230,4 +237,63 @@ func TestTransactionSupersedesOnlyWhenItCommits(t *testing.T) {
 			t.Errorf("got %d messages and %d superseded ones, want 1 and 2", got.Messages, got.Superseded)
 		}
 	})
+}
+
+// runSlowDashboard updates 20 keys in a fixed order for some rounds, while the consumer takes 5 messages in each. It returns the
+// last round in which each key arrived.
+func runSlowDashboard(ts *testShard, p, c *fakeClient, sub, rounds uint64) (arrived [20]uint64) {
+	c.attach(sub, 1, 0)
+	var last uint64
+	for _, round := range span(1, rounds) {
+		p.publishKeys(span(1, 20)...)
+		ts.sleep(time.Second)
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5 * round})
+		deliveries := c.deliveries()
+		for _, d := range deliveries {
+			if d.Seq <= last {
+				ts.t.Fatalf("got message %d after %d", d.Seq, last)
+			}
+			last = d.Seq
+			arrived[(d.Seq-1)%20] = round
+		}
+		c.accept(sub, 1, deliveries...)
+	}
+	return arrived
+}
+
+func TestG14SlowConsumerGetsEveryKey(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", lastValue)
+		arrived := runSlowDashboard(ts, ts.connect("r1", 1), ts.connect("r2", 1), sub, 40)
+		if slices.Min(arrived[:]) < 30 || ts.backlog(sub) > 40 {
+			t.Errorf("the keys last arrived in the rounds %v, and the backlog has %d messages", arrived, ts.backlog(sub))
+		}
+	})
+}
+
+func TestSparedValuesAreDroppedWhenTheConsumerLeaves(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", lastValue)
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		runSlowDashboard(ts, p, c, sub, 4)
+		p.publishKeys(span(1, 20)...)
+		if got := ts.backlog(sub); got <= 20 {
+			t.Fatalf("the backlog has %d messages, so none was spared", got)
+		}
+		c.send(&pb.Detach{Sub: sub, Gen: 1})
+		ts.sleep(5 * time.Second)
+		ts.wantPending(sub, span(81, 100))
+	})
+}
+
+func TestG06SparedValuesCauseNoOverflow(t *testing.T) {
+	for _, limit := range []uint64{20, 25, 40} {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("news", model.Limits{LastValue: model.On, MaxMessages: limit})
+			runSlowDashboard(ts, ts.connect("r1", 1), ts.connect("r2", 1), sub, 20)
+			if got := ts.cursor(sub).Dropped.Messages; got > 0 {
+				t.Errorf("max-messages %d has dropped %d messages", limit, got)
+			}
+		})
+	}
 }

@@ -41,6 +41,9 @@ func (f *Forecast) Frees(key model.Digest) shard.Totals {
 	if !isKnown || f.table.isGone(f.batch, f.index, m.From) || !f.table.cfg.IsFree(f.cur, m.From, m.priority) {
 		return shard.Totals{}
 	}
+	if f.index.mustSpare(f.cur, m) {
+		return shard.Totals{}
+	}
 	return m.Totals()
 }
 

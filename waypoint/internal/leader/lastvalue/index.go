@@ -12,7 +12,9 @@ const keyBytes = 128
 // entry is one message of a backlog.
 type entry struct {
 	shard.Range
-	priority shard.Priority
+	priority   shard.Priority
+	isSpared   bool   // see spare.go
+	waitsSince uint32 // the index's turn when the key began to wait
 }
 
 // index has the keys of one backlog.
@@ -24,6 +26,9 @@ type index struct {
 	// Both may have messages that were settled since.
 	newest  map[model.Digest]entry
 	flagged map[uint64]entry // by seq
+
+	highestSent uint64 // a seq
+	turn        uint32 // counts the increases of highestSent, and may wrap around
 
 	// These do not change while a batch admits publishes, so that a Forecast agrees with put.
 	charge    budget.Charge
@@ -56,7 +61,7 @@ func (x *index) hasMemoryFor(key model.Digest) bool {
 }
 
 // put records a message. If it knows another one with its key, it appends the older of the two.
-func (x *index) put(key model.Digest, m entry, older []entry) []entry {
+func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry) []entry {
 	if !x.hasMemoryFor(key) {
 		x.unindexed++
 		return older
@@ -65,6 +70,11 @@ func (x *index) put(key model.Digest, m entry, older []entry) []entry {
 	if other.From > m.From {
 		// Loading has found m after a publish with its key.
 		return append(older, m)
+	}
+	other.isSpared = x.mustSpare(cur, other)
+	m.waitsSince = x.turn
+	if keepsWaiting := other.From > x.highestSent && !other.isSpared; keepsWaiting {
+		m.waitsSince = other.waitsSince
 	}
 	x.newest[key] = m
 	if isKnown {

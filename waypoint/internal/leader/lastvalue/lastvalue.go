@@ -7,7 +7,8 @@
 //   - Otherwise a consumer may be working on it, and its outcome must count. The command flags it, and it is dropped if
 //     it returns. The flag is replicated, because the successor may be acknowledged and deleted before a new leader starts.
 //
-// So before a message is sent, every older one with its key is dropped or flagged, and is never sent again.
+// So before a message is sent, every older one with its key is dropped or flagged, and is never sent after it.
+// A free message is also flagged if a slow consumer would otherwise never reach its key (spare.go).
 //
 // The index is not replicated. It is loaded from the message records after a leader change, a seek, or when the limit is
 // turned on (load.go). Dispatch and evictions wait for that. An index in the state machine would need no loading, but would
@@ -121,10 +122,10 @@ func (t *Table) End() {
 // Subscribers returns how many subscriptions of a topic have last-value.
 func (t *Table) Subscribers(topic uint64) int { return len(t.byTopic[topic]) }
 
-// IsSuperseded reports whether a message is flagged, and so must be dropped instead of sent.
+// IsSuperseded reports whether a message is flagged, and must be dropped instead of sent.
 func (t *Table) IsSuperseded(sub, seq uint64) bool {
 	x := t.bySub[sub]
-	return x != nil && x.isFlagged(seq)
+	return x != nil && x.isFlagged(seq) && !x.maySend(x.flagged[seq])
 }
 
 // Append adds to the batch what the projected messages of a topic supersede. enters reports
@@ -143,10 +144,11 @@ func (t *Table) Append(b *batch.Batch, topic uint64, messages []message.Message,
 	t.proposedHeads[topic] = shard.Position{Seq: last.Seq, Totals: last.After}
 	for _, sub := range slices.Sorted(maps.Keys(t.byTopic[topic])) {
 		x := t.bySub[sub]
+		cur, _ := t.cfg.Machine.Cursor(sub)
 		var older []entry
 		for _, m := range keyed {
 			if enters(sub, m.Seq) {
-				older = x.put(m.ValueKey, entry{m.Range(), m.Priority}, older)
+				older = x.put(&cur, m.ValueKey, entry{Range: m.Range(), priority: m.Priority}, older)
 			}
 		}
 		t.supersede(b, x, older, &b.Cmd.Evict)
@@ -163,10 +165,12 @@ func (t *Table) supersede(b *batch.Batch, x *index, messages []entry, ops *[]sha
 	var free, drops []shard.Range
 	var flags []uint64
 	for _, m := range messages {
+		// A consumer that was away catches up with one message for each key.
+		awaitsConsumer := x.maySend(m) && len(cur.Holders) > 0
 		switch isInBatch := m.From > lastStored; {
 		case !isInBatch && t.isGone(b, x, m.From):
 			delete(x.flagged, m.From)
-		case isInBatch || t.cfg.IsFree(&cur, m.From, m.priority):
+		case isInBatch, !awaitsConsumer && t.cfg.IsFree(&cur, m.From, m.priority):
 			free = append(free, m.Range)
 		case !x.isFlagged(m.From):
 			x.flagged[m.From] = m

@@ -77,7 +77,7 @@ func (p *page) read(machine *shard.Machine, n int) error {
 		m := it.Message()
 		p.from = m.Seq + 1
 		if m.ValueKey != (model.Digest{}) {
-			p.records = append(p.records, record{m.ValueKey, entry{m.Range(), m.Priority}})
+			p.records = append(p.records, record{m.ValueKey, entry{Range: m.Range(), priority: m.Priority}})
 		}
 	}
 	err = it.Close()
@@ -90,6 +90,7 @@ func (p *page) read(machine *shard.Machine, n int) error {
 // load puts the records of a page into its index, and adds what they supersede to the batch.
 func (t *Table) load(b *batch.Batch, p *page) {
 	x := p.index
+	cur, _ := t.cfg.Machine.Cursor(x.sub)
 	var older []entry
 	for _, r := range p.records {
 		switch {
@@ -98,7 +99,7 @@ func (t *Table) load(b *batch.Batch, p *page) {
 		case t.cfg.Machine.IsSuperseded(x.sub, r.at.From):
 			older = append(older, r.at)
 		default:
-			older = x.put(r.key, r.at, older)
+			older = x.put(&cur, r.key, r.at, older)
 		}
 	}
 	p.records = nil
@@ -114,6 +115,5 @@ func (t *Table) load(b *batch.Batch, p *page) {
 		return
 	}
 	x.isLoading = false
-	cur, _ := t.cfg.Machine.Cursor(x.sub)
 	t.cfg.OnLoaded(&cur)
 }
