@@ -35,6 +35,8 @@ type durableLink struct {
 	work      *connWork        // of the link's connection
 	direct    *consumer        // what the link was before its address became a queue (joinQueue), or nil
 
+	permissions func() *auth.Permissions // the current ones of the link
+
 	mu           sync.Mutex
 	sub          store.Subscription // nil before subscribe, and after the link has ended
 	attached     bool
@@ -42,6 +44,7 @@ type durableLink struct {
 	blocked      bool                              // the link is about to end because of an oversized message, and sends nothing more
 	name         string                            // of the subscription, once attached
 	address      string                            // of the subscription, if the store has reported it
+	stored       string                            // see store.SubscriptionState.StoredAddresses
 	shared       bool                              // as last reported by the store
 	backlog      uint64                            // as last reported by the store
 	backlogSince time.Time                         // when the backlog became non-empty
@@ -70,9 +73,9 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	if d.request.Owner != auth.Anonymous {
 		d.request.Memory = h.router.fwd.Budget.For(d.request.Owner) // also behind an edge, whose other users must go on
 	}
-	permissions := h.permissionsOf(l)
-	d.request.NoCreate = remote.Source != nil && permissions.Check(auth.Create, remote.Source.Address) != nil
-	d.request.CheckAddress = func(address string) error { return h.permissionsOf(l).Check(auth.Receive, address) }
+	d.permissions = func() *auth.Permissions { return h.permissionsOf(l) }
+	d.request.NoCreate = remote.Source != nil && d.permissions().Check(auth.Create, remote.Source.Address) != nil
+	d.request.CheckAddress = func(address string) error { return d.permissions().Check(auth.Receive, address) }
 	setSharing(&d.request, remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
@@ -108,7 +111,7 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 		d.credit()
 		return
 	}
-	d.followEdit(info.Address, info.Properties)
+	d.followEdit(info.Address, info.StoredAddresses, info.Properties)
 	response := d.link.AttachResponse()
 	source := info.Source
 	if response.Source != nil {
@@ -328,7 +331,7 @@ func (d *durableLink) Drained(limit uint64) {
 
 // State sends the subscription's backlog and properties to the client.
 func (d *durableLink) State(s store.SubscriptionState) {
-	d.followEdit(s.Address, s.Properties)
+	d.followEdit(s.Address, s.StoredAddresses, s.Properties)
 	d.mu.Lock()
 	if d.backlog == 0 && s.Backlog > 0 {
 		d.backlogSince = time.Now()

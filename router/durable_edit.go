@@ -11,13 +11,14 @@ import (
 // An operator can edit a subscription while its links stay attached. So a link may receive from addresses that its source
 // does not name, and may compete with other links although it has not asked to.
 
-// followEdit records the address and the sharing that the store reports. An empty address means no change.
-func (d *durableLink) followEdit(address string, properties map[amqp.Symbol]any) {
+// followEdit records the addresses and the sharing that the store reports. An empty address means no change.
+func (d *durableLink) followEdit(address, stored string, properties map[amqp.Symbol]any) {
 	d.mu.Lock()
 	d.shared = properties[wire.PropShared] == true
-	changed := address != "" && address != d.address
+	changed := address != "" && (address != d.address || stored != d.stored)
 	if changed {
 		d.address = address
+		d.stored = stored
 	}
 	d.mu.Unlock()
 	if changed {
@@ -25,19 +26,22 @@ func (d *durableLink) followEdit(address string, properties map[amqp.Symbol]any)
 	}
 }
 
-// authorizeAddress ends the link unless it may receive from all addresses of its subscription (G13).
+// authorizeAddress ends the link unless it may receive from all addresses of its subscription and its backlog (G13).
 func (d *durableLink) authorizeAddress() {
 	d.mu.Lock()
-	address := d.address
+	address, stored := d.address, d.stored
 	d.mu.Unlock()
+	err := d.permissions().CheckBacklog(stored)
 	// clientConn.authorize checks the address that the source names.
-	if address == "" || address == d.request.Source.Address || d.request.CheckAddress(address) == nil {
-		return
+	isUnchecked := address != "" && address != d.request.Source.Address
+	if isUnchecked && d.request.CheckAddress(address) != nil {
+		err = fmt.Errorf("user %q may not receive here from all addresses of the subscription; "+
+			"compare `posthouse subscription show` with the user's roles and the router's grant", d.request.Owner)
 	}
-	err := fmt.Errorf("user %q may not receive here from all addresses of the subscription; "+
-		"compare `posthouse subscription show` with the user's roles and the router's grant", d.request.Owner)
-	d.recordDenial(err)
-	d.link.ForceDetach(wire.Unauthorized(err))
+	if err != nil {
+		d.recordDenial(err)
+		d.link.ForceDetach(wire.Unauthorized(err))
+	}
 }
 
 func (d *durableLink) recordDenial(reason error) {

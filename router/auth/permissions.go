@@ -116,6 +116,19 @@ func (p *Permissions) Check(action Action, address string) error {
 	return nil
 }
 
+// CheckBacklog returns an error unless the principal may receive from the addresses of the messages that a subscription has
+// stored before an edit. The list is empty if there are no such messages.
+func (p *Permissions) CheckBacklog(addresses string) error {
+	if addresses == "" {
+		return nil
+	}
+	if err := p.Check(Receive, addresses); err != nil {
+		return fmt.Errorf("the subscription still has messages from before an address was removed, and %w; "+
+			"allow that address until they are consumed, or erase them with `posthouse subscription purge`", err)
+	}
+	return nil
+}
+
 func (p *Permissions) checkElement(action Action, address string) error {
 	if !matchAny(p.patterns[action], address) {
 		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue", "forward to"}[action]

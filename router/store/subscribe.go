@@ -152,17 +152,19 @@ type DeliveryTail interface {
 
 // SubscriptionInfo holds the effective settings of a subscription, for the attach response.
 type SubscriptionInfo struct {
-	Name       string
-	Address    string // all addresses of a subscription, which the link may not have named; empty for a queue and at an edge
-	Source     amqp.Source
-	Properties map[amqp.Symbol]any // the limits and the backlog
+	Name            string
+	Address         string // all addresses of a subscription, which the link may not have named; empty for a queue and at an edge
+	StoredAddresses string // as in SubscriptionState
+	Source          amqp.Source
+	Properties      map[amqp.Symbol]any // the limits and the backlog
 }
 
 // SubscriptionState is the current state of a subscription, for a flow frame.
 type SubscriptionState struct {
-	Backlog    uint64 // messages
-	Address    string // set after an edit, and reported before the first message of a new address
-	Properties map[amqp.Symbol]any
+	Backlog         uint64 // messages
+	Address         string // set after an edit, and reported before the first message of a new address
+	StoredAddresses string // covers the messages from before an edit; empty once they are gone
+	Properties      map[amqp.Symbol]any
 }
 
 // Consumer is the router's side of a subscriber link. The store calls its methods one at a time and in order, and never

@@ -5,6 +5,7 @@ package auth
 import (
 	"errors"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 
@@ -67,6 +68,9 @@ func TestG13RemovingAnAddressDoesNotRevealItsBacklog(t *testing.T) {
 	}
 	allow(public, secret)
 	must(api.EditSubscription(ctx, removal))(t)
+	allow(public)
+	owner := connect(t, c.Nodes[0], ref.Owner)
+	wantUnauthorized(t, "the owner, after the revocation", errorOf(owner.receiver(public, durable(ref.Name))))
 	outlet := unique("site/outlet")
 	operator := apiAs(c.Nodes[0], addUser(t, c, "operator", everything(public, outlet), "operator"))
 	if _, err := operator.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref, Selector: "guess = 1"}); !errors.Is(err, admin.ErrForbidden) {
@@ -77,6 +81,7 @@ func TestG13RemovingAnAddressDoesNotRevealItsBacklog(t *testing.T) {
 	}
 	must(api.Purge(ctx, admin.PurgeRequest{SubscriptionRef: ref}))(t)
 	must(operator.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref}))(t)
+	must(owner.receiver(public, durable(ref.Name)))(t)
 }
 
 func TestG13EditEndsALinkWhoseRouterLacksTheNewAddress(t *testing.T) {
@@ -89,6 +94,54 @@ func TestG13EditEndsALinkWhoseRouterLacksTheNewAddress(t *testing.T) {
 		must(c.Nodes[0].API().EditSubscription(deadline(t), admin.EditSubscriptionRequest{SubscriptionRef: ref, Address: &ungranted}))(t)
 		must(0, connect(t, c.Nodes[2], "bob").send(ungranted, text("secret")))(t)
 		wantUnauthorized(t, "the link at "+node, errorOf(running.Receive(deadline(t), nil)))
+	}
+}
+
+func TestG13RemovedAddressNeedsAGrantUntilItsMessagesAreGone(t *testing.T) {
+	c := sharedCluster.For(t)
+	for _, node := range []string{"edge", "far"} {
+		t.Run(node, func(t *testing.T) {
+			ctx, api := deadline(t), c.Nodes[0].API()
+			granted, ungranted := unique("site/kept"), unique("site.other")
+			ref := admin.SubscriptionRef{Name: unique("s"), Owner: "alice"}
+			publisher, consumer := connect(t, c.Nodes[2], "bob"), connect(t, c.Named(node), "alice")
+			wantRefusal := func(what string) {
+				t.Helper()
+				_, err := consumer.receiver(granted, durable(ref.Name))
+				if err == nil || !strings.Contains(err.Error(), ungranted) {
+					t.Fatalf("attaching with %s: got %v, want a refusal that names %s", what, err, ungranted)
+				}
+				wantUnauthorized(t, what, err)
+			}
+			skipOldest := func(erase bool) {
+				oldest := must(api.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref}))(t).Messages[0]
+				must(api.Skip(ctx, admin.SkipRequest{SubscriptionRef: ref, Seq: oldest.Seq, Erase: erase}))(t)
+			}
+			both := granted + "," + ungranted
+			must(api.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: ref.Name, Owner: ref.Owner, Address: both}))(t)
+			must(0, publisher.send(ungranted, text("secret")))(t)
+			must(api.EditSubscription(ctx, admin.EditSubscriptionRequest{SubscriptionRef: ref, Address: &granted}))(t)
+			wantRefusal("the message in the backlog")
+			skipOldest(false)
+			wantRefusal("the message kept")
+			must(api.Redeliver(ctx, admin.RedeliverRequest{SubscriptionRef: ref}))(t)
+			wantRefusal("its redelivered copy")
+
+			must(0, publisher.send(granted, text("public")))(t)
+			skipOldest(true)
+			options := durable(ref.Name)
+			options.Credit = -1
+			running := must(consumer.receiver(granted, options))(t)
+
+			// Neither a later copy nor a later edit brings the removed address back.
+			skipOldest(false)
+			must(api.Redeliver(ctx, admin.RedeliverRequest{SubscriptionRef: ref}))(t)
+			must(api.EditSubscription(ctx, admin.EditSubscriptionRequest{SubscriptionRef: ref, Address: new(unique("site/new"))}))(t)
+			must(0, running.IssueCredit(1))(t)
+			if got := receive(t, running); got != "public" {
+				t.Errorf("got %q, want the message of the granted address", got)
+			}
+		})
 	}
 }
 

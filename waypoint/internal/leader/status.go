@@ -74,6 +74,11 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 	if limitsDiffer || last.PausedUntil != uint64(timing.PauseEnd(n.cfg.Raft, c.status)) {
 		return true
 	}
+	if last.StoredAddresses != "" {
+		if cur, _ := n.machine.Cursor(c.sub); cur.ReadableAddresses == "" {
+			return true // the links no longer need a permission for the removed addresses
+		}
+	}
 	if c.forwards {
 		// A rejected message changes no gap here, but does at the other cluster.
 		cur, _ := n.machine.Cursor(c.sub)
@@ -173,6 +178,7 @@ func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionS
 	}
 	if cur.BindingVersion != 0 {
 		status.Address = cur.Address
+		status.StoredAddresses = cur.ReadableAddresses
 	}
 	if c.forwards {
 		notice := n.machine.Stamp(c.sub)

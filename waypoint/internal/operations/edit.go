@@ -139,7 +139,7 @@ func (e subscriptionEdit) warnings(policy *model.Policy, access *auth.State) (wa
 	}
 	if removed := uncovered(e.from.Address, e.to.Address); removed != "" {
 		warnings = append(warnings, fmt.Sprintf("the messages that %s has stored from %.200q stay readable for its consumers, "+
-			"also without a permission or a router's grant for that address", e.from.Name, removed))
+			"who need the permission and their router's grant for that address until those messages are gone", e.from.Name, removed))
 	}
 	if e.to.Selector != e.from.Selector && e.to.Selector != "" {
 		warnings = append(warnings, fmt.Sprintf("consumers of %s must spell this selector, or an earlier one, exactly; with any other "+
@@ -176,6 +176,9 @@ func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) er
 	case s.ShardUnreachable:
 		// Only the shard knows whether another cluster's rule uses the subscription.
 		return admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.StatsError)
+	case e.to.Address != s.Address && model.CheckListSize(s.Stats.GetStoredAddresses()) != nil:
+		// The shard remembers each address of the backlog, and links are checked against them all.
+		return admin.Errorf(admin.ErrConflict, "address: %q has messages of too many earlier addresses; consume or purge them first", s.Name)
 	}
 	return meta.CheckEdit(policy, s, requested, e.to)
 }
@@ -187,15 +190,15 @@ func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(us
 			return admin.Errorf(admin.ErrConflict, "address: the owner of %q could no longer attach: %v", e.from.Name, err)
 		}
 	}
-	// The messages of a removed address stay in the backlog, which only the remaining addresses then protect.
+	// The messages of a removed address stay in the backlog, so the owner needs the permission until they are gone.
 	if removed := uncovered(e.from.Address, e.to.Address); removed != "" {
 		if err := caller.Check(auth.Receive, removed); err != nil {
 			return admin.Errorf(admin.ErrForbidden, "address: removing one requires the permission to read its backlog: %v", err)
 		}
 		hasMessages := e.from.Stats.GetMessages() > 0 || e.from.Stats.GetKept().GetMessages() > 0
 		if err := mayReceive(e.from.Owner, removed); err != nil && hasMessages {
-			return admin.Errorf(admin.ErrConflict, "address: the owner of %q would get its stored messages, but %v; "+
-				"grant the permission until the address is removed, or replace the subscription", e.from.Name, err)
+			return admin.Errorf(admin.ErrConflict, "address: the owner of %q could not attach while it has stored messages: %v; "+
+				"grant the permission until they are consumed, or replace the subscription", e.from.Name, err)
 		}
 	}
 	// As at creation, the size of the backlog would reveal what the messages contain.

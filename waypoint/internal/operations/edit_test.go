@@ -22,6 +22,7 @@ func TestEditRefusals(t *testing.T) {
 		"is not durable":            {Name: "s", Volatile: true},
 		"feeds the broker rule":     {Name: "feed", Owner: "anna"},
 		"a forwarding rule":         {Name: "s", Stats: &pb.CursorStats{Forwarded: true}},
+		"too many earlier":          {Name: "s", Stats: &pb.CursorStats{StoredAddresses: strings.Repeat("o.x,", 1000)}},
 		"last-value from off to on": {Name: "s"},
 	} {
 		s.Address = "o.a"

@@ -1517,9 +1517,11 @@ type SubscriptionStatus struct {
 	// address is the subscription's address, if an operator has edited it or the selector.
 	Address string `protobuf:"bytes,14,opt,name=address,proto3" json:"address,omitempty"`
 	// shared marks a shared subscription other than a queue.
-	Shared        bool `protobuf:"varint,15,opt,name=shared,proto3" json:"shared,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Shared bool `protobuf:"varint,15,opt,name=shared,proto3" json:"shared,omitempty"`
+	// stored_addresses is as in CursorStats. The link must be allowed to receive from them too.
+	StoredAddresses string `protobuf:"bytes,16,opt,name=stored_addresses,json=storedAddresses,proto3" json:"stored_addresses,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatus) Reset() {
@@ -1655,6 +1657,13 @@ func (x *SubscriptionStatus) GetShared() bool {
 		return x.Shared
 	}
 	return false
+}
+
+func (x *SubscriptionStatus) GetStoredAddresses() string {
+	if x != nil {
+		return x.StoredAddresses
+	}
+	return ""
 }
 
 // StatusUpdate reports a change in a subscription's status (leader to client).
@@ -2525,7 +2534,7 @@ const file_session_proto_rawDesc = "" +
 	"\bAttached\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\xd6\x03\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\x81\x04\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -2544,7 +2553,8 @@ const file_session_proto_rawDesc = "" +
 	"\x0estart_adjusted\x18\f \x01(\bR\rstartAdjusted\x12\x16\n" +
 	"\x06notice\x18\r \x01(\fR\x06notice\x12\x18\n" +
 	"\aaddress\x18\x0e \x01(\tR\aaddress\x12\x16\n" +
-	"\x06shared\x18\x0f \x01(\bR\x06shared\"i\n" +
+	"\x06shared\x18\x0f \x01(\bR\x06shared\x12)\n" +
+	"\x10stored_addresses\x18\x10 \x01(\tR\x0fstoredAddresses\"i\n" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +

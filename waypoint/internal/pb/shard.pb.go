@@ -2161,12 +2161,14 @@ type ShardTopicRecord struct {
 	// The end of the last hole, apart from deleted copies; 0 if there is none.
 	BrokenThrough uint64 `protobuf:"varint,5,opt,name=broken_through,json=brokenThrough,proto3" json:"broken_through,omitempty"`
 	// See shard.View.
-	Sub           uint64                 `protobuf:"varint,6,opt,name=sub,proto3" json:"sub,omitempty"`
-	FirstAddress  []byte                 `protobuf:"bytes,7,opt,name=first_address,json=firstAddress,proto3" json:"first_address,omitempty"`
-	AllAddresses  []byte                 `protobuf:"bytes,8,opt,name=all_addresses,json=allAddresses,proto3" json:"all_addresses,omitempty"`
-	Since         uint64                 `protobuf:"varint,9,opt,name=since,proto3" json:"since,omitempty"`
-	Fork          *ShardTopicRecord_Fork `protobuf:"bytes,10,opt,name=fork,proto3" json:"fork,omitempty"`
-	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	Sub          uint64                 `protobuf:"varint,6,opt,name=sub,proto3" json:"sub,omitempty"`
+	FirstAddress []byte                 `protobuf:"bytes,7,opt,name=first_address,json=firstAddress,proto3" json:"first_address,omitempty"`
+	AllAddresses []byte                 `protobuf:"bytes,8,opt,name=all_addresses,json=allAddresses,proto3" json:"all_addresses,omitempty"`
+	Since        uint64                 `protobuf:"varint,9,opt,name=since,proto3" json:"since,omitempty"`
+	Fork         *ShardTopicRecord_Fork `protobuf:"bytes,10,opt,name=fork,proto3" json:"fork,omitempty"`
+	MinVersion   uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	// See topic in shard/topic.go. Absent unless sub is set.
+	EarlierEnd    *ShardPosition `protobuf:"bytes,101,opt,name=earlier_end,json=earlierEnd,proto3" json:"earlier_end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2276,6 +2278,13 @@ func (x *ShardTopicRecord) GetMinVersion() uint32 {
 		return x.MinVersion
 	}
 	return 0
+}
+
+func (x *ShardTopicRecord) GetEarlierEnd() *ShardPosition {
+	if x != nil {
+		return x.EarlierEnd
+	}
+	return nil
 }
 
 // ShardCursorRecord holds the parts of a cursor that an acknowledgement does not change.
@@ -3782,7 +3791,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12#\n" +
 	"\rlast_recovery\x18\a \x01(\x04R\flastRecovery\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x9d\x04\n" +
+	"minVersion\"\xd8\x04\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
@@ -3796,7 +3805,9 @@ const file_shard_proto_rawDesc = "" +
 	"\x04fork\x18\n" +
 	" \x01(\v2 .posthouse.ShardTopicRecord.ForkR\x04fork\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\x1ar\n" +
+	"minVersion\x129\n" +
+	"\vearlier_end\x18e \x01(\v2\x18.posthouse.ShardPositionR\n" +
+	"earlierEnd\x1ar\n" +
 	"\x04Fork\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12.\n" +
@@ -3994,21 +4005,22 @@ var file_shard_proto_depIdxs = []int32{
 	3,  // 31: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
 	3,  // 32: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
 	38, // 33: posthouse.ShardTopicRecord.fork:type_name -> posthouse.ShardTopicRecord.Fork
-	3,  // 34: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	39, // 35: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	40, // 36: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	40, // 37: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	42, // 38: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
-	41, // 39: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
-	3,  // 40: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	3,  // 41: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
-	3,  // 42: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
-	40, // 43: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	44, // [44:44] is the sub-list for method output_type
-	44, // [44:44] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	3,  // 34: posthouse.ShardTopicRecord.earlier_end:type_name -> posthouse.ShardPosition
+	3,  // 35: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	39, // 36: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	40, // 37: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	40, // 38: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
+	42, // 39: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
+	41, // 40: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
+	3,  // 41: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	3,  // 42: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
+	3,  // 43: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
+	40, // 44: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }

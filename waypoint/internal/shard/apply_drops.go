@@ -304,4 +304,9 @@ func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	ac.m.last.seq++
 	ac.appendMessage(c.topic, record, x.Address, storage.NewPointer(ac.result.Index, x.PayloadOffset, x.Payload))
 	ac.copiesOf(c.topic).add(between(begin, c.topic.head))
+	if x.Original.From <= c.topic.earlierEnd.Seq {
+		// The copy may be of an address that a Rebind has removed.
+		c.topic.earlierEnd = c.topic.head
+		ac.touchTopic(c.topic)
+	}
 }

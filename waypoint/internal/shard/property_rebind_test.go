@@ -38,7 +38,7 @@ func (h *history) rebind() {
 	}
 }
 
-// moveInModel applies a Rebind to the model. It takes only the ID and the beginning from the cursor's actual topic.
+// moveInModel applies a Rebind to the model. It takes only the ID, the beginning and AllAddresses from the cursor's actual topic.
 func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Topic) {
 	old := k.topic.view
 	if len(h.model.cursorsOf(k.topic)) == 1 {
@@ -58,7 +58,17 @@ func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Topic) {
 	}
 	k.topic.view = View{Address: string(x.Address), Selector: string(x.Selector), Sub: k.sub, FirstAddress: old.FirstAddress}
 	k.topic.view.Since = h.model.seq
-	k.topic.view.AllAddresses = model.CanonicalList(old.StoredAddresses() + "," + string(x.Address))
+	k.topic.view.AllAddresses = actual.AllAddresses
+	cur, _ := h.a.Cursor(k.sub)
+	pending := k.pending()
+	for _, y := range k.topic.messages {
+		address := old.AddressOf(y.address)
+		isReadable := k.keeps(y.seq) || slices.Contains(pending, y.seq)
+		// Unlike a leader, the generator also seeks back to before a rebind.
+		if isReadable && cur.Seeks == 0 && !model.Subscribes(cur.ReadableAddresses, address) {
+			h.t.Fatalf("message %d of %q is readable, but not covered by %q", y.seq, address, cur.ReadableAddresses)
+		}
+	}
 	if old.Sub == 0 && !model.IsPattern(old.Address) {
 		k.topic.view.FirstAddress = old.Address
 	}

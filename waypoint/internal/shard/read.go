@@ -189,6 +189,7 @@ func (c *cursor) describe() Cursor {
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
 		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition,
 		SeekAdjusted: c.seeks.adjusted, BindingVersion: c.bindingVersion}
+	d.ReadableAddresses = c.readableAddresses()
 	d.DiskBytes = c.diskBytes()
 	d.Kept = c.kept()
 	d.Forwarded = c.forwarder.id != 0

@@ -173,7 +173,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 		return
 	}
 	t := c.topic
-	view := t.nextView(x, ac.m.last.seq)
+	view := c.nextView(x, ac.m.last.seq)
 	if len(t.cursors) == 1 {
 		ac.discardFork(t) // the other cursors have left since it began
 		ac.m.removeTopic(t)
@@ -182,6 +182,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	} else {
 		ac.finishFork(item, c, view)
 	}
+	c.topic.earlierEnd = c.topic.head
 	c.bindingVersion = x.Version
 	c.definition = string(x.Definition)
 	c.payer = payerOf(c.owner, c.definition)
@@ -189,18 +190,36 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	ac.touchTopic(t)
 }
 
-// nextView returns the view that a Rebind gives to a cursor of t, for the messages after a seq.
-func (t *topic) nextView(x *Rebind, since uint64) View {
+// nextView returns the view that a Rebind gives to c, for the messages after a seq.
+func (c *cursor) nextView(x *Rebind, since uint64) View {
+	t := c.topic
 	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: x.Sub, FirstAddress: t.view.FirstAddress, Since: since}
 	if !t.pattern {
 		view.FirstAddress = t.view.Address
 	}
-	earlier := slices.Collect(model.Elements(t.view.StoredAddresses()))
-	view.AllAddresses = model.JoinList(slices.AppendSeq(earlier, model.Elements(view.Address)))
-	if model.CheckListSize(view.AllAddresses) != nil {
-		view.AllAddresses = "#"
+	addresses := slices.Collect(model.Elements(view.Address))
+	if c.hasMessages() {
+		// The list can exceed model.CheckListSize. Further edits are then refused until it has shrunk.
+		addresses = slices.AppendSeq(addresses, model.Elements(cmp.Or(c.readableAddresses(), t.view.Address)))
 	}
+	view.AllAddresses = model.JoinList(addresses)
 	return view
+}
+
+// hasMessages reports whether c has a backlog or keeps dropped messages.
+func (c *cursor) hasMessages() bool { return c.backlog().Messages > 0 || c.kept().Messages > 0 }
+
+// readableAddresses returns Cursor.ReadableAddresses.
+func (c *cursor) readableAddresses() string {
+	t := c.topic
+	if t.view.Sub == 0 || !c.hasMessages() {
+		return ""
+	}
+	// Seqs would not do, because the floor need not advance over those of other topics.
+	if c.firstNeeded().Totals.Covers(t.earlierEnd.Totals) {
+		return ""
+	}
+	return t.view.AllAddresses
 }
 
 // ReboundSince reports whether a cursor was rebound after a part was prepared. It scans all cursors.

@@ -50,6 +50,9 @@ func (t *topic) record() *pb.ShardTopicRecord {
 	r := &pb.ShardTopicRecord{MinVersion: pb.BaseVersion, Address: []byte(t.view.Address), Selector: []byte(t.view.Selector),
 		Trimmed: t.trimmed.proto(), BrokenThrough: t.brokenThrough, Sub: t.view.Sub, FirstAddress: []byte(t.view.FirstAddress),
 		AllAddresses: []byte(t.view.AllAddresses), Since: t.view.Since}
+	if t.view.Sub != 0 {
+		r.EarlierEnd = t.earlierEnd.proto()
+	}
 	if f := t.fork; f != nil {
 		r.Fork = &pb.ShardTopicRecord_Fork{Sub: f.sub, Id: f.id, Begin: f.begin.proto(), Through: f.through}
 	}

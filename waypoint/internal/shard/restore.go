@@ -153,6 +153,7 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	t := newTopic(id, view, positionFromProto(record.Trimmed))
 	t.prependedAt = positionFromProto(record.PrependedAt)
 	t.brokenThrough = record.BrokenThrough
+	t.earlierEnd = positionFromProto(record.EarlierEnd)
 	if f := record.Fork; f != nil {
 		t.fork = &fork{sub: f.Sub, id: f.Id, begin: positionFromProto(f.Begin), through: f.Through}
 	}

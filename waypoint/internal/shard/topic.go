@@ -27,7 +27,8 @@ type topic struct {
 
 	prependedAt Position // the head at the last Prepend, after which Restore cannot derive it from the last message
 
-	fork *fork // nil unless one of its cursors is being rebound
+	fork       *fork    // nil unless one of its cursors is being rebound
+	earlierEnd Position // no message of an earlier view, and no copy of one, is after it
 
 	producers map[model.Digest]*producer // allocated on first use
 

@@ -17,11 +17,11 @@ type View struct {
 	// These are set once a subscription has been rebound; see rebind.go.
 	Sub          uint64 // the only subscription that may use the topic
 	FirstAddress string // its first address, unless that was a pattern; the records from that time omit it
-	AllAddresses string // a list or pattern that covers every address that it has had
+	AllAddresses string // Address, and the earlier addresses of which it still had messages at the last Rebind
 	Since        uint64 // the messages up to this seq were stored for earlier views
 }
 
-// StoredAddresses returns an address, pattern or list that covers every message in the view's topic.
+// StoredAddresses returns an address, pattern or list that covers every message that a cursor of the view can read.
 func (v *View) StoredAddresses() string { return cmp.Or(v.AllAddresses, v.Address) }
 
 // Recorded returns what a record in the view's topic holds of its message's address: all of it, or "" if the view implies it.
@@ -70,6 +70,8 @@ type Cursor struct {
 	PriorityMarks PriorityMarks
 
 	BindingVersion uint64 // of the last Rebind, or 0
+	// ReadableAddresses is AllAddresses while messages from before that Rebind are in the backlog or kept, and otherwise empty.
+	ReadableAddresses string
 
 	Start   Position
 	Floor   Position // every message up to here is settled

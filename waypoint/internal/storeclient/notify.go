@@ -84,7 +84,9 @@ func (s *subscription) notifyNext() bool {
 		o.state = false
 		o.rebound = false
 		s.mu.Unlock()
-		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Address: state.Address, Properties: state.flowProperties()})
+		s.consumer.State(store.SubscriptionState{
+			Backlog: state.Messages, Address: state.Address, StoredAddresses: state.StoredAddresses, Properties: state.flowProperties(),
+		})
 	case o.drained:
 		// This comes last, because the deliveries must use their credit before the drain consumes the rest.
 		o.drained = false

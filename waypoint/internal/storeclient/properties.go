@@ -302,6 +302,7 @@ type subscriptionState struct {
 	StartAdjusted    bool
 	Shared           bool
 	Address          string       // empty unless the subscription was edited
+	StoredAddresses  string       // as in pb.SubscriptionStatus
 	Notice           *model.Stamp // nil unless the link forwards
 }
 
@@ -316,7 +317,7 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
 		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
 		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged, StartAdjusted: s.StartAdjusted, Notice: notice,
-		Shared: s.Shared, Address: s.Address,
+		Shared: s.Shared, Address: s.Address, StoredAddresses: s.StoredAddresses,
 	}
 }
 

@@ -343,6 +343,7 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 		adjustStart(properties, s.state)
 		s.info.Properties = properties
 		s.info.Address = cmp.Or(s.state.Address, s.info.Address) // the shard learns of an edit before meta finishes it
+		s.info.StoredAddresses = s.state.StoredAddresses
 		s.pending.attached = true
 	case attached:
 		// The link has attached again in a new session. The consumer sees only a state update.
@@ -364,7 +365,8 @@ func (s *subscription) handleStatus(st *pb.SubscriptionStatus) {
 }
 
 func (s *subscription) setState(st *pb.SubscriptionStatus) {
-	s.pending.rebound = s.pending.rebound || st.GetAddress() != s.state.Address
+	addressesDiffer := st.GetAddress() != s.state.Address || st.GetStoredAddresses() != s.state.StoredAddresses
+	s.pending.rebound = s.pending.rebound || addressesDiffer
 	s.state = stateOf(st)
 	s.pending.state = true
 	if s.ackTimeout.probation {

@@ -62,13 +62,7 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 			s.Causes[model.Cause(cause).String()] = dropped.Messages
 		}
 	}
-	backlogPrecedesEdit := cur.Backlog.Messages > 0 && cur.Floor.Seq < cur.Since
-	run, keeps := drops.NextKept(0)
-	keptPrecedeEdit := keeps && run.From <= cur.Since
-	mayHaveCopies := drops.Redelivered > 0 // a copy of an old message has a new seq
-	if backlogPrecedesEdit || keptPrecedeEdit || mayHaveCopies {
-		s.StoredAddresses = cur.AllAddresses
-	}
+	s.StoredAddresses = cur.ReadableAddresses
 	if t, ok := r.machine.Topic(cur.Topic); ok {
 		s.Head = t.Head.Seq
 		s.Pinned = PinnedBytes(t, *cur)

@@ -52,7 +52,7 @@ func (s *Session) CheckAttach(sub uint64) error {
 	if s.denied(cmp.Or(err, p.Check(auth.Receive, cur.Address))) != nil {
 		return errLinkDenied
 	}
-	return nil
+	return s.denied(p.CheckBacklog(cur.ReadableAddresses))
 }
 
 // denied counts err if it is not nil, records at most one per second in the audit log, and returns it.
