@@ -124,7 +124,8 @@ func (p *Permissions) CheckBacklog(addresses string) error {
 	}
 	if err := p.Check(Receive, addresses); err != nil {
 		return fmt.Errorf("the subscription still has messages from before an address was removed, and %w; "+
-			"allow that address until they are consumed, or erase them with `posthouse subscription purge`", err)
+			"allow that address until they are consumed and no dropped one is kept (see `posthouse subscription drops`), "+
+			"or erase the whole backlog with `posthouse subscription purge`", err)
 	}
 	return nil
 }
