@@ -45,6 +45,8 @@ type Guard struct {
 	received atomic.Bool                      // Update has been called
 	startup  atomic.Pointer[startupDeadlines] // nil before Start
 
+	unknownKey atomic.Pointer[func(issuer string)] // see OnUnknownKey
+
 	failures failureTable
 	hashing  account.Slots // keeps password hashes to half of the cores
 
@@ -211,11 +213,19 @@ type Actor struct {
 	Remote string // network address; may be empty
 	User   string // may be empty
 	Router string // with ViaRouter
+
+	// The holder of a JWT. Several may log in as the same user.
+	Issuer  string // a name in State.Issuers
+	Subject string
+	Name    string // readable, but not unique; may be empty
 }
 
 func (g *Guard) auditFor(a Actor) *slog.Logger {
 	attrs := []any{"interface", a.Via}
-	for _, kv := range [][2]string{{"user", a.User}, {"router", a.Router}, {"remote", a.Remote}} {
+	fields := [][2]string{
+		{"user", a.User}, {"issuer", a.Issuer}, {"subject", a.Subject}, {"subject_name", a.Name}, {"router", a.Router}, {"remote", a.Remote},
+	}
+	for _, kv := range fields {
 		if kv[1] != "" {
 			attrs = append(attrs, kv[0], RedactToken(kv[1][:min(len(kv[1]), 2*maxNameBytes)]))
 		}

@@ -14,7 +14,7 @@ var (
 	ErrNoState     = errors.New("this node has not received the cluster's users yet; its /readyz and its log say why")
 )
 
-// Login is one attempt to authenticate. Call one of Verifier, Password, Token and Certificate, and then Finish.
+// Login is one attempt to authenticate. Call one of Verifier, Password, Token, JWT, IDToken and Certificate, and then Finish.
 // Each of them may wait for some seconds. A Login is not safe for concurrent use until Finish has returned.
 type Login struct {
 	guard    *Guard
@@ -24,6 +24,8 @@ type Login struct {
 	password bool   // the user has proved a password
 	token    string // the ID of the token that the user has presented
 	delayed  bool   // it has waited because of earlier failures
+
+	jwt *signedToken // set once its signature is verified, even if the login then fails
 }
 
 // Login is LoginContext for a login that nothing cancels.
@@ -150,7 +152,9 @@ func (l *Login) Certificate(user string) error {
 func (l *Login) Finish(err error) error {
 	anonymous := err == nil && l.user == nil
 	unchecked := errors.Is(err, ErrNoState) || errors.Is(err, ErrBusy)
-	if !anonymous && !unchecked {
+	// Stale tokens and new keys are common, and must not slow the other clients at their address.
+	noGuess := l.jwt != nil || errors.Is(err, ErrUnknownKey)
+	if !anonymous && !unchecked && !noGuess {
 		if busy := l.delay(err != nil); busy != nil {
 			err = busy // a login that has not had its turn must not learn its result
 		}
@@ -188,6 +192,8 @@ func (l *Login) Revoked() error {
 		return errors.New("the user has been removed, or is no longer granted to this router")
 	case l.password && (now.Password == nil || *now.Password != *then.Password):
 		return errors.New("the user's password has changed")
+	case l.jwt != nil:
+		return l.jwt.revoked(s, now)
 	case l.token != "":
 		if _, t := s.FindToken(l.token); t == nil || t.expired() {
 			return ErrToken

@@ -37,6 +37,8 @@ type State struct {
 	Routers map[string]*Grant `json:"routers"`
 	// Brokers are here because they hold credentials, which only members may know. The map may be nil.
 	Brokers map[string]*model.Broker `json:"brokers,omitempty"`
+	// Issuers sign the tokens that User.Logins accept. The map may be nil.
+	Issuers map[string]*Issuer `json:"issuers,omitempty"`
 }
 
 // User is an account.
@@ -47,6 +49,7 @@ type User struct {
 	Roles    []string  `json:"roles,omitempty"`
 	Password *Verifier `json:"password,omitempty"` // nil: only a certificate or a token authenticates the user
 	Tokens   []Token   `json:"tokens,omitempty"`
+	Logins   []Binding `json:"logins,omitempty"`
 }
 
 // NewUser returns a user with neither roles nor credentials.
@@ -152,7 +155,8 @@ func Decode(b []byte) (*State, error) {
 	if err := json.Unmarshal(b, s); err != nil {
 		return nil, fmt.Errorf("decode users and roles: %w", err)
 	}
-	if hasNil(s.Users) || hasNil(s.Roles) || hasNil(s.Routers) || (s.Brokers != nil && hasNil(s.Brokers)) {
+	optionalHasNil := (s.Brokers != nil && hasNil(s.Brokers)) || (s.Issuers != nil && hasNil(s.Issuers))
+	if hasNil(s.Users) || hasNil(s.Roles) || hasNil(s.Routers) || optionalHasNil {
 		return nil, fmt.Errorf("decode users and roles: version %d has a null entry", s.Version)
 	}
 	return s, nil
@@ -176,6 +180,7 @@ func (s *State) Encode() []byte {
 func (s *State) Restrict(router string) *State {
 	part, g := *s, cmp.Or(s.GrantOf(router), &Grant{})
 	part.Users, part.Roles, part.Brokers = map[string]*User{}, map[string]*Role{}, nil
+	part.Issuers = s.publicIssuers()
 	for name, u := range s.Users {
 		if !g.AllowsUser(name) {
 			continue

@@ -154,8 +154,12 @@ func tokenID(secret string) string {
 
 var tokenPattern = regexp.MustCompile(tokenPrefix + `([a-z2-7]+)_[a-z2-7]+`)
 
-// RedactToken replaces each token in text with its ID. It is for input that may hold a token by mistake.
+// jwtPattern also matches a JWT that has been cut short.
+var jwtPattern = regexp.MustCompile(`(eyJ|eyA|ewo)[\w-]{16,}[\w.-]*`)
+
+// RedactToken replaces each API token in text with its ID, and removes JWTs. It is for input that may hold a token by mistake.
 func RedactToken(text string) string {
+	text = jwtPattern.ReplaceAllString(text, "${1}...")
 	return tokenPattern.ReplaceAllString(text, tokenPrefix+"${1}_...")
 }
 

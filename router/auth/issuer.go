@@ -1,0 +1,210 @@
+package auth
+
+import (
+	"crypto/rsa"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/url"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+)
+
+// DefaultMinSession is the MinSession of an issuer for which the administrator gives none.
+const DefaultMinSession = time.Hour
+
+// Issuer is an identity provider whose signed tokens (JWTs) log users in. Several may have the same URL, as Kubernetes
+// clusters do, if their keys or audiences differ.
+type Issuer struct {
+	URL      string `json:"url"`          // a token's iss must equal it
+	Audience string `json:"audience"`     // a token's aud must contain it
+	CA       string `json:"ca,omitempty"` // PEM, for HTTPS requests to the issuer; empty: the system's roots
+
+	// Keys are fetched from the issuer, unless StaticKeys is set. They are empty until the first fetch.
+	Keys       KeySet `json:"keys,omitempty"`
+	StaticKeys bool   `json:"staticKeys,omitempty"`
+
+	// MinSession is how long a connection stays open even if its token expires earlier. Zero is strict.
+	MinSession time.Duration `json:"minSession,omitempty"`
+
+	// Console is nil if people do not sign in to the console through this issuer. Only members know it.
+	Console *ConsoleClient `json:"console,omitempty"`
+	// The endpoints come from the issuer's discovery document.
+	AuthorizationEndpoint string `json:"authorizationEndpoint,omitempty"`
+	TokenEndpoint         string `json:"tokenEndpoint,omitempty"`
+}
+
+// ConsoleClient is the console's registration as an OAuth client of an issuer.
+type ConsoleClient struct {
+	ID          string   `json:"id"`
+	Secret      string   `json:"secret,omitempty"` // empty for a public client
+	CallbackURL string   `json:"callbackUrl"`
+	Scopes      []string `json:"scopes,omitempty"` // in addition to openid
+}
+
+// Check validates an issuer and its name.
+func (i *Issuer) Check(name string) error {
+	switch {
+	case !roleName.MatchString(name):
+		return fmt.Errorf("name: %.200q is not an issuer name; use up to 64 letters, digits and . _ -", name)
+	case !isPlainURL(i.URL, "https"):
+		return fmt.Errorf("url: %.200q is not an https URL without a query; use the iss claim of the issuer's tokens", i.URL)
+	case i.Audience == "":
+		return errors.New("audience: missing; give the aud claim of the tokens that are meant for this cluster, such as posthouse")
+	case i.CA != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(i.CA)):
+		return errors.New("ca: no certificate found; give the issuer's CA in PEM format")
+	case i.StaticKeys && len(i.Keys) == 0:
+		return errors.New("keys: empty; give a JSON Web Key Set, or omit it to fetch the keys from the issuer")
+	case i.MinSession < 0:
+		return fmt.Errorf("min-session: %s is negative; use 0 to close connections when their tokens expire", i.MinSession)
+	case i.Console == nil:
+		return nil
+	case i.Console.ID == "":
+		return errors.New("console-client: missing; give the client ID that the console has at the issuer")
+	case !isPlainURL(i.Console.CallbackURL, "https", "http"):
+		return fmt.Errorf("console-callback: %.200q is not a URL without a query; give the redirect URI that is registered at the issuer",
+			i.Console.CallbackURL)
+	}
+	return nil
+}
+
+// isPlainURL reports whether text is a URL with one of the schemes and a host, and without credentials, query or fragment.
+func isPlainURL(text string, schemes ...string) bool {
+	u, err := url.Parse(text)
+	if err != nil || strings.ContainsAny(text, "?#") {
+		return false
+	}
+	return slices.Contains(schemes, u.Scheme) && u.Host != "" && u.User == nil
+}
+
+// publicIssuers returns what a router needs to verify tokens. It lists the fields, so that a new one stays with the members.
+func (s *State) publicIssuers() map[string]*Issuer {
+	public := map[string]*Issuer{}
+	for name, i := range s.Issuers {
+		public[name] = &Issuer{URL: i.URL, Audience: i.Audience, Keys: i.Keys, StaticKeys: i.StaticKeys, MinSession: i.MinSession}
+	}
+	return public
+}
+
+// KeySet holds the public keys with which an issuer signs.
+type KeySet []jose.JSONWebKey
+
+const (
+	maxIssuerKeys = 32
+	minRSABits    = 2048
+	maxRSABits    = 8192 // bounds the cost of checking a forged token
+)
+
+// ParseKeySet returns the signing keys in a JSON Web Key Set, ordered by ID. It skips keys that it cannot use (RFC 7517,
+// section 5). It returns an error if none is left, or if the set contains a secret.
+func ParseKeySet(document []byte) (KeySet, error) {
+	var set struct {
+		Keys []json.RawMessage `json:"keys"`
+	}
+	if err := json.Unmarshal(document, &set); err != nil {
+		return nil, fmt.Errorf("not a JSON Web Key Set: %w", err)
+	}
+	var keys KeySet
+	for _, encoded := range set.Keys {
+		var key jose.JSONWebKey
+		if key.UnmarshalJSON(encoded) != nil {
+			continue
+		}
+		if !key.IsPublic() {
+			return nil, fmt.Errorf("key %.100q is private or symmetric; give only public keys", key.KeyID)
+		}
+		if isSigningKey(key) {
+			// Certificate chains are large, and nothing checks them.
+			keys = append(keys, jose.JSONWebKey{Key: key.Key, KeyID: key.KeyID, Algorithm: key.Algorithm})
+		}
+	}
+	if len(keys) == 0 || len(keys) > maxIssuerKeys {
+		return nil, fmt.Errorf("the key set has %d usable signing keys; it needs 1 to %d of type EC, Ed25519, or RSA with %d to %d bits",
+			len(keys), maxIssuerKeys, minRSABits, maxRSABits)
+	}
+	slices.SortStableFunc(keys, func(a, b jose.JSONWebKey) int { return strings.Compare(a.KeyID, b.KeyID) })
+	return keys, nil
+}
+
+func isSigningKey(key jose.JSONWebKey) bool {
+	if public, ok := key.Key.(*rsa.PublicKey); ok {
+		if bits := public.N.BitLen(); bits < minRSABits || bits > maxRSABits {
+			return false
+		}
+	}
+	return key.Valid() && (key.Use == "" || key.Use == "sig")
+}
+
+// Equal reports whether two sets have the same keys in the same order.
+func (k KeySet) Equal(other KeySet) bool { return slices.EqualFunc(k, other, sameKey) }
+
+func sameKey(a, b jose.JSONWebKey) bool {
+	return a.KeyID == b.KeyID && a.Algorithm == b.Algorithm && reflect.DeepEqual(a.Key, b.Key)
+}
+
+// Binding lets the holders of certain tokens log in as the user who has it.
+type Binding struct {
+	Issuer string `json:"issuer"` // a name in State.Issuers
+	// Claim is a name such as "sub" or "groups", or a path such as "realm_access.roles" or "kubernetes.io.namespace".
+	Claim string `json:"claim"`
+	// Value must equal the claim, one of its elements if it is a list, or one of its words if it is "scope" or "scp".
+	Value string `json:"value"`
+}
+
+const maxBindingBytes = 512
+
+// Check validates a binding against the issuers of s.
+func (b Binding) Check(s *State) error {
+	switch {
+	case s.Issuers[b.Issuer] == nil:
+		return fmt.Errorf("issuer: %.200q does not exist; see `posthouse issuer ls`", b.Issuer)
+	case b.Claim == "" || len(b.Claim) > maxBindingBytes:
+		return fmt.Errorf("claim: %.200q is not a claim name; use 1 to %d bytes, such as sub or groups", b.Claim, maxBindingBytes)
+	case b.Value == "" || len(b.Value) > maxBindingBytes:
+		return fmt.Errorf("value: %.200q cannot be matched; give the claim's exact value, of 1 to %d bytes", b.Value, maxBindingBytes)
+	}
+	return nil
+}
+
+func (b Binding) matches(claims map[string]any) bool {
+	if b.Claim == "email" && !emailIsVerified(claims) {
+		return false
+	}
+	switch claim := findClaim(claims, b.Claim).(type) {
+	case string:
+		if b.Claim == "scope" || b.Claim == "scp" {
+			return slices.Contains(strings.Fields(claim), b.Value)
+		}
+		return claim == b.Value
+	case []any:
+		return slices.Contains(claim, any(b.Value))
+	}
+	return false
+}
+
+// emailIsVerified is false if the issuer says that anyone could have entered the address. Some issuers send a string.
+func emailIsVerified(claims map[string]any) bool {
+	verified, stated := claims["email_verified"]
+	return !stated || verified == true || verified == "true"
+}
+
+// findClaim returns the claim at a dotted path, or nil. Names may contain dots themselves, so it tries every split.
+func findClaim(claims map[string]any, path string) any {
+	if claim, ok := claims[path]; ok {
+		return claim
+	}
+	for i, c := range path {
+		if c != '.' {
+			continue
+		}
+		if nested, ok := claims[path[:i]].(map[string]any); ok {
+			return findClaim(nested, path[i+1:])
+		}
+	}
+	return nil
+}

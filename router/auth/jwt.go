@@ -1,0 +1,173 @@
+package auth
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
+)
+
+// A JWT is one more credential of a user who exists: the token proves claims, and the user's bindings say which claims
+// suffice. Roles never come from the token, or a parent would have to believe an edge about them.
+//
+// Each node verifies with the keys in its State, so no login waits for the issuer or for a quorum. Keys that a token
+// carries or points to (jwk, jku, x5u) are ignored.
+
+// MaxJWTBytes bounds an encoded token.
+const MaxJWTBytes = 16 << 10
+
+// clockSkew is how far the clocks of an issuer and a node may differ.
+const clockSkew = time.Minute
+
+// signatureAlgorithms are all asymmetric. With HMAC, anyone who knows the public key could sign.
+var signatureAlgorithms = []jose.SignatureAlgorithm{
+	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA,
+}
+
+// ErrUnknownKey means that a token's key is not, or no longer, one of its issuer's. That is normal while the issuer rotates
+// its keys, so the client should try again.
+var ErrUnknownKey = errors.New("the token's signing key is unknown or retired; try again with a current token")
+
+// jwtShape is the look of a token: in base64, a JSON object begins with "ey" or "ew".
+var jwtShape = regexp.MustCompile(`^e[wy][\w-]{10,}\.e[wy][\w-]+\.[\w-]*\s*$`)
+
+// IsJWT reports whether a secret looks like an issuer's token, rather than a password or an API token.
+func IsJWT(secret string) bool { return jwtShape.MatchString(secret) }
+
+// signedToken is a token whose signature has been verified.
+type signedToken struct {
+	issuerName string
+	issuer     *Issuer // as of the login
+	key        jose.JSONWebKey
+	standard   jwt.Claims
+	claims     map[string]any
+}
+
+// OnUnknownKey sets the function that is called with an issuer's name when a token has a key that a fetch might find.
+// Anyone can cause calls, so it must limit its own rate. It must not block.
+func (g *Guard) OnUnknownKey(f func(issuer string)) { g.unknownKey.Store(&f) }
+
+// verifySignature returns the token once for each of the issuers that has its URL and its key, or else an error.
+func (g *Guard) verifySignature(issuers map[string]*Issuer, encoded string) ([]*signedToken, error) {
+	token, issuerURL, err := parseJWT(encoded)
+	if err != nil {
+		return nil, err
+	}
+	names := slices.Sorted(maps.Keys(issuers))
+	names = slices.DeleteFunc(names, func(name string) bool { return issuers[name].URL != issuerURL })
+	if len(names) == 0 {
+		return nil, fmt.Errorf("the token's issuer %.200q is not configured; see `posthouse issuer ls`", issuerURL)
+	}
+
+	header := token.Headers[0]
+	var signed []*signedToken
+	keyIsKnown := false
+	for _, name := range names {
+		for _, key := range issuers[name].Keys {
+			if header.KeyID != "" && header.KeyID != key.KeyID {
+				continue
+			}
+			keyIsKnown = true
+			allowsAlgorithm := key.Algorithm == "" || key.Algorithm == header.Algorithm
+			t := &signedToken{issuerName: name, issuer: issuers[name], key: key}
+			if allowsAlgorithm && token.Claims(key.Key, &t.standard, &t.claims) == nil {
+				signed = append(signed, t)
+				break
+			}
+		}
+	}
+	if len(signed) > 0 {
+		return signed, nil
+	}
+	if keyIsKnown {
+		return nil, fmt.Errorf("the token's %s signature does not match key %.100q of %s", header.Algorithm, header.KeyID, issuerURL)
+	}
+	for _, name := range names {
+		if refresh := g.unknownKey.Load(); refresh != nil && !issuers[name].StaticKeys {
+			(*refresh)(name)
+		}
+	}
+	return nil, fmt.Errorf("key %.100q of %s: %w", header.KeyID, issuerURL, ErrUnknownKey)
+}
+
+// parseJWT returns a token and the issuer that it claims. It does not pass on the library's errors, which may quote the token.
+func parseJWT(encoded string) (token *jwt.JSONWebToken, issuerURL string, err error) {
+	if len(encoded) > MaxJWTBytes {
+		return nil, "", fmt.Errorf("the token has %d bytes, and the limit is %d; have the issuer include fewer claims", len(encoded), MaxJWTBytes)
+	}
+	token, err = jwt.ParseSigned(encoded, signatureAlgorithms)
+	if unexpected, ok := errors.AsType[*jose.ErrUnexpectedSignatureAlgorithm](err); ok {
+		return nil, "", fmt.Errorf("the token's algorithm %.20q is not allowed; use one of %v", unexpected.Got, signatureAlgorithms)
+	}
+	var unverified jwt.Claims
+	if err != nil || token.UnsafeClaimsWithoutVerification(&unverified) != nil {
+		return nil, "", errors.New("the token is not a well-formed signed JWT")
+	}
+	return token, unverified.Issuer, nil
+}
+
+// checkClaims returns an error unless the token is valid now for an audience.
+func (t *signedToken) checkClaims(audience string) error {
+	if t.standard.Expiry == nil {
+		// The library would accept it forever.
+		return errors.New("the token has no expiry (exp); have the issuer set one")
+	}
+	err := t.standard.ValidateWithLeeway(jwt.Expected{AnyAudience: jwt.Audience{audience}}, clockSkew)
+	switch {
+	case errors.Is(err, jwt.ErrInvalidAudience):
+		return fmt.Errorf("the token's audience is %.200q; request a token for %q", []string(t.standard.Audience), audience)
+	case errors.Is(err, jwt.ErrExpired):
+		return fmt.Errorf("the token expired at %s; get a new one for each connection", t.standard.Expiry.Time().UTC().Format(time.RFC3339))
+	case errors.Is(err, jwt.ErrNotValidYet), errors.Is(err, jwt.ErrIssuedInTheFuture):
+		return errors.New("the token is not valid yet; check the clocks of the issuer and this node")
+	}
+	return err
+}
+
+// checkIDToken returns an error unless the token answers the console's request (OpenID Connect Core, section 3.1.3.7).
+func (t *signedToken) checkIDToken(nonce string) error {
+	client := t.issuer.Console.ID
+	switch party := t.text("azp"); {
+	case nonce == "" || t.text("nonce") != nonce:
+		return errors.New("the token's nonce belongs to another sign-in; start again")
+	case party != "" && party != client:
+		return fmt.Errorf("the token was issued to client %.200q, not to %q", party, client)
+	case t.standard.Subject == "":
+		return errors.New("the token has no subject (sub); have the issuer set one")
+	}
+	return t.checkClaims(client)
+}
+
+// text returns a claim if it is a string.
+func (t *signedToken) text(claim string) string {
+	text, _ := t.claims[claim].(string)
+	return text
+}
+
+func (t *signedToken) readableName() string {
+	return cmp.Or(t.text("preferred_username"), t.text("email"))
+}
+
+// isBoundTo reports whether the token may log in as a user, who may be nil.
+func (t *signedToken) isBoundTo(u *User) bool {
+	return u != nil && slices.ContainsFunc(u.Logins, func(b Binding) bool { return b.Issuer == t.issuerName && b.matches(t.claims) })
+}
+
+// revoked returns why s no longer accepts the token for a user, or nil. Expiry is no revocation: see Login.Lifetime.
+func (t *signedToken) revoked(s *State, u *User) error {
+	switch issuer := s.Issuers[t.issuerName]; {
+	case issuer == nil || issuer.URL != t.issuer.URL || issuer.Audience != t.issuer.Audience:
+		return fmt.Errorf("issuer %s has been removed, or its URL or audience has changed", t.issuerName)
+	case !t.isBoundTo(u):
+		return errors.New("the token no longer matches any of the user's logins")
+	case !slices.ContainsFunc(issuer.Keys, func(key jose.JSONWebKey) bool { return sameKey(key, t.key) }):
+		return ErrUnknownKey
+	}
+	return nil
+}

@@ -1,0 +1,118 @@
+package auth
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+// ErrJWTNeedsTLS refuses a token that was sent in the clear.
+var ErrJWTNeedsTLS = errors.New("an issuer's token is accepted only over TLS")
+
+// AmbiguousUserError means that a valid token is bound to several users, and that the client has named none.
+type AmbiguousUserError struct {
+	Users []string // sorted
+}
+
+func (e *AmbiguousUserError) Error() string {
+	return fmt.Sprintf("the token matches several users (%.1000s); name one", strings.Join(e.Users, ", "))
+}
+
+// JWT checks an issuer's token. If user is empty, it is the one user to whom the token is bound; several cause an
+// *AmbiguousUserError. Errors give the precise reason, and never contain the token. The caller must require TLS.
+func (l *Login) JWT(user, token string) error {
+	if err := l.begin(user); err != nil {
+		return err
+	}
+	s := l.guard.State()
+	signed, err := l.verifySignature(s.Issuers, token)
+	if err != nil {
+		return err
+	}
+	// Issuers with the same URL and keys differ in their audience. If none fits, the first explains the refusal.
+	fitting := slices.IndexFunc(signed, func(t *signedToken) bool { return t.standard.Audience.Contains(t.issuer.Audience) })
+	l.identify(signed[max(fitting, 0)])
+	if err := l.jwt.checkClaims(l.jwt.issuer.Audience); err != nil {
+		return err
+	}
+	return l.chooseUser(s, user)
+}
+
+// IDToken is JWT for the ID token that the console has received from the named issuer. Its audience must be the console's
+// client, and its nonce that of the console's request.
+func (l *Login) IDToken(user, token, issuer, nonce string) error {
+	if err := l.begin(user); err != nil {
+		return err
+	}
+	s := l.guard.State()
+	if s.Issuers[issuer] == nil || s.Issuers[issuer].Console == nil {
+		return fmt.Errorf("issuer %.200q has no console client", issuer)
+	}
+	signed, err := l.verifySignature(map[string]*Issuer{issuer: s.Issuers[issuer]}, token)
+	if err != nil {
+		return err
+	}
+	l.identify(signed[0])
+	if err := l.jwt.checkIDToken(nonce); err != nil {
+		return err
+	}
+	return l.chooseUser(s, user)
+}
+
+// verifySignature takes turns with the password hashes, so that forged tokens cannot occupy every core.
+func (l *Login) verifySignature(issuers map[string]*Issuer, token string) ([]*signedToken, error) {
+	l.reportProgress(Hashing)
+	defer l.reportProgress(Named)
+	release, err := l.guard.hashing.Acquire(l.ctx, l.knownName()+" (token)")
+	if err != nil {
+		return nil, ErrBusy
+	}
+	defer release()
+	return l.guard.verifySignature(issuers, strings.TrimSpace(token)) // a token file may end with a newline
+}
+
+// identify notes who holds the token, so that a refusal names them too.
+func (l *Login) identify(t *signedToken) {
+	l.jwt = t
+	l.actor.Issuer = t.issuerName
+	l.actor.Subject = t.standard.Subject
+	l.actor.Name = t.readableName()
+}
+
+func (l *Login) chooseUser(s *State, user string) error {
+	if user == "" {
+		var bound []string
+		for name, u := range s.Users {
+			if l.jwt.isBoundTo(u) {
+				bound = append(bound, name)
+			}
+		}
+		if len(bound) == 0 {
+			return errors.New("the token is valid, but matches no user's logins; an administrator can bind it to a user")
+		}
+		if len(bound) > 1 {
+			slices.Sort(bound)
+			return &AmbiguousUserError{Users: bound}
+		}
+		user = bound[0]
+	}
+	if !l.jwt.isBoundTo(s.Users[user]) {
+		return errors.New("the token is valid, but the user is unknown or has no login that matches it; an administrator can bind it")
+	}
+	l.actor.User = user
+	l.user = s.Users[user]
+	return nil
+}
+
+// Lifetime returns how long a session may last that begins now with this successful login: until its JWT expires, and at
+// least the issuer's MinSession. It returns false for other credentials.
+func (l *Login) Lifetime() (time.Duration, bool) {
+	if l.jwt == nil {
+		return 0, false
+	}
+	const longest = 10 * 365 * 24 * time.Hour // callers may add to the result without overflow
+	untilExpiry := time.Until(l.jwt.standard.Expiry.Time())
+	return min(max(untilExpiry, l.jwt.issuer.MinSession), longest), true
+}
