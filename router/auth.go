@@ -31,12 +31,14 @@ func (r *Router) authentication(login *auth.Login) *endpoint.Authentication {
 			}
 			return user, login.Password(user, password)
 		},
-		SCRAM: func(mechanism, user string) (k endpoint.SCRAMKeys, err error) {
-			v, err := login.Verifier(user)
-			if err == nil {
+		SCRAM: func(mechanism, user string) (keys []endpoint.SCRAMKeys, err error) {
+			verifiers, err := login.Verifiers(user)
+			for _, v := range verifiers {
+				k := endpoint.SCRAMKeys{Proved: func() { login.Proved(v) }}
 				k.Salt, k.Iterations, k.StoredKey, k.ServerKey = v.Keys(mechanism)
+				keys = append(keys, k)
 			}
-			return k, err
+			return keys, err
 		},
 		Finish: func(err error) error {
 			if err = login.Finish(err); errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) {
@@ -58,7 +60,7 @@ func (r *Router) authentication(login *auth.Login) *endpoint.Authentication {
 			if err != nil {
 				return "", err
 			}
-			return user, login.Certificate(user)
+			return user, login.Certificate(user, auth.Serial(c))
 		}
 	}
 	return a
@@ -110,12 +112,21 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	h.mu.Unlock()
 	if revoked != nil {
 		guard.Denied(h.actor(c), revoked)
-		c.Close(wire.Unauthorized(revoked))
+		c.Close(revocationError(revoked))
 		return
 	}
 	for _, l := range links {
 		l.Post(func() { h.reauthorizeLink(l) })
 	}
+}
+
+// revocationError returns the error that closes a connection whose login is no longer valid.
+func revocationError(reason error) *amqp.Error {
+	if errors.Is(reason, auth.ErrPasswordChanged) {
+		// The client may have the new password by now. Clients reconnect after this condition, but not after unauthorized-access.
+		return amqp.Errorf(amqp.ErrCondConnectionForced, "%v", reason)
+	}
+	return wire.Unauthorized(reason)
 }
 
 func (h *clientConn) reauthorizeLink(l endpoint.Link) {

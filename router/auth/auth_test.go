@@ -99,11 +99,11 @@ func TestOlderStateIsIgnored(t *testing.T) {
 // An unknown user cannot be told from a known one by the salt.
 func TestUnknownUsersHaveStableSalts(t *testing.T) {
 	salt := func(user string) []byte {
-		v, err := guardWith(t, Config{}, func(*State) {}).Login(ViaAMQP, "10.0.0.1:1").Verifier(user)
+		v, err := guardWith(t, Config{}, func(*State) {}).Login(ViaAMQP, "10.0.0.1:1").Verifiers(user)
 		if err != nil {
 			t.Fatal(err)
 		}
-		salt, _, _, _ := v.Keys("SCRAM-SHA-512")
+		salt, _, _, _ := v[0].Keys("SCRAM-SHA-512")
 		return salt
 	}
 	if first := salt("x"); !bytes.Equal(first, salt("x")) || bytes.Equal(first, salt("y")) {

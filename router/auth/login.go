@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -14,16 +15,20 @@ var (
 	ErrNoState     = errors.New("this node has not received the cluster's users yet; its /readyz and its log say why")
 )
 
-// Login is one attempt to authenticate. Call one of Verifier, Password, Token, JWT, IDToken and Certificate, and then Finish.
+// ErrPasswordChanged is the result of Login.Revoked if the user can still log in, but only with another password.
+var ErrPasswordChanged = errors.New("the user's password has changed; log in with the new one")
+
+// Login is one attempt to authenticate. Call one of Verifiers, Password, Token, JWT, IDToken and Certificate, and then Finish.
 // Each of them may wait for some seconds. A Login is not safe for concurrent use until Finish has returned.
 type Login struct {
 	guard    *Guard
 	ctx      context.Context // ends the waits
 	actor    Actor
-	user     *User  // as of the login; nil for an unknown or anonymous user
-	password bool   // the user has proved a password
-	token    string // the ID of the token that the user has presented
-	delayed  bool   // it has waited because of earlier failures
+	user     *User     // as of the login; nil for an unknown or anonymous user
+	password *Verifier // of the password that the user has proved
+	serial   string    // of the certificate that the user has presented
+	token    string    // the ID of the token that the user has presented
+	delayed  bool      // it has waited because of earlier failures
 
 	jwt *signedToken // set once its signature is verified, even if the login then fails
 }
@@ -65,6 +70,22 @@ func (l *Login) reportProgress(progress Progress) {
 // Actor returns who has logged in, or has tried to.
 func (l *Login) Actor() Actor { return l.actor }
 
+// Credential names what a successful login has presented: "password 5f0c91ab", "certificate SERIAL", "token ID" or "jwt".
+// It is empty for an anonymous login, and reveals no secret.
+func (l *Login) Credential() string {
+	switch {
+	case l.password != nil:
+		return l.user.PasswordCredential(l.password)
+	case l.serial != "":
+		return CertificateCredential(l.serial)
+	case l.token != "":
+		return "token " + l.token
+	case l.jwt != nil:
+		return "jwt"
+	}
+	return ""
+}
+
 // begin notes the claimed user.
 func (l *Login) begin(user string) error {
 	l.actor.User = user
@@ -77,21 +98,26 @@ func (l *Login) begin(user string) error {
 	return nil
 }
 
-// Verifier returns the verifier against which the caller checks a user's SCRAM proof. For an unknown user it is a decoy.
-func (l *Login) Verifier(user string) (*Verifier, error) {
+// Verifiers returns the verifiers against which the caller checks a user's SCRAM proof. The caller must pass the one that
+// matches to Proved. There are always two, with the same salt, so that a failure takes the same work for every name.
+// For an unknown user they are decoys.
+func (l *Login) Verifiers(user string) ([]*Verifier, error) {
 	if err := l.begin(user); err != nil {
 		return nil, err
 	}
-	l.password = true
-	if l.user != nil && l.user.Password != nil {
-		return l.user.Password, nil
+	decoy := decoyVerifier(l.guard.State().Key, user)
+	if l.user == nil || l.user.Password == nil {
+		return []*Verifier{decoy, decoy}, nil
 	}
-	return decoyVerifier(l.guard.State().Key, user), nil
+	return []*Verifier{l.user.Password, cmp.Or(l.user.OldPassword, l.user.Password)}, nil
 }
+
+// Proved records which of the Verifiers the client's proof has matched.
+func (l *Login) Proved(v *Verifier) { l.password = v }
 
 // Password checks a user's password.
 func (l *Login) Password(user, password string) error {
-	v, err := l.Verifier(user)
+	verifiers, err := l.Verifiers(user)
 	if err != nil {
 		return err
 	}
@@ -110,7 +136,8 @@ func (l *Login) Password(user, password string) error {
 		return ErrBusy
 	}
 	defer release()
-	if len(password) > maxPasswordBytes || !v.Matches(password) {
+	l.password = findVerifier(verifiers, password)
+	if l.password == nil {
 		return ErrCredentials
 	}
 	return nil
@@ -138,13 +165,16 @@ func (l *Login) Token(secret string) error {
 
 func (t *Token) expired() bool { return !t.Expires.IsZero() && time.Now().After(t.Expires) }
 
-// Certificate checks that the user exists whom a verified client certificate names.
-func (l *Login) Certificate(user string) error {
-	err := l.begin(user)
-	if err == nil && l.user == nil {
+// Certificate checks that a verified client certificate names a user and has not been revoked. serial is its Serial.
+func (l *Login) Certificate(user, serial string) error {
+	if err := l.begin(user); err != nil {
+		return err
+	}
+	if l.user == nil {
 		return errors.New("the certificate names no user of this cluster")
 	}
-	return err
+	l.serial = serial
+	return l.guard.State().checkCertificate(serial)
 }
 
 // Finish takes the result of the check and returns that of the login. It delays the answer after earlier failures, and
@@ -190,8 +220,12 @@ func (l *Login) Revoked() error {
 	switch {
 	case now == nil || now.ID != then.ID:
 		return errors.New("the user has been removed, or is no longer granted to this router")
-	case l.password && (now.Password == nil || *now.Password != *then.Password):
-		return errors.New("the user's password has changed")
+	case l.password != nil && now.Password == nil:
+		return errors.New("the user's password has been removed")
+	case l.password != nil && !now.Accepts(l.password):
+		return ErrPasswordChanged
+	case l.serial != "":
+		return s.checkCertificate(l.serial)
 	case l.jwt != nil:
 		return l.jwt.revoked(s, now)
 	case l.token != "":

@@ -44,7 +44,7 @@ func TestLoginWaitsForTheUsersOfAStartingNode(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
 				g := start(t)
 				time.AfterFunc(time.Second, func() { g.Update(stateWithAdmin(), false) })
-				if err := g.Login(ViaAdmin, "").Certificate("admin"); err != nil {
+				if err := g.Login(ViaAdmin, "").Certificate("admin", "01"); err != nil {
 					t.Error(err)
 				}
 			})
@@ -52,7 +52,7 @@ func TestLoginWaitsForTheUsersOfAStartingNode(t *testing.T) {
 		t.Run(name+", no quorum", func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
 				g, began := start(t), time.Now()
-				err := g.Login(ViaAdmin, "").Certificate("admin")
+				err := g.Login(ViaAdmin, "").Certificate("admin", "01")
 				if waited := time.Since(began); waited != test.wait || err == nil || errors.Is(err, ErrNoState) == test.judges {
 					t.Errorf("got %v after %v; want a wait of %v, and ErrNoState: %t", err, waited, test.wait, !test.judges)
 				}

@@ -35,6 +35,9 @@ type State struct {
 	Users   map[string]*User  `json:"users"`
 	Roles   map[string]*Role  `json:"roles"` // without the built-in roles
 	Routers map[string]*Grant `json:"routers"`
+	// RevokedCertificates maps the Serial of each revoked client certificate to a description. It is not part of a User,
+	// because a revocation must outlast the user's removal.
+	RevokedCertificates map[string]string `json:"revokedCertificates,omitempty"`
 	// Brokers are here because they hold credentials, which only members may know. The map may be nil.
 	Brokers map[string]*model.Broker `json:"brokers,omitempty"`
 	// Issuers sign the tokens that User.Logins accept. The map may be nil.
@@ -48,8 +51,11 @@ type User struct {
 	ID       string    `json:"id"`
 	Roles    []string  `json:"roles,omitempty"`
 	Password *Verifier `json:"password,omitempty"` // nil: only a certificate or a token authenticates the user
-	Tokens   []Token   `json:"tokens,omitempty"`
-	Logins   []Binding `json:"logins,omitempty"`
+	// OldPassword is valid too, until clients have moved to Password. It is nil if Password is. The two share their salt
+	// and iterations, because SCRAM announces those before the client proves a password.
+	OldPassword *Verifier `json:"oldPassword,omitempty"`
+	Tokens      []Token   `json:"tokens,omitempty"`
+	Logins      []Binding `json:"logins,omitempty"`
 }
 
 // NewUser returns a user with neither roles nor credentials.
@@ -143,7 +149,7 @@ func matchAny(patterns []string, address string) bool {
 
 // NewState returns the State of a new cluster.
 func NewState() *State {
-	return &State{Users: map[string]*User{}, Roles: map[string]*Role{}, Routers: map[string]*Grant{}}
+	return &State{Users: map[string]*User{}, Roles: map[string]*Role{}, Routers: map[string]*Grant{}, RevokedCertificates: map[string]string{}}
 }
 
 // Decode decodes the result of Encode. Empty input is the State of a new cluster.

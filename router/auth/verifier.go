@@ -52,12 +52,18 @@ func CheckPassword(password string) error {
 var errPasswordCharacter = errors.New("the password contains a character that SASL does not allow, such as a control character")
 
 // NewVerifier returns a verifier of password with a random salt. Its errors are those of CheckPassword.
-func NewVerifier(password string) (*Verifier, error) {
+func NewVerifier(password string) (*Verifier, error) { return NewVerifierBeside(nil, password) }
+
+// NewVerifierBeside is like NewVerifier, but takes the salt and iterations of the user's other verifier, unless that is nil.
+func NewVerifierBeside(other *Verifier, password string) (*Verifier, error) {
 	if err := CheckPassword(password); err != nil {
 		return nil, err
 	}
 	v := &Verifier{iterations: iterations}
 	rand.Read(v.data[:saltSize])
+	if other != nil {
+		*v = *other // its keys are overwritten below
+	}
 	keys := v.data[saltSize:saltSize]
 	for _, hash := range []scram.HashGeneratorFcn{scram.SHA256, scram.SHA512} {
 		c, err := v.derive(hash, password)
@@ -98,9 +104,25 @@ func (v *Verifier) Keys(mechanism string) (salt []byte, iterations int, storedKe
 
 // Matches reports whether password is the verifier's.
 func (v *Verifier) Matches(password string) bool {
-	_, _, stored, _ := v.Keys("SCRAM-SHA-256")
-	c, err := v.derive(scram.SHA256, password)
-	return err == nil && subtle.ConstantTimeCompare(c.StoredKey, stored) == 1
+	return findVerifier([]*Verifier{v}, password) != nil
+}
+
+// findVerifier returns the verifier that matches a password, or nil. The verifiers share their salt, so one hash serves all.
+func findVerifier(verifiers []*Verifier, password string) *Verifier {
+	if len(verifiers) == 0 || len(password) > maxPasswordBytes {
+		return nil
+	}
+	derived, err := verifiers[0].derive(scram.SHA256, password)
+	if err != nil {
+		return nil
+	}
+	for _, v := range verifiers {
+		_, _, stored, _ := v.Keys("SCRAM-SHA-256")
+		if subtle.ConstantTimeCompare(derived.StoredKey, stored) == 1 {
+			return v
+		}
+	}
+	return nil
 }
 
 // String returns the text form. It allows offline guessing of the password, so it must not be logged.

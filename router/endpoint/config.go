@@ -138,7 +138,8 @@ type Authentication struct {
 	// SCRAM returns the stored keys of a user, whose name becomes the identity. mechanism is "SCRAM-SHA-256" or
 	// "SCRAM-SHA-512" (RFC 7677). For an unknown user it should return deterministic fake keys, so that clients cannot
 	// enumerate users. If SCRAM is nil, neither mechanism is offered.
-	SCRAM func(mechanism, user string) (SCRAMKeys, error)
+	// The result has one entry for each of the user's passwords. All must have the same Salt and Iterations.
+	SCRAM func(mechanism, user string) ([]SCRAMKeys, error)
 	// External maps a verified TLS client certificate to an identity. EXTERNAL is offered only if External is set and
 	// the client presented such a certificate.
 	External func(certificate *x509.Certificate) (identity string, err error)
@@ -152,6 +153,8 @@ type SCRAMKeys struct {
 	Salt                 []byte
 	Iterations           int
 	StoredKey, ServerKey []byte
+	// Proved, if set, is called when a client has proved this password, before [Authentication.Finish].
+	Proved func()
 }
 
 // ErrTemporary is wrapped by an [Authentication] error to say that the credentials could not be checked and the client

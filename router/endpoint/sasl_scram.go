@@ -2,6 +2,7 @@ package endpoint
 
 import (
 	"cmp"
+	"crypto/rand"
 	"errors"
 	"fmt"
 
@@ -32,38 +33,79 @@ func DeriveSCRAMKeys(mechanism, user, password string, salt []byte, iterations i
 	return SCRAMKeys{Salt: salt, Iterations: iterations, StoredKey: stored.StoredKey, ServerKey: stored.ServerKey}, nil
 }
 
+var errSCRAMProof = errors.New("unknown user or wrong password")
+
 // checkSCRAM runs the server side of a SCRAM exchange. It returns the server signature for the sasl-outcome.
+//
+// A conversation of the library checks one password. So the client's two messages are replayed for each password, in a
+// conversation with the same nonce and salt, and hence the same challenge.
 func (c *Conn) checkSCRAM(init *amqp.SASLInit) ([]byte, error) {
-	var lookupErr error // saved because the library replaces it with its own error
-	server, err := scramHash(init.Mechanism).NewServer(func(user string) (scram.StoredCredentials, error) {
-		k, err := c.cfg.Authenticate.SCRAM(string(init.Mechanism), user)
-		lookupErr = err
+	clientFirst, err := c.firstResponse(init)
+	if err != nil {
+		return nil, err
+	}
+	exchange := scramExchange{hash: scramHash(init.Mechanism), nonce: rand.Text(), clientFirst: string(clientFirst)}
+	var passwords []SCRAMKeys
+	_, challenge, err := exchange.start(func(user string) (_ SCRAMKeys, err error) {
+		passwords, err = c.cfg.Authenticate.SCRAM(string(init.Mechanism), user)
+		if err != nil || len(passwords) == 0 {
+			return SCRAMKeys{}, cmp.Or(err, errSCRAMProof)
+		}
+		return passwords[0], nil
+	})
+	if err != nil {
+		return nil, c.finishAuth(init.Mechanism, "", err)
+	}
+	proof, err := c.challenge([]byte(challenge))
+	if err != nil {
+		return nil, err
+	}
+	user, signature, err := exchange.verify(string(proof), passwords)
+	return []byte(signature), c.finishAuth(init.Mechanism, user, err)
+}
+
+// scramExchange holds what the server's conversations with one client have in common.
+type scramExchange struct {
+	hash        scram.HashGeneratorFcn
+	nonce       string
+	clientFirst string
+}
+
+// start returns a conversation that awaits the client's proof, and its challenge.
+func (x scramExchange) start(lookup func(user string) (SCRAMKeys, error)) (*scram.ServerConversation, string, error) {
+	server, err := x.hash.NewServer(func(user string) (scram.StoredCredentials, error) {
+		k, err := lookup(user)
 		return scram.StoredCredentials{KeyFactors: scram.KeyFactors{Salt: string(k.Salt), Iters: k.Iterations},
 			StoredKey: k.StoredKey, ServerKey: k.ServerKey}, err
 	})
 	if err != nil {
-		return nil, err
+		return nil, "", err
 	}
-	response, err := c.firstResponse(init)
-	if err != nil {
-		return nil, err
+	conv := server.WithNonceGenerator(func() string { return x.nonce }).NewConversation()
+	challenge, err := conv.Step(x.clientFirst)
+	return conv, challenge, err
+}
+
+// verify returns the user and the server signature if the client's proof matches one of the passwords.
+func (x scramExchange) verify(proof string, passwords []SCRAMKeys) (user, signature string, err error) {
+	for _, keys := range passwords {
+		conv, _, err := x.start(func(string) (SCRAMKeys, error) { return keys, nil })
+		if err != nil {
+			return "", "", err
+		}
+		signature, err := conv.Step(proof)
+		if err != nil || !conv.Valid() {
+			continue
+		}
+		if authzID := conv.AuthzID(); authzID != "" && authzID != conv.Username() {
+			return "", "", fmt.Errorf("%.64q may not act as %.64q", conv.Username(), authzID)
+		}
+		if keys.Proved != nil {
+			keys.Proved()
+		}
+		return conv.Username(), signature, nil
 	}
-	conv := server.NewConversation()
-	first, err := conv.Step(string(response))
-	if err != nil {
-		return nil, c.finishAuth(init.Mechanism, "", cmp.Or(lookupErr, err))
-	}
-	if response, err = c.challenge([]byte(first)); err != nil {
-		return nil, err
-	}
-	last, err := conv.Step(string(response))
-	switch authzID := conv.AuthzID(); {
-	case err != nil, !conv.Valid():
-		err = errors.New("unknown user or wrong password")
-	case authzID != "" && authzID != conv.Username():
-		err = fmt.Errorf("%.64q may not act as %.64q", conv.Username(), authzID)
-	}
-	return []byte(last), c.finishAuth(init.Mechanism, conv.Username(), err)
+	return "", "", errSCRAMProof
 }
 
 // scram returns the client side of a SCRAM exchange.

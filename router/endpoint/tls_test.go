@@ -48,16 +48,16 @@ func pool(certificates ...tls.Certificate) *x509.CertPool {
 }
 
 // scramUsers returns a SCRAM lookup function whose only user is alice.
-func scramUsers(t *testing.T) func(mechanism, user string) (SCRAMKeys, error) {
-	return func(mechanism, user string) (SCRAMKeys, error) {
+func scramUsers(t *testing.T) func(mechanism, user string) ([]SCRAMKeys, error) {
+	return func(mechanism, user string) ([]SCRAMKeys, error) {
 		if user != "alice" {
-			return SCRAMKeys{}, errors.New("no such user")
+			return nil, errors.New("no such user")
 		}
 		k, err := DeriveSCRAMKeys(mechanism, user, "secret", []byte("salt of alice"), 4096)
 		if err != nil {
 			t.Error(err)
 		}
-		return k, err
+		return []SCRAMKeys{k}, err
 	}
 }
 

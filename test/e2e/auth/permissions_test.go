@@ -226,7 +226,9 @@ func TestG13RevocationEndsLinksAndConnections(t *testing.T) {
 		must(api.Subscription(ctx, admin.SubscriptionRef{Name: "lost", Owner: user}))(t) // revocation deletes nothing
 
 		must(api.UpdateUser(ctx, admin.UpdateUserRequest{NameRef: ref, Password: new("another one")}))(t)
-		wantUnauthorized(t, "a connection after a change of password", errorOf(keeps.Receive(ctx, nil)))
+		if _, err := keeps.Receive(ctx, nil); !strings.Contains(fmt.Sprint(err), string(goamqp.ErrCondConnectionForced)) {
+			t.Errorf("a connection after a change of password: %v", err)
+		}
 
 		must(api.UpdateUser(ctx, admin.UpdateUserRequest{NameRef: ref, Password: new(password)}))(t)
 		idle := connect(t, n, user)

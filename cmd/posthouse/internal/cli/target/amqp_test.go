@@ -14,10 +14,11 @@ import (
 // PLAIN is a last resort, and is never used where the network could read it.
 func TestAMQPLoginExplainsFailuresAndProtectsPasswords(t *testing.T) {
 	plain := func(_, user, _ string) (string, error) { return user, nil }
-	scram := func(mechanism, user string) (endpoint.SCRAMKeys, error) {
-		return endpoint.DeriveSCRAMKeys(mechanism, user, "right", []byte("salt"), 4096)
+	scram := func(mechanism, user string) ([]endpoint.SCRAMKeys, error) {
+		keys, err := endpoint.DeriveSCRAMKeys(mechanism, user, "right", []byte("salt"), 4096)
+		return []endpoint.SCRAMKeys{keys}, err
 	}
-	later := func(string, string) (endpoint.SCRAMKeys, error) { return endpoint.SCRAMKeys{}, endpoint.ErrTemporary }
+	later := func(string, string) ([]endpoint.SCRAMKeys, error) { return nil, endpoint.ErrTemporary }
 	for name, test := range map[string]struct {
 		server               endpoint.Authentication
 		host, user, password string

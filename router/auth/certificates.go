@@ -1,0 +1,42 @@
+package auth
+
+import (
+	"crypto/x509"
+	"fmt"
+	"math/big"
+	"regexp"
+	"strings"
+)
+
+// A client certificate is revoked by its serial number, which the CA has signed. A hash of the whole certificate would
+// not do: its holder can turn an ECDSA signature into another valid one.
+
+// Serial returns a certificate's serial number as OpenSSL prints it: two upper-case hexadecimal digits for each byte.
+func Serial(c *x509.Certificate) string { return formatSerial(c.SerialNumber) }
+
+func formatSerial(n *big.Int) string {
+	digits := fmt.Sprintf("%X", n)
+	return strings.Repeat("0", len(digits)%2) + digits
+}
+
+var serialDigits = regexp.MustCompile(`^[0-9A-Fa-f]{1,42}$`) // 20 bytes (RFC 5280, 4.1.2.2), and a leading zero byte
+
+// ParseSerial puts a hexadecimal serial number, with or without colons, into the form that Serial returns.
+func ParseSerial(text string) (string, error) {
+	digits := strings.ReplaceAll(text, ":", "")
+	if !serialDigits.MatchString(digits) {
+		return "", fmt.Errorf("%.200q is not a serial number; use the hexadecimal digits that `openssl x509 -noout -serial` prints", text)
+	}
+	n, _ := new(big.Int).SetString(digits, 16)
+	return formatSerial(n), nil
+}
+
+// CertificateCredential returns what Login.Credential calls the certificate with a serial number.
+func CertificateCredential(serial string) string { return "certificate " + serial }
+
+func (s *State) checkCertificate(serial string) error {
+	if _, revoked := s.RevokedCertificates[serial]; revoked {
+		return fmt.Errorf("the client certificate %s has been revoked", serial)
+	}
+	return nil
+}
