@@ -116,6 +116,8 @@ type Credentials struct {
 	// SCRAM-SHA-256 and PLAIN that the server offers.
 	User     string
 	Password string
+	// IsToken means that Password is a bearer token. The server must see it, so the client uses PLAIN, even without a User.
+	IsToken bool
 	// NoPlain rules out PLAIN, which reveals the password to the server and, without TLS, to the network.
 	NoPlain bool
 	// External replaces ANONYMOUS with EXTERNAL if the server offers it, for a client with a TLS certificate.

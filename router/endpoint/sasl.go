@@ -232,6 +232,9 @@ func finishSASL(o *amqp.SASLOutcome, step saslStep) error {
 
 // choose selects the strongest supported mechanism that the server offers.
 func (k *Credentials) choose(offered []amqp.Symbol) (saslStep, amqp.Symbol, error) {
+	if k.IsToken {
+		return k.plain(offered)
+	}
 	if k.User == "" && k.External && slices.Contains(offered, mechExternal) {
 		return singleStep([]byte{}), mechExternal, nil
 	}
@@ -247,6 +250,10 @@ func (k *Credentials) choose(offered []amqp.Symbol) (saslStep, amqp.Symbol, erro
 	if k.NoPlain {
 		return nil, "", requireMechanism(offered, mechSCRAM256)
 	}
+	return k.plain(offered)
+}
+
+func (k *Credentials) plain(offered []amqp.Symbol) (saslStep, amqp.Symbol, error) {
 	return singleStep(slices.Concat([]byte{0}, []byte(k.User), []byte{0}, []byte(k.Password))),
 		mechPlain, requireMechanism(offered, mechPlain)
 }

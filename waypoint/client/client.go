@@ -45,7 +45,8 @@ type Client struct {
 //
 // Connect tries each node once, in random order, and prefers one that has a quorum. If none takes the connection, the
 // error has a line for each. Once connected, the client reconnects for as long as it takes, and stops only if its login
-// is refused. A login from files is first retried for [Options.Timeout]. ctx applies to the first connection only.
+// is refused. A login from files is first retried for [Options.Timeout], and one with [Options.Token] without end.
+// ctx applies to the first connection only.
 func Connect(ctx context.Context, urls string, options *Options) (*Client, error) {
 	if err := checkContext(ctx); err != nil {
 		return nil, err

@@ -36,6 +36,10 @@ type dialResult struct {
 // because direct messages need none. It tries each node once. The result's err says whether its node is healthy, or has the
 // errors of all nodes if there is no connection.
 func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
+	o, err := o.withToken(ctx)
+	if err != nil {
+		return dialResult{err: err}
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	results := make(chan dialResult)
@@ -157,7 +161,7 @@ func dial(ctx context.Context, n *node, o *Options) (*connection, error) {
 func (c *connection) open(o *Options) error {
 	n := c.node
 	nc := c.tcp
-	credentials := endpoint.Credentials{User: o.User, Password: o.Password, NoPlain: n.isExposed()}
+	credentials := endpoint.Credentials{User: o.User, Password: o.Password, NoPlain: n.isExposed(), IsToken: o.Token != nil}
 	if n.login != nil {
 		credentials.User = n.login.Username()
 		credentials.Password, _ = n.login.Password()
@@ -214,6 +218,10 @@ func explainLogin(err error, n *node, k endpoint.Credentials) error {
 	noMechanism := errors.Is(err, endpoint.ErrNoMechanism)
 	wasDisconnected := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || strings.HasSuffix(err.Error(), "EOF")
 	switch {
+	case k.IsToken && errors.Is(err, endpoint.ErrTemporary):
+		return temporary(errors.New("the node cannot check the token for now: it does not know the token's key yet, or is busy; see its log"))
+	case k.IsToken && errors.Is(err, endpoint.ErrAuthentication):
+		return fmt.Errorf("%w: the node does not accept the token, which may have expired; the node's log says why", ErrLoginRefused)
 	case errors.Is(err, endpoint.ErrTemporary):
 		return temporary(errors.New("the node refuses logins for now: it does not know its users yet, or there were too many failed logins"))
 	case noMechanism && k.User == "" && k.External:

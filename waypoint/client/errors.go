@@ -17,7 +17,7 @@ var (
 	ErrClosed = errors.New("closed")
 	// ErrLoginRequired means that the node needs a login, and the options have none.
 	ErrLoginRequired = errors.New("the node requires a login")
-	// ErrLoginRefused means that the node did not accept the user, password or certificate.
+	// ErrLoginRefused means that the node did not accept the user, password, token or certificate.
 	ErrLoginRefused = errors.New("the login was refused")
 	// ErrSettled means that a delivery was acknowledged, retried, released or rejected before.
 	ErrSettled = errors.New("the delivery is already settled")

@@ -102,7 +102,8 @@ func (c *Client) reconnect(lost *connection) dialResult {
 	var logged, firstRefused time.Time
 	for {
 		r := dialAny(c.ctx, c.nodesAfter(lost.node), c.files.reread())
-		isRefused := isLoginError(r.err)
+		// A token stays stale for as long as its issuer is down, and the next one may be accepted.
+		isRefused := isLoginError(r.err) && c.options.Token == nil
 		if !isRefused {
 			firstRefused = time.Time{}
 		} else if firstRefused.IsZero() {

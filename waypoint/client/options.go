@@ -2,6 +2,7 @@ package client
 
 import (
 	"cmp"
+	"context"
 	"crypto/rand"
 	"crypto/tls"
 	"errors"
@@ -23,6 +24,10 @@ type Options struct {
 	Password string
 	// PasswordFile is a file whose only line is the password. It is an alternative to Password.
 	PasswordFile string
+	// Token returns a JWT from one of the cluster's issuers, which logs in instead of a password; see [TokenFile]. It needs
+	// amqps:// URLs, and a User only if the token matches several. The client calls it before each attempt to connect, never
+	// concurrently. It must return when its context ends.
+	Token func(context.Context) (string, error)
 
 	// CAFile is a PEM file of the CAs to trust for amqps:// URLs, such as the ca.crt of `posthouse cluster init`. The
 	// default is the system's CAs.
@@ -81,6 +86,8 @@ func (o Options) withDefaults() (Options, error) {
 func (o *Options) validateCredentials() error {
 	hasPassword := o.Password != "" || o.PasswordFile != ""
 	switch {
+	case hasPassword && o.Token != nil:
+		return errors.New("a password and Options.Token are both set; use one of them")
 	case hasPassword && o.User == "":
 		return errors.New("a password is set without Options.User; set both")
 	case o.Password != "" && o.PasswordFile != "":
@@ -148,6 +155,12 @@ func parseNode(text string, o *Options) (*node, error) {
 	n.url = u.Scheme + "://" + n.address
 	if o.TLS != nil && !n.useTLS {
 		return nil, errors.New("does not use TLS, but the options configure it; begin the URL with amqps://")
+	}
+	if o.Token != nil && !n.useTLS {
+		return nil, errors.New("does not use TLS, which Options.Token needs; begin the URL with amqps://")
+	}
+	if o.Token != nil && n.login != nil {
+		return nil, errors.New("has a login, but Options.Token is set; name the user with Options.User")
 	}
 	return n, nil
 }

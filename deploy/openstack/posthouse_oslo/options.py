@@ -20,6 +20,8 @@ OPTIONS = [
     cfg.StrOpt("ssl_ca_file", help="PEM file of the CA that signed the nodes' certificates. The default is the system's CAs."),
     cfg.StrOpt("ssl_cert_file", help="PEM file of a client certificate. It is the login if the URL names no user."),
     cfg.StrOpt("ssl_key_file", help="PEM file of the client certificate's key, unless ssl_cert_file contains the key."),
+    cfg.StrOpt("token_file", help="File of an issuer's token, which replaces the password of the URL's user. "
+                                  "It is read for each connection, and implies ssl."),
     cfg.BoolOpt("plain_without_tls", default=False,
                 help="Allow SASL PLAIN without TLS, which exposes the password. The nodes need amqp.plain-without-tls too."),
     cfg.IntOpt("connect_timeout", default=10, min=1, help="Seconds to wait for a node before trying the next one."),

@@ -24,7 +24,7 @@ class LoginFailed(Disconnected):
 
 def tls_context(options):
     """Returns the TLS settings for the options, or None for plain TCP."""
-    if not (options.ssl or options.ssl_ca_file or options.ssl_cert_file):
+    if not (options.ssl or options.ssl_ca_file or options.ssl_cert_file or options.token_file):
         return None
     try:
         context = ssl.create_default_context(cafile=options.ssl_ca_file or None)
@@ -34,6 +34,17 @@ def tls_context(options):
         raise ValueError(f"cannot load ssl_ca_file={options.ssl_ca_file}, ssl_cert_file={options.ssl_cert_file} "
                          f"and ssl_key_file={options.ssl_key_file}: {e}") from e
     return context
+
+
+def read_token(host, path):
+    """Returns the token in a file. The file may be in the middle of being replaced, so a failure to read it is not final."""
+    if not host.username or host.password:
+        raise LoginFailed("with token_file, each host of the transport URL needs a user and no password; write USER@HOST")
+    with open(path, encoding="ascii") as file:
+        token = file.read().strip()
+    if not token:
+        raise Disconnected(f"token_file={path} is empty")
+    return token
 
 
 def port_of(host, tls):
@@ -49,6 +60,7 @@ class Wire:
     """A connection with its main session. Only the constructor blocks. Methods raise Disconnected or OSError on failure."""
 
     def __init__(self, host, options, tls):
+        self._token = read_token(host, options.token_file) if options.token_file else None
         self.socket = socket.create_connection((host.hostname, port_of(host, tls)), options.connect_timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket.setblocking(False)
@@ -70,7 +82,10 @@ class Wire:
         self._transport.idle_timeout = options.idle_timeout
         self._sasl = self._transport.sasl()
         self._sasl.allow_insecure_mechs = bool(tls or options.plain_without_tls)  # Proton does not know about the TLS layer
-        if host.username:
+        if self._token:
+            self.connection.user, self.connection.password = host.username, self._token
+            self._sasl.allowed_mechs("PLAIN")
+        elif host.username:
             self.connection.user, self.connection.password = host.username, host.password or ""
             self._sasl.allowed_mechs("SCRAM-SHA-512 SCRAM-SHA-256 PLAIN")
         else:
@@ -121,6 +136,8 @@ class Wire:
         if condition := self._transport.condition:
             if condition.name == "amqp:unauthorized-access" and self._sasl.outcome not in (proton.SASL.SYS, proton.SASL.TEMP):
                 remedy = "check the user and password in the transport URL" + ("" if self._tls else ", and set ssl=true")
+                if self._token:
+                    remedy = "the node's log says why it refuses the token in token_file"
                 raise LoginFailed(f"login failed: {condition.description}; {remedy}")
             raise Disconnected(describe(condition))
 

@@ -65,14 +65,14 @@ func (t *Target) ExplainAPI(err error) error {
 	return err
 }
 
-// advisingTransport adds advice to connection errors.
+// advisingTransport sends the current token, and adds advice to connection errors.
 type advisingTransport struct {
 	next   http.RoundTripper
 	target *Target
 }
 
 func (a advisingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
-	resp, err := a.next.RoundTrip(r)
+	resp, err := a.next.RoundTrip(a.target.withCurrentToken(r))
 	if err != nil {
 		return nil, a.target.explainConnect(err)
 	}

@@ -28,9 +28,12 @@ func (t *Target) URLs() string { return joinURLs(t.nodes) }
 func (t *Target) Connect(ctx context.Context, options client.Options) (*client.Client, error) {
 	options.User = t.User
 	options.KeepURLOrder = true // as for the admin API
-	if canReread(t.passwordFile) {
+	switch {
+	case t.Token != "":
+		options.Token = t.currentToken
+	case canReread(t.passwordFile):
 		options.PasswordFile = t.passwordFile
-	} else {
+	default:
 		options.Password = t.Password
 	}
 	if t.TLS {

@@ -124,7 +124,7 @@ func (s *Settings) Normalize() (err error) {
 		}
 		*address = joinURLs(urls)
 	}
-	for _, path := range []*string{&s.CA, &s.Cert, &s.Key} {
+	for _, path := range []*string{&s.CA, &s.Cert, &s.Key, &s.TokenFile} {
 		if *path != "" {
 			if *path, err = filepath.Abs(*path); err != nil {
 				return err
@@ -140,6 +140,10 @@ func (s *Settings) ReadSecrets(cmd *cobra.Command, passwordStdin bool) (err erro
 	switch env := fromEnvironment(); {
 	case s.User == "" && (s.Password != "" || passwordStdin):
 		return exit.Usagef("a password is given, but no user; pass --user")
+	case s.hasIssuerToken() && (s.Password != "" || passwordStdin):
+		return exit.Usagef("a password and an issuer's token are both given; pass one of them")
+	case s.hasIssuerToken():
+		// The token serves both protocols, so the user needs no password.
 	case s.User == "":
 		s.Token = cmp.Or(s.Token, env.Token)
 	case passwordStdin:

@@ -95,6 +95,7 @@ type Settings struct {
 	User           string `yaml:"user,omitempty" json:"user,omitempty"`
 	Password       Secret `yaml:"password,omitempty" json:"-"`
 	Token          Secret `yaml:"token,omitempty" json:"-"`
+	TokenFile      string `yaml:"token-file,omitempty" json:"tokenFile,omitempty"` // instead of Token; see token.go
 	AllowPlaintext bool   `yaml:"allow-plaintext,omitempty" json:"allowPlaintext,omitempty"`
 
 	context string // the context's name; empty for the flags and the environment
@@ -124,7 +125,7 @@ func (f *Flags) Add(set *pflag.FlagSet) {
 	set.StringVar(&f.Key, "tls-key", "", "PEM file of the client certificate's key [$POSTHOUSE_TLS_KEY]")
 	set.StringVar(&f.User, "user", "", "user to log in as [$POSTHOUSE_USER]")
 	set.StringVar(&f.PasswordFile, "password-file", "", "file that holds the user's password [the password: $POSTHOUSE_PASSWORD]")
-	set.StringVar(&f.tokenFile, "token-file", "", "file that holds a token for the admin API [the token: $POSTHOUSE_TOKEN]")
+	set.StringVar(&f.tokenFile, "token-file", "", "file that holds an API token or an issuer's token [the token: $POSTHOUSE_TOKEN]")
 	set.BoolVar(&f.AllowPlaintext, "allow-plaintext", false,
 		"send a password or token over http:// to another machine [$POSTHOUSE_ALLOW_PLAINTEXT=true]")
 }
@@ -150,6 +151,10 @@ func (f *Flags) Read() (*Settings, error) {
 	var passwordErr, tokenErr error
 	s.Password, passwordErr = readSecretFile("--password-file", f.PasswordFile)
 	s.Token, tokenErr = readSecretFile("--token-file", f.tokenFile)
+	if s.hasIssuerToken() && canReread(f.tokenFile) {
+		s.Token = ""
+		s.TokenFile = f.tokenFile
+	}
 	return &s, cmp.Or(passwordErr, tokenErr)
 }
 
@@ -247,12 +252,16 @@ func (t *Target) selectLogin(sources []*Settings) error {
 	overAMQP := t.protocol == AMQP
 	hasCert := func(s *Settings) bool { return s.Cert != "" || s.Key != "" }
 	login := first(sources, func(s *Settings) bool {
-		return s.User != "" || (overAMQP && hasCert(s)) || (!overAMQP && s.Token != "")
+		return s.User != "" || s.hasIssuerToken() || (overAMQP && hasCert(s)) || (!overAMQP && s.Token != "")
 	})
 	password := first(sources, func(s *Settings) bool { return s.Password != "" && (s.context == "" || s.User == login.User) })
+	ambient := first(sources, func(s *Settings) bool { return s.hasIssuerToken() && s.context == "" })
+	lacksPassword := login.User != "" && password.Password == ""
 	switch flags := sources[0]; {
-	case overAMQP && flags.Token != "":
-		return exit.Usagef("--token-file: tokens are for the admin API; pub and sub log in with --user or --tls-cert")
+	case overAMQP && flags.HasToken() && !flags.hasIssuerToken():
+		return exit.Usagef("--token-file: API tokens are for the admin API; pub and sub log in with an issuer's token, --user or --tls-cert")
+	case login.hasIssuerToken():
+		return t.useIssuerToken(login, login.User)
 	case overAMQP && hasCert(login) && !t.TLS && login.User == "":
 		return exit.Usagef("a client certificate has no effect without TLS: begin --url with amqps://")
 	case overAMQP && hasCert(login) && t.TLS:
@@ -260,6 +269,9 @@ func (t *Target) selectLogin(sources []*Settings) error {
 	case !overAMQP && login.Token != "":
 		t.Token = string(login.Token)
 		t.SecretContext = login.context
+	case lacksPassword && ambient.HasToken():
+		// --user chooses whom $POSTHOUSE_TOKEN logs in as.
+		return t.useIssuerToken(ambient, login.User)
 	case login.User != "":
 		t.User = login.User
 		t.Password = string(password.Password)

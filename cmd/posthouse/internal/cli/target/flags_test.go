@@ -21,11 +21,12 @@ import (
 
 func TestResolve(t *testing.T) {
 	clitest.InTempDir(t, map[string]string{"ca.crt": "CA", "copy.crt": "CA", "other.crt": "other CA",
-		"file": "from-file\r\n", "contexts.yaml": `
+		"file": "from-file\r\n", "jwt": "a.b.c\n", "contexts.yaml": `
 current: prod
 contexts:
   prod: {url: "amqps://a:5671", api: "https://a:8672", tls-ca: ca.crt, user: admin, password: saved}
   public: {api: "https://p:8672", token: saved-token}
+  pod: {url: "amqps://a:5671", user: billing, token-file: jwt}
   lan: {api: "http://lan:8672", user: bob, password: saved-lan, allow-plaintext: true}
   cert: {url: "amqps://a:5671", tls-ca: ca.crt, tls-cert: me.crt, tls-key: me.key}
 `})
@@ -61,6 +62,11 @@ contexts:
 		"context lacks the address":   {amqp, "--context public", "", "error: the context public has no address"},
 		"unknown context":             {api, "--context dev", "", `error: no context named "dev"`},
 		"password without a user":     {amqp, "--url amqp://x", "PASSWORD=env", "error: no user"},
+		"issuer's token":              {amqp, "--token-file jwt", "", "amqps://a:5671 a.b.c"},
+		"issuer's token and a user":   {api, "--user alice", "TOKEN=d.e.f", "https://a:8672 alice d.e.f"},
+		"issuer's token, plaintext":   {amqp, "--url amqp://x --token-file jwt", "", "error: needs TLS"},
+		"saved token file":            {amqp, "--context pod", "", "amqps://a:5671 billing a.b.c"},
+		"token file, another server":  {amqp, "--context pod --url amqps://x", "", "amqps://x"},
 		"token for AMQP":              {amqp, "--token-file file", "", "error: tokens are for the admin API"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -25,7 +25,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
-// Target is the node that a command connects to, and its login there. At most one of User, Token and Cert is set.
+// Target is the node that a command connects to, and its login there. At most one of Password, Token and Cert is set.
 type Target struct {
 	protocol       *Protocol
 	nodes          []*url.URL // the candidates, in order; without a user or password, so that they can be printed
@@ -36,6 +36,7 @@ type Target struct {
 	User, Password string
 	passwordFile   string // set by Select if Password came from a file
 	Token          string
+	tokenFile      string // set if Token must be read again for each use
 	AllowPlaintext bool
 
 	// Names of contexts, each empty if it does not apply.
@@ -58,10 +59,11 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 		return nil, exit.Usagef("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext",
 			t.URLs())
 	}
-	if t.User != "" {
+	usesPassword := t.User != "" && t.Token == ""
+	if usesPassword {
 		t.passwordFile = f.PasswordFile
 	}
-	if t.User != "" && t.Password == "" {
+	if usesPassword && t.Password == "" {
 		if terminal.File(cmd.InOrStdin()) == nil {
 			return nil, exit.Usagef("no password for user %q; pass --password-file or set $POSTHOUSE_PASSWORD", t.User)
 		}

@@ -238,7 +238,7 @@ Setting the same password again closes no connection.`,
 			if flags.none {
 				done = "removed the password of " + human.Escape(u.Name)
 			}
-			if name := env.Target.SecretContext; name != "" && env.Target.User == args[0] {
+			if name := env.Target.SecretContext; name != "" && env.Target.Token == "" && env.Target.User == args[0] {
 				if err := target.SavePassword(name, target.Secret(password)); err != nil {
 					return fmt.Errorf("%s, but the context %s still has the old one: %w", done, name, err)
 				}

@@ -34,7 +34,7 @@ type contextView struct {
 }
 
 func viewContext(name, current string, s target.Settings) contextView {
-	return contextView{name, name == current, s, s.Password != "", s.Token != ""}
+	return contextView{name, name == current, s, s.Password != "", s.HasToken()}
 }
 
 // login describes the context's credentials.
@@ -81,7 +81,7 @@ func newContextAdd(env *command.Env) *cobra.Command {
 		Short: "Save connection settings as a context",
 		Long: `Save --url, --api, --tls-ca, --tls-cert, --tls-key, --user and --allow-plaintext as a context, with the password or
 token from --password-file or --token-file. Of the environment, only $POSTHOUSE_PASSWORD (with --user) or $POSTHOUSE_TOKEN
-(without it) is saved. The PEM files are not copied, so keep them in place.
+(without it) is saved. The PEM files and the file of an issuer's token are not copied, so keep them in place.
 
 With --user and no password, a terminal prompts for it. If none is saved, each command prompts.`,
 		Example: `  posthouse context add prod --url amqps://10.0.0.1 --api https://10.0.0.1:8672 --tls-ca ca.crt --user alice --use

@@ -1,0 +1,41 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+)
+
+// TokenFile returns a function for [Options.Token] that reads a file at each call, such as the projected token of a
+// Kubernetes service account.
+func TokenFile(path string) func(context.Context) (string, error) {
+	return func(context.Context) (string, error) {
+		text, err := os.ReadFile(path)
+		if err != nil {
+			// The path is omitted in case it is the token itself.
+			return "", fmt.Errorf("read the token file: %w", errors.Unwrap(err))
+		}
+		return strings.TrimSpace(string(text)), nil
+	}
+}
+
+// withToken returns options whose password is a fresh token, or o itself if the client uses no tokens.
+func (o *Options) withToken(ctx context.Context) (*Options, error) {
+	if o.Token == nil {
+		return o, nil
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, dialTimeout, timeoutError(dialTimeout))
+	defer cancel()
+	token, err := o.Token(ctx)
+	if err != nil {
+		return nil, temporary(fmt.Errorf("get a token: %w", err))
+	}
+	if token == "" {
+		return nil, temporary(errors.New("get a token: it is empty; check its file, or the function in Options.Token"))
+	}
+	fresh := *o
+	fresh.Password = token
+	return &fresh, nil
+}
