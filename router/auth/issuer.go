@@ -39,6 +39,9 @@ type Issuer struct {
 	TokenEndpoint         string `json:"tokenEndpoint,omitempty"`
 }
 
+// ConsoleCallbackPath is the path of a ConsoleClient's CallbackURL.
+const ConsoleCallbackPath = "/console/callback"
+
 // ConsoleClient is the console's registration as an OAuth client of an issuer.
 type ConsoleClient struct {
 	ID          string   `json:"id"`
@@ -69,6 +72,8 @@ func (i *Issuer) Check(name string) error {
 	case !isPlainURL(i.Console.CallbackURL, "https", "http"):
 		return fmt.Errorf("console-callback: %.200q is not a URL without a query; give the redirect URI that is registered at the issuer",
 			i.Console.CallbackURL)
+	case !strings.HasSuffix(i.Console.CallbackURL, ConsoleCallbackPath):
+		return fmt.Errorf("console-callback: %.200q is not the console's callback; write https://HOST:PORT%s", i.Console.CallbackURL, ConsoleCallbackPath)
 	}
 	return nil
 }

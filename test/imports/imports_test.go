@@ -229,6 +229,7 @@ var libraryUsers = map[string][]string{
 	"github.com/pires/go-proxyproto": {"cmd/posthouse/internal/node"},
 	"github.com/spf13/cobra":         {"cmd"},
 	"github.com/goccy/go-yaml":       {"cmd"},
+	"golang.org/x/oauth2":            {"cmd/posthouse/internal/console"},
 }
 
 func TestComponentsImportOnlyWhatIsAllowed(t *testing.T) {

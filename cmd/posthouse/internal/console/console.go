@@ -28,6 +28,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -89,13 +90,14 @@ var templates = sync.OnceValue(func() *template.Template {
 
 type console struct {
 	Config
-	sessions *sessions
+	sessions  *sessions
+	exchanges *account.Slots // calls to issuers, by the browser's IP address
 }
 
 // New returns the console's handler. The caller must refuse cross-origin requests other than navigations, and requests for
 // host names that are not the node's.
 func New(cfg Config) http.Handler {
-	c := &console{Config: cfg, sessions: newSessions(cfg.Node)}
+	c := &console{Config: cfg, sessions: newSessions(cfg.Node), exchanges: &account.Slots{Count: maxExchanges, MaxWaiting: maxWaitingExchanges}}
 	mux := http.NewServeMux()
 	for i := range pages {
 		p := &pages[i]
@@ -113,6 +115,8 @@ func New(cfg Config) http.Handler {
 	mux.HandleFunc("GET "+admin.PathConsole+downloadPage.path, c.withLogin(downloadPage, download))
 	mux.HandleFunc("GET "+loginPath, c.showLogin)
 	mux.HandleFunc("POST "+loginPath, c.logIn)
+	mux.HandleFunc("GET "+admin.PathConsole+signOnPath, c.beginSignOn)
+	mux.HandleFunc("GET "+auth.ConsoleCallbackPath, c.finishSignOn)
 	mux.HandleFunc("POST "+admin.PathConsole+"logout", c.withLogin(missing, c.logOut))
 	mux.HandleFunc("GET "+admin.PathConsole+"static/{file}", func(w http.ResponseWriter, r *http.Request) {
 		// Embedded files have no modification time, and a restart may bring new ones.
@@ -141,6 +145,7 @@ type request struct {
 
 	Node         string
 	User         string // empty on the login page
+	Person       string // who has signed in as User through an issuer, or empty
 	CanLogOut    bool
 	CSRF         string // the token that each form must return
 	level        auth.Level

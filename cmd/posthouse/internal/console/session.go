@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"crypto/rand"
 	"crypto/sha256"
 	"crypto/subtle"
@@ -53,12 +54,15 @@ func newSessions(node string) *sessions {
 	}
 }
 
-// cookieName returns the name of the session cookie. With the prefix, other hosts of the same domain cannot set it.
-func (s *sessions) cookieName(r *http.Request) string {
+// cookieName returns the name of the session cookie.
+func (s *sessions) cookieName(r *http.Request) string { return hostCookie(r, s.cookie) }
+
+// hostCookie returns the full name of a cookie. With the prefix, other hosts of the same domain cannot set it.
+func hostCookie(r *http.Request, name string) string {
 	if r.TLS != nil {
-		return "__Host-" + s.cookie
+		return "__Host-" + name
 	}
-	return s.cookie
+	return name
 }
 
 // setCookie sets a cookie that scripts cannot read and that other sites cannot post with. An empty value deletes it.
@@ -73,13 +77,13 @@ func setCookie(w http.ResponseWriter, r *http.Request, name, value string, lifet
 	http.SetCookie(w, c)
 }
 
-// start creates a session and returns the cookie's value. It ends the user's oldest session if there are too many.
+// start creates a session and returns the cookie's value. It ends the person's oldest session if there are too many.
 func (s *sessions) start(login *auth.Login, now time.Time) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var own []*session
 	for _, x := range s.byHash {
-		if x.login.Actor().User == login.Actor().User {
+		if samePerson(x.login.Actor(), login.Actor()) {
 			own = append(own, x)
 		}
 	}
@@ -88,9 +92,19 @@ func (s *sessions) start(login *auth.Login, now time.Time) string {
 		oldest = slices.MinFunc(own, func(a, b *session) int { return a.expires.Compare(b.expires) })
 	}
 	maps.DeleteFunc(s.byHash, func(_ [sha256.Size]byte, x *session) bool { return x == oldest || now.After(x.expires) })
+	lifetime := sessionLifetime
+	if allowed, expires := login.Lifetime(); expires {
+		// Only a new sign-on shows that the issuer still vouches for the person.
+		lifetime = min(lifetime, allowed)
+	}
 	value := rand.Text()
-	s.byHash[sha256.Sum256([]byte(value))] = &session{login, rand.Text(), now.Add(sessionLifetime)}
+	s.byHash[sha256.Sum256([]byte(value))] = &session{login, rand.Text(), now.Add(lifetime)}
 	return value
+}
+
+// samePerson tells apart the people who share a user through an issuer.
+func samePerson(a, b auth.Actor) bool {
+	return a.User == b.User && a.Issuer == b.Issuer && a.Subject == b.Subject
 }
 
 // find returns the session of a request, or nil if it has none, or if it has expired or its credentials are revoked.
@@ -129,6 +143,7 @@ func (c *console) withLogin(p *page, serve func(*request)) http.HandlerFunc {
 		var login *auth.Login
 		if s := c.sessions.find(hr, time.Now()); s != nil {
 			login, r.User, r.CSRF, r.CanLogOut = s.login, s.login.Actor().User, s.csrf, true
+			r.Person = cmp.Or(login.Actor().Name, login.Actor().Subject)
 		} else if !c.Guard.Required() {
 			login = c.Guard.Login(auth.ViaAdmin, hr.RemoteAddr)
 			r.User = auth.Anonymous
@@ -185,35 +200,56 @@ func (r *request) readForm(limit int64) error {
 
 var loginPage = &page{path: "login"}
 
+// loginView is the data of login.html.
+type loginView struct {
+	Next   string            // the page to show after the login
+	SignOn map[string]string // links, by issuer
+}
+
+// renderLogin shows the login page, with the error of an attempt if there is one.
+func (c *console) renderLogin(r *request, next string, err error) {
+	r.Title = "Log in"
+	r.Error = err
+	r.Data = loginView{Next: next, SignOn: c.signOnLinks(next)}
+	r.render(statusOf(err), "login.html")
+}
+
 func (c *console) showLogin(w http.ResponseWriter, hr *http.Request) {
 	r := c.newRequest(w, hr, loginPage)
-	r.Title = "Log in"
-	r.render(http.StatusOK, "login.html")
+	c.renderLogin(r, r.Query("next"), nil)
 }
 
 func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
 	r := c.newRequest(w, hr, loginPage)
 	login := c.Guard.LoginContext(hr.Context(), auth.ViaAdmin, hr.RemoteAddr)
-	if r.Error = r.readForm(maxLoginForm); r.Error == nil {
-		r.Error = checkCredentials(r, login)
+	err := r.readForm(maxLoginForm)
+	if err == nil {
+		err = loginError(checkCredentials(r, login))
 	}
-	if r.Error != nil {
-		r.Title = "Log in"
-		r.render(statusOf(r.Error), "login.html")
+	if err != nil {
+		c.renderLogin(r, r.Query("next"), err)
 		return
 	}
-	c.sessions.end(hr)
-	setCookie(w, hr, c.sessions.cookieName(hr), c.sessions.start(login, time.Now()), sessionLifetime)
-	c.Guard.Note(login.Actor(), "logged in to the console")
-	http.Redirect(w, hr, localURL(r.Query("next")), http.StatusSeeOther)
+	c.startSession(r, login, r.Query("next"))
 }
 
-func checkCredentials(r *request, login *auth.Login) (err error) {
+// startSession replaces the browser's session with one for a successful login, and redirects to the page next.
+func (c *console) startSession(r *request, login *auth.Login, next string) {
+	c.sessions.end(r.http)
+	setCookie(r.w, r.http, c.sessions.cookieName(r.http), c.sessions.start(login, time.Now()), sessionLifetime)
+	c.Guard.Note(login.Actor(), "logged in to the console")
+	http.Redirect(r.w, r.http, localURL(next), http.StatusSeeOther)
+}
+
+func checkCredentials(r *request, login *auth.Login) error {
 	if token := strings.TrimSpace(r.Form("token")); token != "" {
-		err = login.Finish(login.Token(token))
-	} else {
-		err = login.Finish(login.Password(r.Form("user"), r.Form("password")))
+		return login.Finish(login.Token(token))
 	}
+	return login.Finish(login.Password(r.Form("user"), r.Form("password")))
+}
+
+// loginError gives the result of a login its HTTP status.
+func loginError(err error) error {
 	switch {
 	case errors.Is(err, auth.ErrBusy):
 		return admin.Errorf(admin.ErrLimitExceeded, "%v", err)
