@@ -29,7 +29,17 @@ func (r *Router) authentication(login *auth.Login) *endpoint.Authentication {
 			if mechanism != "PLAIN" {
 				return "", nil
 			}
+			if auth.IsJWT(password) {
+				err := login.JWT(user, password)
+				return login.Actor().User, err // the token chooses the user if the client has named none
+			}
 			return user, login.Password(user, password)
+		},
+		CheckCleartext: func(password string) error {
+			if auth.IsJWT(password) {
+				return auth.ErrJWTNeedsTLS
+			}
+			return nil
 		},
 		SCRAM: func(mechanism, user string) (keys []endpoint.SCRAMKeys, err error) {
 			verifiers, err := login.Verifiers(user)
@@ -41,7 +51,9 @@ func (r *Router) authentication(login *auth.Login) *endpoint.Authentication {
 			return keys, err
 		},
 		Finish: func(err error) error {
-			if err = login.Finish(err); errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) {
+			err = login.Finish(err)
+			mayRetry := errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) || errors.Is(err, auth.ErrUnknownKey)
+			if mayRetry {
 				return fmt.Errorf("%w: %w", endpoint.ErrTemporary, err)
 			}
 			return err
@@ -122,8 +134,8 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 
 // revocationError returns the error that closes a connection whose login is no longer valid.
 func revocationError(reason error) *amqp.Error {
-	if errors.Is(reason, auth.ErrPasswordChanged) {
-		// The client may have the new password by now. Clients reconnect after this condition, but not after unauthorized-access.
+	if errors.Is(reason, auth.ErrPasswordChanged) || errors.Is(reason, auth.ErrUnknownKey) {
+		// The client may have a new password or token by now. Clients reconnect after this condition, but not after unauthorized-access.
 		return amqp.Errorf(amqp.ErrCondConnectionForced, "%v", reason)
 	}
 	return wire.Unauthorized(reason)
@@ -190,5 +202,12 @@ func (h *clientConn) actor(c *endpoint.Conn) auth.Actor {
 	if h.edge != nil {
 		return auth.Actor{Via: auth.ViaRouter, Router: h.edge.Name(), Remote: remote}
 	}
-	return auth.Actor{Via: auth.ViaAMQP, User: access.Owner(c), Remote: remote}
+	var actor auth.Actor
+	if h.login != nil {
+		actor = h.login.Actor() // names the holder of a token
+	}
+	actor.Via = auth.ViaAMQP
+	actor.User = access.Owner(c)
+	actor.Remote = remote
+	return actor
 }

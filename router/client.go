@@ -42,7 +42,8 @@ type clientConn struct {
 	temporaries  ownedTemporaries
 	orphans      orphanedSenders
 	work         connWork
-	waits        bool // see propOutage; never set for an edge or a bridge
+	stopExpiry   func() // set with entry; see closeAtExpiry
+	waits        bool   // see propOutage; never set for an edge or a bridge
 
 	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
 	links       map[endpoint.Link]linkCharge // those that count against Config.MaxLinks
@@ -79,6 +80,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	}
 	h.router.metrics.connections.Inc()
 	h.entry = h.router.connections.add(c, h)
+	h.stopExpiry = h.closeAtExpiry(c)
 	h.reauthorize(c) // after add, so that no revocation is missed
 }
 
@@ -103,6 +105,7 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 			l.remove(key)
 		}
 	}
+	h.stopExpiry()
 	h.temporaries.close()
 	h.sole.release()
 	h.router.metrics.connections.Dec()

@@ -2,6 +2,7 @@ package router
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -13,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// How one connection finishes its work before a planned stop.
+// How one connection finishes its work before a planned stop, or when its token has expired.
 //
 // A job is a stored message, or one from a balanced or closest address. A consumer that loses its connection in the
 // middle of one makes another repeat it, or leaves a caller without a reply. So a connection passes through stages:
@@ -62,6 +63,9 @@ type connWork struct {
 	conn    atomic.Pointer[endpoint.Conn] // nil until the connection has opened
 	stage   atomic.Uint32                 // a drainStage
 	untaken atomic.Int64                  // the publishes that were left unsettled in the stage closing
+
+	mu    sync.Mutex // serializes changes of stage, because finishAlone can overlap with a drain of the node
+	alone bool       // finishAlone has begun
 }
 
 // isDraining reports whether a drain has begun for the connection.
@@ -85,8 +89,8 @@ func (w *connWork) takes(d *endpoint.Delivery) bool {
 }
 
 func (w *connWork) begin() (urgent bool) {
-	w.enter(stageFinishing)
-	// After enter, so that the jobs which the client releases do not come back to it.
+	w.advance(stageFinishing)
+	// After advance, so that the jobs which the client releases do not come back to it.
 	for l := range w.links {
 		if link, ok := l.Data.(*quorumLink); ok {
 			link.reportDrain()
@@ -98,7 +102,7 @@ func (w *connWork) begin() (urgent bool) {
 
 func (w *connWork) finish(ctx context.Context, period drainPeriod) {
 	await(ctx, func() bool { return !w.hasJobs() || time.Since(period.start) >= period.length/2 })
-	w.enter(stageSealed)
+	w.advance(stageSealed)
 	await(ctx, func() bool { return !w.hasJobs() })
 	if w.isEdge {
 		return
@@ -110,23 +114,46 @@ func (w *connWork) finish(ctx context.Context, period drainPeriod) {
 	if ctx.Err() != nil {
 		return // the drain may have been undone, which the next stage would not allow
 	}
-	w.enter(stageClosing)
+	w.advance(stageClosing)
 	await(ctx, func() bool { return !w.awaitsOutcomes() && !w.transactions.HasWork() && !w.awaitsReplies(links) })
 	if links.publishes {
 		tick.Sleep(ctx, closeLinger)
 	}
 }
 
+// finishAlone drains only this connection, for at most limit. It cannot be undone: the caller must close the connection.
+func (w *connWork) finishAlone(ctx context.Context, limit time.Duration) {
+	w.mu.Lock()
+	w.alone = true
+	w.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	w.begin()
+	w.finish(ctx, drainPeriod{start: time.Now(), length: limit})
+}
+
 func (w *connWork) resume() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.alone {
+		return true // it goes on finishing, and is closed by the caller of finishAlone
+	}
 	if w.stage.Load() == stageClosing {
 		return false // the client sends its untaken publishes again only on a new connection
 	}
-	w.enter(stageServing)
+	w.enterLocked(stageServing)
 	return true
 }
 
-// enter changes the stage. When it returns, no job is being sent that the new stage forbids.
-func (w *connWork) enter(stage drainStage) {
+// advance enters a stage, unless the connection is further. Leaving the stage closing would let publishes overtake untaken ones.
+func (w *connWork) advance(stage drainStage) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.enterLocked(max(stage, w.stage.Load()))
+}
+
+// enterLocked changes the stage. When it returns, no job is being sent that the new stage forbids.
+func (w *connWork) enterLocked(stage drainStage) {
 	w.stage.Store(stage)
 	w.calls.Refuse(stage >= stageSealed)
 	for l := range w.links {

@@ -47,6 +47,8 @@ type signedToken struct {
 	key        jose.JSONWebKey
 	standard   jwt.Claims
 	claims     map[string]any
+	// requestDeadline ends a long API request, such as a trace. It is zero for connections and sessions: see Login.Lifetime.
+	requestDeadline time.Time
 }
 
 // OnUnknownKey sets the function that is called with an issuer's name when a token has a key that a fetch might find.
@@ -159,7 +161,7 @@ func (t *signedToken) isBoundTo(u *User) bool {
 	return u != nil && slices.ContainsFunc(u.Logins, func(b Binding) bool { return b.Issuer == t.issuerName && b.matches(t.claims) })
 }
 
-// revoked returns why s no longer accepts the token for a user, or nil. Expiry is no revocation: see Login.Lifetime.
+// revoked returns why s no longer accepts the token for a user, or nil.
 func (t *signedToken) revoked(s *State, u *User) error {
 	switch issuer := s.Issuers[t.issuerName]; {
 	case issuer == nil || issuer.URL != t.issuer.URL || issuer.Audience != t.issuer.Audience:
@@ -168,6 +170,8 @@ func (t *signedToken) revoked(s *State, u *User) error {
 		return errors.New("the token no longer matches any of the user's logins")
 	case !slices.ContainsFunc(issuer.Keys, func(key jose.JSONWebKey) bool { return sameKey(key, t.key) }):
 		return ErrUnknownKey
+	case !t.requestDeadline.IsZero() && time.Now().After(t.requestDeadline):
+		return errors.New("the token has expired")
 	}
 	return nil
 }

@@ -30,7 +30,8 @@ type Login struct {
 	token    string    // the ID of the token that the user has presented
 	delayed  bool      // it has waited because of earlier failures
 
-	jwt *signedToken // set once its signature is verified, even if the login then fails
+	triedPassword bool
+	jwt           *signedToken // set once its signature is verified, even if the login then fails
 }
 
 // Login is LoginContext for a login that nothing cancels.
@@ -70,7 +71,7 @@ func (l *Login) reportProgress(progress Progress) {
 // Actor returns who has logged in, or has tried to.
 func (l *Login) Actor() Actor { return l.actor }
 
-// Credential names what a successful login has presented: "password 5f0c91ab", "certificate SERIAL", "token ID" or "jwt".
+// Credential names what a successful login has presented: "password 5f0c91ab", "certificate SERIAL", "token ID" or "issuer NAME".
 // It is empty for an anonymous login, and reveals no secret.
 func (l *Login) Credential() string {
 	switch {
@@ -78,10 +79,10 @@ func (l *Login) Credential() string {
 		return l.user.PasswordCredential(l.password)
 	case l.serial != "":
 		return CertificateCredential(l.serial)
+	case l.jwt != nil:
+		return "issuer " + l.jwt.issuerName
 	case l.token != "":
 		return "token " + l.token
-	case l.jwt != nil:
-		return "jwt"
 	}
 	return ""
 }
@@ -105,6 +106,7 @@ func (l *Login) Verifiers(user string) ([]*Verifier, error) {
 	if err := l.begin(user); err != nil {
 		return nil, err
 	}
+	l.triedPassword = true
 	decoy := decoyVerifier(l.guard.State().Key, user)
 	if l.user == nil || l.user.Password == nil {
 		return []*Verifier{decoy, decoy}, nil
@@ -189,11 +191,11 @@ func (l *Login) Finish(err error) error {
 			err = busy // a login that has not had its turn must not learn its result
 		}
 	}
-	if err == nil && l.Revoked() != nil {
-		err = ErrCredentials // they were revoked while the login waited
+	if err == nil {
+		err = l.Revoked() // the State may have changed while the login waited
 	}
 	if err != nil {
-		l.guard.LoginFailed(l.actor, err)
+		l.guard.LoginFailed(l.actor, l.withTokenHint(err))
 		return err
 	}
 	l.reportProgress(Succeeded)

@@ -37,6 +37,10 @@ func (l *Login) JWT(user, token string) error {
 	if err := l.jwt.checkClaims(l.jwt.issuer.Audience); err != nil {
 		return err
 	}
+	if l.actor.Via == ViaAdmin {
+		lifetime, _ := l.Lifetime()
+		l.jwt.requestDeadline = time.Now().Add(lifetime + clockSkew)
+	}
 	return l.chooseUser(s, user)
 }
 
@@ -104,6 +108,16 @@ func (l *Login) chooseUser(s *State, user string) error {
 	l.actor.User = user
 	l.user = s.Users[user]
 	return nil
+}
+
+// withTokenHint adds the likely cause to the failed password login of a user who has only tokens: Qpid JMS, for one, prefers
+// SCRAM. The result is only for the log, because it reveals that the user exists.
+func (l *Login) withTokenHint(err error) error {
+	onlyTokens := l.user != nil && l.user.Password == nil && len(l.user.Logins) > 0
+	if l.triedPassword && onlyTokens {
+		return fmt.Errorf("%w; the user has no password, and a token must be a JWT that is sent with SASL PLAIN or as Bearer", err)
+	}
+	return err
 }
 
 // Lifetime returns how long a session may last that begins now with this successful login: until its JWT expires, and at

@@ -43,6 +43,9 @@ func CheckPassword(password string) error {
 	if utf8.RuneCountInString(password) < minPasswordLength || len(password) > maxPasswordBytes {
 		return fmt.Errorf("a password must have at least %d characters and at most %d bytes", minPasswordLength, maxPasswordBytes)
 	}
+	if IsJWT(password) {
+		return errors.New("the password looks like a JWT, and would be checked as one; choose another, or add its issuer")
+	}
 	if _, err := scram.SHA256.NewClient("user", password, ""); err != nil {
 		return errPasswordCharacter
 	}

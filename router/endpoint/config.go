@@ -137,6 +137,8 @@ type Authentication struct {
 	Check func(mechanism, user, password string) (identity string, err error)
 	// PlainNeedsTLS restricts PLAIN, which sends the password in the clear, to TLS connections.
 	PlainNeedsTLS bool
+	// CheckCleartext, if set, may refuse a PLAIN password that has arrived without TLS. Check is then not called.
+	CheckCleartext func(password string) error
 	// SCRAM returns the stored keys of a user, whose name becomes the identity. mechanism is "SCRAM-SHA-256" or
 	// "SCRAM-SHA-512" (RFC 7677). For an unknown user it should return deterministic fake keys, so that clients cannot
 	// enumerate users. If SCRAM is nil, neither mechanism is offered.

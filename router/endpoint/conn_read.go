@@ -265,7 +265,7 @@ func (rd *reader) prepareBuffer() bool {
 		rd.trim(true)
 	case buffered == size:
 		// The frame is larger than the chunk. Grow with the bytes received, not to the size that the frame claims.
-		size = min(2*size, max(int(rd.c.cfg.MaxFrameSize), size+1))
+		size = min(2*size, max(int(rd.c.cfg.MaxFrameSize), maxSASLFrameSize, size+1))
 	case rd.smallReads < 0:
 		size = max(size, largeChunk)
 	}

@@ -20,8 +20,8 @@ const (
 	mechAnonymous amqp.Symbol = "ANONYMOUS"
 )
 
-// maxSASLFrameSize exceeds the 512 bytes of 5.3.1 because tokens sent as passwords are longer.
-const maxSASLFrameSize = 8 << 10
+// maxSASLFrameSize exceeds the 512 bytes of 5.3.1 because tokens sent as passwords have up to 16 KiB.
+const maxSASLFrameSize = 17 << 10
 
 // saslServer runs the server side of the SASL exchange (5.3.2), after the peer's SASL header.
 func (c *Conn) saslServer(ctx context.Context) error {
@@ -132,7 +132,13 @@ func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 	if len(parts) != 3 || (len(parts[0]) > 0 && !bytes.Equal(parts[0], parts[1])) {
 		return c.finishAuth(mechPlain, "", errors.New("malformed PLAIN response"))
 	}
-	return c.checkUser(string(mechPlain), string(parts[1]), string(parts[2]))
+	user, password := string(parts[1]), string(parts[2])
+	if check := c.cfg.Authenticate.CheckCleartext; check != nil && c.tlsState() == nil {
+		if err := check(password); err != nil {
+			return c.finishAuth(mechPlain, "", err)
+		}
+	}
+	return c.checkUser(string(mechPlain), user, password)
 }
 
 // checkExternal derives the identity from the client certificate. A non-empty response is an authzid and must equal

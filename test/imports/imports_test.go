@@ -222,6 +222,7 @@ var libraryUsers = map[string][]string{
 	"github.com/hashicorp/raft":      {"raft"},
 	"github.com/hashicorp/go-hclog":  {"raft"},
 	"github.com/xdg-go/scram":        {"router/endpoint", "router/auth"},
+	"github.com/go-jose/go-jose":     {"router/auth", "test"},
 	"github.com/coder/websocket":     {"router/websocket"},
 	"github.com/libp2p/go-yamux":     {"router/internal/tunnel"},
 	"github.com/Azure/go-amqp":       {"cmd", "test", "waypoint/client"},

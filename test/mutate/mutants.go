@@ -190,6 +190,12 @@ var mutants = []mutant{
 		assertion: `the status of tele`,
 	},
 	{
+		name: "token-logs-in-as-any-user", guarantee: "G13",
+		edits: []edit{{"router/auth/jwt.go", `b.Issuer == t.issuerName && b.matches(t.claims)`, `b.Issuer == t.issuerName`}},
+		pkg:   "./router/auth", test: "TestG13InvalidJWTIsRefusedWithItsReason",
+		assertion: `another subject: got <nil>`,
+	},
+	{
 		name: "routers-get-broker-passwords", guarantee: "G13",
 		edits: []edit{{"router/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
 		pkg:   "./test/e2e/broker", test: "TestG13BridgeLogsInAndKeepsItsSecretsOnMembers",

@@ -22,6 +22,9 @@ import (
 	"time"
 )
 
+// HeaderUser chooses the user whom an issuer's token logs in as. It is needed only if the token matches several.
+const HeaderUser = "Posthouse-User"
+
 // Paths on the admin listener.
 const (
 	PathNode          = "/v1/node"
@@ -140,6 +143,7 @@ func (c *Client) newRequest(ctx context.Context, method, path string, req any) (
 	}
 	if c.Token != "" {
 		r.Header.Set("Authorization", "Bearer "+c.Token)
+		r.Header.Set(HeaderUser, c.User)
 	} else if c.User != "" {
 		r.SetBasicAuth(c.User, c.Password)
 	}

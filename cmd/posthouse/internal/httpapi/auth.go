@@ -58,9 +58,11 @@ func (s *server) authenticate(next http.Handler) http.Handler {
 
 // withLogin returns a copy of r whose caller is the user of a successful or anonymous login.
 func (s *server) withLogin(r *http.Request, login *auth.Login) *http.Request {
-	user := cmp.Or(login.Actor().User, auth.Anonymous)
+	actor := login.Actor()
+	actor.User = cmp.Or(actor.User, auth.Anonymous)
+	actor.Remote = r.RemoteAddr // a console session outlives its first connection
 	return r.WithContext(context.WithValue(r.Context(), callerKey{}, &caller{
-		login: login, permissions: s.guard.User(user), actor: auth.Actor{Via: auth.ViaAdmin, User: user, Remote: r.RemoteAddr},
+		login: login, permissions: s.guard.User(actor.User), actor: actor,
 		request: auth.RedactToken(fmt.Sprintf("%s %.1000s", r.Method, r.URL.RequestURI())),
 	}))
 }
@@ -69,13 +71,29 @@ func (s *server) withLogin(r *http.Request, login *auth.Login) *http.Request {
 func (s *server) logIn(login *auth.Login, r *http.Request) (err error) {
 	user, password, basic := r.BasicAuth()
 	switch scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " "); {
+	case basic && auth.IsJWT(password):
+		err = logInWithJWT(login, r, user, password)
 	case basic:
 		err = login.Finish(login.Password(user, password))
+	case strings.EqualFold(scheme, "Bearer") && auth.IsJWT(token):
+		err = logInWithJWT(login, r, r.Header.Get(admin.HeaderUser), token)
 	case strings.EqualFold(scheme, "Bearer"):
 		err = login.Finish(login.Token(token))
 	case scheme != "" || s.guard.Required():
 		err = errors.New("this node requires a login: a user and password (HTTP basic), or an API token (Bearer)")
 		s.guard.LoginFailed(login.Actor(), err)
+	}
+	return err
+}
+
+// logInWithJWT checks an issuer's token. user may be empty.
+func logInWithJWT(login *auth.Login, r *http.Request, user, token string) error {
+	if r.TLS == nil {
+		return login.Finish(auth.ErrJWTNeedsTLS)
+	}
+	err := login.Finish(login.JWT(user, token))
+	if _, ambiguous := errors.AsType[*auth.AmbiguousUserError](err); ambiguous {
+		return fmt.Errorf("%w with --user, or in the header %s", err, admin.HeaderUser)
 	}
 	return err
 }

@@ -194,7 +194,7 @@ func (n *Node) newHTTPServer(h http.Handler) *http.Server {
 		ReadTimeout:       time.Minute,
 		WriteTimeout:      time.Minute, // streams extend it with each write
 		IdleTimeout:       time.Minute,
-		MaxHeaderBytes:    16 << 10,
+		MaxHeaderBytes:    auth.MaxJWTBytes + 8<<10,
 		ConnState:         n.sockets.trackHTTP,
 		ConnContext:       socketContext,
 		ErrorLog:          slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),

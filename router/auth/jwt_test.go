@@ -1,0 +1,215 @@
+package auth
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/rsa"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+
+	"github.com/posthouse/posthouse/test/harness/issuer"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+// trusting adds the issuer corp, whose subject pod is the user billing and whose group sre is the user on-call.
+func trusting(t *testing.T, corp *issuer.Issuer) func(*State) {
+	t.Helper()
+	keys, err := ParseKeySet(corp.KeySet())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return func(s *State) {
+		console := &ConsoleClient{ID: "console", Secret: "client secret"}
+		s.Issuers = map[string]*Issuer{"corp": {URL: corp.URL, Audience: issuer.Audience, Keys: keys, Console: console}}
+		s.Users["billing"] = &User{Logins: []Binding{{"corp", "sub", "pod"}}}
+		s.Users["on-call"] = &User{Logins: []Binding{{"corp", "groups", "sre"}}}
+	}
+}
+
+func logInWithJWT(g *Guard, user, token string) (*Login, error) {
+	l := g.Login(ViaAdmin, "192.0.2.1:1")
+	return l, l.Finish(l.JWT(user, token))
+}
+
+func wantReason(t *testing.T, what string, err error, reason string) {
+	t.Helper()
+	if !strings.Contains(fmt.Sprint(err), reason) {
+		t.Errorf("%s: got %v, want %q", what, err, reason)
+	}
+}
+
+func TestG13InvalidJWTIsRefusedWithItsReason(t *testing.T) {
+	corp := issuer.New(t)
+	with := func(claim string, value any) string { return corp.Sign(issuer.Claims{"sub": "pod", claim: value}) }
+	valid := strings.Split(with("sub", "pod"), ".")
+	other := strings.Split(with("sub", "other"), ".")
+	header := func(text string) string { return base64.RawURLEncoding.EncodeToString([]byte(text)) }
+	for _, x := range []struct{ name, token, reason string }{
+		{"another subject", with("sub", "other"), "no login that matches"},
+		{"another audience", with("aud", "kubernetes"), "audience"},
+		{"no audience", with("aud", nil), "audience"},
+		{"an ID token", with("aud", "console"), "audience"},
+		{"another issuer", with("iss", corp.URL+"/"), "not configured"},
+		{"no expiry", with("exp", nil), "no expiry"},
+		{"expired", with("exp", time.Now().Add(-2*clockSkew).Unix()), "expired at"},
+		{"early", with("nbf", time.Now().Add(time.Hour).Unix()), "not valid yet"},
+		{"malformed", with("exp", "soon"), "well-formed"},
+		{"too long", with("padding", strings.Repeat("x", MaxJWTBytes)), "the limit is"},
+		{"another key", issuer.New(t).Sign(issuer.Claims{"sub": "pod"}), "key is unknown"},
+		{"edited", other[0] + "." + valid[1] + "." + other[2], "signature does not match"},
+		{"unsigned", header(`{"alg":"none"}`) + "." + valid[1] + ".", "algorithm"},
+		{"symmetric", header(`{"alg":"HS256"}`) + "." + valid[1] + "." + valid[2], "algorithm"},
+	} {
+		var log bytes.Buffer
+		g := guardWith(t, Config{Audit: slog.New(slog.NewTextHandler(&log, nil))}, trusting(t, corp))
+		_, err := logInWithJWT(g, "billing", x.token)
+		wantReason(t, x.name, err, x.reason)
+		if !IsJWT(x.token) {
+			t.Errorf("%s: taken for a password", x.name)
+		}
+
+		_, _ = logInWithJWT(g, x.token, x.token) // by mistake also as the user name
+		payload := strings.Split(x.token, ".")[1]
+		if !strings.Contains(log.String(), x.reason) || strings.Contains(log.String(), payload[:20]) {
+			t.Errorf("%s: want the reason and no token in the log:\n%s", x.name, &log)
+		}
+	}
+}
+
+func TestJWTChoosesItsUser(t *testing.T) {
+	corp := issuer.New(t)
+	g := guardWith(t, Config{}, trusting(t, corp))
+	l, err := logInWithJWT(g, "", corp.Sign(issuer.Claims{"sub": "17", "email": "ann@example.com", "groups": []string{"sre"}})+"\n")
+	want := Actor{Via: ViaAdmin, Remote: "192.0.2.1:1", User: "on-call", Issuer: "corp", Subject: "17", Name: "ann@example.com"}
+	if err != nil || l.Actor() != want {
+		t.Errorf("got %+v, %v; want %+v", l.Actor(), err, want)
+	}
+	both := corp.Sign(issuer.Claims{"sub": "pod", "groups": []string{"sre"}})
+	_, err = logInWithJWT(g, "", both)
+	wantReason(t, "two users", err, "several users (billing, on-call)")
+	if _, err := logInWithJWT(g, "billing", both); err != nil {
+		t.Error(err)
+	}
+	_, err = logInWithJWT(g, "", corp.Sign(nil))
+	wantReason(t, "no user", err, "matches no user")
+}
+
+// Two Kubernetes clusters have the same URL and the same subjects.
+func TestG13IssuersWithOneURLStayApart(t *testing.T) {
+	staging := issuer.New(t)
+	g := guardWith(t, Config{}, func(s *State) {
+		trusting(t, staging)(s)
+		second := s.Issuers["corp"]
+		trusting(t, issuer.New(t))(s)
+		s.Issuers["staging"] = second
+		s.Users["tester"] = &User{Logins: []Binding{{"staging", "sub", "pod"}}}
+	})
+	if l, err := logInWithJWT(g, "", staging.Sign(issuer.Claims{"sub": "pod"})); err != nil || l.Actor().User != "tester" {
+		t.Errorf("got %+v, %v; want only tester", l.Actor(), err)
+	}
+}
+
+func TestBindingMatchesExactly(t *testing.T) {
+	claims := map[string]any{
+		"sub": "a b", "scope": "read write", "groups": []any{map[string]any{}, "sre"},
+		"kubernetes.io": map[string]any{"namespace": "shop"}, "email": "ann@example.com", "email_verified": false,
+	}
+	for binding, want := range map[string]bool{
+		"sub=a b": true, "scope=write": true, "groups=sre": true, "kubernetes.io.namespace=shop": true,
+		"sub=a": false, "scope=writ": false, "groups=SRE": false, "kubernetes.io=shop": false, "email=ann@example.com": false,
+	} {
+		claim, value, _ := strings.Cut(binding, "=")
+		if got := (Binding{Claim: claim, Value: value}).matches(claims); got != want {
+			t.Errorf("%s: got %t", binding, got)
+		}
+	}
+}
+
+func TestG13IDTokenMustAnswerTheConsolesRequest(t *testing.T) {
+	corp := issuer.New(t)
+	g := guardWith(t, Config{}, trusting(t, corp))
+	try := func(claim string, value any) error {
+		token := corp.Sign(issuer.Claims{"sub": "pod", "aud": "console", "nonce": "n", claim: value})
+		return g.Login(ViaAdmin, "").IDToken("", token, "corp", "n")
+	}
+	if err := try("azp", "console"); err != nil {
+		t.Error(err)
+	}
+	wantReason(t, "no nonce", try("nonce", nil), "nonce")
+	wantReason(t, "an access token", try("aud", issuer.Audience), "audience")
+	wantReason(t, "another client", try("azp", "wiki"), "issued to client")
+}
+
+func TestStaleTokensAndNewKeysAreNoGuesses(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		corp := issuer.New(t)
+		g := guardWith(t, Config{}, trusting(t, corp))
+		var asked []string
+		g.OnUnknownKey(func(name string) { asked = append(asked, name) })
+		expired := corp.Sign(issuer.Claims{"sub": "pod", "exp": 1})
+		corp.Rotate()
+		start := time.Now()
+		for range 2 * allowedFailures {
+			_, _ = logInWithJWT(g, "billing", expired)
+			if _, err := logInWithJWT(g, "billing", corp.Sign(nil)); !errors.Is(err, ErrUnknownKey) {
+				t.Fatal(err)
+			}
+		}
+		if time.Since(start) > 0 || !slices.Contains(asked, "corp") {
+			t.Errorf("delayed by %s, and asked for the keys of %q", time.Since(start), asked)
+		}
+	})
+}
+
+func TestG13LongRequestEndsWithItsJWT(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		corp := issuer.New(t)
+		l, err := logInWithJWT(guardWith(t, Config{}, trusting(t, corp)), "", corp.Sign(issuer.Claims{"sub": "pod"}))
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Hour + 2*clockSkew)
+		wantReason(t, "an hour later", l.Revoked(), "expired")
+	})
+}
+
+func TestG13EdgeVerifiesJWTsWithoutTheClientSecret(t *testing.T) {
+	corp := issuer.New(t)
+	edge := guardWith(t, Config{}, func(s *State) {
+		trusting(t, corp)(s)
+		s.Routers["edge"] = &Grant{Users: []string{"billing"}}
+		*s = *s.Restrict("edge")
+	})
+	if bytes.Contains(edge.State().Encode(), []byte("client secret")) {
+		t.Error("the edge has the client secret")
+	}
+	if l, err := logInWithJWT(edge, "", corp.Sign(issuer.Claims{"sub": "pod", "groups": "sre"})); err != nil || l.Actor().User != "billing" {
+		t.Errorf("got %+v, %v; want only the granted user", l.Actor(), err)
+	}
+}
+
+func TestKeySetHoldsOnlyStrongPublicSigningKeys(t *testing.T) {
+	short, err := rsa.GenerateKey(rand.Reader, 1024)
+	if err != nil {
+		t.Fatal(err)
+	}
+	parse := func(key any) error {
+		document, _ := json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: key}}})
+		_, err := ParseKeySet(document)
+		return err
+	}
+	wantReason(t, "private", parse(short), "only public keys")
+	wantReason(t, "symmetric", parse([]byte("secret")), "only public keys")
+	wantReason(t, "short", parse(short.Public()), "0 usable")
+	_, err = ParseKeySet(bytes.ReplaceAll(issuer.New(t).KeySet(), []byte(`"sig"`), []byte(`"enc"`)))
+	wantReason(t, "for encryption", err, "0 usable")
+}
