@@ -42,6 +42,8 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	switch m := m.(type) {
 	case *pb.ReportLossRequest:
 		return nil // it only makes subscribers expect a gap, and must be heard even after the grant has shrunk
+	case *pb.RefreshKeysRequest:
+		return nil // any client can cause it with a forged token, and the leader limits the fetches
 	case *pb.Hello, *pb.WithdrawRequest:
 	case *pb.OpenRequest:
 		p := guard.UserAt(m.Identity.GetOwner(), from)

@@ -46,6 +46,8 @@ func TestG13RestrictedRoutersMayRequestOnlyWhatIsGranted(t *testing.T) {
 		{"r", &pb.FinishTransactionRequest{Id: &pb.TransactionID{Router: "r"}}, true},
 		{"edge", &pb.ReportLossRequest{Router: "edge"}, true},
 		{"edge", &pb.NodeQueryRequest{Op: QueryPing}, true},
+		{"edge", &pb.RefreshKeysRequest{}, true},
+		{"edge", &pb.GetKeyFetchesRequest{}, false},
 
 		{"r", &pb.Hello{Router: "b"}, false},
 		{"r", &pb.WithdrawRequest{Router: "b"}, false},

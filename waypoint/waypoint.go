@@ -19,6 +19,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/issuers"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/operations"
@@ -64,6 +65,8 @@ type Config struct {
 	// none.
 	FirstAdmin         string
 	FirstAdminPassword *auth.Verifier
+	// ServiceAccountDir may hold a token and a ca.crt, with which this node fetches the keys of that token's issuer.
+	ServiceAccountDir string
 	// MaxSubscriptions bounds the subscriptions in the cluster. The value of meta's current leader applies. The default
 	// is 100,000.
 	MaxSubscriptions int
@@ -128,6 +131,7 @@ type Waypoint struct {
 	stopFeatures   func() // likewise
 	stopSurvey     func() // likewise
 	stopFirstAdmin func() // nil without Config.FirstAdminPassword
+	stopKeyReports func() // nil without a hub
 	closeOnce      sync.Once
 
 	transitions transitions
@@ -195,6 +199,7 @@ func (w *Waypoint) open() (err error) {
 	if err != nil {
 		return fmt.Errorf("start RPC: %w", err)
 	}
+	w.stopKeyReports = runUntilStopped(func(ctx context.Context) { issuers.ReportUnknownKeys(ctx, cfg.Guard, w.hub) })
 	if cfg.Store != nil {
 		if err = w.registerFeatureMetrics(); err != nil {
 			return fmt.Errorf("register metrics: %w", err)
@@ -268,6 +273,10 @@ func (w *Waypoint) openMeta() error {
 	if err := w.checkShards(m.machine); err != nil {
 		return err
 	}
+	keys, err := w.newKeyFetcher()
+	if err != nil {
+		return err
+	}
 	l, err := meta.NewLeader(meta.Config{
 		Machine:          m.machine,
 		Group:            m.group,
@@ -277,6 +286,7 @@ func (w *Waypoint) openMeta() error {
 		FeatureLevel:     w.featureLevel,
 		Trusts:           w.cfg.Guard.Trusts,
 		Removed:          w.cfg.Guard.Removed,
+		Keys:             keys,
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
 		MaxSubscriptions: w.cfg.MaxSubscriptions,
 		MaxMemory:        uint64(w.cfg.Memory.Subscriptions),
@@ -295,6 +305,7 @@ func (w *Waypoint) openMeta() error {
 	m.stop = runUntilStopped(func(ctx context.Context) {
 		var wg sync.WaitGroup
 		defer wg.Wait()
+		wg.Go(func() { fetchKeysWhileLeading(ctx, keys, m.group) })
 		wg.Go(func() { flushSeed(ctx, m.machine, state, log) })
 		if err := l.Run(ctx); err != nil && ctx.Err() == nil {
 			log.Error("meta's leader stopped", "error", err)
@@ -478,6 +489,7 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 		w.meta.stop()
 	}
 	if w.hub != nil {
+		w.stopKeyReports()
 		w.hub.Close()
 	}
 	return err

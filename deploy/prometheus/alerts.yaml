@@ -174,6 +174,13 @@ groups:
           summary: "A certificate of {{ $labels.instance }} expires within 14 days, or has expired."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
 
+      - alert: PosthouseIssuerKeysStale
+        expr: max by (job, issuer) (posthouse_auth_issuer_keys_age_seconds) > 900
+        labels: {severity: warning}
+        annotations:
+          summary: "The keys of the issuer {{ $labels.issuer }} have not been fetched for {{ $value | humanizeDuration }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseissuerkeysstale
+
   # A subscription's series move to another node when its shard's leader changes. These rules aggregate the node away and
   # look back over the election, so that an alert neither resolves nor starts again.
   - name: posthouse-subscriptions

@@ -333,6 +333,20 @@ tests:
               summary: A certificate of a expires within 14 days, or has expired.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
 
+  - name: an issuer stops responding
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_auth_issuer_keys_age_seconds{job="posthouse", instance="a", issuer="corp"}', values: 0+60x20}
+    alert_rule_test:
+      - {alertname: PosthouseIssuerKeysStale, eval_time: 14m, exp_alerts: []}
+      - alertname: PosthouseIssuerKeysStale
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, issuer: corp}
+            exp_annotations:
+              summary: The keys of the issuer corp have not been fetched for 16m 0s.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseissuerkeysstale
+
   - name: the leader changes after minute 7, with a gap, and the backlog is consumed at minute 16
     interval: 1m
     input_series:

@@ -98,6 +98,12 @@ func (g *Guard) verifySignature(issuers map[string]*Issuer, encoded string) ([]*
 	return nil, fmt.Errorf("key %.100q of %s: %w", header.KeyID, issuerURL, ErrUnknownKey)
 }
 
+// ClaimedIssuer returns a token's iss claim, without verifying the token.
+func ClaimedIssuer(token string) (string, error) {
+	_, issuerURL, err := parseJWT(token)
+	return issuerURL, err
+}
+
 // parseJWT returns a token and the issuer that it claims. It does not pass on the library's errors, which may quote the token.
 func parseJWT(encoded string) (token *jwt.JSONWebToken, issuerURL string, err error) {
 	if len(encoded) > MaxJWTBytes {

@@ -167,10 +167,13 @@ var allowedImports = map[string][]string{
 		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
+	"waypoint/internal/issuers": {"router/auth", "waypoint/internal/pb", "waypoint/internal/rpc"},
+
 	// It reaches leaders only through package rpc, also those on its own node.
 	"waypoint/internal/operations": {
 		"router/amqp", "router/auth", "router/model", "router/store", "raft", "storage", "waypoint/admin", "waypoint/backup",
 		"waypoint/internal/deadletter", "waypoint/internal/meta", "waypoint/internal/pb", "waypoint/internal/rpc", "waypoint/internal/shard",
+		"waypoint/internal/issuers",
 	},
 
 	"waypoint": {"router/store", "router/memory", "router/model", "router/auth", "raft", "storage", "router/amqp"},

@@ -15,6 +15,7 @@ func (c *Client) Account(ctx context.Context, ref NameRef) (Account, error) {
 type Account struct {
 	Name              string          `json:"name" doc:"User name."`
 	Removed           bool            `json:"removed,omitempty" doc:"The user does not exist, but subscriptions or queues are charged to its name."`
+	Logins            []Login         `json:"logins,omitempty" doc:"The issuers' tokens that log in as the user."`
 	Usage             []ResourceUsage `json:"usage" doc:"The resources of the whole cluster, followed by those of each node."`
 	Unreachable       []Unreachable   `json:"unreachable,omitempty" doc:"Nodes whose resources are missing."`
 	UnreachableShards []uint32        `json:"unreachableShards,omitempty" doc:"Shards whose part of the usage is missing."`

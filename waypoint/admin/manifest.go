@@ -16,6 +16,7 @@ const (
 	SectionPolicies      = "policies"
 	SectionDefaultUser   = "default-user"
 	SectionRoles         = "roles"
+	SectionIssuers       = "issuers"
 	SectionUsers         = "users"
 	SectionRouters       = "routers"
 	SectionSubscriptions = "subscriptions"
@@ -27,7 +28,7 @@ const (
 // Sections returns the names of all sections.
 func Sections() []string {
 	return []string{
-		SectionDefault, SectionPolicies, SectionDefaultUser, SectionRoles, SectionUsers, SectionRouters,
+		SectionDefault, SectionPolicies, SectionDefaultUser, SectionRoles, SectionIssuers, SectionUsers, SectionRouters,
 		SectionSubscriptions, SectionQueues, SectionBrokers, SectionBrokerRules,
 	}
 }
@@ -39,6 +40,7 @@ type Manifest struct {
 
 	Policy        PolicyDocument              `json:"policy" doc:"As in get-policy: default, policies, default-user, and the users' caps."`
 	Roles         []CreateRoleRequest         `json:"roles,omitempty" doc:"The roles that are not built in."`
+	Issuers       []ManifestIssuer            `json:"issuers,omitempty" doc:"The token issuers."`
 	Users         []ManifestUser              `json:"users,omitempty" doc:"The users. If there is none, no user is pruned."`
 	Routers       []RouterGrant               `json:"routers,omitempty" doc:"The router grants."`
 	Subscriptions []CreateSubscriptionRequest `json:"subscriptions,omitempty" doc:"Durable subscriptions, with the operator's limits."`
@@ -58,6 +60,8 @@ type ManifestUser struct {
 	Name     string   `json:"name" doc:"User name."`
 	Roles    []string `json:"roles,omitempty" doc:"The user's roles."`
 	Password Secret   `json:"password,omitzero" doc:"Absent if the user logs in only with a client certificate or a token."`
+
+	Logins []Login `json:"logins,omitempty" doc:"The issuers' tokens that log in as the user."`
 }
 
 // ManifestQueue is a queue in a manifest.
@@ -130,7 +134,7 @@ const (
 
 // Change is what a manifest does to one object.
 type Change struct {
-	Kind    string        `json:"kind" enum:"policy,caps,role,user,router,broker,subscription,queue,broker-rule" doc:"The kind of object."`
+	Kind    string        `json:"kind" enum:"policy,caps,role,issuer,user,router,broker,subscription,queue,broker-rule" doc:"The kind of object."`
 	Name    string        `json:"name" doc:"Its name, pattern or address."`
 	Owner   string        `json:"owner,omitempty" doc:"A subscription's owner."`
 	Action  string        `json:"action" enum:"created,changed,unchanged,deleted" doc:"What happens to it."`

@@ -104,6 +104,7 @@ var apiOperations = map[string]int{
 	"GET /v1/tokens":                            administrator,
 	"POST /v1/tokens":                           administrator,
 	"DELETE /v1/tokens/{id}":                    administrator,
+	"GET /v1/issuers":                           administrator,
 	"GET /v1/routers":                           administrator,
 	"POST /v1/routers":                          administrator,
 	"PATCH /v1/routers/{name}":                  administrator,

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -48,6 +49,8 @@ type Config struct {
 	Trusts func(router string) bool
 	// Removed reports whether a router is a former member, which gets no lease and is forgotten once its last one has ended.
 	Removed func(router string) bool
+	// Keys serves the requests about the issuers' keys. It is required if there are any such requests.
+	Keys KeyFetcher
 
 	// TestHook, if set, is called before each iteration of the loop ("loop"). Tests block in it.
 	TestHook func(step string)
@@ -117,4 +120,10 @@ func (c Config) Validate() error {
 	check(c.Lease < 30*time.Millisecond || c.Lease > 2*time.Second, "Lease %v is not between 30 ms and 2 s", c.Lease)
 	check(c.MaxSubscriptions < 0, "MaxSubscriptions is negative")
 	return errors.Join(errs...)
+}
+
+// KeyFetcher fetches the keys of token issuers while this node leads. Its methods must not block.
+type KeyFetcher interface {
+	Refresh(issuers []string)
+	Fetches() *pb.KeyFetchesResponse
 }

@@ -148,6 +148,11 @@ func (c *controller) dispatch(q *request) {
 		c.admin.getAuth(q)
 	case *pb.SetAuthRequest:
 		c.admin.setAuth(q, in)
+	case *pb.RefreshKeysRequest:
+		c.cfg.Keys.Refresh(in.Issuers)
+		q.respond(nil)
+	case *pb.GetKeyFetchesRequest:
+		q.respond(c.cfg.Keys.Fetches())
 	default:
 		q.fail(rpc.Unsupported(in))
 	}

@@ -28,6 +28,9 @@ func (a *Admin) Account(ctx context.Context, ref admin.NameRef) (account admin.A
 	if account.Removed && !holdsAny {
 		return account, errMissing("user", ref.Name)
 	}
+	if s := a.cfg.Guard.State(); s != nil && s.Users[ref.Name] != nil {
+		account.Logins = loginViews(s.Users[ref.Name])
+	}
 	for _, u := range resp.Usage {
 		account.Usage = append(account.Usage, usageView(u))
 	}

@@ -36,7 +36,7 @@ import (
 type stage int
 
 const (
-	// stageAccess creates and changes roles, users, grants and brokers in one commit. So a user whose permission moves
+	// stageAccess creates and changes roles, issuers, users, grants and brokers in one commit. So a user whose permission moves
 	// from one role to another never lacks it.
 	stageAccess stage = iota
 	// stageHold keeps the limits that the new policy would lower until the manifest's limits raise them again. It also shares
@@ -132,6 +132,8 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 				// The leaders may be well, and the changes too many.
 				result.Error = "the time for one request has ended: " + result.Error
 			}
+		} else {
+			result.Warnings = append(result.Warnings, p.fetchWarnings(ctx)...)
 		}
 	}
 	result.Changes = make([]admin.Change, len(p.changes))
@@ -188,6 +190,7 @@ func checkSections(m *admin.Manifest) error {
 		admin.SectionPolicies:      len(m.Policy.Rules),
 		admin.SectionDefaultUser:   len(m.Policy.DefaultUser.Entries()),
 		admin.SectionRoles:         len(m.Roles),
+		admin.SectionIssuers:       len(m.Issuers),
 		admin.SectionUsers:         len(m.Users) + len(m.Policy.Users),
 		admin.SectionRouters:       len(m.Routers),
 		admin.SectionSubscriptions: len(m.Subscriptions),

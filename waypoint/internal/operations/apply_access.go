@@ -12,11 +12,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// planAccess plans the roles, users, router grants and brokers, which meta stores as one document.
+// planAccess plans the roles, issuers, users, router grants and brokers, which meta stores as one document.
 func (p *plan) planAccess(ctx context.Context) error {
 	first := len(p.changes)
 	hadAdministrator := p.access.HasAdministrator()
 	p.planRoles()
+	p.planIssuers()
 	if err := p.planUsers(ctx); err != nil {
 		return err
 	}
@@ -31,10 +32,11 @@ func (p *plan) planAccess(ctx context.Context) error {
 		}
 		return editAuth(ctx, p.a.cfg.Leaders, func(s *auth.State) error {
 			if s.Version != planned.Version+1 {
-				return admin.Errorf(admin.ErrConflict, "another request has changed the users, roles, tokens, grants or brokers meanwhile")
+				return admin.Errorf(admin.ErrConflict, "another request has changed the users, roles, tokens, issuers, grants or brokers meanwhile")
 			}
 			s.Key = planned.Key
 			s.Roles = planned.Roles
+			s.Issuers = planned.Issuers
 			s.Users = planned.Users
 			s.Routers = planned.Routers
 			s.Brokers = planned.Brokers
@@ -94,6 +96,17 @@ func secretEntry(field string, exists, isNew bool) model.Entry {
 	return textEntry(field, "(secret)")
 }
 
+// secretValue returns the value that a manifest gives to a secret.
+func secretValue(field string, s admin.Secret, current string) (string, error) {
+	if !s.Keep {
+		return s.Value, nil
+	}
+	if current == "" {
+		return "", errNothingToKeep(field)
+	}
+	return current, nil
+}
+
 func errNothingToKeep(field string) error {
 	return fmt.Errorf("%s: no value is given, and the cluster has none to keep; supply it, or remove the field", field)
 }
@@ -102,7 +115,7 @@ func userEntries(u *auth.User, hasNewPassword bool) []model.Entry {
 	if u == nil {
 		return nil
 	}
-	return []model.Entry{listEntry("roles", u.Roles), secretEntry("password", u.Password != nil, hasNewPassword)}
+	return []model.Entry{listEntry("roles", u.Roles), loginsEntry(u), secretEntry("password", u.Password != nil, hasNewPassword)}
 }
 
 // planUsers compares at most one password for each user that the cluster has, and stops when ctx is done.
@@ -129,11 +142,17 @@ func (p *plan) planUsers(ctx context.Context) error {
 		p.check(at, p.setPassword(u, wanted.Password))
 		_, err := updateUser(p.access, wanted.Name, nil, &wanted.Roles)
 		p.check(at, err)
+		losesLogin := p.setLogins(at, u, wanted.Logins)
 
 		c := p.record("user", wanted.Name, before, userEntries(u, u.Password != oldPassword))
 		losesPassword := oldPassword != nil && u.Password == nil
 		if losesPassword {
 			c.Loss = fmt.Sprintf("removes the password of the user %s, and closes the connections that used it", wanted.Name)
+		}
+		if losesLogin && c.Loss != "" {
+			c.Loss += "; does the same with one of its logins"
+		} else if losesLogin {
+			c.Loss = fmt.Sprintf("removes a login of the user %s, and closes the connections that used it", wanted.Name)
 		}
 		if wanted.Name != p.caller.User {
 			continue
@@ -230,13 +249,9 @@ func (p *plan) planBrokers() {
 		}
 		hasSecrets := true
 		secret := func(field string, s admin.Secret, current string) *string {
-			if !s.Keep {
-				return &s.Value
-			}
-			if current == "" {
-				hasSecrets = p.check(at, errNothingToKeep(field))
-			}
-			return &current
+			value, err := secretValue(field, s, current)
+			hasSecrets = p.check(at, err) && hasSecrets
+			return &value
 		}
 		p.access.Brokers[wanted.Name] = new(*old)
 		_, err := updateBroker(p.access, wanted.Name, admin.BrokerSettings{
@@ -262,7 +277,7 @@ func unlisted[Object, Entry any](table map[string]Object, list []Entry, name fun
 	return slices.Sorted(maps.Keys(rest))
 }
 
-// pruneAccess deletes the unlisted users, roles, grants and brokers. rules are the broker rules that the plan leaves.
+// pruneAccess deletes the unlisted users, roles, issuers, grants and brokers. rules are the broker rules that the plan leaves.
 func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	first := len(p.changes)
 	hadAdministrator := p.access.HasAdministrator()
@@ -272,6 +287,9 @@ func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	}
 	if p.prunes(admin.SectionRoles) {
 		p.pruneRoles()
+	}
+	if p.prunes(admin.SectionIssuers) {
+		p.pruneIssuers()
 	}
 	if p.prunes(admin.SectionRouters) {
 		for _, name := range unlisted(p.access.Routers, p.manifest.Routers, func(g admin.RouterGrant) string { return g.Name }) {
@@ -289,7 +307,7 @@ func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	})
 }
 
-// deleteAccess makes the deletions in s. Users must come before roles.
+// deleteAccess makes the deletions in s. Users must come before roles and issuers.
 func deleteAccess(s *auth.State, deletions []*admin.Change) error {
 	for _, c := range deletions {
 		switch c.Kind {
@@ -300,6 +318,11 @@ func deleteAccess(s *auth.State, deletions []*admin.Change) error {
 				return err
 			}
 			delete(s.Roles, c.Name)
+		case "issuer":
+			if err := checkIssuerUnused(s, c.Name); err != nil {
+				return err
+			}
+			delete(s.Issuers, c.Name)
 		case "router":
 			delete(s.Routers, c.Name)
 		case "broker":

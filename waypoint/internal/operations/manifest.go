@@ -60,9 +60,12 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 			Forward: spellings(r.Forward),
 		})
 	}
+	for _, name := range slices.Sorted(maps.Keys(s.Issuers)) {
+		m.Issuers = append(m.Issuers, exportIssuer(name, s.Issuers[name]))
+	}
 	for _, name := range slices.Sorted(maps.Keys(s.Users)) {
 		u := s.Users[name]
-		m.Users = append(m.Users, admin.ManifestUser{Name: name, Roles: u.Roles, Password: admin.Secret{Keep: u.Password != nil}})
+		m.Users = append(m.Users, admin.ManifestUser{Name: name, Roles: u.Roles, Logins: loginViews(u), Password: admin.Secret{Keep: u.Password != nil}})
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.Routers)) {
 		grant := grantView(name, s.Routers[name])

@@ -418,7 +418,7 @@ func (t *table) clearUnsetLimits(c *Config) {
 // resolvePaths makes the paths that a configuration file has set relative to its directory, so that the directory can be
 // copied as a whole.
 func (c *Config) resolvePaths(dir string, hasData bool) {
-	paths := []*string{&c.Auth.AdminPasswordFile, &c.Log.AuditFile}
+	paths := []*string{&c.Auth.AdminPasswordFile, &c.Auth.ServiceAccountDir, &c.Log.AuditFile}
 	for _, t := range []*TLS{&c.AMQP.TLS.TLS, &c.Admin.TLS, &c.Cluster.TLS} {
 		paths = append(paths, &t.Cert, &t.Key, &t.CA)
 	}

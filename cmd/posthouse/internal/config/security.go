@@ -20,6 +20,7 @@ type Auth struct {
 	AdminUser         string
 	AdminPasswordFile string
 	adminPassword     string // from AdminPasswordEnv
+	ServiceAccountDir string
 }
 
 func (a *Auth) readPassword(environ []string) {

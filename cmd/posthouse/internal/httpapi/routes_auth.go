@@ -79,6 +79,10 @@ func addGrantRoutes(api *server, a *waypoint.Admin) {
 		id: "delete-role", summary: "Remove a role that no user has", errors: []int{404, 409, 503},
 	}, a.DeleteRole)
 
+	route(api, "GET "+admin.PathIssuers, auth.Administrator, operation{
+		id: "list-issuers", summary: "List the token issuers, and the state of their keys", errors: []int{503},
+	}, withoutRequest(a.Issuers))
+
 	route(api, "GET "+admin.PathRouters, auth.Administrator, operation{
 		id: "list-router-grants", summary: "List the router grants", errors: []int{503},
 	}, withoutRequest(a.RouterGrants))

@@ -31,6 +31,8 @@ var sections = []section{
 		func(m *admin.Manifest) *model.UserCaps { return &m.Policy.DefaultUser }),
 	list(admin.SectionRoles, "role", "Named sets of permissions.",
 		roleFields, func(m *admin.Manifest) *[]role { return &m.Roles }),
+	list(admin.SectionIssuers, "issuer", "Identity providers whose tokens log users in.",
+		issuerFields, func(m *admin.Manifest) *[]issuer { return &m.Issuers }),
 	listOf(admin.SectionUsers, "user", "Users and their caps. An entry without roles sets only the caps.",
 		userFields, addUser, usersOf),
 	list(admin.SectionRouters, "router grant", "Grants that admit edges and interior routers.",
@@ -76,6 +78,7 @@ var userFields = append([]field[user]{
 	required(text("name", "The user's name.", func(u *user) *string { return &u.Name })),
 	texts("roles", "The user's roles, or [] for none. Without this field the entry sets only caps.",
 		func(u *user) *[]string { return &u.Roles }),
+	loginsField,
 	secret("password", "Omit it for a user who logs in only with a client certificate or a token.", oneLine,
 		func(u *user) *admin.Secret { return &u.Password }),
 }, capFields(func(u *user) *model.UserCaps { return &u.caps })...)
@@ -91,8 +94,10 @@ func addUser(r *reader, u user, e *entry) (isListed bool) {
 		return true
 	}
 	_, hasInvalidRoles := e.fields["roles"]
-	if position, hasPassword := e.fields["password"]; hasPassword && !hasInvalidRoles {
-		r.fail(e, position, errors.New("password: an entry without roles sets only caps; add roles, or roles: [] for none"))
+	for _, name := range []string{"password", "logins"} {
+		if position, isPresent := e.fields[name]; isPresent && !hasInvalidRoles {
+			r.fail(e, position, fmt.Errorf("%s: an entry without roles sets only caps; add roles, or roles: [] for none", name))
+		}
 	}
 	return false
 }

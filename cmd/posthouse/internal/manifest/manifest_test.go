@@ -69,6 +69,11 @@ func everything() admin.Manifest {
 			Subscription: "007", Owner: "a.b", DiscardUnmatched: true, Disabled: true,
 		}},
 	}
+	m.Issuers = []issuer{{
+		Name: "no", URL: "https://h", Audience: "1", CA: kept, Keys: kept, MinSession: "0s",
+		ConsoleClient: "c", ConsoleSecret: kept, ConsoleCallback: "https://c", ConsoleScopes: []string{"groups"},
+	}}
+	m.Users[0].Logins = []admin.Login{{Issuer: "no", Claim: "sub", Value: "007"}, {Issuer: "no", Claim: "a.b", Value: "x: {y}, z"}}
 	m.Policy.Default = model.Rule{Defaults: limits, Priority: "5", AutoCreateQueues: "false"}
 	m.Policy.Rules = []model.Rule{{Pattern: "#", AllowReject: true, DeadLetterAddress: "1"}}
 	m.Policy.DefaultUser.MaxLinks = 3

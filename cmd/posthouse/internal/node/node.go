@@ -143,7 +143,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	n.waypoint, err = waypoint.Open(waypoint.Config{
 		Store: n.store, Raft: n.raft, Incarnation: incarnation, Edge: n.cfg.Edge(), Network: n.router.Network(),
 		Dir: n.cfg.Data, Guard: n.guard, FirstAdmin: n.cfg.Auth.AdminUser, FirstAdminPassword: adminPassword,
-		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg),
+		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg), ServiceAccountDir: n.cfg.Auth.ServiceAccountDir,
 		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, UndeleteWindow: n.cfg.Subscriptions.Undelete,
 		Events: n.events.enqueue, Memory: budgetsOf(n.cfg), Logger: n.log, Registerer: registry, Fatal: fatal,
 	})

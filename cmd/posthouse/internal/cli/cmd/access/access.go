@@ -1,4 +1,4 @@
-// Package access has the commands that decide who may log in and what they may do: users, roles, tokens, router grants
+// Package access has the commands that decide who may log in and what they may do: users, roles, tokens, issuers, router grants
 // and certificates. cert works on local files; the others use the admin API.
 package access
 
@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
-// Commands returns whoami, user, role, token, router and cert.
+// Commands returns whoami, user, role, token, issuer, router and cert.
 func Commands(env *command.Env) []*cobra.Command {
-	return append(env.UseAdminAPI(newWhoAmI(env), newUser(env), newRole(env), newToken(env), newRouter(env)), newCert(env))
+	return append(env.UseAdminAPI(newWhoAmI(env), newUser(env), newRole(env), newToken(env), newIssuer(env), newRouter(env)), newCert(env))
 }

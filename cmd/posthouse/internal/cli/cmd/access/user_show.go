@@ -48,6 +48,9 @@ func printAccount(w io.Writer, account admin.Account) {
 		t.Row(cmp.Or(u.Node, "cluster"), u.Resource, format(u.Used), userCap, bound)
 	}
 	t.Flush()
+	for _, login := range account.Logins {
+		fmt.Fprintf(w, "logs in with tokens of %s\n", human.Escape(login.String()))
+	}
 	if account.Removed {
 		fmt.Fprintf(w, "note: %q is not a user; its subscriptions and queues remain until you remove them\n", account.Name)
 	}

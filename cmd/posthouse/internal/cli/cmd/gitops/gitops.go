@@ -35,7 +35,7 @@ func newExport(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "export",
 		Short: "Print the cluster's configuration as a file for apply",
-		Long: `Print the policy, roles, users, router grants, subscriptions, queues, brokers and broker rules as a manifest, the file that
+		Long: `Print the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules as a manifest, the file that
 "posthouse apply" takes. It lists the subscriptions and queues that an operator has created or given limits.
 
 No secret is printed. Each is replaced by an optional environment variable, such as USER_BILLING_PASSWORD. Set those to apply
@@ -129,7 +129,7 @@ func newApply(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "apply -f FILE",
 		Short: "Change the cluster's configuration to match a file",
-		Long: `Create and change the policy, roles, users, router grants, subscriptions, queues, brokers and broker rules that a manifest
+		Long: `Create and change the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules that a manifest
 describes. The whole file is validated first. Applying it again changes nothing, and disconnects no one. The command asks
 before it lowers a limit, drops messages, or deletes something that holds messages or credentials.
 It needs the role administrator.

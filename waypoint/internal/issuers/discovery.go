@@ -1,0 +1,155 @@
+package issuers
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/auth"
+)
+
+const (
+	maxResponseBytes = 256 << 10
+	maxURLBytes      = 2048
+)
+
+// Source says where an issuer's keys come from.
+type Source struct {
+	URL string
+	CA  string // PEM; empty for the system's roots
+}
+
+func sourceOf(i *auth.Issuer) Source { return Source{URL: i.URL, CA: i.CA} }
+
+// Supplies reports whether an issuer, which may be nil, gets its keys from s.
+func (s Source) Supplies(i *auth.Issuer) bool { return i != nil && !i.StaticKeys && sourceOf(i) == s }
+
+// Published is what an issuer says about itself.
+type Published struct {
+	Keys auth.KeySet // not empty
+	// The endpoints are empty unless both use HTTPS. Kubernetes has none.
+	AuthorizationEndpoint, TokenEndpoint string
+}
+
+// Client reads what issuers publish (OpenID Connect Discovery 1.0, section 4).
+type Client struct {
+	// ServiceAccountDir, if set, holds the files token and ca.crt of a Kubernetes service account. They are read for each
+	// fetch, and used only for the issuer of that token.
+	ServiceAccountDir string
+}
+
+// Fetch returns an issuer's keys and endpoints. It uses only HTTPS, and follows no redirects.
+func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
+	token, ca, accountErr := c.serviceAccountAt(from.URL)
+	if token != "" {
+		// The cluster's state must not decide who may receive the node's token.
+		from.CA = ca
+	}
+	published, err := discover(ctx, from, token)
+	switch {
+	case err != nil && accountErr != nil:
+		// An unreadable account alone is no failure, because most issuers do not need it.
+		err = fmt.Errorf("%w; also, auth.service-account-dir is unusable: %w", err, accountErr)
+	case err != nil && token != "":
+		err = fmt.Errorf("with the token and the CA of auth.service-account-dir: %w", err)
+	}
+	return published, err
+}
+
+// serviceAccountAt returns the node's token and CA if the token is from the given issuer, and otherwise empty strings.
+func (c Client) serviceAccountAt(issuerURL string) (token, ca string, err error) {
+	if c.ServiceAccountDir == "" {
+		return "", "", nil
+	}
+	content, err := os.ReadFile(filepath.Join(c.ServiceAccountDir, "token"))
+	if err != nil {
+		return "", "", err
+	}
+	token = strings.TrimSpace(string(content))
+	if claimed, err := auth.ClaimedIssuer(token); err != nil || claimed != issuerURL {
+		return "", "", err
+	}
+	if content, err = os.ReadFile(filepath.Join(c.ServiceAccountDir, "ca.crt")); err != nil {
+		return "", "", err
+	}
+	return token, string(content), nil
+}
+
+func discover(ctx context.Context, from Source, token string) (p Published, _ error) {
+	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, MaxResponseHeaderBytes: maxResponseBytes}
+	defer transport.CloseIdleConnections() // also ends a handshake that hangs
+	if from.CA != "" {
+		transport.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
+		transport.TLSClientConfig.RootCAs.AppendCertsFromPEM([]byte(from.CA))
+	}
+
+	location := strings.TrimSuffix(from.URL, "/") + "/.well-known/openid-configuration"
+	body, err := get(ctx, transport, location, token)
+	if err != nil {
+		return p, fmt.Errorf("get %s: %w; check the issuer's url and ca", location, err)
+	}
+	var document struct {
+		Issuer        string `json:"issuer"`
+		Keys          string `json:"jwks_uri"`
+		Authorization string `json:"authorization_endpoint"`
+		Token         string `json:"token_endpoint"`
+	}
+	switch err := json.Unmarshal(body, &document); {
+	case err != nil:
+		return p, fmt.Errorf("%s is not a discovery document: %w; check the issuer's url", location, err)
+	case document.Issuer != from.URL:
+		return p, fmt.Errorf("url: the issuer calls itself %.200q, not %q; use exactly its own name", document.Issuer, from.URL)
+	case !isHTTPS(document.Keys):
+		return p, fmt.Errorf("the issuer's jwks_uri %.200q is not an https URL; correct it, or give keys in the manifest", document.Keys)
+	}
+
+	// The token goes here too. The issuer has named this URL, and Kubernetes uses another host name for it.
+	if body, err = get(ctx, transport, document.Keys, token); err != nil {
+		return p, fmt.Errorf("get %.200q: %w", document.Keys, err)
+	}
+	if p.Keys, err = auth.ParseKeySet(body); err != nil {
+		return p, fmt.Errorf("read %.200q: %w", document.Keys, err)
+	}
+	if isHTTPS(document.Authorization) && isHTTPS(document.Token) {
+		p.AuthorizationEndpoint = document.Authorization
+		p.TokenEndpoint = document.Token
+	}
+	return p, nil
+}
+
+func isHTTPS(url string) bool { return strings.HasPrefix(url, "https://") && len(url) <= maxURLBytes }
+
+// get returns the body of a successful response. Unlike an http.Client, a transport follows no redirects.
+func get(ctx context.Context, transport *http.Transport, url, token string) ([]byte, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return nil, err
+	}
+	if token != "" {
+		req.Header.Set("Authorization", "Bearer "+token)
+	}
+	resp, err := transport.RoundTrip(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	wantsLogin := resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden
+	if wantsLogin && token == "" {
+		return nil, fmt.Errorf("status %d (for Kubernetes, set auth.service-account-dir on the members)", resp.StatusCode)
+	}
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("status %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
+	}
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
+	if len(body) > maxResponseBytes {
+		return nil, fmt.Errorf("the response exceeds %d bytes", maxResponseBytes)
+	}
+	return body, err
+}

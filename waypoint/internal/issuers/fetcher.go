@@ -1,0 +1,209 @@
+// Package issuers keeps the signing keys of token issuers up to date.
+//
+// Meta's leader fetches them, and commits them to the auth.State when they change. So every node verifies tokens locally,
+// also while the issuer is down. If each node fetched for itself, an edge would need a path to the issuer, and a login
+// would wait for the network.
+//
+// The outcome of a fetch stays in the leader's memory, because each commit sends the whole State to every router.
+package issuers
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+const (
+	refreshInterval = 5 * time.Minute
+	// retryInterval follows a failure. It also separates the fetches for unknown keys, which anyone can cause.
+	retryInterval = 10 * time.Second
+	fetchTimeout  = 10 * time.Second
+)
+
+// Config configures a Fetcher. All fields are required.
+type Config struct {
+	Guard *auth.Guard // names the issuers
+	Fetch func(context.Context, Source) (Published, error)
+	// Commit stores what was fetched for the named issuer, unless that changes nothing or its source is now another.
+	Commit func(ctx context.Context, name string, from Source, p Published) error
+	Logger *slog.Logger
+}
+
+// Fetcher runs one goroutine for each issuer while this node leads meta, so that an issuer that hangs delays no other.
+// It is a prometheus.Collector, and safe for concurrent use.
+type Fetcher struct {
+	cfg     Config
+	running sync.WaitGroup
+
+	mu      sync.Mutex
+	leads   bool
+	workers map[string]*worker // by the issuer's name
+}
+
+// worker is the state of one issuer's goroutine.
+type worker struct {
+	name       string
+	source     Source
+	started    time.Time
+	unknownKey chan struct{}
+	stop       context.CancelFunc
+
+	// Fetcher.mu guards these.
+	succeeded time.Time
+	failure   string // empty if the latest attempt has succeeded
+}
+
+// NewFetcher returns a Fetcher that does not lead.
+func NewFetcher(cfg Config) *Fetcher {
+	f := &Fetcher{cfg: cfg, workers: map[string]*worker{}}
+	cfg.Guard.Watch(f.reconcile)
+	return f
+}
+
+// Lead starts fetching, or stops it and waits for the goroutines. Calls must not overlap.
+func (f *Fetcher) Lead(leads bool) {
+	f.mu.Lock()
+	f.leads = leads
+	f.mu.Unlock()
+	f.reconcile()
+	if !leads {
+		f.running.Wait()
+	}
+}
+
+// reconcile starts and stops workers to match the issuers. It does not block.
+func (f *Fetcher) reconcile() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	var wanted map[string]*auth.Issuer
+	if state := f.cfg.Guard.State(); f.leads && state != nil {
+		wanted = state.Issuers
+	}
+	for name, w := range f.workers {
+		if !w.source.Supplies(wanted[name]) {
+			w.stop()
+			delete(f.workers, name)
+		}
+	}
+	for name, issuer := range wanted {
+		if issuer.StaticKeys || f.workers[name] != nil {
+			continue
+		}
+		ctx, stop := context.WithCancel(context.Background())
+		w := &worker{name: name, source: sourceOf(issuer), started: time.Now(), unknownKey: make(chan struct{}, 1), stop: stop}
+		f.workers[name] = w
+		f.running.Go(func() { f.run(ctx, w) })
+	}
+}
+
+func (f *Fetcher) run(ctx context.Context, w *worker) {
+	var nextRequest time.Time // when an unknown key may cause a fetch again
+	for ctx.Err() == nil {
+		err := f.fetchAndCommit(ctx, w)
+		if ctx.Err() != nil {
+			return
+		}
+		f.record(w, err)
+		if err != nil {
+			sleep(ctx, retryInterval)
+			continue
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(refreshInterval):
+		case <-w.unknownKey:
+			// An early request waits. If it were dropped, forged tokens could hide a real rotation.
+			sleep(ctx, time.Until(nextRequest))
+			nextRequest = time.Now().Add(retryInterval)
+		}
+	}
+}
+
+func (f *Fetcher) fetchAndCommit(ctx context.Context, w *worker) error {
+	fetching, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	published, err := f.cfg.Fetch(fetching, w.source)
+	if err != nil {
+		return err
+	}
+	if err := f.cfg.Commit(ctx, w.name, w.source, published); err != nil {
+		return fmt.Errorf("store the keys: %w", err)
+	}
+	return nil
+}
+
+// record notes the outcome of an attempt, and logs the start and the end of a series of failures.
+func (f *Fetcher) record(w *worker, err error) {
+	f.mu.Lock()
+	wasFailing := w.failure != ""
+	if err == nil {
+		w.succeeded = time.Now()
+		w.failure = ""
+	} else {
+		// The text may quote the issuer. Converting it to runes makes it valid UTF-8, which protobuf requires.
+		w.failure = string([]rune(fmt.Sprintf("%.1000s", err)))
+	}
+	f.mu.Unlock()
+
+	if err != nil && !wasFailing {
+		f.cfg.Logger.Warn("cannot fetch an issuer's keys; any earlier keys stay in use", "issuer", w.name, "error", err)
+	} else if err == nil && wasFailing {
+		f.cfg.Logger.Info("fetched an issuer's keys after a failure", "issuer", w.name)
+	}
+}
+
+// Refresh fetches the keys of the named issuers soon. It does not block.
+func (f *Fetcher) Refresh(names []string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, name := range names {
+		if w := f.workers[name]; w != nil {
+			tick.Wake(w.unknownKey)
+		}
+	}
+}
+
+// Fetches returns the outcomes since this node began to lead. The caller owns the result.
+func (f *Fetcher) Fetches() *pb.KeyFetchesResponse {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	fetches := map[string]*pb.KeyFetch{}
+	for name, w := range f.workers {
+		fetches[name] = &pb.KeyFetch{Error: w.failure}
+		if !w.succeeded.IsZero() {
+			fetches[name].SucceededAt = w.succeeded.UnixMilli()
+		}
+	}
+	return &pb.KeyFetchesResponse{Issuers: fetches}
+}
+
+var keysAge = prometheus.NewDesc("posthouse_auth_issuer_keys_age_seconds",
+	"Time since meta's leader has fetched an issuer's keys, or else since it began to try.", []string{"issuer"}, nil)
+
+// Describe implements prometheus.Collector.
+func (f *Fetcher) Describe(descs chan<- *prometheus.Desc) { descs <- keysAge }
+
+// Collect implements prometheus.Collector.
+func (f *Fetcher) Collect(metrics chan<- prometheus.Metric) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for name, w := range f.workers {
+		age := min(time.Since(w.succeeded), time.Since(w.started))
+		metrics <- prometheus.MustNewConstMetric(keysAge, prometheus.GaugeValue, age.Seconds(), name)
+	}
+}
+
+func sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}
