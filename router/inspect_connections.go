@@ -85,6 +85,7 @@ type ConnectionInfo struct {
 	Remote          string // the client's network address
 	TLS             string // the TLS version; empty without TLS
 	Mechanism       string // the SASL mechanism; empty without SASL
+	Credential      string // see auth.Login.Credential
 	Since           time.Time
 	IdleTimeout     time.Duration // how long the client may be silent; 0 means no limit
 	PeerIdleTimeout time.Duration // how long the client lets the router be silent; 0 means no limit
@@ -96,6 +97,9 @@ func (e *connectionEntry) info() ConnectionInfo {
 	i := ConnectionInfo{Number: e.number, User: access.Owner(c), Remote: c.NetConn().RemoteAddr().String(),
 		TLS: e.tls, Mechanism: c.Mechanism(), Since: e.since,
 		IdleTimeout: max(c.IdleTimeout(), 0), Stats: c.Stats()}
+	if login := e.client.login; login != nil {
+		i.Credential = login.Credential()
+	}
 	if remote := c.Remote(); remote != nil {
 		i.ContainerID, i.Product = remote.ContainerID, product(remote.Properties)
 		i.PeerIdleTimeout = time.Duration(remote.IdleTimeOut) * time.Millisecond

@@ -206,7 +206,7 @@ func TestUpgradeReplacesOneNodeAtATime(t *testing.T) {
 	s := newStack(t)
 	s.must("deploy/compose/up")
 	const cli = "POSTHOUSE_CONTEXTS=deploy/compose/cluster/contexts.yaml ./posthouse "
-	s.must("sh", "-c", "echo new-password | "+cli+"user passwd admin --password-stdin")
+	s.must("sh", "-c", "echo new-password | "+cli+"user passwd admin --yes --password-stdin")
 	s.env = append(s.env, "MEMORY=1200m")
 	s.must("deploy/compose/up")
 	var previous time.Time
@@ -219,7 +219,7 @@ func TestUpgradeReplacesOneNodeAtATime(t *testing.T) {
 		previous, _ = time.Parse(time.RFC3339Nano, s.must("docker", "inspect", "--format", "{{.State.StartedAt}}", id))
 	}
 
-	s.must("sh", "-c", "echo new-password | "+cli+"user passwd app --password-stdin")
+	s.must("sh", "-c", "echo new-password | "+cli+"user passwd app --yes --password-stdin")
 	if out, err := s.run("deploy/compose/up"); err == nil || !strings.Contains(out, "context set app") {
 		t.Errorf("with an outdated password in the context app: %v\n%s", err, out)
 	}

@@ -196,6 +196,12 @@ var mutants = []mutant{
 		assertion: `another subject: got <nil>`,
 	},
 	{
+		name: "revoked-certificate-stays-connected", guarantee: "G13",
+		edits: []edit{{"router/auth/login.go", `return s.checkCertificate(l.serial)`, `return nil`}},
+		pkg:   "./test/e2e/auth", test: "TestG13RevokedCertificateStaysOut",
+		assertion: `a connection outlives its credential`,
+	},
+	{
 		name: "routers-get-broker-passwords", guarantee: "G13",
 		edits: []edit{{"router/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
 		pkg:   "./test/e2e/broker", test: "TestG13BridgeLogsInAndKeepsItsSecretsOnMembers",

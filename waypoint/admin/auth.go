@@ -45,6 +45,8 @@ type User struct {
 	Roles       []string `json:"roles" doc:"The user has the permissions of all these roles, and no others."`
 	HasPassword bool     `json:"hasPassword" doc:"False if the user logs in only with a client certificate or a token."`
 	Tokens      int      `json:"tokens" doc:"Number of API tokens."`
+	Passwords   []string `json:"passwords,omitempty" doc:"Names the current password, and then the old one, as a connection's credential does."`
+	Revokes     []string `json:"revokes,omitempty" doc:"Only from update-user: the passwords that the change makes invalid."`
 }
 
 // Users lists the users by name.
@@ -69,9 +71,13 @@ type UpdateUserRequest struct {
 	NameRef
 	Password *string   `json:"password,omitempty" secret:"true" doc:"New password. The empty string removes the password."`
 	Roles    *[]string `json:"roles,omitempty" doc:"Replaces the user's roles."`
+
+	KeepOldPassword   bool `json:"keepOldPassword,omitempty" doc:"The password that is replaced stays valid. A user can have two."`
+	RetireOldPassword bool `json:"retireOldPassword,omitempty" doc:"Remove the password that an earlier request has kept."`
+	DryRun            bool `json:"-" query:"dry-run" doc:"Report the result, and change nothing."`
 }
 
-// UpdateUser changes a user's password or roles. A new password closes the connections that logged in with the old one,
+// UpdateUser changes a user's passwords or roles. Connections whose password is no longer valid are closed,
 // and links that the new roles do not permit are detached.
 func (c *Client) UpdateUser(ctx context.Context, req UpdateUserRequest) (User, error) {
 	return call[User](ctx, c, http.MethodPatch, PathUser, req)

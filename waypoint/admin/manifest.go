@@ -23,13 +23,15 @@ const (
 	SectionQueues        = "queues"
 	SectionBrokers       = "brokers"
 	SectionBrokerRules   = "broker-rules"
+
+	SectionRevokedCertificates = "revoked-certificates"
 )
 
 // Sections returns the names of all sections.
 func Sections() []string {
 	return []string{
 		SectionDefault, SectionPolicies, SectionDefaultUser, SectionRoles, SectionIssuers, SectionUsers, SectionRouters,
-		SectionSubscriptions, SectionQueues, SectionBrokers, SectionBrokerRules,
+		SectionSubscriptions, SectionQueues, SectionBrokers, SectionBrokerRules, SectionRevokedCertificates,
 	}
 }
 
@@ -47,6 +49,8 @@ type Manifest struct {
 	Queues        []ManifestQueue             `json:"queues,omitempty" doc:"Queues, with the operator's limits."`
 	Brokers       []ManifestBroker            `json:"brokers,omitempty" doc:"The external brokers."`
 	BrokerRules   []model.BrokerRule          `json:"brokerRules,omitempty" doc:"Their rules."`
+
+	RevokedCertificates []RevokedCertificate `json:"revokedCertificates,omitempty" doc:"Client certificates to revoke. They are never pruned."`
 }
 
 // Secret is a password or a PEM text in a manifest. The zero value means that there is none.
@@ -57,9 +61,10 @@ type Secret struct {
 
 // ManifestUser is a user in a manifest. Its caps are part of the policy.
 type ManifestUser struct {
-	Name     string   `json:"name" doc:"User name."`
-	Roles    []string `json:"roles,omitempty" doc:"The user's roles."`
-	Password Secret   `json:"password,omitzero" doc:"Absent if the user logs in only with a client certificate or a token."`
+	Name        string   `json:"name" doc:"User name."`
+	Roles       []string `json:"roles,omitempty" doc:"The user's roles."`
+	Password    Secret   `json:"password,omitzero" doc:"Absent if the user logs in only with a client certificate or a token."`
+	OldPassword Secret   `json:"oldPassword,omitzero" doc:"A second valid password, while clients move to the first."`
 
 	Logins []Login `json:"logins,omitempty" doc:"The issuers' tokens that log in as the user."`
 }
@@ -134,12 +139,14 @@ const (
 
 // Change is what a manifest does to one object.
 type Change struct {
-	Kind    string        `json:"kind" enum:"policy,caps,role,issuer,user,router,broker,subscription,queue,broker-rule" doc:"The kind of object."`
+	Kind string `json:"kind" enum:"policy,caps,role,issuer,user,router,broker,subscription,queue,broker-rule,revoked-certificate" doc:"Its kind."`
+
 	Name    string        `json:"name" doc:"Its name, pattern or address."`
 	Owner   string        `json:"owner,omitempty" doc:"A subscription's owner."`
 	Action  string        `json:"action" enum:"created,changed,unchanged,deleted" doc:"What happens to it."`
 	Fields  []FieldChange `json:"fields,omitempty" doc:"The fields that differ. Secrets are not shown."`
 	Loss    string        `json:"loss,omitempty" doc:"What the change destroys, apart from the result's effect."`
+	Revokes []string      `json:"revokes,omitempty" doc:"The passwords or the certificate whose connections the change closes."`
 	Drops   uint64        `json:"drops,omitempty" doc:"The number of messages in a subscription that is deleted."`
 	Pending bool          `json:"pending,omitempty" doc:"The request failed before this change was confirmed."`
 }

@@ -18,6 +18,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/posthouse/posthouse/router/auth"
 )
 
 // CAName is the base name of the CA's own files.
@@ -62,6 +64,9 @@ type Issued struct {
 	Cert    string    `json:"cert"`
 	Expires time.Time `json:"expires"` // in UTC
 	Key     string    `json:"key"`
+	Serial  string    `json:"serial"` // see auth.Serial
+	// Replaces is the serial number of the certificate that Renew has overwritten. Copies of that one stay valid.
+	Replaces string `json:"replaces,omitempty"`
 }
 
 // Issue creates a certificate that is signed by the CA in dir, and writes it there. It expires no later than the CA.
@@ -120,18 +125,10 @@ func Renew(dir string, p Pair, validity time.Duration, otherCA bool) (Issued, er
 	if err != nil {
 		return Issued{}, err
 	}
-	text, err := os.ReadFile(p.Cert)
-	if err != nil {
-		return Issued{}, err
-	}
-	block, _ := pem.Decode(text)
-	if block == nil || block.Type != "CERTIFICATE" {
-		return Issued{}, fmt.Errorf("%s does not begin with a certificate in PEM; name a file such as node.crt", p.Cert)
-	}
-	old, err := x509.ParseCertificate(block.Bytes)
+	old, err := ReadCertificate(p.Cert)
 	switch {
 	case err != nil:
-		return Issued{}, fmt.Errorf("%s: %w", p.Cert, err)
+		return Issued{}, err
 	case old.IsCA:
 		return Issued{}, fmt.Errorf("%s is a CA's certificate; name a node's or a user's", p.Cert)
 	case !otherCA && old.CheckSignatureFrom(ca.Leaf) != nil:
@@ -147,7 +144,26 @@ func Renew(dir string, p Pair, validity time.Duration, otherCA bool) (Issued, er
 	tmpl.IPAddresses = old.IPAddresses
 	tmpl.URIs = old.URIs
 	tmpl.EmailAddresses = old.EmailAddresses
-	return write(p, tmpl, ca, true)
+	issued, err := write(p, tmpl, ca, true)
+	issued.Replaces = auth.Serial(old)
+	return issued, err
+}
+
+// ReadCertificate returns the certificate with which a PEM file begins. It does not verify it.
+func ReadCertificate(file string) (*x509.Certificate, error) {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return nil, err
+	}
+	block, _ := pem.Decode(text)
+	if block == nil || block.Type != "CERTIFICATE" {
+		return nil, fmt.Errorf("%s does not begin with a certificate in PEM; name a file that ends in .crt", file)
+	}
+	c, err := x509.ParseCertificate(block.Bytes)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", file, err)
+	}
+	return c, nil
 }
 
 func pairIn(dir, name string) Pair {
@@ -209,6 +225,11 @@ func write(p Pair, tmpl *x509.Certificate, parent *tls.Certificate, overwrite bo
 	if err != nil {
 		return Issued{}, err
 	}
+	signed, err := x509.ParseCertificate(cert) // CreateCertificate has chosen a random serial number
+	if err != nil {
+		return Issued{}, err
+	}
+	issued.Serial = auth.Serial(signed)
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return Issued{}, err

@@ -197,6 +197,8 @@ func checkSections(m *admin.Manifest) error {
 		admin.SectionQueues:        len(m.Queues),
 		admin.SectionBrokers:       len(m.Brokers),
 		admin.SectionBrokerRules:   len(m.BrokerRules),
+
+		admin.SectionRevokedCertificates: len(m.RevokedCertificates),
 	} {
 		if objects > 0 && !slices.Contains(m.Sections, name) {
 			return invalidf("sections: the manifest has %s, but does not name that section; add it", name)
@@ -269,7 +271,7 @@ func (p *plan) run(ctx context.Context) error {
 func (p *plan) fingerprint() string {
 	hash := sha256.New()
 	for _, c := range p.changes {
-		fmt.Fprintf(hash, "%q %q %q %q %q\n", c.Kind, c.Name, c.Owner, c.Action, c.Fields)
+		fmt.Fprintf(hash, "%q %q %q %q %q %q\n", c.Kind, c.Name, c.Owner, c.Action, c.Fields, c.Revokes)
 	}
 	effect := &p.result.Effect
 	for _, s := range effect.Subscriptions {

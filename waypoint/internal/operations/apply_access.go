@@ -1,6 +1,7 @@
 package operations
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,6 +22,7 @@ func (p *plan) planAccess(ctx context.Context) error {
 	if err := p.planUsers(ctx); err != nil {
 		return err
 	}
+	p.planRevocations()
 	p.planRouters()
 	p.planBrokers()
 	encoded := p.access.Encode()
@@ -39,6 +41,7 @@ func (p *plan) planAccess(ctx context.Context) error {
 			s.Issuers = planned.Issuers
 			s.Users = planned.Users
 			s.Routers = planned.Routers
+			s.RevokedCertificates = planned.RevokedCertificates
 			s.Brokers = planned.Brokers
 			return nil
 		})
@@ -111,14 +114,21 @@ func errNothingToKeep(field string) error {
 	return fmt.Errorf("%s: no value is given, and the cluster has none to keep; supply it, or remove the field", field)
 }
 
-func userEntries(u *auth.User, hasNewPassword bool) []model.Entry {
+// userEntries describes u. Its passwords are new if they differ from those of previous, which may be nil.
+func userEntries(u, previous *auth.User) []model.Entry {
 	if u == nil {
 		return nil
 	}
-	return []model.Entry{listEntry("roles", u.Roles), loginsEntry(u), secretEntry("password", u.Password != nil, hasNewPassword)}
+	previous = cmp.Or(previous, u)
+	return []model.Entry{
+		listEntry("roles", u.Roles),
+		loginsEntry(u),
+		secretEntry("password", u.Password != nil, u.Password != previous.Password),
+		secretEntry("old-password", u.OldPassword != nil, u.OldPassword != previous.OldPassword),
+	}
 }
 
-// planUsers compares at most one password for each user that the cluster has, and stops when ctx is done.
+// planUsers compares at most two passwords for each user that the cluster has, and stops when ctx is done.
 func (p *plan) planUsers(ctx context.Context) error {
 	listed := nameSet{}
 	for i, wanted := range p.manifest.Users {
@@ -130,7 +140,7 @@ func (p *plan) planUsers(ctx context.Context) error {
 		if !p.check(at, listed.add(wanted.Name)) {
 			continue
 		}
-		before := userEntries(p.access.Users[wanted.Name], false)
+		before := userEntries(p.access.Users[wanted.Name], nil)
 		if before == nil {
 			if err := auth.CheckUserName(wanted.Name); err != nil {
 				p.check(at, fmt.Errorf("name: %w", err))
@@ -138,14 +148,15 @@ func (p *plan) planUsers(ctx context.Context) error {
 			p.access.Users[wanted.Name] = auth.NewUser()
 		}
 		u := p.access.Users[wanted.Name]
-		oldPassword := u.Password
-		p.check(at, p.setPassword(u, wanted.Password))
-		_, err := updateUser(p.access, wanted.Name, nil, &wanted.Roles)
+		previous := *u
+		p.check(at, p.planPasswords(u, wanted))
+		_, err := updateUser(p.access, wanted.Name, admin.UpdateUserRequest{Roles: &wanted.Roles})
 		p.check(at, err)
 		losesLogin := p.setLogins(at, u, wanted.Logins)
 
-		c := p.record("user", wanted.Name, before, userEntries(u, u.Password != oldPassword))
-		losesPassword := oldPassword != nil && u.Password == nil
+		c := p.record("user", wanted.Name, before, userEntries(u, &previous))
+		c.Revokes = revokedPasswords(&previous, u)
+		losesPassword := previous.Password != nil && u.Password == nil
 		if losesPassword {
 			c.Loss = fmt.Sprintf("removes the password of the user %s, and closes the connections that used it", wanted.Name)
 		}
@@ -163,34 +174,11 @@ func (p *plan) planUsers(ctx context.Context) error {
 		}
 		if losesPassword {
 			p.check(at, fmt.Errorf("password: you are %q, and would lose your password; write password: keep", wanted.Name))
-		} else if u.Password != oldPassword {
+		} else if u.Password != previous.Password {
 			p.warnf("the password of %s, who applies this manifest, changes; update the contexts and secrets that hold it", wanted.Name)
 		}
 	}
 	return nil
-}
-
-// setPassword gives a user another verifier only if the password differs.
-func (p *plan) setPassword(u *auth.User, password admin.Secret) (err error) {
-	switch {
-	case password.Keep && u.Password == nil:
-		return errNothingToKeep("password")
-	case password.Keep:
-	case password.Value == "":
-		u.Password = nil
-	case hasPassword(u, password.Value):
-	default:
-		// A dry run needs only to know that there is a new verifier, and deriving one takes milliseconds.
-		verifier := new(auth.Verifier)
-		if err := auth.CheckPassword(password.Value); err != nil {
-			return fmt.Errorf("password: %w", err)
-		}
-		if !p.req.DryRun {
-			verifier, err = auth.NewVerifier(password.Value)
-		}
-		u.Password = verifier
-	}
-	return err
 }
 
 func grantEntries(g *auth.Grant) []model.Entry {
@@ -350,7 +338,7 @@ func (p *plan) pruneUsers(rules []model.BrokerRule) {
 			p.check(wholeSection(admin.SectionUsers),
 				fmt.Errorf("the user %q would be pruned, but its subscription feeds the broker rule %q; list it", name, rules[i].Name))
 		}
-		c := p.record("user", name, userEntries(p.access.Users[name], false), nil)
+		c := p.record("user", name, userEntries(p.access.Users[name], nil), nil)
 		c.Loss = fmt.Sprintf("deletes the user %s with its tokens, and closes its connections", name)
 		delete(p.access.Users, name)
 	}

@@ -148,7 +148,11 @@ func assignPatterns(field string, to, patterns *[]string) error {
 func usersOf(s *auth.State) map[string]*auth.User { return s.Users }
 
 func userView(name string, u *auth.User) admin.User {
-	return admin.User{Name: name, Roles: append([]string{}, u.Roles...), HasPassword: u.Password != nil, Tokens: len(u.Tokens)}
+	view := admin.User{Name: name, Roles: append([]string{}, u.Roles...), HasPassword: u.Password != nil, Tokens: len(u.Tokens)}
+	for _, v := range u.Passwords() {
+		view.Passwords = append(view.Passwords, u.PasswordCredential(v))
+	}
+	return view
 }
 
 // Users lists the users.
@@ -166,51 +170,52 @@ func (a *Admin) CreateUser(ctx context.Context, req admin.CreateUserRequest) (ad
 			return admin.User{}, errTaken("user", req.Name)
 		}
 		s.Users[req.Name] = auth.NewUser()
-		return updateUser(s, req.Name, &req.Password, &req.Roles)
+		return updateUser(s, req.Name, admin.UpdateUserRequest{Password: &req.Password, Roles: &req.Roles})
 	})
 }
 
-// UpdateUser changes a user's password or roles.
-func (a *Admin) UpdateUser(ctx context.Context, req admin.UpdateUserRequest) (admin.User, error) {
-	return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) { return updateUser(s, req.Name, req.Password, req.Roles) })
+// UpdateUser changes a user's passwords or roles.
+func (a *Admin) UpdateUser(ctx context.Context, req admin.UpdateUserRequest) (_ admin.User, err error) {
+	if !req.DryRun {
+		return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) { return updateUser(s, req.Name, req) })
+	}
+	defer a.translate(ctx, &err)
+	s, err := readAuth(ctx, a.cfg.Leaders)
+	if err != nil {
+		return admin.User{}, err
+	}
+	hadAdministrator := s.HasAdministrator()
+	view, err := updateUser(s, req.Name, req)
+	return view, cmp.Or(err, checkEdited(s, hadAdministrator, len(s.Encode())))
 }
 
-// updateUser changes a user in s. A nil password or roles keeps the current value. An empty password removes it.
-func updateUser(s *auth.State, name string, password *string, roles *[]string) (_ admin.User, err error) {
+// updateUser changes a user in s.
+func updateUser(s *auth.State, name string, change admin.UpdateUserRequest) (admin.User, error) {
 	u := s.Users[name]
 	if u == nil {
 		return admin.User{}, errMissing("user", name)
 	}
-	switch {
-	case password == nil:
-	case *password == "":
-		u.Password = nil
-	case hasPassword(u, *password):
-		// A new verifier has a new salt, which would end the logins that used the old one.
-	default:
-		if u.Password, err = auth.NewVerifier(*password); err != nil {
-			return admin.User{}, invalidf("password: %v", err)
-		}
+	before := *u
+	if err := changePasswords(u, change); err != nil {
+		return admin.User{}, err
 	}
-	assign(&u.Roles, roles)
+	assign(&u.Roles, change.Roles)
 	u.Roles = slices.Compact(slices.Sorted(slices.Values(u.Roles)))
 	for _, role := range u.Roles {
 		if _, builtIn := auth.BuiltInRole(role); !builtIn && s.Roles[role] == nil {
 			return admin.User{}, invalidf("roles: %v", errMissing("role", role))
 		}
 	}
-	return userView(name, u), nil
-}
-
-func hasPassword(u *auth.User, password string) bool {
-	return u.Password != nil && u.Password.Matches(password)
+	view := userView(name, u)
+	view.Revokes = revokedPasswords(&before, u)
+	return view, nil
 }
 
 // DeleteUser removes a user.
 func (a *Admin) DeleteUser(ctx context.Context, ref admin.NameRef) (admin.User, error) {
 	return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) {
 		defer delete(s.Users, ref.Name)
-		return updateUser(s, ref.Name, nil, nil)
+		return updateUser(s, ref.Name, admin.UpdateUserRequest{})
 	})
 }
 

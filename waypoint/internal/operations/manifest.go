@@ -65,7 +65,13 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.Users)) {
 		u := s.Users[name]
-		m.Users = append(m.Users, admin.ManifestUser{Name: name, Roles: u.Roles, Logins: loginViews(u), Password: admin.Secret{Keep: u.Password != nil}})
+		m.Users = append(m.Users, admin.ManifestUser{
+			Name: name, Roles: u.Roles, Logins: loginViews(u),
+			Password: admin.Secret{Keep: u.Password != nil}, OldPassword: admin.Secret{Keep: u.OldPassword != nil},
+		})
+	}
+	for _, serial := range slices.Sorted(maps.Keys(s.RevokedCertificates)) {
+		m.RevokedCertificates = append(m.RevokedCertificates, revocationView(serial, s.RevokedCertificates[serial]))
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.Routers)) {
 		grant := grantView(name, s.Routers[name])

@@ -38,7 +38,7 @@ func addUserRoutes(api *server, a *waypoint.Admin) {
 
 	route(api, "PATCH "+admin.PathUser, auth.Administrator, operation{
 		id: "update-user", summary: "Change a user's password or roles", errors: []int{404, 409, 503},
-		description: "Connections that logged in with the old password are closed, and links that the new roles do not " +
+		description: "Connections that logged in with a password that becomes invalid are closed, and links that the new roles do not " +
 			"permit are detached. Setting the same password closes nothing.",
 	}, a.UpdateUser)
 
@@ -46,6 +46,19 @@ func addUserRoutes(api *server, a *waypoint.Admin) {
 		id: "delete-user", summary: "Remove a user", errors: []int{404, 409, 503},
 		description: "Its tokens are revoked and its connections are closed. Its durable subscriptions and queues remain.",
 	}, a.DeleteUser)
+
+	route(api, "GET "+admin.PathRevokedCertificates, auth.Administrator, operation{
+		id: "list-revoked-certificates", summary: "List the revoked client certificates", errors: []int{503},
+	}, withoutRequest(a.RevokedCertificates))
+
+	route(api, "POST "+admin.PathRevokedCertificates, auth.Administrator, operation{
+		id: "revoke-certificate", summary: "Revoke a client certificate", errors: []int{429, 503},
+		description: "Connections that logged in with it are closed. The revocation outlasts the removal of its user.",
+	}, a.RevokeCertificate)
+
+	route(api, "DELETE "+admin.PathRevokedCertificate, auth.Administrator, operation{
+		id: "unrevoke-certificate", summary: "Accept a revoked client certificate again", errors: []int{404, 503},
+	}, a.UnrevokeCertificate)
 
 	route(api, "GET "+admin.PathTokens, auth.Administrator, operation{
 		id: "list-tokens", summary: "List the API tokens", errors: []int{503},

@@ -237,7 +237,7 @@ func (s *Service) connectionView(i *router.ConnectionInfo) admin.Connection {
 	x := &i.Stats
 	c := admin.Connection{
 		ID: s.connectionID(i.Number), Node: s.name, User: i.User, ContainerID: truncate(i.ContainerID), Product: truncate(i.Product),
-		Remote: i.Remote, TLS: i.TLS, SASL: i.Mechanism, Since: i.Since.UTC(), Sessions: x.Sessions, Links: x.Links,
+		Remote: i.Remote, TLS: i.TLS, SASL: i.Mechanism, Credential: i.Credential, Since: i.Since.UTC(), Sessions: x.Sessions, Links: x.Links,
 		In:     admin.Traffic{Frames: x.FramesIn, Bytes: x.BytesIn, Deliveries: x.DeliveriesIn, Unsettled: x.UnsettledIn},
 		Out:    admin.Traffic{Frames: x.FramesOut, Bytes: x.BytesOut, Deliveries: x.DeliveriesOut, Unsettled: x.UnsettledOut},
 		Queued: x.Queued, QueuedBytes: x.QueuedBytes,

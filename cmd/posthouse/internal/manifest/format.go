@@ -45,6 +45,8 @@ var sections = []section{
 		brokerFields, func(m *admin.Manifest) *[]broker { return &m.Brokers }),
 	list(admin.SectionBrokerRules, "broker rule", "Rules that move messages to and from the brokers.",
 		brokerRuleFields, func(m *admin.Manifest) *[]model.BrokerRule { return &m.BrokerRules }),
+	list(admin.SectionRevokedCertificates, "revoked certificate", "Client certificates to revoke. Only `cert unrevoke` undoes that.",
+		revocationFields, func(m *admin.Manifest) *[]admin.RevokedCertificate { return &m.RevokedCertificates }),
 }
 
 type (
@@ -68,6 +70,11 @@ var roleFields = []field[role]{
 		func(r *role) *[]string { return &r.Forward }),
 }
 
+var revocationFields = []field[admin.RevokedCertificate]{
+	required(text("serial", "The serial number in hexadecimal.", func(c *admin.RevokedCertificate) *string { return &c.Serial })),
+	text("description", "Whose it was, and why it is revoked.", func(c *admin.RevokedCertificate) *string { return &c.Description }),
+}
+
 // user is an entry of the section users. Its Roles are nil if it sets only caps, as in a policy file.
 type user struct {
 	admin.ManifestUser
@@ -81,6 +88,8 @@ var userFields = append([]field[user]{
 	loginsField,
 	secret("password", "Omit it for a user who logs in only with a client certificate or a token.", oneLine,
 		func(u *user) *admin.Secret { return &u.Password }),
+	secret("old-password", "A second valid password, while clients move to the first. Remove the field to retire it.", oneLine,
+		func(u *user) *admin.Secret { return &u.OldPassword }),
 }, capFields(func(u *user) *model.UserCaps { return &u.caps })...)
 
 // addUser puts an entry's caps into the policy, and its login among the users.
@@ -94,7 +103,7 @@ func addUser(r *reader, u user, e *entry) (isListed bool) {
 		return true
 	}
 	_, hasInvalidRoles := e.fields["roles"]
-	for _, name := range []string{"password", "logins"} {
+	for _, name := range []string{"password", "old-password", "logins"} {
 		if position, isPresent := e.fields[name]; isPresent && !hasInvalidRoles {
 			r.fail(e, position, fmt.Errorf("%s: an entry without roles sets only caps; add roles, or roles: [] for none", name))
 		}

@@ -17,9 +17,11 @@ import (
 )
 
 func newCert(env *command.Env) *cobra.Command {
+	local := []*cobra.Command{newCertInit(env), newCertIssue(env), newCertRenew(env)}
+	remote := env.UseAdminAPI(newCertRevoke(env), newCertRevoked(env), newCertUnrevoke(env))
 	return command.Group(&cobra.Command{
 		Use:   "cert",
-		Short: "Create a CA and issue certificates",
+		Short: "Create a CA, and issue and revoke certificates",
 		Long: `Create a CA, then issue one certificate per node and one per user who logs in without a password. All files are PEM.
 
 You can use your own CA instead: a node's certificate only needs the node's name among its DNS names. A node reloads
@@ -28,7 +30,7 @@ a certificate when its file changes.`,
   posthouse cert issue --dir certs --node a --host 10.0.0.1 --host a.example.com
   posthouse cert issue --dir certs --user billing
   posthouse serve --node a --cluster.tls.cert certs/a.crt --cluster.tls.key certs/a.key --cluster.tls.ca certs/ca.crt ...`,
-	}, newCertInit(env), newCertIssue(env), newCertRenew(env))
+	}, append(local, remote...)...)
 }
 
 func newCertInit(env *command.Env) *cobra.Command {
@@ -112,4 +114,8 @@ func newCertRenew(env *command.Env) *cobra.Command {
 
 func printCertificate(w io.Writer, m certs.Issued) {
 	fmt.Fprintf(w, "certificate  %s  expires %s\nkey          %s  keep it secret\n", m.Cert, m.Expires.Local().Format(time.DateOnly), m.Key)
+	fmt.Fprintf(w, "serial       %s\n", m.Serial)
+	if m.Replaces != "" {
+		fmt.Fprintf(w, "replaces     %s  which is not revoked by this\n", m.Replaces)
+	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -61,17 +62,32 @@ see "posthouse role".`,
   posthouse user add billing --role orders
   posthouse user ls`,
 	}, newUserAdd(env), newUserList(env), newUserShow(env), newUserSet(env), newUserPasswd(env),
-		command.NewRemove(env, &cobra.Command{
-			Use:   "rm NAME",
-			Short: "Remove a user and its tokens",
-			Long: `Remove a user and its tokens, and close its connections. Its durable subscriptions remain and keep storing messages
+		newUserCredentials(env), newUserRetirePassword(env), newUserRemove(env))
+}
+
+func newUserRemove(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "rm NAME",
+		Aliases: []string{"remove", "delete"},
+		Short:   "Remove a user and its tokens",
+		Long: `Remove a user and its tokens, and close its connections. Its durable subscriptions remain and keep storing messages
 until you remove them. The last administrator cannot be removed.`,
-			Example: "  posthouse user rm billing",
-		}, "removes the user %s and its tokens, and closes its connections",
-			"removed user %s; its durable subscriptions remain, see `posthouse subscription ls`\n",
-			func(ctx context.Context, name string) (any, error) {
-				return env.Admin.DeleteUser(ctx, admin.NameRef{Name: name})
-			}))
+		Example: "  posthouse user rm billing",
+		Args:    cobra.ExactArgs(1),
+	}
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		action := fmt.Sprintf("removes the user %s and its tokens", args[0])
+		if ok, err := confirm.Proceed(previewRevocation(cmd.Context(), env, action, loss.Login{User: args[0]})); !ok {
+			return err
+		}
+		u, err := env.Admin.DeleteUser(cmd.Context(), admin.NameRef{Name: args[0]})
+		if err != nil {
+			return err
+		}
+		return env.Out.Printf(u, "removed user %s; its durable subscriptions remain, see `posthouse subscription ls`\n", human.Escape(args[0]))
+	}
+	return cmd
 }
 
 // passwordFlags holds the flags with which a command reads a user's new password.
@@ -180,7 +196,9 @@ func newUserList(env *command.Env) *cobra.Command {
 				t := output.NewTable(w, "NAME", "ROLES", "PASSWORD", "TOKENS")
 				for _, u := range all {
 					password := "no"
-					if u.HasPassword {
+					if len(u.Passwords) > 1 {
+						password = "two"
+					} else if u.HasPassword {
 						password = "yes"
 					}
 					t.Row(u.Name, strings.Join(u.Roles, ","), password, u.Tokens)
@@ -217,20 +235,33 @@ func newUserSet(env *command.Env) *cobra.Command {
 
 func newUserPasswd(env *command.Env) *cobra.Command {
 	var flags passwordFlags
+	var keepOld bool
+	var confirm *command.Confirmation
 	cmd := &cobra.Command{
 		Use:   "passwd NAME",
 		Short: "Change or remove a user's password",
-		Long: `Change or remove a user's password, and close the connections that logged in with the old one. If this command logs in
-as that user with a password from a context, it updates the context too. The user's API tokens stay valid.
-Setting the same password again closes no connection.`,
-		Example: "  posthouse user passwd alice\n  posthouse user passwd billing --password-stdin < billing.password",
+		Long: `Change or remove a user's password. The command asks before it closes the connections that logged in with an earlier one.
+Setting the same password again changes nothing. The user's API tokens stay valid.
+
+With --keep-old, both passwords work and no one is disconnected. Move the clients to the new one, check with
+"posthouse user credentials", and then run "posthouse user retire-password".
+
+If this command logs in as that user with a password from a context, it updates the context too.`,
+		Example: "  posthouse user passwd alice\n  posthouse user passwd billing --keep-old --password-stdin < billing.password",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if keepOld && flags.none {
+				return exit.Usagef("pass only one of --keep-old and --no-password")
+			}
 			password, err := flags.read(cmd, args[0])
 			if err != nil {
 				return err
 			}
-			u, err := env.Admin.UpdateUser(cmd.Context(), admin.UpdateUserRequest{NameRef: admin.NameRef{Name: args[0]}, Password: &password})
+			request := admin.UpdateUserRequest{NameRef: admin.NameRef{Name: args[0]}, Password: &password, KeepOldPassword: keepOld}
+			if ok, err := confirm.Proceed(previewUserUpdate(cmd.Context(), env, request)); !ok {
+				return err
+			}
+			u, err := env.Admin.UpdateUser(cmd.Context(), request)
 			if err != nil {
 				return err
 			}
@@ -244,6 +275,9 @@ Setting the same password again closes no connection.`,
 				}
 				done += ", also in the context " + name
 			}
+			if len(u.Passwords) > 1 {
+				done += "; the old one works until `posthouse user retire-password`"
+			}
 			if u.Tokens > 0 {
 				defer fmt.Fprintf(cmd.ErrOrStderr(), "note: the user's API tokens (%d) stay valid; see `posthouse token ls`\n", u.Tokens)
 			}
@@ -251,5 +285,7 @@ Setting the same password again closes no connection.`,
 		},
 	}
 	flags.add(cmd)
+	cmd.Flags().BoolVar(&keepOld, "keep-old", false, "keep the replaced password valid until you retire it")
+	confirm = command.NewConfirmation(cmd)
 	return cmd
 }

@@ -31,6 +31,9 @@ func authAPI(t *testing.T, loginRequired bool) (string, func() string) {
 		"GET /v1/roles": []admin.Role{{Name: "monitor", BuiltIn: true}, role}, "POST /v1/roles": role,
 		"PATCH /v1/roles/orders": role, "DELETE /v1/roles/orders": role,
 		"GET /v1/tokens": []admin.Token{token}, "POST /v1/tokens": created, "DELETE /v1/tokens/t1": token,
+		"GET /v1/connections": admin.Connections{
+			Connections: []admin.Connection{{User: "bob", Credential: "password 01"}}, Unreachable: []admin.Unreachable{{Node: "b"}},
+		},
 		"GET /v1/routers": []admin.RouterGrant{grant}, "POST /v1/routers": grant,
 		"PATCH /v1/routers/shop": grant, "DELETE /v1/routers/shop": grant,
 	})
@@ -62,7 +65,10 @@ func TestAuthCommandsSendRequestsAndPrintResults(t *testing.T) {
 		{"user passwd bob --password-stdin", `PATCH /v1/users/bob {"password":"hunter22"}`, "changed the password of bob"},
 		{"user passwd bob --no-password", `PATCH /v1/users/bob {"password":""}`, "removed the password of bob"},
 		{"user passwd bob --no-password", `PATCH /v1/users/bob {"password":""}`, "API tokens (2) stay valid"},
-		{"user rm bob", "", "pass --yes"},
+		{"user rm bob", "GET /v1/connections", "pass --yes"},
+		{"user rm bob", "GET /v1/connections", "closes 1 connection of bob (password 01)"},
+		{"user rm bob", "GET /v1/connections", "may close connections at node b, which did not answer"},
+		{"user credentials bob", "GET /v1/connections", "warning: node b did not answer"},
 		{"user rm bob --yes", "DELETE /v1/users/bob", "its durable subscriptions remain"},
 		{"role add orders --send a,b --receive r --create c --create-queue q",
 			`POST /v1/roles {"name":"orders","send":["a,b"],"receive":["r"],"create":["c"],"createQueue":["q"]}`, "send          a,b c/#"},

@@ -108,11 +108,11 @@ Exits with 0 if nothing would change, 1 if something would, and 2 on an error.`,
 		if err := in.read(cmd); err != nil {
 			return err
 		}
-		result, err := in.send(cmd.Context(), admin.ApplyRequest{DryRun: true})
+		result, closed, err := in.preview(cmd.Context())
 		if err != nil {
 			return err
 		}
-		if err := report(env, cmd, &result, printDiff); err != nil {
+		if err := report(env, cmd, &result, printDiff, closed...); err != nil {
 			return err
 		}
 		if slices.ContainsFunc(result.Changes, isChange) {
@@ -131,14 +131,14 @@ func newApply(env *command.Env) *cobra.Command {
 		Short: "Change the cluster's configuration to match a file",
 		Long: `Create and change the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules that a manifest
 describes. The whole file is validated first. Applying it again changes nothing, and disconnects no one. The command asks
-before it lowers a limit, drops messages, or deletes something that holds messages or credentials.
+before it lowers a limit, drops messages, closes connections, or deletes something that holds messages or credentials.
 It needs the role administrator.
 
 ` + example + `
 A section that the file lacks is left alone. A field that an entry lacks is unset. "policies" replaces all rules.
 
 --prune also deletes what the file's sections do not list. It never deletes a queue, a subscription that a client has
-created, the user who applies the file, or the last administrator.
+created, the user who applies the file, the last administrator, or the revocation of a certificate.
 
 "posthouse export" prints a file to start from, and "posthouse schema" describes every field.`,
 		Example: `  posthouse apply -f manifest.yaml
@@ -154,10 +154,11 @@ created, the user who applies the file, or the last administrator.
 		}
 		var previewed admin.ApplyResult
 		if ok, err := confirm.Proceed(func() (_ command.Preview, err error) {
-			previewed, err = in.send(cmd.Context(), admin.ApplyRequest{DryRun: true})
+			var closed []string
+			previewed, closed, err = in.preview(cmd.Context())
 			return command.Preview{
-				Losses: loss.OfManifest(&previewed),
-				Print:  func() error { return report(env, cmd, &previewed, printChanges) },
+				Losses: append(loss.OfManifest(&previewed), closed...),
+				Print:  func() error { return report(env, cmd, &previewed, printChanges, closed...) },
 				Drops:  loss.ManifestDrops(&previewed),
 				Recount: func() (uint64, error) {
 					now, err := in.send(cmd.Context(), admin.ApplyRequest{DryRun: true})
@@ -226,6 +227,16 @@ func (in *input) read(cmd *cobra.Command) (err error) {
 	}
 	in.file, err = manifest.Read(name, data, filepath.Dir(in.path))
 	return err
+}
+
+// preview returns the result of a dry run, and describes the connections that the changes would close.
+func (in *input) preview(ctx context.Context) (result admin.ApplyResult, closed []string, err error) {
+	result, err = in.send(ctx, admin.ApplyRequest{DryRun: true})
+	if err != nil {
+		return result, nil, err
+	}
+	closed, err = loss.OfLogins(ctx, in.env.Admin, loss.ManifestLogins(&result)...)
+	return result, closed, err
 }
 
 // send completes a request with the manifest, and sends it. If the file or the cluster has found problems, nothing

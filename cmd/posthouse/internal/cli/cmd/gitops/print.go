@@ -22,7 +22,7 @@ type outcome struct {
 }
 
 // report prints a result with printText or as JSON, and its warnings.
-func report(env *command.Env, cmd *cobra.Command, result *admin.ApplyResult, printText func(io.Writer, outcome)) error {
+func report(env *command.Env, cmd *cobra.Command, result *admin.ApplyResult, printText func(io.Writer, outcome), moreLosses ...string) error {
 	warnings := slices.Concat(result.Warnings, result.Effect.Warnings)
 	for _, name := range result.Effect.UnknownUsers {
 		warnings = append(warnings, fmt.Sprintf("%q has caps, but is not a user; give its entry roles to create it", name))
@@ -30,7 +30,8 @@ func report(env *command.Env, cmd *cobra.Command, result *admin.ApplyResult, pri
 	for _, warning := range warnings {
 		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", human.Escape(warning))
 	}
-	return output.Print(env.Out, outcome{result, append([]string{}, loss.OfManifest(result)...)}, printText)
+	losses := append([]string{}, loss.OfManifest(result)...)
+	return output.Print(env.Out, outcome{result, append(losses, moreLosses...)}, printText)
 }
 
 // title names the object of a change.

@@ -89,7 +89,7 @@ func (c ratedConnection) withRates(before ratedConnection, seconds float64) rate
 
 func printConnections(w io.Writer, all []ratedConnection) {
 	t := output.NewTable(w, "ID", "USER", "CONTAINER", "REMOTE", "TLS", "SASL", "SINCE", "SESSIONS", "LINKS", "FRAMES IN", "OUT",
-		"BYTES IN", "OUT", "IN/S", "OUT/S")
+		"BYTES IN", "OUT", "IN/S", "OUT/S", "CREDENTIAL")
 	for _, c := range all {
 		in, out := "", ""
 		if c.Rates != nil {
@@ -97,7 +97,7 @@ func printConnections(w io.Writer, all []ratedConnection) {
 		}
 		t.Row(c.ID, c.User, c.ContainerID, c.Remote, output.OrNone(c.TLS), output.OrNone(c.SASL), output.Ago(c.Since), c.Sessions, c.Links,
 			human.Count(c.In.Frames), human.Count(c.Out.Frames),
-			config.FormatSize(int64(c.In.Bytes)), config.FormatSize(int64(c.Out.Bytes)), in, out)
+			config.FormatSize(int64(c.In.Bytes)), config.FormatSize(int64(c.Out.Bytes)), in, out, c.Credential)
 	}
 	t.Flush()
 }
@@ -142,6 +142,7 @@ func printConnection(w io.Writer, c connectionDetails) {
 	t.Row("  remote address", c.Remote)
 	t.Row("  TLS", output.OrNone(c.TLS))
 	t.Row("  SASL", output.OrNone(c.SASL))
+	t.Row("  credential", output.OrNone(c.Credential))
 	t.Row("  since", fmt.Sprintf("%s (%s)", c.Since.Local().Format(time.DateTime), output.Ago(c.Since)))
 	t.Row("  idle timeout", fmt.Sprintf("%s for the client, %s for the node",
 		output.OrNone(c.IdleTimeout), output.OrNone(c.ClientIdleTimeout)))

@@ -1,0 +1,87 @@
+package loss
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Login is a user with one of its credentials, named as in admin.Connection.
+type Login struct{ User, Credential string }
+
+// CountLogins counts the open connections of a user at all nodes, or those of all users if user is empty. It also returns
+// the nodes that did not answer.
+func CountLogins(ctx context.Context, api *admin.Client, user string) (counts map[Login]int, missing []admin.Unreachable, err error) {
+	counts = map[Login]int{}
+	request := admin.ListConnectionsRequest{User: user}
+	for {
+		page, err := api.Connections(ctx, request)
+		if err != nil {
+			return nil, nil, fmt.Errorf("count the open connections: %w", err)
+		}
+		for _, c := range page.Connections {
+			counts[Login{c.User, c.Credential}]++
+		}
+		missing = append(missing, page.Unreachable...)
+		if page.Next == "" {
+			return counts, missing, nil
+		}
+		request.After = page.Next
+	}
+}
+
+// OfLogins describes the connections that close when logins become invalid. An empty User or Credential matches any.
+func OfLogins(ctx context.Context, api *admin.Client, ended ...Login) (losses []string, err error) {
+	if len(ended) == 0 {
+		return nil, nil
+	}
+	onlyUser := ended[0].User
+	if slices.ContainsFunc(ended, func(l Login) bool { return l.User != onlyUser }) {
+		onlyUser = ""
+	}
+	counts, missing, err := CountLogins(ctx, api, onlyUser)
+	for login, count := range counts {
+		if slices.ContainsFunc(ended, login.matches) {
+			losses = append(losses, fmt.Sprintf("closes %s of %s (%s)", human.Plural(count, "connection"), login.User, login.Credential))
+		}
+	}
+	slices.Sort(losses)
+	for _, node := range missing {
+		losses = append(losses, fmt.Sprintf("may close connections at node %s, which did not answer", node.Node))
+	}
+	return losses, err
+}
+
+func (l Login) matches(pattern Login) bool {
+	return pattern == l || pattern == Login{User: l.User} || pattern == Login{Credential: l.Credential}
+}
+
+// OfUserUpdate describes the connections that a change of passwords would close.
+func OfUserUpdate(ctx context.Context, api *admin.Client, request admin.UpdateUserRequest) ([]string, error) {
+	request.DryRun = true
+	u, err := api.UpdateUser(ctx, request)
+	if err != nil {
+		return nil, err
+	}
+	var ended []Login
+	for _, credential := range u.Revokes {
+		ended = append(ended, Login{u.Name, credential})
+	}
+	return OfLogins(ctx, api, ended...)
+}
+
+// ManifestLogins returns the logins that applying a manifest makes invalid.
+func ManifestLogins(result *admin.ApplyResult) (ended []Login) {
+	for _, change := range result.Changes {
+		if change.Kind == "user" && change.Action == admin.ActionDeleted {
+			ended = append(ended, Login{User: change.Name})
+		}
+		for _, credential := range change.Revokes {
+			ended = append(ended, Login{Credential: credential})
+		}
+	}
+	return ended
+}

@@ -1,0 +1,116 @@
+package operations
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// A password that a user has already keeps its verifier. A new verifier would end the logins that used the password.
+
+// changePasswords makes the changes that a request asks for.
+func changePasswords(u *auth.User, req admin.UpdateUserRequest) error {
+	setsPassword := req.Password != nil && *req.Password != ""
+	if req.KeepOldPassword && !setsPassword {
+		return invalidf("keepOldPassword: needs a new password; supply one")
+	}
+	if req.RetireOldPassword {
+		u.OldPassword = nil
+	}
+	if setsPassword {
+		return setPassword(u, *req.Password, req.KeepOldPassword)
+	}
+	if req.Password != nil {
+		u.Password, u.OldPassword = nil, nil
+	}
+	return nil
+}
+
+// setPassword makes password the user's current one. With keepOld, the one that it replaces stays valid.
+func setPassword(u *auth.User, password string, keepOld bool) (err error) {
+	var old *auth.Verifier
+	if keepOld {
+		old = u.Password
+	}
+	current := u.FindPassword(password)
+	switch {
+	case current == nil && keepOld && u.OldPassword != nil:
+		return admin.Errorf(admin.ErrConflict, "the user has two passwords already; first run `posthouse user retire-password`")
+	case current == nil:
+		if current, err = auth.NewVerifierBeside(old, password); err != nil {
+			return invalidf("password: %v", err)
+		}
+	case current == u.Password:
+		// A repeated request must not push the old password out.
+		return nil
+	}
+	u.Password, u.OldPassword = current, old
+	return nil
+}
+
+// revokedPasswords names the passwords that a change takes from a user.
+func revokedPasswords(before, after *auth.User) (credentials []string) {
+	for _, v := range before.Passwords() {
+		if !after.Accepts(v) {
+			credentials = append(credentials, before.PasswordCredential(v))
+		}
+	}
+	return credentials
+}
+
+// planPasswords gives a user exactly the passwords of its entry in the manifest.
+func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error) {
+	current := existingVerifier(u, wanted.Password, u.Password)
+	old := existingVerifier(u, wanted.OldPassword, u.OldPassword)
+	if current == nil {
+		if current, err = p.newVerifier("password", wanted.Password, old); err != nil {
+			return err
+		}
+	}
+	if old == nil {
+		if old, err = p.newVerifier("old-password", wanted.OldPassword, current); err != nil {
+			return err
+		}
+	}
+	if current == nil && old != nil {
+		return errors.New("old-password: the user has no password; add that field, or remove this one")
+	}
+	// Between rotations, a secret store may supply the same value for both fields.
+	sameValue := wanted.Password.Value != "" && wanted.Password == wanted.OldPassword
+	if sameValue || old == current {
+		old = nil
+	}
+	u.Password, u.OldPassword = current, old
+	return nil
+}
+
+// existingVerifier returns the verifier that a user has for a secret, or nil. kept is the one that Keep stands for.
+func existingVerifier(u *auth.User, secret admin.Secret, kept *auth.Verifier) *auth.Verifier {
+	switch {
+	case secret.Keep:
+		return kept
+	case secret.Value == "":
+		return nil
+	}
+	return u.FindPassword(secret.Value)
+}
+
+// newVerifier returns a verifier that the user can have beside other. It returns nil if the manifest omits the field.
+func (p *plan) newVerifier(field string, secret admin.Secret, other *auth.Verifier) (*auth.Verifier, error) {
+	switch {
+	case secret.Keep:
+		return nil, errNothingToKeep(field)
+	case secret.Value == "":
+		return nil, nil
+	}
+	if err := auth.CheckPassword(secret.Value); err != nil {
+		return nil, fmt.Errorf("%s: %w", field, err)
+	}
+	if p.req.DryRun {
+		// A dry run needs only to know that there is a new verifier, and deriving one takes milliseconds.
+		return new(auth.Verifier), nil
+	}
+	return auth.NewVerifierBeside(other, secret.Value)
+}
