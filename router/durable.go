@@ -64,7 +64,15 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
 		MaxMessageSize: l.MaxMessageSize(), Memory: h.router.fwd.Budget, Progress: l.FramesWritten,
 	}}
+	d.request.Remote = l.Conn().NetConn().RemoteAddr().String()
 	h.edge.RewriteRequest(&d.request)
+	d.request.Audit = func(message string, attrs ...any) {
+		// An edge's connection identifies only the edge. The request identifies its client.
+		actor := h.actor(l.Conn())
+		actor.User = d.request.Owner
+		actor.Remote = d.request.Remote
+		h.router.cfg.Guard.Note(actor, message, attrs...)
+	}
 	d.request.WaitsInOutage = h.waits
 	if remote.Source != nil {
 		// An edge repeats a first attach itself. The refusal of a later one would end its client's link.

@@ -198,6 +198,10 @@ func (l *Login) Finish(err error) error {
 		l.guard.LoginFailed(l.actor, l.withTokenHint(err))
 		return err
 	}
+	// The admin API logs in for each request, and audits the requests instead.
+	if !anonymous && l.actor.Via == ViaAMQP {
+		l.guard.Note(l.actor, "logged in")
+	}
 	l.reportProgress(Succeeded)
 	return nil
 }

@@ -11,6 +11,7 @@ import (
 // SubscribeRequest describes a link that attaches to a durable subscription or a queue.
 type SubscribeRequest struct {
 	Owner       string // the authenticated user
+	Remote      string // the client's network address, also behind an edge
 	ContainerID string
 	LinkName    string
 	// Lookup is set for an attach with a null source, which finds an existing subscription but never creates one.
@@ -48,6 +49,9 @@ type SubscribeRequest struct {
 	UnsettledBound *UnsettledBound
 	// Progress returns a number that grows while the client reads. It may take connection locks, and may be nil.
 	Progress func() uint64
+	// Audit records that the link has deleted a durable subscription's backlog, or may have. It takes the arguments of
+	// slog.Info. It may be called on any goroutine, also after the link has ended, and may be nil.
+	Audit func(message string, attrs ...any)
 }
 
 // Memory lends a router's message memory to the store. The links of one user have equal values. No method blocks.

@@ -93,6 +93,7 @@ func (sub *subscription) attach() {
 		properties = map[amqp.Symbol]any{}
 	}
 	properties[wire.PropEdgeOwner] = sub.request.Owner
+	properties[wire.PropEdgeRemote] = sub.request.Remote
 	properties[wire.PropEdgeContainer] = sub.request.ContainerID
 	properties[wire.PropEdgeLink] = sub.request.LinkName
 	properties[wire.PropEdgeReattach] = sub.attached

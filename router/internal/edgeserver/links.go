@@ -20,6 +20,7 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 		return
 	}
 	r.Owner, _ = r.Properties[wire.PropEdgeOwner].(string)
+	r.Remote, _ = r.Properties[wire.PropEdgeRemote].(string)
 	r.ContainerID, _ = r.Properties[wire.PropEdgeContainer].(string)
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
@@ -27,7 +28,7 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
 	r.Properties = maps.Clone(r.Properties)
 	for _, p := range []amqp.Symbol{
-		wire.PropEdgeOwner, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach, wire.PropEdgeGaps,
+		wire.PropEdgeOwner, wire.PropEdgeRemote, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach, wire.PropEdgeGaps,
 	} {
 		delete(r.Properties, p)
 	}

@@ -53,6 +53,7 @@ const (
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
 	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // see store.SubscribeRequest.Reattach
+	PropEdgeRemote    amqp.Symbol = "posthouse:edge-remote"   // see store.SubscribeRequest.Remote
 	// see EncodeReportedGaps
 	PropEdgeGaps amqp.Symbol = "posthouse:edge-gaps"
 	// in a flow: see store.Subscription.LateOutcome

@@ -64,6 +64,7 @@ func canonical(i *pb.Identity) *pb.Identity {
 type pendingOpen struct {
 	in             *pb.OpenRequest
 	created        bool
+	replaced       uint64 // the subscription that the created one replaces, or 0
 	limitsRecorded bool   // the link's requested limits have been committed
 	awaited        uint64 // the subscription that the request last waited for
 }
@@ -350,8 +351,9 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 			o.limitsRecorded = true
 			o.awaited = out.id
 			if old != nil {
+				o.replaced = old.ID
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
-					"subscription", old.Name(), "id", old.ID, "new-id", out.id,
+					"subscription", old.Name(), "id", old.ID, "new-id", out.id, "owner", old.Identity.Owner,
 					"address", old.Address, "new-address", c.Address, "selector", old.Selector, "new-selector", c.Selector)
 			}
 		}
@@ -410,7 +412,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
 			Terminus: current.Terminus, Limits: current.Limits.Encode(),
 			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Start: s.Start, Loss: current.loss().Proto(),
-			AckedLoss: current.AckedLoss.Proto(), KeepOnClose: hasExplicitName(s.Identity),
+			AckedLoss: current.AckedLoss.Proto(), KeepOnClose: hasExplicitName(s.Identity), Replaced: o.replaced,
 		})
 	})
 }

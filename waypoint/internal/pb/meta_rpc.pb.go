@@ -197,7 +197,9 @@ type OpenResponse struct {
 	// start is the model.Start at which the subscription began. It is empty for "latest".
 	Start string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
 	// keep_on_close means that closing a link does not remove the subscription, unless the link asks for that.
-	KeepOnClose   bool `protobuf:"varint,13,opt,name=keep_on_close,json=keepOnClose,proto3" json:"keep_on_close,omitempty"`
+	KeepOnClose bool `protobuf:"varint,13,opt,name=keep_on_close,json=keepOnClose,proto3" json:"keep_on_close,omitempty"`
+	// replaced is the ID of the subscription that this request has replaced, and whose backlog is deleted; or 0.
+	Replaced      uint64 `protobuf:"varint,14,opt,name=replaced,proto3" json:"replaced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -321,6 +323,13 @@ func (x *OpenResponse) GetKeepOnClose() bool {
 		return x.KeepOnClose
 	}
 	return false
+}
+
+func (x *OpenResponse) GetReplaced() uint64 {
+	if x != nil {
+		return x.Replaced
+	}
+	return 0
 }
 
 // LookupRequest finds a subscription without attaching to it. It fails with amqp:not-found if there is none, and with
@@ -2615,7 +2624,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"mayReplace\x12\x14\n" +
 	"\x05start\x18\f \x01(\tR\x05start\x12\x1a\n" +
 	"\breattach\x18\r \x01(\bR\breattach\x12.\n" +
-	"\x13refuse_lower_limits\x18\x0e \x01(\bR\x11refuseLowerLimitsJ\x04\b\v\x10\f\"\x98\x03\n" +
+	"\x13refuse_lower_limits\x18\x0e \x01(\bR\x11refuseLowerLimitsJ\x04\b\v\x10\f\"\xb4\x03\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2631,7 +2640,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
 	"acked_loss\x18\v \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\x12\x14\n" +
 	"\x05start\x18\f \x01(\tR\x05start\x12\"\n" +
-	"\rkeep_on_close\x18\r \x01(\bR\vkeepOnClose\"@\n" +
+	"\rkeep_on_close\x18\r \x01(\bR\vkeepOnClose\x12\x1a\n" +
+	"\breplaced\x18\x0e \x01(\x04R\breplaced\"@\n" +
 	"\rLookupRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\"\x9c\x02\n" +
 	"\x0eLookupResponse\x12\x10\n" +

@@ -2,6 +2,7 @@ package storeclient
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -283,7 +284,25 @@ func (s *subscription) delete() {
 func (s *subscription) requestRemoval(sub, gen uint64) *amqp.Error {
 	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 	defer cancel()
-	return toAMQP(s.client.callMeta(ctx, &pb.RemoveRequest{Sub: sub, Owner: s.req.Owner, Gen: gen}))
+	err := s.client.callMeta(ctx, &pb.RemoveRequest{Sub: sub, Owner: s.req.Owner, Gen: gen})
+	s.mu.Lock()
+	attrs := []any{"subscription", s.info.Name, "id", sub, "address", s.info.Source.Address}
+	s.mu.Unlock()
+	switch {
+	case err == nil:
+		s.audit("client deleted a subscription", attrs...)
+	case errors.As(err, new(timeoutError)):
+		// Meta may have committed the removal without responding.
+		s.audit("client may have deleted a subscription", attrs...)
+	}
+	return toAMQP(err)
+}
+
+// audit records the deletion of a backlog. It leaves out a volatile subscription, which always ends with its links.
+func (s *subscription) audit(message string, attrs ...any) {
+	if s.req.Audit != nil && !s.req.Volatile {
+		s.req.Audit(message, attrs...)
+	}
 }
 
 // detachUnjoined ends a link that no shard knows: a lookup, or a link that detached while it was opening.

@@ -111,6 +111,10 @@ func (s *subscription) openLink(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if r.Replaced != 0 {
+		s.audit("client replaced a subscription",
+			"subscription", r.Name, "id", r.Replaced, "new-address", r.Address, "new-selector", r.Selector)
+	}
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
 	}

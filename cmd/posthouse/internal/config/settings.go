@@ -42,7 +42,7 @@ func (t *table) nodeSettings(c *Config) {
 	t.value("log.level", "info", "one of debug, info, warn or error", oneOf("LEVEL", &c.Log.Level, "debug", "info", "warn", "error"))
 	t.value("log.format", "text", "either text or json", oneOf("FORMAT", &c.Log.Format, "text", "json"))
 	t.value("log.audit-file", "", "file for the audit log, instead of standard error", text("FILE", &c.Log.AuditFile)).
-		detail("Admin actions, denials and failed logins are appended as JSON lines. Rotate it with copytruncate.")
+		detail("Admin actions, denials, logins and deletions are appended as JSON lines. Rotate it with copytruncate.")
 	t.value("shutdown-timeout", "10s", "time to commit pending work at shutdown", duration(&c.ShutdownTimeout))
 }
 
