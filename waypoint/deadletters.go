@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -11,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // deadLetterPublisher publishes dead letters and requeued messages for the shard leaders on this node. It uses the
@@ -57,7 +59,7 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 	pending := make(map[int]bool, len(letters))
 	for i := range letters {
 		l := &letters[i]
-		if errs[i] = rewordForRequeue(l, m.admit(ctx, l.Address)); errs[i] != nil {
+		if errs[i] = rewordForRequeue(l, m.admit(ctx, l.Address, queuePayer(l))); errs[i] != nil {
 			continue
 		}
 		pending[i] = true
@@ -125,12 +127,23 @@ func (r tailReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
+// queuePayer returns the user to charge if the letter creates a queue, or "". Whoever pays for a backlog also pays for its own
+// dead-letter queue, or a user could leave any number of them behind. Meta charges no one for a queue that the policy names in full.
+func queuePayer(l *leader.MovedMessage) string {
+	payer := strings.TrimPrefix(l.User, rpc.MovedFor)
+	isRequeued := l.DeadLetterOf == 0 // an operator has chosen the address
+	if isRequeued || payer == model.QueueOwner {
+		return ""
+	}
+	return payer
+}
+
 // admit waits until a publish to address may proceed, or returns the reason why it may not.
-func (m deadLetterPublisher) admit(ctx context.Context, address string) error {
+func (m deadLetterPublisher) admit(ctx context.Context, address, payer string) error {
 	for {
 		admission := m.w.client.Admit(address)
-		if admission.MissingQueue { // the policy or an operator has chosen the address, so no user is charged
-			admission = m.w.client.AdmitQueue(store.QueueRequest{Address: address})
+		if admission.MissingQueue {
+			admission = m.w.client.AdmitQueue(store.QueueRequest{Address: address, User: payer})
 		}
 		switch admission.Kind {
 		case store.Durable:

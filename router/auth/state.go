@@ -72,7 +72,7 @@ type Role struct {
 }
 
 // UserVariable stands for the user's name in the patterns of a Role.
-const UserVariable = "${user}"
+const UserVariable = model.UserVariable
 
 // Level is a degree of access to the admin API. Each includes those before it.
 type Level uint8

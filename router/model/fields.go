@@ -234,6 +234,9 @@ func parseDeadLetterAddress(text string) (string, error) {
 		return "", err
 	}
 	s := amqp.CanonicalAddress(text)
+	if err := checkDeadLetterVariable(s); err != nil {
+		return "", err
+	}
 	switch {
 	case s == NoDeadLetterAddress && s != text:
 		return "", fmt.Errorf("%q cannot be the dead-letter address, because %q turns dead letters off", text, s)

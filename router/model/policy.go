@@ -23,11 +23,11 @@ type Policy struct {
 	BrokerRules []BrokerRule
 
 	// Set by Prepare.
-	tree                *PatternMap[*Rule]
-	deadLetterAddresses map[string]struct{}
-	deadLetterRules     []*Rule // those with a dead-letter address
-	brokered            map[string]BrokerMode
-	returns             map[string][]string // see Returns
+	tree             *PatternMap[*Rule]
+	deadLetterQueues *PatternMap[string] // each dead-letter address, under the pattern of its queues
+	deadLetterRules  []*Rule             // those with a dead-letter address
+	brokered         map[string]BrokerMode
+	returns          map[string][]string // see Returns
 }
 
 // Rule configures the addresses that match Pattern. Zero fields are unset. The table in fields.go describes each field.
@@ -64,6 +64,7 @@ type Rule struct {
 	AutoCreateQueues string
 	// DeadLetterAddress is the queue that receives messages that were rejected or reached max-deliveries, and with
 	// DeadLetterExpired those that expired. NoDeadLetterAddress overrides the default rule's address.
+	// Its last segment may be UserVariable; see DeadLetterQueue.
 	DeadLetterAddress string
 	DeadLetterExpired bool
 }
@@ -167,7 +168,10 @@ func (d Distribution) Anycast() bool { return d == Closest || d == Balanced }
 // Prepare resolves inheritance and builds the indexes that make lookups fast. Call it before sharing the policy.
 func (p *Policy) Prepare() {
 	rules := slices.Clone(p.Rules)
-	p.deadLetterAddresses = map[string]struct{}{p.Default.DeadLetterAddress: {}}
+	p.deadLetterQueues = new(PatternMap[string])
+	for _, to := range p.DeadLetterAddresses() {
+		p.deadLetterQueues.Set(deadLetterPattern(to), to)
+	}
 	p.deadLetterRules = nil
 	for i := range rules {
 		r := &rules[i]
@@ -177,7 +181,6 @@ func (p *Policy) Prepare() {
 		if r.IsQueue() {
 			r.Distribution = "" // an inherited distribution applies only to topics
 		}
-		p.deadLetterAddresses[r.DeadLetterAddress] = struct{}{}
 		if r.deadLetterAddress(false) != "" {
 			p.deadLetterRules = append(p.deadLetterRules, r)
 		}
@@ -228,6 +231,7 @@ func (p *Policy) patterns() *PatternMap[*Rule] {
 
 // DeadLetterAddressFor returns the address that receives the dead letters of an address, or "" if they are dropped.
 // expired selects the destination of expired messages. A dead letter is never dead-lettered again.
+// The result may have UserVariable, which DeadLetterQueue fills in.
 //
 // For a pattern, the result says only whether some of its messages may have a dead-letter address. Each message goes
 // where its own address says.
@@ -235,7 +239,7 @@ func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
 	if first, rest, isList := strings.Cut(address, listSeparator); isList {
 		return cmp.Or(p.DeadLetterAddressFor(first, expired), p.DeadLetterAddressFor(rest, expired))
 	}
-	if _, isTarget := p.deadLetterAddresses[address]; isTarget {
+	if p.IsDeadLetterAddress(address) {
 		return ""
 	}
 	to := p.For(address).deadLetterAddress(expired)
@@ -259,23 +263,6 @@ func (r *Rule) deadLetterAddress(expired bool) string {
 	return r.DeadLetterAddress
 }
 
-// IsDeadLetterAddress reports whether any rule sends dead letters to address.
-func (p *Policy) IsDeadLetterAddress(address string) bool {
-	_, ok := p.deadLetterAddresses[address]
-	return ok && address != "" && address != NoDeadLetterAddress
-}
-
-// DeadLetterAddresses returns all dead-letter addresses, sorted.
-func (p *Policy) DeadLetterAddresses() (list []string) {
-	for address := range p.deadLetterAddresses {
-		if p.IsDeadLetterAddress(address) {
-			list = append(list, address)
-		}
-	}
-	slices.Sort(list)
-	return list
-}
-
 // Check reports why a policy cannot be applied. In addition to Validate it checks the rules against each other.
 func (p *Policy) Check() error {
 	if err := p.Validate(); err != nil {
@@ -293,21 +280,6 @@ func (p *Policy) Check() error {
 		return fmt.Errorf("policy: %v", conflicts[0])
 	}
 	return cmp.Or(p.checkSingleNamespace(), p.checkBrokerRules(), p.checkDeadLetterAddresses(), p.checkRetention())
-}
-
-// checkDeadLetterAddresses requires every dead-letter address to be a queue.
-func (p *Policy) checkDeadLetterAddresses() error {
-	prepared := *p
-	prepared.Prepare()
-	for _, r := range append([]Rule{p.Default}, p.Rules...) {
-		if IsPattern(r.DeadLetterAddress) {
-			return fmt.Errorf("%s: dead-letter-address: %q has a wildcard; name one queue", r.name(), r.DeadLetterAddress)
-		}
-		if to := r.DeadLetterAddress; to != "" && to != NoDeadLetterAddress && !prepared.For(to).IsQueue() {
-			return fmt.Errorf("%s: dead-letter-address: %q is not a queue; add a rule with pattern: %q and type: queue", r.name(), to, to)
-		}
-	}
-	return nil
 }
 
 // Validate checks each rule on its own.

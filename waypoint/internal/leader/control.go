@@ -108,7 +108,8 @@ func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint6
 		return false
 	}
 	sub := cur.Sub
-	to := c.cfg.Mover.DeadLetterAddress(cur.AddressOf(m.Address), model.CauseOperator)
+	address := cur.AddressOf(m.Address)
+	to := model.DeadLetterQueue(c.cfg.Mover.DeadLetterAddress(address, model.CauseOperator), cur.Owner, address)
 	c.deadLetters.skip(c.links.openCursor(sub), &m, func(err error) {
 		if err != nil {
 			reply(nil, err)

@@ -232,7 +232,8 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 		}
 	}
 	if req.Seq != 0 && !req.Erase && movesDrops(in.cfg, cur.Name, cur.StoredAddresses(), model.CauseOperator) {
-		response.DeadLetterAddress = in.cfg.Mover.DeadLetterAddress(cur.StoredAddresses(), model.CauseOperator)
+		to := in.cfg.Mover.DeadLetterAddress(cur.StoredAddresses(), model.CauseOperator)
+		response.DeadLetterAddress = model.DeadLetterQueue(to, cur.Owner, cur.StoredAddresses())
 	}
 	reply(response, nil)
 }

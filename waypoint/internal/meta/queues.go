@@ -200,7 +200,7 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 		c.CreatedBy = "policy"
 	}
 	// The operator has asked for a queue that the policy names in full. Its size must not depend on who uses it first.
-	named := policy.For(address).Pattern == address || policy.IsDeadLetterAddress(address)
+	named := policy.For(address).Pattern == address || policy.DeadLetterAddressOfQueue(address) == address
 	if !declared || !named {
 		c.Creator = user
 	}

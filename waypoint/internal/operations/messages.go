@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"slices"
 	"time"
 	"unicode/utf8"
 
@@ -197,24 +198,31 @@ func (a *Admin) findWithHead(ctx context.Context, ref admin.SubscriptionRef) (ad
 	return s, err
 }
 
-// DeadLetterQueues lists the policy's dead-letter addresses with their queues.
+// DeadLetterQueues lists the queues of the policy's dead-letter addresses. An address that has none yet is listed as its rule spells it.
 func (a *Admin) DeadLetterQueues(ctx context.Context) (_ []admin.DeadLetterQueue, err error) {
+	defer a.translate(ctx, &err)
 	policy, err := a.Policy(ctx)
 	if err != nil {
 		return nil, err
 	}
+	all, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Owner: meta.Operator, Stats: true})
+	if err != nil {
+		return nil, err
+	}
 	queues := []admin.DeadLetterQueue{}
-	for _, address := range policy.DeadLetterAddresses() {
-		s, err := a.find(ctx, &pb.SubscriptionRef{Name: address, Owner: meta.Operator})
-		switch a.translate(ctx, &err); {
-		case err == nil:
-			queues = append(queues, admin.DeadLetterQueue{Address: address, Subscription: &s})
-		case errors.Is(err, admin.ErrNotFound):
-			queues = append(queues, admin.DeadLetterQueue{Address: address})
-		default:
-			return nil, err
+	hasQueue := map[string]bool{}
+	for _, s := range all {
+		if to := policy.DeadLetterAddressOfQueue(s.Address); to != "" && s.State != meta.Removing.String() {
+			hasQueue[to] = true
+			queues = append(queues, admin.DeadLetterQueue{Address: s.Address, Subscription: new(subscriptionView(s))})
 		}
 	}
+	for _, to := range policy.DeadLetterAddresses() {
+		if !hasQueue[to] {
+			queues = append(queues, admin.DeadLetterQueue{Address: to})
+		}
+	}
+	slices.SortFunc(queues, func(x, y admin.DeadLetterQueue) int { return cmp.Compare(x.Address, y.Address) })
 	return queues, nil
 }
 

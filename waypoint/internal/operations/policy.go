@@ -108,6 +108,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.volume()),
 		Discarding: beginToDiscard(from, to),
 	}
+	change.Warnings = append(change.Warnings, a.deadLetterWarnings(to)...)
 	for i := range all {
 		s := all[i]
 		if s.State == meta.Removing.String() {
@@ -200,6 +201,18 @@ func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 	return warnings
 }
 
+// deadLetterWarnings describes the dead-letter queues that users would share. It ignores their roles, which can change later.
+func (a *Admin) deadLetterWarnings(p *model.Policy) (warnings []string) {
+	if state := a.cfg.Guard.State(); state == nil || len(state.Users) == 0 {
+		return nil
+	}
+	for _, to := range p.SharedDeadLetterAddresses() {
+		warnings = append(warnings, fmt.Sprintf("dead-letter-address: %q is shared by all users of its sources, so one can push out or block "+
+			"the dead letters of another; give each its own with %q and a queue rule for %q", to, to+"."+model.UserVariable, to+".#"))
+	}
+	return warnings
+}
+
 // deadLetterChange reports where the pending dead letters of s go under the next policy. Its Messages is 0 if there are
 // none or their destination stays the same.
 func deadLetterChange(s *pb.SubscriptionInfo, current, next *model.Policy) (c admin.DeadLetterChange) {
@@ -207,7 +220,8 @@ func deadLetterChange(s *pb.SubscriptionInfo, current, next *model.Policy) (c ad
 		return c
 	}
 	for _, expired := range []bool{false, true} {
-		from, to := current.DeadLetterAddressFor(s.Address, expired), next.DeadLetterAddressFor(s.Address, expired)
+		from := model.DeadLetterQueue(current.DeadLetterAddressFor(s.Address, expired), s.Owner, s.Address)
+		to := model.DeadLetterQueue(next.DeadLetterAddressFor(s.Address, expired), s.Owner, s.Address)
 		if from == "" || from == to {
 			continue
 		}

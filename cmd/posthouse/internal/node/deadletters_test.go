@@ -2,14 +2,18 @@ package node
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -114,4 +118,70 @@ func TestRequeueToADeletedSubscriptionFails(t *testing.T) {
 	wantFailure("without a subscription")
 	mustCall("POST", "", `{"name": "audit", "address": "orders"}`, nil)
 	wantFailure("with another subscription")
+}
+
+func TestG15FloodEvictsNoDeadLettersOfOthers(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--amqp.plain-without-tls=true", "--policies", "pattern=failed.#,type=queue,default-max-messages=3",
+		"--policies", "pattern=orders.*,dead-letter-address=failed.${user}",
+		"--policies", "pattern=jobs.*,type=queue,dead-letter-address=failed.${user}")
+	ctx := t.Context()
+	wantWarnings := func(address string, count int) {
+		t.Helper()
+		policy := model.Policy{Default: model.Rule{DeadLetterAddress: address}, Rules: []model.Rule{{Pattern: "failed.#", Type: model.Queue}}}
+		change, err := n.client().SetPolicy(ctx, admin.SetPolicyRequest{Policy: admin.PolicyDocument{Policy: policy}, DryRun: true})
+		if err != nil || len(change.Warnings) != count {
+			t.Errorf("%s: got %q, %v; want %d warnings", address, change.Warnings, err, count)
+		}
+	}
+	logIn := func(name string) manager {
+		own := []string{"orders.*", "jobs.*", "failed.${user}"}
+		return managerWith(t, n, admin.CreateRoleRequest{Name: name, Send: own, Receive: own, Create: own})
+	}
+	wantWarnings("failed.all", 0)
+	victim, flooder := logIn("ann.lee"), logIn("ann")
+	wantWarnings("failed.all", 1)
+	wantWarnings("failed.${user}", 0)
+
+	reject := func(c manager, s plainamqp.Subscription, count int) *goamqp.Receiver {
+		r, err := plainamqp.Subscribe(c.ctx, c.conn, s)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for range count {
+			c.send(c.sender(s.Address), message(s.Address))
+			m, err := r.Receive(c.ctx, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := r.RejectMessage(c.ctx, m, nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		waitFor(t, "the dead letters have moved", func() bool {
+			source, err := n.client().Subscription(ctx, admin.SubscriptionRef{Name: cmp.Or(s.Durable, s.Address)})
+			return err == nil && source.Messages == 0
+		})
+		return r.Receiver
+	}
+	billing := reject(victim, plainamqp.Subscription{Address: "orders.eu", Durable: "billing"}, 2)
+	reject(flooder, plainamqp.Subscription{Address: "orders.us", Durable: "flood"}, 10)
+	reject(flooder, plainamqp.Subscription{Address: "jobs.x"}, 10)
+
+	queues, err := n.client().DeadLetterQueues(ctx)
+	var got []string
+	for _, q := range queues {
+		got = append(got, fmt.Sprintf("%s has %d, paid by %s", q.Address, q.Subscription.Messages, q.Subscription.Creator))
+	}
+	want := []string{"failed.ann has 3, paid by ann", "failed.ann.lee has 2, paid by ann.lee", "failed.queue:jobs.x has 3, paid by ann"}
+	if !slices.Equal(got, want) {
+		t.Fatalf("got %q, %v; want %q", got, err, want)
+	}
+	if _, err := n.client().Requeue(ctx, admin.RequeueRequest{SubscriptionRef: admin.SubscriptionRef{Name: "failed.ann.lee"}, Count: 1}); err != nil {
+		t.Fatal(err)
+	}
+	victim.expect(billing, "orders.eu")
+	victim.expect(victim.receiver("failed.ann.lee"), "orders.eu")
+	_, err = flooder.NewReceiver(ctx, "failed.ann.lee", nil)
+	wantCondition(t, "reading another user's dead letters", err, goamqp.ErrCondUnauthorizedAccess)
 }

@@ -93,6 +93,7 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 			m.Discarded = true // the policy has changed, or differs among the addresses of a pattern
 			return Message{}, nil
 		}
+		to = model.DeadLetterQueue(to, j.Cursor.Owner, address)
 	}
 	user := rpc.MovedFor + j.Cursor.Payer
 	// The key depends only on replicated state, so a new leader that repeats the move uses the same one.

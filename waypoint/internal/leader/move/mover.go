@@ -14,7 +14,7 @@ import (
 // Mover publishes messages to other addresses on a Leader's behalf.
 type Mover interface {
 	// DeadLetterAddress returns where a subscription on address sends the messages that it drops for cause, or "" if it
-	// discards them. It must not block.
+	// discards them. model.DeadLetterQueue turns the result into the address of a queue. It must not block.
 	DeadLetterAddress(address string, cause model.Cause) string
 	// Move publishes messages in order and returns one error for each, which is nil if the message was stored. It may
 	// block until ctx is done.
