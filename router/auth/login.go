@@ -200,7 +200,7 @@ func (l *Login) Finish(err error) error {
 	}
 	// The admin API logs in for each request, and audits the requests instead.
 	if !anonymous && l.actor.Via == ViaAMQP {
-		l.guard.Note(l.actor, "logged in")
+		l.guard.Note(l.actor, "logged in", "credential", l.Credential())
 	}
 	l.reportProgress(Succeeded)
 	return nil

@@ -41,7 +41,7 @@ func TestG13ClientLoginsAndDeletionsAreAudited(t *testing.T) {
 		}
 		defer c.conn.Close()
 		client := fmt.Sprintf(`.*"user":"app".*"remote":"%s".*`, socket.LocalAddr())
-		wantRecords(1, "logged in"+client)
+		wantRecords(1, "logged in"+client+`"credential":"password `)
 
 		for _, s := range []plainamqp.Subscription{
 			{Address: "orders", Durable: "kept"},
