@@ -202,7 +202,7 @@ func TestAManifestIsAppliedAgainWithoutDisconnectingAndExportedToAnotherCluster(
 
 	s.env = []string{"BILLING=another-secret", "BRIDGE=another-secret"}
 	s.run("diff -f -", manifest, 1, "~ user billing\n-     password: (secret)\n+     password: (new secret)\n~ broker old\n")
-	s.run("apply -f -", manifest, 0, "user billing changed")
+	s.run("apply -f - --yes", manifest, 0, "user billing changed")
 	select {
 	case <-atMember.Done():
 	case <-time.After(timeout):

@@ -31,7 +31,8 @@ func authAPI(t *testing.T, loginRequired bool) (string, func() string) {
 		"GET /v1/roles": []admin.Role{{Name: "monitor", BuiltIn: true}, role}, "POST /v1/roles": role,
 		"PATCH /v1/roles/orders": role, "DELETE /v1/roles/orders": role,
 		"GET /v1/tokens": []admin.Token{token}, "POST /v1/tokens": created, "DELETE /v1/tokens/t1": token,
-		"GET /v1/connections": admin.Connections{
+		"PATCH /v1/users/bob?dry-run=true": user,
+		"GET /v1/connections?user=bob": admin.Connections{
 			Connections: []admin.Connection{{User: "bob", Credential: "password 01"}}, Unreachable: []admin.Unreachable{{Node: "b"}},
 		},
 		"GET /v1/routers": []admin.RouterGrant{grant}, "POST /v1/routers": grant,
