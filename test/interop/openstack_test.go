@@ -60,6 +60,7 @@ func TestOpenStackDriver(t *testing.T) {
 	run("listeners", "threading", "stored", testListeners)
 	run("abandoned servers", "threading", "stored", testAbandonedServers)
 	run("large message to a hung server", "threading", "direct", testLargeMessageToHungServer)
+	run("tokens", "threading", "stored", testDriverTokens)
 	run("options", "threading", "stored", testDriverOptions)
 	run("edge", "threading", "stored", testDriverAtEdge)
 	run("edge", "threading", "direct", testDriverAtEdge)

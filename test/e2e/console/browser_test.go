@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -41,7 +42,8 @@ type tab struct {
 	shots    int
 }
 
-func open(t *testing.T, n *cluster.Node) *tab {
+// open returns a tab that may also visit otherOrigins.
+func open(t *testing.T, n *cluster.Node, otherOrigins ...string) *tab {
 	t.Helper()
 	chromium, err := exec.LookPath("chromium")
 	if err != nil {
@@ -75,7 +77,8 @@ func open(t *testing.T, n *cluster.Node) *tab {
 			go proto.PageHandleJavaScriptDialog{}.Call(b)
 		},
 		func(e *proto.NetworkRequestWillBeSent) {
-			if !strings.HasPrefix(e.Request.URL, n.API().URL+"/") {
+			isAt := func(origin string) bool { return strings.HasPrefix(e.Request.URL, origin+"/") }
+			if !isAt(n.API().URL) && !slices.ContainsFunc(otherOrigins, isAt) {
 				b.report("request to %s", e.Request.URL)
 			}
 		},
