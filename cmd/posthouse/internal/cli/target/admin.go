@@ -54,6 +54,9 @@ func (t *Target) ExplainAPI(err error) error {
 	switch {
 	case errors.Is(err, admin.ErrUnauthenticated) && t.User == "" && t.Token == "":
 		return fmt.Errorf("%s: %s", t.URL, t.loginMissing())
+	case errors.Is(err, admin.ErrUnauthenticated) && isIssuerToken(t.Token):
+		// The node gives the reason, such as a wrong audience or several matching users.
+		return fmt.Errorf("%s: login failed: %w", t.URL, err)
 	case errors.Is(err, admin.ErrUnauthenticated):
 		return fmt.Errorf("%s: %s", t.URL, t.loginRefused())
 	case errors.Is(err, admin.ErrForbidden) && (t.User != "" || t.Token != ""):

@@ -15,10 +15,10 @@ import (
 // HasToken reports whether the settings have a token of either kind.
 func (s *Settings) HasToken() bool { return s.Token != "" || s.TokenFile != "" }
 
-// hasIssuerToken reports whether the token has the three parts of a signed JWT.
-func (s *Settings) hasIssuerToken() bool {
-	return s.TokenFile != "" || strings.Count(string(s.Token), ".") == 2
-}
+func (s *Settings) hasIssuerToken() bool { return s.TokenFile != "" || isIssuerToken(string(s.Token)) }
+
+// isIssuerToken reports whether a token has the three parts of a signed JWT.
+func isIssuerToken(token string) bool { return strings.Count(token, ".") == 2 }
 
 // useIssuerToken logs in with the token of source. user chooses among the users that the token matches, and can be empty.
 func (t *Target) useIssuerToken(source *Settings, user string) (err error) {
