@@ -143,7 +143,9 @@ func (p *provider) useKeys(keys ...jose.JSONWebKey) {
 
 // token returns a new token of billing-app. Glewlwyd uses the scope as the audience.
 func (p *provider) token(ctx context.Context) (string, error) {
-	config := clientcredentials.Config{ClientID: "billing-app", ClientSecret: providerSecret, TokenURL: p.url() + "/token", Scopes: []string{"posthouse"}}
+	config := clientcredentials.Config{
+		ClientID: "billing-app", ClientSecret: providerSecret, TokenURL: p.url() + "/token", Scopes: []string{"posthouse"},
+	}
 	token, err := config.Token(context.WithValue(ctx, oauth2.HTTPClient, p.http))
 	if err != nil {
 		return "", err

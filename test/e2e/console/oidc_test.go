@@ -124,9 +124,19 @@ func TestPersonSignsInThroughARealProvider(t *testing.T) {
 	c := startCompany(t, p, 1)
 	n := c.Nodes[0]
 	must(n.Command("pub", "orders", "hello", "--url", "amqps://"+n.AMQPS, "--token-file", c.billingToken))(t)
+	if _, err := n.Command("whoami", "--token-file", c.billingToken, "--user", "on-call"); !strings.Contains(fmt.Sprint(err), "no login that") {
+		t.Errorf("billing's token for another user: got %v, want the reason for a refusal", err)
+	}
 
 	b := open(t, n, p.origin)
-	press := func(text string) { b.Timeout(timeout).MustElementR("button:enabled", text).MustClick() }
+	// The provider's buttons move while its page fills, so a click by coordinates can miss.
+	press := func(text string) {
+		b.until(`text => {
+			const button = [...document.querySelectorAll('button:enabled')].find(e => e.innerText.trim() === text)
+			button?.click()
+			return !!button
+		}`, text)
+	}
 	b.visit("subscription?name=invoices")
 	b.see("main", "Sign in with corp")
 	b.click("Sign in with corp")
@@ -134,6 +144,7 @@ func TestPersonSignsInThroughARealProvider(t *testing.T) {
 	b.fill("#password", providerSecret)
 	press("OK")
 	press("Grant access")
+	b.until(`() => !document.body.innerText.includes('Grant access')`)
 	press("Continue")
 	b.see("main", "Continue as viewer")
 	b.click("Continue as on-call")
