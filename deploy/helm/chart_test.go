@@ -32,6 +32,7 @@ const (
 	withAdminSecret = `admin: {existingSecret: my-admin, existingSecretKey: pass}`
 	withExtraNames  = `tls: {extraDNSNames: [mq.example.com], extraIPAddresses: [192.0.2.1, "2001:db8::1"]}`
 	withExtras      = `
+fetchKubernetesKeys: true
 extraEnv: [{name: GOMAXPROCS, value: "2"}]
 extraVolumes: [{name: public, secret: {secretName: public-tls}}]
 extraVolumeMounts: [{name: public, mountPath: /run/public}]`

@@ -52,6 +52,10 @@ admin:
   existingSecret: ""
   existingSecretKey: password
 
+# Gives the nodes their service account's token, with which they fetch the API server's signing keys. Pods can then log in
+# with their own service accounts. Leave it off if the cluster's issuer is a public URL, as on EKS, GKE and AKS.
+fetchKubernetesKeys: false
+
 tls:
   # Where the nodes' certificate comes from. Choose before the first install: nodes with different CAs cannot connect.
   #   generated:    Helm creates a CA and a certificate, valid for ten years, and keeps them on upgrades.

@@ -104,6 +104,9 @@ data: /var/lib/posthouse
 auth:
   admin-user: {{ .Values.admin.user | quote }}
   admin-password-file: /run/posthouse/admin/password
+  {{- if .Values.fetchKubernetesKeys }}
+  service-account-dir: /run/posthouse/service-account
+  {{- end }}
 amqp:
   tls: {listen: "0.0.0.0:5671", cert: /run/posthouse/tls/tls.crt, key: /run/posthouse/tls/tls.key}
 admin:

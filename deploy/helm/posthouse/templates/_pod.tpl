@@ -134,6 +134,9 @@ containers:
       - {name: config, mountPath: /etc/posthouse, readOnly: true}
       - {name: tls, mountPath: /run/posthouse/tls, readOnly: true}
       - {name: admin, mountPath: /run/posthouse/admin, readOnly: true}
+      {{- if .Values.fetchKubernetesKeys }}
+      - {name: service-account, mountPath: /run/posthouse/service-account, readOnly: true}
+      {{- end }}
       {{- with .Values.extraVolumeMounts }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
@@ -153,6 +156,15 @@ volumes:
       defaultMode: 288
       items:
         - {key: {{ include "posthouse.adminSecretKey" . | quote }}, path: password}
+  {{- if .Values.fetchKubernetesKeys }}
+  # Kubernetes lets every service account read its keys, so this needs no role.
+  - name: service-account
+    projected:
+      defaultMode: 288
+      sources:
+        - serviceAccountToken: {path: token}
+        - configMap: {name: kube-root-ca.crt}
+  {{- end }}
   {{- with .Values.extraVolumes }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
