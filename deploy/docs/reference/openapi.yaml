@@ -3,6 +3,13 @@ components:
   schemas:
     Account:
       properties:
+        logins:
+          description: The issuers' tokens that log in as the user.
+          items:
+            $ref: "#/components/schemas/Login"
+          type:
+            - array
+            - "null"
         name:
           description: User name.
           type: string
@@ -804,17 +811,19 @@ components:
             - array
             - "null"
         kind:
-          description: The kind of object.
+          description: Its kind.
           enum:
             - policy
             - caps
             - role
+            - issuer
             - user
             - router
             - broker
             - subscription
             - queue
             - broker-rule
+            - revoked-certificate
           type: string
         loss:
           description: What the change destroys, apart from the result's effect.
@@ -828,6 +837,13 @@ components:
         pending:
           description: The request failed before this change was confirmed.
           type: boolean
+        revokes:
+          description: The passwords or the certificate whose connections the change closes.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
       required:
         - kind
         - name
@@ -1005,6 +1021,9 @@ components:
           type: string
         containerId:
           description: The client's AMQP container ID.
+          type: string
+        credential:
+          description: What the client logged in with, such as password ID or certificate SERIAL.
           type: string
         id:
           description: NODE/NUMBER.
@@ -1959,6 +1978,40 @@ components:
         - roles
         - loginRequired
       type: object
+    Issuer:
+      properties:
+        audience:
+          description: The aud claim that a token must have.
+          type: string
+        error:
+          description: Why the latest fetch has failed.
+          type: string
+        fetchedAt:
+          description: The last successful fetch. Absent if meta's current leader has had none.
+          format: date-time
+          type: string
+        keys:
+          description: The IDs of the keys in use.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        name:
+          description: The issuer's name.
+          type: string
+        staticKeys:
+          description: The keys come from the manifest, and are not fetched.
+          type: boolean
+        url:
+          description: The iss claim of its tokens.
+          type: string
+      required:
+        - name
+        - url
+        - audience
+        - keys
+      type: object
     LimitDrops:
       properties:
         bytes:
@@ -2262,6 +2315,22 @@ components:
       required:
         - links
       type: object
+    Login:
+      properties:
+        claim:
+          description: A claim such as sub or groups, or a dotted path.
+          type: string
+        issuer:
+          description: The issuer's name.
+          type: string
+        value:
+          description: The claim's value, or one of its elements.
+          type: string
+      required:
+        - issuer
+        - claim
+        - value
+      type: object
     Manifest:
       properties:
         brokerRules:
@@ -2278,6 +2347,13 @@ components:
           type:
             - array
             - "null"
+        issuers:
+          description: The token issuers.
+          items:
+            $ref: "#/components/schemas/ManifestIssuer"
+          type:
+            - array
+            - "null"
         policy:
           additionalProperties: {}
           description: "As in get-policy: default, policies, default-user, and the users' caps."
@@ -2286,6 +2362,13 @@ components:
           description: Queues, with the operator's limits.
           items:
             $ref: "#/components/schemas/ManifestQueue"
+          type:
+            - array
+            - "null"
+        revokedCertificates:
+          description: Client certificates to revoke. They are never pruned.
+          items:
+            $ref: "#/components/schemas/RevokedCertificate"
           type:
             - array
             - "null"
@@ -2365,6 +2448,47 @@ components:
         - name
         - urls
       type: object
+    ManifestIssuer:
+      properties:
+        audience:
+          description: The aud claim that a token must have.
+          type: string
+        ca:
+          $ref: "#/components/schemas/Secret"
+          description: PEM certificates that verify the issuer.
+        consoleCallback:
+          description: That client's redirect URI.
+          type: string
+        consoleClient:
+          description: The console's client ID at the issuer.
+          type: string
+        consoleScopes:
+          description: The scopes that the console requests besides openid.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        consoleSecret:
+          $ref: "#/components/schemas/Secret"
+          description: That client's secret.
+        keys:
+          $ref: "#/components/schemas/Secret"
+          description: A JSON Web Key Set. If it is absent, the keys are fetched.
+        minSession:
+          description: How long a connection lasts even if its token expires earlier. The default is 1h.
+          type: string
+        name:
+          description: The issuer's name.
+          type: string
+        url:
+          description: The iss claim of its tokens.
+          type: string
+      required:
+        - name
+        - url
+        - audience
+      type: object
     ManifestQueue:
       properties:
         address:
@@ -2378,9 +2502,19 @@ components:
       type: object
     ManifestUser:
       properties:
+        logins:
+          description: The issuers' tokens that log in as the user.
+          items:
+            $ref: "#/components/schemas/Login"
+          type:
+            - array
+            - "null"
         name:
           description: User name.
           type: string
+        oldPassword:
+          $ref: "#/components/schemas/Secret"
+          description: A second valid password, while clients move to the first.
         password:
           $ref: "#/components/schemas/Secret"
           description: Absent if the user logs in only with a client certificate or a token.
@@ -3210,7 +3344,7 @@ components:
           description: The version now in force.
           type: string
         warnings:
-          description: The limits in the policy that exceed the disk volume.
+          description: Limits that exceed the disk volume, and dead-letter queues that users share.
           items:
             type: string
           type:
@@ -3720,6 +3854,17 @@ components:
       required:
         - pattern
         - drops
+      type: object
+    RevokedCertificate:
+      properties:
+        description:
+          description: Whose it was, and why it is revoked. At most 256 bytes.
+          type: string
+        serial:
+          description: The certificate's serial number in hexadecimal. A request may have colons in it.
+          type: string
+      required:
+        - serial
       type: object
     Role:
       properties:
@@ -4465,9 +4610,15 @@ components:
     UpdateUserRequest:
       additionalProperties: false
       properties:
+        keepOldPassword:
+          description: The password that is replaced stays valid. A user can have two.
+          type: boolean
         password:
           description: New password. The empty string removes the password.
           type: string
+        retireOldPassword:
+          description: Remove the password that an earlier request has kept.
+          type: boolean
         roles:
           description: Replaces the user's roles.
           items:
@@ -4505,6 +4656,20 @@ components:
         name:
           description: User name.
           type: string
+        passwords:
+          description: Names the current password, and then the old one, as a connection's credential does.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        revokes:
+          description: "Only from update-user: the passwords that the change makes invalid."
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         roles:
           description: The user has the permissions of all these roles, and no others.
           items:
@@ -5734,6 +5899,48 @@ paths:
       tags:
         - dead-letters
       x-role: monitor
+  /v1/issuers:
+    get:
+      operationId: list-issuers
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                items:
+                  $ref: "#/components/schemas/Issuer"
+                type:
+                  - array
+                  - "null"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the token issuers, and the state of their keys
+      tags:
+        - issuers
+      x-role: administrator
   /v1/links:
     get:
       operationId: list-links
@@ -6556,6 +6763,150 @@ paths:
       tags:
         - queues
       x-role: operator
+  /v1/revoked-certificates:
+    get:
+      operationId: list-revoked-certificates
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                items:
+                  $ref: "#/components/schemas/RevokedCertificate"
+                type:
+                  - array
+                  - "null"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the revoked client certificates
+      tags:
+        - revoked-certificates
+      x-role: administrator
+    post:
+      description: Connections that logged in with it are closed. The revocation outlasts the removal of its user.
+      operationId: revoke-certificate
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/RevokedCertificate"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/RevokedCertificate"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Revoke a client certificate
+      tags:
+        - revoked-certificates
+      x-role: administrator
+  /v1/revoked-certificates/{serial}:
+    delete:
+      operationId: unrevoke-certificate
+      parameters:
+        - description: The certificate's serial number in hexadecimal.
+          in: path
+          name: serial
+          required: true
+          schema:
+            description: The certificate's serial number in hexadecimal.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/RevokedCertificate"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Accept a revoked client certificate again
+      tags:
+        - revoked-certificates
+      x-role: administrator
   /v1/roles:
     get:
       operationId: list-roles
@@ -9160,7 +9511,7 @@ paths:
         - users
       x-role: any
     patch:
-      description: Connections that logged in with the old password are closed, and links that the new roles do not permit are detached. Setting the same password closes nothing.
+      description: Connections that logged in with a password that becomes invalid are closed, and links that the new roles do not permit are detached. Setting the same password closes nothing.
       operationId: update-user
       parameters:
         - description: Its name.
@@ -9170,6 +9521,13 @@ paths:
           schema:
             description: Its name.
             type: string
+        - description: Report the result, and change nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Report the result, and change nothing.
+            type: boolean
       requestBody:
         content:
           application/json:
