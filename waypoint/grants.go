@@ -43,7 +43,13 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	case *pb.ReportLossRequest:
 		return nil // it only makes subscribers expect a gap, and must be heard even after the grant has shrunk
 	case *pb.RefreshKeysRequest:
-		return nil // any client can cause it with a forged token, and the leader limits the fetches
+		if len(m.Issuers) == 0 {
+			return fmt.Errorf("router %s has asked for new keys, but named no issuer", from)
+		}
+		// An edge verifies tokens too, so it may ask. The leader limits the fetches.
+		if guard.Admit(from, false) == nil {
+			return nil
+		}
 	case *pb.Hello, *pb.WithdrawRequest:
 	case *pb.OpenRequest:
 		p := guard.UserAt(m.Identity.GetOwner(), from)

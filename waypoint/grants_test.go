@@ -46,7 +46,9 @@ func TestG13RestrictedRoutersMayRequestOnlyWhatIsGranted(t *testing.T) {
 		{"r", &pb.FinishTransactionRequest{Id: &pb.TransactionID{Router: "r"}}, true},
 		{"edge", &pb.ReportLossRequest{Router: "edge"}, true},
 		{"edge", &pb.NodeQueryRequest{Op: QueryPing}, true},
-		{"edge", &pb.RefreshKeysRequest{}, true},
+		{"edge", &pb.RefreshKeysRequest{Issuers: []string{"corp"}}, true},
+		{"r", &pb.RefreshKeysRequest{Issuers: []string{"corp"}}, true},
+		{"stranger", &pb.RefreshKeysRequest{Issuers: []string{"corp"}}, false},
 		{"edge", &pb.GetKeyFetchesRequest{}, false},
 
 		{"r", &pb.Hello{Router: "b"}, false},

@@ -19,7 +19,7 @@ issuers:
     ca: {env: CA}
     console-client: console
     console-secret: {env: SECRET}
-    console-callback: https://posthouse.example/callback
+    console-callback: https://posthouse.example/console/callback
   - {name: lab, url: "https://issuer.example", audience: posthouse, keys: {env: KEYS}, min-session: 0}
 users:
   - {name: billing, roles: [], logins: [{issuer: corp, sub: "shop:billing"}, {issuer: lab, claim: groups, value: sre}]}

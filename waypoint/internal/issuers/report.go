@@ -31,6 +31,9 @@ func ReportUnknownKeys(ctx context.Context, guard *auth.Guard, leaders rpc.Calle
 			pending.Delete(issuer)
 			req.Issuers = append(req.Issuers, issuer.(string))
 		}
+		if len(req.Issuers) == 0 {
+			continue // the previous report has taken the name
+		}
 		// After a failure, the client's next attempt to log in causes another report.
 		_, _ = leaders.CallLeader(ctx, rpc.MetaGroup, req)
 		sleep(ctx, time.Second)
