@@ -127,8 +127,8 @@ func (r tailReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// queuePayer returns the user to charge if the letter creates a queue, or "". Whoever pays for a backlog also pays for its own
-// dead-letter queue, or a user could leave any number of them behind. Meta charges no one for a queue that the policy names in full.
+// queuePayer returns the user to charge if the letter creates a queue, or "". Whoever pays for a queue also pays for its
+// dead-letter queue, or a user could leave any number of them behind. Meta charges no one for a fixed one, or for the user's own.
 func queuePayer(l *leader.MovedMessage) string {
 	payer := strings.TrimPrefix(l.User, rpc.MovedFor)
 	isRequeued := l.DeadLetterOf == 0 // an operator has chosen the address

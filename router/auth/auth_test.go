@@ -3,6 +3,7 @@ package auth
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 	"testing"
@@ -125,6 +126,31 @@ func TestFailedLoginRecordsAreBounded(t *testing.T) {
 	limited.Flush()
 	if text := log.String(); strings.Count(text, "\n") > 1000 || !strings.Contains(text, "10.0.0.1") || strings.Contains(text, token) {
 		t.Errorf("want a bounded log that ends with the guess, without its token; got %d bytes", len(text))
+	}
+}
+
+func TestFirstLoginOfEachUserIsRecorded(t *testing.T) {
+	var log strings.Builder
+	limited := loglimit.New(slog.NewTextHandler(&log, nil))
+	g := guardWith(t, Config{Audit: slog.New(limited)}, func(s *State) {
+		for i := range 500 {
+			s.Users[fmt.Sprint("pump-", i)] = NewUser()
+		}
+	})
+	for name := range g.State().Users {
+		for range 4 {
+			l := g.Login(ViaAMQP, "10.0.0.1:1")
+			l.Finish(l.Certificate(name, "01"))
+		}
+	}
+	limited.Flush()
+	for name := range g.State().Users {
+		if !strings.Contains(log.String(), `"logged in" interface=amqp user=`+name+" ") {
+			t.Fatalf("no record of %s", name)
+		}
+	}
+	if !strings.Contains(log.String(), "left out") {
+		t.Error("repeated logins are not limited")
 	}
 }
 

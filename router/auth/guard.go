@@ -47,6 +47,7 @@ type Guard struct {
 
 	unknownKey atomic.Pointer[func(issuer string)] // see OnUnknownKey
 
+	recent   recentUsers
 	failures failureTable
 	hashing  account.Slots // keeps password hashes to half of the cores
 
@@ -233,12 +234,13 @@ func (g *Guard) auditFor(a Actor) *slog.Logger {
 	return g.cfg.Audit.With(attrs...)
 }
 
-// Audit records an operator's action in the audit log, however many there are. attrs must not contain secrets.
+// Audit records an event however many there are, so its rate needs another bound, such as a commit for each.
+// attrs must not contain secrets.
 func (g *Guard) Audit(a Actor, message string, attrs ...any) {
 	g.auditFor(a).InfoContext(loglimit.Keep(), message, attrs...)
 }
 
-// Note records an event that changes nothing, or that any user can cause. Unlike with Audit, repeats may be left out.
+// Note records an event that changes nothing, or that any user can cause cheaply. Unlike with Audit, repeats may be left out.
 func (g *Guard) Note(a Actor, message string, attrs ...any) { g.auditFor(a).Info(message, attrs...) }
 
 // Denied counts a denial and records it in the audit log.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"sync"
 	"time"
 )
 
@@ -200,10 +201,34 @@ func (l *Login) Finish(err error) error {
 	}
 	// The admin API logs in for each request, and audits the requests instead.
 	if !anonymous && l.actor.Via == ViaAMQP {
-		l.guard.Note(l.actor, "logged in", "credential", l.Credential())
+		record := l.guard.Note
+		if l.guard.recent.add(l.actor.User) {
+			record = l.guard.Audit // a fleet that reconnects exceeds the log's allowance
+		}
+		record(l.actor, "logged in", "credential", l.Credential())
 	}
 	l.reportProgress(Succeeded)
 	return nil
+}
+
+// recentUsers is the set of users who have logged in. It is emptied every hour, so that removed users do not accumulate.
+type recentUsers struct {
+	mu    sync.Mutex
+	names map[string]bool
+	since time.Time
+}
+
+// add reports whether the user is new to the set.
+func (r *recentUsers) add(user string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if time.Since(r.since) >= time.Hour {
+		r.names = map[string]bool{}
+		r.since = time.Now()
+	}
+	isNew := !r.names[user]
+	r.names[user] = true
+	return isNew
 }
 
 // LoginFailed counts and logs a failed login. It does not count against the source, so call it directly only for a

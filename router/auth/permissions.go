@@ -86,6 +86,16 @@ func (s *State) permissions(name string) *Permissions {
 	return p
 }
 
+// CountReceivers returns the number of users whose roles permit them to receive from some address.
+func (s *State) CountReceivers() (count int) {
+	for name := range s.Users {
+		if len(s.permissions(name).patterns[Receive]) > 0 {
+			count++
+		}
+	}
+	return count
+}
+
 // CheckReceive returns an error unless the roles of a user permit it to receive from a canonical address.
 func (s *State) CheckReceive(user, address string) error {
 	return s.permissions(user).Check(Receive, address)

@@ -129,6 +129,17 @@ func (g *Grant) Payer(user string) string {
 	return user
 }
 
+// NarrowingLoss describes what clients lose if next replaces g, the grant called name. It is empty if next allows all that g does.
+// Neither may be nil.
+func (g *Grant) NarrowingLoss(name string, next *Grant) string {
+	losesUser := slices.ContainsFunc(g.Users, func(user string) bool { return !next.AllowsUser(user) })
+	losesAddress := slices.ContainsFunc(g.Addresses, func(pattern string) bool { return !next.AllowsAddress(pattern) })
+	if losesUser || losesAddress || g.Interior != next.Interior {
+		return fmt.Sprintf("narrows the router grant %s, and closes the connections and links that it no longer allows", name)
+	}
+	return ""
+}
+
 // AllowsAddress reports whether the router may use an address.
 func (g *Grant) AllowsAddress(address string) bool {
 	address, _ = model.CutWaypointOutput(address)

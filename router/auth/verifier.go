@@ -105,11 +105,6 @@ func (v *Verifier) Keys(mechanism string) (salt []byte, iterations int, storedKe
 	return v.data[:saltSize], v.iterations, keys[:len(keys)/2], keys[len(keys)/2:]
 }
 
-// Matches reports whether password is the verifier's.
-func (v *Verifier) Matches(password string) bool {
-	return findVerifier([]*Verifier{v}, password) != nil
-}
-
 // findVerifier returns the verifier that matches a password, or nil. The verifiers share their salt, so one hash serves all.
 func findVerifier(verifiers []*Verifier, password string) *Verifier {
 	if len(verifiers) == 0 || len(password) > maxPasswordBytes {

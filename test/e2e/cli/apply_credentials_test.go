@@ -28,6 +28,16 @@ func TestApplyRotatesPasswordsAndKeepsRevocations(t *testing.T) {
 	s.refuses("apply -f -", second, 2, "closes 2 connections of app")
 	s.run("apply -f - --prune --yes", second+"revoked-certificates: []", 0, "user app changed")
 	s.run("user retire-password app", "", 0, "has no old password")
+	s.run("apply -f -", exported, 0, "user app unchanged")
+	s.refuses("apply -f -", "users: [{name: app, roles: [], password: {env: FIRST}, old-password: keep}]", 1, "would revoke the current one")
+
+	s.run("apply -f -", both, 0, "user app changed")
+	s.run("user passwd app --password-stdin --yes", "second-secret", 0)
+	s.run("user retire-password app", "", 0, "has no old password")
+
+	s.run("apply -f -", "routers: [{name: shop, users: [app]}]", 0, "router shop created")
+	s.run("apply -f -", "routers: [{name: shop, users: ['*']}]", 0, "router shop changed")
+	s.refuses("apply -f -", "routers: [{name: shop, users: [app]}]", 2, "narrows the router grant shop")
 	s.run("cert revoked", "", 0, "0123")
 	if _, err := moved.NewSession(t.Context(), nil); err != nil {
 		t.Errorf("the connection with the new password: %v", err)

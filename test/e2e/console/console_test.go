@@ -1,6 +1,7 @@
 package console
 
 import (
+	"crypto/tls"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -278,7 +279,7 @@ func TestOperatorCanRequeueAndCloseAStalledConnection(t *testing.T) {
 func TestAdministratorEditsUsersAndPolicyButMonitorCannot(t *testing.T) {
 	ca := t.TempDir()
 	must(certs.InitCA(ca, "test", time.Hour))(t)
-	n := cluster.Start(t, cluster.Options{Nodes: 1, CA: ca}).Nodes[0]
+	n := cluster.Start(t, cluster.Options{Nodes: 1, CA: ca, AMQPS: true}).Nodes[0]
 	b := open(t, n)
 	logIn := func(user, password string) {
 		b.fill("[name=user]", user)
@@ -301,6 +302,17 @@ func TestAdministratorEditsUsersAndPolicyButMonitorCannot(t *testing.T) {
 	b.click("Save user")
 	b.see("#users", "monitor, orders")
 
+	conn := must(goamqp.Dial(t.Context(), "amqps://"+n.AMQPS, &goamqp.ConnOptions{
+		SASLType:  goamqp.SASLTypePlain("eve", "open sesame"),
+		TLSConfig: &tls.Config{RootCAs: n.API().HTTPClient.Transport.(*http.Transport).TLSClientConfig.RootCAs},
+	}))(t)
+	defer conn.Close()
+	b.click("^eve$")
+	b.fill("#user [name=password]", "open barley")
+	b.click("Save user")
+	b.see("#effects", "Closes 1 connection of eve")
+	b.click("Change password")
+
 	must(n.API().CreateSubscription(t.Context(), admin.CreateSubscriptionRequest{Name: "billing", Address: "orders.eu", Owner: "eve"}))(t)
 	for range 3 {
 		must(n.API().Publish(t.Context(), admin.PublishRequest{Address: "orders.eu"}))(t)
@@ -313,7 +325,7 @@ func TestAdministratorEditsUsersAndPolicyButMonitorCannot(t *testing.T) {
 	b.see("#rules", "default-max-messages: 1")
 
 	b.follow(func() { b.MustElementR("button", "Log out").MustClick() })
-	logIn("eve", "open sesame")
+	logIn("eve", "open barley")
 	b.click("^billing$")
 	b.see("#drops", "2 messages")
 	// Eve owns the subscription, and redelivery is the one action of an owner.

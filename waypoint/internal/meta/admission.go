@@ -76,6 +76,12 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	// The payer is the owner, or for a queue the user whose client caused it, if one is recorded.
 	user := s.payer()
 	caps := policy.CapsFor(user)
+	if s.Identity.Queue && policy.IsDeadLetterAddress(s.Address) {
+		// A user at its caps still needs a dead-letter queue for each of its queues.
+		for _, limit := range []*uint64{&caps.MaxQueues, &caps.MaxSubscriptions, &caps.MaxBytes} {
+			*limit += min(*limit, model.Unlimited-*limit) // doubles it without overflow
+		}
+	}
 	held := ad.quotas.held(user)
 	var inherited uint64
 	if old := ad.machine.sub(s.Replaces); old != nil && !old.State.ended() {

@@ -28,7 +28,11 @@ func wantGranted(t *testing.T, err error) {
 func TestG15QueuesCountAgainstTheirCreator(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		c.setPolicy(model.Policy{
-			Rules:      []model.Rule{{Pattern: "jobs/#", Type: model.Queue}, {Pattern: "named", Type: model.Queue}},
+			Rules: []model.Rule{
+				{Pattern: "jobs/#", Type: model.Queue, DeadLetterAddress: "failed.${user}"},
+				{Pattern: "named", Type: model.Queue},
+				{Pattern: "failed.#", Type: model.Queue},
+			},
 			UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxQueues: 1, MaxBytes: 8 * mib}},
 		})
 		open := func(user, address string) (maxBytes uint64, err error) {
@@ -50,6 +54,12 @@ func TestG15QueuesCountAgainstTheirCreator(t *testing.T) {
 		wantQueue("alice", "jobs/1", 8*mib)
 		wantQueue("bob", "jobs/1", 8*mib)   // it exists, so it costs nothing
 		wantQueue("bob", "named", 1024*mib) // the operator's
+
+		// At its caps, a user gets its own dead-letter queue and one for its queue, but no more.
+		wantQueue("alice", "failed.alice", 1024*mib)
+		wantQueue("alice", "failed.queue:jobs/1", 8*mib)
+		_, err := open("alice", "failed.alice.2")
+		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "max-queues")
 	})
 }
 

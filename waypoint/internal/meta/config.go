@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -49,6 +50,8 @@ type Config struct {
 	Trusts func(router string) bool
 	// Removed reports whether a router is a former member, which gets no lease and is forgotten once its last one has ended.
 	Removed func(router string) bool
+	// Audit writes to the audit log; see auth.Guard.Audit.
+	Audit func(actor auth.Actor, message string, attrs ...any)
 	// Keys serves the requests about the issuers' keys. It is required if there are any such requests.
 	Keys KeyFetcher
 

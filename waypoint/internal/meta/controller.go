@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -49,6 +50,15 @@ type env struct {
 	proposer *proposer
 	verifier *verifier
 	turns    *turnQueue
+}
+
+// audit records, under the owner's name, a committed change that can cost s its backlog.
+func (e *env) audit(s *Subscription, message string, attrs ...any) {
+	if s.Identity.Volatile {
+		return // its backlog always ends with its links
+	}
+	subject := []any{"subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner}
+	e.cfg.Audit(auth.Actor{Via: auth.ViaAMQP}, message, append(subject, attrs...)...)
 }
 
 // newController builds a controller. It starts serving at once, or in a new cluster as soon as the seed is committed.

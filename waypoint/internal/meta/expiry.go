@@ -78,7 +78,7 @@ func (ex *expirer) expire(id, gen uint64) {
 	ex.proposer.add(&pb.MetaExpire{Id: id, Gen: gen}, func(out outcome) {
 		delete(ex.pending, id)
 		if s := ex.machine.sub(id); out.code == codeOK && s != nil {
-			ex.log.Info("durable subscription expired", "subscription", s.Name(), "id", id, "address", s.Address, "owner", s.Identity.Owner)
+			ex.audit(s, "durable subscription expired")
 			ex.lifecycle.advance(id)
 		}
 	})

@@ -370,12 +370,16 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	if !ok {
 		return
 	}
-	if lowered := s.Limits.LoweredBy(limits); lowered != "" && o.in.RefuseLowerLimits {
+	lowered := s.Limits.LoweredBy(limits)
+	if lowered != "" && o.in.RefuseLowerLimits {
 		q.fail(errLowers(s, lowered))
 		return
 	}
 	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: client.Encode(), Limits: limits.Encode()}
-	ls.lifecycle.changeLimits(s, limits, set, func(outcome) {
+	ls.lifecycle.changeLimits(s, limits, set, func(out outcome) {
+		if out.code == codeOK && lowered != "" {
+			ls.audit(s, "client lowered a subscription's limits", "change", lowered)
+		}
 		o.limitsRecorded = true
 		ls.continueOpen(q, o)
 	})

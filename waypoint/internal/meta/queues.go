@@ -200,7 +200,9 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 		c.CreatedBy = "policy"
 	}
 	// The operator has asked for a queue that the policy names in full. Its size must not depend on who uses it first.
-	named := policy.For(address).Pattern == address || policy.DeadLetterAddressOfQueue(address) == address
+	// That includes the user's own dead-letter queue: there are no more of those than users.
+	ownDeadLetters := model.DeadLetterQueue(policy.DeadLetterAddressOfQueue(address), user, "")
+	named := policy.For(address).Pattern == address || ownDeadLetters == address
 	if !declared || !named {
 		c.Creator = user
 	}

@@ -3,12 +3,16 @@ package meta
 import (
 	"log/slog"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // withStubs fills in what a node provides and the test has not set.
 func withStubs(c Config) Config {
+	if c.Audit == nil {
+		c.Audit = func(auth.Actor, string, ...any) {}
+	}
 	if c.Removed == nil {
 		c.Removed = func(string) bool { return false }
 	}

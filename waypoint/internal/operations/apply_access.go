@@ -195,14 +195,17 @@ func (p *plan) planRouters() {
 		if !p.check(at, listed.add(grant.Name)) {
 			continue
 		}
-		before := grantEntries(p.access.Routers[grant.Name])
+		before := p.access.Routers[grant.Name]
 		if before == nil {
 			p.check(at, p.a.checkNewGrant(grant.Name))
 		}
 		p.access.Routers[grant.Name] = &auth.Grant{Interior: grant.Interior}
 		_, err := updateGrant(p.access, grant.Name, &grant.Users, &grant.Addresses)
 		p.check(at, err)
-		p.record("router", grant.Name, before, grantEntries(p.access.Routers[grant.Name]))
+		c := p.record("router", grant.Name, grantEntries(before), grantEntries(p.access.Routers[grant.Name]))
+		if before != nil {
+			c.Loss = before.NarrowingLoss(grant.Name, p.access.Routers[grant.Name])
+		}
 	}
 }
 

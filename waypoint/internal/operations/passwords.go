@@ -42,7 +42,7 @@ func setPassword(u *auth.User, password string, keepOld bool) (err error) {
 		if current, err = auth.NewVerifierBeside(old, password); err != nil {
 			return invalidf("password: %v", err)
 		}
-	case current == u.Password:
+	case current == u.Password && keepOld:
 		// A repeated request must not push the old password out.
 		return nil
 	}
@@ -64,12 +64,18 @@ func revokedPasswords(before, after *auth.User) (credentials []string) {
 func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error) {
 	current := existingVerifier(u, wanted.Password, u.Password)
 	old := existingVerifier(u, wanted.OldPassword, u.OldPassword)
+	replacesPassword := u.Password != nil && current != u.Password && wanted.Password.Value != ""
+	if replacesPassword && wanted.OldPassword.Keep {
+		return errors.New("old-password: no value is given, so the new password would revoke the current one; " +
+			"supply the current one here, or remove the field")
+	}
 	if current == nil {
 		if current, err = p.newVerifier("password", wanted.Password, old); err != nil {
 			return err
 		}
 	}
-	if old == nil {
+	// An export from the middle of a rotation must still apply when there is no old password left to keep.
+	if old == nil && !wanted.OldPassword.Keep {
 		if old, err = p.newVerifier("old-password", wanted.OldPassword, current); err != nil {
 			return err
 		}

@@ -201,9 +201,9 @@ func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 	return warnings
 }
 
-// deadLetterWarnings describes the dead-letter queues that users would share. It ignores their roles, which can change later.
+// deadLetterWarnings describes the dead-letter queues that users would share. It ignores from which addresses they may receive.
 func (a *Admin) deadLetterWarnings(p *model.Policy) (warnings []string) {
-	if state := a.cfg.Guard.State(); state == nil || len(state.Users) == 0 {
+	if state := a.cfg.Guard.State(); state == nil || state.CountReceivers() < 2 {
 		return nil
 	}
 	for _, to := range p.SharedDeadLetterAddresses() {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -113,7 +114,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 	}
 	if r.Replaced != 0 {
 		s.audit("client replaced a subscription",
-			"subscription", r.Name, "id", r.Replaced, "new-address", r.Address, "new-selector", r.Selector)
+			"subscription", r.Name, "id", r.Replaced, "new-address", r.Address, "new-selector", fmt.Sprintf("%.2048s", r.Selector))
 	}
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))

@@ -80,7 +80,8 @@ func TestAdminSecretMustBeAValidPasswordOrVerifier(t *testing.T) {
 				t.Fatal(err)
 			}
 			v, err := c.Auth.AdminVerifier()
-			if (valid && (err != nil || !v.Matches("open sesame"))) || (!valid && (err == nil || strings.Contains(err.Error(), secret))) {
+			matches := (&auth.User{Password: v}).FindPassword("open sesame") != nil
+			if (valid && (err != nil || !matches)) || (!valid && (err == nil || strings.Contains(err.Error(), secret))) {
 				t.Errorf("%q in %q: %v", secret, path, err)
 			}
 		}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -105,6 +106,22 @@ func confirmRemoval(verb, thing string, effects ...string) func(*request) (*conf
 	}
 }
 
+func (r *request) userUpdate() admin.UpdateUserRequest {
+	req := admin.UpdateUserRequest{NameRef: r.nameRef(), Roles: new(append([]string{}, r.http.PostForm["roles"]...))}
+	if password := r.Form("password"); password != "" {
+		req.Password = &password
+	}
+	return req
+}
+
+func previewUserUpdate(r *request) (*confirmation, error) {
+	closed, err := loss.OfUserUpdate(r.ctx, r.api, r.userUpdate())
+	return &confirmation{
+		Question: "Change the password of " + r.Form("name") + "?", Effects: sentences(closed), Button: "Change password",
+		Destructive: true, Unneeded: len(closed) == 0,
+	}, err
+}
+
 var userActions = map[string]action{
 	"add-user": {next: "users", run: func(r *request) (string, error) {
 		u, err := r.api.CreateUser(r.ctx, admin.CreateUserRequest{
@@ -112,15 +129,11 @@ var userActions = map[string]action{
 		})
 		return "Added the user " + u.Name + ".", err
 	}},
-	"update-user": {next: "users", run: func(r *request) (string, error) {
+	"update-user": {preview: previewUserUpdate, next: "users", run: func(r *request) (string, error) {
 		if err := checkUnchanged(r, r.api.Users, func(u admin.User) string { return fingerprint(u.Name, u.Roles) }); err != nil {
 			return "", err
 		}
-		req := admin.UpdateUserRequest{NameRef: r.nameRef(), Roles: new(append([]string{}, r.http.PostForm["roles"]...))}
-		if password := r.Form("password"); password != "" {
-			req.Password = &password
-		}
-		u, err := r.api.UpdateUser(r.ctx, req)
+		u, err := r.api.UpdateUser(r.ctx, r.userUpdate())
 		return "Updated the user " + u.Name + ".", err
 	}},
 	"remove-user": {

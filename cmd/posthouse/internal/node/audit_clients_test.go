@@ -72,3 +72,30 @@ func TestG13ClientLoginsAndDeletionsAreAudited(t *testing.T) {
 	}
 	wantRecords(3, "logged in") // with that of managerWith, and without the anonymous clients
 }
+
+func TestG13ClientCannotDropABacklogUnaudited(t *testing.T) {
+	t.Parallel()
+	auditFile := filepath.Join(t.TempDir(), "audit")
+	c := connect(t, start(t, "--log.audit-file", auditFile))
+	visit := func(s plainamqp.Subscription) {
+		subscriber, err := plainamqp.Subscribe(c.ctx, c.conn, s)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := subscriber.Unsubscribe(c.ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	visit(plainamqp.Subscription{Address: "orders", Durable: "billing"})
+	visit(plainamqp.Subscription{Address: "orders", Durable: "billing", Limits: map[string]any{plainamqp.PropExpiresAfter: "1s"}})
+	const deletions = 120 // more than the log's allowance for a user
+	for i := range deletions {
+		visit(plainamqp.Subscription{Address: "orders", Durable: fmt.Sprint("decoy", i), Remove: true})
+	}
+	for pattern, count := range map[string]int{"client deleted": deletions, "client lowered.*billing": 1, `expired.*"owner":"anonymous"`: 1} {
+		waitFor(t, "the audit log has "+pattern, func() bool {
+			log, _ := os.ReadFile(auditFile)
+			return len(regexp.MustCompile(pattern).FindAll(log, -1)) == count
+		})
+	}
+}

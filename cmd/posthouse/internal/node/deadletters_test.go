@@ -138,8 +138,10 @@ func TestG15FloodEvictsNoDeadLettersOfOthers(t *testing.T) {
 		own := []string{"orders.*", "jobs.*", "failed.${user}"}
 		return managerWith(t, n, admin.CreateRoleRequest{Name: name, Send: own, Receive: own, Create: own})
 	}
+	victim := logIn("ann.lee")
+	managerWith(t, n, admin.CreateRoleRequest{Name: "sender", Send: []string{"#"}})
 	wantWarnings("failed.all", 0)
-	victim, flooder := logIn("ann.lee"), logIn("ann")
+	flooder := logIn("ann")
 	wantWarnings("failed.all", 1)
 	wantWarnings("failed.${user}", 0)
 
@@ -171,9 +173,9 @@ func TestG15FloodEvictsNoDeadLettersOfOthers(t *testing.T) {
 	queues, err := n.client().DeadLetterQueues(ctx)
 	var got []string
 	for _, q := range queues {
-		got = append(got, fmt.Sprintf("%s has %d, paid by %s", q.Address, q.Subscription.Messages, q.Subscription.Creator))
+		got = append(got, fmt.Sprintf("%s has %d, paid by %q", q.Address, q.Subscription.Messages, q.Subscription.Creator))
 	}
-	want := []string{"failed.ann has 3, paid by ann", "failed.ann.lee has 2, paid by ann.lee", "failed.queue:jobs.x has 3, paid by ann"}
+	want := []string{`failed.ann has 3, paid by ""`, `failed.ann.lee has 2, paid by ""`, `failed.queue:jobs.x has 3, paid by "ann"`}
 	if !slices.Equal(got, want) {
 		t.Fatalf("got %q, %v; want %q", got, err, want)
 	}

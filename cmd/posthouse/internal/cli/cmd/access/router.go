@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -70,19 +71,31 @@ func newRouterSet(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set NAME",
 		Short: "Change a router grant",
-		Long:  "Change a router grant. --users replaces all its users, and --address all its addresses.",
+		Long:  "Change a router grant. --users replaces all its users, and --address all its addresses. Asks before it takes any away.",
 		Example: `  posthouse router set factory --users sensor
   posthouse router set factory --users ''   # no users`,
 		Args: cobra.ExactArgs(1),
 	}
-	cmd.RunE = command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.RouterGrant, error) {
+	confirm := command.NewConfirmationWithoutDryRun(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		request := admin.UpdateRouterGrantRequest{NameRef: admin.NameRef{Name: args[0]},
 			Users: command.Replacement(cmd, "users", g.Users), Addresses: command.Replacement(cmd, "address", g.Addresses)}
 		if request.Users == nil && request.Addresses == nil {
-			return admin.RouterGrant{}, exit.Usagef("nothing to change; pass --users or --address")
+			return exit.Usagef("nothing to change; pass --users or --address")
 		}
-		return env.Admin.UpdateRouterGrant(ctx, request)
-	}, printGrant("changed"))
+		preview := func() (command.Preview, error) {
+			losses, err := loss.OfGrantUpdate(cmd.Context(), env.Admin, request)
+			return env.PreviewLosses(losses...), err
+		}
+		if ok, err := confirm.Proceed(preview); !ok {
+			return err
+		}
+		changed, err := env.Admin.UpdateRouterGrant(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		return output.Print(env.Out, changed, printGrant("changed"))
+	}
 	grantFlags(cmd, &g)
 	return cmd
 }

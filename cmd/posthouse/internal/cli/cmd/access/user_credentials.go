@@ -120,7 +120,7 @@ func previewRevocation(ctx context.Context, env *command.Env, action string, end
 	return func() (command.Preview, error) {
 		closed, err := loss.OfLogins(ctx, env.Admin, ended)
 		if len(closed) == 0 {
-			action += ", which no open connection uses"
+			action += "; no open connection is affected"
 		}
 		return env.PreviewLosses(append([]string{action}, closed...)...), err
 	}

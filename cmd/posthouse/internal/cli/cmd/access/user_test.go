@@ -86,7 +86,10 @@ func TestAuthCommandsSendRequestsAndPrintResults(t *testing.T) {
 		{"router add shop --users a,b --address x/#",
 			`POST /v1/routers {"name":"shop","users":["a","b"],"addresses":["x/#"]}`, "grant shop"},
 		{"router add shop --interior", `POST /v1/routers {"name":"shop","interior":true}`, "grant shop"},
-		{"router set shop --users=", `PATCH /v1/routers/shop {"users":[]}`, "changed router grant shop"},
+		{"router set shop --users=", "GET /v1/routers", "narrows the router grant shop"},
+		{"router set shop --address orders/*", "GET /v1/routers", "narrows the router grant shop"},
+		{"router set shop --users b* --address #", `PATCH /v1/routers/shop {"users":["b*"],"addresses":["#"]}`, "changed router grant shop"},
+		{"router set shop --users= -y", `PATCH /v1/routers/shop {"users":[]}`, "changed router grant shop"},
 		{"router ls", "GET /v1/routers", "edge  bob    orders/#"},
 		{"router rm shop -y", "DELETE /v1/routers/shop", "removed router grant shop"},
 	} {

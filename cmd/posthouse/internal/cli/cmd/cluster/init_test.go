@@ -34,7 +34,7 @@ func TestClusterInitWritesSecretsAndOverwritesNothing(t *testing.T) {
 		t.Errorf("the password is printed: %s", out)
 	}
 	var v auth.Verifier
-	if err := v.UnmarshalText([]byte(readLine(t, "d/b/admin.verifier"))); err != nil || !v.Matches(password) {
+	if err := v.UnmarshalText([]byte(readLine(t, "d/b/admin.verifier"))); err != nil || (&auth.User{Password: &v}).FindPassword(password) == nil {
 		t.Errorf("the verifier does not match the password: %v", err)
 	}
 	for _, path := range []string{"d/admin.password", "d/ca/ca.key", "d/b/node.key", "d/b/admin.verifier", "contexts.yaml"} {
