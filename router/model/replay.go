@@ -96,7 +96,7 @@ func ParseStart(text string) (Start, error) {
 	if text == "latest" || text == "earliest" {
 		return Start{Earliest: text == "earliest"}, nil
 	}
-	if seq, err := strconv.ParseUint(text, 10, 63); err == nil && seq > 0 {
+	if seq, err := ParseCount(text); err == nil && seq > 0 {
 		return Start{Seq: seq}, nil
 	}
 	if t, err := time.Parse(time.RFC3339, text); err == nil && t.UnixMilli() > 0 {

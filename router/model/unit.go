@@ -1,37 +1,58 @@
 package model
 
 import (
+	"cmp"
 	"fmt"
 	"math"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
 )
 
-// Sizes and durations have the same syntax everywhere: in configuration, flags, the admin API and link properties.
+// Counts, sizes and durations have the same syntax everywhere: in configuration, flags, the admin API and link properties.
 
-// ParseDuration is like time.ParseDuration, but also accepts a leading number of days (7d, 1d12h) and rejects negative
-// values.
-func ParseDuration(s string) (time.Duration, error) {
-	remainder, days := s, int64(0)
-	if head, tail, ok := strings.Cut(s, "d"); ok {
-		n, err := strconv.ParseInt(head, 10, 64)
-		if err != nil || n < 0 || n > 100_000 {
-			return 0, badDuration(s)
-		}
-		days, remainder = n, tail
+// grouped matches a number with commas between its thousands. It does not match a decimal comma, as in 1,5 or 0,500.
+var grouped = regexp.MustCompile(`^[1-9]\d{0,2}(,\d{3})+(\.\d+)?$`)
+
+// ungroup removes the separators from a number such as 50,000 or 50_000.
+func ungroup(number string) string {
+	if grouped.MatchString(number) {
+		return strings.ReplaceAll(number, ",", "")
 	}
-	var d time.Duration
-	if remainder != "" {
-		var err error
-		if d, err = time.ParseDuration(remainder); err != nil || d < 0 {
-			return 0, badDuration(s)
-		}
-	} else if days == 0 && s != "0d" {
+	return strings.ReplaceAll(number, "_", "")
+}
+
+// ParseCount parses an integer from 0 to math.MaxInt64, with optional separators: 50000, 50,000 or 50_000.
+func ParseCount(s string) (uint64, error) {
+	n, err := strconv.ParseInt(ungroup(s), 10, 64)
+	if err != nil || n < 0 {
+		return 0, fmt.Errorf("%q is not a non-negative integer", s)
+	}
+	return uint64(n), nil
+}
+
+// durationParts splits a duration into weeks, days and a remainder. The bounds on the digits keep the sum of days small.
+var durationParts = regexp.MustCompile(`^(?:(\d{1,6})w)?(?:(\d{1,6})d)?(.*)$`)
+
+var spaceAfterUnit = regexp.MustCompile(`([a-z]) (\d)`)
+
+// ParseDuration is like time.ParseDuration, but also accepts leading weeks and days (1w, 7d, 1d12h) and a space between
+// the parts (3h 20m). It rejects negative values.
+func ParseDuration(s string) (time.Duration, error) {
+	parts := durationParts.FindStringSubmatch(spaceAfterUnit.ReplaceAllString(s, "$1$2"))
+	if s == "" || parts == nil {
+		return 0, badDuration(s)
+	}
+	weeks, _ := strconv.Atoi(parts[1]) // an absent part is 0
+	days, _ := strconv.Atoi(parts[2])
+	days += 7 * weeks
+	d, err := time.ParseDuration(cmp.Or(parts[3], "0"))
+	if err != nil || d < 0 || days > 100_000 {
 		return 0, badDuration(s)
 	}
 	d += time.Duration(days) * 24 * time.Hour
-	if d < 0 {
+	if d < 0 { // the sum has overflowed
 		return 0, badDuration(s)
 	}
 	return d, nil
@@ -46,11 +67,12 @@ var units = []struct {
 	bytes  int64
 }{
 	{"kib", 1 << 10}, {"mib", 1 << 20}, {"gib", 1 << 30}, {"tib", 1 << 40},
+	{"ki", 1 << 10}, {"mi", 1 << 20}, {"gi", 1 << 30}, {"ti", 1 << 40},
 	{"kb", 1e3}, {"mb", 1e6}, {"gb", 1e9}, {"tb", 1e12},
 	{"k", 1 << 10}, {"m", 1 << 20}, {"g", 1 << 30}, {"t", 1 << 40}, {"b", 1},
 }
 
-// ParseSize parses a number of bytes with an optional, case-insensitive unit: 1048576, 64KiB, 1.5GiB, 10MB. The units
+// ParseSize parses a number of bytes with an optional, case-insensitive unit: 1048576, 64KiB, 1.5GiB, 10Gi, 10MB. The units
 // K, M, G and T are binary.
 func ParseSize(s string) (int64, error) {
 	number, factor := strings.ToLower(strings.TrimSpace(s)), int64(1)
@@ -60,7 +82,7 @@ func ParseSize(s string) (int64, error) {
 			break
 		}
 	}
-	f, err := strconv.ParseFloat(number, 64)
+	f, err := strconv.ParseFloat(ungroup(number), 64)
 	if err != nil || f < 0 || math.IsNaN(f) || f*float64(factor) > math.MaxInt64/2 {
 		return 0, fmt.Errorf("%q is not a size; use bytes or a number and a unit, such as 64KiB, 512MiB or 1GiB", s)
 	}
@@ -147,11 +169,7 @@ func (u Unit) Parse(s string) (uint64, error) {
 		}
 		return uint64(d.Milliseconds()), err
 	}
-	n, err := strconv.ParseInt(strings.ReplaceAll(s, "_", ""), 10, 64)
-	if err != nil || n < 0 {
-		return 0, fmt.Errorf("%q is not a non-negative integer", s)
-	}
-	return uint64(n), nil
+	return ParseCount(s)
 }
 
 // parseSwitch also accepts true and false, into which YAML tools convert on and off.
