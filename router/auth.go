@@ -122,7 +122,10 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 		links = slices.Collect(maps.Keys(h.links))
 	}
 	h.mu.Unlock()
-	if revoked != nil {
+	if errors.Is(revoked, auth.ErrUnknownKey) && h.expiry != nil {
+		// Issuers retire keys routinely. Closing at once would make the running jobs run twice.
+		h.expiry.keyRetired()
+	} else if revoked != nil {
 		guard.Denied(h.actor(c), revoked)
 		c.Close(revocationError(revoked))
 		return

@@ -42,8 +42,8 @@ type clientConn struct {
 	temporaries  ownedTemporaries
 	orphans      orphanedSenders
 	work         connWork
-	stopExpiry   func() // set with entry; see closeAtExpiry
-	waits        bool   // see propOutage; never set for an edge or a bridge
+	expiry       *loginExpiry // may be nil; see closeAtExpiry
+	waits        bool         // see propOutage; never set for an edge or a bridge
 
 	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
 	links       map[endpoint.Link]linkCharge // those that count against Config.MaxLinks
@@ -79,8 +79,8 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		c.UnlimitWindows()
 	}
 	h.router.metrics.connections.Inc()
+	h.expiry = h.closeAtExpiry(c) // before add, which lets other goroutines read it
 	h.entry = h.router.connections.add(c, h)
-	h.stopExpiry = h.closeAtExpiry(c)
 	h.reauthorize(c) // after add, so that no revocation is missed
 }
 
@@ -105,7 +105,9 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 			l.remove(key)
 		}
 	}
-	h.stopExpiry()
+	if h.expiry != nil {
+		h.expiry.stop()
+	}
 	h.temporaries.close()
 	h.sole.release()
 	h.router.metrics.connections.Dec()

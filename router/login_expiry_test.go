@@ -108,7 +108,17 @@ func TestG13ConnectionEndsAfterItsTokenAndMinSession(t *testing.T) {
 	}
 }
 
-func TestExpiredConnectionFinishesItsJob(t *testing.T) {
+func TestExpiredConnectionFinishesItsJob(t *testing.T) { finishesItsJob(t, func(*tokenRouter) {}) }
+
+func TestConnectionWithARetiredKeyFinishesItsJob(t *testing.T) {
+	finishesItsJob(t, func(r *tokenRouter) {
+		r.corp.Rotate()
+		r.corp.RetireOldKeys()
+		r.update()
+	})
+}
+
+func finishesItsJob(t *testing.T, duringJob func(*tokenRouter)) {
 	simulate(t, func(t *testing.T) {
 		st, sub := durableStore()
 		r := startWithIssuer(t, secured, withStore(st))
@@ -126,6 +136,7 @@ func TestExpiredConnectionFinishesItsJob(t *testing.T) {
 		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("job")})
 		job := receive(t, consumer)
 		work := &r.connections.from(0)[0].client.work
+		duringJob(r)
 		for start := time.Now(); !work.isDraining() && time.Since(start) < 4*time.Minute; {
 			time.Sleep(time.Second)
 		}

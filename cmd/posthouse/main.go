@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	_ "golang.org/x/crypto/x509roots/fallback" // public CAs for a system that has none, such as the container image
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"

@@ -1,11 +1,14 @@
 package auth
 
 import (
+	"cmp"
 	"crypto/rsa"
+	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http"
 	"net/url"
 	"reflect"
 	"slices"
@@ -48,6 +51,28 @@ type ConsoleClient struct {
 	Secret      string   `json:"secret,omitempty"` // empty for a public client
 	CallbackURL string   `json:"callbackUrl"`
 	Scopes      []string `json:"scopes,omitempty"` // in addition to openid
+}
+
+// ConsoleIssuer returns the issuer that has a console client, or nil. s may be nil. There is at most one, because with two,
+// one could trick the console into sending it the other's authorization code (RFC 9700, section 4.4).
+func (s *State) ConsoleIssuer() (name string, _ *Issuer) {
+	for name, issuer := range cmp.Or(s, noState).Issuers {
+		if issuer.Console != nil {
+			return name, issuer
+		}
+	}
+	return "", nil
+}
+
+// IssuerTransport returns a transport that trusts ca, which is an Issuer's CA. The caller must call CloseIdleConnections
+// afterwards: a TLS handshake that hangs outlives its request.
+func IssuerTransport(ca string) *http.Transport {
+	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, MaxResponseHeaderBytes: 256 << 10}
+	if ca != "" {
+		transport.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
+		transport.TLSClientConfig.RootCAs.AppendCertsFromPEM([]byte(ca))
+	}
+	return transport
 }
 
 // Check validates an issuer and its name.
@@ -192,10 +217,10 @@ func (b Binding) matches(claims map[string]any) bool {
 	return false
 }
 
-// emailIsVerified is false if the issuer says that anyone could have entered the address. Some issuers send a string.
+// emailIsVerified requires the issuer's word, because some let anyone enter any address. Some issuers send a string.
 func emailIsVerified(claims map[string]any) bool {
-	verified, stated := claims["email_verified"]
-	return !stated || verified == true || verified == "true"
+	verified := claims["email_verified"]
+	return verified == true || verified == "true"
 }
 
 // findClaim returns the claim at a dotted path, or nil. Names may contain dots themselves, so it tries every split.

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -45,6 +46,7 @@ type signedToken struct {
 	issuerName string
 	issuer     *Issuer // as of the login
 	key        jose.JSONWebKey
+	header     jose.Header
 	standard   jwt.Claims
 	claims     map[string]any
 	// requestDeadline ends a long API request, such as a trace. It is zero for connections and sessions: see Login.Lifetime.
@@ -56,8 +58,8 @@ type signedToken struct {
 func (g *Guard) OnUnknownKey(f func(issuer string)) { g.unknownKey.Store(&f) }
 
 // verifySignature returns the token once for each of the issuers that has its URL and its key, or else an error.
-func (g *Guard) verifySignature(issuers map[string]*Issuer, encoded string) ([]*signedToken, error) {
-	token, issuerURL, err := parseJWT(encoded)
+func (l *Login) verifySignature(issuers map[string]*Issuer, encoded string) ([]*signedToken, error) {
+	token, issuerURL, err := parseJWT(strings.TrimSpace(encoded)) // a token file may end with a newline
 	if err != nil {
 		return nil, err
 	}
@@ -68,32 +70,26 @@ func (g *Guard) verifySignature(issuers map[string]*Issuer, encoded string) ([]*
 	}
 
 	header := token.Headers[0]
-	var signed []*signedToken
-	keyIsKnown := false
+	var candidates []*signedToken
 	for _, name := range names {
 		for _, key := range issuers[name].Keys {
-			if header.KeyID != "" && header.KeyID != key.KeyID {
-				continue
-			}
-			keyIsKnown = true
-			allowsAlgorithm := key.Algorithm == "" || key.Algorithm == header.Algorithm
-			t := &signedToken{issuerName: name, issuer: issuers[name], key: key}
-			if allowsAlgorithm && token.Claims(key.Key, &t.standard, &t.claims) == nil {
-				signed = append(signed, t)
-				break
+			if header.KeyID == "" || header.KeyID == key.KeyID {
+				candidates = append(candidates, &signedToken{issuerName: name, issuer: issuers[name], key: key, header: header})
 			}
 		}
 	}
-	if len(signed) > 0 {
-		return signed, nil
+	if signed, err := l.keepVerified(token, candidates); err != nil || len(signed) > 0 {
+		return signed, err
 	}
-	if keyIsKnown {
-		return nil, fmt.Errorf("the token's %s signature does not match key %.100q of %s", header.Algorithm, header.KeyID, issuerURL)
-	}
+
+	// A wrong signature may be from a new key too: some issuers reuse a key's ID, or send none.
 	for _, name := range names {
-		if refresh := g.unknownKey.Load(); refresh != nil && !issuers[name].StaticKeys {
+		if refresh := l.guard.unknownKey.Load(); refresh != nil && !issuers[name].StaticKeys {
 			(*refresh)(name)
 		}
+	}
+	if len(candidates) > 0 {
+		return nil, fmt.Errorf("the token's %s signature does not match key %.100q of %s", header.Algorithm, header.KeyID, issuerURL)
 	}
 	return nil, fmt.Errorf("key %.100q of %s: %w", header.KeyID, issuerURL, ErrUnknownKey)
 }
@@ -122,7 +118,16 @@ func parseJWT(encoded string) (token *jwt.JSONWebToken, issuerURL string, err er
 
 // checkClaims returns an error unless the token is valid now for an audience.
 func (t *signedToken) checkClaims(audience string) error {
-	if t.standard.Expiry == nil {
+	kind, _ := t.header.ExtraHeaders[jose.HeaderType].(string)
+	reportsEvent := strings.HasSuffix(strings.ToLower(kind), "logout+jwt") || t.claims["events"] != nil
+	switch {
+	case reportsEvent:
+		// The issuer signs these with the same key, and sends them to other applications (RFC 8417, section 4).
+		return errors.New("the token reports a logout or another event; use an access token or an ID token")
+	case t.standard.Subject == "":
+		// The audit log could not name its holder.
+		return errors.New("the token has no subject (sub); have the issuer set one")
+	case t.standard.Expiry == nil:
 		// The library would accept it forever.
 		return errors.New("the token has no expiry (exp); have the issuer set one")
 	}
@@ -146,8 +151,6 @@ func (t *signedToken) checkIDToken(nonce string) error {
 		return errors.New("the token's nonce belongs to another sign-in; start again")
 	case party != "" && party != client:
 		return fmt.Errorf("the token was issued to client %.200q, not to %q", party, client)
-	case t.standard.Subject == "":
-		return errors.New("the token has no subject (sub); have the issuer set one")
 	}
 	return t.checkClaims(client)
 }

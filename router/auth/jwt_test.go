@@ -11,7 +11,9 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -59,6 +61,8 @@ func TestG13InvalidJWTIsRefusedWithItsReason(t *testing.T) {
 		{"no audience", with("aud", nil), "audience"},
 		{"an ID token", with("aud", "console"), "audience"},
 		{"another issuer", with("iss", corp.URL+"/"), "not configured"},
+		{"no subject", with("sub", nil), "no subject"},
+		{"an event", with("events", issuer.Claims{}), "another event"},
 		{"no expiry", with("exp", nil), "no expiry"},
 		{"expired", with("exp", time.Now().Add(-2*clockSkew).Unix()), "expired at"},
 		{"early", with("nbf", time.Now().Add(time.Hour).Unix()), "not valid yet"},
@@ -99,8 +103,9 @@ func TestJWTChoosesItsUser(t *testing.T) {
 	if _, err := logInWithJWT(g, "billing", both); err != nil {
 		t.Error(err)
 	}
-	_, err = logInWithJWT(g, "", corp.Sign(nil))
+	_, err = logInWithJWT(g, "", corp.Sign(issuer.Claims{"sub": "17", "email": "ann@example.com"}))
 	wantReason(t, "no user", err, "matches no user")
+	wantReason(t, "no email_verified", err, "email_verified is not true")
 }
 
 // Two Kubernetes clusters have the same URL and the same subjects.
@@ -139,7 +144,7 @@ func TestG13IDTokenMustAnswerTheConsolesRequest(t *testing.T) {
 	g := guardWith(t, Config{}, trusting(t, corp))
 	try := func(claim string, value any) error {
 		token := corp.Sign(issuer.Claims{"sub": "pod", "aud": "console", "nonce": "n", claim: value})
-		return g.Login(ViaAdmin, "").IDToken("", token, "corp", "n")
+		return g.Login(ViaAdmin, "").IDToken("", token, "n")
 	}
 	if err := try("azp", "console"); err != nil {
 		t.Error(err)
@@ -212,4 +217,56 @@ func TestKeySetHoldsOnlyStrongPublicSigningKeys(t *testing.T) {
 	wantReason(t, "short", parse(short.Public()), "0 usable")
 	_, err = ParseKeySet(bytes.ReplaceAll(issuer.New(t).KeySet(), []byte(`"sig"`), []byte(`"enc"`)))
 	wantReason(t, "for encryption", err, "0 usable")
+}
+
+func TestG13EmailMatchesOnlyIfVerified(t *testing.T) {
+	for verified, want := range map[any]bool{nil: false, false: false, "false": false, true: true, "true": true} {
+		claims := map[string]any{"email": "ann@example.com"}
+		if verified != nil {
+			claims["email_verified"] = verified
+		}
+		if got := (Binding{Claim: "email", Value: "ann@example.com"}).matches(claims); got != want {
+			t.Errorf("email_verified %#v: got %t", verified, got)
+		}
+	}
+}
+
+func TestG13LogoutTokenIsRefused(t *testing.T) {
+	corp := issuer.New(t)
+	corp.Options.WithType("logout+jwt")
+	_, err := logInWithJWT(guardWith(t, Config{}, trusting(t, corp)), "", corp.Sign(issuer.Claims{"sub": "pod"}))
+	wantReason(t, "a logout token", err, "reports a logout")
+}
+
+func TestForgedTokensDoNotStarveValidOnes(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		corp := issuer.New(t)
+		g := guardWith(t, Config{}, trusting(t, corp))
+		valid := corp.Sign(issuer.Claims{"sub": "pod"})
+		forged := valid[:strings.LastIndex(valid, ".")] + ".AAAA"
+		var refreshes atomic.Int64
+		g.OnUnknownKey(func(string) { refreshes.Add(1) })
+		for range allowedFailures + 1 {
+			_, _ = logInWithJWT(g, "", forged)
+		}
+		if refreshes.Load() == 0 {
+			t.Error("a wrong signature has caused no fetch")
+		}
+
+		// With a full waiting list, only a login in another line gets a place.
+		g.hashing.Count = 1
+		g.hashing.MaxWaiting = 3
+		release, _ := g.hashing.Acquire(t.Context(), "busy")
+		time.AfterFunc(time.Second, release)
+		for range g.hashing.MaxWaiting {
+			go func() { _ = g.Login(ViaAdmin, "192.0.2.1:1").JWT("", forged) }()
+		}
+		synctest.Wait()
+		_, err := logInWithJWT(g, "", issuer.New(t).Sign(nil))
+		wantReason(t, "an unknown key needs no slot", err, "key is unknown")
+		if err := g.Login(ViaAdmin, "192.0.2.2:1").JWT("", valid); err != nil {
+			t.Error(err)
+		}
+		synctest.Wait()
+	})
 }

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/go-jose/go-jose/v4/jwt"
 )
 
 // ErrJWTNeedsTLS refuses a token that was sent in the clear.
@@ -44,17 +46,18 @@ func (l *Login) JWT(user, token string) error {
 	return l.chooseUser(s, user)
 }
 
-// IDToken is JWT for the ID token that the console has received from the named issuer. Its audience must be the console's
+// IDToken is JWT for the ID token that the console has received from its issuer. Its audience must be the console's
 // client, and its nonce that of the console's request.
-func (l *Login) IDToken(user, token, issuer, nonce string) error {
+func (l *Login) IDToken(user, token, nonce string) error {
 	if err := l.begin(user); err != nil {
 		return err
 	}
 	s := l.guard.State()
-	if s.Issuers[issuer] == nil || s.Issuers[issuer].Console == nil {
-		return fmt.Errorf("issuer %.200q has no console client", issuer)
+	name, issuer := s.ConsoleIssuer()
+	if issuer == nil {
+		return errors.New("no issuer has a console client")
 	}
-	signed, err := l.verifySignature(map[string]*Issuer{issuer: s.Issuers[issuer]}, token)
+	signed, err := l.verifySignature(map[string]*Issuer{name: issuer}, token)
 	if err != nil {
 		return err
 	}
@@ -65,16 +68,30 @@ func (l *Login) IDToken(user, token, issuer, nonce string) error {
 	return l.chooseUser(s, user)
 }
 
-// verifySignature takes turns with the password hashes, so that forged tokens cannot occupy every core.
-func (l *Login) verifySignature(issuers map[string]*Issuer, token string) ([]*signedToken, error) {
+// keepVerified returns the candidates whose key has signed the token, with their claims. It takes turns with the password
+// hashes, so that forged tokens cannot occupy every core.
+func (l *Login) keepVerified(token *jwt.JSONWebToken, candidates []*signedToken) (signed []*signedToken, _ error) {
+	if len(candidates) == 0 {
+		return nil, nil // an unknown key counts as no failure, so it must not get a place in the line
+	}
+	line := l.knownName() + " (token)"
+	if l.guard.failures.observe(Source(l.actor.Remote), l.actor.User, false) != nil {
+		line += " (failing)" // forgeries from elsewhere must not fill the line of valid tokens
+	}
 	l.reportProgress(Hashing)
 	defer l.reportProgress(Named)
-	release, err := l.guard.hashing.Acquire(l.ctx, l.knownName()+" (token)")
+	release, err := l.guard.hashing.Acquire(l.ctx, line)
 	if err != nil {
 		return nil, ErrBusy
 	}
 	defer release()
-	return l.guard.verifySignature(issuers, strings.TrimSpace(token)) // a token file may end with a newline
+	for _, t := range candidates {
+		allowsAlgorithm := t.key.Algorithm == "" || t.key.Algorithm == t.header.Algorithm
+		if allowsAlgorithm && token.Claims(t.key.Key, &t.standard, &t.claims) == nil {
+			signed = append(signed, t)
+		}
+	}
+	return signed, nil
 }
 
 // identify notes who holds the token, so that a refusal names them too.
@@ -86,6 +103,10 @@ func (l *Login) identify(t *signedToken) {
 }
 
 func (l *Login) chooseUser(s *State, user string) error {
+	remedy := "an administrator can bind it to a user"
+	if l.jwt.text("email") != "" && !emailIsVerified(l.jwt.claims) {
+		remedy += ", but not by its email, because email_verified is not true"
+	}
 	if user == "" {
 		var bound []string
 		for name, u := range s.Users {
@@ -94,7 +115,7 @@ func (l *Login) chooseUser(s *State, user string) error {
 			}
 		}
 		if len(bound) == 0 {
-			return errors.New("the token is valid, but matches no user's logins; an administrator can bind it to a user")
+			return errors.New("the token is valid, but matches no user's logins; " + remedy)
 		}
 		if len(bound) > 1 {
 			slices.Sort(bound)
@@ -103,7 +124,7 @@ func (l *Login) chooseUser(s *State, user string) error {
 		user = bound[0]
 	}
 	if !l.jwt.isBoundTo(s.Users[user]) {
-		return errors.New("the token is valid, but the user is unknown or has no login that matches it; an administrator can bind it")
+		return errors.New("the token is valid, but the user is unknown or has no login that matches it; " + remedy)
 	}
 	l.actor.User = user
 	l.user = s.Users[user]

@@ -31,7 +31,7 @@ func (c *Conn) saslServer(ctx context.Context) error {
 	if err := c.writeHandshake(b); err != nil {
 		return err
 	}
-	body, err := c.rd.readSASLFrame()
+	body, err := c.readCredentials()
 	if err != nil {
 		return err
 	}
@@ -53,6 +53,17 @@ func (c *Conn) saslServer(ctx context.Context) error {
 		err = writeErr
 	}
 	return err
+}
+
+var errSASLFraming = errors.New("the SASL frame is malformed or too large (a token may have 16 KiB)")
+
+// readCredentials reads a client's SASL frame. One that is too large counts as a failed login, so that it is logged.
+func (c *Conn) readCredentials() (amqp.SASLBody, error) {
+	body, err := c.rd.readSASLFrame()
+	if errors.Is(err, errSASLFraming) {
+		return nil, c.finishAuth("", "", err)
+	}
+	return body, err
 }
 
 // saslCode maps an authentication error to its sasl-code (5.3.3.6).
@@ -111,7 +122,7 @@ func (c *Conn) challenge(b []byte) ([]byte, error) {
 	if err := c.writeHandshake(amqp.AppendSASLFrame(nil, &amqp.SASLChallenge{Challenge: b})); err != nil {
 		return nil, err
 	}
-	body, err := c.rd.readSASLFrame()
+	body, err := c.readCredentials()
 	if err != nil {
 		return nil, err
 	}
@@ -286,7 +297,7 @@ func (rd *reader) readSASLFrame() (amqp.SASLBody, error) {
 	for {
 		f, rest, ok, err := amqp.NextFrame(rd.chunk.b[rd.r:rd.w], maxSASLFrameSize)
 		if err != nil {
-			return nil, fmt.Errorf("%w: %w", ErrHandshake, err)
+			return nil, fmt.Errorf("%w: %w: %w", ErrHandshake, errSASLFraming, err)
 		}
 		if !ok {
 			if err := rd.fillHandshake(); err != nil {

@@ -46,7 +46,7 @@ type Client struct {
 // Connect tries each node once, in random order, and prefers one that has a quorum. If none takes the connection, the
 // error has a line for each. Once connected, the client reconnects for as long as it takes, and stops only if its login
 // is refused. A login from files is first retried for [Options.Timeout], and one with [Options.Token] without end.
-// ctx applies to the first connection only.
+// ctx applies to the first connection only. Within it and Options.Timeout, Connect waits for the nodes to learn a token's key.
 func Connect(ctx context.Context, urls string, options *Options) (*Client, error) {
 	if err := checkContext(ctx); err != nil {
 		return nil, err
@@ -73,7 +73,7 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 	}
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	first := dialAny(ctx, c.nodes, dialOptions)
+	first := dialFirst(ctx, c.nodes, dialOptions)
 	if first.conn == nil {
 		return nil, first.err
 	}

@@ -16,6 +16,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 const (
@@ -84,6 +85,21 @@ func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
 		return fallback
 	}
 	return dialResult{err: summarize(ctx, nodes, failures)}
+}
+
+var errTokenUnchecked = temporary(errors.New("the node cannot check the token: it does not know the token's key, or is busy; see its log"))
+
+// dialFirst is dialAny, repeated until ctx ends while the nodes cannot check the token. After an issuer has rotated its keys,
+// it is the first attempt that makes them fetch the new one.
+func dialFirst(ctx context.Context, nodes []*node, o *Options) dialResult {
+	r := dialAny(ctx, nodes, o)
+	for errors.Is(r.err, errTokenUnchecked) && tick.Sleep(ctx, time.Second) {
+		// An attempt that ctx has cut short would hide the reason.
+		if next := dialAny(ctx, nodes, o); next.conn != nil || ctx.Err() == nil {
+			r = next
+		}
+	}
+	return r
 }
 
 // dialAndReport connects to a node and sends the result. If ctx has ended, the result is no longer wanted.
@@ -219,7 +235,7 @@ func explainLogin(err error, n *node, k endpoint.Credentials) error {
 	wasDisconnected := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || strings.HasSuffix(err.Error(), "EOF")
 	switch {
 	case k.IsToken && errors.Is(err, endpoint.ErrTemporary):
-		return temporary(errors.New("the node cannot check the token for now: it does not know the token's key yet, or is busy; see its log"))
+		return errTokenUnchecked
 	case k.IsToken && errors.Is(err, endpoint.ErrAuthentication):
 		return fmt.Errorf("%w: the node does not accept the token, which may have expired; the node's log says why", ErrLoginRefused)
 	case errors.Is(err, endpoint.ErrTemporary):

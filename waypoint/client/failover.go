@@ -75,7 +75,8 @@ func (c *Client) rideOut(conn *connection) dialResult {
 		switch {
 		case attempt > 0:
 		case isDraining:
-			c.options.Logger.Info("posthouse: the node is draining; finishing the work in progress", "node", conn.node.url)
+			// The node drains, or only this connection does because of its token. The close will say which.
+			c.options.Logger.Info("posthouse: the node will close this connection; finishing the work in progress", "node", conn.node.url)
 		default:
 			c.options.Logger.Warn("posthouse: the node has no quorum; looking for another", "node", conn.node.url)
 		}

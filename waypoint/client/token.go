@@ -35,6 +35,10 @@ func (o *Options) withToken(ctx context.Context) (*Options, error) {
 	if token == "" {
 		return nil, temporary(errors.New("get a token: it is empty; check its file, or the function in Options.Token"))
 	}
+	const maxTokenBytes = 16 << 10 // a node disconnects without an answer if a token is much longer
+	if len(token) > maxTokenBytes {
+		return nil, permanent(fmt.Errorf("the token has %d bytes, and the limit is %d; have the issuer include fewer claims", len(token), maxTokenBytes))
+	}
 	fresh := *o
 	fresh.Password = token
 	return &fresh, nil

@@ -4717,6 +4717,7 @@ components:
       scheme: basic
       type: http
     token:
+      description: An API token, or an issuer's JWT. If that matches several users, name one in the header Posthouse-User.
       scheme: bearer
       type: http
 info:

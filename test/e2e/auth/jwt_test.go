@@ -3,6 +3,7 @@
 package auth
 
 import (
+	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -40,6 +41,12 @@ func TestG13LargeJWTLogsInEverywhereAndNamesItsHolder(t *testing.T) {
 		wantLogged(t, n, "access denied", name, "ann")
 	}
 
+	tooLarge := &goamqp.ConnOptions{TLSConfig: roots(t), SASLType: goamqp.SASLTypePlain(app, token+token)}
+	if _, err := goamqp.Dial(deadline(t), "amqps://"+c.Named("far").AMQPS, tooLarge); err == nil {
+		t.Error("a token of twice the limit has logged in")
+	}
+	wantLogged(t, c.Named("far"), "login failed", "too large")
+
 	api := c.Named("b").API()
 	api.Token = token
 	api.User = ""
@@ -48,6 +55,12 @@ func TestG13LargeJWTLogsInEverywhereAndNamesItsHolder(t *testing.T) {
 	must(api.Cluster(deadline(t)))(t)
 	wantErrorWith(t, errorOf(api.Users(deadline(t))), "requires the role")
 	wantLogged(t, c.Named("b"), "access denied", monitor, name, "ann")
+
+	corp.Rotate()
+	api.Token = corp.Sign(issuer.Claims{"sub": "ann"})
+	if _, err := api.Cluster(deadline(t)); !errors.Is(err, admin.ErrUnavailable) {
+		t.Errorf("an unknown key: got %v, want status 503", err)
+	}
 }
 
 // connectWithJWT retries, as connect does.

@@ -58,6 +58,8 @@ func TestManifestManagesIssuersAndLogins(t *testing.T) {
 	s.refuses("diff -f -", "users: [{name: x, roles: [], logins: [{issuer: corp}]}]", 2, "either sub, or claim and value")
 	s.refuses("diff -f -", "users: [{name: x, logins: [{issuer: corp, sub: x}]}]", 2, "logins: an entry without roles")
 	s.refuses("diff -f - --prune", "issuers: []", 2, `the user "billing" logs in with it`)
+	second := `issuers: [{name: two, url: "https://two", audience: a, console-client: c, console-callback: "https://p/console/callback"}]`
+	s.refuses("diff -f -", second, 2, "only one issuer may have it")
 	const without = "issuers: []\nusers: [{name: billing, roles: []}]"
 	s.refuses("apply -f -", without, 2, "removes a login of the user billing")
 	s.run("apply -f - --prune --yes", without, 0, "issuer corp deleted")

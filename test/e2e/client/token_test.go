@@ -46,6 +46,8 @@ users: [{name: pod, roles: [%s], logins: [{issuer: k8s, sub: pod}]}]`, k8s.URL, 
 	awaitComplaint("read the token file")
 	write("token", k8s.Sign(issuer.Claims{"sub": "pod", "exp": time.Now().Add(-time.Hour).Unix()}))
 	awaitComplaint("does not accept the token")
+	write("token", strings.Repeat("x", 19000))
+	awaitComplaint("the token has 19000 bytes")
 	write("token", valid)
 	check(t, c.Publish(f.ctx, "tokens", numbered(1)))
 }

@@ -131,7 +131,7 @@ func (p *provider) plugin(keys ...jose.JSONWebKey) object {
 		"jwks-private":  string(must(json.Marshal(jose.JSONWebKeySet{Keys: keys}))(p.t)),
 		"code-duration": 600, "access-token-duration": 3600, "refresh-token-duration": 3600,
 		"auth-type-code-enabled": true, "auth-type-client-enabled": true, "allow-non-oidc": true,
-		"pkce-allowed": true, "pkce-required": true, "email-claim": "mandatory", "subject-type": "public",
+		"pkce-allowed": true, "pkce-required": true, "email-claim": "mandatory", "name-claim": "mandatory", "subject-type": "public",
 	}}
 }
 

@@ -37,8 +37,8 @@ roles:
 users:
   - {name: billing, roles: [orders], logins: [{issuer: corp, sub: billing-app}]}
   - {name: shop, roles: [orders], password: {file: %q}}
-  - {name: on-call, roles: [operator], logins: [{issuer: corp, claim: email, value: ada@example.com}]}
-  - {name: viewer, roles: [monitor], logins: [{issuer: corp, claim: email, value: ada@example.com}]}
+  - {name: on-call, roles: [operator], logins: [{issuer: corp, claim: name, value: Ada}]}
+  - {name: viewer, roles: [monitor], logins: [{issuer: corp, claim: name, value: Ada}]}
 subscriptions:
   - {name: invoices, owner: billing, address: orders, max-messages: 1000000}
 `
@@ -120,7 +120,10 @@ func wantLogged(t *testing.T, n *cluster.Node, parts ...string) {
 
 func TestPersonSignsInThroughARealProvider(t *testing.T) {
 	p := startProvider(t, newKey(t, "first"))
-	p.call("POST", "user/", object{"username": "ada", "email": "ada@example.com", "password": providerSecret, "scope": []string{"openid", "g_profile"}})
+	// The manifest binds her name, because this provider sends no email_verified.
+	p.call("POST", "user/", object{
+		"username": "ada", "name": "Ada", "email": "ada@example.com", "password": providerSecret, "scope": []string{"openid", "g_profile"},
+	})
 	c := startCompany(t, p, 1)
 	n := c.Nodes[0]
 	must(n.Command("pub", "orders", "hello", "--url", "amqps://"+n.AMQPS, "--token-file", c.billingToken))(t)

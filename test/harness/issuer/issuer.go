@@ -35,6 +35,8 @@ type Issuer struct {
 	Down atomic.Bool
 	// Fetches counts the answered requests for the keys.
 	Fetches atomic.Int64
+	// Options add headers to the tokens. Set them before concurrent use.
+	Options jose.SignerOptions
 
 	t    testing.TB
 	mu   sync.Mutex
@@ -110,7 +112,7 @@ func (i *Issuer) Sign(claims Claims) string {
 	maps.DeleteFunc(all, func(_ string, value any) bool { return value == nil })
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: i.keys[len(i.keys)-1]}, nil)
+	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: i.keys[len(i.keys)-1]}, &i.Options)
 	i.check(err)
 	token, err := jwt.Signed(signer).Claims(all).Serialize()
 	i.check(err)

@@ -2,8 +2,6 @@ package issuers
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -47,20 +45,24 @@ type Client struct {
 
 // Fetch returns an issuer's keys and endpoints. It uses only HTTPS, and follows no redirects.
 func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
-	token, ca, accountErr := c.serviceAccountAt(from.URL)
-	if token != "" {
-		// The cluster's state must not decide who may receive the node's token.
-		from.CA = ca
+	// The account comes second: at EKS, GKE and AKS, its issuer is a public server that the account's CA does not verify.
+	published, anonymousErr := discover(ctx, from, "")
+	if anonymousErr == nil {
+		return published, nil
 	}
-	published, err := discover(ctx, from, token)
-	switch {
-	case err != nil && accountErr != nil:
-		// An unreadable account alone is no failure, because most issuers do not need it.
-		err = fmt.Errorf("%w; also, auth.service-account-dir is unusable: %w", err, accountErr)
-	case err != nil && token != "":
-		err = fmt.Errorf("with the token and the CA of auth.service-account-dir: %w", err)
+	token, ca, err := c.serviceAccountAt(from.URL)
+	if err != nil {
+		return Published{}, fmt.Errorf("%w; also, auth.service-account-dir is unusable: %w", anonymousErr, err)
 	}
-	return published, err
+	if token == "" {
+		return Published{}, anonymousErr
+	}
+	// The cluster's state must not decide who may receive the node's token.
+	from.CA = ca
+	if published, err = discover(ctx, from, token); err != nil {
+		return Published{}, fmt.Errorf("with the token and the CA of auth.service-account-dir: %w; without them: %w", err, anonymousErr)
+	}
+	return published, nil
 }
 
 // serviceAccountAt returns the node's token and CA if the token is from the given issuer, and otherwise empty strings.
@@ -83,12 +85,8 @@ func (c Client) serviceAccountAt(issuerURL string) (token, ca string, err error)
 }
 
 func discover(ctx context.Context, from Source, token string) (p Published, _ error) {
-	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, MaxResponseHeaderBytes: maxResponseBytes}
-	defer transport.CloseIdleConnections() // also ends a handshake that hangs
-	if from.CA != "" {
-		transport.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
-		transport.TLSClientConfig.RootCAs.AppendCertsFromPEM([]byte(from.CA))
-	}
+	transport := auth.IssuerTransport(from.CA)
+	defer transport.CloseIdleConnections()
 
 	location := strings.TrimSuffix(from.URL, "/") + "/.well-known/openid-configuration"
 	body, err := get(ctx, transport, location, token)

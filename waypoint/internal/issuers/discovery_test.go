@@ -75,4 +75,9 @@ func TestServiceAccountTokenGoesOnlyToItsIssuer(t *testing.T) {
 	fails(other, "status 403")
 	write("ca.crt", "another CA than the manifest's")
 	fails(own, "unknown authority")
+
+	write("token", i.Sign(nil))
+	if _, err := client.Fetch(t.Context(), Source{URL: i.URL, CA: i.CA}); err != nil {
+		t.Errorf("the account's issuer is public, as at EKS: %v", err)
+	}
 }

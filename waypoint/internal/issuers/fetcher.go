@@ -113,7 +113,7 @@ func (f *Fetcher) run(ctx context.Context, w *worker) {
 		}
 		f.record(w, err)
 		if err != nil {
-			sleep(ctx, retryInterval)
+			tick.Sleep(ctx, retryInterval)
 			continue
 		}
 		select {
@@ -121,7 +121,7 @@ func (f *Fetcher) run(ctx context.Context, w *worker) {
 		case <-time.After(refreshInterval):
 		case <-w.unknownKey:
 			// An early request waits. If it were dropped, forged tokens could hide a real rotation.
-			sleep(ctx, time.Until(nextRequest))
+			tick.Sleep(ctx, time.Until(nextRequest))
 			nextRequest = time.Now().Add(retryInterval)
 		}
 	}
@@ -198,12 +198,5 @@ func (f *Fetcher) Collect(metrics chan<- prometheus.Metric) {
 	for name, w := range f.workers {
 		age := min(time.Since(w.succeeded), time.Since(w.started))
 		metrics <- prometheus.MustNewConstMetric(keysAge, prometheus.GaugeValue, age.Seconds(), name)
-	}
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
 	}
 }

@@ -36,6 +36,6 @@ func ReportUnknownKeys(ctx context.Context, guard *auth.Guard, leaders rpc.Calle
 		}
 		// After a failure, the client's next attempt to log in causes another report.
 		_, _ = leaders.CallLeader(ctx, rpc.MetaGroup, req)
-		sleep(ctx, time.Second)
+		tick.Sleep(ctx, time.Second)
 	}
 }

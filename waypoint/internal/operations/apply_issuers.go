@@ -52,6 +52,12 @@ func (p *plan) planIssuers() {
 	if n := len(p.access.Issuers); n > maxIssuers {
 		p.check(wholeSection(admin.SectionIssuers), fmt.Errorf("there would be %d issuers, and the limit is %d; prune some first", n, maxIssuers))
 	}
+	withConsole := slices.Sorted(maps.Keys(p.access.Issuers))
+	withConsole = slices.DeleteFunc(withConsole, func(name string) bool { return p.access.Issuers[name].Console == nil })
+	if len(withConsole) > 1 {
+		p.check(wholeSection(admin.SectionIssuers),
+			fmt.Errorf("console-client: only one issuer may have it, but %q would; list the others without their console fields", withConsole))
+	}
 }
 
 // completeIssuer sets the optional fields of i, which replaces old, and validates it.

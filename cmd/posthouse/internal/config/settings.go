@@ -99,7 +99,7 @@ func (t *table) securitySettings(c *Config) {
 			AdminPasswordEnv+" can hold either instead. It is used only while the cluster has no administrator.")
 	t.value("auth.service-account-dir", "", "credentials for fetching Kubernetes' keys", text("DIR", &c.Auth.ServiceAccountDir)).
 		detail("The directory holds a service account's token and ca.crt. A member uses them only for the issuer whose url is",
-			"that token's iss claim, and then trusts ca.crt instead of the issuer's ca.")
+			"that token's iss claim, if an anonymous request fails. It then trusts ca.crt instead of the issuer's ca.")
 	t.value("admin.tls.cert", "", "PEM certificate chain of the admin API", text("FILE", &c.Admin.TLS.Cert)).
 		detail("The file is reloaded when it changes.")
 	t.value("admin.tls.key", "", "PEM private key of admin.tls.cert", text("FILE", &c.Admin.TLS.Key))

@@ -17,7 +17,7 @@ type chart struct {
 	Label          string // for screen readers
 	Note           string
 	Series         []series
-	XTicks, YTicks []tick
+	XTicks, YTicks []axisTick
 
 	past, future time.Duration
 	top          float64
@@ -29,7 +29,7 @@ type series struct {
 	Line, Area  string // SVG points
 }
 
-type tick struct {
+type axisTick struct {
 	At    string // such as "25%"
 	Text  string
 	Major bool // shown on a narrow screen too
@@ -57,7 +57,7 @@ func newChart(label string, past, future time.Duration, peak, unit float64, form
 	c := &chart{Label: label, past: past, future: future}
 	c.top = max(peak*1.1, 4)
 	for v, step := 0.0, roundStep(c.top/5, unit); v <= c.top; v += step {
-		c.YTicks = append(c.YTicks, tick{At: fmt.Sprintf("%.2f%%", c.y(v)), Text: format(v)})
+		c.YTicks = append(c.YTicks, axisTick{At: fmt.Sprintf("%.2f%%", c.y(v)), Text: format(v)})
 	}
 	interval := past / 4
 	for (past+future)/interval > 6 {
@@ -70,7 +70,7 @@ func newChart(label string, past, future time.Duration, peak, unit float64, form
 		} else if t > 0 {
 			text = "+" + duration(t)
 		}
-		c.XTicks = append(c.XTicks, tick{fmt.Sprintf("%.2f%%", c.x(t)), text, t/interval%2 == 0})
+		c.XTicks = append(c.XTicks, axisTick{fmt.Sprintf("%.2f%%", c.x(t)), text, t/interval%2 == 0})
 	}
 	return c
 }

@@ -95,7 +95,8 @@ func (s *sessions) start(login *auth.Login, now time.Time) string {
 	lifetime := sessionLifetime
 	if allowed, expires := login.Lifetime(); expires {
 		// Only a new sign-on shows that the issuer still vouches for the person.
-		lifetime = min(lifetime, allowed)
+		// A token is accepted slightly past its expiry, and its session must not end before the first page.
+		lifetime = min(lifetime, max(allowed, time.Minute))
 	}
 	value := rand.Text()
 	s.byHash[sha256.Sum256([]byte(value))] = &session{login, rand.Text(), now.Add(lifetime)}
@@ -202,15 +203,22 @@ var loginPage = &page{path: "login"}
 
 // loginView is the data of login.html.
 type loginView struct {
-	Next   string            // the page to show after the login
-	SignOn map[string]string // links, by issuer
+	Next   string // the page to show after the login
+	Issuer string // empty if there is no sign-on
+	SignOn string // the URL that begins it
 }
 
 // renderLogin shows the login page, with the error of an attempt if there is one.
 func (c *console) renderLogin(r *request, next string, err error) {
 	r.Title = "Log in"
 	r.Error = err
-	r.Data = loginView{Next: next, SignOn: c.signOnLinks(next)}
+	view := loginView{Next: next}
+	if name, issuer := c.Guard.State().ConsoleIssuer(); issuer != nil {
+		view.Issuer = name
+		// The link leads to the callback's host, which must get the cookie.
+		view.SignOn = strings.TrimSuffix(issuer.Console.CallbackURL, auth.ConsoleCallbackPath) + pageURL(signOnPath, "next", next)
+	}
+	r.Data = view
 	r.render(statusOf(err), "login.html")
 }
 
@@ -253,7 +261,7 @@ func loginError(err error) error {
 	switch {
 	case errors.Is(err, auth.ErrBusy):
 		return admin.Errorf(admin.ErrLimitExceeded, "%v", err)
-	case errors.Is(err, auth.ErrNoState):
+	case errors.Is(err, auth.ErrNoState), errors.Is(err, auth.ErrUnknownKey):
 		return admin.Errorf(admin.ErrUnavailable, "%v", err)
 	case err != nil:
 		return admin.Errorf(admin.ErrForbidden, "%v", err)

@@ -13,19 +13,17 @@ package console
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
 	"net/http"
 	"net/url"
-	"strings"
 	"time"
 
 	"golang.org/x/oauth2"
 
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -44,7 +42,6 @@ const (
 
 // attempt is a sign-on in progress. Its cookie needs no signature: without the verifier, nobody can finish another's attempt.
 type attempt struct {
-	issuer   string
 	user     string // empty unless the person has chosen one
 	next     string // the page to show afterwards
 	verifier string // the secret of PKCE (RFC 7636)
@@ -55,7 +52,7 @@ func (a attempt) state() string { return oauth2.S256ChallengeFromVerifier("state
 func (a attempt) nonce() string { return oauth2.S256ChallengeFromVerifier("nonce " + a.verifier) }
 
 func (a attempt) save(w http.ResponseWriter, r *http.Request) {
-	values := url.Values{"issuer": {a.issuer}, "user": {a.user}, "verifier": {a.verifier}}
+	values := url.Values{"user": {a.user}, "verifier": {a.verifier}}
 	if len(a.next) <= maxNextBytes {
 		values.Set("next", a.next)
 	}
@@ -69,7 +66,7 @@ func takeAttempt(w http.ResponseWriter, r *http.Request) (attempt, bool) {
 		return attempt{}, false
 	}
 	values, err := url.ParseQuery(cookie.Value)
-	a := attempt{issuer: values.Get("issuer"), user: values.Get("user"), next: values.Get("next"), verifier: values.Get("verifier")}
+	a := attempt{user: values.Get("user"), next: values.Get("next"), verifier: values.Get("verifier")}
 	if err != nil || r.URL.Query().Get("state") != a.state() {
 		return attempt{}, false
 	}
@@ -77,34 +74,11 @@ func takeAttempt(w http.ResponseWriter, r *http.Request) (attempt, bool) {
 	return a, true
 }
 
-// consoleIssuers returns the issuers that have a console client, by name.
-func (c *console) consoleIssuers() map[string]*auth.Issuer {
-	issuers := map[string]*auth.Issuer{}
-	if state := c.Guard.State(); state != nil {
-		for name, issuer := range state.Issuers {
-			if issuer.Console != nil {
-				issuers[name] = issuer
-			}
-		}
-	}
-	return issuers
-}
-
-// signOnLinks returns the URL that begins a sign-on, for each issuer. It is at the callback's host, which must get the cookie.
-func (c *console) signOnLinks(next string) map[string]string {
-	links := map[string]string{}
-	for name, issuer := range c.consoleIssuers() {
-		origin := strings.TrimSuffix(issuer.Console.CallbackURL, auth.ConsoleCallbackPath)
-		links[name] = origin + pageURL(signOnPath, "issuer", name, "next", next)
-	}
-	return links
-}
-
-// findIssuer returns an issuer that is ready for a sign-on.
-func (c *console) findIssuer(name string) (*auth.Issuer, error) {
-	issuer := c.consoleIssuers()[name]
+// findIssuer returns the console's issuer if it is ready for a sign-on.
+func (c *console) findIssuer() (*auth.Issuer, error) {
+	name, issuer := c.Guard.State().ConsoleIssuer()
 	if issuer == nil {
-		return nil, admin.Errorf(admin.ErrNotFound, "no issuer %.64q has a console client; see `posthouse issuer ls`", name)
+		return nil, admin.Errorf(admin.ErrNotFound, "no issuer has a console client; see `posthouse issuer ls`")
 	}
 	if issuer.AuthorizationEndpoint == "" || issuer.TokenEndpoint == "" {
 		return nil, admin.Errorf(admin.ErrUnavailable, "the cluster has not discovered the endpoints of issuer %s; see `posthouse issuer ls`", name)
@@ -129,8 +103,8 @@ func oauthConfig(issuer *auth.Issuer) *oauth2.Config {
 
 func (c *console) beginSignOn(w http.ResponseWriter, hr *http.Request) {
 	r := c.newRequest(w, hr, loginPage)
-	a := attempt{issuer: r.Query("issuer"), user: r.Query("user"), next: r.Query("next"), verifier: oauth2.GenerateVerifier()}
-	issuer, err := c.findIssuer(a.issuer)
+	a := attempt{user: r.Query("user"), next: r.Query("next"), verifier: oauth2.GenerateVerifier()}
+	issuer, err := c.findIssuer()
 	if err != nil {
 		c.renderLogin(r, a.next, err)
 		return
@@ -154,7 +128,7 @@ func (c *console) finishSignOn(w http.ResponseWriter, hr *http.Request) {
 		c.renderLogin(r, a.next, err)
 		return
 	}
-	err = login.IDToken(a.user, token, a.issuer, a.nonce())
+	err = a.checkToken(r.ctx, login, token)
 	if ambiguous, ok := errors.AsType[*auth.AmbiguousUserError](err); ok {
 		offerUsers(r, a, ambiguous.Users)
 		return
@@ -166,11 +140,23 @@ func (c *console) finishSignOn(w http.ResponseWriter, hr *http.Request) {
 	c.startSession(r, login, a.next)
 }
 
+// checkToken checks an ID token. It waits for the cluster to fetch a new key, because the browser cannot use its code again.
+func (a attempt) checkToken(ctx context.Context, login *auth.Login, token string) error {
+	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
+	defer cancel()
+	for {
+		err := login.IDToken(a.user, token, a.nonce())
+		if !errors.Is(err, auth.ErrUnknownKey) || !tick.Sleep(ctx, 250*time.Millisecond) {
+			return err
+		}
+	}
+}
+
 // offerUsers lets a person choose among the users that the token matches.
 func offerUsers(r *request, a attempt, users []string) {
 	links := map[string]string{}
 	for _, user := range users {
-		links[user] = pageURL(signOnPath, "issuer", a.issuer, "user", user, "next", a.next)
+		links[user] = pageURL(signOnPath, "user", user, "next", a.next)
 	}
 	r.Title = "Choose a user"
 	r.Data = links
@@ -179,16 +165,12 @@ func offerUsers(r *request, a attempt, users []string) {
 
 // redeemCode returns the unverified ID token for the code in a callback.
 func (c *console) redeemCode(r *request, a attempt) (string, error) {
-	issuer, err := c.findIssuer(a.issuer)
+	issuer, err := c.findIssuer()
 	if err != nil {
 		return "", err
 	}
 	if refusal := r.Query("error"); refusal != "" {
-		return "", admin.Errorf(admin.ErrForbidden, "issuer %s refused the sign-in: %.64s %.300s", a.issuer, refusal, r.Query("error_description"))
-	}
-	if sender := r.Query("iss"); sender != "" && sender != issuer.URL {
-		// One issuer must not be given another's code (RFC 9207).
-		return "", admin.Errorf(admin.ErrForbidden, "the answer comes from %.200q, not from issuer %s; start again", sender, a.issuer)
+		return "", admin.Errorf(admin.ErrForbidden, "issuer %s refused the sign-in: %.64s %.300s", issuer.URL, refusal, r.Query("error_description"))
 	}
 
 	ctx, cancel := context.WithTimeout(r.ctx, exchangeTimeout)
@@ -199,32 +181,25 @@ func (c *console) redeemCode(r *request, a attempt) (string, error) {
 		return "", loginError(auth.ErrBusy)
 	}
 	defer release()
-	ctx = context.WithValue(ctx, oauth2.HTTPClient, issuerClient(issuer))
+	client := &http.Client{
+		Transport: auth.IssuerTransport(issuer.CA),
+		// A redirect could carry the secret elsewhere.
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
+	defer client.CloseIdleConnections()
+	ctx = context.WithValue(ctx, oauth2.HTTPClient, client)
 	tokens, err := oauthConfig(issuer).Exchange(ctx, r.Query("code"), oauth2.VerifierOption(a.verifier))
 	if refusal, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
 		// The visitor is anonymous, and the rest of the response could repeat the client's secret.
 		return "", admin.Errorf(admin.ErrForbidden, "issuer %s refused the code (status %d, %.64q); start again, or check the console's client secret",
-			a.issuer, refusal.Response.StatusCode, refusal.ErrorCode)
+			issuer.URL, refusal.Response.StatusCode, refusal.ErrorCode)
 	}
 	if err != nil {
-		return "", fmt.Errorf("get a token from issuer %s: %w", a.issuer, err)
+		return "", fmt.Errorf("get a token from issuer %s: %w", issuer.URL, err)
 	}
 	token, _ := tokens.Extra("id_token").(string)
 	if token == "" {
-		return "", fmt.Errorf("issuer %s sent no ID token; allow the scope openid for the console's client", a.issuer)
+		return "", fmt.Errorf("issuer %s sent no ID token; allow the scope openid for the console's client", issuer.URL)
 	}
 	return token, nil
-}
-
-// issuerClient returns a client that trusts the issuer's CA. It follows no redirect, which could carry the secret elsewhere.
-func issuerClient(issuer *auth.Issuer) *http.Client {
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
-	if issuer.CA != "" {
-		config.RootCAs = x509.NewCertPool()
-		config.RootCAs.AppendCertsFromPEM([]byte(issuer.CA))
-	}
-	return &http.Client{
-		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, DisableKeepAlives: true},
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}
 }

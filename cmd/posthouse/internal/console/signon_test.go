@@ -1,9 +1,11 @@
 package console
 
 import (
+	"context"
 	"encoding/json"
 	"io"
 	"maps"
+	"net"
 	"net/http"
 	"net/http/cookiejar"
 	"net/http/httptest"
@@ -81,7 +83,7 @@ func (f *signOnFixture) check(err error) {
 
 // authorize begins a sign-on, and returns the callback's query for Ada, of the group sre. changes alter her ID token.
 func (f *signOnFixture) authorize(user string, changes issuer.Claims) url.Values {
-	response, err := f.browser.Get(f.url + pageURL(signOnPath, "issuer", "corp", "user", user, "next", "/console/publish"))
+	response, err := f.browser.Get(f.url + pageURL(signOnPath, "user", user, "next", "/console/publish"))
 	f.check(err)
 	defer response.Body.Close()
 	location, err := response.Location()
@@ -126,10 +128,6 @@ func TestSignOnRefusesWhatWasMeantForAnother(t *testing.T) {
 	own.Set("code", stolen.Get("code"))
 	f.callBack(own, "refused the code")
 
-	mixedUp := f.authorize("", nil)
-	mixedUp.Set("iss", "https://other.example")
-	f.callBack(mixedUp, "not from issuer corp")
-
 	if cookies := f.browser.Jar.Cookies(&url.URL{Scheme: "https", Host: "127.0.0.1"}); len(cookies) > 0 {
 		t.Errorf("the refusals left cookies: %v", cookies)
 	}
@@ -155,4 +153,43 @@ func TestSessionsCountPerPersonAndEndWithTheToken(t *testing.T) {
 	if s.find(ada, time.Now().Add(61*time.Minute)) != nil {
 		t.Error("the session outlives its token")
 	}
+}
+
+func TestSignOnWaitsForANewKeyAndToleratesClockSkew(t *testing.T) {
+	f := newSignOnFixture(t)
+	f.corp.Rotate()
+	fetched, err := auth.Decode(f.guard.State().Encode())
+	f.check(err)
+	fetched.Issuers["corp"].Keys, err = auth.ParseKeySet(f.corp.KeySet())
+	f.check(err)
+	f.guard.OnUnknownKey(func(string) { _ = f.guard.Update(fetched.Encode(), true) })
+	f.callBack(f.authorize("", issuer.Claims{"exp": time.Now().Unix() - 1}), "ada as sre at node a")
+}
+
+func TestSignOnHangsUpOnASilentIssuer(t *testing.T) {
+	f := newSignOnFixture(t)
+	silent, err := net.Listen("tcp", "127.0.0.1:0")
+	f.check(err)
+	defer silent.Close()
+	state, err := auth.Decode(f.guard.State().Encode())
+	f.check(err)
+	state.Issuers["corp"].TokenEndpoint = "https://" + silent.Addr().String()
+	f.check(f.guard.Update(state.Encode(), true))
+
+	ctx, leave := context.WithCancel(t.Context())
+	defer leave()
+	callback, err := http.NewRequestWithContext(ctx, http.MethodGet, f.url+auth.ConsoleCallbackPath+"?"+f.authorize("", nil).Encode(), nil)
+	f.check(err)
+	go func() {
+		if response, err := f.browser.Do(callback); err == nil {
+			response.Body.Close()
+		}
+	}()
+	conn, err := silent.Accept()
+	f.check(err)
+	defer conn.Close()
+	leave()
+	f.check(conn.SetDeadline(time.Now().Add(2 * exchangeTimeout)))
+	_, err = io.ReadAll(conn)
+	f.check(err)
 }

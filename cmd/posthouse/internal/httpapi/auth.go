@@ -44,6 +44,9 @@ func (s *server) authenticate(next http.Handler) http.Handler {
 		case errors.Is(err, auth.ErrBusy):
 			w.Header().Set("Retry-After", "2")
 			writeError(w, admin.Errorf(admin.ErrLimitExceeded, "%v", err))
+		case errors.Is(err, auth.ErrUnknownKey):
+			w.Header().Set("Retry-After", "1") // this login has caused a fetch
+			writeError(w, admin.Errorf(admin.ErrUnavailable, "%v", err))
 		case errors.Is(err, auth.ErrNoState):
 			// A node that has never joined has no users, so an operator could learn the reason in no other way here.
 			writeError(w, admin.Errorf(admin.ErrUnavailable, "%s", cmp.Or(s.inspect.JoinProblem(), err.Error())))

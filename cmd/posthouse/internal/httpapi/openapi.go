@@ -43,7 +43,9 @@ func newDocument() *huma.OpenAPI {
 		Components: &huma.Components{
 			Schemas: huma.NewMapRegistry("#/components/schemas/", name),
 			SecuritySchemes: map[string]*huma.SecurityScheme{
-				"password": {Type: "http", Scheme: "basic"}, "token": {Type: "http", Scheme: "bearer"},
+				"password": {Type: "http", Scheme: "basic"},
+				"token": {Type: "http", Scheme: "bearer",
+					Description: "An API token, or an issuer's JWT. If that matches several users, name one in the header Posthouse-User."},
 			},
 		},
 	}

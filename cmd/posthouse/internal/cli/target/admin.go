@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -54,7 +55,7 @@ func (t *Target) ExplainAPI(err error) error {
 	switch {
 	case errors.Is(err, admin.ErrUnauthenticated) && t.User == "" && t.Token == "":
 		return fmt.Errorf("%s: %s", t.URL, t.loginMissing())
-	case errors.Is(err, admin.ErrUnauthenticated) && isIssuerToken(t.Token):
+	case errors.Is(err, admin.ErrUnauthenticated) && auth.IsJWT(t.Token):
 		// The node gives the reason, such as a wrong audience or several matching users.
 		return fmt.Errorf("%s: login failed: %w", t.URL, err)
 	case errors.Is(err, admin.ErrUnauthenticated):
@@ -75,7 +76,7 @@ type advisingTransport struct {
 }
 
 func (a advisingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
-	resp, err := a.next.RoundTrip(a.target.withCurrentToken(r))
+	resp, err := a.target.sendWithToken(a.next, r)
 	if err != nil {
 		return nil, a.target.explainConnect(err)
 	}

@@ -21,7 +21,7 @@ import (
 
 func TestResolve(t *testing.T) {
 	clitest.InTempDir(t, map[string]string{"ca.crt": "CA", "copy.crt": "CA", "other.crt": "other CA",
-		"file": "from-file\r\n", "jwt": "a.b.c\n", "contexts.yaml": `
+		"file": "from-file\r\n", "jwt": "eyJhbGciOiJF.eyJ.c\n", "contexts.yaml": `
 current: prod
 contexts:
   prod: {url: "amqps://a:5671", api: "https://a:8672", tls-ca: ca.crt, user: admin, password: saved}
@@ -62,10 +62,10 @@ contexts:
 		"context lacks the address":   {amqp, "--context public", "", "error: the context public has no address"},
 		"unknown context":             {api, "--context dev", "", `error: no context named "dev"`},
 		"password without a user":     {amqp, "--url amqp://x", "PASSWORD=env", "error: no user"},
-		"issuer's token":              {amqp, "--token-file jwt", "", "amqps://a:5671 a.b.c"},
-		"issuer's token and a user":   {api, "--user alice", "TOKEN=d.e.f", "https://a:8672 alice d.e.f"},
+		"issuer's token":              {amqp, "--token-file jwt", "", "amqps://a:5671 eyJhbGciOiJF.eyJ.c"},
+		"issuer's token and a user":   {api, "--user alice", "TOKEN=eyJhbGciOiJF.eyJ.f", "https://a:8672 alice eyJhbGciOiJF.eyJ.f"},
 		"issuer's token, plaintext":   {amqp, "--url amqp://x --token-file jwt", "", "error: needs TLS"},
-		"saved token file":            {amqp, "--context pod", "", "amqps://a:5671 billing a.b.c"},
+		"saved token file":            {amqp, "--context pod", "", "amqps://a:5671 billing eyJhbGciOiJF.eyJ.c"},
 		"token file, another server":  {amqp, "--context pod --url amqps://x", "", "amqps://x"},
 		"token for AMQP":              {amqp, "--token-file file", "", "error: tokens are for the admin API"},
 	} {

@@ -6,19 +6,18 @@ package target
 import (
 	"context"
 	"net/http"
-	"strings"
+	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // HasToken reports whether the settings have a token of either kind.
 func (s *Settings) HasToken() bool { return s.Token != "" || s.TokenFile != "" }
 
-func (s *Settings) hasIssuerToken() bool { return s.TokenFile != "" || isIssuerToken(string(s.Token)) }
-
-// isIssuerToken reports whether a token has the three parts of a signed JWT.
-func isIssuerToken(token string) bool { return strings.Count(token, ".") == 2 }
+func (s *Settings) hasIssuerToken() bool { return s.TokenFile != "" || auth.IsJWT(string(s.Token)) }
 
 // useIssuerToken logs in with the token of source. user chooses among the users that the token matches, and can be empty.
 func (t *Target) useIssuerToken(source *Settings, user string) (err error) {
@@ -44,14 +43,27 @@ func (t *Target) currentToken(ctx context.Context) (string, error) {
 	return client.TokenFile(t.tokenFile)(ctx)
 }
 
-// withCurrentToken returns r with the token that is in the file now.
-func (t *Target) withCurrentToken(r *http.Request) *http.Request {
-	token, err := t.currentToken(r.Context())
-	if err != nil || token == "" {
-		// There is no token, or its file is being replaced. The one that the command began with may still be valid.
-		return r
+// sendWithToken sends r with the token that is in the file now. It repeats r while the node is fetching that token's key.
+func (t *Target) sendWithToken(transport http.RoundTripper, r *http.Request) (*http.Response, error) {
+	const pause = time.Second
+	ctx := r.Context()
+	for {
+		attempt := r.Clone(ctx)
+		if r.GetBody != nil {
+			attempt.Body, _ = r.GetBody() // admin.Client's bodies are in memory
+		}
+		// While the file is being replaced, the token that the command began with may still be valid.
+		if token, err := t.currentToken(ctx); err == nil && token != "" {
+			attempt.Header.Set("Authorization", "Bearer "+token)
+		}
+		resp, err := transport.RoundTrip(attempt)
+		asksForRetry := err == nil && resp.StatusCode == http.StatusServiceUnavailable && resp.Header.Get("Retry-After") != ""
+		deadline, hasDeadline := ctx.Deadline()
+		isLast := hasDeadline && time.Until(deadline) < 2*pause // the node's reason says more than a timeout
+		if !asksForRetry || isLast || !auth.IsJWT(t.Token) {
+			return resp, err
+		}
+		resp.Body.Close()
+		tick.Sleep(ctx, pause)
 	}
-	r = r.Clone(r.Context())
-	r.Header.Set("Authorization", "Bearer "+token)
-	return r
 }

@@ -1,13 +1,18 @@
 package target
 
 import (
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestEachRequestReadsTheTokenFile(t *testing.T) {
@@ -31,4 +36,32 @@ func TestEachRequestReadsTheTokenFile(t *testing.T) {
 			t.Errorf("with %q in the file, the request has %q, want %q", contents, got, want)
 		}
 	}
+}
+
+// fetchingNode asks for a retry until it has the token's key.
+type fetchingNode struct{ hasKeyAt time.Time }
+
+func (n fetchingNode) RoundTrip(r *http.Request) (*http.Response, error) {
+	w := httptest.NewRecorder()
+	if body, _ := io.ReadAll(r.Body); len(body) == 0 {
+		w.WriteHeader(http.StatusBadRequest)
+	} else if time.Now().Before(n.hasKeyAt) {
+		w.Header().Set("Retry-After", "1")
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}
+	w.WriteString(`{"message": "unknown key"}`)
+	return w.Result(), nil
+}
+
+func TestRequestWaitsForANewKeyWithinItsTimeout(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		transport := advisingTransport{fetchingNode{time.Now().Add(15 * time.Second)}, &Target{Token: "eyJhbGciOiJF.eyJ.c"}}
+		api := &admin.Client{URL: "https://a", Timeout: 10 * time.Second, HTTPClient: &http.Client{Transport: transport}}
+		if _, err := api.Apply(t.Context(), admin.ApplyRequest{}); err == nil || !strings.Contains(err.Error(), "unknown key") {
+			t.Errorf("got %v, want the node's reason", err)
+		}
+		if _, err := api.Apply(t.Context(), admin.ApplyRequest{}); err != nil {
+			t.Error(err)
+		}
+	})
 }
