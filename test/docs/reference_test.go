@@ -121,6 +121,18 @@ func TestLinksResolveAndTheIndexListsEveryPage(t *testing.T) {
 	}
 }
 
+// The site's search ranks headings far above text, so each of these common queries needs a heading above its answer.
+func TestCommonSearchesHaveAHeadingInTheFAQ(t *testing.T) {
+	const faq = "deploy/docs/concepts/faq.md"
+	headings := strings.ToLower(strings.Join(heading.FindAllString(read(t, faq), -1), "\n"))
+	queries := []string{"maximum message size", "consumer lag", "never lose messages", "exactly once", "nack", "high availability"}
+	for _, query := range queries {
+		if !strings.Contains(headings, query) {
+			t.Errorf("no heading of %s contains %q; add one, so that the site's search finds the answer", faq, query)
+		}
+	}
+}
+
 var (
 	heading     = regexp.MustCompile(`(?m)^#+ (.*)$`)
 	punctuation = regexp.MustCompile(`[^\w -]`)
