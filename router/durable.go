@@ -71,7 +71,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 		actor := h.actor(l.Conn())
 		actor.User = d.request.Owner
 		actor.Remote = d.request.Remote
-		h.router.cfg.Guard.Audit(actor, message, attrs...)
+		h.router.cfg.Guard.Note(actor, message, attrs...)
 	}
 	d.request.WaitsInOutage = h.waits
 	if remote.Source != nil {

@@ -286,7 +286,7 @@ func (w *Waypoint) openMeta() error {
 		FeatureLevel:     w.featureLevel,
 		Trusts:           w.cfg.Guard.Trusts,
 		Removed:          w.cfg.Guard.Removed,
-		Audit:            w.cfg.Guard.Audit,
+		Audit:            w.cfg.Guard.Note,
 		Keys:             keys,
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
 		MaxSubscriptions: w.cfg.MaxSubscriptions,

@@ -3,7 +3,7 @@
 // A [Handler] sits in front of the log's format, so code that logs needs no limit of its own. It shortens long values,
 // and passes a line only within two allowances: one for its message, and a smaller one for its message and user. So one
 // user cannot hide the lines about another, and one message cannot hide a different one. The handler reports how many
-// lines it has left out.
+// lines it has left out, and about which users.
 //
 // This relies on constant messages: what a client controls belongs in attributes.
 package loglimit
@@ -13,6 +13,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -30,8 +31,9 @@ const (
 	maxMessages   = 1024
 	otherMessages = "(other messages)"
 
-	maxValueBytes = 2048
-	reportDelay   = 5 * time.Second
+	maxValueBytes    = 2048
+	maxReportedUsers = 20
+	reportDelay      = 5 * time.Second
 )
 
 type keepKey struct{}
@@ -145,9 +147,10 @@ type repeats struct {
 
 // allowance is the state of one message.
 type allowance struct {
-	all     *rate.Limiter
-	users   map[string]*rate.Limiter // only a line that passes adds one, so all bounds their number
-	leftOut int
+	all          *rate.Limiter
+	users        map[string]*rate.Limiter // only a line that passes adds one, so all bounds their number
+	leftOut      int
+	leftOutUsers []string // whom those lines named, up to maxReportedUsers
 }
 
 func (r *repeats) allow(message, user string) bool {
@@ -158,7 +161,7 @@ func (r *repeats) allow(message, user string) bool {
 	if a.take(user, now) {
 		return true
 	}
-	a.leftOut++
+	a.leaveOut(user)
 	if r.timer == nil {
 		r.timer = time.AfterFunc(reportDelay, r.report)
 	}
@@ -189,6 +192,15 @@ func (a *allowance) take(user string, now time.Time) bool {
 	return own.AllowN(now, 1) && a.all.AllowN(now, 1)
 }
 
+// leaveOut counts a line for the next report. That names the user, who could otherwise hide an action behind many others.
+func (a *allowance) leaveOut(user string) {
+	a.leftOut++
+	isNew := user != "" && !slices.Contains(a.leftOutUsers, user)
+	if isNew && len(a.leftOutUsers) < maxReportedUsers {
+		a.leftOutUsers = append(a.leftOutUsers, strings.Clone(user))
+	}
+}
+
 // refilled reports whether a limiter is equivalent to a new one.
 func refilled(l *rate.Limiter, now time.Time) bool { return l.TokensAt(now) >= float64(l.Burst()) }
 
@@ -203,8 +215,12 @@ func (r *repeats) report() {
 		if a.leftOut > 0 {
 			report := slog.NewRecord(time.Now(), slog.LevelWarn, "left out repeated log lines", 0)
 			report.Add("message", message, "lines", a.leftOut)
+			if len(a.leftOutUsers) > 0 {
+				report.Add("users", a.leftOutUsers)
+			}
 			reports = append(reports, report)
 			a.leftOut = 0
+			a.leftOutUsers = nil
 		}
 	}
 	r.mu.Unlock()

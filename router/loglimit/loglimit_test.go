@@ -24,12 +24,12 @@ func TestG15FloodHidesNoOtherLines(t *testing.T) {
 		time.Sleep(reportDelay)
 		synctest.Wait()
 		for text, want := range map[string]int{
-			"msg=denied user=mallory":  userBurst,
-			"message=denied lines=900": 1,
-			"msg=denied user=alice":    1,
-			"msg=failed":               messageBurst,
-			"message=failed lines=700": 1,
-			"msg=dropped":              1000,
+			"msg=denied user=mallory":                  userBurst,
+			"message=denied lines=900 users=[mallory]": 1,
+			"msg=denied user=alice":                    1,
+			"msg=failed":                               messageBurst,
+			"message=failed lines=700":                 1,
+			"msg=dropped":                              1000,
 		} {
 			if got := strings.Count(out.String(), text); got != want {
 				t.Errorf("%q appears %d times, want %d", text, got, want)

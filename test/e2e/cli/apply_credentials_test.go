@@ -22,7 +22,7 @@ func TestApplyRotatesPasswordsAndKeepsRevocations(t *testing.T) {
 	s.run("apply -f -", both, 0, "user app unchanged")
 	s.dial(s.node, "app", "first-secret")
 	moved := s.dial(s.node, "app", "second-secret")
-	exported := s.run("export", "", 0, "old-password: {env: USER_APP_OLD_PASSWORD, optional: true}", "0123")
+	exported := s.run("export", "", 0, "old-password: {env: USER_APP_PASSWORD_OLD, optional: true}", "0123")
 	s.run("diff -f - --prune", exported, 0)
 
 	s.refuses("apply -f -", second, 2, "closes 2 connections of app")

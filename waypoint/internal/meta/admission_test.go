@@ -55,8 +55,9 @@ func TestG15QueuesCountAgainstTheirCreator(t *testing.T) {
 		wantQueue("bob", "jobs/1", 8*mib)   // it exists, so it costs nothing
 		wantQueue("bob", "named", 1024*mib) // the operator's
 
-		// At its caps, a user gets its own dead-letter queue and one for its queue, but no more.
-		wantQueue("alice", "failed.alice", 1024*mib)
+		// A user's dead-letter queue does not depend on the caps of whoever opens it.
+		wantQueue("alice", "failed.anonymous", 1024*mib)
+		// At its caps, a user gets one dead-letter queue for its queue, but no more.
 		wantQueue("alice", "failed.queue:jobs/1", 8*mib)
 		_, err := open("alice", "failed.alice.2")
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "max-queues")

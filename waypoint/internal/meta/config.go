@@ -50,7 +50,7 @@ type Config struct {
 	Trusts func(router string) bool
 	// Removed reports whether a router is a former member, which gets no lease and is forgotten once its last one has ended.
 	Removed func(router string) bool
-	// Audit writes to the audit log; see auth.Guard.Audit.
+	// Audit writes to the audit log; see auth.Guard.Note.
 	Audit func(actor auth.Actor, message string, attrs ...any)
 	// Keys serves the requests about the issuers' keys. It is required if there are any such requests.
 	Keys KeyFetcher

@@ -86,6 +86,10 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 	case s == nil:
 		policy, _ := qs.machine.Policy()
 		c := newQueue(policy, address, in.User)
+		if qs.isDeadLetterQueueOfUser(policy, address) {
+			// Its size must not depend on who uses it first, and there are no more of these than users.
+			c.Creator = ""
+		}
 		if err := requestLimits(policy, c, in); err != nil {
 			q.fail(err)
 			return
@@ -191,6 +195,21 @@ func whyNoAutoCreation(rule *model.Rule, address string) string {
 	return ""
 }
 
+// isDeadLetterQueueOfUser reports whether address takes the dead letters of a user who exists.
+func (qs *queueService) isDeadLetterQueueOfUser(policy *model.Policy, address string) bool {
+	to := policy.DeadLetterAddressOfQueue(address)
+	if to == "" {
+		return false
+	}
+	state, _ := qs.machine.authState()
+	for user := range state.Users {
+		if model.DeadLetterQueue(to, user, "") == address {
+			return true
+		}
+	}
+	return model.DeadLetterQueue(to, auth.Anonymous, "") == address
+}
+
 // newQueue returns the operation that creates the queue at an address, for a client of user.
 func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	c := &pb.MetaCreate{Identity: queueIdentity(address), Address: address, CreatedBy: createdByLink}
@@ -200,9 +219,7 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 		c.CreatedBy = "policy"
 	}
 	// The operator has asked for a queue that the policy names in full. Its size must not depend on who uses it first.
-	// That includes the user's own dead-letter queue: there are no more of those than users.
-	ownDeadLetters := model.DeadLetterQueue(policy.DeadLetterAddressOfQueue(address), user, "")
-	named := policy.For(address).Pattern == address || ownDeadLetters == address
+	named := policy.For(address).Pattern == address || policy.DeadLetterAddressOfQueue(address) == address
 	if !declared || !named {
 		c.Creator = user
 	}

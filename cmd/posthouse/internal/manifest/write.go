@@ -59,6 +59,9 @@ var notInVariable = regexp.MustCompile(`[^A-Z0-9]+`)
 
 // variable returns the name of an environment variable for a secret of the current entry, such as USER_BILLING_PASSWORD.
 func (w *writer) variable(field string) string {
+	if field == "old-password" {
+		field = "password-old" // USER_BOB_OLD_PASSWORD belongs to the user bob-old
+	}
 	base := notInVariable.ReplaceAllString(strings.ToUpper(w.owner+" "+field), "_")
 	name := base
 	// The users a.b and a-b must not share a password.
