@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // The control links of an uplink have names that are also valid addresses. An edge's clients may use those addresses,
@@ -230,7 +231,7 @@ func TestEdgeMustAttachDirectLinkFirst(t *testing.T) {
 		t.Fatal(err)
 	}
 	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(wire.PropCluster): "test",
-		string(wire.PropNode): "e", string(wire.PropVersion): uint32(wire.ProtocolVersion)}})
+		string(wire.PropNode): "e", string(wire.PropMaxVersion): uint8(protocol.Version)}})
 	if err != nil {
 		t.Fatal(err)
 	}

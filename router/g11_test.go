@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // A malformed message is rejected with amqp:decode-error, is not delivered, and leaves the link open. Messages from
@@ -69,7 +70,7 @@ func TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen(t *testing.T) {
 	node := func(t *testing.T, r *Router) *endpointtest.Sender {
 		start := peerOf(r, "b").Start // another value would look like a duplicate node name
 		peer := dialEndpoint(t, r.cfg.Nodes.Addr(), endpoint.Config{Properties: map[amqp.Symbol]any{wire.PropCluster: "test",
-			wire.PropNode: "b", wire.PropVersion: uint32(wire.ProtocolVersion), wire.PropStart: start}})
+			wire.PropNode: "b", wire.PropMaxVersion: uint8(protocol.Version), wire.PropStart: start}})
 		return rawSender(t, peer, wire.LinkDirect, amqp.SenderUnsettled)
 	}
 	for _, where := range []struct {

@@ -6,6 +6,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // A peer that has switched to another connection may still attach a link on the old one, e.g. for a large message. The
@@ -15,7 +16,7 @@ func TestAttachOnSupersededPeerConnectionIsAccepted(t *testing.T) {
 	a.peers.Testing().Add("z")
 	conn, err := goamqp.Dial(background(t), "amqp://"+a.cfg.Nodes.Addr().String(),
 		&goamqp.ConnOptions{ContainerID: "z", Properties: map[string]any{string(wire.PropCluster): "test",
-			string(wire.PropNode): "z", string(wire.PropVersion): uint32(wire.ProtocolVersion)}})
+			string(wire.PropNode): "z", string(wire.PropMaxVersion): uint8(protocol.Version)}})
 	if err != nil {
 		t.Fatal(err)
 	}

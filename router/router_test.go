@@ -26,6 +26,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 func TestMain(m *testing.M) {
@@ -553,9 +554,9 @@ func TestNodePortRefusesNonMembers(t *testing.T) {
 	r := start(t, plain, plain)[0]
 	for name, properties := range map[string]map[string]any{
 		"a client":        nil,
-		"another cluster": {"posthouse:cluster": "other", "posthouse:node": "b", "posthouse:mesh-version": uint32(wire.ProtocolVersion)},
-		"an unknown node": {"posthouse:cluster": "test", "posthouse:node": "z", "posthouse:mesh-version": uint32(wire.ProtocolVersion)},
-		"another version": {"posthouse:cluster": "test", "posthouse:node": "b", "posthouse:mesh-version": uint32(99)},
+		"another cluster": {"posthouse:cluster": "other", "posthouse:node": "b", string(wire.PropMaxVersion): uint8(protocol.Version)},
+		"an unknown node": {"posthouse:cluster": "test", "posthouse:node": "z", string(wire.PropMaxVersion): uint8(protocol.Version)},
+		"another version": {"posthouse:cluster": "test", "posthouse:node": "b", "posthouse:protocol-min": uint8(98), "posthouse:protocol-max": uint8(99)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			conn, err := goamqp.Dial(background(t), "amqp://"+r.cfg.Nodes.Addr().String(), &goamqp.ConnOptions{Properties: properties})

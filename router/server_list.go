@@ -21,7 +21,7 @@ const propFailover amqp.Symbol = "failover-server-list"
 
 // openProperties returns the properties of the open frame for a client that connected with the given scheme.
 func (r *Router) openProperties(scheme string) map[amqp.Symbol]any {
-	p := map[amqp.Symbol]any{"product": "Posthouse", "version": r.cfg.Version, wire.PropNode: r.cfg.Node}
+	p := wire.WithVersions(map[amqp.Symbol]any{"product": "Posthouse", "version": r.cfg.Version, wire.PropNode: r.cfg.Node})
 	if formation := r.cfg.Guard.Formation(); formation != "" {
 		p[wire.PropFormation] = formation
 	}

@@ -42,10 +42,10 @@ func (a arguments) linkProperties() map[amqp.Symbol]any {
 	return properties
 }
 
-// connect logs in at the hub as the option "user", or connects to the site with at=site.
+// connect logs in at the hub with the options "user" and "password", or connects to the site with at=site.
 // With connection=keep, done leaves the connection open until the nodes are killed.
 func (s *script) connect(ctx context.Context, a arguments) (c *endpointtest.Client, done func(), err error) {
-	login := &endpoint.Credentials{User: cmp.Or(a.options["user"], "app"), Password: password}
+	login := &endpoint.Credentials{User: cmp.Or(a.options["user"], "app"), Password: cmp.Or(a.options["password"], password)}
 	node := s.node()
 	if a.options["at"] == "site" {
 		node = s.site.Nodes[0]

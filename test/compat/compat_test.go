@@ -121,7 +121,7 @@ func (d *deployment) readSets(t *testing.T) {
 // withManifest runs `posthouse apply` or `posthouse diff`.
 func (d *deployment) withManifest(args ...string) (string, error) {
 	cmd := d.node().Cmd(append(args, "-f", filepath.Join(d.dir, manifestFile))...)
-	cmd.Env = append(cmd.Env, "PASSWORD="+password)
+	cmd.Env = append(cmd.Env, "PASSWORD="+password, "OLD_PASSWORD=battery-staple")
 	out, err := cmd.CombinedOutput()
 	return strings.TrimSpace(string(out)), err
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/issuer"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -49,6 +50,7 @@ func generate(t *testing.T, dir string) {
 	start(d.hub, d.site)
 	d.run(t, filepath.Join(generatorDir, membersScript), "")
 
+	writeIssuerFiles(t, dir)
 	d.writeSet(t, 0)
 	flushed := t.TempDir()
 	for _, n := range d.hub.Nodes {
@@ -75,9 +77,22 @@ func generate(t *testing.T, dir string) {
 	writeFile(t, dir, dataFile, pack(t, d.directories()))
 	checkFlushedRecords(t, d.hub)
 
-	writeFile(t, dir, namesFile, []byte(strings.Join(stableNames(t), "\n")+"\n"))
+	writeFile(t, dir, namesFile, []byte(strings.Join(releaseNames(t), "\n")+"\n"))
 	for _, script := range []string{readScript, membersScript} {
 		writeFile(t, dir, script, []byte(readFile(t, generatorDir, script)))
+	}
+}
+
+// writeIssuerFiles saves an issuer's public keys, and a token for each login in the manifest.
+func writeIssuerFiles(t *testing.T, dir string) {
+	provider := issuer.New(t)
+	writeFile(t, dir, "issuer.jwks", provider.KeySet())
+	for _, set := range sets {
+		for name, claims := range map[string]issuer.Claims{"subject": {"sub": "pod"}, "claim": {"sub": "anna", "groups": []string{"ops"}}} {
+			claims["iss"] = "https://" + set + ".example"
+			claims["exp"] = time.Now().AddDate(100, 0, 0).Unix()
+			writeFile(t, dir, set+"-"+name+".token", []byte(provider.Sign(claims)))
+		}
 	}
 }
 

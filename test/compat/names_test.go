@@ -10,25 +10,15 @@ import (
 	"github.com/goccy/go-yaml"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage/protocol"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-func TestNamesOfEveryReleaseStillExist(t *testing.T) {
-	current := stableNames(t)
-	forEachRelease(t, func(t *testing.T, dir string) {
-		for name := range strings.SplitSeq(strings.TrimSpace(readFile(t, dir, namesFile)), "\n") {
-			if !slices.Contains(current, name) {
-				t.Errorf("%q was released and is gone; keep it working beside its replacement", name)
-			}
-		}
-	})
-}
-
-// stableNames lists the names that users depend on. It takes most from the generated reference pages, which other tests
-// compare with the code.
-func stableNames(t *testing.T) []string {
+// currentNames lists the names that users depend on, each after a word for its kind. It takes most from the generated
+// reference pages, which other tests compare with the code.
+func currentNames(t *testing.T) []string {
 	reference := func(file string) string { return readFile(t, testenv.Root(), "deploy/docs/reference", file) }
-	names := slices.Concat(apiNames(t, reference("openapi.yaml")), commandNames(reference("cli.md")))
+	names := slices.Concat(apiNames(t, reference("openapi.yaml")), commandNames(reference("cli.md")), clientNames(t))
 	row := regexp.MustCompile("(?m)^\\| `([^`]+)` \\|([^|]*)")
 	for _, m := range row.FindAllStringSubmatch(reference("configuration.md"), -1) {
 		names = append(names, "setting "+m[1])
@@ -40,15 +30,18 @@ func stableNames(t *testing.T) []string {
 			names = append(names, fmt.Sprintf("metric %s{%s}", m[1], strings.Trim(label, "`")))
 		}
 	}
+	betweenNodes := regexp.MustCompile(`^posthouse:(forward|formation|protocol)`) // the protocol version covers these
 	for _, name := range regexp.MustCompile(`(posthouse:|x-opt-posthouse-)[a-z-]+`).FindAllString(reference("amqp.md"), -1) {
-		names = append(names, "amqp "+name)
+		if !betweenNodes.MatchString(name) {
+			names = append(names, "amqp "+name)
+		}
 	}
 	for _, field := range model.Fields() {
 		names = append(names, "policy "+field.Name)
 	}
-	// Routers with different versions refuse each other, so a new one would prevent a rolling upgrade.
-	wire := readFile(t, testenv.Root(), "router/internal/wire/local.go")
-	names = append(names, "router "+regexp.MustCompile(`ProtocolVersion = \d+`).FindString(wire))
+	for version := protocol.Supported().Min; version <= protocol.Version; version++ {
+		names = append(names, fmt.Sprint("protocol ", version))
+	}
 	slices.Sort(names)
 	return slices.Compact(names)
 }

@@ -121,6 +121,8 @@ func (s *script) execute(command string, args []string) error {
 		return s.createToken(args[0])
 	case "use-token":
 		return s.useToken(ctx, args[0])
+	case "revoked":
+		return s.revoked(ctx)
 	case "lose-replies-to-site":
 		s.uplink.Silence(false, true)
 		return nil
@@ -219,6 +221,15 @@ func (s *script) placement(ctx context.Context) error {
 	return err
 }
 
+// revoked prints the revoked certificates.
+func (s *script) revoked(ctx context.Context) error {
+	certificates, err := s.node().API().RevokedCertificates(ctx)
+	for _, c := range certificates {
+		s.println(c.Serial, c.Description)
+	}
+	return err
+}
+
 // createToken saves a new API token of a user beside the data.
 func (s *script) createToken(user string) error {
 	token, err := s.node().Command("token", "add", user, "--valid", "36500d")
@@ -229,9 +240,9 @@ func (s *script) createToken(user string) error {
 }
 
 // useToken prints as whom the saved token logs in.
-func (s *script) useToken(ctx context.Context, user string) error {
+func (s *script) useToken(ctx context.Context, name string) error {
 	api := s.node().API()
-	api = &admin.Client{URL: api.URL, HTTPClient: api.HTTPClient, Token: strings.TrimSpace(readFile(s.t, s.dir, user+".token"))}
+	api = &admin.Client{URL: api.URL, HTTPClient: api.HTTPClient, Token: strings.TrimSpace(readFile(s.t, s.dir, name+".token"))}
 	identity, err := api.WhoAmI(ctx)
 	s.println(identity.User, identity.Roles)
 	return err

@@ -73,6 +73,7 @@ var allowedImports = map[string][]string{
 		"router/internal/naming",
 	},
 
+	"storage/protocol":          {},
 	"storage/tick":              {},
 	"router/account":            {},
 	"router/account/boundgauge": {},
@@ -217,7 +218,7 @@ func leaderImports(siblings ...string) []string {
 }
 
 // commonImports lists the packages that any component may import.
-var commonImports = []string{"storage/tick", "router/account", "router/account/boundgauge", "router/loglimit", "router/queue"}
+var commonImports = []string{"storage/protocol", "storage/tick", "router/account", "router/account/boundgauge", "router/loglimit", "router/queue"}
 
 // libraryUsers lists the only directories that may import each library, outside of test files.
 var libraryUsers = map[string][]string{

@@ -9,14 +9,18 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // Every connection starts with a handshake, so that one listener can serve all groups and no byte reaches the wrong
 // group or replica:
 //
-//	preamble: magic "PHRF", version u8, kind u8, group u32, length u16, and within that length the cluster,
+//	preamble: magic "PHRF", versions, kind u8, group u32, length u16, and within that length the cluster,
 //	          formation, from, to and incarnation, each as length u16 and bytes
-//	response: status u8, length u16, text (if OK, the responder's incarnation)
+//	response: status u8, versions, length u16, text (if OK, the responder's incarnation)
+//	versions: the sender's protocol.Range, as min u8 and max u8
+//
+// Every version must keep this layout, so that any two nodes can explain a refusal. The preamble may gain fields at its end.
 //
 // Numbers are big endian. The "to" field names the exact replica, because hashicorp/raft does not check which one an
 // RPC reaches: an emptied directory at the old address would otherwise acknowledge and vote as its predecessor. The
@@ -24,7 +28,6 @@ import (
 
 const (
 	preambleMagic   = "PHRF"
-	preambleVersion = 1
 	maxPreambleSize = 2048
 )
 
@@ -41,6 +44,7 @@ const (
 
 // Preamble is the first message of the dialer. It says who calls whom, and for what.
 type Preamble struct {
+	Versions    protocol.Range // of the dialer; Handshake sets it
 	Kind        Kind
 	Group       uint32
 	Cluster     string
@@ -53,7 +57,7 @@ var errPreamble = errors.New("invalid Raft handshake")
 
 func (p Preamble) append(b []byte) []byte {
 	b = append(b, preambleMagic...)
-	b = append(b, preambleVersion, byte(p.Kind))
+	b = append(b, p.Versions.Min, p.Versions.Max, byte(p.Kind))
 	b = binary.BigEndian.AppendUint32(b, p.Group)
 	at := len(b)
 	b = append(b, 0, 0)
@@ -67,18 +71,15 @@ func (p Preamble) append(b []byte) []byte {
 
 // readPreamble reads exactly one preamble from r.
 func readPreamble(r io.Reader) (Preamble, error) {
-	var head [12]byte
+	var head [13]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return Preamble{}, fmt.Errorf("read preamble: %w", err)
 	}
 	if string(head[:4]) != preambleMagic {
 		return Preamble{}, errPreamble
 	}
-	if head[4] != preambleVersion {
-		return Preamble{}, fmt.Errorf("%w: version %d, but this node supports %d", errPreamble, head[4], preambleVersion)
-	}
-	p := Preamble{Kind: Kind(head[5]), Group: binary.BigEndian.Uint32(head[6:])}
-	n := int(binary.BigEndian.Uint16(head[10:]))
+	p := Preamble{Versions: protocol.Range{Min: head[4], Max: head[5]}, Kind: Kind(head[6]), Group: binary.BigEndian.Uint32(head[7:])}
+	n := int(binary.BigEndian.Uint16(head[11:]))
 	if n > maxPreambleSize {
 		return Preamble{}, fmt.Errorf("%w: %d bytes", errPreamble, n)
 	}
@@ -132,18 +133,18 @@ func (a Response) append(b []byte) []byte {
 	if len(text) > 512 {
 		text = text[:512]
 	}
-	b = append(b, byte(a.Status))
+	b = append(b, byte(a.Status), protocol.Supported().Min, protocol.Supported().Max)
 	b = binary.BigEndian.AppendUint16(b, uint16(len(text)))
 	return append(b, text...)
 }
 
 // readResponse reads exactly one response and returns its text. A status other than OK is a *refusal.
 func readResponse(r io.Reader) (string, error) {
-	var head [3]byte
+	var head [5]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return "", fmt.Errorf("read handshake response: %w", err)
 	}
-	n := int(binary.BigEndian.Uint16(head[1:]))
+	n := int(binary.BigEndian.Uint16(head[3:]))
 	if n > maxPreambleSize {
 		return "", fmt.Errorf("%w: response of %d bytes", errPreamble, n)
 	}
@@ -153,6 +154,9 @@ func readResponse(r io.Reader) (string, error) {
 	}
 	if head[0] != byte(StatusOK) {
 		return "", &Refusal{Response{Status(head[0]), string(text)}}
+	}
+	if _, err := protocol.Supported().Negotiate(protocol.Range{Min: head[1], Max: head[2]}); err != nil {
+		return "", err
 	}
 	return string(text), nil
 }
@@ -170,6 +174,7 @@ func ParseIncarnation(s string) (identity.Incarnation, error) {
 // Handshake performs the dialer's side of the handshake, and returns the text of the response. If the peer refuses the
 // connection, the error is a *Refusal. The caller sets any deadline.
 func Handshake(c io.ReadWriter, p Preamble) (text string, err error) {
+	p.Versions = protocol.Supported()
 	if _, err := c.Write(p.append(nil)); err != nil {
 		return "", err
 	}

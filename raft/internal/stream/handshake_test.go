@@ -8,11 +8,12 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/storage/protocol"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 var testPreamble = Preamble{
-	Kind: KindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0",
+	Versions: protocol.Supported(), Kind: KindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0",
 	Incarnation: identity.Incarnation{Number: 3, Nonce: "boot"},
 }
 
@@ -33,9 +34,8 @@ func TestPreambleIsReadExactlyAndRejectedIfMalformed(t *testing.T) {
 	}
 	for name, change := range map[string]func([]byte){
 		"magic":          func(b []byte) { b[0] = 'X' },
-		"version":        func(b []byte) { b[4]++ },
-		"inner length":   func(b []byte) { b[13] = 0xff },
-		"claimed length": func(b []byte) { b[10] = 0xff },
+		"inner length":   func(b []byte) { b[14] = 0xff },
+		"claimed length": func(b []byte) { b[11] = 0xff },
 	} {
 		c := bytes.Clone(b)
 		change(c)

@@ -7,6 +7,8 @@ import (
 	"net"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // Mux shares one listener among all groups and stream types. Each connection's TLS handshake and preamble are read on
@@ -76,7 +78,7 @@ func (m *Mux) handshake(c net.Conn) (func(net.Conn), error) {
 	if err != nil {
 		return nil, err
 	}
-	handler, a := m.route(c, p)
+	handler, a := m.respond(c, p)
 	if _, err := c.Write(a.append(nil)); err != nil {
 		return nil, err
 	}
@@ -84,6 +86,14 @@ func (m *Mux) handshake(c net.Conn) (func(net.Conn), error) {
 		return nil, &Refusal{a}
 	}
 	return handler, c.SetDeadline(time.Time{})
+}
+
+// respond routes a connection, unless the dialer shares no protocol version with this node.
+func (m *Mux) respond(c net.Conn, p Preamble) (func(net.Conn), Response) {
+	if _, err := protocol.Supported().Negotiate(p.Versions); err != nil {
+		return nil, Refuse(StatusRefused, err.Error())
+	}
+	return m.route(c, p)
 }
 
 // Close stops accepting, closes connections that are still in the handshake, and waits for all goroutines. The handlers

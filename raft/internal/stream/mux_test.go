@@ -4,11 +4,13 @@ import (
 	"context"
 	"log/slog"
 	"net"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/raft/rafttest"
+	"github.com/posthouse/posthouse/storage/protocol"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -82,6 +84,29 @@ func TestMuxRefusesAnUnknownGroup(t *testing.T) {
 		_, _ = c.Write(p.append(nil))
 		if _, err := readResponse(c); err == nil || len(accepted) > 0 {
 			t.Errorf("a connection to an unknown group was accepted: %v", err)
+		}
+	})
+}
+
+func TestMuxAcceptsTheNextReleaseAndRefusesALaterOne(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		network := rafttest.NewNetwork()
+		m, _ := muxOn(network)
+		defer m.Close()
+		dialAs := func(version uint8) error {
+			p := testPreamble
+			p.Versions = protocol.Range{Min: version - 1, Max: version}
+			c := dialMux(t, network)
+			defer c.Close()
+			_, _ = c.Write(p.append(nil))
+			_, err := readResponse(c)
+			return err
+		}
+		if err := dialAs(protocol.Version + 1); err != nil {
+			t.Errorf("the next release: %v", err)
+		}
+		if err := dialAs(protocol.Version + 2); err == nil || !strings.Contains(err.Error(), "upgrade the older node") {
+			t.Errorf("the release after it: %v", err)
 		}
 	})
 }

@@ -197,7 +197,7 @@ func (b *bridge) config() endpoint.Config {
 		cfg.OfferedCapabilities = []amqp.Symbol{wire.CapabilityForward}
 	}
 	cfg.CloseTimeout = closeTimeout
-	cfg.Properties = map[amqp.Symbol]any{"product": "Posthouse bridge"}
+	cfg.Properties = wire.WithVersions(map[amqp.Symbol]any{"product": "Posthouse bridge"})
 	return cfg
 }
 

@@ -63,6 +63,9 @@ func (f *forwarder) hubOpened(open *amqp.Open) error {
 	if formation == "" || !slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
 		return errNoHub
 	}
+	if _, err := wire.Negotiate(open); err != nil {
+		return fmt.Errorf("this site and its hub are incompatible: %w", err)
+	}
 	if f.spec.Direction == model.BrokerIn {
 		f.source.cluster = shortHash(formation)
 	} else {

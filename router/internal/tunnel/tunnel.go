@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/libp2p/go-yamux/v5"
+
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // Config configures a Manager. Router, Incarnation, Network, Next, Connect, Accept and OnChange are required.
@@ -198,7 +200,7 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 	if err := nc.SetDeadline(time.Now().Add(c.cfg.Timeout)); err != nil {
 		return other, err
 	}
-	own := greeting{Router: c.cfg.Router, Network: c.cfg.Network, Version: version, Cost: cost, Incarnation: c.cfg.Incarnation}
+	own := greeting{Router: c.cfg.Router, Network: c.cfg.Network, Versions: protocol.Supported(), Cost: cost, Incarnation: c.cfg.Incarnation}
 	if dialed {
 		// The listener at the other end reads the preface before it calls Serve.
 		if _, err := io.WriteString(nc, Preface); err != nil {
@@ -214,13 +216,13 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 	switch {
 	case other.Network != own.Network:
 		return other, fmt.Errorf("router %q belongs to network %q, but this router belongs to %q", other.Router, other.Network, own.Network)
-	case other.Version != own.Version:
-		return other, fmt.Errorf("router %q uses tunnel protocol version %d, but this router uses %d",
-			other.Router, other.Version, own.Version)
 	case strings.ContainsAny(other.Router, " \t\n/"):
 		return other, fmt.Errorf("invalid peer name %q: names must not contain spaces or slashes", other.Router)
 	case other.Router == "" || other.Router == own.Router:
 		return other, fmt.Errorf("the peer's name %q is empty or the same as this router's; names must be unique", other.Router)
+	}
+	if _, err := own.Versions.Negotiate(other.Versions); err != nil {
+		return other, fmt.Errorf("routers %q and %q are incompatible: %w", own.Router, other.Router, err)
 	}
 	if c.cfg.Check != nil {
 		if err := c.cfg.Check(nc, other.Router, dialed); err != nil {

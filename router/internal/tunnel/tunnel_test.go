@@ -17,6 +17,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/posthouse/posthouse/storage/protocol"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -255,10 +256,10 @@ func TestG08WriteFailsWhenPeerCloses(t *testing.T) {
 func TestInvalidGreetingIsRefused(t *testing.T) {
 	w := newWorld(t, "a")
 	for name, other := range map[string]greeting{
-		"another network": {Router: "b", Network: "other", Version: version},
-		"another version": {Router: "b", Network: "test", Version: 9},
-		"a blank":         {Router: "b c", Network: "test", Version: version},
-		"the same name":   {Router: "a", Network: "test", Version: version},
+		"another network": {Router: "b", Network: "other", Versions: protocol.Supported()},
+		"another version": {Router: "b", Network: "test", Versions: protocol.Range{Min: 98, Max: 99}},
+		"a blank":         {Router: "b c", Network: "test", Versions: protocol.Supported()},
+		"the same name":   {Router: "a", Network: "test", Versions: protocol.Supported()},
 	} {
 		near, far := w.pipe()
 		done := make(chan error, 1)

@@ -6,21 +6,21 @@ import (
 	"errors"
 	"fmt"
 	"io"
+
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // Preface is the first thing that the dialer of a tunnel sends. It distinguishes tunnels from AMQP and TLS on a shared
 // port.
 const Preface = "PHCR"
 
-const version = 1
-
 // greeting is the first message from each end of a tunnel.
 type greeting struct {
-	Router      string `json:"router"`
-	Network     string `json:"network"`
-	Version     int    `json:"version"`
-	Cost        uint32 `json:"cost,omitempty"` // as configured at the sender
-	Incarnation uint64 `json:"start"`
+	Router      string         `json:"router"`
+	Network     string         `json:"network"`
+	Versions    protocol.Range `json:"versions"`
+	Cost        uint32         `json:"cost,omitempty"` // as configured at the sender
+	Incarnation uint64         `json:"start"`
 }
 
 // request is the first message on a stream.

@@ -30,13 +30,8 @@ const PropFormation amqp.Symbol = "posthouse:formation"
 const (
 	PropCluster amqp.Symbol = "posthouse:cluster"
 	PropNode    amqp.Symbol = "posthouse:node"
-	PropVersion amqp.Symbol = "posthouse:mesh-version"
 	PropStart   amqp.Symbol = "posthouse:start" // Local.Start
 )
-
-// ProtocolVersion must be equal at both ends of a connection between routers. Raising it would prevent a rolling
-// upgrade, so add only parts that an older router can ignore.
-const ProtocolVersion = 11
 
 // InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
 // for slow clients wait in those clients' buffers and not on this link, so that no address blocks another.
@@ -73,7 +68,7 @@ func (l *Local) PeerConfig() endpoint.Config {
 		ContainerID: l.Node, MaxFrameSize: maxFrameSize, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
 		MaxMessageSize: l.MaxMessageSize(), IdleTimeout: l.IdleTimeout, HandshakeTimeout: l.IdleTimeout, Budget: l.Budget, Internal: true,
 		StreamReadAhead: l.StreamReadAhead + maxFrameSize, // a whole message stays whole with its label
-		Properties:      map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropVersion: uint32(ProtocolVersion), PropStart: l.Start},
+		Properties:      WithVersions(map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropStart: l.Start}),
 	}
 }
 
@@ -103,7 +98,6 @@ func (l *Local) MaxMessageSize() uint64 {
 func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 	cluster, _ := remote.Properties[PropCluster].(string)
 	name, _ = remote.Properties[PropNode].(string)
-	version, _ := remote.Properties[PropVersion].(uint32)
 	switch {
 	case name == "":
 		return "", amqp.Errorf(amqp.ErrCondNotAllowed,
@@ -111,9 +105,9 @@ func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 	case cluster != l.Cluster:
 		return "", amqp.Errorf(amqp.ErrCondNotAllowed,
 			"node %q belongs to cluster %q, but this node belongs to %q", name, cluster, l.Cluster)
-	case version != ProtocolVersion:
-		return "", amqp.Errorf(amqp.ErrCondNotImplemented,
-			"node %q uses router protocol version %d, but this node uses %d", name, version, ProtocolVersion)
+	}
+	if _, err := Negotiate(remote); err != nil {
+		return "", amqp.Errorf(amqp.ErrCondNotImplemented, "nodes %q and %q are incompatible: %v", l.Node, name, err)
 	}
 	return name, nil
 }

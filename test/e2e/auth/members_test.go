@@ -149,7 +149,7 @@ func raftHandshake(t *testing.T, to *cluster.Node, set *certs.Set, name string) 
 	for _, s := range []string{"test", "formation", name + "/directory", to.Name, "1/nonce"} {
 		fields = append(binary.BigEndian.AppendUint16(fields, uint16(len(s))), s...)
 	}
-	c.Write(append(binary.BigEndian.AppendUint16([]byte("PHRF\x01\x01\x00\x00\x00\x00"), uint16(len(fields))), fields...))
+	c.Write(append(binary.BigEndian.AppendUint16([]byte("PHRF\x01\xff\x01\x00\x00\x00\x00"), uint16(len(fields))), fields...))
 	return fmt.Sprint(func() (string, error) { b, err := io.ReadAll(c); return string(b), err }())
 }
 

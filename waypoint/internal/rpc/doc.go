@@ -25,9 +25,10 @@
 //
 // # Compatibility
 //
+// Packets travel on connections between routers, which have negotiated a version; see package protocol.
 // Receivers ignore unknown fields within a message. Every packet has a min_version, and a receiver whose
 // pb.FeatureLevel is lower ends the session or fails the call. An unknown session message also ends the session.
 //
-// The cluster's feature level covers only its members, and other routers may be older. So packets stay at the base level,
-// and a leader sends a new kind of message only on a session whose client has asked for it.
+// The cluster's feature level covers only its members, and other routers may be one release older. So packets stay at the
+// base level, and a leader sends a new kind of message only on a session whose client has asked for it.
 package rpc

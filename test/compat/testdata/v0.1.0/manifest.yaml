@@ -20,11 +20,23 @@ policies:
 roles:
   - {name: flushed-sender, send: ["flushed-tele.#"], forward: ["flushed-tele.#"], receive: ["${user}.#"]}
   - {name: logged-sender, send: ["logged-tele.#"], forward: ["logged-tele.#"], receive: ["${user}.#"]}
+issuers:
+  - {name: flushed-issuer, url: "https://flushed.example", audience: posthouse, keys: {file: issuer.jwks}, min-session: 2h}
+  - {name: logged-issuer, url: "https://logged.example", audience: posthouse, keys: {file: issuer.jwks}, min-session: 2h}
+revoked-certificates:
+  - {serial: 5A1F00, description: flushed-laptop}
+  - {serial: 5A1F01, description: logged-laptop}
 users:
   - {name: flushed-plant, roles: [flushed-sender], password: {env: PASSWORD}, max-bytes: 1GiB, max-queues: 3, max-links: 50}
   - {name: flushed-watcher, roles: [monitor]}
+  - {name: flushed-rotating, roles: [flushed-sender], password: {env: PASSWORD}, old-password: {env: OLD_PASSWORD}}
+  - {name: flushed-pod, roles: [monitor], logins: [{issuer: flushed-issuer, sub: pod}]}
+  - {name: flushed-staff, roles: [monitor], logins: [{issuer: flushed-issuer, claim: groups, value: ops}]}
   - {name: logged-plant, roles: [logged-sender], password: {env: PASSWORD}, max-bytes: 1GiB, max-queues: 3, max-links: 50}
   - {name: logged-watcher, roles: [monitor]}
+  - {name: logged-rotating, roles: [logged-sender], password: {env: PASSWORD}, old-password: {env: OLD_PASSWORD}}
+  - {name: logged-pod, roles: [monitor], logins: [{issuer: logged-issuer, sub: pod}]}
+  - {name: logged-staff, roles: [monitor], logins: [{issuer: logged-issuer, claim: groups, value: ops}]}
 routers:
   - {name: "flushed-edge-*", users: [flushed-plant], addresses: ["flushed-tele.#"]}
   - {name: flushed-router, interior: true}
