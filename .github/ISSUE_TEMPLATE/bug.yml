@@ -29,5 +29,6 @@ body:
     id: cluster
     attributes:
       label: Cluster and logs
-      description: The output of `posthouse cluster status`, the configuration, and each node's log from that time.
-      render: text
+      description: >-
+        Attach the archive from `posthouse support-bundle`, and the log of any node that has stopped or restarted.
+        The archive has no secrets or message bodies, but it names users, hosts, addresses and selectors.

@@ -9,10 +9,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
-	"github.com/posthouse/posthouse/test/harness/payload"
 )
 
 // attachTimeout limits the time to connect and to attach all links of a connection.

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
@@ -30,7 +31,7 @@ func devices(t testing.TB, o options) error {
 	if err := connectGateways(c.Nodes, gateways); err != nil {
 		return err
 	}
-	fmt.Printf("%d subscriptions in %v, with %v of the nodes' CPU\n", o.devices, short(time.Since(start)), cpuTime(c.Nodes)-cpu)
+	fmt.Printf("%d subscriptions in %v, with %v of the nodes' CPU\n", o.devices, bench.Short(time.Since(start)), cpuTime(c.Nodes)-cpu)
 	idle := idleLoad(c.Nodes, o.length)
 	fmt.Printf("three idle nodes use %.1f%% of a core, and %.1f%% without subscriptions\n", 100*idle, 100*empty)
 	errs := []error{checkPeaks(c.Nodes, 4096)}
@@ -49,7 +50,7 @@ func devices(t testing.TB, o options) error {
 			return fmt.Errorf("round %d: %w", round+1, err)
 		}
 		fmt.Printf("round %d: nothing accepted for %v, nothing delivered for %v, elections: %d\n",
-			round+1, short(s.publishing), short(s.delivery), s.elections)
+			round+1, bench.Short(s.publishing), bench.Short(s.delivery), s.elections)
 		pauses = append(pauses, max(s.publishing, s.delivery))
 	}
 	errs = append(errs, checkPauses("service", pauses, time.Duration(o.bound*float64(time.Second))))

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -17,7 +18,7 @@ const maxPause = 10 * time.Second
 // checkPauses returns an error if the median of the pauses exceeds bound, or if any of them exceeds maxPause.
 // A bound of 0 disables both limits.
 func checkPauses(command string, pauses []time.Duration, bound time.Duration) error {
-	switch median, worst := percentile(pauses, 50), percentile(pauses, 100); {
+	switch median, worst := bench.Percentile(pauses, 50), bench.Percentile(pauses, 100); {
 	case bound == 0:
 	case median > bound:
 		return fmt.Errorf("the median pause in %s is %v; the limit is %v", command, median.Round(time.Millisecond), bound)
@@ -55,7 +56,7 @@ func failover(t testing.TB, o options) error {
 		what string
 		all  []time.Duration
 	}{{"publishing", publishing}, {"delivery", delivery}} {
-		ms := func(p int) time.Duration { return percentile(x.all, p).Round(time.Millisecond) }
+		ms := func(p int) time.Duration { return bench.Percentile(x.all, p).Round(time.Millisecond) }
 		fmt.Printf("%-10s  p50 %v, p99 %v, worst %v of %d\n", x.what, ms(50), ms(99), ms(100), len(x.all))
 		errs = append(errs, checkPauses(x.what, x.all, bound))
 	}

@@ -11,7 +11,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/test/harness/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -44,7 +45,7 @@ func hosts(t testing.TB, o options) error {
 		if err != nil {
 			return fmt.Errorf("%s: %w", what, err)
 		}
-		fmt.Printf("%s: %d hosts in %v, with %v of the nodes' CPU\n", what, o.hosts, short(time.Since(start)), cpuTime(nodes)-cpu)
+		fmt.Printf("%s: %d hosts in %v, with %v of the nodes' CPU\n", what, o.hosts, bench.Short(time.Since(start)), cpuTime(nodes)-cpu)
 		return checkPeaks(nodes, o.bound)
 	}
 	if err := startAll("first start", c.Nodes); err != nil {

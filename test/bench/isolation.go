@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
@@ -68,13 +69,13 @@ func isolation(t testing.TB, o options) error {
 			if err != nil {
 				return fmt.Errorf("%s: %w", x.what, err)
 			}
-			before, after := float64(percentile(without, 99)), float64(percentile(with, 99))
+			before, after := float64(bench.Percentile(without, 99)), float64(bench.Percentile(with, 99))
 			alone, ratios = append(alone, before), append(ratios, after/before)
-			p50, p99 = append(p50, float64(percentile(with, 50))), append(p99, after)
+			p50, p99 = append(p50, float64(bench.Percentile(with, 50))), append(p99, after)
 		}
 		times := median(ratios)
-		fmt.Printf("%-44s %10v %10v %10v %8.2f %8d MiB\n", x.what, short(time.Duration(median(p50))), short(time.Duration(median(p99))),
-			short(time.Duration(median(alone))), times, n.RSS()>>20)
+		fmt.Printf("%-44s %10v %10v %10v %8.2f %8d MiB\n", x.what, bench.Short(time.Duration(median(p50))), bench.Short(time.Duration(median(p99))),
+			bench.Short(time.Duration(median(alone))), times, n.RSS()>>20)
 		switch {
 		case bound == 0:
 		case x.what == busyCore:

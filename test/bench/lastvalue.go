@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/cluster"
@@ -69,7 +70,7 @@ func measureKeys(t testing.TB, o options, lastValue uint64, want int) (rate floa
 		return 0, err
 	}
 	fmt.Printf("%-10s %10.0f %9d %9d %9d %15v %9v\n",
-		model.Switch.Format(lastValue), published.rate(), s.Messages, heap>>20, disk>>20, short(first), short(all))
+		model.Switch.Format(lastValue), published.rate(), s.Messages, heap>>20, disk>>20, bench.Short(first), bench.Short(all))
 	return published.rate(), nil
 }
 

@@ -17,6 +17,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -135,7 +136,8 @@ func (s loginStorm) run(n *cluster.Node, clients int, limit time.Duration) error
 	fleet.Wait()
 	cpu := n.CPUTime().Seconds()
 	fmt.Printf("%-18s %8d %10v %10v %8d %8d MiB %10.1f s\n",
-		s.name, admitted.Load(), short(percentile(took, 50)), short(percentile(took, 100)), retries.Load(), n.PeakRSS()>>20, cpu)
+		s.name, admitted.Load(), bench.Short(bench.Percentile(took, 50)), bench.Short(bench.Percentile(took, 100)),
+		retries.Load(), n.PeakRSS()>>20, cpu)
 	if err := cmp.Or(errs...); err != nil {
 		return fmt.Errorf("only %d of %d clients got in within %v: %w", admitted.Load(), clients, limit, err)
 	}

@@ -7,9 +7,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/cluster"
-	"github.com/posthouse/posthouse/test/harness/payload"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -36,9 +37,9 @@ func priorityLatency(t testing.TB, o options) error {
 		if err != nil {
 			return err
 		}
-		fmt.Printf("the %s urgent message passes %d in %v\n", name, o.routine, short(took))
+		fmt.Printf("the %s urgent message passes %d in %v\n", name, o.routine, bench.Short(took))
 		if o.bound > 0 && took.Seconds() > o.bound {
-			errs = append(errs, fmt.Errorf("the %s urgent message took %v, more than %gs", name, short(took), o.bound))
+			errs = append(errs, fmt.Errorf("the %s urgent message took %v, more than %gs", name, bench.Short(took), o.bound))
 		}
 	}
 	if err := printDrainRate(nodes[0], "one priority", o.routine); err != nil {

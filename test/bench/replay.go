@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
@@ -31,13 +32,13 @@ func replayCost(t testing.TB, o options) error {
 		if err != nil {
 			return err
 		}
-		before, after := float64(percentile(without, 99)), float64(percentile(with, 99))
+		before, after := float64(bench.Percentile(without, 99)), float64(bench.Percentile(with, 99))
 		alone, beside, ratios = append(alone, before), append(beside, after), append(ratios, after/before)
 		rates = append(rates, float64(history)/time.Since(start).Seconds())
 	}
 	times := median(ratios)
 	fmt.Printf("live p99: %v alone, %v beside a replay of %d messages at %.0f/s: %.2f times (medians of %d)\n",
-		short(time.Duration(median(alone))), short(time.Duration(median(beside))), history, median(rates), times, alternations)
+		bench.Short(time.Duration(median(alone))), bench.Short(time.Duration(median(beside))), history, median(rates), times, alternations)
 	if o.bound > 0 && times > o.bound {
 		return fmt.Errorf("beside a replay the p99 latency is %.2f times the baseline, more than %.2f", times, o.bound)
 	}

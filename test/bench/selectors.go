@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
@@ -80,6 +81,6 @@ func (row selectorRow) measure(node string, length time.Duration) (rate float64,
 	}
 	r.took = time.Since(attached)
 	text, _ := row.selector(0)
-	fmt.Printf("%-12s %10d %12d %12v %12.0f\n", row.name, row.count, len(text), short(attached.Sub(start)), r.rate())
+	fmt.Printf("%-12s %10d %12d %12v %12.0f\n", row.name, row.count, len(text), bench.Short(attached.Sub(start)), r.rate())
 	return r.rate(), nil
 }

@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/cluster"
-	"github.com/posthouse/posthouse/test/harness/payload"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/cluster"
-	"github.com/posthouse/posthouse/test/harness/payload"
 )
 
 // wildcardCost compares one pattern with many, of which only the first matches what is published. It fails if a publish

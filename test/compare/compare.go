@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/test/harness/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 )
 
 // The kinds of system. Each Posthouse binary is a system of its own, and all others are named after their kind.

@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/posthouse/posthouse/test/harness/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 )
 
 // table is the result of one row of scale.

@@ -51,6 +51,8 @@ const (
 	PathReady         = "/readyz"
 	PathMetrics       = "/metrics"
 	PathProfiles      = "/debug/pprof/"
+	PathSettings      = "/debug/settings"
+	PathLog           = "/debug/log"
 	PathConsole       = "/console/"
 	PathAMQP          = "/amqp" // AMQP 1.0 over WebSocket
 )
@@ -70,6 +72,23 @@ type Client struct {
 
 // call performs one operation and decodes its response. See newRequest for req.
 func call[Response any](ctx context.Context, c *Client, method, path string, req any) (out Response, err error) {
+	data, err := c.read(ctx, method, path, req)
+	if err != nil {
+		return out, err
+	}
+	if err := json.Unmarshal(data, &out); err != nil {
+		return out, fmt.Errorf("the response from %s is not the expected JSON: %w", c.URL, err)
+	}
+	return out, nil
+}
+
+// Get returns the undecoded response at a path such as PathMetrics. The path may have a query.
+func (c *Client) Get(ctx context.Context, path string) ([]byte, error) {
+	return c.read(ctx, http.MethodGet, path, nil)
+}
+
+// read returns the whole body of a successful response, within c.Timeout.
+func (c *Client) read(ctx context.Context, method, path string, req any) ([]byte, error) {
 	if c.Timeout != 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.Timeout)
@@ -77,17 +96,14 @@ func call[Response any](ctx context.Context, c *Client, method, path string, req
 	}
 	body, err := c.send(ctx, method, path, req)
 	if err != nil {
-		return out, err
+		return nil, err
 	}
 	defer body.Close()
 	data, err := io.ReadAll(body)
 	if err != nil {
-		return out, fmt.Errorf("read the response from %s: %w", c.URL, err)
+		return nil, fmt.Errorf("read the response from %s: %w", c.URL, err)
 	}
-	if err := json.Unmarshal(data, &out); err != nil {
-		return out, fmt.Errorf("the response from %s is not the expected JSON: %w", c.URL, err)
-	}
-	return out, nil
+	return data, nil
 }
 
 // send returns the body of a successful response. The caller must close it.
@@ -137,7 +153,7 @@ func (c *Client) newRequest(ctx context.Context, method, path string, req any) (
 	if err != nil {
 		return nil, err
 	}
-	r.URL.RawQuery = query.Encode()
+	r.URL.RawQuery = cmp.Or(query.Encode(), r.URL.RawQuery)
 	if body != nil {
 		r.Header.Set("Content-Type", "application/json")
 	}

@@ -122,6 +122,8 @@ var otherRoutes = map[string]int{
 	"GET /v1/openapi.json":                 wrongUser,
 	"GET /v1/no-such-route":                wrongUser,
 	"GET /metrics":                         monitor,
+	"GET /debug/settings":                  administrator,
+	"GET /debug/log":                       administrator,
 	"GET /debug/pprof/":                    administrator,
 	"GET /debug/pprof/heap":                administrator,
 	"GET /debug/pprof/profile?seconds=1":   administrator,

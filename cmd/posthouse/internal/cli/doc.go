@@ -11,10 +11,11 @@
 //	cluster       cluster
 //	contexts      context
 //	gitops        export, diff, apply, schema
-//	messaging     pub, sub
+//	messaging     pub, sub, bench
 //	monitor       connection, link, network, trace, top
 //	policy        policy
 //	subscription  subscription, queue, dlq
+//	support       support-bundle
 //
 // No family imports another. They share these packages, each of which may import only those after it:
 //

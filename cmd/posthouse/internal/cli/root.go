@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/monitor"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/policy"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/subscription"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/support"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
@@ -28,6 +29,7 @@ var families = []command.Family{
 	monitor.Commands,
 	policy.Commands,
 	subscription.Commands,
+	support.Commands,
 	versionCommands,
 }
 

@@ -31,6 +31,7 @@ const (
 )
 
 // Config is the configuration of one node. Sizes are in bytes. The table in settings.go documents each field.
+// Support bundles contain it as JSON, so a field that holds a secret must not be exported.
 type Config struct {
 	Node     string
 	Zone     string // empty if the node has none

@@ -32,6 +32,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/console"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint"
@@ -91,6 +92,16 @@ func New(cfg Config) http.Handler {
 	s.handle("GET "+admin.PathProfiles, auth.Administrator, pprof.Index)
 	s.handle("GET "+admin.PathProfiles+"profile", auth.Administrator, pprof.Profile)
 	s.handle("GET "+admin.PathProfiles+"trace", auth.Administrator, pprof.Trace)
+	s.handle("GET "+admin.PathSettings, auth.Administrator, func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		if err := json.NewEncoder(w).Encode(cfg.Node); err != nil {
+			writeError(w, err)
+		}
+	})
+	s.handle("GET "+admin.PathLog, auth.Administrator, func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+		w.Write(logqueue.Recent.Bytes())
+	})
 
 	mux := http.NewServeMux()
 	requests := newAdmission(cfg)

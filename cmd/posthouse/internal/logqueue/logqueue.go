@@ -40,13 +40,13 @@ type Queue struct {
 // New returns a queue that writes to out.
 func New(out io.Writer) *Queue { return &Queue{out: out} }
 
-// Logger returns a logger that writes to the queue. Dropped lines are reported in the same format, at the position of
+// Logger returns a logger that writes to the queue and to Recent. Dropped lines are reported in the same format, at the position of
 // the gap and regardless of the log level.
 func (q *Queue) Logger(newHandler func(io.Writer) slog.Handler) *slog.Logger {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.mu.report = newHandler(q.out)
-	return slog.New(newHandler(q))
+	return slog.New(newHandler(io.MultiWriter(q, &Recent)))
 }
 
 // Write queues a copy of line.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
 	"strings"
 	"time"
 
@@ -48,6 +49,18 @@ func (t *Target) OpenAdmin(ctx context.Context, timeout time.Duration) *admin.Cl
 		client.URL = t.URL.String()
 	}
 	return client
+}
+
+// Nodes returns the URLs of the target's nodes, without a login. The caller must not change them.
+func (t *Target) Nodes() []*url.URL { return t.nodes }
+
+// PeerURL returns the URL for a HOST:PORT that one of the target's nodes has named, or "" if the login would go there without TLS.
+func (t *Target) PeerURL(address string) string {
+	hasLogin := t.User != "" || t.Token != ""
+	if hasLogin && !t.TLS {
+		return ""
+	}
+	return t.URL.Scheme + "://" + address
 }
 
 // ExplainAPI rewrites or annotates the errors with which the admin API refuses a caller, and timeouts.

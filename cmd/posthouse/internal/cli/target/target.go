@@ -4,7 +4,7 @@
 // AMQP connection. These rules hold throughout:
 //
 //   - No error or printed URL contains a password or a token.
-//   - A context's login goes only to the context's own nodes; see flags.go.
+//   - A context's login goes only to the context's own nodes, or over TLS to their peers; see flags.go and [Target.PeerURL].
 //   - An admin request that may change something is never repeated at another node; see failover.go.
 package target
 

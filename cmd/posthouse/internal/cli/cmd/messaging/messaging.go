@@ -1,4 +1,4 @@
-// Package messaging has pub and sub, the commands that connect over AMQP. waypoint/client takes them through failovers.
+// Package messaging has pub, sub and bench, the commands that connect over AMQP. waypoint/client takes them through failovers.
 package messaging
 
 import (
@@ -18,29 +18,39 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// Commands returns pub and sub.
+// Commands returns pub, sub and bench.
 func Commands(env *command.Env) []*cobra.Command {
-	return []*cobra.Command{newPub(env), newSub(env)}
+	return []*cobra.Command{newPub(env), newSub(env), newBench(env)}
 }
 
-// connector is what pub and sub have in common: it connects, and reports frames and failovers on standard error.
+// connector is what the commands have in common: it connects, and reports frames and failovers on standard error.
 type connector struct {
 	*command.Env
 	frames frameTracer
-	stderr io.Writer // set by connect; safe for concurrent use
+	stderr io.Writer // set by prepare; safe for concurrent use
 }
 
 // connect connects to the selected nodes. name is the container-id and the producer name, or empty for a random one.
 func (c *connector) connect(cmd *cobra.Command, name string) (*client.Client, error) {
+	if err := c.prepare(cmd); err != nil {
+		return nil, err
+	}
+	return c.dial(cmd.Context(), name)
+}
+
+// prepare selects the nodes and the login. It may prompt for a password.
+func (c *connector) prepare(cmd *cobra.Command) error {
 	c.stderr = &lockedWriter{w: cmd.ErrOrStderr()}
 	if err := c.frames.start(c.stderr, c.Out.Format); err != nil {
-		return nil, err
+		return err
 	}
-	if err := c.SelectTarget(cmd, target.AMQP); err != nil {
-		return nil, err
-	}
+	return c.SelectTarget(cmd, target.AMQP)
+}
+
+// dial opens a connection after prepare.
+func (c *connector) dial(ctx context.Context, name string) (*client.Client, error) {
 	options := client.Options{Name: name, Timeout: c.Timeout, Logger: slog.New(noticeHandler{c.stderr}), WrapConn: c.frames.wrap}
-	return c.Target.Connect(cmd.Context(), options)
+	return c.Target.Connect(ctx, options)
 }
 
 // explainAttach adds advice to the error of an attach that has timed out.

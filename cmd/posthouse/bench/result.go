@@ -1,0 +1,84 @@
+package bench
+
+import (
+	"fmt"
+	"slices"
+	"time"
+)
+
+// Result is the measurement of one workload.
+type Result struct {
+	Workload   Workload `json:"workload"`
+	Size       int      `json:"size"` // of a body, in bytes
+	Pairs      int      `json:"pairs"`
+	Window     int      `json:"window"` // lower than Config.Window if the bodies are large
+	Sent       int      `json:"sent"`
+	Missing    int      `json:"missing"` // confirmed, but not delivered within Config.Timeout
+	Duplicates int      `json:"duplicates"`
+	Seconds    float64  `json:"seconds"`           // until the last delivery or confirmation
+	Rate       float64  `json:"messagesPerSecond"` // of distinct deliveries
+	Delivered  Latency  `json:"delivered"`         // from sending until the consumer has the message
+	Confirmed  Latency  `json:"confirmed"`         // from sending until it is accepted, or a request has its reply
+}
+
+// Latency holds percentiles over all messages.
+type Latency struct {
+	P50 time.Duration `json:"p50Nanoseconds"`
+	P90 time.Duration `json:"p90Nanoseconds"`
+	P99 time.Duration `json:"p99Nanoseconds"`
+	Max time.Duration `json:"maxNanoseconds"`
+}
+
+// Check returns an error unless each message was delivered exactly once.
+func (r *Result) Check() error {
+	if r.Missing == 0 && r.Duplicates == 0 {
+		return nil
+	}
+	return fmt.Errorf("%s: of %d messages, %d missing and %d duplicated; see the nodes' logs for a failover or for dropped messages",
+		r.Workload, r.Sent, r.Missing, r.Duplicates)
+}
+
+// summarize adds up ledgers that are no longer in use.
+func summarize(cfg Config, start time.Time, ledgers []*ledger) *Result {
+	r := &Result{Workload: cfg.Workload, Size: len(cfg.Bodies[0]), Pairs: cfg.Pairs, Window: cfg.Window}
+	var delivered, confirmed []time.Duration
+	for _, l := range ledgers {
+		r.Sent += l.sent
+		r.Missing += len(l.pending)
+		r.Duplicates += l.duplicates
+		r.Seconds = max(r.Seconds, l.last.Sub(start).Seconds())
+		delivered = append(delivered, l.delivered...)
+		confirmed = append(confirmed, l.confirmed...)
+	}
+	if r.Seconds > 0 {
+		r.Rate = float64(len(delivered)) / r.Seconds
+	}
+	r.Delivered = latencyOf(delivered)
+	r.Confirmed = latencyOf(confirmed)
+	return r
+}
+
+func latencyOf(all []time.Duration) Latency {
+	slices.Sort(all) // makes the sorts in Percentile cheap
+	return Latency{P50: Percentile(all, 50), P90: Percentile(all, 90), P99: Percentile(all, 99), Max: Percentile(all, 100)}
+}
+
+// Percentile returns the p-th percentile of the durations, or 0 if there are none.
+func Percentile(all []time.Duration, p int) time.Duration {
+	if len(all) == 0 {
+		return 0
+	}
+	sorted := slices.Sorted(slices.Values(all))
+	return sorted[(len(sorted)*p+99)/100-1]
+}
+
+// Short rounds a duration to about three digits.
+func Short(d time.Duration) time.Duration {
+	switch {
+	case d > 100*time.Millisecond:
+		return d.Round(time.Millisecond)
+	case d > time.Millisecond:
+		return d.Round(10 * time.Microsecond)
+	}
+	return d.Round(100 * time.Nanosecond)
+}

@@ -1,0 +1,156 @@
+package messaging
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/client"
+)
+
+type benchmark struct {
+	connector
+	cfg            bench.Config
+	size, maxBytes string
+}
+
+func newBench(env *command.Env) *cobra.Command {
+	b := &benchmark{connector: connector{Env: env}, cfg: bench.Config{Duration: 5 * time.Second}}
+	cmd := &cobra.Command{
+		Use:   "bench [WORKLOAD...]",
+		Short: "Measure throughput and latency",
+		Long: `Measure the workloads stored (a durable subscription), direct (a non-durable subscriber) and request (request-reply),
+or only the named ones. Without --rate it sends as fast as it can, which slows the cluster's other clients.
+
+It uses random topics under --prefix, where the user needs the permissions send, receive and create. It removes its
+subscriptions, also after Ctrl-C. If it is killed, they expire after a minute.
+
+Exits with 1 if a message is refused, missing or duplicated.`,
+		Example: `  posthouse bench
+  posthouse bench stored --pairs 4 --size 16KiB --duration 30s
+  posthouse bench request --window 1   # the latency of one request at a time
+  posthouse bench --rate 1000 --prefix team-a/bench --output json`,
+		ValidArgs: []string{string(bench.Stored), string(bench.Direct), string(bench.Request)},
+		Args:      cobra.ArbitraryArgs,
+		RunE:      b.run,
+	}
+	f := cmd.Flags()
+	f.StringVar(&b.cfg.Prefix, "prefix", "posthouse-bench", "beginning of the addresses")
+	f.StringVar(&b.size, "size", "1KiB", "size of a message's JSON body")
+	f.Var((*command.Duration)(&b.cfg.Duration), "duration", "how long each workload publishes")
+	f.StringVar(&b.maxBytes, "max-bytes", "1GiB", "end a workload early after this much data, or after 10 million messages")
+	f.IntVar(&b.cfg.Pairs, "pairs", 1, "number of publishers, each with its own address and consumer")
+	f.IntVarP(&b.cfg.Window, "window", "w", 1000, "most messages on their way in each pair, within 16 MiB")
+	f.IntVar(&b.cfg.Rate, "rate", 0, "messages per second of all pairs together (default: no limit)")
+	return cmd
+}
+
+// configure checks the flags, and completes b.cfg from them.
+func (b *benchmark) configure() error {
+	cfg := &b.cfg
+	err := cmp.Or(command.AtLeast("pairs", cfg.Pairs, 1), command.AtLeast("window", cfg.Window, 1),
+		command.AtLeast("rate", cfg.Rate, 0), command.AtLeast("duration", cfg.Duration, time.Millisecond))
+	if err != nil {
+		return err
+	}
+	// A list or a pattern would subscribe to the messages of others, and /queues/ would create a queue that stays.
+	isTopic := cfg.Prefix != "" && !strings.ContainsAny(cfg.Prefix, "*#,:") && !strings.HasPrefix(cfg.Prefix, "/")
+	if !isTopic {
+		return exit.Usagef("--prefix: %q must be a plain address, such as team-a/bench", cfg.Prefix)
+	}
+	size, err := model.ParseSize(b.size)
+	if err != nil || size < payload.MinSize || size > 16<<20 {
+		return exit.Usagef("--size: %q must be a size from %dB to 16MiB", b.size, payload.MinSize)
+	}
+	cfg.MaxBytes, err = model.ParseSize(b.maxBytes)
+	if err != nil || cfg.MaxBytes/size < int64(cfg.Pairs) {
+		return exit.Usagef("--max-bytes: %q must be a size, such as 1GiB, that allows one message for each pair", b.maxBytes)
+	}
+	cfg.Prefix = strings.TrimRight(cfg.Prefix, "./")
+	cfg.Bodies = payload.JSON(int(size))
+	cfg.Timeout = b.Timeout
+	cfg.Connect = func(ctx context.Context) (*client.Client, error) { return b.dial(ctx, "") }
+	return nil
+}
+
+func (b *benchmark) run(cmd *cobra.Command, workloads []string) (err error) {
+	for _, name := range workloads {
+		if !slices.Contains(cmd.ValidArgs, name) {
+			return exit.Usagef("there is no workload %q; choose stored, direct or request", name)
+		}
+	}
+	if len(workloads) == 0 {
+		workloads = cmd.ValidArgs
+	}
+	if err := b.configure(); err != nil {
+		return err
+	}
+	if err := b.prepare(cmd); err != nil {
+		return err
+	}
+	var results []*bench.Result
+	for _, name := range workloads {
+		var r *bench.Result
+		if r, err = b.measure(cmd, name); r != nil {
+			results = append(results, r)
+			err = errors.Join(err, r.Check())
+		}
+		if err != nil || cmd.Context().Err() != nil {
+			break
+		}
+	}
+	if len(results) == 0 {
+		return err
+	}
+	return errors.Join(err, output.Print(b.Out, results, printBench))
+}
+
+func (b *benchmark) measure(cmd *cobra.Command, workload string) (*bench.Result, error) {
+	bar := terminal.Progress(cmd.ErrOrStderr(), -1, workload)
+	defer bar.Finish()
+	cfg := b.cfg
+	cfg.Workload = bench.Workload(workload)
+	cfg.Progress = func() { _ = bar.Add(1) }
+	result, err := bench.Run(cmd.Context(), cfg)
+	if refusal, ok := errors.AsType[*client.Error](err); ok && refusal.Condition == "amqp:unauthorized-access" {
+		return result, fmt.Errorf("%w; choose a --prefix under which you may send, receive and create", err)
+	}
+	return result, explainAttach(err)
+}
+
+func printBench(w io.Writer, results []*bench.Result) {
+	rates := output.NewTable(w, "WORKLOAD", "MESSAGES/S", "MIB/S", "SENT", "MISSING", "DUPLICATES")
+	for _, r := range results {
+		rates.Row(r.Workload, human.Rate(r.Rate), human.Rate(r.Rate*float64(r.Size)/(1<<20)), human.Count(r.Sent), r.Missing, r.Duplicates)
+	}
+	rates.Flush()
+	fmt.Fprintln(w)
+	latencies := output.NewTable(w, "WORKLOAD", "TIME UNTIL", "P50", "P90", "P99", "MAX")
+	for _, r := range results {
+		row := func(event string, l bench.Latency) {
+			latencies.Row(r.Workload, event, bench.Short(l.P50), bench.Short(l.P90), bench.Short(l.P99), bench.Short(l.Max))
+		}
+		if r.Workload == bench.Request {
+			row("answered", r.Confirmed)
+			continue
+		}
+		row("accepted", r.Confirmed)
+		row("delivered", r.Delivered)
+	}
+	latencies.Flush()
+}

@@ -1,0 +1,149 @@
+package support
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"maps"
+	"net"
+	"net/url"
+	"strings"
+	"sync"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// sources maps the files of a node to their paths in the admin API. Every node is asked for the cluster's state too, because
+// their views differ in an outage. Profiles hold call stacks, and not the contents of memory.
+var sources = map[string]string{
+	"node.json":          admin.PathNode,
+	"cluster.json":       admin.PathCluster + "?details=true",
+	"network.json":       admin.PathNetwork,
+	"policy.json":        admin.PathPolicy,
+	"subscriptions.json": admin.PathSubscriptions,
+	"settings.json":      admin.PathSettings,
+	"log.txt":            admin.PathLog,
+	"metrics.txt":        admin.PathMetrics,
+	"goroutines.txt":     admin.PathProfiles + "goroutine?debug=1", // debug=2 would print the arguments of calls
+	"heap.pprof":         admin.PathProfiles + "heap",
+	"cpu.pprof":          admin.PathProfiles + "profile?seconds=2",
+}
+
+// bundle holds what has been collected. Its keys are "nodes/NODE/FILE", or "nodes/NODE" for a node that is missing altogether.
+type bundle struct {
+	env     *command.Env
+	files   map[string][]byte
+	missing map[string]error
+}
+
+// responses holds what one node has answered, by file.
+type responses struct {
+	mu     sync.Mutex
+	files  map[string][]byte
+	errors map[string]error
+}
+
+// collect asks the nodes of --api, and then the others that those know. It fails only if it gets nothing.
+func (b *bundle) collect(ctx context.Context) error {
+	given := map[string]string{}
+	for _, u := range b.env.Target.Nodes() {
+		given[u.Host] = u.String()
+	}
+	others := map[string]string{}
+	answered := b.fetch(ctx, given)
+	if len(answered) == 0 {
+		return b.missing[directory(b.env.Target.URL.Host)]
+	}
+	for _, r := range answered {
+		b.discover(r, others)
+	}
+	maps.DeleteFunc(others, func(name, _ string) bool { return answered[name] != nil })
+	b.fetch(ctx, others)
+	return nil
+}
+
+// discover adds the nodes that r mentions to urls, by name. A URL is empty if it is unknown.
+func (b *bundle) discover(r *responses, urls map[string]string) {
+	for _, router := range decode[admin.Network](r, "network.json").Nodes {
+		for _, name := range append(router.Edges, router.Name) {
+			if _, known := urls[name]; !known {
+				urls[name] = ""
+			}
+		}
+	}
+	for _, m := range decode[admin.Cluster](r, "cluster.json").Nodes {
+		urls[m.Name] = cmp.Or(urls[m.Name], b.urlOf(m))
+	}
+}
+
+// urlOf returns the URL of a member's admin API, or "" if it is unknown or the login may not go there.
+func (b *bundle) urlOf(m admin.Member) string {
+	if m.Status == nil {
+		return ""
+	}
+	// The listener's own host is often 0.0.0.0.
+	host, _, _ := net.SplitHostPort(m.Raft)
+	_, port, _ := net.SplitHostPort(m.Status.Admin)
+	return b.env.Target.PeerURL(net.JoinHostPort(host, port))
+}
+
+// fetch stores the files of the nodes in urls, whose keys are provisional names. It returns those that have answered, by name.
+// All requests run at once: a node whose status hangs may still give the profile that explains why.
+func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*responses {
+	asked := map[string]*responses{}
+	var wg sync.WaitGroup
+	for name, address := range urls {
+		if address == "" {
+			b.missing[directory(name)] = errors.New("not reached; if it is running, add its URL to --api")
+			continue
+		}
+		r := &responses{files: map[string][]byte{}, errors: map[string]error{}}
+		asked[name] = r
+		client := *b.env.Admin
+		client.URL = address
+		for file := range sources {
+			wg.Go(func() { r.get(ctx, &client, file) })
+		}
+	}
+	wg.Wait()
+	answered := map[string]*responses{}
+	for name, r := range asked {
+		if len(r.files) == 0 {
+			b.missing[directory(name)] = r.errors["node.json"]
+			continue
+		}
+		name = cmp.Or(decode[admin.Node](r, "node.json").Name, name)
+		answered[name] = r
+		for file, data := range r.files {
+			b.files[directory(name)+"/"+file] = data
+		}
+		for file, err := range r.errors {
+			b.missing[directory(name)+"/"+file] = err
+		}
+	}
+	return answered
+}
+
+func (r *responses) get(ctx context.Context, client *admin.Client, file string) {
+	data, err := client.Get(ctx, sources[file])
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err != nil {
+		r.errors[file] = err
+		return
+	}
+	r.files[file] = data
+}
+
+// decode returns the contents of a JSON file, or the zero value if the node has not given it.
+func decode[T any](r *responses, file string) (v T) {
+	_ = json.Unmarshal(r.files[file], &v)
+	return v
+}
+
+// directory returns a node's directory in the archive.
+func directory(node string) string {
+	return "nodes/" + url.PathEscape(strings.ReplaceAll(node, ":", "_"))
+}

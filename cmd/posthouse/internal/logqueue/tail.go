@@ -1,0 +1,42 @@
+package logqueue
+
+import (
+	"bytes"
+	"sync"
+)
+
+// Recent is the end of this process's log, for support bundles.
+var Recent Tail
+
+// privateMarks identify audit records and debug lines, in both formats. Those quote requests and failed logins, which can hold a
+// misplaced secret. The report of omitted lines repeats the names of such logins.
+var privateMarks = []string{" part=audit", `"part":"audit"`, " level=DEBUG", `"level":"DEBUG"`, "left out repeated log lines"}
+
+// Tail keeps the last 1 MiB of a log. It is safe for concurrent use.
+type Tail struct {
+	mu   sync.Mutex
+	text []byte
+}
+
+// Write adds a line, unless it has one of privateMarks.
+func (t *Tail) Write(line []byte) (int, error) {
+	for _, mark := range privateMarks {
+		if bytes.Contains(line, []byte(mark)) {
+			return len(line), nil
+		}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.text = append(t.text, line...)
+	for len(t.text) > maxBytes {
+		_, t.text, _ = bytes.Cut(t.text, []byte("\n"))
+	}
+	return len(line), nil
+}
+
+// Bytes returns a copy of the lines, oldest first.
+func (t *Tail) Bytes() []byte {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return bytes.Clone(t.text)
+}
