@@ -94,6 +94,25 @@ func TestMetricsFollowTheLeaderAndAreUnregisteredOnClose(t *testing.T) {
 	}
 }
 
+func TestAckSecondsMeasuresOnlyAcceptedDeliveries(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
+		c := ts.connect("r1", 1)
+		c.publish("news", "1", "2")
+		time.Sleep(time.Second) // in the backlog
+		c.attach(sub, 1, 2)
+		d := wantSeqs(t, c, "1 2")
+		time.Sleep(1500 * time.Millisecond)
+		c.outcome(sub, 1, rpc.Released, 0, d[1])
+		c.accept(sub, 1, d[0])
+		c.accept(sub, 1, d[0]) // a repeat
+		if got := metric(t, registry, "ack_seconds", ""); got != 1.5 {
+			t.Errorf("the sum of ack_seconds is %v, want 1.5", got)
+		}
+	})
+}
+
 // The subscription that reaches max-age first gets a series, even among many whose messages only seem older until they
 // are read.
 func TestSubscriptionThatReachesMaxAgeFirstHasASeries(t *testing.T) {

@@ -112,6 +112,7 @@ func (q *outcomeQueue) schedule(c *cursor) {
 func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) (mustCommit bool) {
 	switch {
 	case o.State == rpc.Accepted:
+		q.metrics.Accepted(q.epoch.Now().UnixMilli() - e.SentAt)
 		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Accepted})
 	case o.State == rpc.Rejected:
 		c.gaps.Returned(&e.GapTicket)

@@ -38,6 +38,7 @@ type Metrics struct {
 	DeadLetters   *prometheus.CounterVec
 	Transactions  *prometheus.CounterVec
 	DedupEvicted  *prometheus.CounterVec
+	ackSeconds    prometheus.Histogram
 	batchSeconds  prometheus.Histogram
 	batchMessages prometheus.Histogram
 	batchBytes    prometheus.Histogram
@@ -129,6 +130,8 @@ func New(cfg Config) *Metrics {
 	}
 	m.Transactions = vec("transactions_total",
 		"Transactions that involve this shard, by result: `committed`, `refused`, or `aborted` after being prepared.", "result")
+	m.ackSeconds = histogram("ack_seconds",
+		"Time from sending a stored message until its consumer accepts it, if that is within the ack timeout.", 0.001, 3, 15)
 	m.batchSeconds = histogram("batch_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14)
 	m.batchMessages = histogram("batch_messages", "Publishes per batch.", 1, 4, 9)
 	m.batchBytes = histogram("batch_bytes", "Encoded size of a batch.", 256, 4, 8)
@@ -248,6 +251,11 @@ func (m *Metrics) Delivered(redelivered bool) {
 	if redelivered {
 		m.redeliveries.Inc()
 	}
+}
+
+// Accepted records the milliseconds from sending a message until its consumer accepted it.
+func (m *Metrics) Accepted(millis int64) {
+	m.ackSeconds.Observe(float64(max(millis, 0)) / 1000) // the wall clock may have been set back
 }
 
 // BatchApplied records a command of size bytes, and the time from its proposal until it was applied.
