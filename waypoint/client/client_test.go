@@ -128,7 +128,7 @@ func TestGapHasTheRangesOfItsMessages(t *testing.T) {
 func TestDroppedMessageDoesNotHoldThePositionOfAReplay(t *testing.T) {
 	r := newReplayCursor()
 	r.track(&Delivery{Sequence: 10})
-	r.settle(10, returned)
+	r.settle(10, Retried)
 	r.track(&Delivery{Sequence: 20})
 	if got := r.position(); got != 10 {
 		t.Errorf("the position is %d, want that of the retried message", got)

@@ -51,6 +51,7 @@ type Delivery struct {
 	disguised *goamqp.Message // what go-amqp has received, and needs for settling
 	replay    *replayCursor   // nil unless the consumer is a replay
 	replyID   any             // the correlation-id of a reply; it keeps its AMQP type, which the requester may compare too
+	recorder  *recorder       // set only by RunHandler, whose deliveries have no client or link
 	settled   atomic.Bool
 }
 
@@ -139,7 +140,7 @@ func (d *Delivery) isWorthStarting() bool {
 }
 
 // Ack acknowledges the message, which removes it from the backlog. It also acknowledges the delivery's gap.
-func (d *Delivery) Ack() error { return d.settle(finished, (*goamqp.Receiver).AcceptMessage) }
+func (d *Delivery) Ack() error { return d.settle(settlement{outcome: Acked}) }
 
 // Retry reports that processing has failed. A stored message is delivered again after [Limits.RedeliveryDelay], and the
 // failure counts toward [Limits.MaxDeliveries].
@@ -190,21 +191,16 @@ func (d *Delivery) fail(err error) error {
 }
 
 func (d *Delivery) retry(annotations goamqp.Annotations) error {
-	return d.settle(returned, func(r *goamqp.Receiver, ctx context.Context, m *goamqp.Message) error {
-		return r.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, Annotations: annotations})
-	})
+	return d.settle(settlement{outcome: Retried, annotations: annotations})
 }
 
 // Release returns the message unprocessed. A stored message is delivered again, and no failure is counted.
-func (d *Delivery) Release() error { return d.settle(returned, (*goamqp.Receiver).ReleaseMessage) }
+func (d *Delivery) Release() error { return d.settle(settlement{outcome: Released}) }
 
 // Reject reports that the message can never be processed. It moves to the dead-letter queue with the reason, if the policy
 // names one for the address. Otherwise it is dropped.
 func (d *Delivery) Reject(reason string) error {
-	rejection := &goamqp.Error{Condition: conditionRejected, Description: reasonText(reason)}
-	return d.settle(finished, func(r *goamqp.Receiver, ctx context.Context, m *goamqp.Message) error {
-		return r.RejectMessage(ctx, m, rejection)
-	})
+	return d.settle(settlement{outcome: Rejected, reason: reasonText(reason)})
 }
 
 // reasonText returns as much of a reason as an outcome can carry.
@@ -220,27 +216,55 @@ func reasonText(reason string) string {
 // conditionRejected is the error condition of a message that the application has rejected.
 const conditionRejected = "posthouse:rejected"
 
-// fate is what an outcome does to a stored message.
-type fate int
+// Outcome is how a delivery was settled.
+type Outcome string
 
+// The outcomes of [Delivery.Ack], [Delivery.Retry], [Delivery.Release] and [Delivery.Reject].
 const (
-	finished fate = iota // it leaves the backlog
-	returned             // it is delivered again
+	Acked    Outcome = "acked"
+	Retried  Outcome = "retried"
+	Released Outcome = "released"
+	Rejected Outcome = "rejected"
 )
 
+// settlement is an outcome with its details.
+type settlement struct {
+	outcome     Outcome
+	reason      string             // for Rejected
+	annotations goamqp.Annotations // for Retried
+}
+
+func (s settlement) send(r *goamqp.Receiver, m *goamqp.Message) error {
+	ctx := context.Background()
+	switch s.outcome {
+	case Acked:
+		return r.AcceptMessage(ctx, m)
+	case Retried:
+		return r.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, Annotations: s.annotations})
+	case Rejected:
+		return r.RejectMessage(ctx, m, &goamqp.Error{Condition: conditionRejected, Description: s.reason})
+	default:
+		return r.ReleaseMessage(ctx, m)
+	}
+}
+
 // settle sends an outcome. It fails with ErrSettled or ErrDeliveryLost.
-func (d *Delivery) settle(f fate, send func(*goamqp.Receiver, context.Context, *goamqp.Message) error) error {
+func (d *Delivery) settle(s settlement) error {
 	if err := d.check(); err != nil {
 		return err
 	}
 	if d.settled.Swap(true) {
 		return ErrSettled
 	}
-	if !d.link.isOpen() || send(d.link.receiver, context.Background(), d.disguised) != nil {
+	if d.recorder != nil {
+		d.recorder.settle(s)
+		return nil
+	}
+	if !d.link.isOpen() || s.send(d.link.receiver, d.disguised) != nil {
 		return ErrDeliveryLost
 	}
 	if d.replay != nil {
-		d.replay.settle(d.Sequence, f)
+		d.replay.settle(d.Sequence, s.outcome)
 	}
 	return nil
 }

@@ -13,7 +13,7 @@
 //	})
 //
 // [Client.NewPublisher] pipelines publishes, [Client.Subscribe] receives without a callback, and [Client.Request] waits for
-// a reply.
+// a reply. [RunHandler] tests a handler without a node.
 //
 // deploy/docs/clients/go.md is a guide to the package, and deploy/docs/tutorials has complete programs.
 //

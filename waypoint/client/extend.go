@@ -17,6 +17,9 @@ func (d *Delivery) Extend() error {
 	if d.settled.Load() {
 		return ErrSettled
 	}
+	if d.recorder != nil {
+		return nil // RunHandler has no ack timeout
+	}
 	// go-amqp cannot send the state received (3.4.1), so the frame goes straight to the socket.
 	channel, id := parseDeliveryTag(d.disguised.DeliveryTag)
 	frame := amqp.AppendFrame(nil, channel, &amqp.Disposition{Role: amqp.RoleReceiver, First: id, Last: id, State: amqp.Received{}})

@@ -71,10 +71,10 @@ func (r *replayCursor) forgetDroppedLocked(n uint64) {
 }
 
 // settle records the outcome of a delivery of the current link.
-func (r *replayCursor) settle(sequence uint64, f fate) {
+func (r *replayCursor) settle(sequence uint64, outcome Outcome) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if f == finished {
+	if isFinished := outcome == Acked || outcome == Rejected; isFinished {
 		delete(r.unfinished, sequence)
 	} else if _, ok := r.unfinished[sequence]; ok {
 		r.unfinished[sequence] = true

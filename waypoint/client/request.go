@@ -90,6 +90,9 @@ func (d *Delivery) Reply(ctx context.Context, m Message) error {
 	if d.ReplyTo == "" {
 		return errors.New("cannot reply: the message has no reply-to address, so it is not a request")
 	}
+	if d.recorder != nil {
+		return d.recorder.reply(m)
+	}
 	out, err := d.client.addressed(d.ReplyTo, m)
 	if err == nil {
 		if out.Properties.CorrelationID == nil {

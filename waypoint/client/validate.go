@@ -15,10 +15,13 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-var errZeroDelivery = errors.New("the Delivery is nil or was not received; get one from Consume or Receive")
+var errZeroDelivery = errors.New("the Delivery is nil or was not received; get one from Consume or Receive, or use RunHandler in a test")
 
-// check fails for a Delivery that this package has not made, as in an application's test.
-func (d *Delivery) check() error { return errorIf(d == nil || d.client == nil, errZeroDelivery) }
+// check fails for a Delivery that this package has neither received nor passed through RunHandler.
+func (d *Delivery) check() error {
+	isUsable := d != nil && (d.client != nil || d.recorder != nil)
+	return errorIf(!isUsable, errZeroDelivery)
+}
 
 var errNilContext = errors.New("the context is nil; pass one such as context.Background()")
 
