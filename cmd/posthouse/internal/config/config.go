@@ -64,6 +64,8 @@ type Config struct {
 
 	// TimeScale divides the timeouts that detect failed nodes. It is set only by TimeScaleEnv; zero means 1.
 	TimeScale int
+	// ElectionTimeout overrides raft.Config.HeartbeatTimeout, unless it is zero. It is not a setting.
+	ElectionTimeout time.Duration
 }
 
 // TimeScaleEnv is the environment variable with which tests set Config.TimeScale. It is not a supported setting, so it has

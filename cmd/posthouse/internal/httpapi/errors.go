@@ -33,18 +33,20 @@ func writeError(w http.ResponseWriter, err error) {
 	_ = json.NewEncoder(w).Encode(e) // fails only if the client has gone
 }
 
-// init replaces the functions through which huma creates its errors. The replacements turn an invalid parameter into status 400
+// init wraps the function through which huma creates its errors. The wrapper turns an invalid parameter into status 400
 // with an admin.Error, instead of 422 with an RFC 9457 problem.
 func init() {
-	huma.NewError = func(_ int, message string, _ ...error) huma.StatusError {
-		return &apiError{Condition: admin.ErrInvalid.Condition, Message: message}
-	}
+	original := huma.NewErrorWithContext
 	huma.NewErrorWithContext = func(ctx huma.Context, status int, message string, errs ...error) huma.StatusError {
+		if ctx == nil || ctx.Context().Value(requestKey{}) == nil {
+			// The request is for an application that uses huma too, and imports posthousetest.
+			return original(ctx, status, message, errs...)
+		}
 		var problems []string
 		for _, err := range errs {
 			problems = append(problems, describeProblem(ctx.Operation(), err))
 		}
-		return huma.NewError(status, cmp.Or(strings.Join(problems, "; "), message))
+		return &apiError{Condition: admin.ErrInvalid.Condition, Message: cmp.Or(strings.Join(problems, "; "), message)}
 	}
 }
 

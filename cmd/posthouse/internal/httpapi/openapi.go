@@ -30,9 +30,13 @@ var errorDescriptions = map[int]string{
 }
 
 func newDocument() *huma.OpenAPI {
+	humaError := reflect.Indirect(reflect.ValueOf(huma.NewError(0, ""))).Type()
 	name := func(t reflect.Type, hint string) string {
 		if t == reflect.TypeFor[apiError]() {
 			return "Error"
+		}
+		if t == humaError {
+			return "HumaError" // an application may have given huma a type with the name of one of ours
 		}
 		return huma.DefaultSchemaNamer(t, hint)
 	}
@@ -56,6 +60,9 @@ func finishDocument(doc *huma.OpenAPI) {
 	schemas := doc.Components.Schemas
 	schemas.Schema(reflect.TypeFor[admin.Event](), true, "")
 	schemas.Map()["Limits"] = limitsSchema()
+	// huma registers its own error types, which no operation returns.
+	delete(schemas.Map(), "HumaError")
+	delete(schemas.Map(), "ErrorDetail")
 	for name, s := range schemas.Map() {
 		if !strings.HasSuffix(name, "Request") {
 			s.AdditionalProperties = nil

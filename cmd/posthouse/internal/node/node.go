@@ -214,7 +214,8 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: Peers(cfg), Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal,
 		MaxFeatureLevel: uint32(min(cfg.Cluster.MaxFeatureLevel, math.MaxInt32)), Authenticated: n.nodeCerts != nil,
-		VerifyName: n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Shards: uint32(cfg.Cluster.Shards), Zone: cfg.Zone})
+		VerifyName: n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Shards: uint32(cfg.Cluster.Shards), Zone: cfg.Zone,
+		HeartbeatTimeout: cfg.ElectionTimeout})
 	if err != nil {
 		return fmt.Errorf("start Raft: %w", WithRemedy(err))
 	}
@@ -258,6 +259,12 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 	n.router, err = router.New(rc)
 	return err
 }
+
+// AMQPAddress returns the host and port to which amqp.listen is bound.
+func (n *Node) AMQPAddress() string { return n.clientListener.Addr().String() }
+
+// AdminAddress returns the host and port to which admin.listen is bound.
+func (n *Node) AdminAddress() string { return n.adminListener.Addr().String() }
 
 // SkipDrain makes Run disconnect all clients at once when it stops, instead of over amqp.drain. It may be called at any
 // time, and more than once.
@@ -303,7 +310,7 @@ func (n *Node) Run(ctx context.Context) error {
 	})
 	wg.Go(func() { n.certGroup.Watch(ctx, certPollInterval) })
 	attrs := []any{"node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
-		"amqp", n.clientListener.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data}
+		"amqp", n.AMQPAddress(), "admin", n.AdminAddress(), "data", n.cfg.Data}
 	if n.tlsListener != nil {
 		attrs = append(attrs, "amqps", n.tlsListener.Addr().String())
 	}
