@@ -1,8 +1,8 @@
 version: 2
 updates:
-  # The binary's dependencies. The two test modules import the main one, so they must change with it.
+  # The binary's dependencies. The test modules import the main one, so they must change with it.
   - package-ecosystem: gomod
-    directories: [/, /test/compare, /test/e2e/console, /test/e2e/rabbitclient]
+    directories: [/, /test/compare, /test/e2e/console, /test/e2e/rabbitclient, /test/e2e/service]
     schedule: {interval: weekly}
     groups:
       go:
