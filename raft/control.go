@@ -2,6 +2,7 @@ package raft
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"iter"
@@ -43,12 +44,13 @@ func (n *Node) Unreachable() (lines []string) {
 	return lines
 }
 
-// Refusals returns a sorted line for each member that responds but cannot take part, with the reason. An example is a
-// node that runs on an old copy of its data directory.
-func (n *Node) Refusals() (lines []string) {
+// Refusals returns a line, by name, for each member that responds but cannot take part, with the reason. Examples are a
+// wrong cluster ID, a certificate from another CA, and an old copy of the data directory.
+func (n *Node) Refusals() map[string]string {
+	lines := map[string]string{}
 	for _, p := range n.peers.Members() {
 		if p.Refused {
-			lines = append(lines, fmt.Sprintf("node %s (%s) responds, but does not take part: %s", p.Name, p.Address, p.Err))
+			lines[p.Name] = fmt.Sprintf("node %s (%s) responds, but does not take part: %s", p.Name, p.Address, p.Err)
 		}
 	}
 	return lines
@@ -288,10 +290,12 @@ func (n *Node) handlePeerError(p *poller, err error) {
 	}
 	n.persistObservations(p.Peer)
 	r, refused := errors.AsType[*stream.Refusal](err)
-	// refused means that the peer has rejected this node. unfit means that this node rejects the peer's directory.
-	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, membership.ErrRolledBack)
-	n.peers.RecordError(p.Peer, err, refused || unfit)
-	if !p.Member || (refused && r.Text == membership.ErrUnverified.Error()) { // normal while this node opens its groups
+	// refused means that the peer has rejected this node. unfit means that this node rejects the peer's directory, or that
+	// their TLS settings disagree.
+	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, membership.ErrRolledBack) || isTLSMismatch(err)
+	isStarting := refused && r.Text == membership.ErrUnverified.Error() // normal while this node opens its groups
+	n.peers.RecordError(p.Peer, err, (refused || unfit) && !isStarting)
+	if !p.Member || isStarting {
 		return
 	}
 	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first of a series of refusals.
@@ -309,6 +313,15 @@ func (n *Node) handlePeerError(p *poller, err error) {
 	default:
 		n.logger.Info("peer is unreachable", "peer", p.Name, "error", err)
 	}
+}
+
+// isTLSMismatch reports whether either side has refused the other's certificate, or the peer has answered without TLS.
+func isTLSMismatch(err error) bool {
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
+	_, isPlain := errors.AsType[tls.RecordHeaderError](err)
+	op, _ := errors.AsType[*net.OpError](err)
+	isAlert := op != nil && op.Op == "remote error" // crypto/tls does not export the type of a received alert
+	return isUntrusted || isPlain || isAlert
 }
 
 // stopRolledBack stops all replicas after a peer has reported that this data directory was rolled back. They must not

@@ -24,15 +24,13 @@ const quorumAdvice = "start the missing members with their data directories, or 
 func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
 	roster, _ := w.cfg.Raft.Roster()
 	groups := w.Groups()
-	describeCluster(c, w.transitions.smooth(time.Now(), roster, groups), groups)
+	describeCluster(c, w.transitions.smooth(time.Now(), roster, groups), groups, w.cfg.Raft.Refusals())
 	c.Moves = moveViews(w.cfg.Raft.Moves(roster))
 	if roster.Version > 0 {
 		c.Warnings = append(c.Warnings, replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)
 	}
 	if problem := cmp.Or(w.JoinProblem(), w.removalProblem()); problem != "" {
 		c.Degraded, c.Problems = true, []string{problem} // it is the cause of all other problems
-	} else if c.Degraded {
-		c.Problems = append(c.Problems, w.cfg.Raft.Refusals()...)
 	}
 	if text := w.cfg.Raft.SecondCluster(); text != "" {
 		c.Warnings = append(c.Warnings, text)
@@ -60,7 +58,7 @@ func (w *Waypoint) removalProblem() string {
 	return ""
 }
 
-func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
+func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refusals map[string]string) {
 	c.Version = roster.Version
 	c.Removed = roster.Removed
 	c.Replicas = roster.Replicas
@@ -96,7 +94,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 		}
 		var problems []string
 		own := slices.DeleteFunc(slices.Clone(c.Groups), func(g admin.Group) bool { return !dependsOn(roster, g.ID, p.Name) })
-		m.State, problems = memberState(p, m.Live, own)
+		m.State, problems = memberState(p, m.Live, refusals[p.Name], own)
 		c.Nodes, c.Problems = append(c.Nodes, m), append(c.Problems, problems...)
 		if p.Drained && !p.Leaving {
 			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s is drained; `posthouse cluster resume %[1]s` returns it to service", p.Name))
@@ -117,8 +115,8 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 }
 
 // memberState returns a member's state and, unless that is healthy, descriptions of what is wrong. groups holds those that
-// depend on the member.
-func memberState(p raft.Peer, live bool, groups []admin.Group) (admin.MemberState, []string) {
+// depend on the member. refusal is its line of raft.Node.Refusals, if any.
+func memberState(p raft.Peer, live bool, refusal string, groups []admin.Group) (admin.MemberState, []string) {
 	var damage, joining, behind []string
 	for _, g := range groups {
 		i := slices.IndexFunc(g.Replicas, func(r admin.Replica) bool { return r.Node == p.Name && r.Live })
@@ -137,6 +135,8 @@ func memberState(p raft.Peer, live bool, groups []admin.Group) (admin.MemberStat
 	switch {
 	case p.Leaving:
 		return admin.MemberLeaving, problem("is being removed")
+	case !live && refusal != "":
+		return admin.MemberRefused, []string{refusal}
 	case !live:
 		return admin.MemberDown, problem("is down or unreachable")
 	case len(damage) > 0:
@@ -339,7 +339,8 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	change.ToleratedAfter = toleratedAfterMoves(roster, func(p raft.Peer) bool {
 		m, _ := before.Member(p.Name)
 		hasNewAddress := slices.ContainsFunc(req.Move, func(to admin.Peer) bool { return to.Name == p.Name })
-		return hasNewAddress || (m.State != admin.MemberDown && m.State != admin.MemberDamaged)
+		hasFailed := m.State == admin.MemberDown || m.State == admin.MemberRefused || m.State == admin.MemberDamaged
+		return hasNewAddress || !hasFailed
 	})
 	return change, nil
 }

@@ -18,10 +18,15 @@ import (
 func describeTestCluster(leader, members string) (c admin.Cluster) {
 	roster := raft.Roster{Version: 1}
 	groups := []Group{{ID: 0}, {ID: 1}}
+	refusals := map[string]string{}
 	for word := range strings.FieldsSeq(members) {
 		name, condition, _ := strings.Cut(word, ":")
 		roster.Nodes = append(roster.Nodes, raft.Peer{Name: name, Drained: condition == "drained", Leaving: condition == "leaving"})
 		r := raft.Report{Member: raft.Member{Node: name, Voter: true}, Live: condition != "down", CaughtUp: true}
+		if condition == "refused" {
+			r.Live = false
+			refusals[name] = "belongs to another cluster"
+		}
 		groups[0].Reports = append(groups[0].Reports, r)
 		switch condition {
 		case "joining":
@@ -37,7 +42,7 @@ func describeTestCluster(leader, members string) (c admin.Cluster) {
 		groups[1].Reports = append(groups[1].Reports, r)
 	}
 	groups[0].Status.LeaderNode, groups[1].Status.LeaderNode = "a", leader
-	describeCluster(&c, roster, groups)
+	describeCluster(&c, roster, groups, refusals)
 	return c
 }
 
@@ -56,6 +61,7 @@ func TestG12HealthReportsToleratedFailuresAndProblems(t *testing.T) {
 		{"a", "a b c d e", 2, admin.MemberVoter, ""},
 		{"a", "a b c:down", 0, admin.MemberDown, "node c is down"},
 		{"a", "a b c d:down e:down", 0, admin.MemberDown, "node d is down"},
+		{"a", "a b c:refused", 0, admin.MemberRefused, "[belongs to another cluster]"},
 		{"a", "a b c:behind", 0, admin.MemberBehind, "has not caught up yet in shard 1"},
 		{"a", "a b c:damaged", 0, admin.MemberDamaged, "shard 1 on c is damaged: checksum mismatch"},
 		{"a", "a b c:emptied", 0, admin.MemberJoining, "is not a voter yet in shard 1"},

@@ -42,7 +42,7 @@ func TestG10StatusWarnsOfShortDisks(t *testing.T) {
 			}
 		}
 		var c admin.Cluster
-		describeCluster(&c, roster, groups)
+		describeCluster(&c, roster, groups, nil)
 		if got := strings.Join(c.Warnings, "\n"); !strings.Contains(got, want) || (got == "") != (want == "") {
 			t.Errorf("%s: got the warnings %q, want %q", replicas, got, want)
 		}

@@ -46,11 +46,11 @@ const sixInThreeZones = "a:x b:y c:z d:x e:y f:z"
 func TestG12PlacedClusterReportsToleratedMembersAndZones(t *testing.T) {
 	roster := placedRoster(sixInThreeZones, "a b c", "d e f")
 	var healthy, degraded admin.Cluster
-	describeCluster(&healthy, roster, placedGroups(roster))
+	describeCluster(&healthy, roster, placedGroups(roster), nil)
 	if healthy.Degraded || healthy.FailuresTolerated != 1 || healthy.NeededZones() != nil || healthy.Warnings != nil {
 		t.Errorf("want a healthy cluster that tolerates one member or any zone, got %+v", healthy)
 	}
-	describeCluster(&degraded, roster, placedGroups(roster, "f"))
+	describeCluster(&degraded, roster, placedGroups(roster, "f"), nil)
 	const want = "0 [{x [a d] [0 2]} {y [b e] [0 2]} {z [c f] []}]"
 	if got := fmt.Sprint(degraded.FailuresTolerated, degraded.Zones); got != want {
 		t.Errorf("without f: got the failures and zones %s, want %s", got, want)
@@ -59,7 +59,7 @@ func TestG12PlacedClusterReportsToleratedMembersAndZones(t *testing.T) {
 
 func TestNewClusterReportsSurplusReplicas(t *testing.T) {
 	var c admin.Cluster
-	describeCluster(&c, placedRoster("a b c d", "a b c"), placedGroups(placedRoster("a b c d", "a b c d")))
+	describeCluster(&c, placedRoster("a b c d", "a b c"), placedGroups(placedRoster("a b c d", "a b c d")), nil)
 	if c.Degraded || !strings.Contains(fmt.Sprint(c.Warnings), "surplus replicas of shard 1") {
 		t.Errorf("got the problems %q and the warnings %q, want only a warning", c.Problems, c.Warnings)
 	}
@@ -111,7 +111,7 @@ func TestReplicasSettingWithoutEffectIsReported(t *testing.T) {
 // isDegradedAt describes a cluster at the given time after the start of a test.
 func isDegradedAt(tr *transitions, elapsed time.Duration, roster raft.Roster, groups []Group) bool {
 	var c admin.Cluster
-	describeCluster(&c, tr.smooth(time.Unix(0, 0).Add(elapsed), roster, groups), groups)
+	describeCluster(&c, tr.smooth(time.Unix(0, 0).Add(elapsed), roster, groups), groups, nil)
 	return c.Degraded
 }
 

@@ -125,6 +125,7 @@ type MemberState string
 // The states of a member.
 const (
 	MemberLeaving MemberState = "leaving" // it is being removed
+	MemberRefused MemberState = "refused" // it runs, but its settings, certificate or data do not fit those of the reporting member
 	MemberDown    MemberState = "down"    // its replicas have not reported recently
 	MemberDamaged MemberState = "damaged" // one of its replicas is damaged or has stopped
 	MemberJoining MemberState = "joining" // one of its replicas is not a voter yet
@@ -140,7 +141,7 @@ func (s MemberState) Healthy() bool { return s == MemberVoter || s == MemberDrai
 type Member struct {
 	Name        string      `json:"name" doc:"Node name."`
 	Zone        string      `json:"zone,omitempty" doc:"Its setting zone."`
-	State       MemberState `json:"state" doc:"The first that applies of leaving, down, damaged, joining, behind, drained and voter."`
+	State       MemberState `json:"state" doc:"The first that applies of leaving, refused, down, damaged, joining, behind, drained and voter."`
 	Drained     bool        `json:"drained,omitempty" doc:"It has been drained, whatever its state."`
 	Raft        string      `json:"raft,omitempty" doc:"Address of its Raft port."`
 	Router      string      `json:"router,omitempty" doc:"Address of its router port."`

@@ -75,6 +75,10 @@ func (m *Mux) handshake(c net.Conn) (func(net.Conn), error) {
 		return nil, err
 	}
 	p, err := readPreamble(c)
+	if errors.Is(err, errPreamble) {
+		// An answer tells a dialer with TLS that this node is running.
+		_, _ = c.Write(Refuse(StatusRefused, err.Error()).append(nil))
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -81,3 +81,27 @@ func TestAdministratorCanEnableTheRuleThatHoldsUpASubscription(t *testing.T) {
 	b.see("[role=status]", "Enabled the rule copy")
 	b.until(`() => !document.querySelector('main').innerText.includes('disabled')`)
 }
+
+func TestLongNamesAreShownWholeAndHideNoColumn(t *testing.T) {
+	n := cluster.Start(t, cluster.Options{Nodes: 1}).Nodes[0]
+	const address = "commerce.production.eu-central-1.orders.payment-authorized.v2"
+	for _, suffix := range []string{"email", "sms"} {
+		subscribe(t, n, "customer_notification_service.production.order_confirmation."+suffix, address)
+	}
+	publish(t, n, address, 3)
+	b := open(t, n)
+	const cutElements = `() => [...document.querySelectorAll('.scroll, .clip')]
+		.filter(e => e.scrollWidth > e.clientWidth || e.scrollHeight > e.clientHeight + 1).map(e => e.innerText).join()`
+	for _, width := range []int{1366, 390} {
+		b.MustSetViewport(width, 768, 1, false)
+		for _, path := range []string{"", "subscriptions", "addresses", "links"} {
+			b.visit(path)
+			b.see("main", address)
+			if cut := b.MustEval(cutElements).Str(); cut != "" {
+				t.Errorf("at %d px, %q cuts off: %.80q", width, path, cut)
+			}
+		}
+	}
+	b.visit("messages?selector=region%3Deu&name=customer_notification_service.production.order_confirmation.sms")
+	b.see("#warning", "write 'eu'")
+}

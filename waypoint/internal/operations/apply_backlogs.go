@@ -177,6 +177,9 @@ func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptio
 		}
 		return
 	}
+	if warning := selector.Warning(create.Selector); warning != "" {
+		b.warnf("subscription %s: %s", create.Name, warning)
+	}
 	if s == nil {
 		b.createSubscription(at, create)
 		return

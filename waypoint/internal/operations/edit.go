@@ -145,6 +145,9 @@ func (e subscriptionEdit) warnings(policy *model.Policy, access *auth.State) (wa
 		warnings = append(warnings, fmt.Sprintf("consumers of %s must spell this selector, or an earlier one, exactly; with any other "+
 			"they are refused, or replace the subscription and lose its backlog if JMS has created it", e.from.Name))
 	}
+	if warning := selector.Warning(e.to.Selector); warning != "" && e.to.Selector != e.from.Selector {
+		warnings = append(warnings, warning)
+	}
 	isRetained := model.AnyElement(e.from.Address, func(address string) bool {
 		_, retains := policy.For(address).Retention()
 		return retains

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -342,6 +343,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	if i.Editing && i.State == meta.Active.String() {
 		s.State = stateEditing
 	}
+	s.Warning = selector.Warning(i.Selector)
 	if i.DurablePattern != "" {
 		s.DurablePattern = i.DurablePattern
 		s.Warning = patternWarning(i.Address, i.DurablePattern)

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
-	"strconv"
 	"strings"
 	"time"
 
@@ -244,9 +243,11 @@ func countOf(v any) (uint64, error) {
 		if err != nil {
 			return 0, fmt.Errorf("must be an integer")
 		}
-		if n, err = strconv.ParseInt(s, 10, 64); err != nil {
-			return 0, fmt.Errorf("%q is not an integer", s)
+		count, err := model.ParseCount(s)
+		if err != nil {
+			return 0, fmt.Errorf("%q is not an integer of at least 1", s)
 		}
+		n = int64(count)
 	}
 	if n < 1 {
 		return 0, fmt.Errorf("%d: must be at least 1", n)
@@ -273,7 +274,7 @@ func millisOf(v any) (uint64, error) {
 	if err != nil {
 		return countOf(v)
 	}
-	if _, err := strconv.ParseInt(s, 10, 64); err == nil {
+	if _, err := model.ParseCount(s); err == nil {
 		return countOf(s)
 	}
 	d, err := model.ParseDuration(s)

@@ -5,9 +5,11 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // posthouse has every family, and a serve and a demo that do nothing.
@@ -86,5 +88,53 @@ func TestLocalCommandsDoNotReadContexts(t *testing.T) {
 	for _, line := range []string{"serve", "demo", "version", "cert init", "cert issue --user bob",
 		"cluster init --nodes a=h --no-context"} {
 		posthouse.Step(t, line, 0)
+	}
+}
+
+func TestSubIsNotShortForSubscription(t *testing.T) {
+	for _, line := range []string{"ls", "list", "rm x", "show x"} {
+		posthouse.Step(t, "sub "+line, exit.Usage, "`posthouse subscription "+line+"`")
+	}
+	posthouse.Step(t, "sub --durable d --print go -- ls", 0, `"ls"`)
+}
+
+func TestEveryNumericFlagAcceptsSeparatorsAndWeeks(t *testing.T) {
+	var visit func(c *cobra.Command)
+	visit = func(c *cobra.Command) {
+		c.LocalFlags().VisitAll(func(f *pflag.Flag) {
+			text, want := "50,000", "50000"
+			if f.Value.Type() == "duration" {
+				text, want = "1w", "168h0m0s"
+			} else if !strings.Contains(f.Value.Type(), "int") {
+				return
+			}
+			if err := f.Value.Set(text); err != nil || f.Value.String() != want {
+				t.Errorf("%s --%s %s: %v, %v", c.CommandPath(), f.Name, text, f.Value, err)
+			}
+		})
+		for _, sub := range c.Commands() {
+			visit(sub)
+		}
+	}
+	visit(posthouse())
+}
+
+func TestCommandsThatReadWarnOfAStringInDoubleQuotes(t *testing.T) {
+	api, _ := clitest.FakeAPI(t, nil)
+	for _, line := range []string{"sub x", "subscription peek x", "subscription redeliver x", "queue redeliver x"} {
+		_, _, stderr := posthouse.Run(append(strings.Fields(line), "--api", api, "--selector", `region = "eu"`)...)
+		if !strings.Contains(stderr, "write 'eu'") {
+			t.Errorf("%s: %s", line, stderr)
+		}
+	}
+}
+
+func TestAnEmptyQueueIsNotListedAsBlocked(t *testing.T) {
+	for reason, isListed := range map[string]bool{"empty": false, "no-match": false, "paused": true} {
+		queue := admin.Subscription{Name: "jobs", Owner: admin.QueueOwner, Queue: true, BlockedReasons: []admin.BlockedReason{{Reason: reason}}}
+		api, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{queue}})
+		if out := posthouse.Step(t, "subscription ls --api "+api, 0, "jobs"); strings.Contains(out, reason) != isListed {
+			t.Errorf("%s:\n%s", reason, out)
+		}
 	}
 }

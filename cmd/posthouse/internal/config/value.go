@@ -2,6 +2,7 @@ package config
 
 import (
 	"fmt"
+	"math"
 	"net"
 	"net/netip"
 	"regexp"
@@ -143,11 +144,11 @@ func IsLoopback(address string) bool {
 
 func positive(to *int) value {
 	return value{"N", func(s string) error {
-		n, err := strconv.Atoi(s)
-		if err != nil || n < 1 {
+		n, err := model.ParseCount(s)
+		if err != nil || n < 1 || n > math.MaxInt {
 			return fmt.Errorf("%q is not a positive integer", s)
 		}
-		*to = n
+		*to = int(n)
 		return nil
 	}}
 }

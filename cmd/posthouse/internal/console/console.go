@@ -30,6 +30,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -197,7 +198,7 @@ func link(path string, query url.Values, pairs []any) string {
 
 // parseNumber parses the value of a parameter or a field. An empty one is 0.
 func parseNumber(name, text string) (uint64, error) {
-	n, err := strconv.ParseUint(text, 10, 64)
+	n, err := model.ParseCount(text)
 	if err != nil && text != "" {
 		return 0, admin.Errorf(admin.ErrInvalid, "%s: %.40q is not a whole number", name, text)
 	}

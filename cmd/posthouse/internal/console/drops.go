@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -48,7 +49,8 @@ func tryRedeliver(r *request, s *admin.Subscription, dryRun bool) (done admin.Re
 func previewRedeliver(r *request, s *admin.Subscription) (*confirmation, error) {
 	found, err := tryRedeliver(r, s, true)
 	if err == nil && found.Selected.Messages == 0 {
-		err = cmp.Or(loss.OfRedelivery(found), admin.Errorf(admin.ErrNotFound, "there is nothing to redeliver: no recoverable drop matches"))
+		cause := cmp.Or(selector.Warning(r.Form("selector")), "no recoverable drop matches")
+		err = cmp.Or(loss.OfRedelivery(found), admin.Errorf(admin.ErrNotFound, "there is nothing to redeliver: %s", cause))
 	}
 	return &confirmation{
 		Question: "Redeliver dropped messages to " + s.Name + "?", Button: "Redeliver " + human.Plural(found.Selected.Messages, "message"),

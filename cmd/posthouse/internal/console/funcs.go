@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -40,6 +41,8 @@ var templateFuncs = template.FuncMap{
 	"plus":    func(a, b any) float64 { return number(a) + number(b) },
 	"stalled": func(l admin.Link) bool { return l.Stalled != nil && time.Since(l.Stalled.Since) >= admin.MinStall },
 	"status":  statusOfSubscription,
+
+	"selectorWarning": selector.Warning,
 }
 
 // number converts a value of any numeric type.

@@ -85,3 +85,22 @@ func TestDiagnosisReportsAnOrphanedQueue(t *testing.T) {
 		}
 	}
 }
+
+func TestStoringASelectorWithAStringInDoubleQuotesWarns(t *testing.T) {
+	t.Parallel()
+	api, ref := start(t).client(), admin.SubscriptionRef{Name: "billing"}
+	applied, err := api.Apply(t.Context(), admin.ApplyRequest{Manifest: admin.Manifest{
+		Sections:      []string{admin.SectionSubscriptions},
+		Subscriptions: []admin.CreateSubscriptionRequest{{Name: ref.Name, Address: "orders", Selector: `region = "eu"`}},
+	}})
+	if !strings.Contains(fmt.Sprint(applied.Warnings), "write 'eu'") {
+		t.Errorf("apply: %+v, %v", applied, err)
+	}
+	if s, err := api.Subscription(t.Context(), ref); !strings.Contains(s.Warning, "write 'eu'") {
+		t.Errorf("show: %q, %v", s.Warning, err)
+	}
+	edit, err := api.EditSubscription(t.Context(), admin.EditSubscriptionRequest{SubscriptionRef: ref, Selector: new(`region = "us"`)})
+	if !strings.Contains(edit.Warning, "write 'us'") {
+		t.Errorf("edit: %q, %v", edit.Warning, err)
+	}
+}

@@ -4,7 +4,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
 )
 
@@ -37,4 +41,11 @@ func FromLocalTime(text string) string {
 		}
 	}
 	return text
+}
+
+// WarnOfSelector is the PreRun of a command that reads with --selector. The node warns of the selectors that operators store.
+func WarnOfSelector(cmd *cobra.Command, _ []string) {
+	if warning := selector.Warning(cmd.Flag("selector").Value.String()); warning != "" {
+		cmd.PrintErrln("warning:", human.Escape(warning))
+	}
 }

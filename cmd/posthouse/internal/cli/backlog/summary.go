@@ -18,11 +18,16 @@ func AttachmentText(s *admin.Subscription) string {
 	return s.AttachedNode
 }
 
-// ReasonsText joins the names of the blocked reasons.
+// IsIdle reports whether a blocked reason only says that there is nothing to deliver.
+func IsIdle(reason string) bool { return reason == "empty" || reason == "no-match" }
+
+// ReasonsText joins the names of the reasons that hold up messages.
 func ReasonsText(list []admin.BlockedReason) string {
-	names := make([]string, len(list))
-	for i := range list {
-		names[i] = list[i].Reason
+	var names []string
+	for _, r := range list {
+		if !IsIdle(r.Reason) {
+			names = append(names, r.Reason)
+		}
 	}
 	return strings.Join(names, ",")
 }

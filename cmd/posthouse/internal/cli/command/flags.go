@@ -3,9 +3,11 @@ package command
 import (
 	"regexp"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/router/model"
@@ -41,6 +43,34 @@ func (d *Duration) Set(text string) error {
 	v, err := model.ParseDuration(text)
 	*d = Duration(v)
 	return err
+}
+
+// numberFlag gives one of pflag's integer or duration flags the syntax that settings have, as in 50,000 and 1w.
+type numberFlag struct{ pflag.Value }
+
+// Set implements pflag.Value. It leaves other text, such as a negative number, to the flag itself.
+func (f numberFlag) Set(text string) error {
+	if n, err := model.ParseCount(text); err == nil {
+		text = strconv.FormatUint(n, 10)
+	} else if d, err := model.ParseDuration(text); err == nil && f.Type() == "duration" {
+		text = d.String()
+	}
+	return f.Value.Set(text)
+}
+
+// useNumberFlags makes a numberFlag of each integer and duration flag of cmd and its subcommands.
+func useNumberFlags(cmd *cobra.Command) {
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		if slices.Contains([]string{"int", "int32", "int64", "uint", "uint32", "uint64", "duration"}, f.Value.Type()) {
+			f.Value = numberFlag{f.Value}
+			if f.DefValue == "0s" {
+				f.DefValue = "0" // so that the help shows no default
+			}
+		}
+	})
+	for _, sub := range cmd.Commands() {
+		useNumberFlags(sub)
+	}
 }
 
 // Replacement returns the values of a list flag without empty ones, or nil if the flag is absent.

@@ -42,6 +42,7 @@ func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
 		root.AddCommand(commands(env)...)
 	}
 	explainArgErrors(root)
+	useNumberFlags(root)
 	return root
 }
 

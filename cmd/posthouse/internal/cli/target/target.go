@@ -74,6 +74,22 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	return t, nil
 }
 
+// AdminBeside returns the admin API that is configured together with node, a selected AMQP target, with the same login.
+// It never prompts. It returns nil if there is no such API, or if using it would expose the login.
+func (f *Flags) AdminBeside(node *Target) *Target {
+	flags := *f
+	flags.PasswordFile, flags.tokenFile = "", "" // they may be pipes, which Select has emptied
+	t, err := flags.Resolve(AdminAPI)
+	if err != nil || (t.exposed() && !t.AllowPlaintext) {
+		return nil
+	}
+	t.User, t.Password, t.Token, t.tokenFile = node.User, node.Password, node.Token, node.tokenFile
+	if t.tlsConfig, err = loadTLS(t.CA, "", ""); err != nil {
+		return nil
+	}
+	return t
+}
+
 // exposed reports whether other machines could read the connection, whichever node it goes to.
 func (t *Target) exposed() bool {
 	isRemote := func(u *url.URL) bool { return !IsLoopback(u.Hostname()) }

@@ -204,6 +204,8 @@ func replicasText(s admin.Cluster, g admin.Group) string {
 		switch m, member := s.Member(r.Node); {
 		case !r.Voter && (!member || m.State == admin.MemberLeaving):
 			continue
+		case m.State == admin.MemberRefused:
+			state = string(m.State)
 		case state == "":
 			state = fmt.Sprint(r.Lag)
 		case r.TotalBytes > 0:

@@ -28,12 +28,18 @@ type connector struct {
 	*command.Env
 	frames frameTracer
 	stderr io.Writer // set by prepare; safe for concurrent use
+	hints  *hints    // set by connect; may be nil
 }
 
 // connect connects to the selected nodes. name is the container-id and the producer name, or empty for a random one.
-func (c *connector) connect(cmd *cobra.Command, name string) (*client.Client, error) {
+func (c *connector) connect(cmd *cobra.Command, name string, wantsHints bool) (*client.Client, error) {
 	if err := c.prepare(cmd); err != nil {
 		return nil, err
+	}
+	if wantsHints && c.Out.Format == "text" {
+		if api := c.Server.AdminBeside(c.Target); api != nil {
+			c.hints = startHints(cmd.Context(), api, c.Timeout)
+		}
 	}
 	return c.dial(cmd.Context(), name)
 }

@@ -2,6 +2,7 @@ package messaging
 
 import (
 	"bufio"
+	"cmp"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -50,7 +51,8 @@ func newPub(env *command.Env) *cobra.Command {
 		Long: `Publish BODY once or --count times, or publish a file, or each line of standard input.
 
 The command waits for every outcome. "Accepted" means that each queue or durable subscription on ADDRESS has the message on a
-quorum of disks. Exits with 3 if a message was refused or its outcome is unknown.
+quorum of disks. Exits with 3 if a message was refused or its outcome is unknown. With text output and access to the admin API
+as a monitor, it warns if ADDRESS has no receiver at all.
 
 If its node fails, the command moves to another node of --url and resends the messages that have no outcome. Queues and
 durable subscriptions store each only once; other receivers can get a second copy. It stops after --timeout without an outcome.
@@ -112,7 +114,8 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	} else if cmd.Flags().Changed("from") {
 		return exit.Usagef("--from requires --producer")
 	}
-	c, err := p.connect(cmd, p.producer)
+	containerID := cmp.Or(p.producer, rand.Text())
+	c, err := p.connect(cmd, containerID, true)
 	if err != nil {
 		return err
 	}
@@ -135,6 +138,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err := p.print(args[0], result, p.dedup.advice(p.from, result)); err != nil {
 		return err
 	}
+	fmt.Fprint(p.stderr, p.hints.noReceiver(cmd.Context(), args[0], containerID))
 	if cmd.Context().Err() != nil && !p.lines {
 		return errors.New("interrupted before all messages were published")
 	}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -49,6 +50,7 @@ func newSub(env *command.Env) *cobra.Command {
 
 ADDRESS may be a pattern, in which * matches one word and a final # any number. Each message is then preceded by its
 address and a tab. With --durable or --since it may also be a list, such as orders.paid,orders.refund.#.
+To list or manage subscriptions, use "posthouse subscription". Put -- before an address named like one of its commands.
 
 With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
 subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
@@ -73,7 +75,7 @@ it fails after --timeout.`,
   posthouse sub orders --since 1h --idle 1s             # print the last hour, and exit
   posthouse sub orders --count 1 --trace frames
   posthouse sub orders --durable billing --print jms   # print a Qpid JMS program`,
-		Args: cobra.ExactArgs(1),
+		Args: cobra.MatchAll(refuseSubcommand, cobra.ExactArgs(1)),
 	}
 	f := cmd.Flags()
 	f.StringVar(&s.durable, "durable", "", "name of the durable subscription to create or resume")
@@ -85,6 +87,7 @@ it fails after --timeout.`,
 	f.Int32Var(&s.credit, "credit", 100, "link credit: how many messages to prefetch")
 	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription on exit")
 	f.StringVar(&s.selector, "selector", "", backlog.SelectorUsage)
+	cmd.PreRun = backlog.WarnOfSelector
 	f.StringVar(&s.since, "since", "", "start with retained messages: earliest, a duration ago (1h), a time, or a sequence number")
 	s.frames.addFlags(f)
 	s.confirm = command.NewConfirmationWithoutDryRun(cmd)
@@ -129,9 +132,21 @@ it fails after --timeout.`,
 	return cmd
 }
 
+// refuseSubcommand catches `sub ls` and the like, where sub is meant as short for subscription.
+func refuseSubcommand(cmd *cobra.Command, args []string) error {
+	if len(args) == 0 || cmd.ArgsLenAtDash() == 0 {
+		return nil
+	}
+	if _, rest, err := cmd.Root().Find([]string{"subscription", args[0]}); err == nil && len(rest) == 0 {
+		return fmt.Errorf("did you mean `posthouse subscription %s`? For the address %q, write `posthouse sub -- %[2]s`",
+			strings.Join(args, " "), args[0])
+	}
+	return nil
+}
+
 func (s *sub) run(cmd *cobra.Command, address string) error {
 	ctx := cmd.Context()
-	c, err := s.connect(cmd, s.containerID)
+	c, err := s.connect(cmd, s.containerID, s.durable != "")
 	if err != nil {
 		return err
 	}
@@ -140,6 +155,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	if err != nil {
 		return explainAttach(err)
 	}
+	fmt.Fprint(s.stderr, s.hints.sameName(ctx, s.durable))
 	backlog.WarnIgnoredLimits(s.stderr, s.limits, modelLimits(consumer.Limits()), "an operator or the policy overrides it")
 	if notice := consumer.StartNotice(); notice != "" {
 		fmt.Fprintf(s.stderr, "warning: --since: %s\n", notice)

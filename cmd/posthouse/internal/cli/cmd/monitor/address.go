@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -117,6 +118,9 @@ func printAddress(w io.Writer, a admin.Address) {
 		fmt.Fprintln(w)
 		t := output.NewTable(w, "BACKLOG", "OWNER", "ADDRESS", "MESSAGES", "CONSUMERS", "BLOCKED")
 		for _, b := range a.Backlogs {
+			if backlog.IsIdle(b.Blocked) {
+				b.Blocked = ""
+			}
 			if b.Error != "" {
 				t.Row(b.Name, b.Owner, b.Address, "", "", b.Error)
 			} else {

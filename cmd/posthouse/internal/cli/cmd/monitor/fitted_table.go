@@ -18,11 +18,13 @@ type column struct {
 
 func (t fittedTable) lines(width int, rows [][]string) []string {
 	heading := make([]string, len(t))
+	columns := make([][]string, len(t))
 	widths, sum := make([]int, len(t)), 2*(len(t)-1)
 	for i := range t {
 		heading[i], widths[i] = t[i].name, len(t[i].name)
 		for _, row := range rows {
 			row[i] = human.Escape(row[i])
+			columns[i] = append(columns[i], row[i])
 			widths[i] = max(widths[i], utf8.RuneCountInString(row[i]))
 		}
 		sum += widths[i]
@@ -41,12 +43,39 @@ func (t fittedTable) lines(width int, rows [][]string) []string {
 	}
 	out := make([]string, 0, len(rows)+1)
 	for _, row := range append([][]string{heading}, rows...) {
+		cells := make([]string, len(row))
 		for i := range row {
-			row[i] = pad(truncate(row[i], widths[i]), widths[i], t[i].right)
+			cells[i] = pad(abbreviate(row[i], widths[i], columns[i]), widths[i], t[i].right)
 		}
-		out = append(out, strings.TrimRight(strings.Join(row, "  "), " "))
+		out = append(out, strings.TrimRight(strings.Join(cells, "  "), " "))
 	}
 	return out
+}
+
+// abbreviate is truncate, unless s would then look like another value of its column. It then keeps the place where those
+// values begin to differ, and the end.
+func abbreviate(s string, width int, column []string) string {
+	short, runes := truncate(s, width), []rune(s)
+	if short == s {
+		return s
+	}
+	shared, hasLookalike := len(runes), false
+	for _, other := range column {
+		if other != s && truncate(other, width) == short {
+			hasLookalike = true
+			for !strings.HasPrefix(other, string(runes[:shared])) {
+				shared--
+			}
+		}
+	}
+	if !hasLookalike {
+		return short
+	}
+	half := width / 2
+	if tail := max(len(runes)-shared, half); tail < width {
+		return truncate(s, width-tail) + string(runes[len(runes)-tail:])
+	}
+	return truncate("…"+string(runes[shared:]), width-half) + string(runes[len(runes)-half:])
 }
 
 func truncate(s string, width int) string {

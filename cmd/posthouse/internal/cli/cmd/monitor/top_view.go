@@ -72,7 +72,11 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 	rows := make([][]string, len(nodes))
 	for i, n := range nodes {
 		x := at[n.Name]
-		rows[i] = []string{n.Name, output.UpDown(n.Connected), output.UpDown(n.Live), strconv.Itoa(n.LeaderCount), n.Disk, output.FreeDisk(n),
+		replicas := output.UpDown(n.Live)
+		if n.State == admin.MemberRefused {
+			replicas = string(n.State)
+		}
+		rows[i] = []string{n.Name, output.UpDown(n.Connected), replicas, strconv.Itoa(n.LeaderCount), n.Disk, output.FreeDisk(n),
 			human.Count(x.links), human.Rate(x.in), human.Rate(x.out)}
 	}
 	return t.lines(width, rows)

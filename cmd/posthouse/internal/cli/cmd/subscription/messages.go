@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"strconv"
 
 	"github.com/spf13/cobra"
 
@@ -12,12 +11,13 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // parseSeq parses the position of a message.
 func parseSeq(arg string) (uint64, error) {
-	seq, err := strconv.ParseUint(arg, 10, 64)
+	seq, err := model.ParseCount(arg)
 	if err != nil || seq == 0 {
 		return 0, exit.Usagef("invalid position %q: must be a positive integer", arg)
 	}

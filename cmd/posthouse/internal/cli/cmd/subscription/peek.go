@@ -63,6 +63,7 @@ func (p *peek) addFlags(cmd *cobra.Command) {
 	cmd.Flags().Uint64Var(&p.at, "at", 0, "position to start at (default: the oldest message)")
 	cmd.Flags().IntVar(&p.count, "count", 10, "maximum number of messages")
 	cmd.Flags().StringVar(&p.selector, "selector", "", backlog.SelectorUsage)
+	cmd.PreRun = backlog.WarnOfSelector
 	cmd.Flags().StringVar(&p.messageID, "message-id", "", "only the messages with this `ID`, as this command prints it")
 }
 

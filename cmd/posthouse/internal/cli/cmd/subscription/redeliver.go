@@ -55,6 +55,7 @@ half of its limits, which leaves room for new messages.`,
 	cmd.MarkFlagsMutuallyExclusive("seq", "through")
 	addDropFilter(cmd, &req.DropFilter)
 	flags.StringVar(&req.Selector, "selector", "", backlog.SelectorUsage)
+	cmd.PreRun = backlog.WarnOfSelector
 	flags.BoolVar(&req.LeaveRoom, "follow", false, "continue as the consumer makes room")
 	flags.BoolVar(&req.DryRun, "dry-run", false, "count the messages, and change nothing")
 	return cmd

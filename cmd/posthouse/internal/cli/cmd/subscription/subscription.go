@@ -288,8 +288,13 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	t.Row("  backlog", fmt.Sprintf("%s, %s", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes))))
 	t.Row("  oldest", s.OldestAge)
 	t.Row("  in flight", human.Count(s.InFlight))
-	for i, w := range s.BlockedReasons {
-		t.Row([2]string{"  blocked", ""}[min(i, 1)], w.String())
+	label := "  blocked"
+	if backlog.ReasonsText(s.BlockedReasons) == "" {
+		label = "  idle"
+	}
+	for _, reason := range s.BlockedReasons {
+		t.Row(label, reason.String())
+		label = ""
 	}
 	t.Row("  enqueued", enqueuedText(&s))
 	if s.Seeks > 0 {

@@ -1,0 +1,70 @@
+package messaging
+
+import (
+	"context"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// hintsFrom returns hints that have logged in to an API with one response.
+func hintsFrom(t *testing.T, status int, response any) *hints {
+	reached, markReached := context.WithCancel(t.Context())
+	markReached()
+	h := &hints{reached: reached, api: make(chan *admin.Client, 1)}
+	h.api <- &admin.Client{URL: clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+		w.WriteHeader(status)
+		clitest.RespondWith(response)(w, r)
+	})}
+	return h
+}
+
+func TestOnlyThePublisherOfUnroutedMessagesIsWarned(t *testing.T) {
+	address := admin.Address{AddressSummary: admin.AddressSummary{Unrouted: 1}, UnroutedFrom: []admin.UnroutedSource{{ContainerID: "first"}}}
+	for container, wantsWarning := range map[string]bool{"first": true, "later": false} {
+		if got := hintsFrom(t, http.StatusOK, address).noReceiver(t.Context(), "ordres", container); (got != "") != wantsWarning {
+			t.Errorf("%s: %q", container, got)
+		}
+	}
+}
+
+func TestASecondSubscriptionOfTheSameNameGetsAWarning(t *testing.T) {
+	if hintsFrom(t, http.StatusConflict, admin.ErrConflict).sameName(t.Context(), "email") == "" {
+		t.Error("no warning")
+	}
+	if got := hintsFrom(t, http.StatusOK, admin.Subscription{}).sameName(t.Context(), "email"); got != "" {
+		t.Errorf("for the only one: %q", got)
+	}
+}
+
+func TestHintsDoNotWaitForAnAPIBehindAFirewall(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		start := time.Now()
+		h := &hints{reached: t.Context(), giveUp: start}
+		if got := h.sameName(t.Context(), "email"); got != "" || time.Since(start) > 0 {
+			t.Errorf("%q after %v", got, time.Since(start))
+		}
+	})
+}
+
+func TestPubWorksWithoutTheAdminAPI(t *testing.T) {
+	for name, api := range map[string]string{
+		"closed":  "http://127.0.0.1:1",
+		"hanging": clitest.FakeNode(t, http.StatusOK, func(_ http.ResponseWriter, r *http.Request) { <-t.Context().Done() }),
+		"forbidden": clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path != admin.PathWhoAmI {
+				t.Errorf("a user without a role requested %s", r.URL)
+			}
+			clitest.RespondWith(admin.Identity{LoginRequired: true})(w, r)
+		}),
+	} {
+		url, _ := scriptedNode(t, connScript{credit: 10, accepts: true})
+		if code, _, stderr := posthouse.Run("pub", "orders", "x", "--url", url, "--api", api); code != 0 || stderr != "" {
+			t.Errorf("%s: exit %d: %s", name, code, stderr)
+		}
+	}
+}
