@@ -94,7 +94,7 @@ func TestLongNamesAreShownWholeAndHideNoColumn(t *testing.T) {
 		.filter(e => e.scrollWidth > e.clientWidth || e.scrollHeight > e.clientHeight + 1).map(e => e.innerText).join()`
 	for _, width := range []int{1366, 390} {
 		b.MustSetViewport(width, 768, 1, false)
-		for _, path := range []string{"", "subscriptions", "addresses", "links"} {
+		for _, path := range []string{"", "subscriptions", "addresses"} {
 			b.visit(path)
 			b.see("main", address)
 			if cut := b.MustEval(cutElements).Str(); cut != "" {

@@ -107,5 +107,5 @@ func (h *hints) sameName(ctx context.Context, name string) string {
 		return ""
 	}
 	return fmt.Sprintf("warning: this is your own subscription %q, and another has the same name; look into that one with "+
-		"`posthouse subscription peek --owner USER`, and delete yours with --unsubscribe\n", name)
+		"`posthouse subscription peek --owner USER`; if yours is a mistake, --unsubscribe deletes it\n", name)
 }
