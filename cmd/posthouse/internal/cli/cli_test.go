@@ -105,7 +105,7 @@ func TestEveryNumericFlagAcceptsSeparatorsAndWeeks(t *testing.T) {
 			text, want := "50,000", "50000"
 			if f.Value.Type() == "duration" {
 				text, want = "1w", "168h0m0s"
-			} else if !strings.Contains(f.Value.Type(), "int") {
+			} else if isList := strings.HasSuffix(f.Value.Type(), "Slice"); isList || !strings.Contains(f.Value.Type(), "int") {
 				return
 			}
 			if err := f.Value.Set(text); err != nil || f.Value.String() != want {
