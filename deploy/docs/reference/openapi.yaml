@@ -2574,7 +2574,7 @@ components:
           format: int64
           type: integer
         state:
-          description: The first that applies of leaving, down, damaged, joining, behind, drained and voter.
+          description: The first that applies of leaving, refused, down, damaged, joining, behind, drained and voter.
           type: string
         status:
           $ref: "#/components/schemas/Node"
@@ -4771,6 +4771,7 @@ info:
     - `GET /v1/openapi.json` returns this document.
     - `GET /metrics` returns Prometheus metrics (role `monitor`). `metrics.listen` serves it and the health checks without a login.
     - `GET /debug/pprof/` returns Go profiles (role `administrator`).
+    - `GET /debug/settings` and `GET /debug/log` return the node's settings and recent log (role `administrator`). Their formats may change.
     - `GET /` redirects a browser to the console.
     - `GET /amqp` and `GET /` serve AMQP 1.0 over WebSocket, with the subprotocol `amqp` and binary messages. The status is
       426 without an upgrade, 400 for another subprotocol, and 403 for a web page that is not in `amqp.websocket.origins`.
@@ -4779,6 +4780,7 @@ info:
     ## Blocked reasons
 
     `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for `broker` and the last two.
+    The command line does not list `empty` and `no-match` as blocked, because no message waits.
 
     | reason | meaning |
     |---|---|
