@@ -47,6 +47,7 @@ func TestSupportBundleHasNoSecretsOrBodies(t *testing.T) {
 	if files["missing.txt"] != "" {
 		t.Error(files["missing.txt"])
 	}
+	wantContains(t, files["subscriptions.json"], "billing")
 	wantContains(t, files["nodes/a/log.txt"], "billing")
 	wantContains(t, files["nodes/a/settings.json"], n.AMQPS)
 	wantContains(t, files["nodes/a/goroutines.txt"], "main.main")

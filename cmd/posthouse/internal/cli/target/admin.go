@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -54,13 +55,16 @@ func (t *Target) OpenAdmin(ctx context.Context, timeout time.Duration) *admin.Cl
 // Nodes returns the URLs of the target's nodes, without a login. The caller must not change them.
 func (t *Target) Nodes() []*url.URL { return t.nodes }
 
-// PeerURL returns the URL for a HOST:PORT that one of the target's nodes has named, or "" if the login would go there without TLS.
-func (t *Target) PeerURL(address string) string {
+// PeerURL returns the URL for a HOST:PORT that one of the target's nodes has named. It fails if the login may not go there.
+func (t *Target) PeerURL(address string) (string, error) {
+	peer := &url.URL{Scheme: t.URL.Scheme, Host: address}
+	staysLocal := !isRemote(peer) && !slices.ContainsFunc(t.nodes, isRemote)
 	hasLogin := t.User != "" || t.Token != ""
-	if hasLogin && !t.TLS {
-		return ""
+	if hasLogin && !t.hasOwnCA && !staysLocal {
+		return "", fmt.Errorf("login withheld from %s, because no CA of yours vouches for it; if you trust it, "+
+			"add it to --api, or to the context's addresses if the login is saved there", peer)
 	}
-	return t.URL.Scheme + "://" + address
+	return peer.String(), nil
 }
 
 // ExplainAPI rewrites or annotates the errors with which the admin API refuses a caller, and timeouts.

@@ -240,6 +240,7 @@ func (f *Flags) Resolve(p *Protocol) (*Target, error) {
 		}
 		saved.AllowPlaintext = false
 	}
+	t.hasOwnCA = t.CA != "" && (saved.context == "" || sameContents(t.CA, saved.CA))
 	t.AllowPlaintext = first(sources, func(s *Settings) bool { return s.AllowPlaintext }).AllowPlaintext
 	return t, t.selectLogin(sources)
 }

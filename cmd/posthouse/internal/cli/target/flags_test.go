@@ -74,13 +74,7 @@ contexts:
 				name, value, _ := strings.Cut(e, "=")
 				t.Setenv("POSTHOUSE_"+name, value)
 			}
-			var f target.Flags
-			set := pflag.NewFlagSet("", pflag.ContinueOnError)
-			f.Add(set)
-			if err := set.Parse(strings.Fields(test.flags)); err != nil {
-				t.Fatal(err)
-			}
-			x, err := f.Resolve(test.protocol)
+			x, err := parseFlags(t, test.flags).Resolve(test.protocol)
 			if want, fails := strings.CutPrefix(test.want, "error: "); fails || err != nil {
 				if !fails || err == nil || !strings.Contains(err.Error(), want) {
 					t.Errorf("got error %v, want %s", err, test.want)
@@ -208,4 +202,68 @@ func TestUserFilterIsNotTakenForTheLogin(t *testing.T) {
 	// Before the command's name it is the global flag.
 	url, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/links?user=alice": admin.Links{}})
 	posthouse.Step(t, "--user mon2 link ls --user alice --api "+url, 0)
+}
+
+func parseFlags(t *testing.T, args string) *target.Flags {
+	t.Helper()
+	var f target.Flags
+	set := pflag.NewFlagSet("", pflag.ContinueOnError)
+	f.Add(set)
+	if err := set.Parse(strings.Fields(args)); err != nil {
+		t.Fatal(err)
+	}
+	return &f
+}
+
+func TestLoginGoesOnlyToTrustedPeers(t *testing.T) {
+	clitest.InTempDir(t, map[string]string{"ca.crt": "CA", "other.crt": "other CA", "contexts.yaml": `
+contexts:
+  private: {api: "https://a:8672", tls-ca: ca.crt, token: saved}
+  public: {api: "https://a:8672", token: saved}
+`})
+	for _, test := range []struct{ flags, peer, want string }{
+		{"--context private", "b:1", "https://b:1"},
+		{"--context private --tls-ca other.crt", "b:1", "login withheld"},
+		{"--context public", "b:1", "login withheld"},
+		{"--api https://a --user bob --tls-ca ca.crt", "b:1", "https://b:1"},
+		{"--api https://a --user bob", "b:1", "login withheld"},
+		{"--api http://127.0.0.1 --user bob", "[::1]:1", "http://[::1]:1"},
+		{"--api http://127.0.0.1 --user bob", "b:1", "login withheld"},
+		{"--api http://127.0.0.1,a --user bob", "127.0.0.1:1", "login withheld"},
+		{"--api http://a", "b:1", "http://b:1"},
+	} {
+		node, err := parseFlags(t, test.flags).Resolve(target.AdminAPI)
+		if err != nil {
+			t.Fatal(err)
+		}
+		got, err := node.PeerURL(test.peer)
+		if err != nil {
+			got = err.Error()
+		}
+		if !strings.HasPrefix(got, test.want) {
+			t.Errorf("%s: got %q, want %q", test.flags, got, test.want)
+		}
+	}
+}
+
+func TestAdminBesideKeepsALoginWithheld(t *testing.T) {
+	clitest.InTempDir(t, map[string]string{"contexts.yaml": `
+current: prod
+contexts:
+  prod: {url: "amqps://a", api: "https://a", user: admin, password: saved}
+`})
+	for args, wantsAPI := range map[string]bool{
+		"--url amqps://a --api https://a":            true,
+		"--url amqps://a --api https://x":            false,
+		"--url amqps://x --api https://x --user bob": true,
+	} {
+		flags := parseFlags(t, args)
+		node, err := flags.Resolve(target.AMQP)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if api := flags.AdminBeside(node); (api != nil) != wantsAPI {
+			t.Errorf("%s: got %+v", args, api)
+		}
+	}
 }

@@ -4,7 +4,7 @@
 // AMQP connection. These rules hold throughout:
 //
 //   - No error or printed URL contains a password or a token.
-//   - A context's login goes only to the context's own nodes, or over TLS to their peers; see flags.go and [Target.PeerURL].
+//   - A context's login goes only to the context's own nodes, or to peers that its CA vouches for; see flags.go and [Target.PeerURL].
 //   - An admin request that may change something is never repeated at another node; see failover.go.
 package target
 
@@ -32,6 +32,7 @@ type Target struct {
 	URL            *url.URL   // the one in use; see failover.go
 	TLS            bool
 	CA, Cert, Key  string      // PEM files
+	hasOwnCA       bool        // CA is set, and is the context's if one applies; the system's CAs vouch for strangers too
 	tlsConfig      *tls.Config // set by Select
 	User, Password string
 	passwordFile   string // set by Select if Password came from a file
@@ -83,6 +84,10 @@ func (f *Flags) AdminBeside(node *Target) *Target {
 	if err != nil || (t.exposed() && !t.AllowPlaintext) {
 		return nil
 	}
+	if t.withheld != "" && node.withheld == "" {
+		// The node's login may come from the context, which does not trust this API.
+		return nil
+	}
 	t.User, t.Password, t.Token, t.tokenFile = node.User, node.Password, node.Token, node.tokenFile
 	if t.tlsConfig, err = loadTLS(t.CA, "", ""); err != nil {
 		return nil
@@ -92,9 +97,10 @@ func (f *Flags) AdminBeside(node *Target) *Target {
 
 // exposed reports whether other machines could read the connection, whichever node it goes to.
 func (t *Target) exposed() bool {
-	isRemote := func(u *url.URL) bool { return !IsLoopback(u.Hostname()) }
 	return !t.TLS && (isRemote(t.URL) || slices.ContainsFunc(t.nodes, isRemote))
 }
+
+func isRemote(u *url.URL) bool { return !IsLoopback(u.Hostname()) }
 
 // IsLoopback reports whether host, a name or an IP address without a port, is a loopback address.
 func IsLoopback(host string) bool { return config.IsLoopback(net.JoinHostPort(host, "0")) }

@@ -18,20 +18,19 @@ import (
 // sources maps the files of a node to their paths in the admin API. Every node is asked for the cluster's state too, because
 // their views differ in an outage. Profiles hold call stacks, and not the contents of memory.
 var sources = map[string]string{
-	"node.json":          admin.PathNode,
-	"cluster.json":       admin.PathCluster + "?details=true",
-	"network.json":       admin.PathNetwork,
-	"policy.json":        admin.PathPolicy,
-	"subscriptions.json": admin.PathSubscriptions,
-	"settings.json":      admin.PathSettings,
-	"log.txt":            admin.PathLog,
-	"metrics.txt":        admin.PathMetrics,
-	"goroutines.txt":     admin.PathProfiles + "goroutine?debug=1", // debug=2 would print the arguments of calls
-	"heap.pprof":         admin.PathProfiles + "heap",
-	"cpu.pprof":          admin.PathProfiles + "profile?seconds=2",
+	"node.json":      admin.PathNode,
+	"cluster.json":   admin.PathCluster + "?details=true",
+	"network.json":   admin.PathNetwork,
+	"policy.json":    admin.PathPolicy,
+	"settings.json":  admin.PathSettings,
+	"log.txt":        admin.PathLog,
+	"metrics.txt":    admin.PathMetrics,
+	"goroutines.txt": admin.PathProfiles + "goroutine?debug=1", // debug=2 would print the arguments of calls
+	"heap.pprof":     admin.PathProfiles + "heap",
+	"cpu.pprof":      admin.PathProfiles + "profile?seconds=2",
 }
 
-// bundle holds what has been collected. Its keys are "nodes/NODE/FILE", or "nodes/NODE" for a node that is missing altogether.
+// bundle holds what has been collected. Its keys are paths in the archive, or "nodes/NODE" for a node that is missing altogether.
 type bundle struct {
 	env     *command.Env
 	files   map[string][]byte
@@ -60,33 +59,56 @@ func (b *bundle) collect(ctx context.Context) error {
 		b.discover(r, others)
 	}
 	maps.DeleteFunc(others, func(name, _ string) bool { return answered[name] != nil })
-	b.fetch(ctx, others)
+	b.fetch(ctx, b.peerURLs(others))
+
+	// The list is the same on every node, and building it would distort the CPU profiles.
+	if list, err := b.env.Admin.Get(ctx, admin.PathSubscriptions); err != nil {
+		b.missing["subscriptions.json"] = err
+	} else {
+		b.files["subscriptions.json"] = list
+	}
 	return nil
 }
 
-// discover adds the nodes that r mentions to urls, by name. A URL is empty if it is unknown.
-func (b *bundle) discover(r *responses, urls map[string]string) {
+// discover adds the nodes that r mentions to addresses, by name. An address is empty if it is unknown.
+func (b *bundle) discover(r *responses, addresses map[string]string) {
 	for _, router := range decode[admin.Network](r, "network.json").Nodes {
 		for _, name := range append(router.Edges, router.Name) {
-			if _, known := urls[name]; !known {
-				urls[name] = ""
+			if _, known := addresses[name]; !known {
+				addresses[name] = ""
 			}
 		}
 	}
 	for _, m := range decode[admin.Cluster](r, "cluster.json").Nodes {
-		urls[m.Name] = cmp.Or(urls[m.Name], b.urlOf(m))
+		addresses[m.Name] = cmp.Or(addresses[m.Name], adminAddress(m))
 	}
 }
 
-// urlOf returns the URL of a member's admin API, or "" if it is unknown or the login may not go there.
-func (b *bundle) urlOf(m admin.Member) string {
+// adminAddress returns the HOST:PORT of a member's admin API, or "" if it is unknown.
+func adminAddress(m admin.Member) string {
 	if m.Status == nil {
 		return ""
 	}
 	// The listener's own host is often 0.0.0.0.
 	host, _, _ := net.SplitHostPort(m.Raft)
 	_, port, _ := net.SplitHostPort(m.Status.Admin)
-	return b.env.Target.PeerURL(net.JoinHostPort(host, port))
+	return net.JoinHostPort(host, port)
+}
+
+// peerURLs returns the URLs of the discovered nodes that can be asked, and records the rest as missing.
+func (b *bundle) peerURLs(addresses map[string]string) map[string]string {
+	urls := map[string]string{}
+	for name, address := range addresses {
+		switch peer, err := b.env.Target.PeerURL(address); {
+		case address == "":
+			b.missing[directory(name)] = errors.New("not reached; if it is running, add its URL to --api")
+		case err != nil:
+			b.missing[directory(name)] = err
+		default:
+			urls[name] = peer
+		}
+	}
+	return urls
 }
 
 // fetch stores the files of the nodes in urls, whose keys are provisional names. It returns those that have answered, by name.
@@ -95,10 +117,6 @@ func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*
 	asked := map[string]*responses{}
 	var wg sync.WaitGroup
 	for name, address := range urls {
-		if address == "" {
-			b.missing[directory(name)] = errors.New("not reached; if it is running, add its URL to --api")
-			continue
-		}
 		r := &responses{files: map[string][]byte{}, errors: map[string]error{}}
 		asked[name] = r
 		client := *b.env.Admin
