@@ -8,6 +8,7 @@ package bench
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -51,7 +52,7 @@ type Config struct {
 }
 
 // Run measures one workload, and removes its subscriptions. If ctx ends, it stops publishing and reports the messages so far.
-// The result is nil if the measurement has failed. An error beside a result means that the cleanup has failed.
+// The result is nil if the run could not start. An error beside a result means that it ended early, or that the cleanup has failed.
 func Run(ctx context.Context, cfg Config) (result *Result, err error) {
 	size := len(cfg.Bodies[0])
 	cfg.Window = min(cfg.Window, max(1, maxWindowBytes/size))
@@ -76,10 +77,10 @@ func Run(ctx context.Context, cfg Config) (result *Result, err error) {
 		ledgers = append(ledgers, p.ledger)
 		group.Go(func() error { return p.run(publishing, messagesPerPair) })
 	}
-	if err := group.Wait(); err != nil {
-		return nil, err
+	if err = group.Wait(); err != nil {
+		err = fmt.Errorf("%s ended early, and the messages on their way count as missing: %w", cfg.Workload, err)
 	}
-	return summarize(cfg, start, ledgers), nil
+	return summarize(cfg, start, ledgers), err
 }
 
 // closeAll closes the pairs concurrently, so that their timeouts do not add up in an outage.

@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"strconv"
 	"sync"
@@ -26,16 +27,17 @@ func newLedger(window int) *ledger {
 }
 
 // admit waits for room in the window, and returns the ID of a new message. ok is false if ctx has ended.
-func (l *ledger) admit(ctx context.Context) (id string, ok bool) {
+// Its latency counts from sent, which is due unless that is zero. Otherwise a stall would show in only one window of messages.
+func (l *ledger) admit(ctx context.Context, due time.Time) (id string, sent time.Time, ok bool) {
 	if l.window.Acquire(ctx, 1) != nil {
-		return "", false
+		return "", time.Time{}, false
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.sent++
 	id = strconv.Itoa(l.sent)
-	l.pending[id] = time.Now()
-	return id, true
+	l.pending[id] = cmp.Or(due, time.Now())
+	return id, l.pending[id], true
 }
 
 // deliver records that the consumer has received a message.

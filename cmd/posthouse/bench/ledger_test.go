@@ -2,6 +2,7 @@ package bench
 
 import (
 	"context"
+	"slices"
 	"testing"
 	"time"
 
@@ -14,12 +15,12 @@ func TestADuplicateNeitherHidesALossNorOpensTheWindow(t *testing.T) {
 		defer cancel()
 		start := time.Now()
 		l := newLedger(1)
-		first, _ := l.admit(ctx)
+		first, _, _ := l.admit(ctx, time.Time{})
 		time.Sleep(2 * time.Second)
 		l.deliver(first)
-		l.admit(ctx) // this one is lost
+		l.admit(ctx, time.Time{}) // this one is lost
 		l.deliver(first)
-		if _, ok := l.admit(ctx); ok {
+		if _, _, ok := l.admit(ctx, time.Time{}); ok {
 			t.Error("a full window admitted a message")
 		}
 		l.awaitDeliveries(t.Context(), time.Minute)
@@ -29,6 +30,30 @@ func TestADuplicateNeitherHidesALossNorOpensTheWindow(t *testing.T) {
 		want := Result{Sent: 2, Missing: 1, Duplicates: 1, Seconds: 2, Rate: 0.5, Delivered: Latency{took, took, took, took}}
 		if *got != want || got.Check() == nil {
 			t.Errorf("got %+v with error %v, want %+v with an error", got, got.Check(), want)
+		}
+	})
+}
+
+func TestAStallCountsForEveryMessageThatWasDue(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		l := newLedger(1)
+		pace := schedule{start: time.Now()}
+		for i := range 5 {
+			due := pace.await(t.Context(), time.Duration(i)*time.Second)
+			id, sent, _ := l.admit(t.Context(), due)
+			arrive := func() {
+				l.confirm(sent)
+				l.deliver(id)
+			}
+			if i == 0 {
+				time.AfterFunc(3*time.Second, arrive)
+			} else {
+				arrive()
+			}
+		}
+		want := []time.Duration{3 * time.Second, 2 * time.Second, time.Second, 0, 0}
+		if !slices.Equal(l.delivered, want) || !slices.Equal(l.confirmed, want) {
+			t.Errorf("delivered after %v and confirmed after %v, want %v", l.delivered, l.confirmed, want)
 		}
 	})
 }

@@ -99,18 +99,17 @@ func (p *pair) run(publishing context.Context, count int) error {
 func (p *pair) publish(ctx, publishing context.Context, count int, fail func(error)) {
 	var confirmations errgroup.Group
 	confirmations.SetLimit(p.cfg.Window)
-	start := time.Now()
+	pace := schedule{start: time.Now()}
 	for i := range count {
+		var due time.Time
 		if p.cfg.Rate > 0 {
-			due := start.Add(time.Duration(i*p.cfg.Pairs) * time.Second / time.Duration(p.cfg.Rate))
-			tick.Sleep(publishing, time.Until(due))
+			due = pace.await(publishing, time.Duration(i*p.cfg.Pairs)*time.Second/time.Duration(p.cfg.Rate))
 		}
 		body := p.cfg.Bodies[i%len(p.cfg.Bodies)]
-		id, ok := p.ledger.admit(publishing)
+		id, sent, ok := p.ledger.admit(publishing, due)
 		if !ok {
 			break
 		}
-		sent := time.Now()
 		wait, err := p.send(ctx, client.Message{Subject: id, Body: body})
 		if err != nil {
 			fail(err)
@@ -119,12 +118,26 @@ func (p *pair) publish(ctx, publishing context.Context, count int, fail func(err
 		confirmations.Go(func() error {
 			if err := wait(ctx); err != nil {
 				fail(err)
+			} else {
+				p.ledger.confirm(sent)
 			}
-			p.ledger.confirm(sent)
 			return nil
 		})
 	}
 	_ = confirmations.Wait() // errors go to fail, which stops the loop at once
+}
+
+// schedule paces a publisher.
+type schedule struct{ start, woke time.Time }
+
+// await waits until offset after the start, and returns when the message was due. After a stall, that is in the past.
+func (s *schedule) await(ctx context.Context, offset time.Duration) time.Time {
+	if wait := offset - time.Since(s.start); wait > 0 {
+		tick.Sleep(ctx, wait)
+		s.woke = time.Now()
+	}
+	// A timer that fires late is not the cluster's latency.
+	return s.start.Add(max(offset, s.woke.Sub(s.start)))
 }
 
 // send returns a function that waits until m is accepted or, if it is a request, answered.

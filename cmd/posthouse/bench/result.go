@@ -13,7 +13,7 @@ type Result struct {
 	Pairs      int      `json:"pairs"`
 	Window     int      `json:"window"` // lower than Config.Window if the bodies are large
 	Sent       int      `json:"sent"`
-	Missing    int      `json:"missing"` // confirmed, but not delivered within Config.Timeout
+	Missing    int      `json:"missing"` // not delivered within Config.Timeout, or before an error ended the run
 	Duplicates int      `json:"duplicates"`
 	Seconds    float64  `json:"seconds"`           // until the last delivery or confirmation
 	Rate       float64  `json:"messagesPerSecond"` // of distinct deliveries
@@ -21,7 +21,7 @@ type Result struct {
 	Confirmed  Latency  `json:"confirmed"`         // from sending until it is accepted, or a request has its reply
 }
 
-// Latency holds percentiles over all messages.
+// Latency holds percentiles over all messages. With Config.Rate, a message counts as sent when it was due.
 type Latency struct {
 	P50 time.Duration `json:"p50Nanoseconds"`
 	P90 time.Duration `json:"p90Nanoseconds"`
@@ -59,16 +59,19 @@ func summarize(cfg Config, start time.Time, ledgers []*ledger) *Result {
 }
 
 func latencyOf(all []time.Duration) Latency {
-	slices.Sort(all) // makes the sorts in Percentile cheap
-	return Latency{P50: Percentile(all, 50), P90: Percentile(all, 90), P99: Percentile(all, 99), Max: Percentile(all, 100)}
+	slices.Sort(all)
+	return Latency{P50: sortedPercentile(all, 50), P90: sortedPercentile(all, 90), P99: sortedPercentile(all, 99), Max: sortedPercentile(all, 100)}
 }
 
 // Percentile returns the p-th percentile of the durations, or 0 if there are none.
 func Percentile(all []time.Duration, p int) time.Duration {
-	if len(all) == 0 {
+	return sortedPercentile(slices.Sorted(slices.Values(all)), p)
+}
+
+func sortedPercentile(sorted []time.Duration, p int) time.Duration {
+	if len(sorted) == 0 {
 		return 0
 	}
-	sorted := slices.Sorted(slices.Values(all))
 	return sorted[(len(sorted)*p+99)/100-1]
 }
 

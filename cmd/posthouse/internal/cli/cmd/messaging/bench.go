@@ -108,7 +108,7 @@ func (b *benchmark) run(cmd *cobra.Command, workloads []string) (err error) {
 		var r *bench.Result
 		if r, err = b.measure(cmd, name); r != nil {
 			results = append(results, r)
-			err = errors.Join(err, r.Check())
+			err = cmp.Or(err, r.Check())
 		}
 		if err != nil || cmd.Context().Err() != nil {
 			break
@@ -134,9 +134,10 @@ func (b *benchmark) measure(cmd *cobra.Command, workload string) (*bench.Result,
 }
 
 func printBench(w io.Writer, results []*bench.Result) {
-	rates := output.NewTable(w, "WORKLOAD", "MESSAGES/S", "MIB/S", "SENT", "MISSING", "DUPLICATES")
+	rates := output.NewTable(w, "WORKLOAD", "MESSAGES/S", "MIB/S", "SECONDS", "SENT", "MISSING", "DUPLICATES")
 	for _, r := range results {
-		rates.Row(r.Workload, human.Rate(r.Rate), human.Rate(r.Rate*float64(r.Size)/(1<<20)), human.Count(r.Sent), r.Missing, r.Duplicates)
+		rates.Row(r.Workload, human.Rate(r.Rate), human.Rate(r.Rate*float64(r.Size)/(1<<20)), fmt.Sprintf("%.2f", r.Seconds),
+			human.Count(r.Sent), r.Missing, r.Duplicates)
 	}
 	rates.Flush()
 	fmt.Fprintln(w)
