@@ -59,7 +59,8 @@ type Delivery struct {
 type DeadLetter struct {
 	// Reason is "rejected", "max-deliveries", "expired", "max-age" or "operator".
 	Reason string
-	// Error is the reason of [Delivery.Reject], or else the last error of a handler, cut to 2 KiB. It can be empty.
+	// Error is "posthouse:rejected: <reason>" after [Delivery.Reject], or else the last error of a handler.
+	// It is cut to 2 KiB, and can be empty.
 	Error string
 	// Address and Subscription say where the message came from.
 	Address      string

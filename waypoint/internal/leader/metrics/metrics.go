@@ -131,7 +131,8 @@ func New(cfg Config) *Metrics {
 	m.Transactions = vec("transactions_total",
 		"Transactions that involve this shard, by result: `committed`, `refused`, or `aborted` after being prepared.", "result")
 	m.ackSeconds = histogram("ack_seconds",
-		"Time from sending a stored message until its consumer accepts it, if that is within the ack timeout.", 0.001, 3, 15)
+		"Time from sending a stored message until its consumer accepts it, if that is within the ack timeout. "+
+			"It includes the wait in the consumer's prefetch buffer, and restarts at a leader change.", 0.001, 3, 15)
 	m.batchSeconds = histogram("batch_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14)
 	m.batchMessages = histogram("batch_messages", "Publishes per batch.", 1, 4, 9)
 	m.batchBytes = histogram("batch_bytes", "Encoded size of a batch.", 256, 4, 8)
