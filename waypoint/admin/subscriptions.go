@@ -328,7 +328,8 @@ type BlockedReason struct {
 	Since  *time.Time `json:"since,omitempty" doc:"Since when the reason applies."`
 	Until  *time.Time `json:"until,omitempty" doc:"End of a pause. Absent if it lasts until resumed."`
 
-	Command string `json:"command,omitempty" doc:"A command that helps."`
+	Unmatched uint64 `json:"unmatched,omitempty" doc:"With the reason no-match, how many messages the selector has recently rejected."`
+	Command   string `json:"command,omitempty" doc:"A command that helps."`
 }
 
 // String returns the reason in words, with the command for its remedy.

@@ -110,6 +110,7 @@ func TestSelectorStoresOnlyMatchingMessages(t *testing.T) {
 		t.Fatal(err)
 	}
 	command(t, others[1], "its selector matches nothing: ", "subscription", "why", green)
+	command(t, others[1], `"unmatched":`, "subscription", "show", green, "-o", "json")
 	s.End()
 }
 

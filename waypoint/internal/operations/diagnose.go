@@ -111,6 +111,9 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	for _, s := range i.Stats.Stalls {
 		r := admin.BlockedReason{Reason: s.Reason, Text: stallText(i, s), Seq: s.Seq, Since: optionalTime(s.Since)}
 		r.Command = stallCommand(s)
+		if s.Reason == rpc.StallNoMatch {
+			r.Unmatched = s.Count
+		}
 		if s.Until != rpc.UntilResumed {
 			r.Until = optionalTime(s.Until)
 		}

@@ -370,7 +370,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Seeks = x.Seeks
 	s.UnknownGap = x.UnknownGap
 	s.DiskLimit = x.DiskLimit
-	s.Warning = cmp.Or(s.Warning, model.VolumeWarning("max-bytes", s.Limits.MaxBytes, x.Volume))
+	s.Warning = joinWarnings(s.Warning, model.VolumeWarning("max-bytes", s.Limits.MaxBytes, x.Volume))
 	if x.Messages > 0 {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}
@@ -392,6 +392,14 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		}
 	}
 	return s
+}
+
+// joinWarnings joins two warnings, of which either may be empty.
+func joinWarnings(a, b string) string {
+	if a == "" || b == "" {
+		return a + b
+	}
+	return a + "; also, " + b
 }
 
 func wholeSeconds(ms uint64) string {

@@ -138,3 +138,9 @@ func TestAnEmptyQueueIsNotListedAsBlocked(t *testing.T) {
 		}
 	}
 }
+
+func TestASelectorThatRejectsEverythingIsListedAsBlocked(t *testing.T) {
+	s := admin.Subscription{Name: "billing", BlockedReasons: []admin.BlockedReason{{Reason: "no-match", Unmatched: 3}}}
+	api, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{s}})
+	posthouse.Step(t, "subscription ls --api "+api, 0, "no-match")
+}

@@ -19,13 +19,16 @@ func AttachmentText(s *admin.Subscription) string {
 }
 
 // IsIdle reports whether a blocked reason only says that there is nothing to deliver.
-func IsIdle(reason string) bool { return reason == "empty" || reason == "no-match" }
+// unmatched counts the messages that the selector has rejected; one that has rejected them all is probably wrong.
+func IsIdle(reason string, unmatched uint64) bool {
+	return reason == "empty" || (reason == "no-match" && unmatched == 0)
+}
 
 // ReasonsText joins the names of the reasons that hold up messages.
 func ReasonsText(list []admin.BlockedReason) string {
 	var names []string
 	for _, r := range list {
-		if !IsIdle(r.Reason) {
+		if !IsIdle(r.Reason, r.Unmatched) {
 			names = append(names, r.Reason)
 		}
 	}

@@ -118,7 +118,7 @@ func printAddress(w io.Writer, a admin.Address) {
 		fmt.Fprintln(w)
 		t := output.NewTable(w, "BACKLOG", "OWNER", "ADDRESS", "MESSAGES", "CONSUMERS", "BLOCKED")
 		for _, b := range a.Backlogs {
-			if backlog.IsIdle(b.Blocked) {
+			if backlog.IsIdle(b.Blocked, b.Unmatched) {
 				b.Blocked = ""
 			}
 			if b.Error != "" {
