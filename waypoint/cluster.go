@@ -21,10 +21,20 @@ const quorumAdvice = "start the missing members with their data directories, or 
 
 // DescribeCluster fills in this member's view of the cluster, except for what only the node and its router know. It
 // does not block.
-func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
+func (w *Waypoint) DescribeCluster(c *admin.Cluster) { w.DescribeClusterWithRouters(c, nil) }
+
+// DescribeClusterWithRouters is like DescribeCluster, but does not call a member down if connected says that its router is up.
+func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[string]bool) {
 	roster, _ := w.cfg.Raft.Roster()
 	groups := w.Groups()
-	describeCluster(c, w.transitions.smooth(time.Now(), roster, groups), groups, w.cfg.Raft.Refusals())
+	refusals := w.cfg.Raft.Refusals()
+	for _, p := range roster.Nodes {
+		// The line is used only if the member's replicas are silent.
+		if connected[p.Name] && refusals[p.Name] == "" {
+			refusals[p.Name] = fmt.Sprintf("node %s is running, but its replicas do not report from %s; see its log for the reason", p.Name, p.Address)
+		}
+	}
+	describeCluster(c, w.transitions.smooth(time.Now(), roster, groups), groups, refusals)
 	c.Moves = moveViews(w.cfg.Raft.Moves(roster))
 	if roster.Version > 0 {
 		c.Warnings = append(c.Warnings, replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)

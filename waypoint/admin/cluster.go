@@ -125,7 +125,7 @@ type MemberState string
 // The states of a member.
 const (
 	MemberLeaving MemberState = "leaving" // it is being removed
-	MemberRefused MemberState = "refused" // it runs, but its settings, certificate or data do not fit those of the reporting member
+	MemberRefused MemberState = "refused" // it runs, but takes no part, usually because its settings, certificate or data do not fit
 	MemberDown    MemberState = "down"    // its replicas have not reported recently
 	MemberDamaged MemberState = "damaged" // one of its replicas is damaged or has stopped
 	MemberJoining MemberState = "joining" // one of its replicas is not a voter yet

@@ -129,8 +129,8 @@ func (s *Service) leadersCluster(ctx context.Context) (admin.Cluster, error) {
 
 func (s *Service) localCluster(context.Context, none) (admin.Cluster, error) {
 	c := admin.Cluster{ID: s.cfg.Node.Cluster.ID, Node: s.name}
-	s.cfg.Waypoint.DescribeCluster(&c)
 	connected := s.router.Connected()
+	s.cfg.Waypoint.DescribeClusterWithRouters(&c, connected)
 	for i, m := range c.Nodes {
 		c.Nodes[i].Connected = connected[m.Name] || m.Name == s.name
 	}
