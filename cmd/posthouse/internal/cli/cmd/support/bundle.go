@@ -5,15 +5,20 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"maps"
 	"net"
 	"net/url"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
+
+// cpuProfileTime is how long a node records its CPU profile before it answers.
+const cpuProfileTime = 2 * time.Second
 
 // sources maps the files of a node to their paths in the admin API. Every node is asked for the cluster's state too, because
 // their views differ in an outage. Profiles hold call stacks, and not the contents of memory.
@@ -27,7 +32,7 @@ var sources = map[string]string{
 	"metrics.txt":    admin.PathMetrics,
 	"goroutines.txt": admin.PathProfiles + "goroutine?debug=1", // debug=2 would print the arguments of calls
 	"heap.pprof":     admin.PathProfiles + "heap",
-	"cpu.pprof":      admin.PathProfiles + "profile?seconds=2",
+	"cpu.pprof":      admin.PathProfiles + fmt.Sprintf("profile?seconds=%.0f", cpuProfileTime.Seconds()),
 }
 
 // bundle holds what has been collected. Its keys are paths in the archive, or "nodes/NODE" for a node that is missing altogether.
@@ -122,7 +127,7 @@ func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*
 		client := *b.env.Admin
 		client.URL = address
 		for file := range sources {
-			wg.Go(func() { r.get(ctx, &client, file) })
+			wg.Go(func() { r.get(ctx, client, file) })
 		}
 	}
 	wg.Wait()
@@ -144,7 +149,10 @@ func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*
 	return answered
 }
 
-func (r *responses) get(ctx context.Context, client *admin.Client, file string) {
+func (r *responses) get(ctx context.Context, client admin.Client, file string) {
+	if file == "cpu.pprof" && client.Timeout > 0 {
+		client.Timeout += cpuProfileTime
+	}
 	data, err := client.Get(ctx, sources[file])
 	r.mu.Lock()
 	defer r.mu.Unlock()
