@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -31,6 +32,8 @@ const (
 	maxMessages = 10_000_000
 	// maxWindowBytes bounds the bodies in one window. It is what a node buffers for a non-durable subscriber.
 	maxWindowBytes = 16 << 20
+	// interruptGrace is how long an interrupted run waits for the messages on their way.
+	interruptGrace = time.Second
 )
 
 // Config describes a run. All fields except Rate are required.
@@ -60,13 +63,23 @@ func Run(ctx context.Context, cfg Config) (result *Result, err error) {
 
 	var pairs []*pair
 	defer func() { err = errors.Join(err, closeAll(context.WithoutCancel(ctx), pairs)) }()
-	for range cfg.Pairs {
-		p := newPair(cfg)
+	for i := range cfg.Pairs {
+		p := newPair(cfg, i)
 		pairs = append(pairs, p)
 		if err := p.open(ctx); err != nil {
 			return nil, err
 		}
+		cfg.Window = p.cfg.Window
 	}
+
+	// Messages that are on their way outlive publishing. Otherwise they would count as missing.
+	delivering, abandon := context.WithCancelCause(context.WithoutCancel(ctx))
+	defer abandon(nil)
+	stop := context.AfterFunc(ctx, func() {
+		tick.Sleep(delivering, interruptGrace)
+		abandon(errors.New("interrupted"))
+	})
+	defer stop()
 
 	start := time.Now()
 	publishing, cancel := context.WithTimeout(ctx, cfg.Duration)
@@ -75,7 +88,7 @@ func Run(ctx context.Context, cfg Config) (result *Result, err error) {
 	var ledgers []*ledger
 	for _, p := range pairs {
 		ledgers = append(ledgers, p.ledger)
-		group.Go(func() error { return p.run(publishing, messagesPerPair) })
+		group.Go(func() error { return p.run(delivering, publishing, messagesPerPair) })
 	}
 	if err = group.Wait(); err != nil {
 		err = fmt.Errorf("%s ended early, and the messages on their way count as missing: %w", cfg.Workload, err)

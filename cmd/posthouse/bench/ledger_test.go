@@ -57,3 +57,15 @@ func TestAStallCountsForEveryMessageThatWasDue(t *testing.T) {
 		}
 	})
 }
+
+func TestAShortRunDoesNotReportMoreThanItsRate(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		l := newLedger(1)
+		id, start, _ := l.admit(t.Context(), time.Time{})
+		time.Sleep(time.Millisecond)
+		l.deliver(id)
+		if got := summarize(Config{Bodies: [][]byte{nil}, Rate: 1}, start, []*ledger{l}); got.Rate != 1 {
+			t.Errorf("got %v messages per second, want 1", got.Rate)
+		}
+	})
+}

@@ -14,25 +14,32 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// expiry is how long the subscription of a killed run remains.
-const expiry = time.Minute
+const (
+	// expiry is how long the subscription of a killed run remains.
+	expiry = time.Minute
+	// backlogWindows is the room that a subscription needs, in windows. Delivered messages stay until their acknowledgments are stored.
+	backlogWindows = 4
+	// envelopeBytes is a generous estimate of what a stored message has besides its body.
+	envelopeBytes = 512
+)
 
 // pair is a publisher and a consumer on an address of their own.
 type pair struct {
 	cfg     Config
+	index   int    // among the pairs of the run
 	name    string // of the durable subscription
 	address string
-	ledger  *ledger
 
 	// Each is nil until open has got that far.
 	sending, receiving *client.Client
 	publisher          *client.Publisher
 	consumer           *client.Consumer
+	ledger             *ledger
 }
 
-func newPair(cfg Config) *pair {
+func newPair(cfg Config, index int) *pair {
 	name := "bench-" + strings.ToLower(rand.Text()[:16])
-	return &pair{cfg: cfg, name: name, address: cfg.Prefix + "/" + name, ledger: newLedger(cfg.Window)}
+	return &pair{cfg: cfg, index: index, name: name, address: cfg.Prefix + "/" + name}
 }
 
 // open connects and attaches. The caller must call close, also after an error.
@@ -43,17 +50,34 @@ func (p *pair) open(ctx context.Context) (err error) {
 	if p.receiving, err = p.cfg.Connect(ctx); err != nil {
 		return err
 	}
+	// The publisher comes first and demands a topic, so that a queue policy refuses it before anything is created.
+	if p.publisher, err = p.sending.NewPublisher(ctx, "topic://"+p.address, &client.PublisherOptions{Window: p.cfg.Window}); err != nil {
+		return err
+	}
+	messageBytes := int64(len(p.cfg.Bodies[0]) + envelopeBytes)
 	s := client.Subscription{Address: p.address, Prefetch: p.cfg.Window}
 	if p.cfg.Workload == Stored {
 		s.Durable = p.name
 		s.Limits = client.Limits{ExpiresAfter: expiry, KeepDropped: client.KeepNothing, MaxInFlight: int64(p.cfg.Window)}
+		s.Limits.MaxMessages = backlogWindows * int64(p.cfg.Window)
+		s.Limits.MaxBytes = s.Limits.MaxMessages * messageBytes
 	}
 	// An interrupted attach could create the subscription, and leave no consumer with which to remove it.
 	if p.consumer, err = p.receiving.Subscribe(context.WithoutCancel(ctx), s); err != nil {
 		return err
 	}
-	p.publisher, err = p.sending.NewPublisher(ctx, p.address, &client.PublisherOptions{Window: p.cfg.Window})
-	return err
+	if p.cfg.Workload == Stored {
+		// A policy may grant less, and a full subscription would drop messages.
+		granted := p.consumer.Limits()
+		room := min(granted.MaxMessages, granted.MaxBytes/messageBytes)
+		if room < backlogWindows {
+			return fmt.Errorf("the limits under %s (max-messages %d, max-bytes %d) hold fewer than %d messages; change --prefix or --size",
+				p.cfg.Prefix, granted.MaxMessages, granted.MaxBytes, backlogWindows)
+		}
+		p.cfg.Window = min(p.cfg.Window, int(room/backlogWindows))
+	}
+	p.ledger = newLedger(p.cfg.Window)
+	return nil
 }
 
 // close removes the subscription, and disconnects.
@@ -74,10 +98,9 @@ func (p *pair) close(ctx context.Context) (err error) {
 	return err
 }
 
-// run publishes count messages, or until publishing ends, and waits for their delivery.
-func (p *pair) run(publishing context.Context, count int) error {
-	// Messages that are on their way outlive publishing. Otherwise they would count as missing.
-	ctx, finish := context.WithCancelCause(context.WithoutCancel(publishing))
+// run publishes count messages, or until publishing ends, and waits for their delivery until ctx ends.
+func (p *pair) run(ctx, publishing context.Context, count int) error {
+	ctx, finish := context.WithCancelCause(ctx)
 	publishing, stop := context.WithCancel(publishing)
 	defer stop()
 	context.AfterFunc(ctx, stop)
@@ -103,7 +126,8 @@ func (p *pair) publish(ctx, publishing context.Context, count int, fail func(err
 	for i := range count {
 		var due time.Time
 		if p.cfg.Rate > 0 {
-			due = pace.await(publishing, time.Duration(i*p.cfg.Pairs)*time.Second/time.Duration(p.cfg.Rate))
+			turn := i*p.cfg.Pairs + p.index // the pairs take turns, or they would send in bursts
+			due = pace.await(publishing, time.Duration(turn)*time.Second/time.Duration(p.cfg.Rate))
 		}
 		body := p.cfg.Bodies[i%len(p.cfg.Bodies)]
 		id, sent, ok := p.ledger.admit(publishing, due)

@@ -11,7 +11,7 @@ type Result struct {
 	Workload   Workload `json:"workload"`
 	Size       int      `json:"size"` // of a body, in bytes
 	Pairs      int      `json:"pairs"`
-	Window     int      `json:"window"` // lower than Config.Window if the bodies are large
+	Window     int      `json:"window"` // lower than Config.Window if the bodies are large, or a policy caps the backlog
 	Sent       int      `json:"sent"`
 	Missing    int      `json:"missing"` // not delivered within Config.Timeout, or before an error ended the run
 	Duplicates int      `json:"duplicates"`
@@ -49,6 +49,10 @@ func summarize(cfg Config, start time.Time, ledgers []*ledger) *Result {
 		r.Seconds = max(r.Seconds, l.last.Sub(start).Seconds())
 		delivered = append(delivered, l.delivered...)
 		confirmed = append(confirmed, l.confirmed...)
+	}
+	if cfg.Rate > 0 {
+		// The last message takes up its whole interval, like the others.
+		r.Seconds = max(r.Seconds, float64(r.Sent)/float64(cfg.Rate))
 	}
 	if r.Seconds > 0 {
 		r.Rate = float64(len(delivered)) / r.Seconds

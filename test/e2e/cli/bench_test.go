@@ -67,3 +67,30 @@ func TestBenchCleansUpAfterASignal(t *testing.T) {
 		})
 	}
 }
+
+func TestBenchRespectsThePolicy(t *testing.T) {
+	t.Parallel()
+	n := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1}).Nodes[0]
+	const policy = `
+default-user: {max-bytes: 20MiB}
+policies:
+- {pattern: "jobs/#", type: queue}
+- {pattern: "small/#", max-messages: 10}
+`
+	file := filepath.Join(t.TempDir(), "policy.yaml")
+	if err := os.WriteFile(file, []byte(policy), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	run(t, n, "policy", "apply", "-f", file, "--yes")
+
+	wantFailure(t, n, 1, []string{"is a queue", "--prefix"}, "bench", "--prefix", "jobs")
+	if list := run(t, n, "subscription", "ls"); strings.Contains(list, "bench-") {
+		t.Errorf("a queue remains:\n%s", list)
+	}
+
+	var results []bench.Result
+	decode(t, run(t, n, "bench", "stored", "--prefix", "small", "--pairs", "2", "--max-bytes", "40KiB", "-o", "json"), &results)
+	if got := results[0].Window; got != 2 {
+		t.Errorf("the window is %d, want 2", got)
+	}
+}

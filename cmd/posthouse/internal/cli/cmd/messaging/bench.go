@@ -38,7 +38,8 @@ func newBench(env *command.Env) *cobra.Command {
 or only the named ones. Without --rate it sends as fast as it can, which slows the cluster's other clients.
 
 It uses random topics under --prefix, where the user needs the permissions send, receive and create. It removes its
-subscriptions, also after Ctrl-C. If it is killed, they expire after a minute.
+subscriptions, also after Ctrl-C. If it is killed, they expire after a minute. Choose a prefix that no wildcard subscription
+or forwarding rule matches: those get every message too, which can push their own messages out of a full backlog.
 
 Exits with 1 if a message is refused, missing or duplicated.`,
 		Example: `  posthouse bench
@@ -55,7 +56,7 @@ Exits with 1 if a message is refused, missing or duplicated.`,
 	f.Var((*command.Duration)(&b.cfg.Duration), "duration", "how long each workload publishes")
 	f.StringVar(&b.maxBytes, "max-bytes", "1GiB", "end a workload early after this much data, or after 10 million messages")
 	f.IntVar(&b.cfg.Pairs, "pairs", 1, "number of publishers, each with its own address and consumer")
-	f.IntVarP(&b.cfg.Window, "window", "w", 1000, "most messages on their way in each pair, within 16 MiB")
+	f.IntVarP(&b.cfg.Window, "window", "w", 1000, "most messages on their way in each pair, within 16 MiB and the policy's limits")
 	f.IntVar(&b.cfg.Rate, "rate", 0, "messages per second of all pairs together (default: no limit)")
 	return cmd
 }
@@ -127,17 +128,22 @@ func (b *benchmark) measure(cmd *cobra.Command, workload string) (*bench.Result,
 	cfg.Workload = bench.Workload(workload)
 	cfg.Progress = func() { _ = bar.Add(1) }
 	result, err := bench.Run(cmd.Context(), cfg)
-	if refusal, ok := errors.AsType[*client.Error](err); ok && refusal.Condition == "amqp:unauthorized-access" {
-		return result, fmt.Errorf("%w; choose a --prefix under which you may send, receive and create", err)
+	if refusal, ok := errors.AsType[*client.Error](err); ok {
+		switch refusal.Condition {
+		case "amqp:unauthorized-access":
+			return result, fmt.Errorf("%w; choose a --prefix under which you may send, receive and create", err)
+		case "amqp:not-allowed":
+			return result, fmt.Errorf("%w; bench needs a --prefix whose policy allows ordinary topics", err)
+		}
 	}
 	return result, explainAttach(err)
 }
 
 func printBench(w io.Writer, results []*bench.Result) {
-	rates := output.NewTable(w, "WORKLOAD", "MESSAGES/S", "MIB/S", "SECONDS", "SENT", "MISSING", "DUPLICATES")
+	rates := output.NewTable(w, "WORKLOAD", "MESSAGES/S", "MIB/S", "SECONDS", "WINDOW", "SENT", "MISSING", "DUPLICATES")
 	for _, r := range results {
 		rates.Row(r.Workload, human.Rate(r.Rate), human.Rate(r.Rate*float64(r.Size)/(1<<20)), fmt.Sprintf("%.2f", r.Seconds),
-			human.Count(r.Sent), r.Missing, r.Duplicates)
+			human.Count(r.Window), human.Count(r.Sent), r.Missing, r.Duplicates)
 	}
 	rates.Flush()
 	fmt.Fprintln(w)
