@@ -79,20 +79,21 @@ func (h *hints) client(ctx context.Context) *admin.Client {
 }
 
 // noReceiver returns a warning line if what the container has published to address has reached no one, and otherwise "".
-func (h *hints) noReceiver(ctx context.Context, address, containerID string) string {
+// checked is false if the admin API could not tell.
+func (h *hints) noReceiver(ctx context.Context, address, containerID string) (warning string, checked bool) {
 	ctx, cancel := context.WithTimeout(ctx, hintTimeout)
 	defer cancel()
 	api := h.client(ctx)
 	if api == nil {
-		return ""
+		return "", false
 	}
 	found, err := api.Address(ctx, admin.AddressRef{Address: address})
 	isOwn := func(s admin.UnroutedSource) bool { return s.ContainerID == containerID }
 	if err != nil || !found.ReachesNoOne() || !slices.ContainsFunc(found.UnroutedFrom, isOwn) {
-		return ""
+		return "", err == nil
 	}
 	return fmt.Sprintf("warning: %q has no queue, subscription or subscriber, so its messages are discarded; "+
-		"check the spelling with `posthouse address ls`\n", address)
+		"check the spelling with `posthouse address ls`\n", address), true
 }
 
 // sameName returns a warning line if several subscriptions have the name, and otherwise "".

@@ -3,6 +3,7 @@ package messaging
 import (
 	"context"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -26,7 +27,7 @@ func hintsFrom(t *testing.T, status int, response any) *hints {
 func TestOnlyThePublisherOfUnroutedMessagesIsWarned(t *testing.T) {
 	address := admin.Address{AddressSummary: admin.AddressSummary{Unrouted: 1}, UnroutedFrom: []admin.UnroutedSource{{ContainerID: "first"}}}
 	for container, wantsWarning := range map[string]bool{"first": true, "later": false} {
-		if got := hintsFrom(t, http.StatusOK, address).noReceiver(t.Context(), "ordres", container); (got != "") != wantsWarning {
+		if got, checked := hintsFrom(t, http.StatusOK, address).noReceiver(t.Context(), "ordres", container); (got != "") != wantsWarning || !checked {
 			t.Errorf("%s: %q", container, got)
 		}
 	}
@@ -63,8 +64,9 @@ func TestPubWorksWithoutTheAdminAPI(t *testing.T) {
 		}),
 	} {
 		url, _ := scriptedNode(t, connScript{credit: 10, accepts: true})
-		if code, _, stderr := posthouse.Run("pub", "orders", "x", "--url", url, "--api", api); code != 0 || stderr != "" {
-			t.Errorf("%s: exit %d: %s", name, code, stderr)
+		code, stdout, stderr := posthouse.Run("pub", "orders", "x", "--url", url, "--api", api)
+		if code != 0 || stderr != "" || !strings.Contains(stdout, "only for current subscribers") {
+			t.Errorf("%s: exit %d: %s%s", name, code, stdout, stderr)
 		}
 	}
 }

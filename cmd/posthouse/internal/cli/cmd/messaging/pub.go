@@ -135,17 +135,18 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	if err := p.print(args[0], result, p.dedup.advice(p.from, result)); err != nil {
+	warning, checked := p.hints.noReceiver(cmd.Context(), args[0], containerID)
+	if err := p.print(args[0], result, p.dedup.advice(p.from, result), checked); err != nil {
 		return err
 	}
-	fmt.Fprint(p.stderr, p.hints.noReceiver(cmd.Context(), args[0], containerID))
+	fmt.Fprint(p.stderr, warning)
 	if cmd.Context().Err() != nil && !p.lines {
 		return errors.New("interrupted before all messages were published")
 	}
 	return nil
 }
 
-func (p *pub) print(address string, r *pubResult, advice string) error {
+func (p *pub) print(address string, r *pubResult, advice string, receiversChecked bool) error {
 	rate := ""
 	if n := r.Accepted + r.Refused + r.Unknown; n > 1 && r.Seconds > 0 {
 		rate = fmt.Sprintf(" in %s (%s/s)", human.Age(time.Duration(r.Seconds*float64(time.Second))),
@@ -155,8 +156,13 @@ func (p *pub) print(address string, r *pubResult, advice string) error {
 	if r.Unsent > 0 {
 		unsent = ", the remainder not sent"
 	}
-	err := p.Out.Printf(r, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),
-		human.Count(r.Unknown), unsent, rate)
+	caveat := ""
+	if r.Accepted > 0 && !receiversChecked {
+		// AMQP accepts a message to a misspelled address like any other.
+		caveat = " (on a topic, only for current subscribers, if any)"
+	}
+	err := p.Out.Printf(r, "%s: %s accepted, %s refused, %s unknown%s%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),
+		human.Count(r.Unknown), unsent, rate, caveat)
 	if err == nil && r.Refused+r.Unknown+r.Unsent > 0 {
 		return exit.With(exit.Unsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice))
 	}
