@@ -19,6 +19,8 @@ const (
 	expiry = time.Minute
 	// backlogWindows is the room that a subscription needs, in windows. Delivered messages stay until their acknowledgments are stored.
 	backlogWindows = 4
+	// spareBytes is further room, because acknowledgments can lag by many windows if those are small.
+	spareBytes = 4 << 20
 	// envelopeBytes is a generous estimate of what a stored message has besides its body.
 	envelopeBytes = 512
 )
@@ -59,8 +61,8 @@ func (p *pair) open(ctx context.Context) (err error) {
 	if p.cfg.Workload == Stored {
 		s.Durable = p.name
 		s.Limits = client.Limits{ExpiresAfter: expiry, KeepDropped: client.KeepNothing, MaxInFlight: int64(p.cfg.Window)}
-		s.Limits.MaxMessages = backlogWindows * int64(p.cfg.Window)
-		s.Limits.MaxBytes = s.Limits.MaxMessages * messageBytes
+		s.Limits.MaxBytes = backlogWindows*int64(p.cfg.Window)*messageBytes + spareBytes
+		s.Limits.MaxMessages = s.Limits.MaxBytes / messageBytes
 	}
 	// An interrupted attach could create the subscription, and leave no consumer with which to remove it.
 	if p.consumer, err = p.receiving.Subscribe(context.WithoutCancel(ctx), s); err != nil {
