@@ -185,6 +185,7 @@ var allowedImports = map[string][]string{
 	"cmd/posthouse/internal/console": {
 		"waypoint/admin", "router/auth", "router/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
 		"cmd/posthouse/internal/loss", "cmd/posthouse/internal/stored",
+		"router/amqp/selector", // only parses text
 	},
 
 	"test/harness/ledger": {},

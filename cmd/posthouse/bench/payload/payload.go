@@ -20,7 +20,7 @@ func Random(size int) [][]byte {
 	bodies := make([][]byte, count(size))
 	for i := range bodies {
 		bodies[i] = make([]byte, size)
-		source.Read(bodies[i])
+		_, _ = source.Read(bodies[i]) // it never fails
 	}
 	return bodies
 }
