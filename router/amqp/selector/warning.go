@@ -11,6 +11,9 @@ func Warning(text string) string {
 	for right := l.token(); right.kind != tokenEnd; right = l.token() {
 		testsEquality := sign.kind == tokenOperator && (sign.value == "=" || sign.value == "<>")
 		if testsEquality && left.kind == tokenName && right.kind == tokenName {
+			if isReversed := text[left.offset] == '"' && text[right.offset] != '"'; isReversed {
+				left, right = right, left
+			}
 			return fmt.Sprintf("the selector compares %s with a property named %s; write '%[2]s' in single quotes for a string, "+
 				"or put the name in parentheses if you mean the property", abbreviate(left.value), abbreviate(right.value))
 		}

@@ -6,7 +6,7 @@ import (
 )
 
 func TestAStringWithoutSingleQuotesGetsAWarning(t *testing.T) {
-	for _, text := range []string{`region = "eu"`, `region = eu`, `n > 1 AND "the-region" <> "eu"`, Exclude(7, `region = "eu"`)} {
+	for _, text := range []string{`region = "eu"`, `region = eu`, `"eu" = region`, `n > 1 AND "the-region" <> "eu"`, Exclude(7, `region = "eu"`)} {
 		if got := Warning(text); !strings.Contains(got, "write 'eu'") {
 			t.Errorf("Warning(%s) = %q", text, got)
 		}

@@ -216,7 +216,7 @@ func TestG12ConsumerFinishesItsJobAtADrainingNodeAndStartsNoOther(t *testing.T) 
 	t.Parallel()
 	nodes := cluster.Start(t, cluster.Options{Env: map[string]string{"POSTHOUSE_AMQP_DRAIN": "1m"}})
 	ctx := patient(t)
-	draining := &logWatch{text: "draining"}
+	draining := &logWatch{text: "will close this connection"}
 	c := connect(t, urlsOf(nodes.Nodes...), &client.Options{KeepURLOrder: true, Logger: slog.New(slog.NewTextHandler(draining, nil))})
 	const jobs = 5
 	for n := 1; n <= jobs; n++ {
