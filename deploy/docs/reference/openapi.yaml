@@ -403,6 +403,11 @@ components:
         text:
           description: The reason in words.
           type: string
+        unmatched:
+          description: With the reason no-match, how many messages the selector has recently rejected.
+          format: int64
+          minimum: 0
+          type: integer
         until:
           description: End of a pause. Absent if it lasts until resumed.
           format: date-time
@@ -4400,6 +4405,11 @@ components:
         queue:
           description: It is a queue.
           type: boolean
+        unmatched:
+          description: With the reason no-match, how many messages the selector has recently rejected.
+          format: int64
+          minimum: 0
+          type: integer
         used:
           description: The largest fraction of max-messages, max-bytes or max-age that the backlog has reached.
           format: double
@@ -4780,7 +4790,7 @@ info:
     ## Blocked reasons
 
     `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for `broker` and the last two.
-    The command line does not list `empty` and `no-match` as blocked, because no message waits.
+    The command line does not list `empty` and `no-match` as blocked, unless the selector has recently rejected messages.
 
     | reason | meaning |
     |---|---|
