@@ -121,7 +121,12 @@ func (l *lab) take(r *goamqp.Receiver, n int) (ids map[string][]string, gaps map
 		address, _ := m.Annotations["x-opt-posthouse-address"].(string)
 		ids[address] = append(ids[address], idOf(m))
 		if gap, ok := m.Annotations["x-opt-posthouse-gap"].(map[string]any); ok {
-			for cause, count := range gap["causes"].(map[string]any) {
+			// A rolled-back source can cause a gap of unknown size. That has no counts, and go-amqp gives an empty map another type.
+			causes, hasCounts := gap["causes"].(map[string]any)
+			if !hasCounts {
+				gaps["unknown"]++
+			}
+			for cause, count := range causes {
 				gaps[cause] += count.(uint64)
 			}
 		}
