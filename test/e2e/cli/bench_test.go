@@ -25,6 +25,8 @@ func TestBenchRunsAsARestrictedUserOverTLS(t *testing.T) {
 	asBob := []string{"bench", "--url", "amqps://" + n.AMQPS, "--user", "bob", "--password-file", password, "--duration", "1m"}
 	wantFailure(t, n, 1, []string{"choose a --prefix"}, asBob...)
 	wantFailure(t, n, 2, []string{"plain address"}, "bench", "--prefix", "orders,team")
+	wantFailure(t, n, 2, []string{"the monitor role", "--yes"}, append(asBob, "--prefix", "team")...)
+	asBob = append(asBob, "--yes")
 
 	var results []bench.Result
 	decode(t, run(t, n, append(asBob, "--prefix", "team", "--pairs", "2", "-w", "10", "--max-bytes", "100KiB", "-o", "json")...), &results)
@@ -68,7 +70,7 @@ func TestBenchCleansUpAfterASignal(t *testing.T) {
 	}
 }
 
-func TestBenchRespectsThePolicy(t *testing.T) {
+func TestBenchRespectsThePolicyAndOtherReceivers(t *testing.T) {
 	t.Parallel()
 	n := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1}).Nodes[0]
 	const policy = `
@@ -76,6 +78,7 @@ default-user: {max-bytes: 20MiB}
 policies:
 - {pattern: "jobs/#", type: queue}
 - {pattern: "small/#", max-messages: 10}
+- {pattern: "history/#", retain-bytes: 1MiB}
 `
 	file := filepath.Join(t.TempDir(), "policy.yaml")
 	if err := os.WriteFile(file, []byte(policy), 0o600); err != nil {
@@ -88,6 +91,12 @@ policies:
 		t.Errorf("a queue remains:\n%s", list)
 	}
 
+	run(t, n, "subscription", "create", "audit", "team/#", "--max-bytes", "1MiB")
+	for _, prefix := range []string{"team/bench", "history"} {
+		wantFailure(t, n, 2, []string{"floods", "--yes"}, "bench", "--prefix", prefix)
+	}
+
+	run(t, n, "subscription", "create", "neighbor", "small/orders", "--max-bytes", "1MiB")
 	var results []bench.Result
 	decode(t, run(t, n, "bench", "stored", "--prefix", "small", "--pairs", "2", "--max-bytes", "40KiB", "-o", "json"), &results)
 	if got := results[0].Window; got != 2 {

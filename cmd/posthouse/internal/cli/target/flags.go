@@ -60,6 +60,9 @@ func (p *Protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
 // all must have its scheme.
 func (p *Protocol) parseList(addresses string, tlsByDefault bool) (urls []*url.URL, err error) {
 	loginEnd := strings.LastIndex(addresses, "@") + 1 // a password may contain commas
+	if strings.Count(addresses[:loginEnd], "://") > 1 {
+		return nil, exit.Usagef("%s or %s: only the first URL may have a user and a password, which apply to all", p.flag, p.variable)
+	}
 	parts := strings.Split(addresses[loginEnd:], ",")
 	parts[0] = addresses[:loginEnd] + parts[0]
 	for _, address := range parts {

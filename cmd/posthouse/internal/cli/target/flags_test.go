@@ -103,6 +103,7 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 		"unreachable":     {"URL=amqp://u:hunter22@127.0.0.1:1", "", "pub a b", "is it running?"},
 		"unreachable API": {"API=http://u:hunter22@127.0.0.1:1", "", "whoami", "is it running?"},
 		"invalid URL":     {"URL=amqp://u:hunter22%@h", "", "pub a b", "invalid URL"},
+		"second login":    {"URL=amqp://u:hunter22@h,amqp://u:hunter22@i", "", "pub a b", "only the first URL"},
 		"unescaped slash": {"URL=amqp://u:1/hunter22@h", "", "sub a --durable d --print go", "invalid URL"},
 		"secret as file":  {"", "", "whoami --token-file hunter22", "cannot open the file"},
 		"plaintext":       {"TOKEN=hunter22", "", "whoami --api http://192.0.2.1:8672", "--allow-plaintext"},

@@ -3,6 +3,7 @@ package messaging
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -20,11 +21,16 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
+// prefixCheckTimeout bounds the wait for the admin API, which a firewall may hide.
+const prefixCheckTimeout = 5 * time.Second
+
 type benchmark struct {
 	connector
+	confirm        *command.Confirmation
 	cfg            bench.Config
 	size, maxBytes string
 }
@@ -38,8 +44,10 @@ func newBench(env *command.Env) *cobra.Command {
 or only the named ones. Without --rate it sends as fast as it can, which slows the cluster's other clients.
 
 It uses random topics under --prefix, where the user needs the permissions send, receive and create. It removes its
-subscriptions, also after Ctrl-C. If it is killed, they expire after a minute. Choose a prefix that no wildcard subscription
-or forwarding rule matches: those get every message too, which can push their own messages out of a full backlog.
+subscriptions, also after Ctrl-C. If it is killed, they expire after a minute.
+
+A wildcard subscription, forwarding rule or history that matches the prefix gets every message too, which can push out its
+own. So the command asks for confirmation if one matches, or if it cannot check your --prefix through the admin API.
 
 Exits with 1 if a message is refused, missing or duplicated.`,
 		Example: `  posthouse bench
@@ -50,6 +58,7 @@ Exits with 1 if a message is refused, missing or duplicated.`,
 		Args:      cobra.ArbitraryArgs,
 		RunE:      b.run,
 	}
+	b.confirm = command.NewConfirmationWithoutDryRun(cmd)
 	f := cmd.Flags()
 	f.StringVar(&b.cfg.Prefix, "prefix", "posthouse-bench", "beginning of the addresses")
 	f.StringVar(&b.size, "size", "1KiB", "size of a message's JSON body")
@@ -104,6 +113,9 @@ func (b *benchmark) run(cmd *cobra.Command, workloads []string) (err error) {
 	if err := b.prepare(cmd); err != nil {
 		return err
 	}
+	if ok, err := b.confirm.Proceed(func() (command.Preview, error) { return command.Preview{Losses: b.losses(cmd)}, nil }); !ok {
+		return err
+	}
 	var results []*bench.Result
 	for _, name := range workloads {
 		var r *bench.Result
@@ -119,6 +131,41 @@ func (b *benchmark) run(cmd *cobra.Command, workloads []string) (err error) {
 		return err
 	}
 	return errors.Join(err, output.Print(b.Out, results, printBench))
+}
+
+// losses describes how a run could harm other receivers.
+func (b *benchmark) losses(cmd *cobra.Command) []string {
+	matched, checked := b.prefixIsMatched(cmd.Context())
+	switch {
+	case matched:
+		return []string{fmt.Sprintf("floods a wildcard subscription, forwarding rule or history that matches %s/*, "+
+			"which can push out its messages; another --prefix avoids that", b.cfg.Prefix)}
+	case !checked && cmd.Flags().Changed("prefix"):
+		// Unlike the default prefix, this one is probably among an application's addresses.
+		return []string{fmt.Sprintf("can push out the messages of any wildcard subscription, forwarding rule or history that matches %s/*; "+
+			"checking for those needs --api and the monitor role", b.cfg.Prefix)}
+	}
+	return nil
+}
+
+// prefixIsMatched reports whether an unused topic under the prefix has receivers. checked is false if the admin API could not tell.
+func (b *benchmark) prefixIsMatched(ctx context.Context) (matched, checked bool) {
+	node := b.Server.AdminBeside(b.Target)
+	if node == nil {
+		return false, false
+	}
+	ctx, cancel := context.WithTimeout(ctx, prefixCheckTimeout)
+	defer cancel()
+	api := openAsMonitor(ctx, node, prefixCheckTimeout)
+	if api == nil {
+		return false, false
+	}
+	paths, err := api.Paths(ctx, admin.PathsRequest{Address: b.cfg.Prefix + "/" + rand.Text()})
+	if paths.Distribution == "shared" {
+		// The policy makes queues here, so the run is refused before it sends anything.
+		return false, true
+	}
+	return paths.Store != nil || len(paths.To) > 0, err == nil
 }
 
 func (b *benchmark) measure(cmd *cobra.Command, workload string) (*bench.Result, error) {

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"net/http/httptrace"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -25,7 +27,7 @@ const (
 type hints struct {
 	reached context.Context    // done once a connection is open, or the login has failed
 	giveUp  time.Time          // when to stop waiting for reached
-	api     chan *admin.Client // yields a client if the user may monitor, and is then closed
+	api     chan *admin.Client // yields the result of openAsMonitor, and is then closed
 }
 
 // startHints logs in to t in the background, for at most timeout. The result answers one question.
@@ -40,13 +42,19 @@ func startHints(ctx context.Context, t *target.Target, timeout time.Duration) *h
 	go func() {
 		defer markReached()
 		defer close(h.api)
-		api := t.OpenAdmin(ctx, timeout)
-		// Check the roles first, so that an application's user leaves no refused requests in the audit log.
-		if me, err := api.WhoAmI(ctx); err == nil && mayMonitor(me) {
-			h.api <- api
-		}
+		h.api <- openAsMonitor(ctx, t, timeout)
 	}()
 	return h
+}
+
+// openAsMonitor logs in to t. It returns nil if that fails, or if the user may not monitor.
+func openAsMonitor(ctx context.Context, t *target.Target, timeout time.Duration) *admin.Client {
+	api := t.OpenAdmin(ctx, timeout)
+	// Check the roles first, so that an application's user leaves no refused requests in the audit log.
+	if me, err := api.WhoAmI(ctx); err != nil || !mayMonitor(me) {
+		return nil
+	}
+	return api
 }
 
 func mayMonitor(me admin.Identity) bool {
@@ -81,6 +89,11 @@ func (h *hints) client(ctx context.Context) *admin.Client {
 // noReceiver returns a warning line if what the container has published to address has reached no one, and otherwise "".
 // checked is false if the admin API could not tell.
 func (h *hints) noReceiver(ctx context.Context, address, containerID string) (warning string, checked bool) {
+	address = strings.TrimPrefix(address, "topic://")
+	if amqp.CheckPlainAddress(address) != nil {
+		// The admin API does not know other brokers' spellings.
+		return "", false
+	}
 	ctx, cancel := context.WithTimeout(ctx, hintTimeout)
 	defer cancel()
 	api := h.client(ctx)

@@ -33,6 +33,16 @@ func TestOnlyThePublisherOfUnroutedMessagesIsWarned(t *testing.T) {
 	}
 }
 
+func TestOtherSpellingsOfAnAddressAreMappedOrUnchecked(t *testing.T) {
+	address := admin.Address{AddressSummary: admin.AddressSummary{Unrouted: 1}, UnroutedFrom: []admin.UnroutedSource{{ContainerID: "c"}}}
+	if got, _ := hintsFrom(t, http.StatusOK, address).noReceiver(t.Context(), "topic://ordres", "c"); !strings.Contains(got, `"ordres"`) {
+		t.Errorf("the warning is %q", got)
+	}
+	if _, checked := hintsFrom(t, http.StatusOK, admin.Address{}).noReceiver(t.Context(), "/topic/ordres", "c"); checked {
+		t.Error("an address that the admin API does not know counts as checked")
+	}
+}
+
 func TestASecondSubscriptionOfTheSameNameGetsAWarning(t *testing.T) {
 	if hintsFrom(t, http.StatusConflict, admin.ErrConflict).sameName(t.Context(), "email") == "" {
 		t.Error("no warning")
