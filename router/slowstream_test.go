@@ -1,12 +1,14 @@
 package router
 
 import (
+	"fmt"
 	"net"
 	"strings"
 	"testing"
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -31,11 +33,25 @@ func (c *pausingConn) Write(b []byte) (int, error) {
 // waits for the outcome.
 func sendSlowly(t *testing.T, r *Router, address, body string) (finish func()) {
 	t.Helper()
+	sent := make(chan error, 1)
+	resume := sendPart(t, r, address, body, len(body)*3/4, sent)
+	return func() {
+		t.Helper()
+		resume()
+		if err := <-sent; err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// sendPart publishes body to address as mallory, and pauses after about size bytes. The outcome goes to sent.
+func sendPart(t *testing.T, r *Router, address, body string, size int, sent chan<- error) (resume func()) {
+	t.Helper()
 	socket, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	slow := &pausingConn{Conn: socket, left: len(body) * 3 / 4, paused: make(chan struct{}), resume: make(chan struct{})}
+	slow := &pausingConn{Conn: socket, left: size, paused: make(chan struct{}), resume: make(chan struct{})}
 	conn, err := goamqp.NewConn(background(t), slow, &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("mallory", testPassword)})
 	if err != nil {
 		t.Fatal(err)
@@ -46,16 +62,9 @@ func sendSlowly(t *testing.T, r *Router, address, body string) (finish func()) {
 		t.Fatal(err)
 	}
 	publisher := senderIn(t, session, address)
-	sent := make(chan error, 1)
 	go func() { sent <- publisher.Send(background(t), goamqp.NewMessage([]byte(body)), nil) }()
 	<-slow.paused
-	return func() {
-		t.Helper()
-		close(slow.resume)
-		if err := <-sent; err != nil {
-			t.Fatal(err)
-		}
-	}
+	return func() { close(slow.resume) }
 }
 
 // Mallory publishes a large message slowly. The subscriber is at another router, and alice publishes at either.
@@ -146,17 +155,31 @@ func TestG15SlowStreamIsAbortedInFrontOfACompleteOne(t *testing.T) {
 // Mallory's unfinished messages fill the interior router's memory, which stops the edge's connection until they are refused.
 func TestG15UnfinishedMessagesDoNotStopAnEdge(t *testing.T) {
 	testenv.SoakOnly(t)
-	const messages = 12
+	const messages = 8
 	interior := startWithMemory(t, 24<<20, nil)
-	edge := startEdgeWithUsers(t, interior)
-	if _, err := loggedInSession(t, interior, "mallory").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
-		t.Fatal(err)
-	}
-	film := make([]byte, 12<<20)
+	edge := buildEdgeWith(t, "e", nil, func(c *Config) {
+		c.Guard = guardWithUsers(t, "alice", "mallory")
+		c.PlainWithoutTLS = true
+		c.StreamReadAhead = delivery.MaxInline
+	}, interior)
+	runEdge(t, edge)
+
+	// All messages must wait for a subscriber before the memory fills. Later ones would be dropped, and take no memory.
+	film := strings.Repeat("x", 12<<20)
 	results := make(chan error, messages)
-	for range messages {
-		publisher := senderIn(t, loggedInSession(t, edge, "mallory"), "films")
-		go func() { results <- publisher.Send(t.Context(), goamqp.NewMessage(film), nil) }()
+	var resumes []func()
+	for i := range messages {
+		address := fmt.Sprint("films", i)
+		if _, err := loggedInSession(t, interior, "mallory").NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+			t.Fatal(err)
+		}
+		resumes = append(resumes, sendPart(t, edge, address, film, delivery.MaxInline*3/2, results))
+		eventually(t, address+" waits for its subscriber", func() bool {
+			return interior.fwd.Table.Find(address).Targets().Subscribers[0].Status().Waiting == 1
+		})
+	}
+	for _, resume := range resumes {
+		resume()
 	}
 	if err := <-results; err == nil || !strings.Contains(err.Error(), "so many unfinished large messages") {
 		t.Fatalf("mallory's first result is %v, want a refusal", err)
