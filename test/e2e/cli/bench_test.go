@@ -93,7 +93,7 @@ policies:
 
 	run(t, n, "subscription", "create", "audit", "team/#", "--max-bytes", "1MiB")
 	for _, prefix := range []string{"team/bench", "history"} {
-		wantFailure(t, n, 2, []string{"floods", "--yes"}, "bench", "--prefix", prefix)
+		wantFailure(t, n, 2, []string{"can flood", "--yes"}, "bench", "--prefix", prefix)
 	}
 
 	run(t, n, "subscription", "create", "neighbor", "small/orders", "--max-bytes", "1MiB")

@@ -138,12 +138,14 @@ func (b *benchmark) losses(cmd *cobra.Command) []string {
 	matched, checked := b.prefixIsMatched(cmd.Context())
 	switch {
 	case matched:
-		return []string{fmt.Sprintf("floods a wildcard subscription, forwarding rule or history that matches %s/*, "+
-			"which can push out its messages; another --prefix avoids that", b.cfg.Prefix)}
+		return []string{fmt.Sprintf("can flood a wildcard subscription, forwarding rule or history that matches %s/*, "+
+			"and push out its messages; another --prefix avoids that", b.cfg.Prefix)}
 	case !checked && cmd.Flags().Changed("prefix"):
 		// Unlike the default prefix, this one is probably among an application's addresses.
 		return []string{fmt.Sprintf("can push out the messages of any wildcard subscription, forwarding rule or history that matches %s/*; "+
 			"checking for those needs --api and the monitor role", b.cfg.Prefix)}
+	case !checked:
+		fmt.Fprintf(b.stderr, "note: assuming that nothing subscribes to %s/*; checking needs --api and the monitor role\n", b.cfg.Prefix)
 	}
 	return nil
 }
