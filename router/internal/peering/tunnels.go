@@ -2,6 +2,7 @@ package peering
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net"
 	"time"
@@ -80,7 +81,7 @@ func (ps *Peers) GrantsChanged() {
 // runConnector keeps a tunnel connection to a connector's address, with exponential backoff, until ctx is done.
 func (ps *Peers) runConnector(ctx context.Context, c Connector) {
 	cfg := ps.local
-	failed := false
+	var loggedFailure, loggedRefusal bool
 	syncutil.Retry(ctx, 2*time.Second, nil, func() {
 		start := time.Now()
 		dial, cancel := context.WithTimeout(ctx, cfg.IdleTimeout)
@@ -89,12 +90,27 @@ func (ps *Peers) runConnector(ctx context.Context, c Connector) {
 		if err == nil {
 			err = ps.tunnels.Serve(ctx, nc, true, c.Cost)
 		}
-		// Log the first failure, and the end of an attempt that lasted. Quick retries would flood the log.
-		if ctx.Err() == nil && (!failed || time.Since(start) > syncutil.StableAfter) {
-			failed = true
+		if ctx.Err() != nil {
+			return
+		}
+		// Quick retries would flood the log. So log the first failure, and the end of an attempt that lasted. Also log the
+		// first refusal after those, because a peer that was down may come up with another version or certificate.
+		lasted := time.Since(start) > syncutil.StableAfter
+		refused := !lasted && !isNetworkError(err)
+		if !loggedFailure || lasted || (refused && !loggedRefusal) {
+			loggedFailure = true
+			loggedRefusal = refused
 			cfg.Logger.Warn("connector is not connected", "address", c.Address, "error", err)
 		}
 	})
+}
+
+// isNetworkError reports whether a connection has failed without either end giving a reason.
+func isNetworkError(err error) bool {
+	if op, ok := errors.AsType[*net.OpError](err); ok {
+		return op.Op != "remote error" // a TLS alert
+	}
+	return errors.Is(err, io.EOF) || errors.Is(err, context.DeadlineExceeded)
 }
 
 // Accept serves a connection to the listener for routers until it ends. The preface says whether it is a tunnel
