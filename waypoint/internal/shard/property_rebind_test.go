@@ -63,8 +63,9 @@ func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Topic) {
 	pending := k.pending()
 	for _, y := range k.topic.messages {
 		address := old.AddressOf(y.address)
-		isReadable := k.keeps(y.seq) || slices.Contains(pending, y.seq)
-		// Unlike a leader, the generator also seeks back to before a rebind.
+		// Unlike a leader, the generator may trim messages that are kept.
+		isReadable := (k.keeps(y.seq) && !y.deleted) || slices.Contains(pending, y.seq)
+		// It also seeks back to before a rebind.
 		if isReadable && cur.Seeks == 0 && !model.Subscribes(cur.ReadableAddresses, address) {
 			h.t.Fatalf("message %d of %q is readable, but not covered by %q", y.seq, address, cur.ReadableAddresses)
 		}
