@@ -113,6 +113,8 @@ func FuzzRecords(f *testing.F) {
 		}
 		// Write the record back and read it again.
 		a := &applyContext{Machine: m, headerChanged: key[0] == prefixHeader, policyChanged: key[0] == prefixPolicy, slotsChanged: true}
+		a.authChanged = key[0] == prefixAuth
+		a.editsChanged = key[0] == prefixEdits
 		for id := range m.subs {
 			a.changedSubs.add(id)
 		}
