@@ -210,6 +210,21 @@ func TestUploadsExpireWithStream(t *testing.T) {
 	})
 }
 
+func TestUploadsOfARestartedRouterAreDeletedBeforeTheTimeout(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.connect("restarted", 1).sendPart(1, 0, 100)
+		ts.connect("away", 1).sendPart(1, 0, 200)
+		ts.wait()
+		ts.restart()
+		ts.connect("restarted", 2).sendPart(1, 0, 400)
+		time.Sleep(time.Minute)
+		ts.wait()
+		if n, bytes := ts.machine.UploadUsage(); n != 2 || bytes != 200+400 {
+			t.Errorf("got %d uploads of %d bytes, want those of the absent router and of the new process", n, bytes)
+		}
+	})
+}
+
 // A publish that refers to an incomplete upload is refused. The session stays open, because the next one would start
 // with the same publish.
 func TestIncompleteUploadIsRefused(t *testing.T) {

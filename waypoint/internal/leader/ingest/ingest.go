@@ -320,13 +320,16 @@ func (in *Ingest) ackRepeated(s *Stream, from uint64) {
 	s.SendPublishAck(ack)
 }
 
-// collectIdleStreams deletes the streams that have had neither a publish nor a session for Config.StreamIdleTimeout.
+// collectIdleStreams deletes the streams that have had neither a publish nor a session for Config.StreamIdleTimeout,
+// and those of routers that have restarted.
 func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 	now := in.cfg.Raft.Now()
 	timeout := in.cfg.StreamIdleTimeout
 	inUse := make(map[uint64]bool, len(in.open))
+	incarnations := make(map[string]uint64, len(in.open))
 	for s := range in.open {
 		inUse[s.id] = true
+		incarnations[s.Router] = s.Incarnation
 	}
 	for _, stream := range in.cfg.Machine.Streams() {
 		if inUse[stream.ID] {
@@ -338,7 +341,10 @@ func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 		if !ok {
 			since = in.cfg.Epoch.Started()
 		}
-		if now-stream.LastActive >= timeout.Milliseconds() && time.Since(since) >= timeout {
+		hasTimedOut := now-stream.LastActive >= timeout.Milliseconds() && time.Since(since) >= timeout
+		// The timeout alone would keep the uploads of every stopped process for as long as leaders keep changing.
+		hasRestarted := incarnations[stream.Router] > stream.Incarnation
+		if hasTimedOut || hasRestarted {
 			b.Cmd.DeleteStream = append(b.Cmd.DeleteStream, stream.ID)
 			delete(in.disconnected, stream.ID)
 			in.cfg.Log.Info("deleting idle publish stream", "stream", stream.ID, "router", stream.Router)
