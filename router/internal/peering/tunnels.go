@@ -110,7 +110,7 @@ func isNetworkError(err error) bool {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Op != "remote error" // a TLS alert
 	}
-	return errors.Is(err, io.EOF) || errors.Is(err, context.DeadlineExceeded)
+	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, context.DeadlineExceeded)
 }
 
 // Accept serves a connection to the listener for routers until it ends. The preface says whether it is a tunnel

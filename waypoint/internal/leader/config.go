@@ -99,7 +99,7 @@ type Config struct {
 	// InboxBytes bounds one session's queued publishes and upload parts; a session that exceeds it is reset. The
 	// default is 64 MiB.
 	InboxBytes int64
-	// StreamIdleTimeout is how long a publish stream without a session is retained. The default is 10 min.
+	// StreamIdleTimeout is how long a publish stream without a session is retained, unless its router restarts. The default is 10 min.
 	StreamIdleTimeout time.Duration
 	// TrimBytes is how much a topic must grow to be trimmed before the usual delay. The default is 8 MiB.
 	TrimBytes int64

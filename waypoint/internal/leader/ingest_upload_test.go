@@ -213,10 +213,11 @@ func TestUploadsExpireWithStream(t *testing.T) {
 func TestUploadsOfARestartedRouterAreDeletedBeforeTheTimeout(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.connect("restarted", 1).sendPart(1, 0, 100)
-		ts.connect("away", 1).sendPart(1, 0, 200)
+		ts.connect("away", 2).sendPart(1, 0, 200)
 		ts.wait()
 		ts.restart()
 		ts.connect("restarted", 2).sendPart(1, 0, 400)
+		ts.connect("away", 1) // an older process proves nothing about the newer one
 		time.Sleep(time.Minute)
 		ts.wait()
 		if n, bytes := ts.machine.UploadUsage(); n != 2 || bytes != 200+400 {

@@ -342,12 +342,13 @@ func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 			since = in.cfg.Epoch.Started()
 		}
 		hasTimedOut := now-stream.LastActive >= timeout.Milliseconds() && time.Since(since) >= timeout
-		// The timeout alone would keep the uploads of every stopped process for as long as leaders keep changing.
+		// Only the incarnation that opened a stream can resume it. The timeout alone would keep the uploads of every
+		// stopped process for as long as leaders keep changing.
 		hasRestarted := incarnations[stream.Router] > stream.Incarnation
 		if hasTimedOut || hasRestarted {
 			b.Cmd.DeleteStream = append(b.Cmd.DeleteStream, stream.ID)
 			delete(in.disconnected, stream.ID)
-			in.cfg.Log.Info("deleting idle publish stream", "stream", stream.ID, "router", stream.Router)
+			in.cfg.Log.Info("deleting idle publish stream", "stream", stream.ID, "router", stream.Router, "restarted", hasRestarted)
 		}
 	}
 }

@@ -143,9 +143,10 @@ func (b *benchmark) losses(cmd *cobra.Command) []string {
 	case !checked && cmd.Flags().Changed("prefix"):
 		// Unlike the default prefix, this one is probably among an application's addresses.
 		return []string{fmt.Sprintf("can push out the messages of any wildcard subscription, forwarding rule or history that matches %s/*; "+
-			"checking for those needs --api and the monitor role", b.cfg.Prefix)}
+			"checking for those needs a reachable --api and the monitor role", b.cfg.Prefix)}
 	case !checked:
-		fmt.Fprintf(b.stderr, "note: assuming that nothing subscribes to %s/*; checking needs --api and the monitor role\n", b.cfg.Prefix)
+		fmt.Fprintf(b.stderr, "note: assuming that nothing subscribes to %s/*; checking needs a reachable --api and the monitor role\n",
+			b.cfg.Prefix)
 	}
 	return nil
 }
@@ -163,11 +164,14 @@ func (b *benchmark) prefixIsMatched(ctx context.Context) (matched, checked bool)
 		return false, false
 	}
 	paths, err := api.Paths(ctx, admin.PathsRequest{Address: b.cfg.Prefix + "/" + rand.Text()})
+	if err != nil {
+		return false, false
+	}
 	if paths.Distribution == "shared" {
 		// The policy makes queues here, so the run is refused before it sends anything.
 		return false, true
 	}
-	return paths.Store != nil || len(paths.To) > 0, err == nil
+	return paths.Store != nil || len(paths.To) > 0, true
 }
 
 func (b *benchmark) measure(cmd *cobra.Command, workload string) (*bench.Result, error) {
