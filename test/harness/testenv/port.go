@@ -1,10 +1,13 @@
 package testenv
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"syscall"
 	"testing"
+	"time"
 )
 
 // FreePort reserves a TCP port on 127.0.0.1 until the test ends. The port is below the kernel's ephemeral range and below
@@ -22,17 +25,27 @@ func FreePort(t testing.TB) int {
 		if err != nil {
 			continue
 		}
-		l, err := net.Listen("tcp", address)
-		if err != nil {
+		if !refusesConnections(address) {
 			reservation.Close()
 			continue
 		}
-		l.Close()
 		t.Cleanup(func() { reservation.Close() })
 		return port
 	}
 	t.Fatalf("no free port between %d and %d", low, high)
 	return 0
+}
+
+// refusesConnections reports whether nothing listens at address.
+//
+// It does not find that out by listening. A process that another test is starting would inherit the listener, and keep it
+// open until its exec.
+func refusesConnections(address string) bool {
+	conn, err := net.DialTimeout("tcp", address, time.Second)
+	if err == nil {
+		conn.Close()
+	}
+	return errors.Is(err, syscall.ECONNREFUSED)
 }
 
 // FreeAddress returns a loopback address with a port from FreePort.
