@@ -174,7 +174,7 @@ func (l *link) receive() received {
 	l.p.t.Helper()
 	var g received
 	for {
-		f := l.p.find(g.first, func(f frame) bool {
+		f := l.p.find("a transfer", func(f frame) bool {
 			b, ok := f.body.(*amqp.Transfer)
 			return ok && f.channel == l.s.remoteChannel && b.Handle == l.remoteHandle
 		})
@@ -231,7 +231,7 @@ func (l *link) disposition(role amqp.Role, id uint32) *amqp.Disposition {
 		d, ok := f.body.(*amqp.Disposition)
 		return ok && f.channel == l.s.remoteChannel && d.Role == role && int32(id-d.First) >= 0 && int32(d.Last-id) >= 0
 	}
-	f := l.p.find(&amqp.Disposition{Role: role, First: id}, about)
+	f := l.p.find("a disposition", about)
 	d := f.body.(*amqp.Disposition)
 	if d.First != d.Last {
 		f.returned = true

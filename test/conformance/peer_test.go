@@ -149,16 +149,16 @@ func (p *peer) next() frame {
 		p.held = p.held[1:]
 		return f
 	}
-	return p.readNonEmpty()
+	return p.readNonEmpty("any frame")
 }
 
-// readNonEmpty reads the next non-empty frame from the socket.
-func (p *peer) readNonEmpty() frame {
+// readNonEmpty reads the next non-empty frame from the socket. wanted describes it for the failure message.
+func (p *peer) readNonEmpty(wanted string) frame {
 	p.t.Helper()
 	for until := deadline(); ; {
 		f, err := p.read(until)
 		if err != nil {
-			p.t.Fatalf("no frame received: %v", err)
+			p.t.Fatalf("waiting for %s: %v", wanted, err)
 		}
 		if f.body != nil {
 			return f

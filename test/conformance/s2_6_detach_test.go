@@ -137,7 +137,7 @@ func failedSender(s *session) *link {
 	d := snd.delivery()
 	d.DeliveryTag = nil
 	snd.transfer(d, text("without a tag"))
-	f := s.p.find(&amqp.Detach{}, func(f frame) bool {
+	f := s.p.find("a detach", func(f frame) bool {
 		switch f.body.(type) {
 		case *amqp.Detach, *amqp.End, *amqp.Close:
 			return true

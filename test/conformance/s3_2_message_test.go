@@ -267,7 +267,7 @@ func TestS2_8_11_MessageFormat(t *testing.T) {
 // wantForwardedOrRefused expects the message to arrive unchanged or to be refused.
 func (s *session) wantForwardedOrRefused(format uint32, payload []byte) {
 	s.p.t.Helper()
-	f := s.p.find(&amqp.Transfer{}, func(f frame) bool {
+	f := s.p.find("a transfer", func(f frame) bool {
 		switch b := f.body.(type) {
 		case *amqp.Transfer, *amqp.Detach:
 			return true

@@ -5,6 +5,7 @@ package conformance
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"slices"
@@ -36,13 +37,12 @@ func (p *peer) wantEOF() {
 // want returns the next frame of type T. It skips flows, and holds transfers and dispositions for later calls.
 func want[T amqp.Performative](p *peer) (T, frame) {
 	p.t.Helper()
-	f := p.find(*new(T), func(f frame) bool { _, ok := f.body.(T); return ok })
+	f := p.find(fmt.Sprintf("%T", *new(T)), func(f frame) bool { _, ok := f.body.(T); return ok })
 	return f.body.(T), f
 }
 
-// find returns the next frame that satisfies match. wanted describes it for the failure message, as a performative or a
-// string.
-func (p *peer) find(wanted any, match func(frame) bool) frame {
+// find returns the next frame that satisfies match. wanted describes it for the failure message.
+func (p *peer) find(wanted string, match func(frame) bool) frame {
 	p.t.Helper()
 	if i := slices.IndexFunc(p.held, match); i >= 0 {
 		f := p.held[i]
@@ -50,7 +50,7 @@ func (p *peer) find(wanted any, match func(frame) bool) frame {
 		return f
 	}
 	for {
-		f := p.readNonEmpty()
+		f := p.readNonEmpty(wanted)
 		if match(f) {
 			return f
 		}
@@ -60,10 +60,7 @@ func (p *peer) find(wanted any, match func(frame) bool) frame {
 			p.held = append(p.held, f)
 		default:
 			p.skipIfNotImplemented(f)
-			if what, ok := wanted.(string); ok {
-				p.t.Fatalf("got %s, want %s", f, what)
-			}
-			p.t.Fatalf("got %s, want %T", f, wanted)
+			p.t.Fatalf("got %s, want %s", f, wanted)
 		}
 	}
 }
