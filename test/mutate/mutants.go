@@ -518,7 +518,7 @@ var mutants = []mutant{
 		name: "buffered-messages-keep-their-publisher", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/delivery/outcome.go", `d.source.origin = nil`, ``}},
 		pkg:   "./router", test: "TestG15MessagesKeepNothingUncharged",
-		assertion: `kept without a charge`,
+		assertion: `waiting until the publishers are not charged`,
 	},
 	{
 		name: "annotations-copied-for-each-link", guarantee: "G7",
@@ -749,7 +749,7 @@ var mutants = []mutant{
 		name: "shutdown-counted-as-failure", guarantee: "G6",
 		edits: []edit{{"router/durable.go", `if !how.Local && d.edge == nil`, `if d.edge == nil`}},
 		pkg:   "./router", test: "TestG06LinkEndFailsOnlyTheOldestDelivery",
-		assertion: `outcomes \[1 amqp.Modified 2 <nil>\], want \[\]`,
+		assertion: `outcomes \[1 abandoned 2 <nil>\], want \[\]`,
 	},
 	{
 		name: "oversized-message-rejected", guarantee: "G1",
