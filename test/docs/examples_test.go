@@ -336,6 +336,9 @@ func readAll(t *testing.T, dir string, match func(path string) bool) map[string]
 		case err != nil:
 		case d.IsDir() && path != "." && strings.HasPrefix(d.Name(), "."):
 			return fs.SkipDir
+		case path == "deploy/packages/generated":
+			// Building a release leaves copies of the sources here.
+			return fs.SkipDir
 		case !d.IsDir() && match(path):
 			all[path] = read(t, path)
 		}
