@@ -29,7 +29,9 @@ func TestG16BusyPeerOutlastsTheIdleAndWriteTimeouts(t *testing.T) {
 }
 
 func TestG16PeerThatIgnoresAForcedCloseIsReset(t *testing.T) {
-	cfg := Config{ContainerID: "us", IdleTimeout: 300 * time.Millisecond, BusyTimeout: time.Millisecond, CloseTimeout: time.Millisecond}
+	t.Parallel()
+	// CloseTimeout keeps its default, because it also limits the write of the close frame. Without that frame there is no reset.
+	cfg := Config{ContainerID: "us", IdleTimeout: 300 * time.Millisecond, BusyTimeout: time.Millisecond}
 	peer, ran := slowReader(t, cfg, 0, 0)
 	defer peer.Close()
 	<-ran
