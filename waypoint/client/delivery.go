@@ -40,7 +40,8 @@ type Delivery struct {
 	// DeadLetter says why the message was moved to a dead-letter queue. It is nil for other messages.
 	DeadLetter *DeadLetter
 
-	// Raw is the whole message in go-amqp's form, and Encoded is its bytes.
+	// Raw is the whole message in go-amqp's form, and Encoded is its bytes. Both can share memory with Body, so copy Body
+	// before you change it in place, if you still need them.
 	Raw     *goamqp.Message
 	Encoded []byte
 	// DecodeError is set if go-amqp cannot represent a part of the message. The other fields then lack that part.
@@ -86,7 +87,7 @@ func newDelivery(c *Client, l *link, disguised *goamqp.Message, address string) 
 		return nil
 	}
 	d := &Delivery{Address: address, Attempt: 1, Encoded: encoded, client: c, link: l, disguised: disguised}
-	d.Raw, d.DecodeError = Decode(encoded)
+	d.Raw, d.DecodeError = decodeShared(encoded)
 	d.Message = fromAMQP(d.Raw)
 	if p := d.Raw.Properties; p != nil {
 		d.ID = idText(p.MessageID)

@@ -230,6 +230,25 @@ func Decode(encoded []byte) (*goamqp.Message, error) {
 	return m, err
 }
 
+// decodeShared is Decode, except that the message's data sections may share memory with encoded. go-amqp has copied them once
+// already, on receipt.
+func decodeShared(encoded []byte) (*goamqp.Message, error) {
+	var sections amqp.Sections
+	endsWithData := sections.Scan(encoded) == nil && sections.BodyKind() == amqp.BodyData && !sections.Has(amqp.SectionFooter)
+	if !endsWithData {
+		return Decode(encoded)
+	}
+	m, err := unmarshal(encoded[:sections.Span(amqp.SectionBody).Start])
+	if err != nil {
+		return Decode(encoded)
+	}
+	for section := range sections.Body {
+		data, _ := section.Binary()                // Scan has checked the type
+		m.Data = append(m.Data, slices.Clip(data)) // appending to one section must not overwrite the next
+	}
+	return m, nil
+}
+
 // unmarshal decodes a message with go-amqp. The message is never nil.
 func unmarshal(encoded []byte) (m *goamqp.Message, err error) {
 	defer func() {
