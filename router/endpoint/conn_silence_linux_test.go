@@ -30,8 +30,8 @@ func TestG16BusyPeerOutlastsTheIdleAndWriteTimeouts(t *testing.T) {
 
 func TestG16PeerThatIgnoresAForcedCloseIsReset(t *testing.T) {
 	t.Parallel()
-	// CloseTimeout keeps its default, because it also limits the write of the close frame. Without that frame there is no reset.
-	cfg := Config{ContainerID: "us", IdleTimeout: 300 * time.Millisecond, BusyTimeout: time.Millisecond}
+	// CloseTimeout also limits the write of the close frame. Without that frame there is no reset.
+	cfg := Config{ContainerID: "us", IdleTimeout: 300 * time.Millisecond, BusyTimeout: time.Millisecond, CloseTimeout: 2 * time.Second}
 	peer, ran := slowReader(t, cfg, 0, 0)
 	defer peer.Close()
 	<-ran

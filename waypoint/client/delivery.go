@@ -40,8 +40,7 @@ type Delivery struct {
 	// DeadLetter says why the message was moved to a dead-letter queue. It is nil for other messages.
 	DeadLetter *DeadLetter
 
-	// Raw is the whole message in go-amqp's form, and Encoded is its bytes. Both can share memory with Body, so copy Body
-	// before you change it in place, if you still need them.
+	// Raw is the whole message in go-amqp's form, and Encoded is its bytes. Changing Body in place may change both.
 	Raw     *goamqp.Message
 	Encoded []byte
 	// DecodeError is set if go-amqp cannot represent a part of the message. The other fields then lack that part.
