@@ -32,6 +32,7 @@ type View struct {
 	DeliveryCount uint32         `json:"deliveryCount,omitempty"`
 	Redelivered   bool           `json:"redelivered,omitempty"`
 	Gap           *client.Gap    `json:"gap,omitempty"`
+	Encoded       []byte         `json:"encoded,omitempty"` // the whole AMQP message; sub sets it only if it cannot decode a part
 }
 
 // NewView returns the view of m, with which it shares Properties.

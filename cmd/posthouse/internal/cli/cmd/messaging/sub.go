@@ -47,6 +47,7 @@ func newSub(env *command.Env) *cobra.Command {
 		Use:   "sub ADDRESS",
 		Short: "Subscribe and print messages",
 		Long: `Subscribe to ADDRESS, and print and acknowledge each message.
+If a part of one cannot be decoded, --output json adds the complete AMQP message in base64, as "encoded".
 
 ADDRESS may be a pattern, in which * matches one word and a final # any number. Each message is then preceded by its
 address and a tab. With --durable or --since it may also be a list, such as orders.paid,orders.refund.#.
@@ -226,19 +227,26 @@ func (s *sub) printAll(ctx context.Context, consumer *client.Consumer, out io.Wr
 			}
 			return received, err
 		}
-		m := d.Raw
-		if d.DecodeError != nil {
-			fmt.Fprintf(s.stderr, "warning: only part of the next message can be shown: %.200s\n", human.Escape(d.DecodeError.Error()))
-			m, _ = message.Decode(d.Encoded)
-		}
-		view := message.NewView(m)
-		view.Gap = d.Gap                 // unlike the annotation, it allows for failovers
-		view.Redelivered = d.Redelivered // the header of a direct message is the publisher's
-		if err := s.printMessage(view, out, s.stderr); err != nil {
+		if err := s.printMessage(viewOf(d, s.stderr), out, s.stderr); err != nil {
 			return received, err
 		}
 		_ = d.Ack() // it fails only if the link has ended, which the client reports
 	}
+}
+
+// viewOf returns the view of a delivery, and warns if a part of it cannot be decoded.
+func viewOf(d *client.Delivery, stderr io.Writer) message.View {
+	view := message.NewView(d.Raw)
+	if d.DecodeError != nil {
+		fmt.Fprintf(stderr, "warning: only part of the next message can be shown; --output json has all of it in \"encoded\": %.200s\n",
+			human.Escape(d.DecodeError.Error()))
+		described, _ := message.Decode(d.Encoded)
+		view = message.NewView(described)
+		view.Encoded = d.Encoded // after the acknowledgement, the output may be the only copy
+	}
+	view.Gap = d.Gap                 // unlike the annotation, it allows for failovers
+	view.Redelivered = d.Redelivered // the header of a direct message is the publisher's
+	return view
 }
 
 var errIdle = errors.New("--idle has passed")

@@ -1,6 +1,7 @@
 package messaging
 
 import (
+	"bytes"
 	"encoding/json"
 	"io"
 	"math"
@@ -46,6 +47,20 @@ func TestG15SubPrintsAnyMessage(t *testing.T) {
 				t.Errorf("%s: printed %q, %v", name, out.String(), err)
 			}
 		}
+	}
+}
+
+func TestJSONHasAllOfAnUndecodableMessage(t *testing.T) {
+	sent := amqp.Message{Value: amqp.Map{{Key: []any{"a list as key"}, Value: strings.Repeat("long", 100)}}}
+	d := &client.Delivery{Encoded: sent.Append(nil)}
+	d.Raw, d.DecodeError = client.Decode(d.Encoded)
+	var out bytes.Buffer
+	if err := newPrintingSub("json").printMessage(viewOf(d, io.Discard), &out, io.Discard); err != nil {
+		t.Fatal(err)
+	}
+	var got struct{ Encoded []byte }
+	if err := json.Unmarshal(out.Bytes(), &got); err != nil || !bytes.Equal(got.Encoded, d.Encoded) {
+		t.Errorf("printed %s, %v", &out, err)
 	}
 }
 

@@ -19,7 +19,6 @@ import (
 type exportedMessage struct {
 	message.View
 	admin.DropInfo
-	Encoded []byte `json:"encoded"`
 }
 
 func newSubscriptionExport(env *command.Env, sel *selection) *cobra.Command {
@@ -90,6 +89,7 @@ func printExported(last admin.MessagePart, encoded []byte, out, stderr io.Writer
 	view.Address = last.Address
 	view.Sequence = last.Seq
 	view.Time = last.Stored
+	view.Encoded = encoded
 	view.Redelivered = false // the header is the publisher's, and says nothing about deliveries
-	return output.JSONLine(out, exportedMessage{view.ForJSON(), last.DropInfo, encoded})
+	return output.JSONLine(out, exportedMessage{view.ForJSON(), last.DropInfo})
 }
