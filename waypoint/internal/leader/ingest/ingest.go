@@ -348,7 +348,7 @@ func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 		if hasTimedOut || hasRestarted {
 			b.Cmd.DeleteStream = append(b.Cmd.DeleteStream, stream.ID)
 			delete(in.disconnected, stream.ID)
-			in.cfg.Log.Info("deleting idle publish stream", "stream", stream.ID, "router", stream.Router, "restarted", hasRestarted)
+			in.cfg.Log.Debug("deleting idle publish stream", "stream", stream.ID, "router", stream.Router, "restarted", hasRestarted)
 		}
 	}
 }
