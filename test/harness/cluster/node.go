@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -160,8 +161,29 @@ func (n *Node) Terminate() error { return n.signalAndWait(syscall.SIGTERM) }
 // SignalTerm sends SIGTERM without waiting. It may be called repeatedly; use WaitExit afterwards.
 func (n *Node) SignalTerm() { n.signal(syscall.SIGTERM) }
 
-// Pause suspends the process with SIGSTOP.
-func (n *Node) Pause() { n.signal(syscall.SIGSTOP) }
+// Pause suspends the process with SIGSTOP, and waits until it has stopped. Until one thread takes the signal, the others still
+// answer requests.
+func (n *Node) Pause() {
+	n.t.Helper()
+	n.signal(syscall.SIGSTOP)
+	for deadline := time.Now().Add(time.Minute); n.hasActiveThread(); time.Sleep(time.Millisecond) {
+		if time.Now().After(deadline) {
+			n.t.Fatalf("node %s still runs a minute after SIGSTOP", n.Name)
+		}
+	}
+}
+
+// hasActiveThread reports whether a thread of the process has neither stopped nor exited.
+func (n *Node) hasActiveThread() bool {
+	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", n.PID()))
+	return slices.ContainsFunc(threads, func(path string) bool {
+		status, err := os.ReadFile(path)
+		return err == nil && activeState.Match(status)
+	})
+}
+
+// activeState matches the status of a thread that runs, sleeps or waits for the disk; see proc(5).
+var activeState = regexp.MustCompile(`State:\s+[RSD]`)
 
 // Continue undoes Pause.
 func (n *Node) Continue() { n.signal(syscall.SIGCONT) }
