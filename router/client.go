@@ -218,8 +218,7 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 		return err
 	}
 	if model.IsList(address) { // only the store can match a list
-		return amqp.Errorf(amqp.ErrCondNotAllowed, "the address list %.200q needs a durable or shared subscription; "+
-			"subscribe durably, use a pattern, or attach one receiver for each address", address)
+		return naming.ErrComma(address)
 	}
 	if err := h.temporaries.attach(l, address); err != nil {
 		return err

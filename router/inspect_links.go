@@ -80,13 +80,15 @@ func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int)
 // addressOf returns the canonical address of a link.
 func (h *clientConn) addressOf(l *endpoint.LinkInfo) string {
 	var spelling string
+	var mayBeList bool
 	switch {
 	case l.Role == amqp.RoleReceiver && l.Target != nil:
 		spelling = l.Target.Address
 	case l.Role == amqp.RoleSender && l.Source != nil:
 		spelling = l.Source.Address
+		mayBeList = subscribesToTopic(&amqp.Attach{Source: l.Source, Properties: l.Properties})
 	}
-	address, _ := h.parseAddress(spelling) // a link with an invalid one is about to be refused
+	address, _ := h.parseAddress(spelling, mayBeList) // a link with an invalid one is about to be refused
 	return address.Name
 }
 

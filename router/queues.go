@@ -49,6 +49,8 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 				return nil
 			}
 			return h.deny(l, access.ErrNoCreate(req.address))
+		case !queue && req.hasComma:
+			return naming.ErrComma(req.address)
 		case clientReceives:
 			return h.attachSubscriber(sender, req, queue)
 		}
@@ -60,7 +62,8 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if h.router.store.Distribution(req.address) == store.Queue {
 		return proceed(true)
 	}
-	if req.expects == store.AnyType || (req.expects == store.TopicType && durable) {
+	acceptsEitherType := req.expects == store.AnyType || (req.expects == store.TopicType && durable)
+	if acceptsEitherType && !req.hasComma {
 		return proceed(false)
 	}
 	if create {

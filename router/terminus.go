@@ -29,9 +29,10 @@ const (
 // and only the capabilities that the router honors there.
 type attachRequest struct {
 	*amqp.Attach
-	address string            // of that terminus; empty if it is null, dynamic or anonymous
-	expects store.AddressType // what its capabilities ask for
-	pattern bool              // address has wildcards, or is a list
+	address  string            // of that terminus; empty if it is null, dynamic or anonymous
+	expects  store.AddressType // what its capabilities ask for
+	pattern  bool              // address has wildcards, or is a list
+	hasComma bool              // see naming.ClientAddress
 }
 
 // parseAttach normalizes the peer's attach, and refuses features that the router does not implement.
@@ -61,7 +62,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		return req, nil
 	}
 	if *address != "" && !dynamic {
-		meaning, err := h.parseAddress(*address)
+		meaning, err := h.parseAddress(*address, a.Role == amqp.RoleReceiver && subscribesToTopic(&a))
 		if err != nil {
 			return req, err
 		}
@@ -71,6 +72,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 			}
 		}
 		*address = meaning.Name
+		req.hasComma = meaning.HasComma
 		*capabilities = withType(*capabilities, meaning.Type)
 		if err := naming.CheckAddress(*address); err != nil && !watchesQuorum(l, *address) {
 			return req, err
@@ -105,21 +107,23 @@ func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *
 		return naming.CheckPublishable(pattern)
 	}
 	if slices.Contains(capabilities, capabilityQueue) {
-		if model.IsList(pattern) {
-			return naming.ErrQueueList(pattern)
-		}
 		return amqp.Errorf(amqp.ErrCondNotAllowed,
 			"the pattern %q cannot be a queue; subscribe to it as a topic, or name one queue", pattern)
 	}
 	return nil
 }
 
-// parseAddress returns the meaning of a terminus address.
-func (h *clientConn) parseAddress(address string) (naming.ClientAddress, *amqp.Error) {
+// parseAddress returns the meaning of a terminus address. mayBeList is the result of subscribesToTopic for a source.
+func (h *clientConn) parseAddress(address string, mayBeList bool) (naming.ClientAddress, *amqp.Error) {
 	if h.edge != nil || h.bridge != nil {
 		return naming.ClientAddress{Name: address}, nil // an edge has parsed its client's address, and a rule's is canonical
 	}
-	return naming.ParseAddress(address)
+	return naming.ParseSource(address, mayBeList)
+}
+
+// subscribesToTopic reports whether a receiver's attach asks for a durable or shared subscription, and does not expect a queue.
+func subscribesToTopic(a *amqp.Attach) bool {
+	return (isDurable(a) || isShared(a)) && !slices.Contains(a.Source.Capabilities, capabilityQueue)
 }
 
 // withType returns a terminus's capabilities with the one for the type that its address asks for, instead of any other type.

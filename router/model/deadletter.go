@@ -11,7 +11,7 @@ const UserVariable = "${user}"
 
 // ownerEscaper replaces the characters that would turn an owner's name into a list, a wildcard or the name for a queue.
 // Of these, a user's name can have only the comma. Dots stay, so that UserVariable in a role matches the result.
-var ownerEscaper = strings.NewReplacer(",", "$2C", "*", "$2A", "#", "$23", ":", "$3A", "$", "$24")
+var ownerEscaper = strings.NewReplacer(listSeparator, escapedComma, "*", "$2A", "#", "$23", ":", "$3A", "$", "$24")
 
 // DeadLetterQueue fills in UserVariable in the dead-letter address to, for a subscription of owner on address. Each user
 // and each queue gets a different result: "failed.${user}" becomes "failed.bob" or "failed.queue:jobs".

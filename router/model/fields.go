@@ -233,14 +233,14 @@ func parseDeadLetterAddress(text string) (string, error) {
 	if err := amqp.CheckPlainAddress(text); err != nil {
 		return "", err
 	}
-	s := amqp.CanonicalAddress(text)
+	s := CanonicalQueue(text)
 	if err := checkDeadLetterVariable(s); err != nil {
 		return "", err
 	}
 	switch {
 	case s == NoDeadLetterAddress && s != text:
 		return "", fmt.Errorf("%q cannot be the dead-letter address, because %q turns dead letters off", text, s)
-	case s == "" || len(s) > maxPatternLen || strings.ContainsAny(s, "*#") || IsList(s):
+	case s == "" || len(s) > maxPatternLen || strings.ContainsAny(s, "*#"):
 		return "", fmt.Errorf("%q is not an address; use the address of a queue, or none", s)
 	case strings.HasPrefix(s, "$"):
 		return "", fmt.Errorf("%q is a system address; use the address of a queue, or none", s)

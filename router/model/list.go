@@ -14,8 +14,25 @@ import (
 //
 // A list is a kind of pattern. IsPattern is true for it, so it is refused wherever one address is needed, and Match,
 // Subscribes and Overlap look at each element. Only indexes by address, such as a PatternMap, need Elements.
+//
+// A queue's name is never a list, and may contain commas. Its address spells them as escapedComma, so that no index and no
+// permission check can take it for a list.
 
-const listSeparator = ","
+const (
+	listSeparator = ","
+	escapedComma  = "$2C"
+)
+
+// QueueAddress returns the address of the queue with a canonical name. An address is returned unchanged.
+func QueueAddress(name string) string { return strings.ReplaceAll(name, listSeparator, escapedComma) }
+
+// QueueName returns the name of the queue at an address. A name is returned unchanged.
+func QueueName(address string) string {
+	return strings.ReplaceAll(address, escapedComma, listSeparator)
+}
+
+// CanonicalQueue is amqp.CanonicalAddress for text that an operator has supplied, and that may be the name of a queue.
+func CanonicalQueue(text string) string { return QueueAddress(amqp.CanonicalAddress(text)) }
 
 // Bounds on a list.
 const (
@@ -119,5 +136,5 @@ func CheckNotList(address string) error {
 		return nil
 	}
 	return fmt.Errorf("%.200q is a list of addresses, which only a subscription can have; "+
-		"use each address separately, or choose a name without a comma", address)
+		"use each address separately, or write %.200q if it names one queue", address, QueueAddress(address))
 }

@@ -122,9 +122,9 @@ func parseDeliveryLimit(value string) (uint64, error) {
 }
 
 // describeQueue returns the reply to a GET or PUT. Clients require all of its fields, with exactly these types.
-func describeQueue(name string, q *store.QueueInfo) amqp.Map {
+func describeQueue(address string, q *store.QueueInfo) amqp.Map {
 	return amqp.Map{
-		{Key: "name", Value: name},
+		{Key: "name", Value: model.QueueName(address)},
 		{Key: "vhost", Value: "/"},
 		{Key: "type", Value: "quorum"},
 		{Key: "durable", Value: true},

@@ -8,6 +8,24 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
+// ParseSource is ParseAddress for a source address. isSubscription says that the link asks for a durable or shared subscription
+// on a topic. Only such a subscription can have a list. Whether a queue of that name exists must not matter, or creating one
+// would change the meaning of another user's subscription.
+func ParseSource(spelling string, isSubscription bool) (ClientAddress, *amqp.Error) {
+	whole, _ := parseSpelling(spelling) // either parser below reports what is invalid
+	mayBeList := (isSubscription || whole.Subscription != "") && whole.Type != store.QueueType
+	if mayBeList && spellsList(spelling) {
+		return parseList(spelling)
+	}
+	return ParseAddress(spelling)
+}
+
+// showsList reports whether a part of a name between its commas shows that the client meant a list, and not one queue.
+func showsList(part string) bool {
+	part = strings.TrimSpace(part)
+	return model.IsPattern(part) || strings.HasPrefix(part, "queue://") || strings.HasPrefix(part, "topic://")
+}
+
 // spellsList reports whether a client's address is a list. In orders::a,b the comma is part of the subscription's name.
 func spellsList(spelling string) bool {
 	if !model.IsList(spelling) {
@@ -18,7 +36,7 @@ func spellsList(spelling string) bool {
 	return model.IsList(addresses)
 }
 
-// parseList is ParseAddress for a list. Each element can have any spelling, and a final ::NAME applies to the whole list.
+// parseList is ParseSource for a list. Each element can have any spelling, and a final ::NAME applies to the whole list.
 func parseList(spelling string) (ClientAddress, *amqp.Error) {
 	if err := model.CheckListSize(spelling); err != nil {
 		return ClientAddress{}, amqp.Errorf(amqp.ErrCondInvalidField, "%v", err)
@@ -42,7 +60,7 @@ func parseList(spelling string) (ClientAddress, *amqp.Error) {
 			return ClientAddress{}, errSpelling(spelling, "has an empty element; remove the extra comma")
 		}
 		if a.Type == store.QueueType {
-			return ClientAddress{}, ErrQueueList(spelling)
+			return ClientAddress{}, errSpelling(spelling, "is a list, which cannot contain a queue; use one link for each queue")
 		}
 		if a.Type == store.TopicType {
 			list.Type = a.Type
@@ -67,8 +85,8 @@ func checkList(list string) *amqp.Error {
 	return nil
 }
 
-// ErrQueueList refuses a list as the name of a queue. ActiveMQ calls that a composite destination.
-func ErrQueueList(list string) *amqp.Error {
-	return amqp.Errorf(amqp.ErrCondNotAllowed, "%.200q cannot be a queue, because a comma separates addresses; use one link for each "+
-		"queue, or publish to one topic and give each consumer a durable subscription", list)
+// ErrComma refuses an address with a comma that is neither a queue's name nor a subscription's list.
+func ErrComma(address string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotAllowed, "%.200q is not a queue, so a comma separates addresses, and such a list needs a durable or "+
+		"shared subscription; use one link for each address, or create the queue", model.QueueName(address))
 }

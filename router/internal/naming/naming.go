@@ -1,7 +1,7 @@
 // Package naming says what the name of an address means: how clients may spell it, which names are reserved, and which
 // router owns a temporary address. It has no state, so all routers agree on a name without asking each other.
 //
-// A client's spelling goes through [ParseAddress] exactly once. All other functions take the canonical name.
+// A client's spelling goes through [ParseAddress] or [ParseSource] exactly once. Other functions take the canonical name.
 package naming
 
 import (
@@ -42,10 +42,6 @@ func CheckAddress(a string) *amqp.Error {
 func CheckPublishable(a string) *amqp.Error {
 	if strings.HasPrefix(a, EventsPrefix) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to %q: only nodes publish events", a)
-	}
-	if model.IsList(a) {
-		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to %.200q, because a comma separates addresses; publish to each "+
-			"address, or to one topic that has a durable subscription for each consumer", a)
 	}
 	if model.IsPattern(a) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to the pattern %.200q: * and # are for subscribers; name one address", a)

@@ -23,6 +23,8 @@ type ClientAddress struct {
 	Type store.AddressType
 	// Subscription names a shared durable subscription on Name. It is empty for most addresses.
 	Subscription string
+	// HasComma means that the name was spelled with a comma. Unless it is a queue's, the caller must refuse it with ErrComma.
+	HasComma bool
 }
 
 // rabbitPrefixes are those of RabbitMQ's address formats v2 and v1. They count only with their leading slash, as at RabbitMQ,
@@ -37,12 +39,23 @@ var rabbitPrefixes = [...]struct {
 	{"/topic/", store.TopicType},
 }
 
-// ParseAddress returns the meaning of a source address, a target address or the to field of a relayed message. It does not
-// allocate for a plain address.
+// ParseAddress returns the meaning of a target address, or of the to field of a relayed message. It does not allocate for a
+// plain address.
 func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
-	if spellsList(spelling) {
-		return parseList(spelling)
+	a, err := parseSpelling(spelling)
+	if err != nil || !model.IsList(a.Name) {
+		return a, err
 	}
+	if a.Type == store.TopicType || model.AnyElement(a.Name, showsList) {
+		return ClientAddress{}, ErrComma(spelling)
+	}
+	a.Name = model.QueueAddress(a.Name)
+	a.HasComma = true
+	return a, nil
+}
+
+// parseSpelling is ParseAddress without regard to commas.
+func parseSpelling(spelling string) (ClientAddress, *amqp.Error) {
 	spelling, _ = amqp.CutURL(spelling)
 	if hint := unsupportedAddress(spelling); hint != "" {
 		return ClientAddress{}, amqp.Errorf(amqp.ErrCondNotFound, "address %.200q is not supported: %s", spelling, hint)
@@ -55,9 +68,6 @@ func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
 			}
 			if name == "" {
 				return ClientAddress{}, errSpelling(spelling, "has no name after its prefix")
-			}
-			if model.IsList(name) {
-				return ClientAddress{}, errSpelling(spelling, "has a comma in its name, but a comma separates addresses; choose another name")
 			}
 			return ClientAddress{Name: name, Type: prefix.expects}, nil
 		}

@@ -169,7 +169,8 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 
 // hasName reports whether s has the name in ref. A reference with only an ID matches any name.
 func hasName(s *Subscription, ref *pb.SubscriptionRef) bool {
-	return (ref.Name == "" && ref.Id != 0) || ref.Name == s.Name() || (s.Identity.Queue && amqp.CanonicalAddress(ref.Name) == s.Name())
+	isQueueAddress := s.Identity.Queue && (ref.Name == s.Address || model.CanonicalQueue(ref.Name) == s.Address)
+	return (ref.Name == "" && ref.Id != 0) || ref.Name == s.Name() || isQueueAddress
 }
 
 // setLimits changes the operator's limits on a subscription, and responds when the shard has them.

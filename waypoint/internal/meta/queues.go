@@ -60,7 +60,7 @@ const Operator = auth.QueueOwner
 const defaultQueueExpiry = 24 * time.Hour
 
 func queueIdentity(address string) *pb.Identity {
-	return &pb.Identity{Owner: Operator, Name: address, Queue: true}
+	return &pb.Identity{Owner: Operator, Name: model.QueueName(address), Queue: true}
 }
 
 // open finds or creates the queue at an address, and responds when every router with a lease knows of it.

@@ -29,7 +29,7 @@ func subscriptionKey(s *admin.CreateSubscriptionRequest) backlogKey {
 }
 
 func queueKey(q *admin.ManifestQueue) backlogKey {
-	return backlogKey{model.QueueOwner, amqp.CanonicalAddress(q.Address)}
+	return backlogKey{model.QueueOwner, model.QueueName(amqp.CanonicalAddress(q.Address))}
 }
 
 // belongsToOneClient reports whether a subscription is bound to a client's ID or to its links, so that an operator could
@@ -375,7 +375,7 @@ func limitsToHold(current, interim, final model.Limits) (held model.Limits) {
 
 func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	key := queueKey(wanted)
-	address := key.name
+	address := model.QueueAddress(key.name)
 	if !b.list(at, key) {
 		return
 	}
@@ -397,7 +397,7 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	}
 	b.warnOfDurablePattern(address)
 	limits, _ := b.policy.ResolveQueue(address, operator)
-	added := &pb.SubscriptionInfo{Name: address, Owner: model.QueueOwner, Address: address, Queue: true, Limits: limits.Encode()}
+	added := &pb.SubscriptionInfo{Name: key.name, Owner: model.QueueOwner, Address: address, Queue: true, Limits: limits.Encode()}
 	b.added = append(b.added, added)
 	c := b.recordBacklog(added, nil, limitEntries(operator))
 	b.schedule(stageRelease, []*admin.Change{c}, func(ctx context.Context) error {

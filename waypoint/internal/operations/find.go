@@ -7,7 +7,6 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -28,7 +27,7 @@ func (v OwnerView) Find(ctx context.Context, req admin.FindRequest) (admin.Findi
 func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req admin.FindRequest,
 	owner *string) (page admin.Findings, err error) {
 	defer a.translate(ctx, &err)
-	address := amqp.CanonicalAddress(req.Address)
+	address := model.CanonicalQueue(req.Address)
 	isValid := address != "" && !model.IsPattern(address) && utf8.ValidString(address)
 	// As on other routes, a user without the role is refused before its request is validated.
 	if err := caller.Check(auth.Receive, address); err != nil && (isValid || owner != nil) {

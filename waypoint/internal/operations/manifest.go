@@ -38,7 +38,7 @@ func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
 		switch limits := rpc.Limits(s.OperatorLimits); {
 		case !isConfigured(s):
 		case s.Queue:
-			m.Queues = append(m.Queues, admin.ManifestQueue{Address: spelling(s.Address), Limits: limits})
+			m.Queues = append(m.Queues, admin.ManifestQueue{Address: spelling(s.Name), Limits: limits})
 		default:
 			m.Subscriptions = append(m.Subscriptions, admin.CreateSubscriptionRequest{
 				Name: s.Name, Owner: s.Owner, Address: spelling(s.Address), Selector: s.Selector, Shared: s.Shared, Limits: limits,

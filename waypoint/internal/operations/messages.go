@@ -240,7 +240,7 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	if err != nil {
 		return result, err
 	}
-	to := amqp.CanonicalAddress(req.To)
+	to := model.CanonicalQueue(req.To)
 	switch {
 	case req.To == "/":
 		return result, invalidf("to: %q is empty without its leading slash", req.To)

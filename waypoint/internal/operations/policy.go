@@ -348,7 +348,8 @@ func (a *Admin) Explain(ctx context.Context, req admin.ExplainRequest) (e admin.
 		return e, invalidf("address is required")
 	}
 	if model.IsList(address) {
-		return e, invalidf("address: %.200q is a list; explain one of its addresses at a time", address)
+		return e, invalidf("address: %.200q is a list; explain one of its addresses at a time, or %.200q if it names a queue",
+			address, model.QueueAddress(address))
 	}
 	cached, staleSince, err := a.nodes.CachedPolicy()
 	if err != nil {

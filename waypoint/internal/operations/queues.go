@@ -25,7 +25,7 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 	if err != nil {
 		return s, err
 	}
-	address := amqp.CanonicalAddress(req.Address)
+	address := model.CanonicalQueue(req.Address)
 	// Meta knows only the durable subscribers. An address that the policy declares is a queue already.
 	if !policy.For(address).IsQueue() {
 		if err := a.nodes.CheckNewQueue(address); err != nil {

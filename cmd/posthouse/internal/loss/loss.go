@@ -14,7 +14,6 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -116,7 +115,7 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 	if err != nil {
 		return nil, nil, err
 	}
-	destinations, err := m.destinations(ctx, api, amqp.CanonicalAddress(req.To))
+	destinations, err := m.destinations(ctx, api, model.CanonicalQueue(req.To))
 	for _, to := range destinations {
 		moved := m.total
 		if req.To == "" {

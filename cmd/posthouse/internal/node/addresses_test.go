@@ -27,6 +27,28 @@ func TestG01AddressesOfOtherBrokersAreMappedOrRefused(t *testing.T) {
 				}
 			}
 		},
+		"commas": func(t *testing.T, interior *testNode, c amqpClient, p string) {
+			name := p + "Smith, John"
+			_, err := c.NewSender(c.ctx, name, nil)
+			wantCondition(t, "a sender before the queue exists", err, goamqp.ErrCondNotAllowed)
+			_, err = c.NewReceiver(c.ctx, name, nil)
+			wantCondition(t, "a receiver before the queue exists", err, goamqp.ErrCondNotAllowed)
+			err = c.sender("").Send(c.ctx, jmsMessage(name, jmsTopic, "x"), nil)
+			wantCondition(t, "a message before the queue exists", err, goamqp.ErrCondNotAllowed)
+
+			c.send(c.sender(name, "queue"), message("capability"))
+			c.send(c.sender("/queues/"+url.PathEscape(name)), message("path"))
+			c.send(c.sender(name), message("plain"))
+			c.send(c.sender(""), jmsMessage(name, jmsQueue, "relayed"))
+			var s admin.Subscription
+			if interior.call(http.MethodGet, subscriptionURL(name), "", &s); s.Name != name || s.Messages != 4 {
+				t.Errorf("got %+v, want the queue %q with 4 messages", s, name)
+			}
+			r := c.receiver(name)
+			for _, body := range []string{"capability", "path", "plain", "relayed"} {
+				c.expect(r, body)
+			}
+		},
 		"topics": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			receivers := []*goamqp.Receiver{c.receiver("/topic/" + p + "a.*"), c.receiver("topic://"+p+"a.b", "queue")}
 			c.send(c.sender("/topic/"+p+"a.b"), message("1"))

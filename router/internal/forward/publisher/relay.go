@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -39,6 +40,10 @@ func (p *Publisher) relayMessage(m *message, s *amqp.Sections, b *endpoint.Batch
 	address := target.Name
 	// The spelling of the address decides first, then the message's JMS annotation, and then the link.
 	m.expects = cmp.Or(target.Type, messageType(s, p.expects))
+	if target.HasComma && !m.toQueue() && p.manager.store.Distribution(address) != store.Queue {
+		m.Refuse(delivery.Rejected, naming.ErrComma(address), b)
+		return
+	}
 	if permissions := p.access.permissions; !permissions.Unlimited() {
 		if err := access.CheckSend(permissions, address); err != nil {
 			p.deny(m, err, b)

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
@@ -71,5 +70,6 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 // droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by
 // its address, which may have a leading slash.
 func droppedBy(subscription, address, name string) bool {
-	return subscription == name || (subscription == address && address == amqp.CanonicalAddress(name))
+	isQueue := subscription == model.QueueName(address)
+	return subscription == name || (isQueue && address == model.CanonicalQueue(name))
 }

@@ -17,7 +17,6 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -50,8 +49,8 @@ func deadLetterAddress(env *command.Env, cmd *cobra.Command, args []string, anyQ
 		names = append(names, d.Address)
 	}
 	switch {
-	case len(args) > 0 && slices.Contains(names, amqp.CanonicalAddress(args[0])):
-		address = amqp.CanonicalAddress(args[0])
+	case len(args) > 0 && slices.Contains(names, model.CanonicalQueue(args[0])):
+		address = model.CanonicalQueue(args[0])
 	case len(args) > 0 && anyQueue && isQueue(cmd.Context(), env, args[0]):
 		return args[0], nil
 	case len(all) == 0:
