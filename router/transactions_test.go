@@ -320,8 +320,14 @@ func TestTransactionWithUnknownOutcomeIsNoRollback(t *testing.T) {
 	r, messages := f.consume(1)
 	tx := f.declare()
 	tx.Accept(messages[0])
-	f.wantError(f.commit(tx, "1 amqp.Accepted", store.Result{Kind: store.Unknown}), amqp.ErrCondDetachForced, "unknown")
-	f.wantError(r.Ended(background(t)), amqp.ErrCondDetachForced, "unknown")
+	// The connection ends, and not only the links, because clients would not attach those again (G16).
+	commitErr := f.commit(tx, "1 amqp.Accepted", store.Result{Kind: store.Unknown})
+	for _, err := range []error{commitErr, r.Ended(background(t))} {
+		if e, hasCondition := errors.AsType[*amqp.Error](err); hasCondition || err == nil {
+			t.Fatalf("got %v, want amqp:connection:forced and no outcome or detach", e)
+		}
+	}
+	f.wantError(f.client.Wait(), amqp.ErrCondConnectionForced, "unknown")
 	sub := f.store.sub
 	eventually(t, "the store's link has ended", func() bool { return sub.get(func() string { return sub.detached }) != "" })
 	f.wantOutcomes("")

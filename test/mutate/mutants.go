@@ -409,7 +409,7 @@ var mutants = []mutant{
 		k.failLocked(t, ref, result.Err)`, `	case store.Rejected, store.Unknown:
 		k.failLocked(t, ref, cmp.Or(result.Err, errIncomplete))`}},
 		pkg: "./router", test: "TestTransactionWithUnknownOutcomeIsNoRollback",
-		assertion: `got amqp:transaction:rollback.*want amqp:link:detach-forced`,
+		assertion: `got amqp:transaction:rollback.*want amqp:connection:forced`,
 	},
 	{
 		name: "leader-sync-not-awaited-by-commit", guarantee: "G1",

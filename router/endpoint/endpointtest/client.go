@@ -79,6 +79,12 @@ func (c *Client) Close() {
 	<-c.done
 }
 
+// Wait waits until the connection has ended, and returns the result of [endpoint.Conn.Run].
+func (c *Client) Wait() error {
+	<-c.done
+	return c.err
+}
+
 // Abort drops the connection, as a crash would. When it returns, all links have ended.
 func (c *Client) Abort() {
 	c.Conn.Abort()

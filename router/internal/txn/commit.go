@@ -83,12 +83,13 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 	case store.Rejected:
 		k.failLocked(t, ref, result.Err)
 	default:
-		// The store may or may not have committed, so neither an outcome nor a rollback would be true. Ending the links
-		// leaves the stored deliveries to the store, which redelivers them unless it has committed.
+		// The store may or may not have committed, so neither an outcome nor a rollback would be true. Closing the connection
+		// leaves the stored deliveries to the store, which redelivers them unless it has committed. Ending only their links
+		// would do that too, but clients do not attach again then (G16).
 		err := errOutcomeUnknown(cmp.Or(result.Err, &amqp.Error{Description: "a shard cannot be reached"}).Description)
+		c.manager.publishers.CloseForOutage(k.link.Conn(), err)
 		for _, r := range t.retirements {
 			if r.removesStored() {
-				r.Link.ForceDetach(err)
 				c.forgetLocked(r)
 			}
 		}
@@ -98,8 +99,8 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 	}
 }
 
-// errOutcomeUnknown returns the error that ends the links of a transaction which may or may not commit. It is not a
-// transaction error, since those mean a rollback.
+// errOutcomeUnknown returns the error for a transaction that may or may not commit. It is not a transaction error, since those
+// mean a rollback.
 func errOutcomeUnknown(reason string) *amqp.Error {
 	err := amqp.Errorf(amqp.ErrCondDetachForced, "the outcome of a commit is unknown; all of it takes effect or none: %s", reason)
 	err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(1)}
