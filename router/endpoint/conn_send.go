@@ -124,7 +124,7 @@ func (w *writer) closeLocked() {
 func shortenError(e *amqp.Error) *amqp.Error {
 	short := &amqp.Error{Condition: e.Condition, Description: e.Description}
 	if e.Info == nil {
-		short.Description = e.Description[:min(len(e.Description)/2, 128)]
+		short.Description = amqp.ShortenText(e.Description, len(e.Description)/2)
 		if e.Description == "" {
 			short.Condition = amqp.ErrCondInternalError
 		}

@@ -139,7 +139,7 @@ func (s *Sender) receiveStateLocked(d *outDelivery, state amqp.DeliveryState, se
 	case autoSettle && d.revoked:
 		s.settleLocked(d, d.state)
 	case autoSettle:
-		s.settleLocked(d, trimState(state, maxEchoFootprint))
+		s.settleLocked(d, amqp.ShortenState(state, maxEchoFootprint))
 	default:
 		d.hasOutcome = d.hasOutcome || amqp.IsOutcome(state)
 		e.out = d

@@ -209,7 +209,7 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 		a := new(amqp.Attach)
 		if _, err = a.Decode(body); err == nil {
 			if a.Source != nil {
-				a.Source.DefaultOutcome = trimState(a.Source.DefaultOutcome, maxOutcomeFootprint)
+				a.Source.DefaultOutcome = amqp.ShortenState(a.Source.DefaultOutcome, maxOutcomeFootprint)
 			}
 			s.receiveAttachLocked(a, max(int64(len(body)), a.Footprint()))
 		}
@@ -335,7 +335,7 @@ func (s *Session) receiveDispositionLocked(d *amqp.Disposition) {
 	case serialLess(d.Last, d.First):
 		s.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "disposition has first %d after last %d", d.First, d.Last))
 	case d.Role == amqp.RoleReceiver:
-		d.State = trimState(d.State, maxOutcomeFootprint)
+		d.State = amqp.ShortenState(d.State, maxOutcomeFootprint)
 		missing := uint64(d.Last-d.First) + 1
 		s.outUnsettled.each(d.First, d.Last, func(id uint32, o *outDelivery) {
 			missing--

@@ -52,7 +52,7 @@ type retirement struct {
 // retirementSize is the memory of a retirement and its index entry, without its outcomes.
 const retirementSize = int64(unsafe.Sizeof(retirement{})) + 96
 
-// maxStateBytes bounds the memory for the errors and annotations in the outcomes of one transaction.
+// maxStateBytes bounds the memory for the full errors and annotations in the outcomes of one transaction.
 const maxStateBytes = 8 << 20
 
 // source indexes the retirements of one link.
@@ -149,23 +149,16 @@ func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 	s.unfinished++
 }
 
-// retainLocked charges for an outcome and returns it. Beyond the transaction's bound, it drops the outcome's details.
+// retainLocked charges for an outcome and returns it. Beyond the transaction's bound, it shortens the outcome's details.
 func (c *Conn) retainLocked(r *retirement, outcome amqp.DeliveryState) amqp.DeliveryState {
 	outcome = amqp.WithoutReserved(outcome)
+	if r.txn.stateBytes+amqp.StateFootprint(outcome) > maxStateBytes || r.budget().Exhausted() {
+		outcome = amqp.ShortenState(outcome, amqp.ShortStateBytes)
+	}
 	size := amqp.StateFootprint(outcome)
-	if budget := r.budget(); r.txn.stateBytes+size <= maxStateBytes && !budget.Exhausted() {
-		r.txn.stateBytes += size
-		r.charge += size
-		budget.Charge(size)
-		return outcome
-	}
-	switch s := outcome.(type) {
-	case amqp.Rejected:
-		return amqp.Rejected{}
-	case amqp.Modified:
-		s.MessageAnnotations = nil
-		return s
-	}
+	r.txn.stateBytes += size
+	r.charge += size
+	r.budget().Charge(size)
 	return outcome
 }
 

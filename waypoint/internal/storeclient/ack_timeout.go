@@ -342,9 +342,7 @@ func (s *subscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
 	case amqp.Rejected:
 		hasFailed = true
 		o.State = rpc.Rejected
-		if !s.memory.full() {
-			o.Encoded = encodeOutcome(state)
-		}
+		o.Encoded = encodeOutcome(state, s.outcomeLimit())
 		s.unsentLate = append(s.unsentLate, o)
 	case amqp.Modified, amqp.Released, amqp.TransactionalState: // a transaction with a late outcome rolls back
 		hasFailed = true

@@ -121,10 +121,10 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	case amqp.Rejected:
 		o.State = rpc.Rejected
 		if v.Error != nil {
-			o.Encoded = encodeOutcome(v)
+			o.Encoded = encodeOutcome(v, s.outcomeLimit())
 		}
 	case amqp.Modified:
-		setModified(&o, v)
+		setModified(&o, v, s.outcomeLimit())
 	default:
 		return false
 	}
@@ -139,9 +139,6 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	}
 	if len(o.Encoded) > smallOutcome && d.delivered {
 		// The client chooses the size of the details, and they stay until the commit, so they count as its memory (G7).
-		if s.memory.full() {
-			o.Encoded = nil // the outcome itself must not be lost
-		}
 		d.outcomeSize = int32(len(o.Encoded))
 		s.memory.acquire(int64(d.outcomeSize))
 	}
@@ -160,8 +157,8 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	return true
 }
 
-// setModified translates a modified outcome into o.
-func setModified(o *rpc.OutcomeItem, m amqp.Modified) {
+// setModified translates a modified outcome into o, with up to limit bytes of details.
+func setModified(o *rpc.OutcomeItem, m amqp.Modified, limit int) {
 	o.State = rpc.Modified
 	if m.DeliveryFailed {
 		o.Flags |= rpc.FlagFailed
@@ -179,12 +176,12 @@ func setModified(o *rpc.OutcomeItem, m amqp.Modified) {
 	// The delay is for this retry only, so it must not stay with the message.
 	m = m.WithoutRetryDelay()
 	if len(m.MessageAnnotations) > 0 {
-		o.Encoded = encodeOutcome(m)
+		o.Encoded = encodeOutcome(m, limit)
 	}
 }
 
 // smallOutcome is the size up to which the details of an outcome are not worth charging.
-const smallOutcome = 512
+const smallOutcome = amqp.ShortStateBytes
 
 // releaseOutcome ends the charge for the details of the outcome.
 func (d *delivery) releaseOutcome() {
@@ -200,14 +197,21 @@ func (s *subscription) releaseUndelivered(d *delivery) {
 	s.settle(d, amqp.Released{})
 }
 
-// encodeOutcome returns the AMQP encoding of an outcome, or nil if it is too large to store.
-func encodeOutcome(state amqp.DeliveryState) []byte {
-	// A default outcome comes straight from the attach frame.
-	b := amqp.AppendState(nil, amqp.WithoutReserved(state))
-	if len(b) > rpc.MaxOutcomeBytes {
-		return nil
+// outcomeLimit returns how many bytes of details an outcome may keep now.
+func (s *subscription) outcomeLimit() int {
+	if s.memory.full() {
+		return smallOutcome
 	}
-	return b
+	return rpc.MaxOutcomeBytes
+}
+
+// encodeOutcome returns the AMQP encoding of an outcome, shortened to about limit bytes.
+func encodeOutcome(state amqp.DeliveryState, limit int) []byte {
+	state = amqp.WithoutReserved(state) // a default outcome comes straight from the attach frame
+	if b := amqp.AppendState(nil, state); len(b) <= limit {
+		return b
+	}
+	return amqp.AppendState(nil, amqp.ShortenState(state, limit))
 }
 
 // maybeSeen is the outcome of a delivery that the consumer may have seen and gave no outcome for (G4).

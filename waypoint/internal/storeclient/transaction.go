@@ -26,7 +26,7 @@ import (
 //
 // The tails of large messages are uploaded first, and the parts refer to the uploads.
 
-// maxRejectionBytes bounds the errors of a transaction's rejected outcomes. Later ones lose their error.
+// maxRejectionBytes bounds the errors of a transaction's rejected outcomes. Each is shortened to an equal part.
 const maxRejectionBytes = 256 << 10
 
 // transactionCounters numbers a client's transactions, and counts those in progress for Drain.
@@ -180,6 +180,12 @@ func (t *transaction) addPublishes(publishes []store.Publish) *amqp.Error {
 }
 
 func (t *transaction) addOutcomes() *amqp.Error {
+	rejections := 0
+	for _, o := range t.outcomes {
+		if _, ok := o.State.(amqp.Rejected); ok {
+			rejections++
+		}
+	}
 	rejectionBytes := 0
 	for _, o := range t.outcomes {
 		var x *pb.TransactionOutcome
@@ -196,7 +202,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 		if rejected, ok := o.State.(amqp.Rejected); ok {
 			x.Rejected = true
 			if rejected.Error != nil && rejectionBytes < maxRejectionBytes {
-				x.Encoded = encodeOutcome(rejected)
+				x.Encoded = encodeOutcome(rejected, min(maxRejectionBytes/rejections, rpc.MaxOutcomeBytes))
 				rejectionBytes += len(x.Encoded)
 			}
 		}

@@ -302,8 +302,7 @@ func truncateReason(err *amqp.Error) *amqp.Error {
 	if err == nil || (len(err.Description) <= maxReasonBytes && err.Info == nil) {
 		return err
 	}
-	short := &amqp.Error{Condition: err.Condition,
-		Description: strings.ToValidUTF8(err.Description[:min(len(err.Description), maxReasonBytes)], "")}
+	short := &amqp.Error{Condition: err.Condition, Description: amqp.ShortenText(err.Description, maxReasonBytes)}
 	// A bridge tells from the reason that another router has rejected the copy, and not its subscriber.
 	if reason, ok := err.Info["reason"].(string); ok && len(reason) <= maxReasonBytes {
 		short.Info = map[amqp.Symbol]any{"reason": strings.Clone(reason)}
