@@ -318,6 +318,8 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	}
 	login := r.cfg.Guard.LoginContext(r.cfg.LoginContext(ctx, nc), auth.ViaAMQP, nc.RemoteAddr().String())
 	cfg := r.clientConfig()
+	cfg.WidenWindow = true
+	cfg.SessionWindow = maxClientWindowFrames
 	cfg.BusyTimeout = cfg.IdleTimeout * 5 / 2 // by default 150 s (G16)
 	cfg.Authenticate, cfg.TLS, cfg.Properties = r.authentication(login), r.cfg.ClientTLS, r.openProperties(scheme)
 	cfg.OfferedCapabilities = []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay}
@@ -360,8 +362,11 @@ func (r *Router) clientConfig() endpoint.Config {
 	}
 }
 
-// clientWindow bounds the bytes that a client may still send after its session is throttled.
+// clientWindow bounds the bytes that a client may still send after its session is throttled, while memory is short.
 const clientWindow = 1 << 20
+
+// maxClientWindowFrames is just enough for a message of 256 MiB in frames of 64 KiB, which are the default maximums.
+const maxClientWindowFrames = 4200
 
 // serveEdge serves the connection of an edge router, which is drained like a client's.
 func (r *Router) serveEdge(ctx context.Context, nc net.Conn) {

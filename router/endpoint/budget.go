@@ -124,6 +124,14 @@ func (b *Budget) Crowded() bool {
 	return b.Held() >= b.limit/16 || !b.HasRoom(turnHeadroom)
 }
 
+// spare returns how many bytes can be charged before any user is Crowded. It is 0 for a nil Budget.
+func (b *Budget) spare() int64 {
+	if b == nil {
+		return 0
+	}
+	return max(b.limit/2-b.used.Load(), 0)
+}
+
 // Charge adds n bytes to the usage. It never blocks, and may exceed the limit.
 func (b *Budget) Charge(n int64) {
 	b.use(n)

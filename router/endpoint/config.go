@@ -64,6 +64,8 @@ type Config struct {
 	// WindowBytes additionally limits the session window to about this many bytes, estimated from recent frame sizes. A
 	// Stream under backpressure can still grow by this amount. Zero means no limit.
 	WindowBytes int64
+	// WidenWindow adds half of the Budget's spare memory to WindowBytes, whenever a window is renewed.
+	WidenWindow bool
 
 	// IdleTimeout is how long the peer may send nothing before the connection is closed. Half of it is advertised
 	// (2.4.5). The default is 60 seconds; a negative value disables it.

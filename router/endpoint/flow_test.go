@@ -328,6 +328,22 @@ func TestWindowIsRenewed(t *testing.T) {
 	})
 }
 
+func TestG07WindowIsWideOnlyWhileMemoryIsSpare(t *testing.T) {
+	const frameSize, limit = 64 << 10, 16 << 20
+	cfg := Config{Budget: NewBudget(limit), MaxFrameSize: frameSize, WindowBytes: minWindow * frameSize, WidenWindow: true}
+	runScript(t, cfg, false, &recorder{}, func(peer *testPeer) {
+		peer.hello(nil)
+		if b, want := peer.begin(0), uint32(minWindow+limit/4/frameSize); b.IncomingWindow != want {
+			t.Errorf("with all memory free: got a window of %d, want %d", b.IncomingWindow, want)
+		}
+		cfg.Budget.Charge(limit / 2)
+		defer cfg.Budget.Release(limit / 2)
+		if b := peer.begin(1); b.IncomingWindow != minWindow {
+			t.Errorf("with half of the memory in use: got a window of %d, want %d", b.IncomingWindow, minWindow)
+		}
+	})
+}
+
 func settledTransfer(id uint32) *amqp.Transfer {
 	tr := transfer(id)
 	tr.Settled = amqp.Some(true)

@@ -13,6 +13,13 @@ import (
 // a window sized for the largest frames would throttle a peer that sends small messages. The window is therefore
 // Config.WindowBytes divided by the recent frame size.
 //
+// A small window limits a distant peer to that many bytes per round trip, and Proton copies all of a large message each time
+// that the window reopens. So Config.WidenWindow adds half of the spare memory. Growing the window as TCP does was rejected: the
+// first round trips cost Proton the most, and a peer that has sent a few MiB holds the full window anyway.
+//
+// Many sessions can be granted the same spare memory. If they all use it, the Budget becomes crowded. New windows are then small,
+// and the readers of Streams that are too far ahead pause.
+//
 // A granted window is never reduced, because some peers then underflow an unsigned counter.
 
 // incomingWindow is the state of a session's incoming window. The backpressure counters are updated by Taps on other
@@ -33,6 +40,7 @@ type incomingWindow struct {
 type backpressure struct {
 	lagging atomic.Int32 // Streams with a lagging Tap, plus Throttle calls; the window is not renewed while positive
 	overrun atomic.Int32 // Streams with an overrun Tap; the reader pauses while positive
+	drained atomic.Int64 // bytes that lagging Taps have read
 }
 
 // Backpressured reports whether the engine may be keeping the peer from sending on this session, by not renewing its
@@ -65,6 +73,7 @@ func (c *Conn) UnlimitWindows() {
 	defer c.mu.Unlock()
 	c.cfg.SessionWindow = unlimitedWindow
 	c.cfg.WindowBytes = 0
+	c.cfg.WidenWindow = false
 }
 
 // Throttle stops renewing the session's incoming window, from a call with true until a matching one with false. Calls nest.
@@ -123,7 +132,11 @@ func (s *Session) targetWindowLocked() uint32 {
 			s.sampleBytes = 0
 		}
 	}
-	frames := max(uint64(cfg.WindowBytes)/s.avgPayload, minWindow)
+	bytes := cfg.WindowBytes
+	if cfg.WidenWindow {
+		bytes += cfg.Budget.spare() / 2
+	}
+	frames := max(uint64(bytes)/s.avgPayload, minWindow)
 	return uint32(min(frames, uint64(cfg.SessionWindow)))
 }
 
@@ -134,14 +147,19 @@ func (s *Session) mustPauseLocked() bool {
 	return s.paused
 }
 
-// readsAheadLocked reports whether the reader should buffer a Stream that is too far ahead instead of pausing. A peer with
-// unlimited windows may have written a whole message in front of the flow that its own consumer needs to receive that
-// message, so pausing would deadlock. Buffering stops when the Budget is crowded.
+// readsAheadLocked reports whether the reader should buffer a Stream that is too far ahead instead of pausing. Buffering stops
+// when the Budget is crowded.
 func (c *Conn) readsAheadLocked() bool {
-	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.Crowded() {
+	switch {
+	case c.cfg.Budget == nil || c.cfg.Budget.Crowded():
 		return false
+	case c.cfg.SessionWindow == unlimitedWindow:
+		// The peer may have written a whole message in front of the flow that its own consumer needs to receive that
+		// message, so pausing would deadlock.
+		return c.hasLinkLocked(func(l *link) bool { return l.snd != nil })
 	}
-	return c.hasLinkLocked(func(l *link) bool { return l.snd != nil })
+	// A widened window ends before the memory does. Reading to its end keeps the connection's other sessions going.
+	return c.cfg.WidenWindow
 }
 
 func (c *Conn) hasLinkLocked(match func(*link) bool) bool {
@@ -151,16 +169,17 @@ func (c *Conn) hasLinkLocked(match func(*link) bool) bool {
 }
 
 // awaitTaps blocks until the lagging Taps of rd.pausedSession advance or the reader is interrupted. A paused reader
-// cannot detect a dead peer, so the session fails after Config.WriteTimeout.
+// cannot detect a dead peer, so the session fails if they read nothing for Config.WriteTimeout.
 func (rd *reader) awaitTaps() {
 	c, s := rd.c, rd.pausedSession
+	drained := s.drained.Load()
 	select {
 	case <-c.stop:
 	case <-c.interrupt:
 	case <-time.After(c.cfg.WriteTimeout):
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if s.mustPauseLocked() {
+		if s.mustPauseLocked() && s.drained.Load() == drained {
 			s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 				"no receiver has read any of the message for %v", c.cfg.WriteTimeout))
 		}

@@ -116,6 +116,9 @@ func (t *Tap) take(n int) (b []byte, m *Message, unblocked bool) {
 	b = b[:min(n, len(b))]
 	m = p.m.Retain()
 	t.pos += int64(len(b))
+	if t.lagging {
+		st.pressure.drained.Add(int64(len(b)))
+	}
 	if st.receiver == nil {
 		t.maxLag = st.maxLag // a Feed starts reading ahead only once its delivery is being written
 	}
