@@ -8,11 +8,15 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // deadLetterPublisher publishes dead letters and requeued messages for the shard leaders on this node. It uses the
@@ -23,7 +27,7 @@ type deadLetterPublisher struct{ w *Waypoint }
 // which is available as soon as a shard is. That replica may lag, so it also consults the policy that the waypoint
 // client has acknowledged.
 func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause) string {
-	expired := cause == model.CauseExpired || cause == model.CauseMaxAge
+	expired := isExpiry(cause)
 	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
 		if to := policy.DeadLetterAddressFor(address, expired); to != "" {
 			return to
@@ -37,7 +41,59 @@ func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause
 	}
 }
 
+// CheckDeadLetter keeps a user from reading an address through the dead letters of a backlog that it has set up (G13).
+func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error {
+	guard := m.w.cfg.Guard
+	user := cur.Payer // the owner of a subscription, or the creator of a queue
+	isQueue := cur.Owner == model.QueueOwner
+	switch {
+	case user == auth.Anonymous, user == model.BridgeUser, user == model.QueueOwner:
+		return nil // these are not users, and have no roles to lose
+	case !guard.Required() && guard.UserID(user) == "":
+		return nil // without logins, an operator may invent an owner
+	case isQueue && !m.creatorCanCause(cur, cause):
+		return nil
+	case !m.hasLease():
+		// This node may have missed a change of the roles. Either decision could be wrong, and neither can be undone.
+		return errNoLease
+	}
+	permissions := guard.User(user)
+	queue := model.DeadLetterQueue(to, cur.Owner, address)
+	// A user's own queue counts even while the user is removed or has no roles, because it may return with only that.
+	isOwn := !isQueue && queue != to
+	mayReadQueue := isOwn || permissions.Check(auth.Receive, queue) == nil
+	if mayReadQueue && permissions.Check(auth.Receive, address) != nil {
+		return move.ErrDenied
+	}
+	return nil
+}
+
+// creatorCanCause reports whether the creator of a queue can bring about a dead letter alone.
+func (m deadLetterPublisher) creatorCanCause(queue *shard.Cursor, cause model.Cause) bool {
+	if !isExpiry(cause) {
+		return false // it takes a consumer or an operator
+	}
+	// The creator may merely have been the first to use a queue that the policy declares.
+	s := m.w.meta.machine.Named(&pb.SubscriptionRef{Id: queue.Sub})
+	return s == nil || s.IsDefinedByClient() // the local replica of meta may lag
+}
+
+func isExpiry(cause model.Cause) bool {
+	return cause == model.CauseExpired || cause == model.CauseMaxAge
+}
+
+// hasLease reports whether this node has every change of the users and roles that meta has confirmed.
+func (m deadLetterPublisher) hasLease() bool {
+	select {
+	case <-m.w.clientReady:
+		return m.w.client.PartitionedFor() == 0
+	default:
+		return false
+	}
+}
+
 var (
+	errNoLease        = errors.New("the shard's leader cannot check permissions without a lease from meta; see `posthouse cluster status`")
 	errNotStored      = errors.New("the address has no queue, and no durable subscription that selects the message")
 	errTargetGone     = errors.New("its subscription no longer exists, or no longer takes its address; requeue it to an address with --to")
 	errOutcomeUnknown = errors.New("the outcome of the publish is unknown")

@@ -73,6 +73,12 @@ var mutants = []mutant{
 		assertion: `want the user's subscription and queue`,
 	},
 	{
+		name: "dead-letters-ignore-permissions", guarantee: "G13",
+		edits: []edit{{"waypoint/deadletters.go", `return move.ErrDenied`, `_ = move.ErrDenied`}},
+		pkg:   "./cmd/posthouse/internal/node", test: "TestG13DeadLettersFollowThePermission",
+		assertion: `revoked: the message was moved`,
+	},
+	{
 		name: "outage-rejects-publishes", guarantee: "G16",
 		edits: []edit{{"router/internal/forward/publisher/route.go", `m.wait = r.wait`, ``}},
 		pkg:   "./router", test: "TestG16PublishesWaitThroughAnOutageInOrder",

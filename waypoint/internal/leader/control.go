@@ -1,6 +1,8 @@
 package leader
 
 import (
+	"errors"
+
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
@@ -8,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -108,8 +111,11 @@ func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint6
 		return false
 	}
 	sub := cur.Sub
-	address := cur.AddressOf(m.Address)
-	to := model.DeadLetterQueue(c.cfg.Mover.DeadLetterAddress(address, model.CauseOperator), cur.Owner, address)
+	to, err := c.skipDestination(cur, m.Address)
+	if err != nil {
+		reply(nil, err)
+		return true
+	}
 	c.deadLetters.skip(c.links.openCursor(sub), &m, func(err error) {
 		if err != nil {
 			reply(nil, err)
@@ -119,6 +125,16 @@ func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint6
 		reply(&pb.DropMessagesResponse{Total: after.ByCause[model.CauseOperator].Messages, DeadLetterAddress: to}, nil)
 	})
 	return true
+}
+
+// skipDestination returns the dead-letter queue for a message that an operator skips, or "" if it is dropped instead.
+// storedAddress is the address in the message's record.
+func (e *env) skipDestination(cur *shard.Cursor, storedAddress string) (string, error) {
+	to, err := move.Destination(e.cfg.Mover, cur, cur.AddressOf(storedAddress), model.CauseOperator)
+	if err != nil && !errors.Is(err, move.ErrDenied) {
+		return "", &rpc.UnavailableError{Text: err.Error()}
+	}
+	return to, nil
 }
 
 // pause handles pb.PauseRequest, which also resumes.

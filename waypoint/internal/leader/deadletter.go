@@ -76,7 +76,7 @@ type moveState struct {
 type pendingMove struct {
 	cause   model.Cause
 	request *requeue // the operator's request that waits for it, or nil
-	stored  bool     // its destination has it; false if it has turned out to have no dead-letter address
+	stored  bool     // its destination has it; false if it has turned out to have none
 }
 
 func newDeadLetters(e *env, d *dispatcher, links *linkManager) *deadLetters {
@@ -377,6 +377,10 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 	if !d.dispatcher.isLive(c) || c.seeks != job.Seeks {
 		return // its moves were abandoned, and its requeues answered
 	}
+	if job.Denied > 0 {
+		d.log.Warn("dropping dead letters, because the user may not receive from their address; "+
+			"grant the permission, or remove the subscription", "subscription", c.name, "user", c.payer, "messages", job.Denied)
+	}
 	var failure error
 	for _, m := range job.Moves {
 		pending, ok := s.toMove.Get(m.Seq)
@@ -395,8 +399,10 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 			d.dispatcher.release(c, c.find(m.Seq))
 			continue
 		}
-		d.metrics.DeadLetters.WithLabelValues(m.Cause.String()).Inc()
-		// The destination has the message. It stays withheld until the next batch drops it here.
+		if !m.Discarded {
+			d.metrics.DeadLetters.WithLabelValues(m.Cause.String()).Inc()
+		}
+		// The message stays withheld until the next batch drops it here.
 		s.toDrop.Set(m.Seq, pendingMove{cause: m.Cause, stored: !m.Discarded})
 		if !s.hasMoved {
 			s.hasMoved = true

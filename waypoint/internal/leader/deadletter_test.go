@@ -19,6 +19,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // fakeMover stores moved messages and deduplicates them by key.
@@ -27,6 +28,7 @@ type fakeMover struct {
 	to      string // the dead-letter address; "" if there is none
 	expired bool   // expired messages are moved too
 	fail    error
+	check   error // the result of CheckDeadLetter
 	got     []move.Message
 	seen    map[model.DedupKey]bool
 	sent    int
@@ -41,6 +43,12 @@ func (o *fakeMover) DeadLetterAddress(_ string, cause model.Cause) string {
 		return ""
 	}
 	return o.to
+}
+
+func (o *fakeMover) CheckDeadLetter(*shard.Cursor, string, string, model.Cause) error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.check
 }
 
 func (o *fakeMover) Move(_ context.Context, list []move.Message) []error {
@@ -160,6 +168,35 @@ func TestDeadLettersSurviveFailover(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A move waits while the permission is unknown. The next leader checks it again, and drops the message.
+func TestG13PendingDeadLetterIsCheckedAgain(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{})
+		worker := ts.connect("r1", 1)
+		worker.publishValues("jobs", "rejected", "skipped")
+		worker.attach(sub, 1, 1)
+		sent := wantSeqs(t, worker, "1")
+		mover.set(func(m *fakeMover) { m.check = errors.New("no lease") })
+		worker.outcome(sub, 1, rpc.Rejected, 0, sent...)
+		ts.sleep(time.Minute)
+		ts.wantPending(sub, span(1, 2))
+
+		ts.restart()
+		mover.set(func(m *fakeMover) { m.check = move.ErrDenied })
+		ts.sleep(time.Minute)
+		ts.wantPending(sub, []uint64{2})
+
+		skip := &pb.DropMessagesRequest{Sub: sub, Seq: 2}
+		preview := new(pb.DryRunDropResponse)
+		ts.request(&pb.DryRunDropRequest{Drop: skip}, preview)
+		if done := ts.dropMessages(skip); preview.DeadLetterAddress != "" || done.DeadLetterAddress != "" {
+			t.Errorf("skip reports a move: the preview is %+v, and the result %+v", preview, done)
+		}
+		ts.wantPending(sub, nil)
+		ts.wantMoved(mover, "")
+	})
 }
 
 // A dead letter is stored once even if the leader fails before it commits the drop.

@@ -232,8 +232,13 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 		}
 	}
 	if req.Seq != 0 && !req.Erase && movesDrops(in.cfg, cur.Name, cur.StoredAddresses(), model.CauseOperator) {
-		to := in.cfg.Mover.DeadLetterAddress(cur.StoredAddresses(), model.CauseOperator)
-		response.DeadLetterAddress = model.DeadLetterQueue(to, cur.Owner, cur.StoredAddresses())
+		if m, found := in.limiter.FindMessage(new(batch.Batch), &cur, req.Seq); found {
+			response.DeadLetterAddress, err = in.skipDestination(&cur, m.Address)
+		}
+	}
+	if err != nil {
+		reply(nil, err)
+		return
 	}
 	reply(response, nil)
 }

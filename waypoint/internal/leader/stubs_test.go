@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // withStubs fills in what a node provides and the test has not set.
@@ -57,6 +58,8 @@ func withStubs(c Config) Config {
 type noMover struct{}
 
 func (noMover) DeadLetterAddress(string, model.Cause) string { return "" }
+
+func (noMover) CheckDeadLetter(*shard.Cursor, string, string, model.Cause) error { return nil }
 
 func (noMover) Move(_ context.Context, messages []MovedMessage) []error {
 	return make([]error, len(messages))

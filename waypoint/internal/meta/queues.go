@@ -34,6 +34,11 @@ const (
 // autoCreated reports whether s is an auto-created queue.
 func (s *Subscription) autoCreated() bool { return s.Identity.Queue && s.CreatedBy == createdByLink }
 
+// IsDefinedByClient reports whether a client has made the address of s a queue, or has chosen its limits.
+func (s *Subscription) IsDefinedByClient() bool {
+	return s.autoCreated() || s.ClientLimits != model.Limits{}
+}
+
 // isRetiring reports whether s is a queue that will be removed, or put back into service if it is still in use.
 func (s *Subscription) isRetiring() bool {
 	return s.Identity.Queue && s.State == Active && (!s.HasInterest || s.Retiring)

@@ -32,6 +32,7 @@ type Job struct {
 	Seeks   uint64 // the generation in which the moves began
 	Now     int64  // Unix milliseconds
 	Moves   []Item
+	Denied  int // a result: how many of Moves are discarded because of ErrDenied
 }
 
 // Item is one message of a Job.
@@ -39,7 +40,7 @@ type Item struct {
 	Seq       uint64
 	Cause     model.Cause
 	To        string // only for a requeue; "" means the subscription that the dead letter came from
-	Discarded bool   // the message has no dead-letter address, and is dropped without being published
+	Discarded bool   // the message has no Destination, and is dropped without being published
 	Err       error  // the result
 }
 
@@ -89,11 +90,17 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 	address := j.Cursor.AddressOf(stored.Address)
 	to := m.To
 	if m.Cause != model.CauseRequeued {
-		if to = mover.DeadLetterAddress(address, m.Cause); to == "" {
-			m.Discarded = true // the policy has changed, or differs among the addresses of a pattern
+		// Each attempt decides again, so a revocation also stops pending moves, and those that a new leader repeats.
+		to, err = Destination(mover, &j.Cursor, address, m.Cause)
+		if errors.Is(err, ErrDenied) {
+			j.Denied++
+		} else if err != nil {
+			return Message{}, err
+		}
+		if to == "" {
+			m.Discarded = true // it is denied, or the policy has changed or differs among the addresses of a pattern
 			return Message{}, nil
 		}
-		to = model.DeadLetterQueue(to, j.Cursor.Owner, address)
 	}
 	user := rpc.MovedFor + j.Cursor.Payer
 	// The key depends only on replicated state, so a new leader that repeats the move uses the same one.

@@ -6,9 +6,11 @@ package move
 
 import (
 	"context"
+	"errors"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // Mover publishes messages to other addresses on a Leader's behalf.
@@ -16,9 +18,28 @@ type Mover interface {
 	// DeadLetterAddress returns where a subscription on address sends the messages that it drops for cause, or "" if it
 	// discards them. model.DeadLetterQueue turns the result into the address of a queue. It must not block.
 	DeadLetterAddress(address string, cause model.Cause) string
+	// CheckDeadLetter returns ErrDenied if a subscription must not move a message of address to the dead-letter
+	// address to. Any other error means that this cannot be decided yet. It must not block.
+	CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error
 	// Move publishes messages in order and returns one error for each, which is nil if the message was stored. It may
 	// block until ctx is done.
 	Move(ctx context.Context, messages []Message) []error
+}
+
+// ErrDenied means that a dead letter would give a user a message that the user may not receive (G13).
+var ErrDenied = errors.New("the user may not receive from the message's address")
+
+// Destination returns the dead-letter queue for a message of address that a subscription drops for cause. It returns ""
+// if there is none, or with an error of Mover.CheckDeadLetter.
+func Destination(mover Mover, cur *shard.Cursor, address string, cause model.Cause) (string, error) {
+	to := mover.DeadLetterAddress(address, cause)
+	if to == "" {
+		return "", nil
+	}
+	if err := mover.CheckDeadLetter(cur, address, to, cause); err != nil {
+		return "", err
+	}
+	return model.DeadLetterQueue(to, cur.Owner, address), nil
 }
 
 // Message is a message for Mover.Move to publish.
