@@ -28,6 +28,8 @@ const (
 	CauseUpstream
 	CauseFarUpstream
 	CauseSuperseded // last-value replaced it with a newer message; statistics count it apart from the drops
+	// CauseReplaced is a message that the subscriber had not got when it replaced its subscription. It appears only in gaps.
+	CauseReplaced
 
 	// NumCauses is the length of an array indexed by Cause.
 	NumCauses = iota + 1
@@ -36,7 +38,7 @@ const (
 var causeNames = [NumCauses]string{
 	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned",
 	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other", "seek", "recovered", "restored", "disk",
-	"upstream", "far-upstream", "superseded",
+	"upstream", "far-upstream", "superseded", "replaced",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.
@@ -82,6 +84,9 @@ func (c Cause) IsUpperBound() bool {
 		return true
 	case CausePartitioned, CauseUpstream, CauseFarUpstream:
 		// The node that counted the messages did not know which subscriptions missed them.
+		return true
+	case CauseReplaced:
+		// Both subscriptions store new messages for a moment, and a link of the old one may still be acknowledging.
 		return true
 	}
 	return false

@@ -30,7 +30,7 @@ func TestGapAnnotationNamesEveryCause(t *testing.T) {
 
 func TestGapAnnotationMarksUpperBounds(t *testing.T) {
 	// These are the causes that concepts/limits.md names.
-	marked := []string{"limit-in-flight", "operator", "seek", "partitioned", "upstream", "far-upstream"}
+	marked := []string{"limit-in-flight", "operator", "seek", "partitioned", "upstream", "far-upstream", "replaced"}
 	for cause := model.Cause(1); cause < model.NumCauses; cause++ {
 		var g GapReport
 		g.Causes[cause] = 1

@@ -35,8 +35,8 @@ type Gap struct {
 // GapRange locates some of the messages of a [Gap]. Not every number in it is that of a lost message: sequence numbers are not
 // consecutive, and a node merges ranges when it has more than 16.
 type GapRange struct {
-	// From and Through are inclusive bounds on the messages' [Delivery.Sequence]. Messages of CauseUpstream and CauseFarUpstream
-	// never had one in this cluster, so their bounds say only where the loss became known.
+	// From and Through are inclusive bounds on the messages' [Delivery.Sequence]. For CauseUpstream, CauseFarUpstream and
+	// CauseReplaced they say only where the loss became known.
 	From    uint64 `json:"from"`
 	Through uint64 `json:"through"`
 	// Messages is the number of lost messages.
@@ -66,6 +66,7 @@ const (
 	CauseRestored      Cause = "restored"        // the cluster was restored from a backup
 	CauseUpstream      Cause = "upstream"        // a cluster that forwards to this one dropped it; the count is an upper bound
 	CauseFarUpstream   Cause = "far-upstream"    // the same, at a cluster that forwards to that one
+	CauseReplaced      Cause = "replaced"        // it was in a subscription that this one replaced; the count is an upper bound
 	CauseDisconnected  Cause = "disconnected"    // it was published while a consumer without a durable subscription reconnected
 	CauseRemoved       Cause = "removed"         // the durable subscription was removed, or expired, while its consumer reconnected
 )

@@ -218,6 +218,7 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 		}
 	}
 	b.Cmd.DeleteCursor = append(b.Cmd.DeleteCursor, req.End...)
+	b.Cmd.ReportReplaced = append(b.Cmd.ReportReplaced, req.ReportReplaced...)
 	// Meta asked for these deletions on older information, so the leader checks again. A prepared transaction that will
 	// store messages in the topic also keeps the cursor.
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {

@@ -12,7 +12,8 @@ import (
 
 // lifecycle takes each subscription through its steps:
 //
-//	creating:    start cursor (shard), add interest (meta), wait for routers, seek to its start (shard), activate (meta)
+//	creating:    start cursor (shard), add interest (meta), wait for routers, seek to its start (shard),
+//	             report the backlog that it replaces (shards), activate (meta)
 //	editing:     add interest (meta), wait for routers, rebind cursor (shard), finish and remove the old interest (meta)
 //	removing:    remove interest (meta), wait for routers, end cursor (shard), delete record (meta)
 //	idle queue:  remove interest (meta), wait for routers, end cursor if idle (shard), then removing
@@ -58,7 +59,7 @@ func (lc *lifecycle) isOrphan(id uint64) bool {
 // task exists while a subscription has steps left. It is busy while a step is in progress.
 type task struct {
 	busy        bool
-	lastFailure string // why a rebind or the seek of a history last failed, so that each reason is logged once
+	lastFailure string // why the step last failed, so that each reason is logged once
 }
 
 // advance starts a subscription's next step, unless one is in progress, and retries the requests that are parked on it.
@@ -97,7 +98,9 @@ func (lc *lifecycle) advance(id uint64) {
 		// The interest is committed. The subscription becomes active once no router with a lease can bypass it (G2).
 		lc.whenEpochAcked(t, s, func() {
 			lc.seekToStart(t, s, func() {
-				lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
+				lc.reportReplaced(t, s, func() {
+					lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
+				})
 			})
 		})
 	case s.Pending != nil && s.State != Removing:

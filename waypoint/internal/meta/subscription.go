@@ -134,6 +134,12 @@ func (s *Subscription) loss() (m rpc.PartitionLoss) {
 	return m
 }
 
+// unackedLoss returns how many messages of s.Losses the subscriber has not acknowledged.
+func (s *Subscription) unackedLoss() uint64 {
+	total := s.loss().AtMost
+	return total - min(total, s.AckedLoss.AtMost)
+}
+
 // routerID identifies one incarnation of a router.
 type routerID struct {
 	Router      string

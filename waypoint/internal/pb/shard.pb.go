@@ -73,6 +73,7 @@ type ShardCommand struct {
 	DeleteSource       []uint64                   `protobuf:"varint,36,rep,packed,name=delete_source,json=deleteSource,proto3" json:"delete_source,omitempty"`
 	Fork               []*ShardFork               `protobuf:"bytes,39,rep,name=fork,proto3" json:"fork,omitempty"`
 	Rebind             []*ShardRebind             `protobuf:"bytes,40,rep,name=rebind,proto3" json:"rebind,omitempty"`
+	ReportReplaced     []*ShardReportReplaced     `protobuf:"bytes,41,rep,name=report_replaced,json=reportReplaced,proto3" json:"report_replaced,omitempty"`
 	MinVersion         uint32                     `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -391,6 +392,13 @@ func (x *ShardCommand) GetFork() []*ShardFork {
 func (x *ShardCommand) GetRebind() []*ShardRebind {
 	if x != nil {
 		return x.Rebind
+	}
+	return nil
+}
+
+func (x *ShardCommand) GetReportReplaced() []*ShardReportReplaced {
+	if x != nil {
+		return x.ReportReplaced
 	}
 	return nil
 }
@@ -1827,6 +1835,60 @@ func (x *ShardRecover) GetCause() uint32 {
 	return 0
 }
 
+// ShardReportReplaced adds the backlog of a replaced subscription to the gap of its successor, sub. A repetition adds only
+// what exceeds the earlier number of messages.
+type ShardReportReplaced struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Messages      uint64                 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardReportReplaced) Reset() {
+	*x = ShardReportReplaced{}
+	mi := &file_shard_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardReportReplaced) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardReportReplaced) ProtoMessage() {}
+
+func (x *ShardReportReplaced) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardReportReplaced.ProtoReflect.Descriptor instead.
+func (*ShardReportReplaced) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *ShardReportReplaced) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *ShardReportReplaced) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
 // ShardRename changes a subscription's name.
 type ShardRename struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1838,7 +1900,7 @@ type ShardRename struct {
 
 func (x *ShardRename) Reset() {
 	*x = ShardRename{}
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1850,7 +1912,7 @@ func (x *ShardRename) String() string {
 func (*ShardRename) ProtoMessage() {}
 
 func (x *ShardRename) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1863,7 +1925,7 @@ func (x *ShardRename) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRename.ProtoReflect.Descriptor instead.
 func (*ShardRename) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{23}
+	return file_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ShardRename) GetSub() uint64 {
@@ -1891,7 +1953,7 @@ type ShardRefusalRecord struct {
 
 func (x *ShardRefusalRecord) Reset() {
 	*x = ShardRefusalRecord{}
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +1965,7 @@ func (x *ShardRefusalRecord) String() string {
 func (*ShardRefusalRecord) ProtoMessage() {}
 
 func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +1978,7 @@ func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRefusalRecord.ProtoReflect.Descriptor instead.
 func (*ShardRefusalRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{24}
+	return file_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShardRefusalRecord) GetRefusal() *Refusal {
@@ -1952,7 +2014,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1964,7 +2026,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1977,7 +2039,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25}
+	return file_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ShardStatus) GetPaused() int64 {
@@ -2063,7 +2125,7 @@ type ShardHeaderRecord struct {
 
 func (x *ShardHeaderRecord) Reset() {
 	*x = ShardHeaderRecord{}
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2075,7 +2137,7 @@ func (x *ShardHeaderRecord) String() string {
 func (*ShardHeaderRecord) ProtoMessage() {}
 
 func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2088,7 +2150,7 @@ func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardHeaderRecord.ProtoReflect.Descriptor instead.
 func (*ShardHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{26}
+	return file_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShardHeaderRecord) GetLastSeq() uint64 {
@@ -2175,7 +2237,7 @@ type ShardTopicRecord struct {
 
 func (x *ShardTopicRecord) Reset() {
 	*x = ShardTopicRecord{}
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2187,7 +2249,7 @@ func (x *ShardTopicRecord) String() string {
 func (*ShardTopicRecord) ProtoMessage() {}
 
 func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2200,7 +2262,7 @@ func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTopicRecord.ProtoReflect.Descriptor instead.
 func (*ShardTopicRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27}
+	return file_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardTopicRecord) GetAddress() []byte {
@@ -2336,7 +2398,7 @@ type ShardCursorRecord struct {
 
 func (x *ShardCursorRecord) Reset() {
 	*x = ShardCursorRecord{}
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2348,7 +2410,7 @@ func (x *ShardCursorRecord) String() string {
 func (*ShardCursorRecord) ProtoMessage() {}
 
 func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2361,7 +2423,7 @@ func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28}
+	return file_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ShardCursorRecord) GetTopic() uint64 {
@@ -2567,7 +2629,7 @@ type ShardLossRecord struct {
 
 func (x *ShardLossRecord) Reset() {
 	*x = ShardLossRecord{}
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2579,7 +2641,7 @@ func (x *ShardLossRecord) String() string {
 func (*ShardLossRecord) ProtoMessage() {}
 
 func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2592,7 +2654,7 @@ func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLossRecord.ProtoReflect.Descriptor instead.
 func (*ShardLossRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{29}
+	return file_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ShardLossRecord) GetSince() int64 {
@@ -2665,7 +2727,7 @@ type ShardDeliveriesRecord struct {
 
 func (x *ShardDeliveriesRecord) Reset() {
 	*x = ShardDeliveriesRecord{}
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2677,7 +2739,7 @@ func (x *ShardDeliveriesRecord) String() string {
 func (*ShardDeliveriesRecord) ProtoMessage() {}
 
 func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2690,7 +2752,7 @@ func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDeliveriesRecord.ProtoReflect.Descriptor instead.
 func (*ShardDeliveriesRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{30}
+	return file_shard_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ShardDeliveriesRecord) GetCount() uint32 {
@@ -2741,7 +2803,7 @@ type ShardAnnotationsRecord struct {
 
 func (x *ShardAnnotationsRecord) Reset() {
 	*x = ShardAnnotationsRecord{}
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2753,7 +2815,7 @@ func (x *ShardAnnotationsRecord) String() string {
 func (*ShardAnnotationsRecord) ProtoMessage() {}
 
 func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2766,7 +2828,7 @@ func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAnnotationsRecord.ProtoReflect.Descriptor instead.
 func (*ShardAnnotationsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{31}
+	return file_shard_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ShardAnnotationsRecord) GetVersion() uint32 {
@@ -2807,7 +2869,7 @@ type ShardStreamRecord struct {
 
 func (x *ShardStreamRecord) Reset() {
 	*x = ShardStreamRecord{}
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2819,7 +2881,7 @@ func (x *ShardStreamRecord) String() string {
 func (*ShardStreamRecord) ProtoMessage() {}
 
 func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2832,7 +2894,7 @@ func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStreamRecord.ProtoReflect.Descriptor instead.
 func (*ShardStreamRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{32}
+	return file_shard_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ShardStreamRecord) GetRouter() string {
@@ -2889,7 +2951,7 @@ type ShardPartsRecord struct {
 
 func (x *ShardPartsRecord) Reset() {
 	*x = ShardPartsRecord{}
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2901,7 +2963,7 @@ func (x *ShardPartsRecord) String() string {
 func (*ShardPartsRecord) ProtoMessage() {}
 
 func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2914,7 +2976,7 @@ func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPartsRecord.ProtoReflect.Descriptor instead.
 func (*ShardPartsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{33}
+	return file_shard_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ShardPartsRecord) GetId() uint64 {
@@ -2955,7 +3017,7 @@ type ShardDedupPageRecord struct {
 
 func (x *ShardDedupPageRecord) Reset() {
 	*x = ShardDedupPageRecord{}
-	mi := &file_shard_proto_msgTypes[34]
+	mi := &file_shard_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2967,7 +3029,7 @@ func (x *ShardDedupPageRecord) String() string {
 func (*ShardDedupPageRecord) ProtoMessage() {}
 
 func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[34]
+	mi := &file_shard_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2980,7 +3042,7 @@ func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDedupPageRecord.ProtoReflect.Descriptor instead.
 func (*ShardDedupPageRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{34}
+	return file_shard_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ShardDedupPageRecord) GetTopic() uint64 {
@@ -3035,7 +3097,7 @@ type ShardFork_Record struct {
 
 func (x *ShardFork_Record) Reset() {
 	*x = ShardFork_Record{}
-	mi := &file_shard_proto_msgTypes[35]
+	mi := &file_shard_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3047,7 +3109,7 @@ func (x *ShardFork_Record) String() string {
 func (*ShardFork_Record) ProtoMessage() {}
 
 func (x *ShardFork_Record) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[35]
+	mi := &file_shard_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3088,7 +3150,7 @@ type ShardPrepend_Source struct {
 
 func (x *ShardPrepend_Source) Reset() {
 	*x = ShardPrepend_Source{}
-	mi := &file_shard_proto_msgTypes[36]
+	mi := &file_shard_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3100,7 +3162,7 @@ func (x *ShardPrepend_Source) String() string {
 func (*ShardPrepend_Source) ProtoMessage() {}
 
 func (x *ShardPrepend_Source) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[36]
+	mi := &file_shard_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3156,7 +3218,7 @@ type ShardPrepend_Message struct {
 
 func (x *ShardPrepend_Message) Reset() {
 	*x = ShardPrepend_Message{}
-	mi := &file_shard_proto_msgTypes[37]
+	mi := &file_shard_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3168,7 +3230,7 @@ func (x *ShardPrepend_Message) String() string {
 func (*ShardPrepend_Message) ProtoMessage() {}
 
 func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[37]
+	mi := &file_shard_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3281,7 +3343,7 @@ type ShardTopicRecord_Fork struct {
 
 func (x *ShardTopicRecord_Fork) Reset() {
 	*x = ShardTopicRecord_Fork{}
-	mi := &file_shard_proto_msgTypes[38]
+	mi := &file_shard_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3293,7 +3355,7 @@ func (x *ShardTopicRecord_Fork) String() string {
 func (*ShardTopicRecord_Fork) ProtoMessage() {}
 
 func (x *ShardTopicRecord_Fork) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[38]
+	mi := &file_shard_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3306,7 +3368,7 @@ func (x *ShardTopicRecord_Fork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTopicRecord_Fork.ProtoReflect.Descriptor instead.
 func (*ShardTopicRecord_Fork) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27, 0}
+	return file_shard_proto_rawDescGZIP(), []int{28, 0}
 }
 
 func (x *ShardTopicRecord_Fork) GetSub() uint64 {
@@ -3349,7 +3411,7 @@ type ShardCursorRecord_Holder struct {
 
 func (x *ShardCursorRecord_Holder) Reset() {
 	*x = ShardCursorRecord_Holder{}
-	mi := &file_shard_proto_msgTypes[39]
+	mi := &file_shard_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3361,7 +3423,7 @@ func (x *ShardCursorRecord_Holder) String() string {
 func (*ShardCursorRecord_Holder) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[39]
+	mi := &file_shard_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3374,7 +3436,7 @@ func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Holder.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Holder) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28, 0}
+	return file_shard_proto_rawDescGZIP(), []int{29, 0}
 }
 
 func (x *ShardCursorRecord_Holder) GetRouter() string {
@@ -3409,7 +3471,7 @@ type ShardCursorRecord_Interruption struct {
 
 func (x *ShardCursorRecord_Interruption) Reset() {
 	*x = ShardCursorRecord_Interruption{}
-	mi := &file_shard_proto_msgTypes[40]
+	mi := &file_shard_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3421,7 +3483,7 @@ func (x *ShardCursorRecord_Interruption) String() string {
 func (*ShardCursorRecord_Interruption) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[40]
+	mi := &file_shard_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3434,7 +3496,7 @@ func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Interruption.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Interruption) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28, 1}
+	return file_shard_proto_rawDescGZIP(), []int{29, 1}
 }
 
 func (x *ShardCursorRecord_Interruption) GetThrough() uint64 {
@@ -3462,7 +3524,7 @@ type ShardCursorRecord_Priority struct {
 
 func (x *ShardCursorRecord_Priority) Reset() {
 	*x = ShardCursorRecord_Priority{}
-	mi := &file_shard_proto_msgTypes[41]
+	mi := &file_shard_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3474,7 +3536,7 @@ func (x *ShardCursorRecord_Priority) String() string {
 func (*ShardCursorRecord_Priority) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Priority) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[41]
+	mi := &file_shard_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3487,7 +3549,7 @@ func (x *ShardCursorRecord_Priority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Priority.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Priority) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28, 2}
+	return file_shard_proto_rawDescGZIP(), []int{29, 2}
 }
 
 func (x *ShardCursorRecord_Priority) GetMark() uint64 {
@@ -3518,7 +3580,7 @@ type ShardCursorRecord_Coverage struct {
 
 func (x *ShardCursorRecord_Coverage) Reset() {
 	*x = ShardCursorRecord_Coverage{}
-	mi := &file_shard_proto_msgTypes[42]
+	mi := &file_shard_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3530,7 +3592,7 @@ func (x *ShardCursorRecord_Coverage) String() string {
 func (*ShardCursorRecord_Coverage) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[42]
+	mi := &file_shard_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3543,7 +3605,7 @@ func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Coverage.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Coverage) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28, 3}
+	return file_shard_proto_rawDescGZIP(), []int{29, 3}
 }
 
 func (x *ShardCursorRecord_Coverage) GetAddress() []byte {
@@ -3585,7 +3647,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xfc\x0f\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xc5\x10\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -3636,7 +3698,8 @@ const file_shard_proto_rawDesc = "" +
 	"\arecover\x18# \x01(\v2\x17.posthouse.ShardRecoverR\arecover\x12#\n" +
 	"\rdelete_source\x18$ \x03(\x04R\fdeleteSource\x12(\n" +
 	"\x04fork\x18' \x03(\v2\x14.posthouse.ShardForkR\x04fork\x12.\n" +
-	"\x06rebind\x18( \x03(\v2\x16.posthouse.ShardRebindR\x06rebind\x12\x1f\n" +
+	"\x06rebind\x18( \x03(\v2\x16.posthouse.ShardRebindR\x06rebind\x12G\n" +
+	"\x0freport_replaced\x18) \x03(\v2\x1e.posthouse.ShardReportReplacedR\x0ereportReplaced\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\xb6\x01\n" +
 	"\tShardFork\x12\x10\n" +
@@ -3759,7 +3822,10 @@ const file_shard_proto_rawDesc = "" +
 	"\tgap_cause\x18\x06 \x01(\rR\bgapCause\"4\n" +
 	"\fShardRecover\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
-	"\x05cause\x18\x02 \x01(\rR\x05cause\"3\n" +
+	"\x05cause\x18\x02 \x01(\rR\x05cause\"C\n" +
+	"\x13ShardReportReplaced\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
+	"\bmessages\x18\x02 \x01(\x04R\bmessages\"3\n" +
 	"\vShardRename\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\fR\x04name\"c\n" +
@@ -3922,7 +3988,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardFork)(nil),                      // 1: posthouse.ShardFork
@@ -3947,31 +4013,32 @@ var file_shard_proto_goTypes = []any{
 	(*ShardPrepend)(nil),                   // 20: posthouse.ShardPrepend
 	(*ShardSeek)(nil),                      // 21: posthouse.ShardSeek
 	(*ShardRecover)(nil),                   // 22: posthouse.ShardRecover
-	(*ShardRename)(nil),                    // 23: posthouse.ShardRename
-	(*ShardRefusalRecord)(nil),             // 24: posthouse.ShardRefusalRecord
-	(*ShardStatus)(nil),                    // 25: posthouse.ShardStatus
-	(*ShardHeaderRecord)(nil),              // 26: posthouse.ShardHeaderRecord
-	(*ShardTopicRecord)(nil),               // 27: posthouse.ShardTopicRecord
-	(*ShardCursorRecord)(nil),              // 28: posthouse.ShardCursorRecord
-	(*ShardLossRecord)(nil),                // 29: posthouse.ShardLossRecord
-	(*ShardDeliveriesRecord)(nil),          // 30: posthouse.ShardDeliveriesRecord
-	(*ShardAnnotationsRecord)(nil),         // 31: posthouse.ShardAnnotationsRecord
-	(*ShardStreamRecord)(nil),              // 32: posthouse.ShardStreamRecord
-	(*ShardPartsRecord)(nil),               // 33: posthouse.ShardPartsRecord
-	(*ShardDedupPageRecord)(nil),           // 34: posthouse.ShardDedupPageRecord
-	(*ShardFork_Record)(nil),               // 35: posthouse.ShardFork.Record
-	(*ShardPrepend_Source)(nil),            // 36: posthouse.ShardPrepend.Source
-	(*ShardPrepend_Message)(nil),           // 37: posthouse.ShardPrepend.Message
-	(*ShardTopicRecord_Fork)(nil),          // 38: posthouse.ShardTopicRecord.Fork
-	(*ShardCursorRecord_Holder)(nil),       // 39: posthouse.ShardCursorRecord.Holder
-	(*ShardCursorRecord_Interruption)(nil), // 40: posthouse.ShardCursorRecord.Interruption
-	(*ShardCursorRecord_Priority)(nil),     // 41: posthouse.ShardCursorRecord.Priority
-	(*ShardCursorRecord_Coverage)(nil),     // 42: posthouse.ShardCursorRecord.Coverage
-	(*Refusal)(nil),                        // 43: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 44: posthouse.ShardEndTransaction
+	(*ShardReportReplaced)(nil),            // 23: posthouse.ShardReportReplaced
+	(*ShardRename)(nil),                    // 24: posthouse.ShardRename
+	(*ShardRefusalRecord)(nil),             // 25: posthouse.ShardRefusalRecord
+	(*ShardStatus)(nil),                    // 26: posthouse.ShardStatus
+	(*ShardHeaderRecord)(nil),              // 27: posthouse.ShardHeaderRecord
+	(*ShardTopicRecord)(nil),               // 28: posthouse.ShardTopicRecord
+	(*ShardCursorRecord)(nil),              // 29: posthouse.ShardCursorRecord
+	(*ShardLossRecord)(nil),                // 30: posthouse.ShardLossRecord
+	(*ShardDeliveriesRecord)(nil),          // 31: posthouse.ShardDeliveriesRecord
+	(*ShardAnnotationsRecord)(nil),         // 32: posthouse.ShardAnnotationsRecord
+	(*ShardStreamRecord)(nil),              // 33: posthouse.ShardStreamRecord
+	(*ShardPartsRecord)(nil),               // 34: posthouse.ShardPartsRecord
+	(*ShardDedupPageRecord)(nil),           // 35: posthouse.ShardDedupPageRecord
+	(*ShardFork_Record)(nil),               // 36: posthouse.ShardFork.Record
+	(*ShardPrepend_Source)(nil),            // 37: posthouse.ShardPrepend.Source
+	(*ShardPrepend_Message)(nil),           // 38: posthouse.ShardPrepend.Message
+	(*ShardTopicRecord_Fork)(nil),          // 39: posthouse.ShardTopicRecord.Fork
+	(*ShardCursorRecord_Holder)(nil),       // 40: posthouse.ShardCursorRecord.Holder
+	(*ShardCursorRecord_Interruption)(nil), // 41: posthouse.ShardCursorRecord.Interruption
+	(*ShardCursorRecord_Priority)(nil),     // 42: posthouse.ShardCursorRecord.Priority
+	(*ShardCursorRecord_Coverage)(nil),     // 43: posthouse.ShardCursorRecord.Coverage
+	(*Refusal)(nil),                        // 44: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 45: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	43, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	44, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	4,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	5,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	6,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -3988,39 +4055,40 @@ var file_shard_proto_depIdxs = []int32{
 	17, // 14: posthouse.ShardCommand.abort_upload:type_name -> posthouse.ShardAbortUpload
 	18, // 15: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	19, // 16: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
-	23, // 17: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	44, // 18: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	24, // 17: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
+	45, // 18: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
 	20, // 19: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
 	21, // 20: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
 	22, // 21: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
 	1,  // 22: posthouse.ShardCommand.fork:type_name -> posthouse.ShardFork
 	2,  // 23: posthouse.ShardCommand.rebind:type_name -> posthouse.ShardRebind
-	35, // 24: posthouse.ShardFork.records:type_name -> posthouse.ShardFork.Record
-	3,  // 25: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
-	25, // 26: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
-	37, // 27: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
-	36, // 28: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
-	3,  // 29: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	43, // 30: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
-	3,  // 31: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	3,  // 32: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
-	38, // 33: posthouse.ShardTopicRecord.fork:type_name -> posthouse.ShardTopicRecord.Fork
-	3,  // 34: posthouse.ShardTopicRecord.earlier_end:type_name -> posthouse.ShardPosition
-	3,  // 35: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	39, // 36: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	40, // 37: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	40, // 38: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	42, // 39: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
-	41, // 40: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
-	3,  // 41: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	3,  // 42: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
-	3,  // 43: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
-	40, // 44: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	23, // 24: posthouse.ShardCommand.report_replaced:type_name -> posthouse.ShardReportReplaced
+	36, // 25: posthouse.ShardFork.records:type_name -> posthouse.ShardFork.Record
+	3,  // 26: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
+	26, // 27: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
+	38, // 28: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
+	37, // 29: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
+	3,  // 30: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
+	44, // 31: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	3,  // 32: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
+	3,  // 33: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
+	39, // 34: posthouse.ShardTopicRecord.fork:type_name -> posthouse.ShardTopicRecord.Fork
+	3,  // 35: posthouse.ShardTopicRecord.earlier_end:type_name -> posthouse.ShardPosition
+	3,  // 36: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	40, // 37: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	41, // 38: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	41, // 39: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
+	43, // 40: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
+	42, // 41: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
+	3,  // 42: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	3,  // 43: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
+	3,  // 44: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
+	41, // 45: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -4036,7 +4104,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   43,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -42,9 +42,10 @@ type UpdateCursorsRequest struct {
 	Resume []uint64 `protobuf:"varint,6,rep,packed,name=resume,proto3" json:"resume,omitempty"`
 	// number orders meta's requests to a shard, starting at 1. The shard applies a request only if it has the next
 	// number, so a delayed one cannot undo its successors. It is 0 in an operator's request, which is always applied.
-	Number        uint64 `protobuf:"varint,7,opt,name=number,proto3" json:"number,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Number         uint64                 `protobuf:"varint,7,opt,name=number,proto3" json:"number,omitempty"`
+	ReportReplaced []*ShardReportReplaced `protobuf:"bytes,8,rep,name=report_replaced,json=reportReplaced,proto3" json:"report_replaced,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *UpdateCursorsRequest) Reset() {
@@ -124,6 +125,13 @@ func (x *UpdateCursorsRequest) GetNumber() uint64 {
 		return x.Number
 	}
 	return 0
+}
+
+func (x *UpdateCursorsRequest) GetReportReplaced() []*ShardReportReplaced {
+	if x != nil {
+		return x.ReportReplaced
+	}
+	return nil
 }
 
 // StartCursor creates a cursor at the end of a topic.
@@ -3115,7 +3123,7 @@ var File_shard_rpc_proto protoreflect.FileDescriptor
 
 const file_shard_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0fshard_rpc.proto\x12\tposthouse\x1a\vdrops.proto\x1a\fpacket.proto\"\xef\x01\n" +
+	"\x0fshard_rpc.proto\x12\tposthouse\x1a\vdrops.proto\x1a\fpacket.proto\x1a\vshard.proto\"\xb8\x02\n" +
 	"\x14UpdateCursorsRequest\x12,\n" +
 	"\x05start\x18\x01 \x03(\v2\x16.posthouse.StartCursorR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x03(\x04R\x03end\x12/\n" +
@@ -3123,7 +3131,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\bend_idle\x18\x04 \x03(\x04R\aendIdle\x12\x1b\n" +
 	"\tend_empty\x18\x05 \x03(\x04R\bendEmpty\x12\x16\n" +
 	"\x06resume\x18\x06 \x03(\x04R\x06resume\x12\x16\n" +
-	"\x06number\x18\a \x01(\x04R\x06number\"\xcf\x01\n" +
+	"\x06number\x18\a \x01(\x04R\x06number\x12G\n" +
+	"\x0freport_replaced\x18\b \x03(\v2\x1e.posthouse.ShardReportReplacedR\x0ereportReplaced\"\xcf\x01\n" +
 	"\vStartCursor\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -3423,41 +3432,43 @@ var file_shard_rpc_proto_goTypes = []any{
 	(*DiskSurveyResponse)(nil),     // 39: posthouse.DiskSurveyResponse
 	nil,                            // 40: posthouse.CursorStats.CausesEntry
 	nil,                            // 41: posthouse.DryRunResult.CausesEntry
-	(*RequestError)(nil),           // 42: posthouse.RequestError
-	(*DropFilter)(nil),             // 43: posthouse.DropFilter
+	(*ShardReportReplaced)(nil),    // 42: posthouse.ShardReportReplaced
+	(*RequestError)(nil),           // 43: posthouse.RequestError
+	(*DropFilter)(nil),             // 44: posthouse.DropFilter
 }
 var file_shard_rpc_proto_depIdxs = []int32{
 	1,  // 0: posthouse.UpdateCursorsRequest.start:type_name -> posthouse.StartCursor
 	2,  // 1: posthouse.UpdateCursorsRequest.limits:type_name -> posthouse.CursorLimits
-	4,  // 2: posthouse.UpdateCursorsResponse.refused:type_name -> posthouse.CursorRefusal
-	42, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
-	6,  // 4: posthouse.CheckLinksRequest.checks:type_name -> posthouse.LinkCheck
-	13, // 5: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
-	12, // 6: posthouse.BacklogHistoryResponse.samples:type_name -> posthouse.BacklogSample
-	40, // 7: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
-	15, // 8: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
-	14, // 9: posthouse.CursorStats.lost:type_name -> posthouse.Amount
-	16, // 10: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
-	14, // 11: posthouse.CursorStats.kept:type_name -> posthouse.Amount
-	17, // 12: posthouse.Forecast.in:type_name -> posthouse.Rate
-	17, // 13: posthouse.Forecast.out:type_name -> posthouse.Rate
-	2,  // 14: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
-	20, // 15: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
-	41, // 16: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
-	23, // 17: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
-	43, // 18: posthouse.PeekRequest.dropped:type_name -> posthouse.DropFilter
-	26, // 19: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
-	27, // 20: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
-	14, // 21: posthouse.SeekResponse.backlog:type_name -> posthouse.Amount
-	14, // 22: posthouse.SeekResponse.replayed:type_name -> posthouse.Amount
-	14, // 23: posthouse.SeekResponse.skipped:type_name -> posthouse.Amount
-	37, // 24: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
-	14, // 25: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
-	26, // [26:26] is the sub-list for method output_type
-	26, // [26:26] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	42, // 2: posthouse.UpdateCursorsRequest.report_replaced:type_name -> posthouse.ShardReportReplaced
+	4,  // 3: posthouse.UpdateCursorsResponse.refused:type_name -> posthouse.CursorRefusal
+	43, // 4: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
+	6,  // 5: posthouse.CheckLinksRequest.checks:type_name -> posthouse.LinkCheck
+	13, // 6: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
+	12, // 7: posthouse.BacklogHistoryResponse.samples:type_name -> posthouse.BacklogSample
+	40, // 8: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
+	15, // 9: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
+	14, // 10: posthouse.CursorStats.lost:type_name -> posthouse.Amount
+	16, // 11: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
+	14, // 12: posthouse.CursorStats.kept:type_name -> posthouse.Amount
+	17, // 13: posthouse.Forecast.in:type_name -> posthouse.Rate
+	17, // 14: posthouse.Forecast.out:type_name -> posthouse.Rate
+	2,  // 15: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
+	20, // 16: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
+	41, // 17: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
+	23, // 18: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
+	44, // 19: posthouse.PeekRequest.dropped:type_name -> posthouse.DropFilter
+	26, // 20: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
+	27, // 21: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
+	14, // 22: posthouse.SeekResponse.backlog:type_name -> posthouse.Amount
+	14, // 23: posthouse.SeekResponse.replayed:type_name -> posthouse.Amount
+	14, // 24: posthouse.SeekResponse.skipped:type_name -> posthouse.Amount
+	37, // 25: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
+	14, // 26: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
+	27, // [27:27] is the sub-list for method output_type
+	27, // [27:27] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_shard_rpc_proto_init() }
@@ -3467,6 +3478,7 @@ func file_shard_rpc_proto_init() {
 	}
 	file_drops_proto_init()
 	file_packet_proto_init()
+	file_shard_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -81,6 +81,7 @@ func (ac *applyContext) run(c *Command) {
 		ac.drop("Drop", i, &c.Drop[i])
 	}
 	each(c.AckGap, ac.ackGap)
+	each(c.ReportReplaced, ac.reportReplaced)
 	each(c.ResumeCursor, ac.resumeCursor)
 	for i := range c.RaiseHighWaterMark {
 		ac.raiseHighWaterMark(c.RaiseHighWaterMark[i].Sub, c.RaiseHighWaterMark[i].HighWaterMark)

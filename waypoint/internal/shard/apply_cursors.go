@@ -379,6 +379,16 @@ func (ac *applyContext) setStatus(x SetStatus) {
 	}
 }
 
+func (ac *applyContext) reportReplaced(x *ReportReplaced) {
+	c := ac.m.cursors[x.Sub]
+	if c == nil {
+		return
+	}
+	if reported := c.gap.totals[model.CauseReplaced]; x.Messages > reported {
+		ac.addToGap(c, x.Messages-reported, model.CauseReplaced)
+	}
+}
+
 func (ac *applyContext) rename(x *Rename) {
 	if c := ac.m.cursors[x.Sub]; c != nil && c.name != string(x.Name) {
 		c.name = string(x.Name)

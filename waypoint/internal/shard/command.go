@@ -34,6 +34,7 @@ type Command struct {
 	Rejected           []Ack // ranges to drop with CauseRejected
 	Drop               []Drop
 	AckGap             []*AckGap
+	ReportReplaced     []*ReportReplaced
 	ResumeCursor       []uint64 // suspended subscriptions that receive new messages again
 	RaiseHighWaterMark []*RaiseHighWaterMark
 	Prepend            []*Prepend
@@ -68,6 +69,7 @@ type (
 	Annotate           = pb.ShardAnnotate
 	FlagSuperseded     = pb.ShardFlagSuperseded
 	AckGap             = pb.ShardAckGap
+	ReportReplaced     = pb.ShardReportReplaced
 	RaiseHighWaterMark = pb.ShardRaiseHighWaterMark
 	Rename             = pb.ShardRename
 	Fork               = pb.ShardFork
@@ -80,7 +82,7 @@ type (
 func (c *Command) Empty() bool {
 	return len(c.OpenStream)+len(c.DeleteStream)+len(c.CreateCursor)+len(c.Share)+len(c.DeleteCursor)+len(c.SetLimits)+
 		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+len(c.FlagSuperseded)+
-		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
+		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ReportReplaced)+len(c.ResumeCursor)+
 		len(c.Prepend)+len(c.Seek)+len(c.DeleteSource)+len(c.Redeliver)+len(c.EditDrops)+len(c.Fork)+len(c.Rebind)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
 		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename)+len(c.EndTransaction) == 0 && c.MetaRequest == 0 &&

@@ -80,6 +80,8 @@ func fullCommand() Command {
 				Delay: Delay{Millis: 6}, Group: 7, Payload: []byte("copy")},
 			{Copy: Copy{Sub: math.MaxUint64}, Delay: Delay{Until: math.MaxInt64}},
 		},
+
+		ReportReplaced: []*ReportReplaced{{Sub: 1, Messages: 20}},
 	}
 	for i := range 20 { // more addresses than addressTable.first holds
 		c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12),

@@ -74,6 +74,7 @@ func (d *decoder) readHeader(c *Command) {
 	c.FlagSuperseded = h.FlagSuperseded
 	c.Annotate = h.Annotate
 	c.AckGap = h.AckGap
+	c.ReportReplaced = h.ReportReplaced
 	c.ResumeCursor = h.ResumeCursor
 	c.RaiseHighWaterMark = h.RaiseHighWaterMark
 	c.DeleteDedupPage = h.DeleteDedupPage

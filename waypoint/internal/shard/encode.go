@@ -79,7 +79,7 @@ func (c *Command) header(level uint32) *pb.ShardCommand {
 		OpenStream: c.OpenStream, DeleteStream: c.DeleteStream, Share: c.Share, DeleteCursor: c.DeleteCursor,
 		Attach: c.Attach, Detach: c.Detach, JoinShared: c.JoinShared, LeaveShared: c.LeaveShared,
 		AckRefusals: c.AckRefusals, Interrupt: c.Interrupt, Annotate: c.Annotate, AckGap: c.AckGap, FlagSuperseded: c.FlagSuperseded,
-		ResumeCursor: c.ResumeCursor, RaiseHighWaterMark: c.RaiseHighWaterMark,
+		ResumeCursor: c.ResumeCursor, RaiseHighWaterMark: c.RaiseHighWaterMark, ReportReplaced: c.ReportReplaced,
 		DeleteDedupPage: c.DeleteDedupPage, Rename: c.Rename, Fork: c.Fork, Rebind: c.Rebind, MetaRequest: c.MetaRequest,
 	}
 	h.EndTransaction = c.EndTransaction

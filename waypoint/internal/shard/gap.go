@@ -32,7 +32,7 @@ type gapPiece struct {
 	mixed    *[model.NumCauses]uint64 // messages by cause; nil if all have the dominant one
 }
 
-// upstreamTopic is the Topic of a piece that includes another cluster's drops, which no seek brings back.
+// upstreamTopic is the Topic of a piece that includes the drops of another cluster or subscription, which no seek brings back.
 const upstreamTopic = 0
 
 // previousVersion returns the version before the piece's first.

@@ -327,3 +327,15 @@ func TestG13SourceReportsNoDropsAtReservedAddresses(t *testing.T) {
 		}
 	}
 }
+
+// A new leader of meta counts the backlog of a replaced subscription again.
+func TestG06ReplacedBacklogIsAddedToTheGapOnce(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	r.createCursor(1, "a", model.Limits{})
+	for _, messages := range []uint64{20, 20, 22, 21} {
+		r.mustApply(Command{ReportReplaced: []*ReportReplaced{{Sub: 1, Messages: messages}}})
+	}
+	if cur, _ := r.Cursor(1); cur.Gap.Messages != 22 || cur.Gap.Causes[model.CauseReplaced] != 22 {
+		t.Errorf("got the gap %+v, want 22 replaced", cur.Gap)
+	}
+}

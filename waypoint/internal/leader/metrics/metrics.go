@@ -120,7 +120,7 @@ func New(cfg Config) *Metrics {
 	for cause := model.CauseMaxMessages; cause < model.NumCauses; cause++ {
 		switch cause {
 		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored,
-			model.CauseUpstream, model.CauseFarUpstream, model.CauseSuperseded: // never counted here
+			model.CauseUpstream, model.CauseFarUpstream, model.CauseSuperseded, model.CauseReplaced: // never counted here
 		default:
 			m.Dropped.WithLabelValues(cause.String())
 		}

@@ -333,8 +333,8 @@ func printGapRanges(w io.Writer, ranges []client.GapRange) {
 		last := len(runs) - 1
 		continuesRun := last >= 0 && runs[last].Cause == r.Cause && runs[last].Through+1 == r.From
 		switch {
-		case r.Cause == client.CauseUpstream, r.Cause == client.CauseFarUpstream:
-			// Another cluster has dropped these messages, so they have no sequence numbers here.
+		case r.Cause == client.CauseUpstream, r.Cause == client.CauseFarUpstream, r.Cause == client.CauseReplaced:
+			// Another cluster or subscription has dropped these messages, so they have no sequence numbers here.
 		case continuesRun:
 			runs[last].Through = r.Through
 			runs[last].Messages += r.Messages
