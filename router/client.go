@@ -250,6 +250,9 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a shared subscription cannot have the no-local filter; use a selector")
 	case isDurable(remote) && (remote.Source.Dynamic || naming.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a durable subscription; attach without durability")
+	case isDurable(remote) && remote.Source.Address == "":
+		h.newDurable(l, remote).subscribe() // the store finds the subscription by name, and has its address authorized
+		return nil
 	case isDurable(remote) || isShared(remote):
 		if err := naming.CheckAddress(remote.Source.Address); err != nil {
 			return err
@@ -455,7 +458,11 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 	case *consumer:
 		l.credit(b)
 	case *durableLink:
-		l.flow()
+		if l.request.Lookup && s.Requested() > 0 {
+			h.consumeByName(l)
+		} else {
+			l.flow()
+		}
 	case *management.Pair:
 		l.Credit()
 	case *quorumLink:

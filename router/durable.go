@@ -109,6 +109,23 @@ func (d *durableLink) subscribe() {
 	d.sub = d.router.store.Subscribe(d.request, d)
 }
 
+// consumeByName turns a lookup, whose client has given credit, into a link that receives from the subscription. JMS unsubscribes
+// with the same attach, but gives no credit.
+func (h *clientConn) consumeByName(lookup *durableLink) {
+	sub := lookup.subscription()
+	lookup.end()
+	h.router.metrics.durableLinks.Dec()
+	if sub != nil {
+		sub.Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
+	}
+	attach := *lookup.link.Remote()
+	attach.Source = &amqp.Source{ExpiryPolicy: amqp.ExpireNever} // durable, and without an address
+	if lookup.request.Global {
+		attach.Source.Capabilities = []amqp.Symbol{capabilityShared, capabilityGlobal}
+	}
+	h.newDurable(lookup.link, &attach).subscribe()
+}
+
 // Attached accepts the link with the subscription's actual source and limits.
 func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if d.direct != nil { // the link was accepted while its address was a topic
@@ -122,7 +139,7 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	d.followEdit(info.Address, info.StoredAddresses, info.Properties)
 	response := d.link.AttachResponse()
 	source := info.Source
-	if response.Source != nil {
+	if response.Source != nil && response.Source.Address != "" {
 		source.Address = response.Source.Address // echo the client's spelling
 	}
 	response.Source = &source
@@ -136,9 +153,11 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	d.attached = !ended
 	d.name = info.Name
 	d.mu.Unlock()
-	if ended || !d.link.Accept(response) {
-		return // clientConn.Detached notifies the store
+	if ended {
+		return
 	}
+	// This has no effect if a lookup has accepted the link, or if it is ending. Then clientConn.Detached notifies the store.
+	d.link.Accept(response)
 	d.credit()
 }
 
@@ -505,7 +524,9 @@ func (d *durableLink) detached(how endpoint.Detached) {
 func (d *durableLink) mayExpireLater(info store.DetachInfo) bool {
 	r := &d.request
 	switch {
-	case r.Source == nil || r.Competes() || r.Source.ExpiryPolicy == amqp.ExpireNever:
+	case r.Source == nil || r.Competes():
+		return false
+	case r.Source.ExpiryPolicy == amqp.ExpireNever && r.Source.Address != "": // without an address, the source sets no lifetime
 		return false
 	case !info.Closed || info.Abnormal:
 		return true

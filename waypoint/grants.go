@@ -54,9 +54,12 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	case *pb.OpenRequest:
 		p := guard.UserAt(m.Identity.GetOwner(), from)
 		m.NoCreate = m.NoCreate || p.Check(auth.Create, m.Address) != nil
-		err = cmp.Or(p.CheckUser(p.User), p.Check(auth.Receive, m.Address))
-		if m.MayReplace != "" {
-			err = cmp.Or(err, p.Check(auth.Receive, m.MayReplace))
+		err = p.CheckUser(p.User)
+		// Meta serves a request only on these addresses. An attach by name alone has none at first.
+		for _, address := range []string{m.Address, m.MayReplace} {
+			if address != "" {
+				err = cmp.Or(err, p.Check(auth.Receive, address))
+			}
 		}
 	case *pb.LookupRequest:
 		err = actAs(m.Identity.GetOwner())

@@ -57,6 +57,8 @@ func TestG13RestrictedRoutersMayRequestOnlyWhatIsGranted(t *testing.T) {
 		{"r", &pb.ResolveTransactionRequest{Id: &pb.TransactionID{Router: "r"}}, false},
 		{"r", &pb.OpenRequest{Router: "r", Identity: bob, Address: "site/x"}, false},
 		{"r", &pb.OpenRequest{Router: "r", Identity: alice, Address: "x"}, false},
+		{"r", &pb.OpenRequest{Router: "r", Identity: alice}, true},
+		{"r", &pb.OpenRequest{Router: "r", Identity: alice, MayReplace: "x"}, false},
 		{"r", &pb.OpenRequest{Router: "r", Identity: alice, Address: "site/x", MayReplace: "x"}, false},
 		{"r", &pb.LookupRequest{Identity: bob}, false},
 		{"r", &pb.RemoveRequest{Owner: "bob"}, false},

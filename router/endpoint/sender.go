@@ -67,6 +67,14 @@ func (s *Sender) Credit() uint32 {
 	return s.creditLocked()
 }
 
+// Requested returns the credit that the peer has given. Unlike Credit, it does not depend on whether the link can send.
+func (s *Sender) Requested() uint32 {
+	c := s.Conn()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return s.credit
+}
+
 // canSendNewLocked reports whether the attaches allow deliveries. An incomplete unsettled map forbids them (2.7.3).
 func (s *Sender) canSendNewLocked() bool {
 	return s.remote != nil && !s.pending && !s.remote.IncompleteUnsettled

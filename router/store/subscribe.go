@@ -15,6 +15,7 @@ type SubscribeRequest struct {
 	ContainerID string
 	LinkName    string
 	// Lookup is set for an attach with a null source, which finds an existing subscription but never creates one.
+	// It delivers nothing.
 	Lookup bool
 	// Queue is set for an ordinary receiver on a queue. It shares the queue's subscription and leaves no state behind.
 	Queue bool
@@ -37,8 +38,10 @@ type SubscribeRequest struct {
 	// CheckAddress returns an error unless the link may look up, use or replace a subscription on an address that its source does
 	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
 	CheckAddress func(address string) error
-	Source       *amqp.Source // nil with Lookup
-	Properties   map[amqp.Symbol]any
+	// Source is nil with Lookup. If it has no address, the link attaches to an existing subscription by name alone, and leaves
+	// its address, selector and lifetime as they are.
+	Source     *amqp.Source
+	Properties map[amqp.Symbol]any
 	// Capabilities are the source capabilities that a Lookup desires, such as "shared" and "global".
 	Capabilities []amqp.Symbol
 	// MaxMessageSize is the largest message that the link accepts, in bytes; 0 means no limit.

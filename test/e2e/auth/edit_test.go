@@ -50,6 +50,23 @@ func TestG13EditedSubscriptionNeedsPermissionOnItsRealAddresses(t *testing.T) {
 	})
 }
 
+func TestG13AttachByNameAloneNeedsPermissionOnTheAddress(t *testing.T) {
+	atEachKindOfNode(t, func(t *testing.T, c *cluster.Cluster, n *cluster.Node) {
+		ctx, api := deadline(t), c.Nodes[0].API()
+		orders, other := unique("site/orders"), unique("site/other")
+		user := addUser(t, c, "site-user", everything(orders, other))
+		must(api.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: "s", Owner: user, Address: orders}))(t)
+		conn := connect(t, n, user)
+		running := must(conn.receiver("", durable("s")))(t)
+		must(0, connect(t, c.Nodes[2], "bob").send(orders, text("hello")))(t)
+		receive(t, running)
+
+		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: &[]string{other}}))(t)
+		wantUnauthorized(t, "an attached link", errorOf(running.Receive(ctx, nil)))
+		wantUnauthorized(t, "a new link", errorOf(conn.receiver("", durable("s"))))
+	})
+}
+
 func TestG13RemovingAnAddressDoesNotRevealItsBacklog(t *testing.T) {
 	c := sharedCluster.For(t)
 	ctx, api := deadline(t), c.Nodes[0].API()

@@ -81,6 +81,27 @@ func TestLookupDoesNotRemove(t *testing.T) {
 	s.MustShow(s.Cluster.Nodes[2], name)
 }
 
+// A link without a source receives once it gives credit, and closing it then keeps a named subscription.
+func TestG14AttachByNameAloneDelivers(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, orders := s.Cluster.Nodes, s.Name("orders")
+	name := s.Create(nodes[0], s.Name("billing"), orders, model.Limits{}).Name
+	s.Publish("shop", nodes[0], orders, actor.Load{Count: 2}).Wait()
+	byName := amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{plainamqp.PropSubscription: name}}
+
+	first := dialRaw(t, nodes[1], s.Name("first")).attach(byName, 1)
+	first.take("shop/0")
+
+	s.Step("a second link takes over, but only when it gives credit")
+	second := dialRaw(t, nodes[2], s.Name("second")).attach(byName, 0)
+	wantSource(t, second.wantAttached().Source, orders)
+	second.Link.SetCredit(2, nil)
+	second.take("shop/0", "shop/1")
+	second.detach(true, nil)
+	wantCounts(t, s.MustShow(nodes[0], name), 2, 0, 0, 2, nil)
+}
+
 // A closing detach removes the subscription, unless it carries an error or the link has on-close=keep.
 func TestOnlyACleanLinkCloseRemovesTheSubscription(t *testing.T) {
 	t.Parallel()

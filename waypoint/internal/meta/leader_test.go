@@ -827,7 +827,7 @@ func TestInvalidOpenIsRefused(t *testing.T) {
 			text      string
 		}{
 			"no name":      {func(in *pb.OpenRequest) { in.Identity.LinkName = "" }, amqp.ErrCondInvalidField, "no name"},
-			"no address":   {func(in *pb.OpenRequest) { in.Address = "" }, amqp.ErrCondInvalidField, "no address"},
+			"no address":   {func(in *pb.OpenRequest) { in.Address = "" }, amqp.ErrCondNotFound, "no subscription"},
 			"ours":         {func(in *pb.OpenRequest) { in.Address = "$waypoint/meta" }, amqp.ErrCondNotAllowed, "routers"},
 			"long address": {func(in *pb.OpenRequest) { in.Address = strings.Repeat("x", 2000) }, amqp.ErrCondInvalidField, "2000 bytes"},
 			"policy":       {func(in *pb.OpenRequest) { in.Terminus.ExpiryPolicy = "soon" }, amqp.ErrCondInvalidField, "soon"},

@@ -29,7 +29,7 @@ const (
 // open attaches a link. It finds or creates the subscription, waits until it is active and its shard has the requested
 // limits, and commits a new generation.
 func (ls *linkService) open(q *request, in *pb.OpenRequest) {
-	if err := checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus); err != nil {
+	if err := checkOpen(in); err != nil {
 		q.fail(err)
 		return
 	}
@@ -49,6 +49,17 @@ func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 		return
 	}
 	ls.order.add(openKey{nameKeyOf(in.Identity), routerOf(in)}, q, start)
+}
+
+// isByName reports whether a link gives only the name of its subscription, and takes that as it is.
+func isByName(in *pb.OpenRequest) bool { return in.Address == "" }
+
+// checkOpen validates the fields of an open request.
+func checkOpen(in *pb.OpenRequest) error {
+	if isByName(in) {
+		return checkAllButAddress(in.Identity, in.Selector, in.Terminus)
+	}
+	return checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus)
 }
 
 // canonical drops the container-id and link name from an identity that has a name, since they then only describe the
@@ -71,6 +82,16 @@ type pendingOpen struct {
 
 // checkSubscription validates the fields of a subscription or queue. It does not consult the policy or the state.
 func checkSubscription(identity *pb.Identity, address, selectorText string, terminus *pb.Terminus) error {
+	if err := checkAllButAddress(identity, selectorText, terminus); err != nil {
+		return err
+	}
+	if err := checkAddress(address, identity.Queue); err != nil {
+		return err
+	}
+	return nil
+}
+
+func checkAllButAddress(identity *pb.Identity, selectorText string, terminus *pb.Terminus) error {
 	switch {
 	case identity.GetName() == "" && identity.GetLinkName() == "":
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
@@ -91,9 +112,6 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 		if len(text) > maxNameBytes {
 			return rpc.Errorf(amqp.ErrCondInvalidField, "the %s has %d bytes; at most %d are allowed", field, len(text), maxNameBytes)
 		}
-	}
-	if err := checkAddress(address, identity.Queue); err != nil {
-		return err
 	}
 	if selectorText != "" {
 		if _, err := selector.Parse(selectorText); err != nil {
@@ -133,6 +151,8 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	switch {
 	case replacement != nil:
 		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed
+	case current == nil && isByName(o.in):
+		q.fail(errNotFound(displayName(o.in.Identity)))
 	case current == nil:
 		// JMS keeps names with and without a client ID apart, so its links are not refused.
 		if err := ls.machine.checkNameIsFree(o.in.Identity); err != nil && !o.in.Identity.NamedByLink {
@@ -143,7 +163,7 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current.State == Creating:
 		// Links attach only to an active subscription (G2). The creation may also fail and free the name.
 		ls.await(q, o, current.ID)
-	case !current.servesSharing(o.in.Identity):
+	case !current.servesSharing(o.in):
 		q.fail(errSharing(current))
 	case !current.serves(o.in):
 		ls.redefine(q, o, current)
@@ -167,7 +187,7 @@ func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 	case s.Pending != nil:
 		// The link may ask for the result of the edit.
 		ls.await(q, o, s.ID)
-	case hasExplicitName(s.Identity) || hasExplicitName(o.in.Identity):
+	case hasExplicitName(s.Identity) || hasExplicitName(o.in.Identity) || isByName(o.in):
 		// Only the JMS rule replaces a subscription. Here the name may be another application's.
 		q.fail(errRedefined(s, o.in))
 	case needsAddressCheck(s, o.in):
@@ -259,7 +279,7 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 	field := "address"
 	stored := s.Address
 	requested := in.Address
-	if stored == requested {
+	if stored == requested || isByName(in) {
 		field = "selector"
 		stored = s.Selector
 		requested = in.Selector
@@ -395,7 +415,7 @@ func leavesLifetimeOpen(t *pb.Terminus) bool {
 // attach commits a new generation for the link, notifies the router of the previous link, and responds.
 func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	attach := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation}
-	if !leavesLifetimeOpen(o.in.Terminus) {
+	if !leavesLifetimeOpen(o.in.Terminus) && !isByName(o.in) {
 		attach.Terminus = o.in.Terminus
 	}
 	ls.proposer.add(attach, func(out outcome) {
@@ -421,8 +441,8 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	})
 }
 
-// lookup finds a subscription without attaching to it, for a link with a null source. Such a link exists to
-// unsubscribe, and JMS clients ignore an error in the response to its detach, so a subscription in use is refused here.
+// lookup finds a subscription without attaching to it, for a link with a null source. JMS clients unsubscribe with such a
+// link, and ignore an error in the response to its detach, so a subscription in use is refused here.
 func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	if q.answered {
 		return
@@ -437,6 +457,10 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 		response := &pb.LookupResponse{
 			Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits.Encode(),
 			Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
+		}
+		if hasExplicitName(in.Identity) {
+			q.respond(response) // not a JMS client, so it may be about to receive
+			return
 		}
 		ls.checker.ifUnused(q, s, false, errInUse(s), func() { q.respond(response) })
 	}

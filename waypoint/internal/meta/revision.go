@@ -77,6 +77,9 @@ func countFormer(r *pb.MetaRevision) int {
 func (s *Subscription) serves(in *pb.OpenRequest) bool {
 	// KeepSelector is set for a link that names its subscription and has no filter. It accepts any selector.
 	selectorFits := in.KeepSelector || in.Selector == s.Selector || slices.Contains(s.Revision.GetFormerSelectors(), hashText(in.Selector))
+	if isByName(in) {
+		return selectorFits
+	}
 	if wasEdited := s.Revision.GetVersion() != 0; !wasEdited && !hasExplicitName(s.Identity) {
 		// Only its JMS client has defined it, and may replace it with fewer addresses.
 		return selectorFits && in.Address == s.Address
@@ -88,7 +91,9 @@ func (s *Subscription) serves(in *pb.OpenRequest) bool {
 }
 
 // servesSharing reports whether a link may attach to s with the sharing and durability that it asks for.
-func (s *Subscription) servesSharing(link *pb.Identity) bool {
-	sharingFits := link.Shared == s.Identity.Shared || s.Revision.GetWasExclusive()
+func (s *Subscription) servesSharing(in *pb.OpenRequest) bool {
+	link := in.Identity
+	leavesSharingOpen := isByName(in) && !link.Shared
+	sharingFits := link.Shared == s.Identity.Shared || s.Revision.GetWasExclusive() || leavesSharingOpen
 	return sharingFits && link.Volatile == s.Identity.Volatile
 }

@@ -29,7 +29,8 @@ const (
 type OpenRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Identity *Identity              `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
-	Address  string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// address is empty to attach by name alone. That neither creates nor replaces a subscription, and needs may_replace.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// selector is empty to receive all messages.
 	Selector string `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
 	// keep_selector means that the link has no filter of its own, so an existing subscription keeps its selector.

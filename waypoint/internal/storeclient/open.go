@@ -100,9 +100,10 @@ func (s *subscription) openLink(ctx context.Context) error {
 		// The shard applies no-local as a selector that excludes this client's own messages.
 		expression, hasSelector = selector.Exclude(selector.HashClient(s.req.Owner, s.req.ContainerID), expression), true
 	}
-	// A link that names its subscription by property and has no selector keeps the existing selector (KeepSelector).
+	// A link that gives only its subscription's name, or names it by property, need not repeat the selector.
+	keepSelector := !hasSelector && (src.Address == "" || s.options.name != "")
 	req := &pb.OpenRequest{
-		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: !hasSelector && s.options.name != "",
+		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: keepSelector,
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,
 			Capabilities: symbolStrings(src.Capabilities)},
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
