@@ -40,6 +40,10 @@ func (r *Router) claimClientID(c *endpoint.Conn, open *amqp.Open) (*soleConnecti
 	if !slices.Contains(open.DesiredCapabilities, capabilitySoleConnection) {
 		return nil, nil
 	}
+	if c.PeerHasClosed() {
+		// The client may have connected to another node since, and this later claim would close that connection.
+		return nil, amqp.Errorf(amqp.ErrCondConnectionForced, "the client closed the connection before its open was handled")
+	}
 	policy := open.Properties[propEnforcementPolicy]
 	inForce := map[amqp.Symbol]any{propDetectionPolicy: detectWeakly}
 	if policy == closeExisting {

@@ -1,6 +1,7 @@
 package router
 
 import (
+	"io"
 	"net"
 	"testing"
 
@@ -45,4 +46,25 @@ func TestClientIDOfUnreachableClientIsFreed(t *testing.T) {
 			return ok
 		})
 	}
+}
+
+// A node that wakes from a freeze finds the open and the end of a connection together.
+func TestG16ClientThatHasLeftTakesNoClientID(t *testing.T) {
+	admit := make(chan struct{}, 1)
+	r := start(t, func(c *Config) {
+		c.Admit = func(net.Conn, ConnKind) bool {
+			<-admit
+			return true
+		}
+	})[0]
+	admit <- struct{}{}
+	working := connectJMS(t, r, "", "a")
+
+	late := dialJMS(t, r, "", "a", map[amqp.Symbol]any{propEnforcementPolicy: closeExisting})
+	if err := late.nc.(*net.TCPConn).CloseWrite(); err != nil {
+		t.Fatal(err)
+	}
+	close(admit)
+	_, _ = io.Copy(io.Discard, late.nc) // until the router has handled the open, and ends the connection
+	wantServed(working)
 }

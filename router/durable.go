@@ -3,6 +3,7 @@ package router
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"sync"
 	"time"
 
@@ -62,7 +63,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	d := &durableLink{router: h.router, link: l, edge: h.edge, txns: &h.transactions, work: &h.work, request: store.SubscribeRequest{
 		Owner: access.Owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
-		MaxMessageSize: l.MaxMessageSize(), Memory: h.router.fwd.Budget, Progress: l.FramesWritten,
+		MaxMessageSize: l.MaxMessageSize(), Memory: h.router.fwd.Budget, Progress: l.FramesWritten, HasLeft: l.Conn().PeerHasClosed,
 	}}
 	d.request.Remote = l.Conn().NetConn().RemoteAddr().String()
 	h.edge.RewriteRequest(&d.request)
@@ -144,6 +145,10 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	}
 	response.Source = &source
 	response.Properties = info.Properties
+	if d.edge != nil && info.Link != "" {
+		response.Properties = maps.Clone(info.Properties)
+		response.Properties[wire.PropEdgeEarlierLink] = info.Link
+	}
 	if d.request.Shared {
 		response.OfferedCapabilities = intersect(d.request.Capabilities, capabilitySharedSubs)
 	}

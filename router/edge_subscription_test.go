@@ -209,6 +209,44 @@ func TestUnsubscribeSurvivesEdgeFailover(t *testing.T) {
 	first.sub.detachDone(nil)
 }
 
+// An edge that attaches only to pass on a close may end its client's earlier link, but no other.
+func TestG16EdgeTakesNothingOverForAClientThatHasLeft(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	w := connectJMS(t, e, "", "c")
+	source := &amqp.Source{Address: "a", ExpiryPolicy: amqp.ExpireNever}
+	w.write(&amqp.Attach{Name: "n", Role: amqp.RoleReceiver, Source: source})
+	first := joins.next(t)
+	first.sub.delayDetach = true
+	first.consumer.Attached(store.SubscriptionInfo{Source: *source, Link: "7/1", Properties: map[amqp.Symbol]any{}})
+	if response, _ := next[*amqp.Attach](w); len(response.Properties) != 0 || first.request.ClientHasLeft() {
+		t.Errorf("attached with the properties %v, and the client has left: %t", response.Properties, first.request.ClientHasLeft())
+	}
+	w.write(&amqp.Detach{Closed: true})
+	want := fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach})
+	first.sub.has(t, "ending", want, func() string { return first.sub.detached })
+	c.set(e, routers[0], true)
+	second := joins.next(t)
+	if r := second.request; !r.ClientHasLeft() || r.EarlierLink != "7/1" {
+		t.Errorf("the client has left: %t, and its earlier link is %q", r.ClientHasLeft(), r.EarlierLink)
+	}
+	second.consumer.Refused(amqp.Errorf(amqp.ErrCondResourceLocked, "in use"))
+	if detach, _ := next[*amqp.Detach](w); detach.Error == nil {
+		t.Error("the client was not told that its subscription stays")
+	}
+	w.nc.Close()
+	first.sub.detachDone(nil)
+}
+
+func TestG16EdgeWithdrawsTheUnansweredAttachOfAClientThatHasLeft(t *testing.T) {
+	_, e, _, joins := startSubscriptionTest(t)
+	w := connectJMS(t, e, "", "c")
+	w.write(&amqp.Attach{Name: "n", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a", ExpiryPolicy: amqp.ExpireNever}})
+	j := joins.next(t)
+	w.nc.Close()
+	want := fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.SessionEnd})
+	j.sub.has(t, "ending", want, func() string { return j.sub.detached })
+}
+
 func edgeSubscriptions(e *Router) []*edge.TestingSubscription {
 	return e.uplink.Testing().Subscriptions()
 }

@@ -55,6 +55,16 @@ func (c *Conn) resetIfCloseIgnored() {
 	}
 }
 
+// PeerHasClosed reports whether the peer has closed the connection or its socket. It does not wait for the reader, which may
+// still be handling what the peer sent before, as it is after this process was frozen.
+func (c *Conn) PeerHasClosed() bool {
+	c.mu.Lock()
+	ended := c.closeRcvd || c.dead
+	c.mu.Unlock()
+	socket := rawSocket(c.socket)
+	return ended || (socket != nil && socketPeerClosed(socket))
+}
+
 // OmitClose makes the connection end without a close frame, for a peer that crashes on one. That violates 2.4.3, and the
 // peer does not learn the error.
 func (c *Conn) OmitClose() {

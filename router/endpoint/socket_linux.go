@@ -28,6 +28,15 @@ func socketRetransmits(socket syscall.RawConn) (retransmits bool) {
 	return retransmits
 }
 
+// socketPeerClosed reports whether the TCP peer has closed or reset the connection, even if its data is still unread.
+func socketPeerClosed(socket syscall.RawConn) (closed bool) {
+	err := socket.Control(func(fd uintptr) {
+		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
+		closed = err == nil && info.State != unix.BPF_TCP_ESTABLISHED
+	})
+	return closed || err != nil
+}
+
 // socketAnswers reports whether the TCP peer has answered all probes and data, or anything within the tolerance.
 func socketAnswers(socket syscall.RawConn, tolerance time.Duration) (answers bool) {
 	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket

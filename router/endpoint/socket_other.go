@@ -13,6 +13,9 @@ func socketBytesAcked(syscall.RawConn) (bytes uint64, ok bool) { return 0, false
 // socketRetransmits is not supported on this platform.
 func socketRetransmits(syscall.RawConn) bool { return false }
 
+// socketPeerClosed is not supported on this platform, so only the reader notices a closed socket.
+func socketPeerClosed(syscall.RawConn) bool { return false }
+
 // socketAnswers is not supported on this platform, so Config.BusyTimeout extends nothing.
 func socketAnswers(syscall.RawConn, time.Duration) bool { return false }
 

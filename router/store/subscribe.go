@@ -35,6 +35,11 @@ type SubscribeRequest struct {
 	WaitsInOutage bool
 	// ReportedGaps, with Reattach, is what the client's link has been told already.
 	ReportedGaps ReportedGaps
+	// EarlierLink, with Reattach, is the SubscriptionInfo.Link of the previous attach. This one may end it in any case.
+	EarlierLink string
+	// HasLeft reports whether the client has left, although the link may not be detached yet. The link then ends no other, and
+	// replaces no subscription. It may take connection locks, and may be nil.
+	HasLeft func() bool
 	// CheckAddress returns an error unless the link may look up, use or replace a subscription on an address that its source does
 	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
 	CheckAddress func(address string) error
@@ -98,6 +103,9 @@ func (b *UnsettledBound) Reached() bool { return b != nil && b.reached.Load() }
 // Competes reports whether the link is one of several that share the messages. Such a link is never stolen.
 func (r *SubscribeRequest) Competes() bool { return r.Queue || r.Shared }
 
+// ClientHasLeft calls HasLeft, if that is set.
+func (r *SubscribeRequest) ClientHasLeft() bool { return r.HasLeft != nil && r.HasLeft() }
+
 // Handle identifies one delivery of a message.
 type Handle struct {
 	Shard uint32
@@ -160,6 +168,7 @@ type DeliveryTail interface {
 // SubscriptionInfo holds the effective settings of a subscription, for the attach response.
 type SubscriptionInfo struct {
 	Name            string
+	Link            string // identifies this attach to the store; empty for a queue and at an edge
 	Address         string // all addresses of a subscription, which the link may not have named; empty for a queue and at an edge
 	StoredAddresses string // as in SubscriptionState
 	Source          amqp.Source

@@ -28,6 +28,8 @@ type subscription struct {
 	previous     *subscription      // an earlier link on the same subscription that must end first; may be nil
 	conn         *uplinkConn        // the connection of the link, attached or not; may be nil
 	link         *endpoint.Receiver // nil until attached
+	unanswered   *endpoint.Receiver // the link while its attach has no response
+	earlierLink  string             // see store.SubscribeRequest.EarlierLink
 	attached     bool               // consumer.Attached has been called
 	shared       bool               // the interior router has reported that the subscription is shared
 	contested    bool               // another local link arrived before the first attach response; see stolen
@@ -98,13 +100,15 @@ func (sub *subscription) attach() {
 	properties[wire.PropEdgeLink] = sub.request.LinkName
 	properties[wire.PropEdgeReattach] = sub.attached
 	properties[wire.PropEdgeGaps] = wire.EncodeReportedGaps(&sub.gaps.reported)
+	properties[wire.PropEdgeEarlierLink] = sub.earlierLink
+	properties[wire.PropEdgeLeft] = sub.ending != nil || sub.request.ClientHasLeft()
 	attach := amqp.Attach{
 		Name: fmt.Sprint(wire.LinkPrefixSubscribe, number), Source: sub.request.Source, Target: &amqp.Target{Address: u.local.Node},
 		SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond, // settlement then confirms the commit
 		Properties: properties, DesiredCapabilities: sub.request.Capabilities,
 		MaxMessageSize: min(sub.request.MaxMessageSize, u.local.MaxMessageSize()),
 	}
-	if _, err := s.NewReceiver(attach, 0, sub); err != nil {
+	if sub.unanswered, err = s.NewReceiver(attach, 0, sub); err != nil {
 		a.attaches.release(sub)
 		s.End(nil)
 		return
@@ -118,7 +122,9 @@ const propBacklog amqp.Symbol = "posthouse:backlog-messages"
 // accepted handles the attach response. The first one answers the client's attach.
 func (sub *subscription) accepted(l *endpoint.Receiver) {
 	response := l.Remote()
-	sub.noteSharing(response.Properties)
+	properties := maps.Clone(response.Properties) // for the client
+	delete(properties, wire.PropEdgeEarlierLink)
+	sub.noteSharing(properties)
 	sub.mu.Lock()
 	if sub.closed { // the attach has timed out
 		sub.mu.Unlock()
@@ -126,6 +132,8 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		return
 	}
 	sub.link = l
+	sub.unanswered = nil
+	sub.earlierLink, _ = response.Properties[wire.PropEdgeEarlierLink].(string)
 	sub.received = 0
 	sub.drainPending = false
 	first := !sub.attached
@@ -140,7 +148,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 	}
 	if first {
 		name, _ := wire.PropertyText(response.Properties[wire.PropSubscription])
-		info := store.SubscriptionInfo{Name: name, Properties: response.Properties}
+		info := store.SubscriptionInfo{Name: name, Properties: properties}
 		if response.Source != nil {
 			info.Source = *response.Source
 			if !sub.request.Queue {
@@ -158,7 +166,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 	// After a new attach, a link on a queue or a shared subscription passes its current state to the client.
 	competes := sub.request.Competes() || response.Properties[wire.PropShared] == true
 	if backlog, ok := response.Properties[propBacklog].(uint64); ok && !first && competes {
-		sub.consumer.State(store.SubscriptionState{Backlog: backlog, Properties: response.Properties}) // it may now stand by
+		sub.consumer.State(store.SubscriptionState{Backlog: backlog, Properties: properties}) // it may now stand by
 	}
 	sub.mu.Lock()
 	defer sub.mu.Unlock()

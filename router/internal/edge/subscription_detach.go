@@ -21,10 +21,11 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	before = u.holders[id]
 	u.mu.Unlock()
 	// A competing link shares the subscription, and never takes it over. Any other link takes it from a holder that has
-	// ended. It steals it from a live holder only if it is neither a lookup nor misaddressed.
+	// ended. It steals it from a live holder only if it is neither a lookup nor misaddressed, and its client is still there.
 	//
 	// isEnding takes the holder's lock, which comes before the uplink's, so u.mu is not held here.
-	takesOver := !x.request.Competes() && (before == nil || (!x.request.Lookup && !x.misaddressed(before)) || before.isEnding())
+	steals := before != nil && !x.request.Lookup && !x.misaddressed(before) && !x.request.ClientHasLeft()
+	takesOver := !x.request.Competes() && (before == nil || steals || before.isEnding())
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.subs[x] = struct{}{}
@@ -144,6 +145,12 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	sub.done = done
 	sub.endedAt = time.Now()
 	link := sub.link
+	// The interior router must learn at once that the client has left, or an unanswered attach could still take the subscription
+	// over. But it removes a shared subscription only for a link that has attached.
+	mayRemoveShared := sub.request.Shared && !sub.nothingToReportLocked()
+	if link == nil && !mayRemoveShared {
+		link = sub.unanswered
+	}
 	needless := sub.conn == nil && sub.nothingToReportLocked()
 	// If there is no link and the detach is needed, accepted sends it on the next link, or tick ends the wait.
 	sub.mu.Unlock()
@@ -203,6 +210,7 @@ func (sub *subscription) detached(d endpoint.Detached) {
 	}
 	sub.mu.Lock()
 	sub.link = nil
+	sub.unanswered = nil
 	sub.conn = nil
 	sub.creditLocked()
 	clear(sub.refs)

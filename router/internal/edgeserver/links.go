@@ -24,11 +24,16 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.ContainerID, _ = r.Properties[wire.PropEdgeContainer].(string)
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
+	r.EarlierLink, _ = r.Properties[wire.PropEdgeEarlierLink].(string)
+	if r.Properties[wire.PropEdgeLeft] == true {
+		r.HasLeft = func() bool { return true }
+	}
 	gaps, _ := r.Properties[wire.PropEdgeGaps].([]byte)
 	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
 	r.Properties = maps.Clone(r.Properties)
 	for _, p := range []amqp.Symbol{
 		wire.PropEdgeOwner, wire.PropEdgeRemote, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach, wire.PropEdgeGaps,
+		wire.PropEdgeEarlierLink, wire.PropEdgeLeft,
 	} {
 		delete(r.Properties, p)
 	}

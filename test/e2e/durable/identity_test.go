@@ -5,6 +5,8 @@ package durable
 import (
 	"context"
 	"errors"
+	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -67,6 +69,31 @@ func TestJMSClientResumesAndUnsubscribesAtAnyNode(t *testing.T) {
 	l.detach(true, nil)
 	wantGone(s, name)
 	c.lookup("billing").wantRefused(amqp.ErrCondNotFound)
+}
+
+func TestG06ReplacedBacklogIsReportedAsAGap(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, orders, invoices := s.Cluster.Nodes, s.Name("orders"), s.Name("invoices")
+	c := dialRaw(t, nodes[0], s.Name("client"))
+	subscribeAndLeave := func(address string) {
+		l := c.durable("billing", address, 0, nil)
+		l.wantAttached()
+		l.detach(false, nil)
+	}
+	subscribeAndLeave(orders)
+	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
+	subscribeAndLeave(invoices)
+	s.Publish("office", nodes[1], invoices, actor.Load{Count: 2}).Wait()
+
+	s.Step("the third subscription reports both backlogs")
+	l := c.durable("billing", orders, 1, nil)
+	l.wantAttached()
+	s.Publish("late", nodes[1], orders, actor.Load{Count: 1}).Wait()
+	gap := fmt.Sprint(l.take("late/0")[0].MessageAnnotations)
+	if !strings.Contains(gap, "{replaced 7}") {
+		t.Errorf("got the annotations %s, want a gap of 7 replaced messages", gap)
+	}
 }
 
 // A lookup followed by a non-closing detach removes nothing.

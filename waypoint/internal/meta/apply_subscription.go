@@ -21,7 +21,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 		return outcome{code: codeNameTaken, id: current}
 	case !taken && o.Replaces != 0:
 		return outcome{code: codeNotFound} // the subscription to replace is gone, so the leader must decide again
-	case taken && a.subs[current].Identity.Shared && a.subs[current].Gen != o.ReplacesGen:
+	case taken && a.subs[current].Gen != o.ReplacesGen:
 		return outcome{code: codeStale} // a link has attached to the subscription to replace
 	case taken && a.subs[current].Pending != nil:
 		return outcome{code: codeStale} // an edit has begun, and may give the link what it asks for
@@ -154,6 +154,9 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 	}
 	if s.Identity.Shared && a.replacements[nameKeyOf(s.Identity)] != 0 {
 		return outcome{code: codeStale} // it is being replaced because it was unused
+	}
+	if o.AfterGen != nil && *o.AfterGen != s.Gen {
+		return outcome{code: codeStale} // another link has attached since the leader decided; see takeover.go
 	}
 	a.update(o.Id, func(s *Subscription) {
 		s.Gen++

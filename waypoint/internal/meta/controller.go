@@ -79,7 +79,6 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	c.admission = &admission{env: e, quotas: c.quotas, lifecycle: c.lifecycle, expirer: c.expirer}
 	c.queues = &queueService{env: e, leases: c.leases, admission: c.admission, lifecycle: c.lifecycle}
 	c.links = &linkService{env: e, checker: c.checker, leases: c.leases, admission: c.admission, quotas: c.quotas, lifecycle: c.lifecycle}
-	c.links.order = &openOrder{turns: e.turns, last: map[openKey]*request{}}
 	c.losses = &lossService{env: e, leases: c.leases, queues: c.queues}
 	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer,
 		retainer: c.retainer, admission: c.admission}

@@ -16,7 +16,6 @@ type linkService struct {
 	admission *admission
 	lifecycle *lifecycle
 	checker   *linkChecker
-	order     *openOrder
 }
 
 // Bounds on names, addresses and capabilities, so that hundreds of subscriptions fit into one message.
@@ -43,12 +42,7 @@ func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 		return
 	}
 	in.Identity = canonical(in.Identity)
-	start := func() { ls.continueOpen(q, &pendingOpen{in: in}) }
-	if in.Identity.Shared {
-		start() // its links do not replace each other
-		return
-	}
-	ls.order.add(openKey{nameKeyOf(in.Identity), routerOf(in)}, q, start)
+	ls.continueOpen(q, &pendingOpen{in: in})
 }
 
 // isByName reports whether a link gives only the name of its subscription, and takes that as it is.
@@ -169,6 +163,8 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		ls.redefine(q, o, current)
 	case needsAddressCheck(current, o.in):
 		q.fail(errUncheckedAddress(current))
+	case current.hasExclusiveLink() && !mayTakeOver(o.in, current):
+		q.fail(errUnconfirmedTakeover(current))
 	case !o.limitsRecorded && current.ClientLimits != rpc.Limits(o.in.Limits).Or(current.ClientLimits):
 		// The link requests new limits. Each request records them only once, so that two links with different limits
 		// cannot overwrite each other forever.
@@ -344,6 +340,10 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 		q.fail(err)
 		return
 	}
+	if old != nil && !mayTakeOver(o.in, old) {
+		q.fail(errUnconfirmedTakeover(old))
+		return
+	}
 	requested := rpc.Limits(o.in.Limits)
 	if isReader(o.in.Identity) && requested.MaxBytes == 0 {
 		// A reader's backlog starts with retained messages, so its default max-bytes allows for the history too.
@@ -415,12 +415,15 @@ func leavesLifetimeOpen(t *pb.Terminus) bool {
 // attach commits a new generation for the link, notifies the router of the previous link, and responds.
 func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	attach := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation}
+	if !s.Identity.Shared {
+		attach.AfterGen = new(s.Gen)
+	}
 	if !leavesLifetimeOpen(o.in.Terminus) && !isByName(o.in) {
 		attach.Terminus = o.in.Terminus
 	}
 	ls.proposer.add(attach, func(out outcome) {
 		if out.code != codeOK {
-			// The subscription has ended or is being replaced, so the request must decide again.
+			// The subscription has ended, is being replaced or has a new link, so the request must decide again.
 			ls.continueOpen(q, o)
 			return
 		}
@@ -437,6 +440,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 			Terminus: current.Terminus, Limits: current.Limits.Encode(),
 			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Start: s.Start, Loss: current.loss().Proto(),
 			AckedLoss: current.AckedLoss.Proto(), KeepOnClose: hasExplicitName(s.Identity), Replaced: o.replaced,
+			Link: linkName(s.ID, out.gen),
 		})
 	})
 }

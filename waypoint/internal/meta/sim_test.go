@@ -467,12 +467,18 @@ func (s *simShards) cursor(id uint64) (cursor, bool) {
 func callMeta[Resp proto.Message](s *sim, h *rpc.Hub, req proto.Message) (Resp, error) {
 	ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 	defer cancel()
-	resp, err := rpc.Call[Resp](ctx, h, rpc.MetaGroup, req)
-	if refusal, ok := errors.AsType[*rpc.Error](err); ok && refusal.Info[rpc.InfoReplaces] != "" {
-		req.(*pb.OpenRequest).MayReplace = refusal.Info[rpc.InfoReplaces]
-		return rpc.Call[Resp](ctx, h, rpc.MetaGroup, req)
+	for {
+		resp, err := rpc.Call[Resp](ctx, h, rpc.MetaGroup, req)
+		refusal, refused := errors.AsType[*rpc.Error](err)
+		switch {
+		case refused && refusal.Info[rpc.InfoReplaces] != "":
+			req.(*pb.OpenRequest).MayReplace = refusal.Info[rpc.InfoReplaces]
+		case refused && refusal.Info[rpc.InfoDisplaces] != "":
+			req.(*pb.OpenRequest).MayDisplace = refusal.Info[rpc.InfoDisplaces]
+		default:
+			return resp, err
+		}
 	}
-	return resp, err
 }
 
 // send is callMeta for operations without a result.

@@ -1107,7 +1107,7 @@ type MetaCreate struct {
 	CreatedBy      string    `protobuf:"bytes,8,opt,name=created_by,json=createdBy,proto3" json:"created_by,omitempty"`
 	// replaces is the subscription that has the same name now, and is removed when the new one becomes active.
 	Replaces uint64 `protobuf:"varint,9,opt,name=replaces,proto3" json:"replaces,omitempty"`
-	// If the subscription to replace is shared, the operation fails unless replaces_gen is its current generation.
+	// The operation fails unless replaces_gen is the current generation of the subscription to replace.
 	ReplacesGen uint64 `protobuf:"varint,10,opt,name=replaces_gen,json=replacesGen,proto3" json:"replaces_gen,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
 	Start string `protobuf:"bytes,11,opt,name=start,proto3" json:"start,omitempty"`
@@ -1356,7 +1356,9 @@ type MetaAttach struct {
 	Router      string                 `protobuf:"bytes,2,opt,name=router,proto3" json:"router,omitempty"`
 	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// If terminus is absent, the subscription keeps its terminus.
-	Terminus      *Terminus `protobuf:"bytes,4,opt,name=terminus,proto3" json:"terminus,omitempty"`
+	Terminus *Terminus `protobuf:"bytes,4,opt,name=terminus,proto3" json:"terminus,omitempty"`
+	// If after_gen is present, the operation fails unless that is still the current generation.
+	AfterGen      *uint64 `protobuf:"varint,5,opt,name=after_gen,json=afterGen,proto3,oneof" json:"after_gen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1417,6 +1419,13 @@ func (x *MetaAttach) GetTerminus() *Terminus {
 		return x.Terminus
 	}
 	return nil
+}
+
+func (x *MetaAttach) GetAfterGen() uint64 {
+	if x != nil && x.AfterGen != nil {
+		return *x.AfterGen
+	}
+	return 0
 }
 
 // MetaDetach records that a link has ended, or that its session or connection has ended later.
@@ -3521,13 +3530,16 @@ const file_meta_proto_rawDesc = "" +
 	"\fMetaActivate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vundelete_ms\x18\x02 \x01(\x03R\n" +
-	"undeleteMs\"\x87\x01\n" +
+	"undeleteMs\"\xb7\x01\n" +
 	"\n" +
 	"MetaAttach\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
 	"\x06router\x18\x02 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12/\n" +
-	"\bterminus\x18\x04 \x01(\v2\x13.posthouse.TerminusR\bterminus\"D\n" +
+	"\bterminus\x18\x04 \x01(\v2\x13.posthouse.TerminusR\bterminus\x12 \n" +
+	"\tafter_gen\x18\x05 \x01(\x04H\x00R\bafterGen\x88\x01\x01B\f\n" +
+	"\n" +
+	"_after_gen\"D\n" +
 	"\n" +
 	"MetaDetach\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
@@ -3848,6 +3860,7 @@ func file_meta_proto_init() {
 		(*MetaOp_Adopt)(nil),
 		(*MetaOp_Recover)(nil),
 	}
+	file_meta_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -52,8 +52,10 @@ type OpenRequest struct {
 	Reattach bool `protobuf:"varint,13,opt,name=reattach,proto3" json:"reattach,omitempty"`
 	// refuse_lower_limits refuses the link instead of lowering a limit of an existing subscription.
 	RefuseLowerLimits bool `protobuf:"varint,14,opt,name=refuse_lower_limits,json=refuseLowerLimits,proto3" json:"refuse_lower_limits,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// may_displace names the link that this one may end, or whose subscription it may replace; see meta/takeover.go.
+	MayDisplace   string `protobuf:"bytes,15,opt,name=may_displace,json=mayDisplace,proto3" json:"may_displace,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *OpenRequest) Reset() {
@@ -177,6 +179,13 @@ func (x *OpenRequest) GetRefuseLowerLimits() bool {
 	return false
 }
 
+func (x *OpenRequest) GetMayDisplace() string {
+	if x != nil {
+		return x.MayDisplace
+	}
+	return ""
+}
+
 // OpenResponse responds to OpenRequest.
 type OpenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -200,7 +209,9 @@ type OpenResponse struct {
 	// keep_on_close means that closing a link does not remove the subscription, unless the link asks for that.
 	KeepOnClose bool `protobuf:"varint,13,opt,name=keep_on_close,json=keepOnClose,proto3" json:"keep_on_close,omitempty"`
 	// replaced is the ID of the subscription that this request has replaced, and whose backlog is deleted; or 0.
-	Replaced      uint64 `protobuf:"varint,14,opt,name=replaced,proto3" json:"replaced,omitempty"`
+	Replaced uint64 `protobuf:"varint,14,opt,name=replaced,proto3" json:"replaced,omitempty"`
+	// link names this attach, for OpenRequest.may_displace.
+	Link          string `protobuf:"bytes,20,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -331,6 +342,13 @@ func (x *OpenResponse) GetReplaced() uint64 {
 		return x.Replaced
 	}
 	return 0
+}
+
+func (x *OpenResponse) GetLink() string {
+	if x != nil {
+		return x.Link
+	}
+	return ""
 }
 
 // LookupRequest finds a subscription without attaching to it. It fails with amqp:not-found if there is none, and with
@@ -2609,7 +2627,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xc2\x03\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xe5\x03\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2625,7 +2643,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"mayReplace\x12\x14\n" +
 	"\x05start\x18\f \x01(\tR\x05start\x12\x1a\n" +
 	"\breattach\x18\r \x01(\bR\breattach\x12.\n" +
-	"\x13refuse_lower_limits\x18\x0e \x01(\bR\x11refuseLowerLimitsJ\x04\b\v\x10\f\"\xb4\x03\n" +
+	"\x13refuse_lower_limits\x18\x0e \x01(\bR\x11refuseLowerLimits\x12!\n" +
+	"\fmay_displace\x18\x0f \x01(\tR\vmayDisplaceJ\x04\b\v\x10\f\"\xc8\x03\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2642,7 +2661,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"acked_loss\x18\v \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\x12\x14\n" +
 	"\x05start\x18\f \x01(\tR\x05start\x12\"\n" +
 	"\rkeep_on_close\x18\r \x01(\bR\vkeepOnClose\x12\x1a\n" +
-	"\breplaced\x18\x0e \x01(\x04R\breplaced\"@\n" +
+	"\breplaced\x18\x0e \x01(\x04R\breplaced\x12\x12\n" +
+	"\x04link\x18\x14 \x01(\tR\x04link\"@\n" +
 	"\rLookupRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\"\x9c\x02\n" +
 	"\x0eLookupResponse\x12\x10\n" +

@@ -73,5 +73,8 @@ func (e *UnavailableError) Error() string { return e.Text }
 // InfoReplaces is a key of Error.Info. It holds the address of the subscription that a pb.OpenRequest would replace.
 const InfoReplaces = "replaces"
 
+// InfoDisplaces is a key of Error.Info. It holds the MayDisplace with which a pb.OpenRequest would succeed.
+const InfoDisplaces = "displaces"
+
 // InfoLowers is a key of Error.Info. It describes the limits that a pb.OpenRequest would lower. Clients see it.
 const InfoLowers = "lowers"

@@ -56,8 +56,7 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 		// When meta responds, the subscription is deleted or the detach is reported. Only a deletion is worth making
 		// the peer wait for.
 		if !deletes && s.cancelOpen != nil && s.client.lease.currentMode() == partitioned {
-			// The client may attach again meanwhile. When the quorum returns, this request would steal its subscription.
-			s.cancelOpen()
+			s.cancelOpen() // the request would keep one of its user's workers for the whole timeout
 		}
 		s.mu.Unlock()
 		if !deletes {

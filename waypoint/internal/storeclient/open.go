@@ -107,7 +107,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,
 			Capabilities: symbolStrings(src.Capabilities)},
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
-		Start: s.options.start, Reattach: s.req.Reattach, RefuseLowerLimits: s.options.refuseLowerLimits,
+		Start: s.options.start, Reattach: s.req.Reattach, RefuseLowerLimits: s.options.refuseLowerLimits, MayDisplace: s.req.EarlierLink,
 	}
 	r, err := s.requestOpen(ctx, req)
 	if err != nil {
@@ -125,6 +125,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Address: r.Address, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
+	s.info.Link = r.Link
 	if hasSelector && r.Selector != expression {
 		s.info.Source.Filter = editedFilters(src.Filter, r.Selector)
 	}
@@ -140,14 +141,23 @@ func (s *subscription) openLink(ctx context.Context) error {
 	return nil
 }
 
-// requestOpen sends req to meta. If the subscription has another address than the link names, the link would read or replace
-// a backlog of that address. Meta then names it, and the request is repeated if the user may receive from it (G13).
+// requestOpen sends req to meta, which may ask the router to confirm two things. The request is repeated if they hold.
+//
+//   - If the link would read or replace a backlog of an address that it does not name, the user may receive from that (G13).
+//   - If the link would take the subscription over, its client is still there; see meta/takeover.go.
 func (s *subscription) requestOpen(ctx context.Context, req *pb.OpenRequest) (*pb.OpenResponse, error) {
 	for {
 		r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 		refusal, refused := err.(*amqp.Error)
 		if !refused {
 			return r, err
+		}
+		if link, displaces := refusal.Info[rpc.InfoDisplaces].(string); displaces {
+			if s.clientHasLeft() {
+				return nil, err
+			}
+			req.MayDisplace = link
+			continue
 		}
 		address, named := refusal.Info[rpc.InfoReplaces].(string)
 		if !named || address == req.MayReplace {
@@ -158,6 +168,14 @@ func (s *subscription) requestOpen(ctx context.Context, req *pb.OpenRequest) (*p
 		}
 		req.MayReplace = address
 	}
+}
+
+// clientHasLeft reports whether the link has ended, or is about to because its client has closed the connection.
+func (s *subscription) clientHasLeft() bool {
+	s.mu.Lock()
+	detached := s.detached
+	s.mu.Unlock()
+	return detached || s.req.ClientHasLeft()
 }
 
 // checkAddress returns an error unless the link may use the subscription that it has found on an address. The error does

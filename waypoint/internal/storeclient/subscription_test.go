@@ -844,6 +844,24 @@ func TestRefusalByTheShardReachesTheConsumer(t *testing.T) {
 	})
 }
 
+func TestG16TakeoverIsConfirmedOnlyWhileTheClientIsThere(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		w.meta.openErr = &rpc.Error{Condition: string(amqp.ErrCondResourceLocked), Info: map[string]string{rpc.InfoDisplaces: "100/1"}}
+		req := request()
+		checks := 0
+		req.HasLeft = func() bool {
+			checks++
+			return checks > 1
+		}
+		_, c := w.subscribe(req)
+		want(t, c.take(), "refused amqp:resource-locked")
+		if opened := w.meta.opened; len(opened) != 2 || opened[1].MayDisplace != "100/1" {
+			t.Errorf("got the requests %v, want one repetition", opened)
+		}
+	})
+}
+
 func TestLookupAttachesOnlyToAnExistingPermittedSubscription(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
