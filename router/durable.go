@@ -1,6 +1,7 @@
 package router
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -67,12 +68,12 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	}}
 	d.request.Remote = l.Conn().NetConn().RemoteAddr().String()
 	h.edge.RewriteRequest(&d.request)
-	d.request.Audit = func(message string, attrs ...any) {
+	d.request.Audit = func(ctx context.Context, message string, attrs ...any) {
 		// An edge's connection identifies only the edge. The request identifies its client.
 		actor := h.actor(l.Conn())
 		actor.User = d.request.Owner
 		actor.Remote = d.request.Remote
-		h.router.cfg.Guard.Note(actor, message, attrs...)
+		h.router.cfg.Guard.AuditDeletion(ctx, actor, message, attrs...)
 	}
 	d.request.WaitsInOutage = h.waits
 	if remote.Source != nil {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/time/rate"
 
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/loglimit"
@@ -47,9 +48,10 @@ type Guard struct {
 
 	unknownKey atomic.Pointer[func(issuer string)] // see OnUnknownKey
 
-	recent   recentUsers
-	failures failureTable
-	hashing  account.Slots // keeps password hashes to half of the cores
+	recent    recentUsers
+	failures  failureTable
+	deletions deletionPaces
+	hashing   account.Slots // keeps password hashes to half of the cores
 
 	failedLogins *prometheus.CounterVec
 	denials      *prometheus.CounterVec
@@ -79,6 +81,7 @@ func NewGuard(cfg Config) *Guard {
 	}
 	g := &Guard{
 		cfg:          cfg,
+		deletions:    deletionPaces{users: map[string]*rate.Limiter{}},
 		hashing:      account.Slots{Count: max(runtime.GOMAXPROCS(0)/2, 1)},
 		failedLogins: counter("failed_logins_total", "Logins that were refused, including those that found the waiting list full."),
 		denials:      counter("denials_total", "Operations that were refused for lack of a permission."),
@@ -240,7 +243,7 @@ func (g *Guard) Audit(a Actor, message string, attrs ...any) {
 	g.auditFor(a).InfoContext(loglimit.Keep(), message, attrs...)
 }
 
-// Note records an event that changes nothing, or that any user can cause cheaply. Unlike with Audit, repeats may be left out.
+// Note records an event that destroys nothing, and that any user can cause. Unlike with Audit, repeats may be left out.
 func (g *Guard) Note(a Actor, message string, attrs ...any) { g.auditFor(a).Info(message, attrs...) }
 
 // Denied counts a denial and records it in the audit log.

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"context"
 	"sync/atomic"
 	"time"
 
@@ -58,8 +59,9 @@ type SubscribeRequest struct {
 	// Progress returns a number that grows while the client reads. It may take connection locks, and may be nil.
 	Progress func() uint64
 	// Audit records that the link has deleted a durable subscription's backlog, or may have. It takes the arguments of
-	// slog.Info. It may be called on any goroutine, also after the link has ended, and may be nil.
-	Audit func(message string, attrs ...any)
+	// slog.InfoContext, and blocks in a flood; see auth.Guard.AuditDeletion. It may be called on any goroutine, also
+	// after the link has ended, and may be nil.
+	Audit func(ctx context.Context, message string, attrs ...any)
 }
 
 // Memory lends a router's message memory to the store. The links of one user have equal values. No method blocks.

@@ -199,7 +199,10 @@ func (r *request) purge(ctx context.Context) (amqp.Map, *amqp.Error) {
 		return nil, err
 	}
 	messages, err := r.cfg.Queues.Purge(ctx, r.queue)
-	r.audit(messages, err)
+	wasEmpty := err == nil && messages == 0
+	if !wasEmpty {
+		r.audit(messages, err)
+	}
 	return amqp.Map{{Key: "message_count", Value: messages}}, err
 }
 
@@ -215,13 +218,14 @@ func (r *request) delete(ctx context.Context) (amqp.Map, *amqp.Error) {
 	return amqp.Map{{Key: "message_count", Value: messages}}, err
 }
 
-// audit records a purge or a deletion. Any user can cause such records, so their rate is limited.
+// audit records a purge or a deletion. In a flood it waits, while the request keeps its slot.
 func (r *request) audit(messages uint64, err *amqp.Error) {
+	ctx := context.Background() // a client can end the request's context, by detaching
 	if err == nil {
-		r.cfg.Guard.Note(r.actor, "client action", "request", r.String(), "messages", messages)
+		r.cfg.Guard.AuditDeletion(ctx, r.actor, "client action", "request", r.String(), "messages", messages)
 	} else if _, isRefusal := statuses[err.Condition]; !isRefusal {
 		// It may have taken effect.
-		r.cfg.Guard.Note(r.actor, "client action failed", "request", r.String(), "error", err.Description)
+		r.cfg.Guard.AuditDeletion(ctx, r.actor, "client action failed", "request", r.String(), "error", err.Description)
 	}
 }
 

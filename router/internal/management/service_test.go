@@ -3,6 +3,7 @@ package management
 import (
 	"context"
 	"log/slog"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/loglimit"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -58,6 +60,52 @@ func TestG15OneUsersRequestsAreBoundedAndEndInAnOutage(t *testing.T) {
 			if status := <-replies; status != "amqp:connection:forced" || time.Since(start) != time.Second {
 				t.Errorf("got %s after %v, want a close after the timeout", status, time.Since(start))
 			}
+		}
+	})
+}
+
+// oneMessageEach is a store in which every queue but "empty" always has one message.
+type oneMessageEach struct{ store.QueueAdmin }
+
+func (oneMessageEach) Purge(_ context.Context, q store.QueueRequest) (uint64, *amqp.Error) {
+	if q.Address == "empty" {
+		return 0, nil
+	}
+	return 1, nil
+}
+
+func TestG13FloodOfPurgesIsRecordedAndSlowed(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		var log strings.Builder
+		guard := auth.NewGuard(auth.Config{Required: true, Audit: slog.New(loglimit.New(slog.NewTextHandler(&log, nil)))})
+		state := auth.NewState()
+		state.Roles["app"] = &auth.Role{Receive: []string{"#"}}
+		state.Users["bob"] = &auth.User{Roles: []string{"app"}}
+		state.Users["ann"] = &auth.User{Roles: []string{"app"}}
+		if err := guard.Update(state.Encode(), true); err != nil {
+			t.Fatal(err)
+		}
+		s := NewService(Config{Queues: oneMessageEach{}, Timeout: time.Second, Guard: guard})
+		detached, detach := context.WithCancel(t.Context())
+		detach()
+		purge := func(user, queue string, times int) (took time.Duration) {
+			request := amqp.Message{Properties: &amqp.Properties{Subject: "DELETE", To: "/queues/" + queue + "/messages"}}
+			start := time.Now()
+			for range times {
+				s.serve(detached, auth.Actor{User: user}, request.Append(nil)) // leaving must not end the wait
+			}
+			return time.Since(start).Round(time.Millisecond)
+		}
+
+		if took := purge("bob", "empty", 1200); took != 0 || log.Len() != 0 {
+			t.Errorf("purges of nothing took %v and logged %d bytes, want neither", took, log.Len())
+		}
+		took := purge("bob", "jobs", 1200)
+		if records := strings.Count(log.String(), "/queues/jobs/"); records != 1200 || took != 2*time.Second {
+			t.Errorf("got %d records in %v, want 1200 in 2s", records, took)
+		}
+		if took := purge("ann", "jobs", 1); took != 0 {
+			t.Errorf("another user waited for %v", took)
 		}
 	})
 }

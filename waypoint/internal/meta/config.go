@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/time/rate"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
@@ -50,8 +51,10 @@ type Config struct {
 	Trusts func(router string) bool
 	// Removed reports whether a router is a former member, which gets no lease and is forgotten once its last one has ended.
 	Removed func(router string) bool
-	// Audit writes to the audit log; see auth.Guard.Note.
+	// Audit writes to the audit log; see auth.Guard.Audit.
 	Audit func(actor auth.Actor, message string, attrs ...any)
+	// DeletionPace bounds the rate of those records for one user; see auth.Guard.DeletionPace.
+	DeletionPace func(user string) *rate.Limiter
 	// Keys serves the requests about the issuers' keys. It is required if there are any such requests.
 	Keys KeyFetcher
 

@@ -52,13 +52,33 @@ type env struct {
 	turns    *turnQueue
 }
 
-// audit records, under the owner's name, a committed change that can cost s its backlog.
+// audit records, under the owner's name, a committed change that can cost s its backlog. The caller must keep to the
+// owner's Config.DeletionPace.
 func (e *env) audit(s *Subscription, message string, attrs ...any) {
 	if s.Identity.Volatile {
 		return // its backlog always ends with its links
 	}
 	subject := []any{"subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner}
 	e.cfg.Audit(auth.Actor{Via: auth.ViaAMQP}, message, append(subject, attrs...)...)
+}
+
+// auditRequest is audit for a change that a link has requested. It calls resume when the owner's pace allows it.
+func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs ...any) {
+	e.audit(s, message, attrs...)
+	if e.mayAudit(s) {
+		resume()
+		return
+	}
+	e.loop.Go(func() {
+		if e.cfg.DeletionPace(s.Identity.Owner).Wait(e.loop.Context()) == nil {
+			e.loop.Post(resume)
+		}
+	})
+}
+
+// mayAudit reports whether the pace of the owner of s allows for a record now, and if so counts one.
+func (e *env) mayAudit(s *Subscription) bool {
+	return s.Identity.Volatile || e.cfg.DeletionPace(s.Identity.Owner).Allow() // a volatile one is never recorded
 }
 
 // newController builds a controller. It starts serving at once, or in a new cluster as soon as the seed is committed.

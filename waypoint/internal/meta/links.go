@@ -375,6 +375,9 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
 					"subscription", old.Name(), "id", old.ID, "new-id", out.id, "owner", old.Identity.Owner,
 					"address", old.Address, "new-address", c.Address, "selector", old.Selector, "new-selector", c.Selector)
+				// The link's router records who it was, but only if the attach succeeds under this leader.
+				ls.auditRequest(old, func() { ls.continueOpen(q, o) }, "client is replacing a subscription", "new-id", out.id)
+				return
 			}
 		}
 		ls.continueOpen(q, o)
@@ -397,10 +400,11 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	}
 	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: client.Encode(), Limits: limits.Encode()}
 	ls.lifecycle.changeLimits(s, limits, set, func(out outcome) {
-		if out.code == codeOK && lowered != "" {
-			ls.audit(s, "client lowered a subscription's limits", "change", lowered)
-		}
 		o.limitsRecorded = true
+		if out.code == codeOK && lowered != "" {
+			ls.auditRequest(s, func() { ls.continueOpen(q, o) }, "client lowered a subscription's limits", "change", lowered)
+			return
+		}
 		ls.continueOpen(q, o)
 	})
 }

@@ -3,6 +3,8 @@ package meta
 import (
 	"log/slog"
 
+	"golang.org/x/time/rate"
+
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -12,6 +14,9 @@ import (
 func withStubs(c Config) Config {
 	if c.Audit == nil {
 		c.Audit = func(auth.Actor, string, ...any) {}
+	}
+	if c.DeletionPace == nil {
+		c.DeletionPace = func(string) *rate.Limiter { return rate.NewLimiter(rate.Inf, 0) }
 	}
 	if c.Removed == nil {
 		c.Removed = func(string) bool { return false }

@@ -75,7 +75,7 @@ type clientQueues struct{ admin *Admin }
 
 // NewQueueAdmin returns the operations with which AMQP clients manage queues.
 func NewQueueAdmin(cfg Config, nodes NodeView) store.QueueAdmin {
-	// Admin logs every purge, which would let any user fill the log. The router audits clients at a limited rate.
+	// Admin logs every purge, which would let any user fill the log. The router audits clients, and slows a flood.
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	return clientQueues{New(cfg, nodes)}
 }

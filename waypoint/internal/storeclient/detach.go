@@ -298,9 +298,10 @@ func (s *subscription) requestRemoval(sub, gen uint64) *amqp.Error {
 }
 
 // audit records the deletion of a backlog. It leaves out a volatile subscription, which always ends with its links.
+// In a flood it blocks one of the user's linkWorkers, which slows the user's further requests.
 func (s *subscription) audit(message string, attrs ...any) {
 	if s.req.Audit != nil && !s.req.Volatile {
-		s.req.Audit(message, attrs...)
+		s.req.Audit(s.client.ctx, message, attrs...)
 	}
 }
 

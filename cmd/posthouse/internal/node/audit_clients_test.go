@@ -73,6 +73,34 @@ func TestG13ClientLoginsAndDeletionsAreAudited(t *testing.T) {
 	wantRecords(3, "logged in") // with that of managerWith, and without the anonymous clients
 }
 
+// The log passes only 100 ordinary lines of one kind for a user.
+func TestG13EachDeletionOfABurstIsAudited(t *testing.T) {
+	t.Parallel()
+	auditFile := filepath.Join(t.TempDir(), "audit")
+	c := connect(t, start(t, "--log.audit-file", auditFile))
+	const count = 120
+	results := make(chan error, count)
+	for i := range count {
+		go func() {
+			s := plainamqp.Subscription{Address: "orders", Durable: fmt.Sprint("s", i), Remove: true}
+			subscriber, err := plainamqp.Subscribe(c.ctx, c.conn, s)
+			if err == nil {
+				err = subscriber.Unsubscribe(c.ctx)
+			}
+			results <- err
+		}()
+	}
+	for range count {
+		if err := <-results; err != nil {
+			t.Fatal(err)
+		}
+	}
+	log, err := os.ReadFile(auditFile)
+	if got := len(regexp.MustCompile("client deleted").FindAll(log, -1)); got != count {
+		t.Errorf("got %d records, want %d: %v", got, count, err)
+	}
+}
+
 func TestG13ClientCannotDropABacklogUnaudited(t *testing.T) {
 	t.Parallel()
 	auditFile := filepath.Join(t.TempDir(), "audit")
