@@ -89,7 +89,7 @@ func warnOfDurablePatterns(w io.Writer, queues []admin.Subscription) {
 func printQueues(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "QUEUE", "MESSAGES", "LIMIT", "SIZE", "IN FLIGHT", "CONSUMERS", "OLDEST", "DROPPED", "BLOCKED")
 	for _, s := range all {
-		t.Row(s.Address, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
+		t.Row(s.Name, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
 			ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers),
 			s.OldestAge, ifKnown(&s, lossText(&s)), backlog.ReasonsText(s.BlockedReasons))
 	}
@@ -139,7 +139,7 @@ topic at once.`,
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		describe := func(s *admin.Subscription) string {
-			return fmt.Sprintf("queue %s with %s and %s", s.Address, backlogText(s), human.Plural(s.Consumers, "consumer"))
+			return fmt.Sprintf("queue %s with %s and %s", s.Name, backlogText(s), human.Plural(s.Consumers, "consumer"))
 		}
 		request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
