@@ -5,7 +5,6 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // disks returns a function that reports the disks of a shard's members, also if this node is not one of them.
@@ -18,7 +17,7 @@ func (w *Waypoint) disks() func(*shardReplica) []raft.Report {
 	return func(*shardReplica) []raft.Report { return reports }
 }
 
-// hasDiskPressure reports whether any member of a shard is short of disk.
+// hasDiskPressure reports whether a quorum of a shard is short of disk.
 func (w *Waypoint) hasDiskPressure(shard uint32) bool {
 	select {
 	case <-w.clientReady:
@@ -28,25 +27,31 @@ func (w *Waypoint) hasDiskPressure(shard uint32) bool {
 	if int(shard) > len(w.shards) {
 		return false // see checkShards
 	}
-	return diskPressure(w.disks()(w.shards[shard-1])).Level > rpc.LevelOK
+	return quorumSpaceOf(w.disks()(w.shards[shard-1])) == spaceShort
 }
 
 // quorumFree returns the free bytes that a majority of the voters reach. A voter that is not live has none.
 func quorumFree(reports []raft.Report) int64 {
-	var free []int64
+	return quorumValue(reports, 0, func(r raft.Report) int64 { return r.DiskFree })
+}
+
+// quorumValue returns the highest value that a majority of the voters reach. A voter that is not live has the value
+// absent, which is also the result if no voter is known.
+func quorumValue(reports []raft.Report, absent int64, value func(raft.Report) int64) int64 {
+	var values []int64
 	for _, r := range reports {
 		switch {
 		case r.Voter && r.Live:
-			free = append(free, r.DiskFree)
+			values = append(values, value(r))
 		case r.Voter:
-			free = append(free, 0)
+			values = append(values, absent)
 		}
 	}
-	if len(free) == 0 {
-		return 0
+	if len(values) == 0 {
+		return absent
 	}
-	slices.Sort(free)
-	return free[(len(free)-1)/2]
+	slices.Sort(values)
+	return values[(len(values)-1)/2]
 }
 
 // quorumSpace says whether a quorum has disk space.

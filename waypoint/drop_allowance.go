@@ -2,7 +2,6 @@ package waypoint
 
 import (
 	"math"
-	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
@@ -47,27 +46,39 @@ func (a *dropAllotter) allot(shards []surveyedShard, now time.Time) {
 	part := func(whole, others uint64) uint64 { return max(whole-min(others, whole), whole/uint64(len(shards))) }
 	for i, s := range shards {
 		s.disk.drops.Store(&leader.DropAllowance{
-			Bytes:      part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes),
-			KeptRuns:   part(keptRuns, sum.KeptRuns-used[i].KeptRuns),
-			ClosedRuns: part(closedRuns, sum.ClosedRuns-used[i].ClosedRuns),
-			SpareRuns:  spareRuns,
-			// Copies take space of their own. They stop a quarter above disk.warn, because the reports of free space lag.
-			DiskIsTight: slices.ContainsFunc(s.disks, func(r raft.Report) bool { return isMeasured(r) && r.DiskFree < a.warn+a.warn/4 }),
+			Bytes:       part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes),
+			KeptRuns:    part(keptRuns, sum.KeptRuns-used[i].KeptRuns),
+			ClosedRuns:  part(closedRuns, sum.ClosedRuns-used[i].ClosedRuns),
+			SpareRuns:   spareRuns,
+			DiskIsTight: a.isTight(s.disks),
 		})
 	}
 }
 
-// isMeasured reports whether r has the present size and free space of a voter's disk.
-func isMeasured(r raft.Report) bool { return r.Voter && r.Live && r.DiskTotal > 0 }
-
-// diskSpace returns the bytes that kept messages may take on each of the disks: a tenth of the volume, and no more than
-// half of the free space above disk.warn. So they shrink as a disk fills, and are gone when it becomes short.
+// diskSpace returns the bytes that kept messages may take on a quorum of the disks: a tenth of the volume, and no more
+// than half of the free space above disk.warn. So they shrink as the disks fill, and are gone when those become short.
 func (a *dropAllotter) diskSpace(disks []raft.Report) uint64 {
-	space := int64(math.MaxInt64)
-	for _, r := range disks {
-		if isMeasured(r) {
-			space = min(space, r.DiskTotal/10, (r.DiskFree-a.warn)/2)
-		}
-	}
+	space := quorumRoom(disks, func(r raft.Report) int64 { return min(r.DiskTotal/10, (r.DiskFree-a.warn)/2) })
 	return uint64(max(space, 0))
+}
+
+// isTight reports whether a quorum lacks the space for redelivered copies. They stop a quarter above disk.warn, because
+// the reports of free space lag.
+func (a *dropAllotter) isTight(disks []raft.Report) bool {
+	return quorumRoom(disks, func(r raft.Report) int64 { return r.DiskFree }) < a.warn+a.warn/4
+}
+
+// quorumRoom returns the room that a majority of the voters have. Erasing cannot be undone, so a disk that is not
+// measured counts as unlimited, unless the quorum is short whatever that disk has.
+func quorumRoom(disks []raft.Report, room func(raft.Report) int64) int64 {
+	unknown := int64(math.MaxInt64)
+	if quorumSpaceOf(disks) == spaceShort {
+		unknown = 0
+	}
+	return quorumValue(disks, unknown, func(r raft.Report) int64 {
+		if r.DiskTotal == 0 {
+			return unknown
+		}
+		return room(r)
+	})
 }

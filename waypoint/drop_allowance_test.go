@@ -1,10 +1,12 @@
 package waypoint
 
 import (
+	"math"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
 )
 
 func voterDisks(free ...int64) (disks []raft.Report) {
@@ -17,11 +19,33 @@ func voterDisks(free ...int64) (disks []raft.Report) {
 	return disks
 }
 
-func TestG17KeptMessagesAreGoneBeforeAnyDiskIsShort(t *testing.T) {
+func TestG17KeptMessagesFollowTheQuorumsDisk(t *testing.T) {
 	a := dropAllotter{warn: 200}
-	for free, want := range map[int64]uint64{900: 100, 300: 50, 200: 0, 10: 0} {
-		if got := a.diskSpace(voterDisks(900, free, 900)); got != want {
-			t.Errorf("with %d bytes free on one disk, kept messages may take %d, want %d", free, got, want)
+	oneSmall := voterDisks(900, 900, 90)
+	oneSmall[2].DiskTotal = 100
+	oneDown := func(level storage.SpaceLevel, free int64) []raft.Report {
+		disks := voterDisks(900, free, 900)
+		disks[1].DiskLevel = level
+		disks[2].Live = false
+		return disks
+	}
+	for name, c := range map[string]struct {
+		disks []raft.Report
+		space uint64
+		tight bool
+	}{
+		"all have room":         {voterDisks(900, 900, 900), 100, false},
+		"one is full":           {voterDisks(900, 10, 900), 100, false},
+		"one is small":          {oneSmall, 100, false},
+		"two are filling":       {voterDisks(900, 300, 10), 50, false},
+		"two are nearly short":  {voterDisks(900, 240, 240), 20, true},
+		"two are short":         {voterDisks(900, 200, 10), 0, true},
+		"one short, one down":   {oneDown(storage.SpaceWarn, 150), 100, false},
+		"one low, one down":     {oneDown(storage.SpaceLow, 50), 0, true},
+		"no voter is known yet": {nil, math.MaxInt64, false},
+	} {
+		if space, tight := a.diskSpace(c.disks), a.isTight(c.disks); space != c.space || tight != c.tight {
+			t.Errorf("%s: kept messages may take %d, and copies are refused: %t; want %d and %t", name, space, tight, c.space, c.tight)
 		}
 	}
 }

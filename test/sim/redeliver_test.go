@@ -165,6 +165,29 @@ func (c *Cluster) crashDuringRedelivery(r *occasionalReader, shard uint32, rng *
 	c.Up(leader)
 }
 
+func TestG17OneShortDiskErasesNothing(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startOnSmallVolumes(t)
+		lossy := c.newOccasionalReader("lossy", "events", model.Limits{MaxMessages: 1})
+		c.fill("events", 2*messageSize)
+		c.subscribe("jobs")
+		jobs, operator := admin.SubscriptionRef{Name: "jobs"}, c.Node("a").Admin()
+		if _, err := operator.DeleteSubscription(t.Context(), admin.DeleteSubscriptionRequest{SubscriptionRef: jobs}); err != nil {
+			t.Fatal(err)
+		}
+
+		_, warn := c.Node("c").Store().WarnRange()
+		c.Node("c").FS.SetFree(warn - messageSize)
+		time.Sleep(10 * time.Second)
+		if lossy.show().Kept.Messages == 0 {
+			t.Error("the kept messages are erased")
+		}
+		if _, err := operator.Undelete(t.Context(), admin.UndeleteRequest{SubscriptionRef: jobs}); err != nil {
+			t.Errorf("the removed subscription is purged: %v", err)
+		}
+	})
+}
+
 // Another program makes the disks short, by less than the kept messages take. They go, and the largest backlog keeps growing.
 func TestG17KeptMessagesLeaveAShortDiskBeforeABacklogIsLimited(t *testing.T) {
 	testenv.SoakOnly(t)

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -17,6 +18,8 @@ const (
 	roundTimePerLog = 250 * time.Microsecond
 	// roundsPerAgeCheck is how often a round also looks for messages that are too old, which takes a read for each log.
 	roundsPerAgeCheck = 10
+	// warningInterval is how often the log repeats that a subscription's kept messages are erased early.
+	warningInterval = time.Minute
 )
 
 // Keeper holds the drop logs within their bounds. It works in rounds: Tick measures all logs and lists those that need a
@@ -31,6 +34,15 @@ type Keeper struct {
 	rounds    int
 	nextRound time.Time
 	diskBytes uint64 // of all kept messages, in the last round
+
+	warned       map[earlyErasure]bool // what has been logged in this warningInterval
+	nextWarnings time.Time             // when that ends
+}
+
+// earlyErasure says that a subscription keeps less than its own limits allow.
+type earlyErasure struct {
+	sub      uint64
+	shortage string // "quota", "disk" or "memory"
 }
 
 // task is the work of a round for one subscription.
@@ -42,7 +54,7 @@ type task struct {
 }
 
 // NewKeeper returns a keeper whose first round is due at once.
-func NewKeeper(cfg *Config) *Keeper { return &Keeper{cfg: cfg} }
+func NewKeeper(cfg *Config) *Keeper { return &Keeper{cfg: cfg, warned: map[earlyErasure]bool{}} }
 
 // Tick starts a round if one is due.
 func (k *Keeper) Tick() {
@@ -55,6 +67,9 @@ func (k *Keeper) Tick() {
 	checksAge := k.rounds%roundsPerAgeCheck == 0
 	k.rounds++
 	k.diskBytes = 0
+	if timing.Due(&k.nextWarnings, now, warningInterval) {
+		clear(k.warned)
+	}
 
 	allowance := k.cfg.allowance()
 	maxBytes := fairShares(logs, allowance.Bytes, func(u *shard.DropUsage) uint64 { return u.DiskBytes })
@@ -62,7 +77,8 @@ func (k *Keeper) Tick() {
 	maxClosed := fairShares(logs, allowance.ClosedRuns, func(u *shard.DropUsage) uint64 { return u.ClosedRuns })
 	for _, u := range logs {
 		k.diskBytes += u.DiskBytes
-		t := task{sub: u.Sub, keepBytes: min(u.LimitBytes, k.cfg.Quota(u.Payer)), unlogged: checksAge && u.Unlogged}
+		quota := k.cfg.Quota(u.Payer)
+		t := task{sub: u.Sub, keepBytes: min(u.LimitBytes, quota), unlogged: checksAge && u.Unlogged}
 		if share := maxBytes[u.Payer]; u.DiskBytes > share {
 			fraction := float64(share) / float64(u.DiskBytes)
 			t.keepBytes = min(t.keepBytes, uint64(fraction*float64(u.KeptBytes)))
@@ -70,11 +86,32 @@ func (k *Keeper) Tick() {
 		t.shrink = excessRuns(u.ClosedRuns, maxClosed[u.Payer])
 		if excess := excessRuns(u.KeptRuns, maxKept[u.Payer]); excess > 0 {
 			t.shrink = u.ClosedRuns + excess // a log folds all of its closed runs first
+			k.warn(&u, "memory")
+		}
+		switch erasesEarly := u.KeptBytes > t.keepBytes && t.keepBytes < u.LimitBytes; {
+		case erasesEarly && t.keepBytes == quota:
+			k.warn(&u, "quota")
+		case erasesEarly:
+			k.warn(&u, "disk")
 		}
 		mayBeTooOld := checksAge && u.KeptBytes > 0
 		if u.KeptBytes > t.keepBytes || t.shrink > 0 || t.unlogged || mayBeTooOld {
 			k.pending = append(k.pending, t)
 		}
+	}
+}
+
+// warn logs that a shortage erases kept messages, unless it has just done so.
+func (k *Keeper) warn(u *shard.DropUsage, shortage string) {
+	erasure := earlyErasure{u.Sub, shortage}
+	if k.warned[erasure] {
+		return
+	}
+	k.warned[erasure] = true
+	if cur, ok := k.cfg.Machine.Cursor(u.Sub); ok {
+		k.cfg.Log.Warn("kept messages are erased early, and cannot be redelivered; see `posthouse subscription drops`",
+			"subscription", cur.Name, "id", u.Sub, "owner", cur.Owner, "address", cur.Address,
+			"short-of", shortage, "kept", cur.Kept.Messages)
 	}
 }
 

@@ -56,7 +56,7 @@ type Allowance struct {
 	Bytes                uint64 // of kept messages on disk
 	KeptRuns, ClosedRuns uint64 // in memory; see shard.DropUsage
 	SpareRuns            uint64 // how many kept runs can be added before any log of the node has to fold one
-	DiskIsTight          bool   // copies could make a disk short, which would limit the backlogs of others
+	DiskIsTight          bool   // copies could make a quorum short of disk, which would limit the backlogs of others
 }
 
 var unbounded = &Allowance{Bytes: math.MaxUint64, KeptRuns: math.MaxUint64, ClosedRuns: math.MaxUint64, SpareRuns: math.MaxUint64}
