@@ -549,7 +549,6 @@ func TestDisconnectedEdgeDeliversHoldsOrRejectsByAddress(t *testing.T) {
 	if state, ok := send(t, refused, "x").(*goamqp.StateRejected); !ok || state.Error.Info["reason"] != "isolated" {
 		t.Errorf("%+v", state)
 	}
-	wantNoQuorum(t, send(t, sender(t, e, "unsubscribed", nil), "x"))
 	c.set(e, a, false)
 	if got := <-state.reports; fmt.Sprint(got) != "map[news:3]" {
 		t.Errorf("reported %v", got)

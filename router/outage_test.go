@@ -168,6 +168,80 @@ func TestG16PublishesAndAttachesWaitForAnUplink(t *testing.T) {
 	})
 }
 
+// startCuttableEdge starts an edge whose interior router stores every address. cut breaks or restores its uplink.
+func startCuttableEdge(t *testing.T) (e *Router, cut func(bool)) {
+	st, _ := storeAdmitting(admitDurable)
+	a, network := start(t, withStore(st))[0], newCutter()
+	e = buildEdge(t, "e", network, a)
+	if err := e.SetEdgeState(newFakeEdgeState()); err != nil {
+		t.Fatal(err)
+	}
+	runEdge(t, e)
+	return e, func(isCut bool) { network.set(e, a, isCut) }
+}
+
+func TestG16NewAddressWaitsAtADisconnectedEdge(t *testing.T) {
+	for _, end := range []string{"uplink", "local subscriber"} {
+		simulate(t, func(t *testing.T) {
+			e, cut := startCuttableEdge(t)
+			cut(true)
+			time.Sleep(5 * time.Second)
+			receipts := postMessages(t, sender(t, e, "orders", nil), 20, 0)
+
+			// Those who do not wait are still rejected.
+			impatient, err := sessionWithProperty(t, e, string(propOutage), "reject")
+			if err != nil {
+				t.Fatal(err)
+			}
+			s, err := impatient.NewSender(background(t), "orders", nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			wantNoQuorum(t, send(t, s, "x"))
+			anonymous := postMessages(t, sender(t, e, "", nil), 1, 0)[0]
+			state, _ := anonymous.Wait(background(t))
+			wantNoQuorum(t, state)
+
+			time.Sleep(2 * time.Minute)
+			if end == "uplink" {
+				cut(false)
+			} else {
+				receive(t, receiver(t, e, "orders", 20))
+			}
+			wantReceiptsAccepted(t, receipts)
+		})
+	}
+}
+
+// The edge passes the message to its uplink for the sake of a subscriber, which leaves. A silent loss of the uplink has
+// the same effect.
+func TestG16NewAddressIsNotRejectedOnceTheUplinkHasTakenItsMessage(t *testing.T) {
+	for _, outage := range []time.Duration{10 * time.Second, time.Minute} {
+		simulate(t, func(t *testing.T) {
+			e, cut := startCuttableEdge(t)
+			filter := []goamqp.LinkFilter{goamqp.NewSelectorFilter("color = 'red'")}
+			other, err := session(t, e).NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{Filters: filter})
+			if err != nil {
+				t.Fatal(err)
+			}
+			cut(true)
+			time.Sleep(time.Second)
+			receipts := postMessages(t, sender(t, e, "orders", nil), 1, 0)
+			time.Sleep(time.Second)
+			other.Close(background(t))
+			time.Sleep(outage)
+			cut(false)
+
+			if outage < time.Minute {
+				wantReceiptsAccepted(t, receipts)
+			} else {
+				_, err := receipts[0].Wait(background(t))
+				wantForcedClose(t, err)
+			}
+		})
+	}
+}
+
 func TestG16AttachWaitsForItsShard(t *testing.T) {
 	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
 		st, _ := storeAdmitting(admitDurable)

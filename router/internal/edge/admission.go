@@ -149,7 +149,7 @@ func (u *Uplink) Admit(address string) store.Admission {
 		return store.Admission{Kind: store.Direct}
 	}
 	// The address may have a durable subscription that the edge does not know. The publish is counted if a local client
-	// gets it, and rejected otherwise.
+	// gets it. Otherwise it waits as in any outage, or is rejected if it cannot wait.
 	return store.Admission{Kind: store.Direct, Partitioned: true, Err: errDisconnected}
 }
 
@@ -205,6 +205,12 @@ func (u *Uplink) hasLocalReceivers(address string) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return u.interest[address]
+}
+
+// holdsUnsent reports whether unsent messages with store.WaitForRecovery keep waiting when the edge becomes
+// disconnected, like those to a durable address. No local client can have them, and the policy does not refuse them.
+func (u *Uplink) holdsUnsent(address string) bool {
+	return !u.hasLocalReceivers(address) && !u.rejectsIsolated(address)
 }
 
 // timeoutResult is the result for a publish that has waited too long for an interior router.
@@ -265,6 +271,10 @@ var errNoCredit = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
 var errDisconnected = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
 	Description: "not stored: this edge is disconnected from the network",
 	Info:        map[amqp.Symbol]any{"reason": "no-quorum", "retry-after-ms": uint32(1000)}}
+
+// IsDisconnection implements publisher.Uplink. It compares pointers, because a subscriber can reject with an equal
+// error.
+func (u *Uplink) IsDisconnection(err *amqp.Error) bool { return err == errDisconnected }
 
 var errInteriorPartitioned = &amqp.Error{Condition: amqp.ErrCondInternalError, Info: errDisconnected.Info,
 	Description: "not stored: the interior router of this edge cannot reach a quorum"}

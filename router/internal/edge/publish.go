@@ -532,6 +532,7 @@ func (up *uplinkPublisher) idleLimit(usual time.Duration, shared bool) time.Dura
 // tick applies the timeouts, and closes the publisher if it has been idle. blocked says that publishes to the address
 // are waiting for admission, for example for its status.
 func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle time.Duration) (closed bool) {
+	holdsUnsent := disconnected && up.uplink.holdsUnsent(up.address) // takes other locks
 	up.mu.Lock()
 	defer up.mu.Unlock()
 	if up.link == nil && up.conn == nil && !blocked { // blocked publishes must get to see the refusal
@@ -539,7 +540,7 @@ func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle 
 	}
 	if up.busyLocked() {
 		if up.link == nil {
-			up.expireLocked(now, disconnected)
+			up.expireLocked(now, disconnected, holdsUnsent)
 			up.attachLocked(now)
 		} else if now.Sub(up.lastProgress) > requestTimeout {
 			// The link is attached but makes no progress. While outcomes arrive, queued messages may wait longer.
@@ -573,7 +574,7 @@ func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
 }
 
 // expireLocked fails the messages that have waited too long for a link.
-func (up *uplinkPublisher) expireLocked(now time.Time, disconnected bool) {
+func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent bool) {
 	seen, unseen := up.uplink.timeoutResults(up.address, disconnected)
 	// A message that was old when its link ended still gets the whole timeout to find a new link.
 	late := func(p *pendingPublish) bool {
@@ -582,7 +583,9 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected bool) {
 	// A message that must be counted stays queued until counting succeeds, so that its loss is always reported.
 	// CountPartitioned comes last, because it counts the message.
 	due := func(p *pendingPublish, f timeoutResult) bool {
-		return (f.now || late(p)) && (!f.count || up.uplink.CountPartitioned(up.address))
+		isHeld := holdsUnsent && !p.sent && p.Wait == store.WaitForRecovery
+		hasTimedOut := late(p) || (f.now && !isHeld)
+		return hasTimedOut && (!f.count || up.uplink.CountPartitioned(up.address))
 	}
 	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return p.sent && due(p, seen) }), seen.Result)
 	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, unseen) }), unseen.Result)

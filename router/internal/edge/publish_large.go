@@ -168,6 +168,7 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 	begun, linked := lp.begun, lp.link != nil
 	u.mu.Unlock()
 	late := now.Sub(lp.since) > requestTimeout
+	isHeld := lp.Wait == store.WaitForRecovery && u.holdsUnsent(lp.Address)
 	switch _, unseen := u.timeoutResults(lp.Address, disconnected); {
 	case begun:
 	case linked && late:
@@ -175,7 +176,7 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 		lp.end(&a)
 	case linked:
 		// The link may still get credit.
-	case unseen.now || late:
+	case late || (unseen.now && !isHeld):
 		// There is no link. unseen is the result for a message that no interior router has received.
 		// If local clients may be its only receivers, it is first counted as a gap for durable subscriptions.
 		// If it cannot be counted yet, a later tick tries again.

@@ -14,6 +14,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
@@ -52,6 +53,8 @@ type Uplink interface {
 	IsAnycast(address string) bool
 	// NeedsInterior reports whether an address is or may be durable, or has consumers that compete at the interior router.
 	NeedsInterior(address string) bool
+	// IsDisconnection reports whether err is the edge's own rejection for lack of an interior router.
+	IsDisconnection(err *amqp.Error) bool
 	// RequestStatus asks the interior router whether an address is durable, and does not wait for the answer.
 	RequestStatus(address string)
 	// PublishesTo reports whether the uplink has a link for a user's messages to address, or is attaching one.

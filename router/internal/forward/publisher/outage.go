@@ -96,11 +96,12 @@ func (r *route) policyWait() store.OutageWait {
 
 // holdForOutage reports whether m must wait, whatever its admission says. p.mu is held.
 func (r *route) holdForOutage(m *message, a store.Admission) bool {
-	if a.Kind == store.Direct {
-		// No known subscription needs the message, so the rules for partitions apply (admitPartitioned).
-		m.wait = store.NoWait
+	// If no known subscription needs the message, the rules for partitions apply (admitPartitioned).
+	goesDirect := a.Kind == store.Direct && !r.awaitsUplink(m, a)
+	if goesDirect && r.p.manager.uplink == nil {
+		m.wait = store.NoWait // at an edge it may yet miss its subscriber; see closesInsteadOfRejecting
 	}
-	if a.Kind == store.Direct || !store.IsOutage(a.Err) {
+	if goesDirect || !store.IsOutage(a.Err) {
 		r.outage = routeOutage{}
 		return false
 	}
@@ -114,13 +115,22 @@ func (r *route) holdForOutage(m *message, a store.Admission) bool {
 	return m.wait != store.NoWait
 }
 
+// awaitsUplink reports whether a direct message waits at a disconnected edge, instead of being rejected for lack of a
+// subscriber. An edge knows only the addresses that its clients have used, so any other may well be stored.
+// Manager.Tick notices a new subscriber.
+func (r *route) awaitsUplink(m *message, a store.Admission) bool {
+	isDisconnectedEdge := a.Partitioned && r.p.manager.uplink != nil
+	return isDisconnectedEdge && waitsForRecovery(m) && !r.address.HasSubscriber(m.Delivery)
+}
+
 // prepareForOutage is called for the route of a new link.
 func (r *route) prepareForOutage() {
 	mgr := r.p.manager
 	switch {
 	case r.wait != store.WaitForRecovery:
 	case mgr.uplink != nil:
-		// Without its uplink, an edge lets messages wait only if it knows that they are stored. The first may come only then.
+		// Without its uplink, an edge lets a message bypass the store unless it knows that the address is stored. The
+		// first message may come only then.
 		mgr.uplink.RequestStatus(r.address.Name)
 	case mgr.store.PartitionedFor() > 0 && r.isStored():
 		// The link gets a single credit. With none, nothing would wait, and the client would never be sent to another node.
@@ -138,6 +148,10 @@ func (r *route) isStored() bool {
 
 // closesInsteadOfRejecting reports whether the result of m is a rejection that its client must not see.
 func (r *route) closesInsteadOfRejecting(m *message, result *delivery.Result) bool {
+	if uplink := r.p.manager.uplink; uplink != nil && uplink.IsDisconnection(result.Err) {
+		// The edge has reached no one with the message, and cannot tell whether its address is stored.
+		return result.Kind == delivery.Rejected && waitsForRecovery(m)
+	}
 	byStore := result.Kind == delivery.Rejected && result.Decided // a subscriber can state any reason
 	return byStore && waitsForRecovery(m) && store.IsOutage(result.Err) && (m.toQueue() || r.isStored())
 }
