@@ -148,6 +148,9 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 		if op.Key != nil {
 			t.keys.add(op.Key)
 		}
+		if p.isForwarded() {
+			in.overflows.forwarded[t.ID]++
+		}
 		t.Added = t.Added.Add(size)
 		t.recordBytes += size.Bytes - uint64(len(op.Payload)) - op.TailSize
 		after := t.Head.Totals.Add(t.Added)

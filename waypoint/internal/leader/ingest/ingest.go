@@ -65,7 +65,8 @@ type Ingest struct {
 	nextStreamScan, nextPageScan time.Time
 	nextSourceScan               time.Time
 	foundFullAt                  map[uint64]int64 // by subscription; see isWorking
-	lastStored                   time.Time        // when a batch with publishes or parts was last applied
+	overflows                    overflowWatch
+	lastStored                   time.Time // when a batch with publishes or parts was last applied
 
 	proposedOpens     []*Stream // parallel to the command's OpenStream
 	proposedPublishes []publish // in the order of the command's Publish, where a part is followed by its own publishes
@@ -159,6 +160,7 @@ func New(cfg *Config, d Dispatch, a *alarm.Alarms, p *pressure.Backpressure, dl 
 		cfg: cfg, dispatch: d, alarms: a, backpressure: p, limiter: l, transactions: t, settlements: t.settlements,
 		churn:         churnPacer{limits: dl, volume: cfg.Volume},
 		uploadLimiter: disk.NewUploadLimiter(cfg.Machine, cfg.ShardCount, cfg.UploadSpace),
+		overflows:     newOverflowWatch(),
 		foundFullAt:   map[uint64]int64{},
 		open:          map[*Stream]struct{}{},
 		disconnected:  map[uint64]time.Time{},

@@ -120,7 +120,7 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 				// A full backlog must cost other subscribers nothing (G6).
 				t.withRoom = &cur
 				return nil
-			case in.isWorking(&cur):
+			case in.isWorking(&cur) && !in.overflows.isOverflowing(&cur, in.cfg.Raft.Now()):
 				flooded = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonLimit), Subscription: cur.Name}
 			}
 		}
@@ -197,6 +197,7 @@ func (in *Ingest) collectIdleSources(b *batch.Batch) {
 	if now := in.cfg.Epoch.Now(); now.After(in.nextSourceScan) {
 		in.nextSourceScan = now.Add(sourceScanInterval)
 		b.Cmd.DeleteSource = in.cfg.Machine.Sources.Idle(in.cfg.Raft.Now()-sourceIdleTime.Milliseconds(), in.cfg.SourceBytes/2)
+		in.overflows = newOverflowWatch()
 		maps.DeleteFunc(in.foundFullAt, func(sub uint64, _ int64) bool { return !in.cfg.HasSubscriber(sub) })
 	}
 }
