@@ -106,6 +106,7 @@ type Bridge struct {
 
 	Unsettled int    `json:"unsettled" doc:"Messages that wait for an outcome."`
 	Accepted  uint64 `json:"accepted" doc:"Messages that were forwarded and accepted."`
+	Discarded uint64 `json:"discarded" doc:"Accepted messages of a forwarding rule that had no subscriber at the receiving side."`
 	Refused   uint64 `json:"refused" doc:"Other outcomes. A message that is retried counts each time."`
 	Looped    uint64 `json:"looped" doc:"Messages that were not forwarded, because they had passed the address before."`
 	Rate      Rate   `json:"rate" doc:"Accepted messages during the last seconds."`

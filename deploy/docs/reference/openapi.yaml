@@ -429,6 +429,11 @@ components:
             - out
             - in
           type: string
+        discarded:
+          description: Accepted messages of a forwarding rule that had no subscriber at the receiving side.
+          format: int64
+          minimum: 0
+          type: integer
         lastError:
           description: The last failure, which may be over.
           type: string
@@ -486,6 +491,7 @@ components:
         - state
         - unsettled
         - accepted
+        - discarded
         - refused
         - looped
         - rate

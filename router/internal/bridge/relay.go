@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 )
 
@@ -395,8 +396,10 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 		r.notifier.completed(o.State)
 		return
 	}
-	switch _, accepted := o.State.(amqp.Accepted); {
-	case accepted:
+	_, accepted := o.State.(amqp.Accepted)
+	discarded := r.forwarder != nil && wire.IsDiscarded(o.State)
+	switch {
+	case accepted || discarded:
 		r.pause = 0
 		r.lastProgress = time.Now()
 		r.adjustWindowLocked(1)
@@ -404,7 +407,10 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 			s.Accepted++
 			s.Bytes += uint64(m.size)
 		})
-		r.settleLocked(m, o.State, b)
+		if discarded {
+			r.stats.recordDiscard(m.address)
+		}
+		r.settleLocked(m, amqp.Accepted{}, b)
 	case o.Lost && o.State == nil && !o.Sent:
 		// The target has never seen the message, so it can be released without counting as a delivery.
 		r.settleLocked(m, amqp.Released{}, b)

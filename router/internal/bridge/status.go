@@ -1,6 +1,7 @@
 package bridge
 
 import (
+	"fmt"
 	"log/slog"
 	"strings"
 	"sync"
@@ -26,12 +27,13 @@ const (
 type Cause string
 
 const (
-	causeConnect Cause = "connect" // name lookup, TCP, TLS or the AMQP handshake
-	causeLogin   Cause = "login"
-	causeAttach  Cause = "attach"
-	causeLost    Cause = "lost" // an attached link has ended
-	causeRefused Cause = "refused"
-	causeLoop    Cause = "loop"
+	causeConnect   Cause = "connect" // name lookup, TCP, TLS or the AMQP handshake
+	causeLogin     Cause = "login"
+	causeAttach    Cause = "attach"
+	causeLost      Cause = "lost" // an attached link has ended
+	causeRefused   Cause = "refused"
+	causeLoop      Cause = "loop"
+	causeDiscarded Cause = "discarded"
 )
 
 // Status is a snapshot of a bridge. Its counters start when the bridge starts at this router.
@@ -48,6 +50,7 @@ type Status struct {
 
 	Unsettled int    // messages that the bridge has received and not settled
 	Accepted  uint64 // by the target
+	Discarded uint64 // the part of Accepted for which the target of a forwarding rule had no subscriber
 	Refused   uint64 // other outcomes of the target; a message can count several times
 	Looped    uint64 // not forwarded, because they have passed the rule's address before
 	Bytes     uint64 // of the accepted messages
@@ -134,11 +137,21 @@ func (s *stats) recordError(cause Cause, text string) {
 		return
 	}
 	s.logged[cause] = now
-	if cause == causeRefused || cause == causeLoop {
+	switch cause {
+	case causeDiscarded:
+		s.log.Warn("a forwarding rule discards messages", "error", text, "discarded", s.status.Discarded)
+	case causeRefused, causeLoop:
 		s.log.Warn("bridge cannot deliver a message", "error", text)
-	} else {
+	default:
 		s.log.Warn("bridge is down, and keeps trying", "error", text)
 	}
+}
+
+// recordDiscard counts and reports a forwarded message that no one has received.
+func (s *stats) recordDiscard(address string) {
+	s.update(func(status *Status) { status.Discarded++ })
+	s.recordError(causeDiscarded, fmt.Sprintf("a message to %.200q was discarded, because it has no subscriber at the receiving side; "+
+		"add one there with `posthouse subscription create`", address))
 }
 
 func shorten(text string) string {
@@ -153,8 +166,9 @@ var (
 	stateDesc = newDesc("state",
 		"1 for the state of a bridge that this node runs: `connecting`, `active`, `no-consumers`, `blocked` or `down`.", "state")
 	lastErrorDesc = newDesc("last_error_timestamp_seconds",
-		"When a bridge last failed. The cause is `connect`, `login`, `attach`, `lost`, `refused` or `loop`.", "cause")
+		"When a bridge last failed. The cause is `connect`, `login`, `attach`, `lost`, `refused`, `loop` or `discarded`.", "cause")
 	messagesDesc  = newDesc("messages_total", "Messages by result: `accepted`, `refused` or `looped`.", "result")
+	discardedDesc = newDesc("discarded_messages_total", "Accepted messages of a forwarding rule that had no subscriber.")
 	bytesDesc     = newDesc("bytes_total", "Size of the accepted messages.")
 	unsettledDesc = newDesc("unsettled_messages", "Messages that a bridge has received and not yet settled.")
 )
@@ -164,7 +178,7 @@ type collector struct{ m *Manager }
 
 // Describe implements prometheus.Collector.
 func (collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{stateDesc, lastErrorDesc, messagesDesc, bytesDesc, unsettledDesc} {
+	for _, d := range []*prometheus.Desc{stateDesc, lastErrorDesc, messagesDesc, discardedDesc, bytesDesc, unsettledDesc} {
 		ch <- d
 	}
 }
@@ -188,6 +202,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		emit(messagesDesc, prometheus.CounterValue, float64(s.Accepted), "accepted")
 		emit(messagesDesc, prometheus.CounterValue, float64(s.Refused), "refused")
 		emit(messagesDesc, prometheus.CounterValue, float64(s.Looped), "looped")
+		emit(discardedDesc, prometheus.CounterValue, float64(s.Discarded))
 		emit(bytesDesc, prometheus.CounterValue, float64(s.Bytes))
 		emit(unsettledDesc, prometheus.GaugeValue, float64(s.Unsettled))
 	}

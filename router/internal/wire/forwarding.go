@@ -44,3 +44,15 @@ func ReadStamp(s *amqp.Sections) (model.Stamp, error) {
 	encoded, _ := value.Binary()
 	return model.ParseStamp(encoded)
 }
+
+// StateDiscarded is the outcome that a forwarding rule gets where a client would get accepted, although no subscriber
+// has the message.
+var StateDiscarded amqp.DeliveryState = amqp.Rejected{Error: &amqp.Error{Condition: conditionDiscarded}}
+
+const conditionDiscarded amqp.Symbol = "posthouse:discarded"
+
+// IsDiscarded reports whether state is StateDiscarded.
+func IsDiscarded(state amqp.DeliveryState) bool {
+	r, ok := state.(amqp.Rejected)
+	return ok && r.Error != nil && r.Error.Condition == conditionDiscarded
+}

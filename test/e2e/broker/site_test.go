@@ -320,6 +320,21 @@ func TestG14ForwardedMessageIsALocalPublish(t *testing.T) {
 	p.hub.awaitBacklog("all", 2)
 }
 
+func TestG06RuleShowsWhatItDiscards(t *testing.T) {
+	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
+		p.target.run("subscription create pump tele.pump --selector amqp.message_id='m-000'")
+		p.forward("")
+		p.source.fill(ids("m", 3), "tele.pump")
+		p.await(func(b admin.Bridge) bool { return b.Accepted == 3 && b.Discarded == 2 })
+		p.source.fill(ids("m", 3), "tele.valve")
+		p.await(func(b admin.Bridge) bool {
+			return b.Discarded == 5 && strings.Contains(b.LastError, `"tele.valve" was discarded`)
+		})
+		p.source.awaitBacklog("tele", 0)
+		p.target.awaitBacklog("pump", 1)
+	})
+}
+
 // The hub remembers through a restart that the consumer works.
 func TestG06SiteDoesNotFloodAWorkingConsumer(t *testing.T) {
 	p := startPair(t, "out", oneNode, oneNode)

@@ -45,7 +45,7 @@ func (s *Service) localBridges(context.Context, none) (bridgesByRule, error) {
 		all[b.Rule] = append(all[b.Rule], admin.Bridge{
 			Direction: b.Direction, State: string(b.State), Since: b.Since.UTC(), Node: s.name, URL: b.URL,
 			LastError: b.LastError, LastErrorTime: b.LastErrorTime.UTC(),
-			Unsettled: b.Unsettled, Accepted: b.Accepted, Refused: b.Refused, Looped: b.Looped,
+			Unsettled: b.Unsettled, Accepted: b.Accepted, Discarded: b.Discarded, Refused: b.Refused, Looped: b.Looped,
 			Notes: b.Notes,
 			Rate:  admin.Rate{Messages: math.Round(b.MessageRate*10) / 10, Bytes: math.Round(b.ByteRate)},
 		})

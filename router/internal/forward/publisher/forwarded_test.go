@@ -90,6 +90,7 @@ func TestRuleWaitsForASubscriptionThatItMaySendTo(t *testing.T) {
 		testenv.Synctest(t, func(t *testing.T) {
 			r := forwardtest.New(t)
 			newHubStore(r, subscribed)
+			r.Subscribe("site1.temperature", 10)
 			rule := attachRule(r, guard.User("site"))
 			rule.Transfer(forwarded("site1.temperature", "x", 0))
 			rule.WantOutcomes(want)

@@ -77,6 +77,9 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 		// This changes the outcome only for a bridge, or for an address that an external broker serves.
 		state, kind = r.brokerOutcome(result, state)
 	}
+	if _, isAccepted := state.(amqp.Accepted); isAccepted && kind == delivery.NoReceiver && r.p.rule != nil {
+		state = wire.StateDiscarded // the rule reports it, because its publishers cannot
+	}
 	r.p.sendOutcome(m, state, kind, r.releaseSlot(), b)
 }
 

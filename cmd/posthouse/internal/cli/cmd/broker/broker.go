@@ -230,13 +230,14 @@ func printBrokerList(w io.Writer, list admin.BrokerList) {
 
 // printBridges prints a row for each bridge, followed by their last errors.
 func printBridges(w io.Writer, rules []admin.BrokerRuleStatus) {
-	t := output.NewTable(w, "RULE", "MODE", "FROM", "TO", "STATE", "NODE", "MSG/S", "ACCEPTED", "UNSETTLED", "REFUSED", "LOOPED")
+	t := output.NewTable(w, "RULE", "MODE", "FROM", "TO", "STATE", "NODE", "MSG/S",
+		"ACCEPTED", "UNSETTLED", "REFUSED", "LOOPED", "DISCARDED")
 	var notes, problems []string
 	for _, r := range rules {
 		for _, b := range r.Bridges {
 			from, to := ruleEnds(r.BrokerRule, b.Direction)
 			t.Row(r.Name, r.Mode, from, to, b.State, b.Node, human.Rate(b.Rate.Messages),
-				human.Count(b.Accepted), human.Count(b.Unsettled), human.Count(b.Refused), human.Count(b.Looped))
+				human.Count(b.Accepted), human.Count(b.Unsettled), human.Count(b.Refused), human.Count(b.Looped), human.Count(b.Discarded))
 			for _, note := range b.Notes {
 				notes = append(notes, fmt.Sprintf("  %s: %s\n", r.Name, human.Escape(note)))
 			}
