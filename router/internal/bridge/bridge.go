@@ -243,9 +243,21 @@ func (b *bridge) brokerAttach(f *forwarder) amqp.Attach {
 	if b.spec.Direction == model.BrokerOut {
 		a.Target = &amqp.Target{Address: rule.BrokerAddress, Durable: amqp.DurabilityConfiguration, Capabilities: capabilities}
 	} else {
-		a.Source = &amqp.Source{Address: rule.BrokerAddress, Durable: amqp.DurabilityConfiguration, Capabilities: capabilities}
+		// A subscription to a topic must collect messages while the rule is away (3.5.6). A closing detach would still
+		// delete it (2.6.6), so a bridge only ever closes its connection.
+		a.Source = &amqp.Source{
+			Address: rule.BrokerAddress, Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever, Capabilities: capabilities,
+		}
 	}
 	return a
+}
+
+// adaptToPosthouse withdraws the expiry policy never, unless the rule says that it reads a topic. Posthouse would
+// create a durable subscription even on a queue, so the rule would copy the queue's messages instead of taking them.
+func adaptToPosthouse(source *amqp.Source) {
+	if !slices.Contains(source.Capabilities, "topic") {
+		source.ExpiryPolicy = ""
+	}
 }
 
 // routerAttach returns the attach for the router.
@@ -381,6 +393,9 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 			h.fail(err)
 			return
 		}
+	}
+	if open.Properties["product"] == "Posthouse" {
+		adaptToPosthouse(h.attach.Source)
 	}
 	h.opened = true
 	s, err := c.Begin()
