@@ -2,6 +2,7 @@ package leader
 
 import (
 	"errors"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
@@ -70,6 +71,7 @@ func (b *cursorBacklog) NextAt(p shard.Priority, after, scanned uint64) (*dispat
 	}
 	backlog := priority.Backlog{Scanned: scanned, End: min(c.topic.head, c.end), Recent: &c.topic.recent}
 	m, atEnd := b.finder.Next(p, after, backlog)
+	d.work += time.Duration(b.finder.TakeVisited()) * recordWork
 	if m != nil {
 		d.work += actionWork
 		return new(d.describe(m)), false
@@ -88,7 +90,7 @@ func (b *cursorBacklog) NextAt(p shard.Priority, after, scanned uint64) (*dispat
 func (b *cursorBacklog) searchDisk(search *priority.Search) {
 	d, c := b.d, b.c
 	finder := b.finder // a seek may replace it meanwhile
-	d.reader.Do(func(m *shard.Machine) {
+	d.searcher.Do(c.payer, func(m *shard.Machine) {
 		err := search.Run(m, c.sub)
 		d.epoch.Post(func() {
 			finder.Finish(search, d.epoch.Now())

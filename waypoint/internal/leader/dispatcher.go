@@ -33,10 +33,10 @@ type dispatcher struct {
 
 	cursors   map[uint64]*cursor // by subscription
 	active    map[*cursor]struct{}
-	ready     queue.Ring[*cursor]
-	paused    map[*cursor]struct{} // paused until a certain time
-	retry     map[*cursor]struct{} // woken by the next tick, after a failed read or for lack of memory
-	needClock map[*cursor]struct{} // have a delayed message that is due once any command is applied
+	ready     queue.Fair[string, *cursor] // by payer, so that one user's many subscriptions do not stall the others (G15)
+	paused    map[*cursor]struct{}        // paused until a certain time
+	retry     map[*cursor]struct{}        // woken by the next tick, after a failed read or for lack of memory
+	needClock map[*cursor]struct{}        // have a delayed message that is due once any command is applied
 	locks     lockTable
 	pool      dispatch.Pool
 
@@ -104,7 +104,7 @@ func (d *dispatcher) takeDead() deadMessage {
 func (d *dispatcher) wake(c *cursor) {
 	if !c.ready {
 		c.ready = true
-		d.ready.Push(c)
+		d.ready.Push(c.payer, c)
 		d.markActive(c)
 	}
 }
@@ -258,6 +258,8 @@ const (
 	maxStepWork        = 5 * time.Millisecond
 	// actionWork is the estimated time of an action that sends nothing.
 	actionWork = 2 * time.Microsecond
+	// recordWork is the estimated time in which a search for urgent messages reads one cached record.
+	recordWork = 200 * time.Nanosecond
 	// visitWork is the estimated time in which a core tells one consumer of a message.
 	visitWork = 20 * time.Nanosecond
 )
@@ -267,20 +269,20 @@ func (d *dispatcher) run() bool {
 	d.timers.fire()
 	var sent shard.Totals
 	d.work = 0
-	for d.ready.Len() > 0 && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
+	for !d.ready.IsEmpty() && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
 		c := d.ready.Pop()
 		quantum, more := d.serve(c) // while c.ready is set, so that its own reads do not take its buffers
 		d.reads.cancelAdmission(c)
 		sent = sent.Add(quantum)
 		c.ready = more
 		if more {
-			d.ready.Push(c)
+			d.ready.Push(c.payer, c)
 		} else {
 			d.reads.yield(c)
 		}
 	}
 	d.reads.admitWaiters()
-	return d.ready.Len() > 0
+	return !d.ready.IsEmpty()
 }
 
 // serve steps a cursor for one quantum. more reports that the quantum was used up.

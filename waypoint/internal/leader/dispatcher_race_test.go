@@ -64,8 +64,9 @@ func TestG04OutcomesThatArriveDuringAReadAreCommitted(t *testing.T) {
 		c.receive()
 		gate := make(chan struct{})
 		for range message.ReaderGoroutines {
-			ts.leader.reader.Do(func(*shard.Machine) { <-gate })
+			ts.leader.reader.Do(message.NoUser, func(*shard.Machine) { <-gate })
 		}
+		ts.wait() // otherwise the link's user could get its turn first
 		c.accept(sub, 1, d[0])
 		c.accept(sub, 1, d[1])
 		close(gate)

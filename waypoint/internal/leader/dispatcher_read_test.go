@@ -10,6 +10,8 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // The payloads of one read share an allocation. It is charged until its last message is sent, and is garbage then.
@@ -166,6 +168,38 @@ func TestG14ConsumersTakeTurnsWhileReadMemoryIsShort(t *testing.T) {
 		ts.sleep(10 * readTime)
 		if len(blue.deliveries()) != 1 {
 			t.Errorf("within 10 reads, the blue consumer got no message and the red one got %d", len(red.deliveries()))
+		}
+	})
+}
+
+func TestG15UsersTakeTurnsAtReadMemory(t *testing.T) {
+	withShard(t, memoryForOneRead, func(t *testing.T, ts *testShard) {
+		var subs []uint64
+		for range 20 {
+			subs = append(subs, ts.subscribeOwned("news", "bob"))
+		}
+		alices := ts.subscribeOwned("news", "alice")
+		subs = append(subs, alices)
+		ts.connect("r1", 1).publish("news", "1")
+		c := ts.connect("r2", 1)
+		for _, sub := range subs {
+			c.attach(sub, 1, 0)
+		}
+
+		gate := make(chan struct{})
+		for range message.ReaderGoroutines {
+			ts.leader.reader.Do(message.NoUser, func(*shard.Machine) { <-gate })
+		}
+		ts.wait()
+		for _, sub := range subs {
+			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
+			ts.wait()
+		}
+		close(gate)
+		all := c.deliveries()
+		place := slices.IndexFunc(all, func(d rpc.Deliver) bool { return d.Sub == alices })
+		if len(all) != len(subs) || place > 3 {
+			t.Errorf("alice's message came after %d others of %d", place, len(all))
 		}
 	})
 }

@@ -23,6 +23,10 @@ type env struct {
 	rates   *inspect.Rates
 	epoch   *loop.Epoch
 
+	// searcher runs the searches for urgent messages. They take far longer than a read, and reads hold the shard's read
+	// memory while they wait. So reads that waited behind searches would stall every backlog, whoever's turn it was (G15).
+	searcher *message.Reader
+
 	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message above it.
 	inheritedSeq uint64
 	// inheritedTime is the Raft group's time when the epoch began. No earlier leader has dispatched a message that was

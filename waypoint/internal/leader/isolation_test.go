@@ -506,3 +506,19 @@ func TestG15WideTransactionsOfOneUserTakeTurns(t *testing.T) {
 		}
 	})
 }
+
+func TestG15UsersTakeTurnsAtDispatch(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		c := ts.connect("r1", 1)
+		for range 20 {
+			c.attach(ts.subscribeOwned("news", "bob"), 1, 1)
+		}
+		alices := ts.subscribeOwned("news", "alice")
+		c.attach(alices, 1, 1)
+		ts.connect("r2", 1).publish("news", "1")
+		all := c.deliveries()
+		if place := slices.IndexFunc(all, func(d rpc.Deliver) bool { return d.Sub == alices }); place < 0 || place > 1 {
+			t.Errorf("alice's message came after %d others of %d", place, len(all))
+		}
+	})
+}

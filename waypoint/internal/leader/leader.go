@@ -19,6 +19,7 @@ type Leader struct {
 	log       *slog.Logger
 	metrics   *metrics.Metrics
 	reader    *message.Reader
+	searcher  *message.Reader
 	rates     inspect.Rates
 	loop      *loop.Loop
 	closeOnce sync.Once
@@ -36,7 +37,8 @@ func New(cfg Config) (*Leader, error) {
 		Shard: cfg.Shard, Machine: cfg.Machine, Raft: cfg.Raft, Rates: &l.rates, Registerer: cfg.Registerer, Log: l.log,
 		DedupBound: newDedupGauge(&cfg),
 	})
-	l.reader = message.NewReader(cfg.Machine, cfg.TestHook)
+	l.reader = message.NewReader(cfg.Machine, message.ReaderGoroutines, cfg.TestHook)
+	l.searcher = message.NewReader(cfg.Machine, 1, cfg.TestHook)
 	l.loop = loop.New(loop.Config{
 		Raft: cfg.Raft, Begin: l.begin, Overloaded: l.metrics.Overloads.Inc, TestHook: cfg.TestHook,
 	})
@@ -48,7 +50,7 @@ func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 		l.log.Warn("subscriptions may have lost messages in a recovery or restore, and have not acknowledged that gap yet", "subscriptions", n)
 	}
 	return newLeaderState(&env{
-		cfg: &l.cfg, log: l.log, metrics: l.metrics, machine: l.cfg.Machine, reader: l.reader, rates: &l.rates,
+		cfg: &l.cfg, log: l.log, metrics: l.metrics, machine: l.cfg.Machine, reader: l.reader, searcher: l.searcher, rates: &l.rates,
 		epoch: epoch, inheritedSeq: l.cfg.Machine.LastSeq(), inheritedTime: l.cfg.Raft.Now(),
 	})
 }
@@ -58,7 +60,7 @@ func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 
 // Busy returns the age of the oldest unfinished work: an iteration of the loop, a command in flight or a read. Waiting
 // for messages, credit or memory does not count. Busy never blocks.
-func (l *Leader) Busy() time.Duration { return max(l.loop.Busy(), l.reader.Busy()) }
+func (l *Leader) Busy() time.Duration { return max(l.loop.Busy(), l.reader.Busy(), l.searcher.Busy()) }
 
 // ReleaseHolders commits that the routers whose links have all detached hold no deliveries. It returns when that is
 // committed, when the replica does not lead, or when ctx is done.
@@ -92,6 +94,7 @@ func (l *Leader) Close() {
 	l.closeOnce.Do(func() {
 		l.loop.Close()
 		l.reader.Close()
+		l.searcher.Close()
 		l.cfg.DispatchBudget.RemoveReplica(l.cfg.Machine)
 		l.metrics.Close()
 	})

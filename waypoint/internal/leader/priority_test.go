@@ -2,11 +2,13 @@ package leader
 
 import (
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -162,10 +164,7 @@ func TestG08SlowSearchDelaysDeliveryOnlyBriefly(t *testing.T) {
 		a.attachAll(sub, 1, 0)       // so that the messages are cached
 		a.publishPriorities(3000, 4) // too many to search on the loop
 		a.publishPriorities(1, 9)
-		for range 64 { // more than there are readers
-			until := time.Now().Add(3 * time.Second)
-			ts.leader.reader.Do(func(*shard.Machine) { time.Sleep(time.Until(until)) })
-		}
+		ts.leader.searcher.Do("other", func(*shard.Machine) { time.Sleep(3 * time.Second) })
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		wantSeqs(t, a, "")
 		ts.sleep(2 * time.Second)
@@ -193,5 +192,46 @@ func TestG06OvertakenMessagesAreNotDroppedAsInFlight(t *testing.T) {
 		if got, want := cur.ByCause[model.CauseInFlight].Messages, cur.HighWaterMark+1; got != want || cur.Backlog.Messages > 1 {
 			t.Errorf("the drops are %s, want %d in flight", ts.dropCauses(sub), want)
 		}
+	})
+}
+
+func TestG15SearchesHoldUpNoRead(t *testing.T) {
+	var jobs atomic.Int64
+	var isBlocking atomic.Bool
+	var gate chan struct{}
+	configure := func(c *Config) {
+		c.TestHook = func(step string) {
+			if step == "read" && isBlocking.Load() {
+				jobs.Add(1)
+				<-gate
+			}
+		}
+	}
+	withShard(t, configure, func(t *testing.T, ts *testShard) {
+		gate = make(chan struct{}) // inside the bubble
+		defer close(gate)
+		backlog := ts.subscribeOwned("news", "alice")
+		alice := ts.connect("r1", 1)
+		alice.publish("news", "1")
+		bob := ts.connect("r2", 1)
+		var subs []uint64
+		for range 2 * message.ReaderGoroutines {
+			sub := ts.subscribeShared("jobs", byPriority)
+			bob.attachAll(sub, 1, 0) // so that the messages are cached
+			subs = append(subs, sub)
+		}
+		bob.publishPriorities(3000, 4) // too many to search on the loop
+
+		isBlocking.Store(true)
+		for _, sub := range subs {
+			bob.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
+		}
+		ts.wait()
+		isBlocking.Store(false)
+		if n := jobs.Load(); n != 1 {
+			t.Errorf("%d searches run at once, want 1", n)
+		}
+		alice.attach(backlog, 1, 1)
+		wantSeqs(t, alice, "1")
 	})
 }

@@ -23,8 +23,8 @@ const minReadMessages = 64
 // them from disk into per-cursor buffers. It also reads the tails of large messages.
 //
 // The buffers and the running reads together stay within Config.ReadBytes, except that one read is always allowed.
-// Cursors and links that find no memory wait in FIFO order, and no read overtakes them (G15). A paced replay asks for
-// memory only when its turn has come, because it may wait for seconds.
+// Cursors and links that find no memory wait, their users take turns, and no read overtakes them (G15). A paced replay
+// asks for memory only when its turn has come, because it may wait for seconds.
 type readAhead struct {
 	*env
 	wake, retryLater func(*cursor)
@@ -32,9 +32,9 @@ type readAhead struct {
 
 	used           int64 // buffered bytes, plus message.ChunkBytes for each running read and each admitted cursor
 	buffered       map[*cursor]struct{}
-	waitingCursors queue.Ring[*cursor]
-	waitingLinks   queue.Ring[*link]
-	linkIsNext     bool // the last waiter to get memory was a cursor
+	waitingCursors queue.Fair[string, *cursor] // by payer
+	waitingLinks   queue.Fair[string, *link]   // by the payer of the cursor
+	linkIsNext     bool                        // the last waiter to get memory was a cursor
 }
 
 // cursorReads is a cursor's read-ahead state.
@@ -259,7 +259,9 @@ func (r *readAhead) yield(c *cursor) {
 	}
 }
 
-func (r *readAhead) hasWaiters() bool { return r.waitingCursors.Len()+r.waitingLinks.Len() > 0 }
+func (r *readAhead) hasWaiters() bool {
+	return !r.waitingCursors.IsEmpty() || !r.waitingLinks.IsEmpty()
+}
 
 // hasRoom reports whether there is memory for another read. One read is always allowed.
 func (r *readAhead) hasRoom() bool {
@@ -300,7 +302,7 @@ func (r *readAhead) cancelAdmission(c *cursor) {
 func (r *readAhead) admitWaiters() {
 	for r.hasWaiters() && r.hasRoom() {
 		// Memory usually becomes free for one read at a time, so the alternation has to last from call to call.
-		admitLink := r.waitingLinks.Len() > 0 && (r.linkIsNext || r.waitingCursors.Len() == 0)
+		admitLink := !r.waitingLinks.IsEmpty() && (r.linkIsNext || r.waitingCursors.IsEmpty())
 		r.linkIsNext = !admitLink
 		if admitLink {
 			r.readChunk(r.waitingLinks.Pop())
@@ -335,7 +337,7 @@ func (r *readAhead) admit(c *cursor) {
 func (r *readAhead) awaitMemory(c *cursor) {
 	if !c.reads.waiting {
 		c.reads.waiting = true
-		r.waitingCursors.Push(c)
+		r.waitingCursors.Push(c.payer, c)
 	}
 }
 
@@ -420,7 +422,7 @@ func (r *readAhead) readNew(c *cursor) {
 		cr.turn.Use()
 		n = min(n, replay.PacedReadMessages)
 	}
-	r.reader.Do(func(m *shard.Machine) {
+	r.reader.Do(c.payer, func(m *shard.Machine) {
 		messages, atEnd, err := message.ReadPending(m, sub, from, n)
 		scanned := from - 1
 		switch {
@@ -469,7 +471,7 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 	r.used += message.ChunkBytes
 	sub := c.sub
 	topic := c.topic.id
-	r.reader.Do(func(m *shard.Machine) {
+	r.reader.Do(c.payer, func(m *shard.Machine) {
 		messages, deleted, err := message.ReadAt(m, sub, topic, read.seqs, read.wanted)
 		r.epoch.Post(func() {
 			// If the last link has closed during the read, the cursor has released its buffers and needs no new ones.
@@ -533,7 +535,7 @@ func (r *readAhead) fetchNext(l *link) {
 	}
 	l.fetching = true
 	if !r.makeRoom() {
-		r.waitingLinks.Push(l)
+		r.waitingLinks.Push(l.cursor.payer, l)
 		return
 	}
 	r.readChunk(l)
@@ -546,7 +548,7 @@ func (r *readAhead) readChunk(l *link) {
 	r.used += message.ChunkBytes
 	topic := l.cursor.topic.id
 	f := l.fetches[0]
-	r.reader.Do(func(m *shard.Machine) {
+	r.reader.Do(l.cursor.payer, func(m *shard.Machine) {
 		chunk, last, err := message.ReadTail(m, topic, f.seq, f.offset)
 		r.epoch.Post(func() {
 			r.used -= message.ChunkBytes

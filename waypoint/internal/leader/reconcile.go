@@ -135,7 +135,7 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 		return
 	}
 	sub, topic := c.sub, c.topic.id
-	lm.reader.Do(func(m *shard.Machine) {
+	lm.reader.Do(c.payer, func(m *shard.Machine) {
 		messages, err := message.ReadPositions(m, topic, unknown)
 		var old message.Oldest
 		if err == nil {

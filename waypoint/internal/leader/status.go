@@ -107,7 +107,7 @@ func (n *statusNotifier) update(c *cursor) {
 	}
 	report.reading = true
 	sub := c.sub
-	n.reader.Do(func(m *shard.Machine) {
+	n.reader.Do(c.payer, func(m *shard.Machine) {
 		old, err := message.ReadOldest(m, sub)
 		n.epoch.Post(func() {
 			report.reading = false

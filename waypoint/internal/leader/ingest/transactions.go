@@ -205,7 +205,7 @@ func (t *Transactions) Finish(req *pb.FinishTransactionRequest, reply replyFunc)
 		t.committing.Push(p)
 		return
 	}
-	t.cfg.Reader.Do(func(m *shard.Machine) {
+	t.cfg.Reader.Do(p.Transaction.User, func(m *shard.Machine) {
 		publishes, err := message.ReadPrepared(m, p.PreparedPart)
 		t.cfg.Epoch.Post(func() {
 			if err != nil {

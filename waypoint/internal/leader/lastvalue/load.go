@@ -4,6 +4,7 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -59,7 +60,7 @@ func (t *Table) collectPages(b *batch.Batch) {
 		l.reading = append(l.reading, l.waiting.Pop())
 	}
 	pages := l.reading
-	t.cfg.Reader.Do(func(m *shard.Machine) {
+	t.cfg.Reader.Do(message.NoUser, func(m *shard.Machine) {
 		for _, p := range pages {
 			p.err = p.read(m, maxRecords/len(pages))
 		}

@@ -4,40 +4,46 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/router/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// ReaderGoroutines is more than one so that a slow read does not hold up all others.
+// ReaderGoroutines is the size of the pool for dispatch. It is more than one so that a slow read does not hold up all others.
 const ReaderGoroutines = 2
 
+// NoUser is the user of jobs that serve the whole shard. Their owners must queue only one at a time.
+const NoUser = ""
+
 // Reader is a pool of goroutines that read from disk, so that dispatch never blocks the loop.
+//
+// Users take turns, because each of a user's subscriptions and links may queue a job (G15).
 type Reader struct {
 	machine *shard.Machine
-	hook    func(step string)                // Config.TestHook
-	running [ReaderGoroutines]loop.Stopwatch // times each goroutine's job
+	hook    func(step string) // Config.TestHook
+	running []loop.Stopwatch  // times each goroutine's job
 	wg      sync.WaitGroup
 
 	mu       sync.Mutex
 	nonEmpty sync.Cond
-	jobs     []func(*shard.Machine)
+	jobs     queue.Fair[string, func(*shard.Machine)] // by user
 	closed   bool
 }
 
 // NewReader starts the goroutines, which call hook("read") before each job. Close stops them.
-func NewReader(m *shard.Machine, hook func(string)) *Reader {
-	r := &Reader{machine: m, hook: hook}
+func NewReader(m *shard.Machine, goroutines int, hook func(string)) *Reader {
+	r := &Reader{machine: m, hook: hook, running: make([]loop.Stopwatch, goroutines)}
 	r.nonEmpty.L = &r.mu
-	for i := range ReaderGoroutines {
+	for i := range r.running {
 		r.wg.Go(func() { r.run(&r.running[i]) })
 	}
 	return r
 }
 
-// Do queues a job for one of the goroutines.
-func (r *Reader) Do(job func(*shard.Machine)) {
+// Do queues a user's job for one of the goroutines.
+func (r *Reader) Do(user string, job func(*shard.Machine)) {
 	r.mu.Lock()
-	r.jobs = append(r.jobs, job)
+	r.jobs.Push(user, job)
 	r.mu.Unlock()
 	r.nonEmpty.Signal()
 }
@@ -50,11 +56,10 @@ func (r *Reader) Busy() (oldest time.Duration) {
 	return oldest
 }
 
-// Close discards the queued jobs and waits for the running ones.
+// Close waits for the running jobs. The queued ones never run.
 func (r *Reader) Close() {
 	r.mu.Lock()
 	r.closed = true
-	r.jobs = nil
 	r.mu.Unlock()
 	r.nonEmpty.Broadcast()
 	r.wg.Wait()
@@ -63,16 +68,14 @@ func (r *Reader) Close() {
 func (r *Reader) run(running *loop.Stopwatch) {
 	for {
 		r.mu.Lock()
-		for len(r.jobs) == 0 && !r.closed {
+		for r.jobs.IsEmpty() && !r.closed {
 			r.nonEmpty.Wait()
 		}
 		if r.closed {
 			r.mu.Unlock()
 			return
 		}
-		job := r.jobs[0]
-		r.jobs[0] = nil
-		r.jobs = r.jobs[1:]
+		job := r.jobs.Pop()
 		r.mu.Unlock()
 		running.Start()
 		r.hook("read")

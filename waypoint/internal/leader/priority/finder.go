@@ -17,7 +17,7 @@ import (
 const (
 	// maxFound bounds the buffer of one priority.
 	maxFound = dispatch.LaneBatch
-	// maxDiskRecords bounds one search on disk, so that other reads wait only for milliseconds.
+	// maxDiskRecords bounds one search on disk, so that other users' searches wait only for milliseconds.
 	maxDiskRecords = 32 << 10
 	// maxWait bounds the time for which searches stop delivery (G8), and for which a horizon or a pause stops searches.
 	maxWait = time.Second
@@ -28,6 +28,7 @@ const (
 type Finder struct {
 	levels  [shard.NumPriorities]level
 	running bool // a search on disk
+	visited int  // cached records, since TakeVisited
 
 	// horizon is the end of the backlog as of the last search on disk, or 0 if a message has been sent since. Later
 	// messages wait for that delivery. Otherwise publishers that outrun the cache could keep the cursor searching (G14).
@@ -73,13 +74,20 @@ func (f *Finder) Next(p shard.Priority, after uint64, b Backlog) (m *message.Mes
 	l.skipTo(after)
 	if len(l.found) == 0 && l.through < b.End && !f.running && b.Recent.Covers(l.through) {
 		s := f.newSearch(p, b)
-		s.readCache(b.Recent)
+		f.visited += s.readCache(b.Recent)
 		f.merge(&s)
 	}
 	if len(l.found) > 0 && l.found[0].Seq <= b.End {
 		return &l.found[0], false
 	}
 	return nil, l.through >= b.End
+}
+
+// TakeVisited returns the number of cached records that Next has read since the previous call.
+func (f *Finder) TakeVisited() int {
+	n := f.visited
+	f.visited = 0
+	return n
 }
 
 // Begin returns the next search on disk for priority p, if one is due. The caller must Run it, and then call Finish.
@@ -214,18 +222,19 @@ func (s *Search) add(m message.Message) {
 
 func (s *Search) hasRoom() bool { return s.parts[s.wanted.Level()].room > 0 }
 
-// readCache runs on the loop, so it leaves a long search to Run.
-func (s *Search) readCache(recent *message.Recent) {
-	for n := 0; n < message.MaxRead && s.hasRoom(); n++ {
+// readCache returns the number of records that it has read. It runs on the loop, so it leaves a long search to Run.
+func (s *Search) readCache(recent *message.Recent) (n int) {
+	for ; n < message.MaxRead && s.hasRoom(); n++ {
 		m := recent.After(s.through)
 		if m == nil || m.Seq > s.end {
 			s.through = s.end
-			return
+			break
 		}
 		if s.visit(m.Seq, m.Group, m.Priority) {
 			s.add(*m)
 		}
 	}
+	return n
 }
 
 // Run reads records of a subscription's backlog from disk. Call it off the loop.

@@ -81,11 +81,11 @@ func (t *Turn) Use() { t.due = false }
 // readForBackfill runs f off the loop: at once, or in its turn if paced is set.
 func (p *Pacer) readForBackfill(paced bool, f func(*shard.Machine)) {
 	if !paced {
-		p.reader.Do(f)
+		p.reader.Do(message.NoUser, f)
 		return
 	}
 	p.enqueue(party{backfill: true}, func() bool {
-		p.reader.Do(f)
+		p.reader.Do(message.NoUser, f)
 		return true
 	})
 }
