@@ -149,3 +149,28 @@ func TestFindListsManySubscriptionsInPages(t *testing.T) {
 		}
 	})
 }
+
+// A search reads each topic in batches, and must merge them without skipping or repeating a message.
+func TestG07FindMergesManySelectorsInBatches(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		const selectors = 100
+		const rounds = 50 // more messages than in one batch
+		ts.subscribeOwned("n.a", "alice")
+		for i := range selectors {
+			ts.subscribeSelector("n.a", fmt.Sprintf("color IN ('blue', 'shade %d')", i), model.Limits{})
+		}
+		c := ts.connect("r1", 1)
+		for range rounds {
+			c.publish("n.a", colored("blue", 1), colored("shade 7", 1))
+		}
+		c.publish("n.a", colored("red", 1))
+
+		req := findColor("red")
+		req.Owner = new("alice")
+		page := new(pb.FindResponse)
+		ts.request(req, page)
+		if len(page.Findings) != 1 || page.Searched != 2*rounds+1 {
+			t.Errorf("found %v among %d messages, want one among %d", page.Findings, page.Searched, 2*rounds+1)
+		}
+	})
+}

@@ -98,10 +98,25 @@ func (h *Hub) CallNode(ctx context.Context, node string, group uint32, req proto
 // CallLeader sends req to the leader of a group, and retries until it succeeds, fails with an *Error, or ctx ends.
 // Requests must therefore be idempotent.
 func (h *Hub) CallLeader(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
-	return h.callLeader(ctx, group, req, false)
+	return LeaderCaller{Hub: h}.CallLeader(ctx, group, req)
 }
 
-func (h *Hub) callLeader(ctx context.Context, group uint32, req proto.Message, failIfStopped bool) (proto.Message, error) {
+// LeaderCaller is a Caller that is like its Hub, except for the options.
+type LeaderCaller struct {
+	Hub *Hub
+	// FailIfStopped returns a *StoppedError instead of waiting for a stopped shard.
+	FailIfStopped bool
+	// OutlastCancel waits for the answer to a request that has been sent, even if the context is canceled. Cancellation
+	// then only prevents further attempts. A deadline still applies.
+	//
+	// A leader never learns that a caller has left, and finishes the work. So a caller that holds one of a user's slots must
+	// hold it for that long. Otherwise the user could start any amount of work by hanging up (G7, G15).
+	OutlastCancel bool
+}
+
+// CallLeader implements Caller.
+func (c LeaderCaller) CallLeader(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
+	h := c.Hub
 	var hint string
 	lastErr := ErrNoLeader
 	for failures := 0; ; failures++ {
@@ -112,7 +127,7 @@ func (h *Hub) callLeader(ctx context.Context, group uint32, req proto.Message, f
 			node, ok = h.Resolve(group)
 		}
 		if ok {
-			result, err := h.attempt(ctx, node, group, req)
+			result, err := c.attempt(ctx, node, group, req)
 			var refused *Error
 			var notLeader *NotLeaderError
 			switch {
@@ -122,7 +137,7 @@ func (h *Hub) callLeader(ctx context.Context, group uint32, req proto.Message, f
 				hint = notLeader.Leader
 			}
 			lastErr = err
-		} else if failIfStopped && h.shards.Stopped(group) {
+		} else if c.FailIfStopped && h.shards.Stopped(group) {
 			return nil, &StoppedError{Shard: group}
 		}
 		if err := h.waitToRetry(ctx, failures, group, node); err != nil {
@@ -132,6 +147,23 @@ func (h *Hub) callLeader(ctx context.Context, group uint32, req proto.Message, f
 			return nil, fmt.Errorf("%s: %w: %w", Address(group), err, lastErr)
 		}
 	}
+}
+
+// attempt is Hub.attempt with the option OutlastCancel.
+func (c LeaderCaller) attempt(ctx context.Context, node string, group uint32, req proto.Message) (proto.Message, error) {
+	if !c.OutlastCancel {
+		return c.Hub.attempt(ctx, node, group, req)
+	}
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	lasting := context.WithoutCancel(ctx)
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		lasting, cancel = context.WithDeadline(lasting, deadline)
+		defer cancel()
+	}
+	return c.Hub.attempt(lasting, node, group, req)
 }
 
 // attempt calls one node. It stops waiting after attemptTimeout, or when the network learns of another leader.

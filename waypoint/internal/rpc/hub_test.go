@@ -511,6 +511,39 @@ func TestCallFollowsLeader(t *testing.T) {
 	})
 }
 
+// A caller's slot is freed when its call returns, so the call must last as long as the leader's work.
+func TestG07AbandonedCallLastsUntilTheLeaderAnswers(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
+		caller := rpc.LeaderCaller{Hub: w.hub("a"), OutlastCancel: true}
+		replies := make(chan func(proto.Message, error), 2)
+		b := w.hub("b")
+		b.Serve(shard, 1, server{&recorder{}})
+		b.Handle(shard, func(_ string, _ proto.Message, reply func(proto.Message, error)) { replies <- reply })
+		ctx, hangUp := context.WithCancel(t.Context())
+		done := make(chan error, 1)
+		go func() {
+			_, err := caller.CallLeader(ctx, shard, query)
+			done <- err
+		}()
+		reply := <-replies
+		hangUp()
+		synctest.Wait()
+		if len(done) > 0 {
+			t.Fatal("the call has returned while the leader works")
+		}
+
+		reply(nil, &rpc.UnavailableError{Text: "try again"})
+		if err := <-done; !errors.Is(err, context.Canceled) {
+			t.Errorf("got %v, want a cancellation", err)
+		}
+		_, _ = caller.CallLeader(ctx, shard, query)
+		synctest.Wait()
+		if len(replies) > 0 {
+			t.Error("a request was sent after the caller had left")
+		}
+	})
+}
+
 // If a SessionReset is lost, the server's Closed for that session still precedes Opened for the next.
 func TestNewSessionReplacesOlder(t *testing.T) {
 	withNetwork(t, func(t *testing.T, w *testNetwork) {

@@ -1,12 +1,9 @@
 package rpc
 
 import (
-	"context"
 	"fmt"
 	"sync"
 	"time"
-
-	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
@@ -121,10 +118,4 @@ func (e *Error) IsStopped() bool { return e.Info[infoReason] == model.ReasonNoQu
 
 // UnlessStopped returns a Caller that is like the hub, but fails with a *StoppedError instead of waiting for a stopped
 // shard.
-func (h *Hub) UnlessStopped() Caller { return unlessStopped{h} }
-
-type unlessStopped struct{ hub *Hub }
-
-func (c unlessStopped) CallLeader(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
-	return c.hub.callLeader(ctx, group, req, true)
-}
+func (h *Hub) UnlessStopped() Caller { return LeaderCaller{Hub: h, FailIfStopped: true} }

@@ -300,7 +300,9 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	defer cancel()
 	req.Sub = b.sub
 	req.Address = b.req.Source.Address
-	response, err := rpc.Call[*pb.BrowseResponse](ctx, c.cfg.Hub, b.shard, req)
+	// A browser that detaches keeps its user's turn until the leader has read the page.
+	leader := rpc.LeaderCaller{Hub: c.cfg.Hub, OutlastCancel: true}
+	response, err := rpc.Call[*pb.BrowseResponse](ctx, leader, b.shard, req)
 	refused, ok := errors.AsType[*rpc.Error](err)
 	switch {
 	case err == nil:

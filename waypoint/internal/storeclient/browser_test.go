@@ -11,13 +11,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// The leader answers no request. Each user has one open, and a browser that detaches passes its turn on.
+// Each user has one request open. A browser that detaches passes its turn on only when the leader has answered.
 func TestG15BrowsersOfOneUserTakeTurns(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.meta.answerQueues = true
 		w.startLeaders()
 		requests := make(chan string, 100)
-		w.hub("b").Handle(1, func(_ string, req proto.Message, _ func(proto.Message, error)) {
+		replies := make(chan func(proto.Message, error), 100)
+		w.hub("b").Handle(1, func(_ string, req proto.Message, reply func(proto.Message, error)) {
+			replies <- reply
 			requests <- req.(*pb.BrowseRequest).Address
 		})
 		browse := func(user string) store.Subscription {
@@ -42,6 +44,9 @@ func TestG15BrowsersOfOneUserTakeTurns(t *testing.T) {
 		browse("alice")
 		want(t, newRequests(), "alice")
 		first.Detach(store.DetachInfo{}, func(*amqp.Error) {})
+		want(t, newRequests())
+		answerFirst := <-replies
+		answerFirst(new(pb.BrowseResponse), nil)
 		want(t, newRequests(), "mallory")
 	})
 }

@@ -99,37 +99,68 @@ func (r *Reader) findMessage(topics []shard.Topic, req *pb.FindRequest, page *pb
 	return found, errors.Join(err, search.Err)
 }
 
+// An address may have thousands of topics, one for each selector. An iterator pins blocks of the database, so a scan has
+// only one open at a time, and reads the records of each topic in batches.
+const (
+	maxBatchRecords = 64
+	maxScanRecords  = 4096 // in the batches of all topics together, but each has at least one
+)
+
+// topicBatch holds the next records of a topic.
+type topicBatch struct {
+	topic   *shard.Topic
+	records []shard.Message
+}
+
 // scanTopics calls fn for the records of several topics in the order of their seqs, until fn returns false. Each has its
 // address.
-func (r *Reader) scanTopics(topics []shard.Topic, from uint64, fn func(shard.Message) bool) (err error) {
-	var queue []*shard.Iterator // sorted by the seq of their current records
-	views := map[*shard.Iterator]*shard.View{}
-	advance := func(it *shard.Iterator) {
-		if it.Next() {
-			i, _ := slices.BinarySearchFunc(queue, it, func(a, b *shard.Iterator) int { return cmp.Compare(a.Message().Seq, b.Message().Seq) })
-			queue = slices.Insert(queue, i, it)
+func (r *Reader) scanTopics(topics []shard.Topic, from uint64, fn func(shard.Message) bool) error {
+	batchSize := min(max(maxScanRecords/len(topics), 1), maxBatchRecords)
+	var queue []*topicBatch // sorted by the seq of their first records
+	// enqueue puts a topic into its place, unless it has no record from a seq on.
+	enqueue := func(b *topicBatch, from uint64) (err error) {
+		if len(b.records) == 0 {
+			b.records, err = r.readRecords(b.topic, from, batchSize)
 		}
+		if len(b.records) > 0 {
+			i, _ := slices.BinarySearchFunc(queue, b, func(a, b *topicBatch) int { return cmp.Compare(a.records[0].Seq, b.records[0].Seq) })
+			queue = slices.Insert(queue, i, b)
+		}
+		return err
 	}
-	for _, t := range topics {
-		it, openErr := r.machine.Messages(t.ID, from)
-		if openErr != nil {
-			return openErr
+	for i := range topics {
+		if err := enqueue(&topicBatch{topic: &topics[i]}, from); err != nil {
+			return err
 		}
-		defer func() { err = errors.Join(err, it.Close()) }()
-		views[it] = &t.View
-		advance(it)
 	}
 	for len(queue) > 0 {
 		first := queue[0]
-		m := first.Message()
-		m.Address = views[first].AddressOf(m.Address)
+		m := first.records[0]
 		if !fn(m) {
 			break
 		}
 		queue = slices.Delete(queue, 0, 1)
-		advance(first)
+		first.records = first.records[1:]
+		if err := enqueue(first, m.Seq+1); err != nil {
+			return err
+		}
 	}
 	return nil
+}
+
+// readRecords reads up to n records of a topic from a seq on, with their addresses.
+func (r *Reader) readRecords(t *shard.Topic, from uint64, n int) ([]shard.Message, error) {
+	it, err := r.machine.Messages(t.ID, from)
+	if err != nil {
+		return nil, err
+	}
+	records := make([]shard.Message, 0, n)
+	for len(records) < n && it.Next() {
+		m := it.Message()
+		m.Address = t.View.AddressOf(m.Address)
+		records = append(records, m)
+	}
+	return records, it.Close()
 }
 
 // lookUp returns the state of a message in a subscription.

@@ -10,10 +10,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A page of a search ends at either of these bounds, so that the leader does little work for a caller that has gone.
+// A page of a search ends at any of these bounds, so that the leader does little work for a caller that has gone.
 const (
 	maxSearchBytes = 16 << 20              // read from disk, with Overhead for each message
 	maxSearchWork  = 50 * time.Millisecond // see selector.Message.Work
+	// A caller that gets no answer within 5 s repeats its request. Even with a slow disk the page must end before that, or
+	// the searches would pile up.
+	maxSearchTime = time.Second
 )
 
 // Search reads and selects the messages for one page of an operator's request. It is safe to use off the loop.
@@ -23,13 +26,14 @@ type Search struct {
 
 	machine  *shard.Machine
 	selector *selector.Selector // nil to select all
+	began    time.Time
 	read     int
 	work     time.Duration
 }
 
 // NewSearch returns a search for the messages that match a selector, which may be empty.
 func NewSearch(m *shard.Machine, expression string) (s *Search, err error) {
-	s = &Search{machine: m}
+	s = &Search{machine: m, began: time.Now()}
 	if expression != "" {
 		s.selector, err = selector.Parse(expression)
 	}
@@ -38,7 +42,9 @@ func NewSearch(m *shard.Machine, expression string) (s *Search, err error) {
 
 // Exhausted reports whether the page must end.
 func (s *Search) Exhausted() bool {
-	return s.Err != nil || s.read >= maxSearchBytes || s.work >= maxSearchWork
+	// A page that ended before its first record would be requested again forever.
+	isLate := s.read > 0 && time.Since(s.began) >= maxSearchTime
+	return s.Err != nil || s.read >= maxSearchBytes || s.work >= maxSearchWork || isLate
 }
 
 // Skip counts a record whose payload is not read.
