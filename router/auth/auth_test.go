@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-func guardWith(t *testing.T, cfg Config, edit func(*State)) *Guard {
+func guardWith(t testing.TB, cfg Config, edit func(*State)) *Guard {
 	t.Helper()
 	s, g := NewState(), NewGuard(cfg)
 	s.Version, s.Key = 5, []byte("key")

@@ -1,7 +1,9 @@
 package auth
 
 import (
+	"bytes"
 	"cmp"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"maps"
@@ -11,6 +13,7 @@ import (
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
+	josejson "github.com/go-jose/go-jose/v4/json"
 	"github.com/go-jose/go-jose/v4/jwt"
 )
 
@@ -19,9 +22,17 @@ import (
 //
 // Each node verifies with the keys in its State, so no login waits for the issuer or for a quorum. Keys that a token
 // carries or points to (jwk, jku, x5u) are ignored.
+//
+// Anyone can send a token, and decoding one can take fifty times its size. So a login first reads only the three strings
+// that select a key (peekJWT). The library sees the token during the login's turn, and decodes the claims only if the
+// signature is right.
 
 // MaxJWTBytes bounds an encoded token.
 const MaxJWTBytes = 16 << 10
+
+// maxHeaderBrackets bounds the objects and lists of a token's header. The library decodes them recursively, and the stack
+// that this takes outlasts the login's turn. A header with a key and certificate chains has five.
+const maxHeaderBrackets = 32
 
 // clockSkew is how far the clocks of an issuer and a node may differ.
 const clockSkew = time.Minute
@@ -34,6 +45,8 @@ var signatureAlgorithms = []jose.SignatureAlgorithm{
 // ErrUnknownKey means that a token's key is not, or no longer, one of its issuer's. That is normal while the issuer rotates
 // its keys, so the client should try again.
 var ErrUnknownKey = errors.New("the token's signing key is unknown or retired; try again with a current token")
+
+var errMalformedJWT = errors.New("the token is not a well-formed signed JWT")
 
 // jwtShape is the look of a token: in base64, a JSON object begins with "ey" or "ew".
 var jwtShape = regexp.MustCompile(`^e[wy][\w-]{10,}\.e[wy][\w-]+\.[\w-]*\s*$`)
@@ -59,7 +72,8 @@ func (g *Guard) OnUnknownKey(f func(issuer string)) { g.unknownKey.Store(&f) }
 
 // verifySignature returns the token once for each of the issuers that has its URL and its key, or else an error.
 func (l *Login) verifySignature(issuers map[string]*Issuer, encoded string) ([]*signedToken, error) {
-	token, issuerURL, err := parseJWT(strings.TrimSpace(encoded)) // a token file may end with a newline
+	encoded = strings.TrimSpace(encoded) // a token file may end with a newline
+	header, issuerURL, err := peekJWT(encoded)
 	if err != nil {
 		return nil, err
 	}
@@ -69,16 +83,15 @@ func (l *Login) verifySignature(issuers map[string]*Issuer, encoded string) ([]*
 		return nil, fmt.Errorf("the token's issuer %.200q is not configured; see `posthouse issuer ls`", issuerURL)
 	}
 
-	header := token.Headers[0]
 	var candidates []*signedToken
 	for _, name := range names {
 		for _, key := range issuers[name].Keys {
 			if header.KeyID == "" || header.KeyID == key.KeyID {
-				candidates = append(candidates, &signedToken{issuerName: name, issuer: issuers[name], key: key, header: header})
+				candidates = append(candidates, &signedToken{issuerName: name, issuer: issuers[name], key: key})
 			}
 		}
 	}
-	if signed, err := l.keepVerified(token, candidates); err != nil || len(signed) > 0 {
+	if signed, err := l.keepVerified(encoded, candidates); err != nil || len(signed) > 0 {
 		return signed, err
 	}
 
@@ -96,24 +109,45 @@ func (l *Login) verifySignature(issuers map[string]*Issuer, encoded string) ([]*
 
 // ClaimedIssuer returns a token's iss claim, without verifying the token.
 func ClaimedIssuer(token string) (string, error) {
-	_, issuerURL, err := parseJWT(token)
+	_, issuerURL, err := peekJWT(token)
 	return issuerURL, err
 }
 
-// parseJWT returns a token and the issuer that it claims. It does not pass on the library's errors, which may quote the token.
-func parseJWT(encoded string) (token *jwt.JSONWebToken, issuerURL string, err error) {
+// claimedHeader is what a login reads of a token's header before its turn.
+type claimedHeader struct {
+	Algorithm jose.SignatureAlgorithm `json:"alg"`
+	KeyID     string                  `json:"kid"`
+}
+
+// peekJWT returns the header and the issuer that a token claims. It skips all other values without decoding them.
+//
+// It uses the library's JSON decoder, because encoding/json would take a claim "ISS" for the issuer. It does not pass on the
+// library's errors, which may quote the token.
+func peekJWT(encoded string) (header claimedHeader, issuerURL string, _ error) {
 	if len(encoded) > MaxJWTBytes {
-		return nil, "", fmt.Errorf("the token has %d bytes, and the limit is %d; have the issuer include fewer claims", len(encoded), MaxJWTBytes)
+		return header, "", fmt.Errorf("the token has %d bytes, and the limit is %d; have the issuer include fewer claims",
+			len(encoded), MaxJWTBytes)
 	}
-	token, err = jwt.ParseSigned(encoded, signatureAlgorithms)
-	if unexpected, ok := errors.AsType[*jose.ErrUnexpectedSignatureAlgorithm](err); ok {
-		return nil, "", fmt.Errorf("the token's algorithm %.20q is not allowed; use one of %v", unexpected.Got, signatureAlgorithms)
+	parts := strings.SplitN(encoded, ".", 3)
+	if len(parts) != 3 {
+		return header, "", errMalformedJWT
 	}
-	var unverified jwt.Claims
-	if err != nil || token.UnsafeClaimsWithoutVerification(&unverified) != nil {
-		return nil, "", errors.New("the token is not a well-formed signed JWT")
+	headerJSON, headerErr := base64.RawURLEncoding.DecodeString(parts[0])
+	claimsJSON, claimsErr := base64.RawURLEncoding.DecodeString(parts[1])
+	if n := bytes.Count(headerJSON, []byte("{")) + bytes.Count(headerJSON, []byte("[")); n > maxHeaderBrackets {
+		return header, "", fmt.Errorf("the token's header has %d opening brackets, and the limit is %d; have the issuer send a simpler one",
+			n, maxHeaderBrackets)
 	}
-	return token, unverified.Issuer, nil
+	var claims struct {
+		Issuer string `json:"iss"`
+	}
+	if cmp.Or(headerErr, claimsErr, josejson.Unmarshal(headerJSON, &header), josejson.Unmarshal(claimsJSON, &claims)) != nil {
+		return header, "", errMalformedJWT
+	}
+	if !slices.Contains(signatureAlgorithms, header.Algorithm) {
+		return header, "", fmt.Errorf("the token's algorithm %.20q is not allowed; use one of %v", header.Algorithm, signatureAlgorithms)
+	}
+	return header, claims.Issuer, nil
 }
 
 // checkClaims returns an error unless the token is valid now for an audience.

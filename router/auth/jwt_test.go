@@ -2,8 +2,11 @@ package auth
 
 import (
 	"bytes"
+	"context"
+	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/rsa"
+	"crypto/x509"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
@@ -23,7 +26,7 @@ import (
 )
 
 // trusting adds the issuer corp, whose subject pod is the user billing and whose group sre is the user on-call.
-func trusting(t *testing.T, corp *issuer.Issuer) func(*State) {
+func trusting(t testing.TB, corp *issuer.Issuer) func(*State) {
 	t.Helper()
 	keys, err := ParseKeySet(corp.KeySet())
 	if err != nil {
@@ -70,6 +73,8 @@ func TestG13InvalidJWTIsRefusedWithItsReason(t *testing.T) {
 		{"too long", with("padding", strings.Repeat("x", MaxJWTBytes)), "the limit is"},
 		{"another key", issuer.New(t).Sign(issuer.Claims{"sub": "pod"}), "key is unknown"},
 		{"edited", other[0] + "." + valid[1] + "." + other[2], "signature does not match"},
+		{"deep header", header(`{"alg":"ES256","x":`+nestedLists(100)+`}`) + "." + valid[1] + "." + valid[2], "opening brackets"},
+		{"issuer in capitals", corp.Sign(issuer.Claims{"sub": "pod", "iss": nil, "ISS": corp.URL}), "not configured"},
 		{"unsigned", header(`{"alg":"none"}`) + "." + valid[1] + ".", "algorithm"},
 		{"symmetric", header(`{"alg":"HS256"}`) + "." + valid[1] + "." + valid[2], "algorithm"},
 	} {
@@ -268,5 +273,130 @@ func TestForgedTokensDoNotStarveValidOnes(t *testing.T) {
 			t.Error(err)
 		}
 		synctest.Wait()
+	})
+}
+
+func nestedLists(depth int) string { return strings.Repeat("[", depth) + strings.Repeat("]", depth) }
+
+func forge(header, claims string) string {
+	encode := base64.RawURLEncoding.EncodeToString
+	return encode([]byte(header)) + "." + encode([]byte(claims)) + ".AAAA"
+}
+
+// Thousands of logins may wait for their turns, and none of them has proved anything.
+func TestG07ForgedTokenIsNotDecodedBeforeItsTurn(t *testing.T) {
+	corp := issuer.New(t)
+	g := guardWith(t, Config{}, trusting(t, corp))
+	g.hashing.Count = 0 // no turn ever comes
+	left, leave := context.WithCancel(t.Context())
+	leave()
+	const header = `{"alg":"ES256"}`
+	claims := func(audience string) string { return fmt.Sprintf(`{"iss":%q,"aud":%s}`, corp.URL, audience) }
+	objects := "[" + strings.Repeat(`{"":0},`, 1600) + "0]"
+	for name, token := range map[string]string{
+		"deep header":       forge(`{"alg":"ES256","x":`+nestedLists(5000)+`}`, claims(`""`)),
+		"objects in header": forge(`{"alg":"ES256","x":`+objects+`}`, claims(`""`)),
+		"strings in header": forge(`{"alg":"ES256","x":[`+strings.Repeat(`"a",`, 2800)+`0]}`, claims(`""`)),
+		"deep claims":       forge(header, claims(nestedLists(5000))),
+		"objects in claims": forge(header, claims(objects)),
+	} {
+		allocations := testing.AllocsPerRun(1, func() {
+			if err := g.LoginContext(left, ViaAMQP, "192.0.2.1:1").JWT("", token); err == nil || len(token) > MaxJWTBytes {
+				t.Errorf("%s: a token of %d bytes got %v", name, len(token), err)
+			}
+		})
+		if allocations > 200 {
+			t.Errorf("%s: %v allocations", name, allocations)
+		}
+	}
+}
+
+func TestTokensOfRealIssuersFit(t *testing.T) {
+	corp := issuer.New(t)
+	corp.Options.WithHeader("x5t", strings.Repeat("t", 27))
+	corp.Options.WithHeader("x5c", [][]byte{selfSigned(t), selfSigned(t), selfSigned(t)})
+	g := guardWith(t, Config{}, trusting(t, corp))
+	clients := issuer.Claims{}
+	for i := range 150 {
+		clients[fmt.Sprint("client-", i)] = issuer.Claims{"roles": []string{"view"}}
+	}
+	for name, claims := range map[string]issuer.Claims{
+		"Entra ID":   {"sub": "pod", "groups": slices.Repeat([]string{"5f0c91ab-0000-4000-8000-123456789abc"}, 200)},
+		"Keycloak":   {"sub": "pod", "resource_access": clients},
+		"Kubernetes": {"sub": "pod", "kubernetes.io": issuer.Claims{"pod": issuer.Claims{"name": "billing-0"}}},
+	} {
+		if _, err := logInWithJWT(g, "", corp.Sign(claims)); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func selfSigned(t *testing.T) []byte {
+	public, private, _ := ed25519.GenerateKey(nil)
+	template := new(x509.Certificate)
+	certificate, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return certificate
+}
+
+// FuzzToken sends the input as the header and claims of a token, and its header also as a whole credential.
+func FuzzToken(f *testing.F) {
+	corp := issuer.New(f)
+	g := guardWith(f, Config{}, trusting(f, corp))
+	claims := fmt.Sprintf(`{"iss":%q,"sub":"pod","aud":[%q],"exp":9999999999}`, corp.URL, issuer.Audience)
+	f.Add(`{"alg":"ES256","typ":"JWT"}`, claims)
+	f.Add(`{"alg":"RS256","kid":"1","x5c":["AAAA"],"jwk":{"kty":"RSA","n":"AQAB","e":"AQAB"}}`, claims)
+	f.Add(`{"alg":"EdDSA","crit":["b64"],"b64":false}`, claims)
+	f.Add("pht_abc_def", `{"iss":[[{}]]}`)
+	f.Fuzz(func(t *testing.T, header, claims string) {
+		testenv.LimitCost(t, len(header)+len(claims))
+		for _, token := range []string{forge(header, claims), header} {
+			login := func() *Login { return g.Login(ViaAdmin, "") }
+			if login().JWT("", token) == nil || login().IDToken("", token, "n") == nil || login().Token(token) == nil {
+				t.Errorf("%q has logged in", token)
+			}
+		}
+	})
+}
+
+// FuzzSignedClaims covers what follows a right signature: a token's holder can often choose some of its claims.
+func FuzzSignedClaims(f *testing.F) {
+	corp := issuer.New(f)
+	g := guardWith(f, Config{}, trusting(f, corp))
+	f.Add(`{"sub":"pod","exp":1e300,"email":"a@example.com","email_verified":"true"}`)
+	f.Add(`{"sub":"17","groups":["sre",{}],"aud":["posthouse"],"nbf":-1}`)
+	f.Fuzz(func(t *testing.T, text string) {
+		testenv.LimitCost(t, len(text))
+		var claims issuer.Claims
+		if json.Unmarshal([]byte(text), &claims) != nil {
+			return
+		}
+		l := g.Login(ViaAdmin, "")
+		if l.JWT("", corp.Sign(claims)) != nil {
+			return
+		}
+		if lifetime, _ := l.Lifetime(); lifetime < 0 || l.Actor().User == "" {
+			t.Errorf("logged in as %+v for %v", l.Actor(), lifetime)
+		}
+	})
+}
+
+func FuzzKeySet(f *testing.F) {
+	f.Add(issuer.New(f).KeySet())
+	f.Add([]byte(`{"keys":[{"kty":"RSA","n":"AQAB","e":"AQAB"},{"kty":"OKP","crv":"Ed25519","x":"AA"},{"kty":"oct","k":"AA"}]}`))
+	f.Fuzz(func(t *testing.T, document []byte) {
+		testenv.LimitCost(t, len(document))
+		keys, err := ParseKeySet(document)
+		if err != nil {
+			return
+		}
+		// Every node must be able to read what meta stores.
+		var stored KeySet
+		encoded, err := json.Marshal(keys)
+		if err := errors.Join(err, json.Unmarshal(encoded, &stored)); err != nil || !stored.Equal(keys) {
+			t.Errorf("the keys do not survive being stored: %v", err)
+		}
 	})
 }

@@ -70,7 +70,7 @@ func (l *Login) IDToken(user, token, nonce string) error {
 
 // keepVerified returns the candidates whose key has signed the token, with their claims. It takes turns with the password
 // hashes, so that forged tokens cannot occupy every core.
-func (l *Login) keepVerified(token *jwt.JSONWebToken, candidates []*signedToken) (signed []*signedToken, _ error) {
+func (l *Login) keepVerified(encoded string, candidates []*signedToken) (signed []*signedToken, _ error) {
 	if len(candidates) == 0 {
 		return nil, nil // an unknown key counts as no failure, so it must not get a place in the line
 	}
@@ -85,11 +85,21 @@ func (l *Login) keepVerified(token *jwt.JSONWebToken, candidates []*signedToken)
 		return nil, ErrBusy
 	}
 	defer release()
+	token, err := jwt.ParseSigned(encoded, signatureAlgorithms)
+	if err != nil {
+		return nil, errMalformedJWT
+	}
 	for _, t := range candidates {
-		allowsAlgorithm := t.key.Algorithm == "" || t.key.Algorithm == t.header.Algorithm
-		if allowsAlgorithm && token.Claims(t.key.Key, &t.standard, &t.claims) == nil {
-			signed = append(signed, t)
+		allowsAlgorithm := t.key.Algorithm == "" || t.key.Algorithm == token.Headers[0].Algorithm
+		if !allowsAlgorithm || token.Claims(t.key.Key) != nil {
+			continue
 		}
+		// Without a destination, Claims has only verified the signature.
+		if token.UnsafeClaimsWithoutVerification(&t.standard, &t.claims) != nil {
+			return nil, errMalformedJWT
+		}
+		t.header = token.Headers[0]
+		signed = append(signed, t)
 	}
 	return signed, nil
 }

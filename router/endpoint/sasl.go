@@ -139,7 +139,7 @@ func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 	if err != nil {
 		return err
 	}
-	parts := bytes.Split(response, []byte{0})
+	parts := bytes.SplitN(response, []byte{0}, 4) // a fourth part is one too many
 	if len(parts) != 3 || (len(parts[0]) > 0 && !bytes.Equal(parts[0], parts[1])) {
 		return c.finishAuth(mechPlain, "", errors.New("malformed PLAIN response"))
 	}

@@ -35,6 +35,19 @@ func DeriveSCRAMKeys(mechanism, user, password string, salt []byte, iterations i
 
 var errSCRAMProof = errors.New("unknown user or wrong password")
 
+// maxSCRAMBytes bounds a client's SCRAM message, which has two names and a nonce. The library splits it at each comma, and
+// keeps several copies until the client answers the challenge.
+const maxSCRAMBytes = 2 << 10
+
+// checkSCRAMSize fails the login if a client's message is too large.
+func (c *Conn) checkSCRAMSize(mechanism amqp.Symbol, message []byte) error {
+	if len(message) <= maxSCRAMBytes {
+		return nil
+	}
+	err := fmt.Errorf("the SCRAM message has %d bytes, and the limit is %d; check the user name", len(message), maxSCRAMBytes)
+	return c.finishAuth(mechanism, "", err)
+}
+
 // checkSCRAM runs the server side of a SCRAM exchange. It returns the server signature for the sasl-outcome.
 //
 // A conversation of the library checks one password. So the client's two messages are replayed for each password, in a
@@ -42,6 +55,9 @@ var errSCRAMProof = errors.New("unknown user or wrong password")
 func (c *Conn) checkSCRAM(init *amqp.SASLInit) ([]byte, error) {
 	clientFirst, err := c.firstResponse(init)
 	if err != nil {
+		return nil, err
+	}
+	if err := c.checkSCRAMSize(init.Mechanism, clientFirst); err != nil {
 		return nil, err
 	}
 	exchange := scramExchange{hash: scramHash(init.Mechanism), nonce: rand.Text(), clientFirst: string(clientFirst)}
@@ -58,6 +74,9 @@ func (c *Conn) checkSCRAM(init *amqp.SASLInit) ([]byte, error) {
 	}
 	proof, err := c.challenge([]byte(challenge))
 	if err != nil {
+		return nil, err
+	}
+	if err := c.checkSCRAMSize(init.Mechanism, proof); err != nil {
 		return nil, err
 	}
 	user, signature, err := exchange.verify(string(proof), passwords)

@@ -52,6 +52,7 @@ func TestSASLServerAcceptsOnlyValidLoginsByOfferedMechanisms(t *testing.T) {
 	plain := func(s string) amqp.SASLBody {
 		return &amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte(strings.ReplaceAll(s, "|", "\x00"))}
 	}
+	anyKeys := func(_, _ string) ([]SCRAMKeys, error) { return []SCRAMKeys{{}}, nil }
 	for _, c := range []struct {
 		name     string
 		auth     Authentication
@@ -70,6 +71,9 @@ func TestSASLServerAcceptsOnlyValidLoginsByOfferedMechanisms(t *testing.T) {
 		{"plain malformed", Authentication{Check: check}, plain("alice"), amqp.SASLAuth, ""},
 		{"plain with extra fields", Authentication{Check: check}, plain("|alice|secret|"), amqp.SASLAuth, ""},
 		{"plain not offered", Authentication{Anonymous: true}, plain("|alice|secret"), amqp.SASLAuth, ""},
+		{"SCRAM with a huge nonce", Authentication{SCRAM: anyKeys},
+			&amqp.SASLInit{Mechanism: mechSCRAM256, InitialResponse: []byte("n,,n=alice,r=" + strings.Repeat("x", maxSCRAMBytes))},
+			amqp.SASLAuth, ""},
 		{"other mechanism", Authentication{Anonymous: true, Check: check}, &amqp.SASLInit{Mechanism: "GSSAPI"}, amqp.SASLAuth, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {

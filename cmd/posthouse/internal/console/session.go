@@ -25,7 +25,7 @@ const (
 	maxSessionsPerUser = 20
 
 	// Bounds of an encoded form. Only an administrator can submit a policy.
-	maxLoginForm  = 16 << 10
+	maxLoginForm  = 4 << 10
 	maxForm       = 256 << 10
 	maxPolicyForm = 8 << 20
 )
@@ -192,6 +192,7 @@ func (r *request) readForm(limit int64) error {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrInvalid, "cannot read the form, so nothing was changed: %v", err)
 	}
+	r.http.Form = nil // unused; a login that waits for its turn would keep all parameters of its URL in it
 	if subtle.ConstantTimeCompare([]byte(r.Form("csrf")), []byte(r.CSRF)) != 1 {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrForbidden, "the form is from an earlier session, so nothing was changed; try again")

@@ -190,7 +190,7 @@ func (n *Node) openAdmin() {
 func (n *Node) newHTTPServer(h http.Handler) *http.Server {
 	return &http.Server{
 		Handler:           h,
-		ReadHeaderTimeout: 5 * time.Second,
+		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       time.Minute,
 		WriteTimeout:      time.Minute, // streams extend it with each write
 		IdleTimeout:       time.Minute,
@@ -279,7 +279,7 @@ func (n *Node) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	var adminErr, metricsErr, webErr, excluded error
 	serve := func(what string, server *http.Server, l net.Listener) error {
-		if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+		if err := server.Serve(httpListener{l}); !errors.Is(err, http.ErrServerClosed) {
 			cancel()
 			return fmt.Errorf("serve %s: %w", what, err)
 		}

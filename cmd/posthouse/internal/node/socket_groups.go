@@ -48,6 +48,9 @@ func (c *socket) enterPoolLocked(p *socketPool) {
 		p.groups[group] = list.New()
 	}
 	p.count++
+	if c.isLarge {
+		p.large++
+	}
 	c.pool = p
 	c.element = p.groups[group].PushBack(c)
 	c.entered = time.Now()
@@ -64,6 +67,9 @@ func (c *socket) leavePoolLocked() {
 		delete(p.groups, group)
 	}
 	p.count--
+	if c.isLarge {
+		p.large--
+	}
 	c.pool = nil
 }
 

@@ -3,6 +3,7 @@ package node
 import (
 	"container/list"
 	"context"
+	"errors"
 	"log/slog"
 	"net"
 	"net/http"
@@ -35,6 +36,10 @@ import (
 const (
 	// maxHandshakes bounds a handshake pool however many descriptors there are, because each socket costs memory.
 	maxHandshakes = 2048
+	// A handshake is large once its socket has received largeHandshakeBytes, which leave room for a token and certificates.
+	// A peer can make TLS buffer 256 KiB, so a pool has only maxLargeHandshakes of them, and closes further ones (G7).
+	largeHandshakeBytes = 32 << 10
+	maxLargeHandshakes  = 32
 	// A listener takes at least minTurnover to replace all sockets of a full pool, and minEvictionInterval for each on
 	// average. That is the time for a client's next step while a flood shares its group. Longer times would make all
 	// clients wait in the kernel's backlog, which at this rate empties in about a second.
@@ -67,6 +72,7 @@ type socketPool struct {
 
 	groups map[socketGroup]*list.List // of *socket, oldest first; none is empty
 	count  int
+	large  int // the sockets with isLarge
 	warned time.Time
 }
 
@@ -146,7 +152,10 @@ type socket struct {
 	queue  *acceptQueue // nil unless a client listener has accepted it
 	busy   atomic.Bool  // it counts in queue.busy
 
+	received int // bytes; it stops counting beyond largeHandshakeBytes, and belongs to the goroutine that reads
+
 	// Guarded by pools.mu.
+	isLarge bool // its handshake is or was large
 	group   socketGroup
 	onClose []context.CancelFunc
 	pool    *socketPool
@@ -169,7 +178,32 @@ func (c *socket) Read(p []byte) (n int, err error) {
 		c.talked.Store(true)
 		c.setStage(stageTalking, "")
 	}
+	if c.received <= largeHandshakeBytes {
+		c.received += n
+		if c.received > largeHandshakeBytes && !c.admitLargeHandshake() {
+			_ = c.Close()
+			return 0, errLargeHandshakes
+		}
+	}
 	return n, err
+}
+
+var errLargeHandshakes = errors.New("too many peers are sending large handshakes; try again")
+
+// admitLargeHandshake reports whether a socket may receive more than largeHandshakeBytes.
+func (c *socket) admitLargeHandshake() bool {
+	c.pools.mu.Lock()
+	defer c.pools.mu.Unlock()
+	inHandshake := c.pool != nil && c.pool.lender != nil
+	if !inHandshake {
+		return true
+	}
+	if c.pool.large >= maxLargeHandshakes {
+		return false
+	}
+	c.isLarge = true
+	c.pool.large++
+	return true
 }
 
 // Close closes the connection and frees its slot.
@@ -257,12 +291,14 @@ func (s *socketPools) admitRaft(nc net.Conn) { s.move(nc, &s.raft) }
 
 // trackHTTP is the http.Server.ConnState of the admin and metrics listeners.
 func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
+	trackHeader(nc, state)
 	switch state {
 	case http.StateActive:
 		socketBeneath(nc).setStage(stageRequested, "")
 	case http.StateIdle:
 		socketBeneath(nc).setStage(stageTalking, "")
 	case http.StateHijacked: // AMQP over WebSocket
+		socketBeneath(nc).received = 0 // its handshake begins now
 		s.move(nc, &s.clientHandshakes)
 	}
 }

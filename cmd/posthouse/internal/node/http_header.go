@@ -1,0 +1,96 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"sync/atomic"
+	"time"
+)
+
+// Package http bounds only the bytes of a request's header. But it keeps about 100 bytes for each line, however short, so
+// an unfinished header could take half a MiB on each connection, without a login (G7). The types here count the lines.
+
+const (
+	maxHeaderLines = 100
+	// headerTimeout bounds the TLS handshake of an HTTP connection, and then each header.
+	headerTimeout = 5 * time.Second
+)
+
+var errLongHeader = fmt.Errorf("the request's header has more than %d lines", maxHeaderLines)
+
+// httpListener returns httpConns. Its server must call trackHeader as part of its ConnState.
+type httpListener struct{ net.Listener }
+
+// Accept implements net.Listener.
+func (l httpListener) Accept() (net.Conn, error) {
+	nc, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	c := &httpConn{Conn: nc}
+	if secure, ok := nc.(*tls.Conn); ok {
+		return httpsConn{c, secure}, nil
+	}
+	return c, nil
+}
+
+// httpConn stops reading a header that is unfinished after maxHeaderLines. The server then responds with status 400.
+type httpConn struct {
+	net.Conn
+	pastHeader atomic.Bool
+	lines      atomic.Int64 // since the header began
+}
+
+// trackHeader tells a connection of an httpListener whether the server is reading a header.
+func trackHeader(nc net.Conn, state http.ConnState) {
+	nc.(interface{ setState(http.ConnState) }).setState(state)
+}
+
+func (c *httpConn) setState(state http.ConnState) {
+	c.lines.Store(0)
+	c.pastHeader.Store(state == http.StateActive || state == http.StateHijacked)
+}
+
+// Read implements net.Conn.
+func (c *httpConn) Read(p []byte) (int, error) {
+	if c.pastHeader.Load() {
+		return c.Conn.Read(p)
+	}
+	// The lines of a read may belong to the body. They count against the header only if the server asks for more of it.
+	if c.lines.Load() > maxHeaderLines {
+		return 0, errLongHeader
+	}
+	n, err := c.Conn.Read(p)
+	c.lines.Add(int64(bytes.Count(p[:n], []byte("\n"))))
+	return n, err
+}
+
+// CloseWrite lets the server send a refusal to a client that is still writing. Both TCP and TLS connections have it.
+func (c *httpConn) CloseWrite() error { return c.Conn.(interface{ CloseWrite() error }).CloseWrite() }
+
+// NetConn returns the underlying connection.
+func (c *httpConn) NetConn() net.Conn { return c.Conn }
+
+// httpsConn is an httpConn over TLS.
+type httpsConn struct {
+	*httpConn
+	secure *tls.Conn
+}
+
+// ConnectionState completes the handshake, as the server would for a bare *tls.Conn. The server calls it once, before it
+// reads. If the handshake fails, so does that read.
+func (c httpsConn) ConnectionState() tls.ConnectionState {
+	ctx, cancel := context.WithTimeout(context.Background(), headerTimeout)
+	defer cancel()
+	err := c.secure.HandshakeContext(ctx)
+	if notTLS, ok := errors.AsType[tls.RecordHeaderError](err); ok && notTLS.Conn != nil {
+		_, _ = io.WriteString(notTLS.Conn, "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n")
+	}
+	return c.secure.ConnectionState()
+}
