@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -106,6 +107,49 @@ func TestG13FloodOfPurgesIsRecordedAndSlowed(t *testing.T) {
 		}
 		if took := purge("ann", "jobs", 1); took != 0 {
 			t.Errorf("another user waited for %v", took)
+		}
+	})
+}
+
+// anyQueue is a store in which every request succeeds.
+type anyQueue struct{ store.QueueAdmin }
+
+func (anyQueue) Declare(_ context.Context, _ store.QueueRequest, limits model.Limits) (store.QueueInfo, *amqp.Error) {
+	return store.QueueInfo{Limits: limits}, nil
+}
+
+func (anyQueue) Get(context.Context, store.QueueRequest) (store.QueueInfo, *amqp.Error) {
+	return store.QueueInfo{}, nil
+}
+func (anyQueue) Purge(context.Context, store.QueueRequest) (uint64, *amqp.Error)  { return 0, nil }
+func (anyQueue) Delete(context.Context, store.QueueRequest) (uint64, *amqp.Error) { return 0, nil }
+
+// FuzzRequest checks that every request gets a reply that a client can decode.
+func FuzzRequest(f *testing.F) {
+	add := func(method, path string, body any) {
+		m := amqp.Message{Properties: &amqp.Properties{MessageID: "1", Subject: method, To: path}, Value: body}
+		f.Add(m.Append(nil))
+	}
+	arguments := amqp.Map{
+		{Key: "x-max-length", Value: int64(5)}, {Key: "x-delivery-limit", Value: "-1"}, {Key: "x-overflow", Value: "drop-head"},
+	}
+	add("PUT", "/queues/a%20b", amqp.Map{{Key: "exclusive", Value: false}, {Key: "arguments", Value: arguments}})
+	add("GET", "/queues/q", nil)
+	add("DELETE", "/queues/q/messages", nil)
+	add("POST", "/bindings", []any{"q"})
+	f.Fuzz(func(t *testing.T, request []byte) {
+		testenv.LimitCost(t, len(request))
+		s := NewService(Config{
+			Queues: anyQueue{}, CheckNewQueue: func(string) *amqp.Error { return nil }, Timeout: time.Hour,
+			Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler),
+		})
+		encoded, outage := s.serve(t.Context(), auth.Actor{User: auth.Anonymous}, request)
+		reply, err := amqp.DecodeMessage(encoded)
+		if outage != nil || err != nil {
+			t.Fatalf("got no reply: %v, %v", outage, err)
+		}
+		if _, isMap := reply.Value.(amqp.Map); isMap != (reply.Properties.Subject == "200") {
+			t.Errorf("status %s has the body %v", reply.Properties.Subject, reply.Value)
 		}
 	})
 }

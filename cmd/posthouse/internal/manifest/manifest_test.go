@@ -264,3 +264,23 @@ func TestSubscriptionAddressMayBeAYAMLList(t *testing.T) {
 		t.Errorf("got %q, with the problems %q", got, problemsOf(f))
 	}
 }
+
+func FuzzRead(f *testing.F) {
+	all := everything()
+	f.Add(Format(&all))
+	f.Add("version: 1\nsubscriptions:\n  - {name: a, address: [b, c.#]}\nusers: &x\n  - *x\n")
+	f.Fuzz(func(t *testing.T, text string) {
+		testenv.LimitCost(t, len(text))
+		if strings.Contains(text, "file") {
+			return // it could name any file of this machine
+		}
+		file, err := Read("m.yaml", []byte(text), "")
+		if err != nil {
+			return
+		}
+		if problems := file.Explain(nil); file.Valid() != (len(problems) == 0) {
+			t.Errorf("Valid is %t, and the problems are %v", file.Valid(), problems)
+		}
+		Format(&file.Manifest)
+	})
+}
