@@ -458,10 +458,9 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 	case *consumer:
 		l.credit(b)
 	case *durableLink:
-		if l.request.Lookup && s.Requested() > 0 {
-			h.consumeByName(l)
-		} else {
-			l.flow()
+		l.flow()
+		if l.lookup != nil {
+			l.lookup.consumeIfAsked()
 		}
 	case *management.Pair:
 		l.Credit()

@@ -36,6 +36,7 @@ type durableLink struct {
 	txns      *txn.Conn        // the transactions of the link's connection
 	work      *connWork        // of the link's connection
 	direct    *consumer        // what the link was before its address became a queue (joinQueue), or nil
+	lookup    *lookup          // nil unless request.Lookup is set
 
 	permissions func() *auth.Permissions // the current ones of the link
 
@@ -66,6 +67,9 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
 		MaxMessageSize: l.MaxMessageSize(), Memory: h.router.fwd.Budget, Progress: l.FramesWritten, HasLeft: l.Conn().PeerHasClosed,
 	}}
+	if d.request.Lookup {
+		d.lookup = &lookup{client: h, link: d}
+	}
 	d.request.Remote = l.Conn().NetConn().RemoteAddr().String()
 	h.edge.RewriteRequest(&d.request)
 	d.request.Audit = func(ctx context.Context, message string, attrs ...any) {
@@ -111,23 +115,6 @@ func (d *durableLink) subscribe() {
 	d.sub = d.router.store.Subscribe(d.request, d)
 }
 
-// consumeByName turns a lookup, whose client has given credit, into a link that receives from the subscription. JMS unsubscribes
-// with the same attach, but gives no credit.
-func (h *clientConn) consumeByName(lookup *durableLink) {
-	sub := lookup.subscription()
-	lookup.end()
-	h.router.metrics.durableLinks.Dec()
-	if sub != nil {
-		sub.Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
-	}
-	attach := *lookup.link.Remote()
-	attach.Source = &amqp.Source{ExpiryPolicy: amqp.ExpireNever} // durable, and without an address
-	if lookup.request.Global {
-		attach.Source.Capabilities = []amqp.Symbol{capabilityShared, capabilityGlobal}
-	}
-	h.newDurable(lookup.link, &attach).subscribe()
-}
-
 // Attached accepts the link with the subscription's actual source and limits.
 func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if d.direct != nil { // the link was accepted while its address was a topic
@@ -164,6 +151,9 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	}
 	// This has no effect if a lookup has accepted the link, or if it is ending. Then clientConn.Detached notifies the store.
 	d.link.Accept(response)
+	if d.lookup != nil {
+		d.link.Post(d.lookup.consumeIfAsked) // credit may have come before the response
+	}
 	d.credit()
 }
 
@@ -499,6 +489,9 @@ func (d *durableLink) detached(how endpoint.Detached) {
 		releaseEnd = d.link.Session().HoldEnd()
 	}
 	info, done := detachInfoOf(how), func(*amqp.Error) { releaseEnd() }
+	if d.lookup != nil && d.lookup.hasCredit {
+		info.Closed = false // its client meant to receive, and not to unsubscribe
+	}
 	switch {
 	case how.Lost: // the session is gone; clientConn.Closed reports whether the connection is too
 		info = store.DetachInfo{Abnormal: true, Event: store.SessionEnd}

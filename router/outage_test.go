@@ -213,6 +213,28 @@ func TestG16NewAddressWaitsAtADisconnectedEdge(t *testing.T) {
 	}
 }
 
+func TestG09UnselectedMessageHoldsUpNoLocalSubscriberAtADisconnectedEdge(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		e, cut := startCuttableEdge(t)
+		cut(true)
+		time.Sleep(5 * time.Second)
+		filter := []goamqp.LinkFilter{goamqp.NewSelectorFilter("alarm")}
+		alarms, err := session(t, e).NewReceiver(background(t), "readings", &goamqp.ReceiverOptions{Filters: filter})
+		if err != nil {
+			t.Fatal(err)
+		}
+		s := sender(t, e, "readings", nil)
+		ordinary := postMessages(t, s, 1, 0)
+		alarm := goamqp.NewMessage([]byte("x"))
+		alarm.ApplicationProperties = map[string]any{"alarm": true}
+		if err := s.Send(background(t), alarm, nil); err != nil {
+			t.Fatal(err)
+		}
+		receive(t, alarms)
+		wantReceiptsAccepted(t, ordinary)
+	})
+}
+
 // The edge passes the message to its uplink for the sake of a subscriber, which leaves. A silent loss of the uplink has
 // the same effect.
 func TestG16NewAddressIsNotRejectedOnceTheUplinkHasTakenItsMessage(t *testing.T) {

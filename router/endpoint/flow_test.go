@@ -344,6 +344,31 @@ func TestG07WindowIsWideOnlyWhileMemoryIsSpare(t *testing.T) {
 	})
 }
 
+func TestG07ThrottledSessionDoesNotFillItsWideWindowWhileMemoryIsShort(t *testing.T) {
+	const limit = 16 << 20
+	cfg := Config{Budget: NewBudget(limit), WindowBytes: 1 << 20, WidenWindow: true}
+	delivered := 0
+	h := &recorder{credit: 1000, onDelivered: func(*Receiver, *Delivery) { delivered++ }}
+	runScript(t, cfg, false, h, func(peer *testPeer) {
+		peer.receiver()
+		session := h.rcv[0].Session()
+		session.Throttle(true)
+		cfg.Budget.Charge(limit / 2)
+		defer cfg.Budget.Release(limit / 2)
+		peer.write(0, settledTransfer(0), 'x')
+		peer.wantIdle()
+		if delivered != 0 {
+			t.Error("the throttled session was read")
+		}
+		session.Throttle(false)
+		time.Sleep(time.Second)
+		peer.wantIdle()
+		if delivered != 1 {
+			t.Errorf("got %d messages after the throttling, want 1", delivered)
+		}
+	})
+}
+
 func settledTransfer(id uint32) *amqp.Transfer {
 	tr := transfer(id)
 	tr.Settled = amqp.Some(true)

@@ -18,7 +18,7 @@ import (
 // first round trips cost Proton the most, and a peer that has sent a few MiB holds the full window anyway.
 //
 // Many sessions can be granted the same spare memory. If they all use it, the Budget becomes crowded. New windows are then small,
-// and the readers of Streams that are too far ahead pause.
+// and the readers of sessions under backpressure pause.
 //
 // A granted window is never reduced, because some peers then underflow an unsigned counter.
 

@@ -146,9 +146,9 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	sub.endedAt = time.Now()
 	link := sub.link
 	// The interior router must learn at once that the client has left, or an unanswered attach could still take the subscription
-	// over. But it removes a shared subscription only for a link that has attached.
-	mayRemoveShared := sub.request.Shared && !sub.nothingToReportLocked()
-	if link == nil && !mayRemoveShared {
+	// over. But a removal needs a link that has attached, if the subscription is shared or the client has been using it.
+	needsAttachedLink := (sub.request.Shared || sub.attached) && !sub.nothingToReportLocked()
+	if link == nil && !needsAttachedLink {
 		link = sub.unanswered
 	}
 	needless := sub.conn == nil && sub.nothingToReportLocked()

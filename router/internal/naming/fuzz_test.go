@@ -17,7 +17,7 @@ func FuzzAddress(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, spelling string) {
 		testenv.LimitCost(t, len(spelling))
-		a, err := ParseAddress(spelling)
+		a, err := ParseSource(spelling, true)
 		if err != nil || CheckAddress(a.Name) != nil {
 			return
 		}

@@ -129,6 +129,20 @@ func TestG14AttachByNameAloneDelivers(t *testing.T) {
 	wantCounts(t, s.MustShow(nodes[0], name), 2, 0, 0, 2, nil)
 }
 
+// A script that unsubscribes may give credit without meaning to. It must not take the subscription from its consumer.
+func TestG16CreditDoesNotLetALookupTakeASubscriptionInUse(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, container := s.Cluster.Nodes, s.Name("app")
+	source := &amqp.Source{Address: s.Name("orders"), Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever}
+	dialRaw(t, nodes[0], container).attach(amqp.Attach{Name: "billing", Source: source, Target: &amqp.Target{}}, 1).wantAttached()
+
+	lookup := dialRaw(t, nodes[1], container).attach(amqp.Attach{Name: "billing", Target: &amqp.Target{}}, 10)
+	if d := lookup.wantDetached(); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
+		t.Errorf("got %v, want the lookup to be refused", d.Err)
+	}
+}
+
 // A closing detach removes the subscription, unless it carries an error or the link has on-close=keep.
 func TestOnlyACleanLinkCloseRemovesTheSubscription(t *testing.T) {
 	t.Parallel()

@@ -65,7 +65,7 @@ func (e *env) audit(s *Subscription, message string, attrs ...any) {
 // auditRequest is audit for a change that a link has requested. It calls resume when the owner's pace allows it.
 func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs ...any) {
 	e.audit(s, message, attrs...)
-	if e.mayAudit(s) {
+	if e.takeDeletionTurn(s) {
 		resume()
 		return
 	}
@@ -76,8 +76,8 @@ func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs
 	})
 }
 
-// mayAudit reports whether the pace of the owner of s allows for a record now, and if so counts one.
-func (e *env) mayAudit(s *Subscription) bool {
+// takeDeletionTurn reports whether the pace of the owner of s allows for a record now, and if so counts one.
+func (e *env) takeDeletionTurn(s *Subscription) bool {
 	return s.Identity.Volatile || e.cfg.DeletionPace(s.Identity.Owner).Allow() // a volatile one is never recorded
 }
 

@@ -37,7 +37,7 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 		if now.Sub(ex.loop.Started()) < leaderGrace(s) {
 			continue // the subscriber may have been unable to attach for lack of a leader
 		}
-		if !ex.mayAudit(s) {
+		if !ex.takeDeletionTurn(s) {
 			continue // a client can make subscriptions expire at will, so in a flood they wait for a later tick
 		}
 		ex.pending[id] = struct{}{}

@@ -444,7 +444,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 			Terminus: current.Terminus, Limits: current.Limits.Encode(),
 			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Start: s.Start, Loss: current.loss().Proto(),
 			AckedLoss: current.AckedLoss.Proto(), KeepOnClose: hasExplicitName(s.Identity), Replaced: o.replaced,
-			Link: linkName(s.ID, out.gen),
+			Link: attachID(s.ID, out.gen),
 		})
 	})
 }

@@ -46,7 +46,7 @@ func TestG02AttachWinsAgainstRemovalAsUnused(t *testing.T) {
 		attachMeanwhile()
 		other := sharedRequest(c, "a")
 		other.Selector = "x = 1"
-		other.MayDisplace = linkName(id, 2)
+		other.MayDisplace = attachID(id, 2)
 		wantRefused(t, send(c.sim, c.client, other), amqp.ErrCondPreconditionFailed, "in use")
 
 		expiring := sharedRequest(c, "a")

@@ -19,8 +19,8 @@ import (
 // Refusing the requests of ended leases would not suffice. A node that wakes may read an old attach after it has a new lease,
 // and a slow leader delays requests without ending any lease.
 
-// linkName names one attach to a subscription.
-func linkName(sub, gen uint64) string { return fmt.Sprintf("%d/%d", sub, gen) }
+// attachID names one attach to a subscription.
+func attachID(sub, gen uint64) string { return fmt.Sprintf("%d/%d", sub, gen) }
 
 // hasExclusiveLink reports whether s has, or may still have, a link that the next one would end.
 func (s *Subscription) hasExclusiveLink() bool {
@@ -29,13 +29,13 @@ func (s *Subscription) hasExclusiveLink() bool {
 
 // mayTakeOver reports whether the request's client is known to have been there since the latest attach to s.
 func mayTakeOver(in *pb.OpenRequest, s *Subscription) bool {
-	return in.MayDisplace == linkName(s.ID, s.Gen)
+	return in.MayDisplace == attachID(s.ID, s.Gen)
 }
 
 // errUnconfirmedTakeover is the first step of a takeover.
 func errUnconfirmedTakeover(s *Subscription) *rpc.Error {
 	err := rpc.Errorf(amqp.ErrCondResourceLocked,
 		"subscription %q was left to another link, because this one has ended; attach again to take it over", s.Name())
-	err.Info = map[string]string{rpc.InfoDisplaces: linkName(s.ID, s.Gen)}
+	err.Info = map[string]string{rpc.InfoDisplaces: attachID(s.ID, s.Gen)}
 	return err
 }

@@ -26,8 +26,12 @@ import (
 //
 // The tails of large messages are uploaded first, and the parts refer to the uploads.
 
-// maxRejectionBytes bounds the errors of a transaction's rejected outcomes. Each is shortened to an equal part.
-const maxRejectionBytes = 256 << 10
+const (
+	// maxRejectionBytes bounds the errors of a transaction's rejected outcomes. Each is shortened to an equal share.
+	maxRejectionBytes = 256 << 10
+	// minRejectionShare still holds a condition and a line of text. Beyond about 1,400 long errors, later ones are left out.
+	minRejectionShare = 256
+)
 
 // transactionCounters numbers a client's transactions, and counts those in progress for Drain.
 type transactionCounters struct {
@@ -182,10 +186,11 @@ func (t *transaction) addPublishes(publishes []store.Publish) *amqp.Error {
 func (t *transaction) addOutcomes() *amqp.Error {
 	rejections := 0
 	for _, o := range t.outcomes {
-		if _, ok := o.State.(amqp.Rejected); ok {
+		if rejected, ok := o.State.(amqp.Rejected); ok && rejected.Error != nil {
 			rejections++
 		}
 	}
+	share := min(max(maxRejectionBytes/max(rejections, 1), minRejectionShare), rpc.MaxOutcomeBytes)
 	rejectionBytes := 0
 	for _, o := range t.outcomes {
 		var x *pb.TransactionOutcome
@@ -202,7 +207,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 		if rejected, ok := o.State.(amqp.Rejected); ok {
 			x.Rejected = true
 			if rejected.Error != nil && rejectionBytes < maxRejectionBytes {
-				x.Encoded = encodeOutcome(rejected, min(maxRejectionBytes/rejections, rpc.MaxOutcomeBytes))
+				x.Encoded = encodeOutcome(rejected, share)
 				rejectionBytes += len(x.Encoded)
 			}
 		}

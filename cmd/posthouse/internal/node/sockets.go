@@ -194,7 +194,7 @@ var errLargeHandshakes = errors.New("too many peers are sending large handshakes
 func (c *socket) admitLargeHandshake() bool {
 	c.pools.mu.Lock()
 	defer c.pools.mu.Unlock()
-	inHandshake := c.pool != nil && c.pool.lender != nil
+	inHandshake := c.pool != nil && c.pool.open
 	if !inHandshake {
 		return true
 	}
@@ -295,6 +295,7 @@ func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateActive:
 		socketBeneath(nc).setStage(stageRequested, "")
+		socketBeneath(nc).received = largeHandshakeBytes + 1 // its handshake is over
 	case http.StateIdle:
 		socketBeneath(nc).setStage(stageTalking, "")
 	case http.StateHijacked: // AMQP over WebSocket

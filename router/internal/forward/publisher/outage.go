@@ -119,8 +119,18 @@ func (r *route) holdForOutage(m *message, a store.Admission) bool {
 // subscriber. An edge knows only the addresses that its clients have used, so any other may well be stored.
 // Manager.Tick notices a new subscriber.
 func (r *route) awaitsUplink(m *message, a store.Admission) bool {
+	return r.mayAwaitUplink(m, a) && !r.address.HasSubscriber(nil)
+}
+
+// isUnselectedAtEdge reports whether a message that would otherwise wait at a disconnected edge has local subscribers, which
+// do not select it. Waiting would hold up the later messages that they do select (G9). So it is treated like those.
+func (r *route) isUnselectedAtEdge(m *message, a store.Admission) bool {
+	return r.mayAwaitUplink(m, a) && r.address.HasSubscriber(nil) && !r.address.HasSubscriber(m.Delivery)
+}
+
+func (r *route) mayAwaitUplink(m *message, a store.Admission) bool {
 	isDisconnectedEdge := a.Partitioned && r.p.manager.uplink != nil
-	return isDisconnectedEdge && waitsForRecovery(m) && !r.address.HasSubscriber(m.Delivery)
+	return isDisconnectedEdge && waitsForRecovery(m)
 }
 
 // prepareForOutage is called for the route of a new link.

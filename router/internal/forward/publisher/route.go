@@ -256,15 +256,16 @@ func (r *route) expect(m *message) store.Admission {
 // subscription. With a live subscriber the message is delivered and counted, so that such a subscription gets a gap.
 // Without one it is rejected, but not while a.Timeout is set: the cluster may only be changing its leader.
 func (r *route) admitPartitioned(m *message, a store.Admission) store.Admission {
+	isUnselected := r.isUnselectedAtEdge(m, a)
 	switch {
 	case m.resent: // it gets no second copy
-	case r.address.HasSubscriber(m.Delivery):
+	case isUnselected || r.address.HasSubscriber(m.Delivery):
 		if !r.p.manager.store.CountPartitioned(r.address.Name) {
 			// The store cannot count the message yet. Delivering it uncounted could cause a loss that no gap reports
 			// (G2).
 			return store.Admission{Kind: store.Wait}
 		}
-		if a.Timeout == 0 {
+		if a.Timeout == 0 && !isUnselected {
 			// If no subscriber gets the message after all, settle rejects it as if there had been none.
 			m.noQuorum = a.Err
 		}
