@@ -107,11 +107,14 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 		return false
 	case requested != "":
 		return requested == "remove"
-	case s.req.Lookup, s.req.Volatile:
-		// A link with a null source exists to unsubscribe, and a volatile subscription ends with its link.
-		return true
-	case s.req.Properties[PropertySubscription] != nil, s.keepOnClose:
+	case s.req.Volatile:
+		return true // it ends with its link
+	case s.req.Properties[PropertySubscription] != nil:
 		// Many clients close their links at every shutdown, so each restart would lose the backlog and the limits.
+		return false
+	case s.req.Lookup:
+		return true // JMS attaches with a null source only to unsubscribe
+	case s.keepOnClose:
 		return false
 	}
 	return true // the rule of JMS, and of AMQP 2.6.6

@@ -13,7 +13,7 @@ import (
 
 // Address returns who uses an address at all nodes.
 func (s *Service) Address(ctx context.Context, cluster *waypoint.Admin, ref admin.AddressRef) (out admin.Address, err error) {
-	address := router.ListedAddress(model.CanonicalList(ref.Address))
+	address := router.ListedAddress(model.CanonicalQueue(ref.Address))
 	if address == "" {
 		return out, admin.Errorf(admin.ErrInvalid, "address is required")
 	}

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -47,7 +47,7 @@ func (s *Service) network(context.Context, none) (admin.Network, error) {
 type pathsQuery struct{ Address, From string }
 
 func (s *Service) pathsQuery(req admin.PathsRequest) pathsQuery {
-	return pathsQuery{amqp.CanonicalAddress(req.Address), cmp.Or(req.From, s.name)}
+	return pathsQuery{model.CanonicalQueue(req.Address), cmp.Or(req.From, s.name)}
 }
 
 // Paths returns the routes of a message to an address.

@@ -13,16 +13,17 @@ import (
 	"time"
 )
 
-// Package http bounds only the bytes of a request's header. But it keeps about 100 bytes for each line, however short, so
-// an unfinished header could take half a MiB on each connection, without a login (G7). The types here count the lines.
+// Package http bounds only the bytes of a request's header. But it keeps about 100 bytes for each line and for each name in a
+// list of trailers, however short. So a header could take half a MiB on each connection, without a login (G7). The types here
+// count the items of a header: its lines and commas.
 
 const (
-	maxHeaderLines = 100
+	maxHeaderItems = 200
 	// headerTimeout bounds the TLS handshake of an HTTP connection, and then each header.
 	headerTimeout = 5 * time.Second
 )
 
-var errLongHeader = fmt.Errorf("the request's header has more than %d lines", maxHeaderLines)
+var errLongHeader = fmt.Errorf("the request's header has more than %d lines and commas", maxHeaderItems)
 
 // httpListener returns httpConns. Its server must call trackHeader as part of its ConnState.
 type httpListener struct{ net.Listener }
@@ -40,11 +41,11 @@ func (l httpListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// httpConn stops reading a header that is unfinished after maxHeaderLines. The server then responds with status 400.
+// httpConn stops reading a header that is unfinished after maxHeaderItems. The server then responds with status 400.
 type httpConn struct {
 	net.Conn
 	pastHeader atomic.Bool
-	lines      atomic.Int64 // since the header began
+	items      atomic.Int64 // since the header began
 }
 
 // trackHeader tells a connection of an httpListener whether the server is reading a header.
@@ -53,7 +54,7 @@ func trackHeader(nc net.Conn, state http.ConnState) {
 }
 
 func (c *httpConn) setState(state http.ConnState) {
-	c.lines.Store(0)
+	c.items.Store(0)
 	c.pastHeader.Store(state == http.StateActive || state == http.StateHijacked)
 }
 
@@ -62,12 +63,12 @@ func (c *httpConn) Read(p []byte) (int, error) {
 	if c.pastHeader.Load() {
 		return c.Conn.Read(p)
 	}
-	// The lines of a read may belong to the body. They count against the header only if the server asks for more of it.
-	if c.lines.Load() > maxHeaderLines {
+	// The items of a read may belong to the body. They count against the header only if the server asks for more of it.
+	if c.items.Load() > maxHeaderItems {
 		return 0, errLongHeader
 	}
 	n, err := c.Conn.Read(p)
-	c.lines.Add(int64(bytes.Count(p[:n], []byte("\n"))))
+	c.items.Add(int64(bytes.Count(p[:n], []byte("\n")) + bytes.Count(p[:n], []byte(","))))
 	return n, err
 }
 

@@ -22,10 +22,10 @@ func TestG07HeaderLinesAreBounded(t *testing.T) {
 	server.Config.ConnState = trackHeader
 	server.Start()
 	defer server.Close()
-	post := func(headerLines int) int {
+	post := func(headerLines int, value string) int {
 		r, _ := http.NewRequest(http.MethodPost, server.URL, strings.NewReader(strings.Repeat("\n", 10_000)))
 		for i := range headerLines {
-			r.Header.Set(fmt.Sprint("h", i), "")
+			r.Header.Set(fmt.Sprint("h", i), value)
 		}
 		response, err := server.Client().Do(r)
 		if err != nil {
@@ -35,11 +35,14 @@ func TestG07HeaderLinesAreBounded(t *testing.T) {
 		return response.StatusCode
 	}
 	for range 3 { // on one connection
-		if status := post(maxHeaderLines - 10); status != http.StatusOK {
+		if status := post(maxHeaderItems-10, ""); status != http.StatusOK {
 			t.Errorf("a short header got status %d", status)
 		}
 	}
-	if post(2000) == http.StatusOK {
+	if post(1, strings.Repeat("name,", 3000)) == http.StatusOK {
+		t.Error("a list of 3,000 names was accepted")
+	}
+	if post(2000, "") == http.StatusOK {
 		t.Error("a header of 2,000 lines was accepted")
 	}
 }
