@@ -117,6 +117,11 @@ func TestG14AttachByNameAloneDelivers(t *testing.T) {
 	s.Publish("shop", nodes[0], orders, actor.Load{Count: 2}).Wait()
 	byName := amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{plainamqp.PropSubscription: name}}
 
+	s.Step("a link that closes before it has given credit leaves the backlog alone")
+	early := dialRaw(t, nodes[0], s.Name("early")).attach(byName, 0)
+	early.wantAttached()
+	early.detach(true, nil)
+
 	first := dialRaw(t, nodes[1], s.Name("first")).attach(byName, 1)
 	first.take("shop/0")
 
