@@ -260,6 +260,11 @@ func adaptToPosthouse(source *amqp.Source) {
 	}
 }
 
+// isRabbitExchange reports whether an address names an exchange at RabbitMQ 3.
+func isRabbitExchange(address string) bool {
+	return strings.HasPrefix(address, "/topic/") || strings.HasPrefix(address, "/exchange/")
+}
+
 // routerAttach returns the attach for the router.
 func (b *bridge) routerAttach(f *forwarder) amqp.Attach {
 	if f != nil {
@@ -396,6 +401,11 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	}
 	if open.Properties["product"] == "Posthouse" {
 		adaptToPosthouse(h.attach.Source)
+	}
+	if open.Properties["product"] == "RabbitMQ" && isRabbitExchange(h.attach.Source.Address) {
+		// RabbitMQ 3 ignores the expiry policy, and reads an exchange through a queue that ends with the connection.
+		h.relay.stats.warn("RabbitMQ keeps no messages of an exchange while this rule is disconnected; " +
+			"bind a durable queue to the exchange, and read /amq/queue/NAME instead")
 	}
 	h.opened = true
 	s, err := c.Begin()

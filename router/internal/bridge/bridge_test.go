@@ -29,14 +29,16 @@ func TestSubscriptionAtTheBrokerOutlastsTheRulesConnection(t *testing.T) {
 	for _, c := range []struct {
 		product, capability string
 		want                amqp.ExpiryPolicy
+		warns               bool
 	}{
-		{"qpid-cpp", "", amqp.ExpireNever},
-		{"Posthouse", "topic", amqp.ExpireNever},
-		{"Posthouse", "", amqp.ExpireSessionEnd}, // the address is a queue
+		{"qpid-cpp", "", amqp.ExpireNever, false},
+		{"RabbitMQ", "", amqp.ExpireNever, true},
+		{"Posthouse", "topic", amqp.ExpireNever, false},
+		{"Posthouse", "", amqp.ExpireSessionEnd, false}, // the address is a queue
 	} {
 		testenv.Synctest(t, func(t *testing.T) {
 			cfg := &Config{Limits: endpoint.Config{Budget: endpoint.NewBudget(64 << 20)}, Logger: slog.New(slog.DiscardHandler)}
-			rule := model.BrokerRule{Name: "news", Mode: model.BrokerIn, Address: "news", BrokerCapability: c.capability}
+			rule := model.BrokerRule{Name: "news", Mode: model.BrokerIn, Address: "news", BrokerAddress: "/topic/news", BrokerCapability: c.capability}
 			b := newBridge(cfg, model.Bridge{Rule: rule, Direction: model.BrokerIn, Broker: new(model.Broker)})
 			broker, conns := new(subscriptionBroker), new(connections)
 			near, far := net.Pipe()
@@ -50,6 +52,9 @@ func TestSubscriptionAtTheBrokerOutlastsTheRulesConnection(t *testing.T) {
 
 			if broker.expiry != c.want {
 				t.Errorf("%s with the capability %q: got the expiry policy %q, want %q", c.product, c.capability, broker.expiry, c.want)
+			}
+			if notes := b.stats.snapshot().Notes; (len(notes) > 0) != c.warns {
+				t.Errorf("%s: got the notes %q", c.product, notes)
 			}
 			if broker.detached.Closed {
 				t.Errorf("%s: the link was closed, which deletes its subscription", c.product)

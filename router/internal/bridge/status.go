@@ -3,6 +3,7 @@ package bridge
 import (
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -57,7 +58,7 @@ type Status struct {
 
 	MessageRate, ByteRate float64 // accepted per second, over the last rateWindow
 
-	Notes []string // about a forwarding rule's backlog; see backlogNotes
+	Notes []string // for the operator; see backlogNotes and stats.warn
 }
 
 const (
@@ -86,7 +87,7 @@ func (s *stats) snapshot() Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	status := s.status
-	status.Notes = s.backlog.list()
+	status.Notes = slices.Concat(status.Notes, s.backlog.list())
 	return status
 }
 
@@ -145,6 +146,16 @@ func (s *stats) recordError(cause Cause, text string) {
 	default:
 		s.log.Warn("bridge is down, and keeps trying", "error", text)
 	}
+}
+
+// warn logs a lasting problem of the rule once, and shows it with the rule.
+func (s *stats) warn(note string) {
+	s.update(func(status *Status) {
+		if !slices.Contains(status.Notes, note) {
+			status.Notes = append(status.Notes, note)
+			s.log.Warn(note)
+		}
+	})
 }
 
 // recordDiscard counts and reports a forwarded message that no one has received.
