@@ -111,7 +111,7 @@ type Bridge struct {
 	Looped    uint64 `json:"looped" doc:"Messages that were not forwarded, because they had passed the address before."`
 	Rate      Rate   `json:"rate" doc:"Accepted messages during the last seconds."`
 
-	Notes []string `json:"notes,omitempty" doc:"Says if a forwarding rule's backlog is new, was taken over, or has other limits."`
+	Notes []string `json:"notes,omitempty" doc:"Warnings, such as that a forwarding rule's backlog is new, was taken over, or has other limits."`
 }
 
 // Brokers returns the brokers and their rules, with the state of each rule. It needs no quorum.

@@ -450,7 +450,7 @@ components:
           description: The node that runs it.
           type: string
         notes:
-          description: Says if a forwarding rule's backlog is new, was taken over, or has other limits.
+          description: Warnings, such as that a forwarding rule's backlog is new, was taken over, or has other limits.
           items:
             type: string
           type:
