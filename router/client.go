@@ -458,9 +458,10 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 	case *consumer:
 		l.credit(b)
 	case *durableLink:
-		l.flow()
 		if l.lookup != nil {
-			l.lookup.consumeIfAsked()
+			l.lookup.consumeIfAsked() // a lookup must not answer a drain, for it has no messages
+		} else {
+			l.flow()
 		}
 	case *management.Pair:
 		l.Credit()

@@ -153,6 +153,7 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	d.link.Accept(response)
 	if d.lookup != nil {
 		d.link.Post(d.lookup.consumeIfAsked) // credit may have come before the response
+		return
 	}
 	d.credit()
 }

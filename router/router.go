@@ -362,7 +362,7 @@ func (r *Router) clientConfig() endpoint.Config {
 	}
 }
 
-// clientWindow bounds the bytes that a client may still send after its session is throttled, while memory is short.
+// clientWindow bounds the bytes that a client may still send after its session is throttled, apart from a loan.
 const clientWindow = 1 << 20
 
 // maxClientWindowFrames is just enough for a message of 256 MiB in frames of 64 KiB, which are the default maximums.

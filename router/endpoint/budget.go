@@ -57,6 +57,8 @@ type budgetPool struct {
 	users    account.Registry[string, Budget]
 	waiters  waitList
 	partials partialSet
+
+	lentToWindows atomic.Int64 // the sum of all windowLoans, in bytes; not part of used
 }
 
 // NewBudget returns a Budget of limit bytes, which belongs to no user.
@@ -122,14 +124,6 @@ func (b *Budget) Crowded() bool {
 		return false
 	}
 	return b.Held() >= b.limit/16 || !b.HasRoom(turnHeadroom)
-}
-
-// spare returns how many bytes can be charged before any user is Crowded. It is 0 for a nil Budget.
-func (b *Budget) spare() int64 {
-	if b == nil {
-		return 0
-	}
-	return max(b.limit/2-b.used.Load(), 0)
 }
 
 // Charge adds n bytes to the usage. It never blocks, and may exceed the limit.

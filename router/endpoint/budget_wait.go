@@ -62,7 +62,7 @@ func (f *nextFrame) class() frameClass {
 	switch {
 	case f.receiver.Conn().cfg.Trunk:
 		return frameOnTrunk
-	case f.first && f.receiver.backlogged.Load() > 0, f.pausable && f.receiver.isHeldBack():
+	case f.first && f.receiver.backlogged.Load() > 0, f.pausable && f.receiver.heldBack.Load() > 0:
 		return frameBacklogged
 	case f.last, f.stream != nil && f.stream.unreadBytes() <= flowingStreamBytes:
 		return framePassing
@@ -240,16 +240,10 @@ func (r *Receiver) HoldBack(on bool) {
 	}
 }
 
-// isHeldBack reports whether HoldBack is in effect. Backpressure on a session with a wide window counts too, because the peer
-// may have been granted memory that other sessions have taken since.
-func (r *Receiver) isHeldBack() bool {
-	return r.heldBack.Load() > 0 || (r.session.lagging.Load() > 0 && r.Conn().cfg.WidenWindow)
-}
-
 // pausableLocked reports whether the link is held back, and no consumer can be waiting for its connection.
 func (r *Receiver) pausableLocked() bool {
 	c := r.Conn()
-	if !r.isHeldBack() || c.cfg.Trunk {
+	if r.heldBack.Load() == 0 || c.cfg.Trunk {
 		return false
 	}
 	return !c.hasLinkLocked(func(l *link) bool { return l.snd != nil || l.rcv.cur.stream != nil })

@@ -64,7 +64,7 @@ type Config struct {
 	// WindowBytes additionally limits the session window to about this many bytes, estimated from recent frame sizes. A
 	// Stream under backpressure can still grow by this amount. Zero means no limit.
 	WindowBytes int64
-	// WidenWindow adds half of the Budget's spare memory to WindowBytes, whenever a window is renewed.
+	// WidenWindow lets a busy session add up to an eighth of the Budget to WindowBytes, while that is free. It needs a Budget.
 	WidenWindow bool
 
 	// IdleTimeout is how long the peer may send nothing before the connection is closed. Half of it is advertised

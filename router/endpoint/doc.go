@@ -47,7 +47,7 @@
 // credit cannot stop a delivery that has begun. Other sessions and connections are not affected. A window counts
 // frames, so Config.WindowBytes scales it to the recent frame size. A window that was granted is never reduced. If the
 // peer had a large window left, or ignores the window, the reader stops reading the socket once the lag has grown by
-// another two WindowBytes. With Config.WidenWindow, it does so only while the Budget is crowded.
+// another two WindowBytes, and by what Config.WidenWindow has added.
 //
 // Two Streams can deadlock if two links send them in opposite orders: each Stream is first on one link but is held back
 // by its Tap on the other. The application should queue Streams in the same order on all links, and must be prepared to
@@ -56,7 +56,7 @@
 // The engine has no timeout for a stalled Tap or a stalled sender. The application detects the former with
 // [Sender.FramesWritten] and [Tap.Lag] and ends it with [Sender.Abort]; it detects the latter with [Stream.Size] and
 // [Session.Backpressured]. As a last resort, the engine ends a session that has kept the reader paused for
-// Config.WriteTimeout without any progress.
+// Config.WriteTimeout.
 //
 // # Inspection
 //

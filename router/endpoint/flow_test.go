@@ -328,47 +328,6 @@ func TestWindowIsRenewed(t *testing.T) {
 	})
 }
 
-func TestG07WindowIsWideOnlyWhileMemoryIsSpare(t *testing.T) {
-	const frameSize, limit = 64 << 10, 16 << 20
-	cfg := Config{Budget: NewBudget(limit), MaxFrameSize: frameSize, WindowBytes: minWindow * frameSize, WidenWindow: true}
-	runScript(t, cfg, false, &recorder{}, func(peer *testPeer) {
-		peer.hello(nil)
-		if b, want := peer.begin(0), uint32(minWindow+limit/4/frameSize); b.IncomingWindow != want {
-			t.Errorf("with all memory free: got a window of %d, want %d", b.IncomingWindow, want)
-		}
-		cfg.Budget.Charge(limit / 2)
-		defer cfg.Budget.Release(limit / 2)
-		if b := peer.begin(1); b.IncomingWindow != minWindow {
-			t.Errorf("with half of the memory in use: got a window of %d, want %d", b.IncomingWindow, minWindow)
-		}
-	})
-}
-
-func TestG07ThrottledSessionDoesNotFillItsWideWindowWhileMemoryIsShort(t *testing.T) {
-	const limit = 16 << 20
-	cfg := Config{Budget: NewBudget(limit), WindowBytes: 1 << 20, WidenWindow: true}
-	delivered := 0
-	h := &recorder{credit: 1000, onDelivered: func(*Receiver, *Delivery) { delivered++ }}
-	runScript(t, cfg, false, h, func(peer *testPeer) {
-		peer.receiver()
-		session := h.rcv[0].Session()
-		session.Throttle(true)
-		cfg.Budget.Charge(limit / 2)
-		defer cfg.Budget.Release(limit / 2)
-		peer.write(0, settledTransfer(0), 'x')
-		peer.wantIdle()
-		if delivered != 0 {
-			t.Error("the throttled session was read")
-		}
-		session.Throttle(false)
-		time.Sleep(time.Second)
-		peer.wantIdle()
-		if delivered != 1 {
-			t.Errorf("got %d messages after the throttling, want 1", delivered)
-		}
-	})
-}
-
 func settledTransfer(id uint32) *amqp.Transfer {
 	tr := transfer(id)
 	tr.Settled = amqp.Some(true)

@@ -11,14 +11,7 @@ import (
 
 // Incoming session flow control (2.5.6). The window counts frames of any size, but memory must be bounded in bytes, and
 // a window sized for the largest frames would throttle a peer that sends small messages. The window is therefore
-// Config.WindowBytes divided by the recent frame size.
-//
-// A small window limits a distant peer to that many bytes per round trip, and Proton copies all of a large message each time
-// that the window reopens. So Config.WidenWindow adds half of the spare memory. Growing the window as TCP does was rejected: the
-// first round trips cost Proton the most, and a peer that has sent a few MiB holds the full window anyway.
-//
-// Many sessions can be granted the same spare memory. If they all use it, the Budget becomes crowded. New windows are then small,
-// and the readers of sessions under backpressure pause.
+// Config.WindowBytes, and any loan (session_loan.go), divided by the recent frame size.
 //
 // A granted window is never reduced, because some peers then underflow an unsigned counter.
 
@@ -33,6 +26,7 @@ type incomingWindow struct {
 	sampleStart uint64 // Session.transfers at the start of the current sample
 	paused      bool   // the reader paused because of an overrun, and waits until no Stream lags
 
+	loan windowLoan
 	backpressure
 }
 
@@ -40,7 +34,6 @@ type incomingWindow struct {
 type backpressure struct {
 	lagging atomic.Int32 // Streams with a lagging Tap, plus Throttle calls; the window is not renewed while positive
 	overrun atomic.Int32 // Streams with an overrun Tap; the reader pauses while positive
-	drained atomic.Int64 // bytes that lagging Taps have read
 }
 
 // Backpressured reports whether the engine may be keeping the peer from sending on this session, by not renewing its
@@ -132,11 +125,10 @@ func (s *Session) targetWindowLocked() uint32 {
 			s.sampleBytes = 0
 		}
 	}
-	bytes := cfg.WindowBytes
-	if cfg.WidenWindow {
-		bytes += cfg.Budget.spare() / 2
+	if !s.notified { // an ended session has repaid its loan for good
+		s.loan.topUp(cfg, int64(cfg.SessionWindow)*int64(s.avgPayload)-cfg.WindowBytes)
 	}
-	frames := max(uint64(bytes)/s.avgPayload, minWindow)
+	frames := max(uint64(cfg.WindowBytes+s.loan.bytes)/s.avgPayload, minWindow)
 	return uint32(min(frames, uint64(cfg.SessionWindow)))
 }
 
@@ -147,19 +139,14 @@ func (s *Session) mustPauseLocked() bool {
 	return s.paused
 }
 
-// readsAheadLocked reports whether the reader should buffer a Stream that is too far ahead instead of pausing. Buffering stops
-// when the Budget is crowded.
+// readsAheadLocked reports whether the reader should buffer a Stream that is too far ahead instead of pausing. A peer with
+// unlimited windows may have written a whole message in front of the flow that its own consumer needs to receive that
+// message, so pausing would deadlock. Buffering stops when the Budget is crowded.
 func (c *Conn) readsAheadLocked() bool {
-	switch {
-	case c.cfg.Budget == nil || c.cfg.Budget.Crowded():
+	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.Crowded() {
 		return false
-	case c.cfg.SessionWindow == unlimitedWindow:
-		// The peer may have written a whole message in front of the flow that its own consumer needs to receive that
-		// message, so pausing would deadlock.
-		return c.hasLinkLocked(func(l *link) bool { return l.snd != nil })
 	}
-	// A widened window ends before the memory does. Reading to its end keeps the connection's other sessions going.
-	return c.cfg.WidenWindow
+	return c.hasLinkLocked(func(l *link) bool { return l.snd != nil })
 }
 
 func (c *Conn) hasLinkLocked(match func(*link) bool) bool {
@@ -169,17 +156,16 @@ func (c *Conn) hasLinkLocked(match func(*link) bool) bool {
 }
 
 // awaitTaps blocks until the lagging Taps of rd.pausedSession advance or the reader is interrupted. A paused reader
-// cannot detect a dead peer, so the session fails if they read nothing for Config.WriteTimeout.
+// cannot detect a dead peer, so the session fails after Config.WriteTimeout.
 func (rd *reader) awaitTaps() {
 	c, s := rd.c, rd.pausedSession
-	drained := s.drained.Load()
 	select {
 	case <-c.stop:
 	case <-c.interrupt:
 	case <-time.After(c.cfg.WriteTimeout):
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if s.mustPauseLocked() && s.drained.Load() == drained {
+		if s.mustPauseLocked() {
 			s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 				"no receiver has read any of the message for %v", c.cfg.WriteTimeout))
 		}
@@ -201,6 +187,7 @@ func (s *Session) consumeWindowLocked(payload int) bool {
 	s.nextIncoming++
 	s.transfers++
 	s.sampleBytes += uint64(payload)
+	s.loan.received(s.conn.cfg.Budget, int64(payload), s.conn.rd.lastFrame)
 	s.maybeRenewWindowLocked()
 	return true
 }

@@ -27,6 +27,7 @@ type Stream struct {
 	segments    queue.FIFO[segment]
 	first       int   // sequence number of the first buffered segment
 	size        int64 // bytes received; written with the receiver's Conn.mu held as well
+	loan        int64 // the largest windowLoan of the session meanwhile, by which a Tap may lag further
 	state       streamState
 	delivered   bool // Handler.Delivered has returned, so bytes that no Tap needs are dropped
 	taps        []*Tap
@@ -155,6 +156,9 @@ func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.size += int64(len(payload))
+	if st.receiver != nil {
+		st.loan = max(st.loan, st.receiver.session.loan.bytes)
+	}
 	if st.delivered && len(st.taps) == 0 {
 		return
 	}

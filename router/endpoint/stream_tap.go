@@ -116,9 +116,6 @@ func (t *Tap) take(n int) (b []byte, m *Message, unblocked bool) {
 	b = b[:min(n, len(b))]
 	m = p.m.Retain()
 	t.pos += int64(len(b))
-	if t.lagging {
-		st.pressure.drained.Add(int64(len(b)))
-	}
 	if st.receiver == nil {
 		t.maxLag = st.maxLag // a Feed starts reading ahead only once its delivery is being written
 	}
@@ -149,7 +146,7 @@ func (t *Tap) updateLagLocked() (unblocked bool) {
 		t.lagging = lagging
 		unblocked = adjustLagCount(&st.laggingTaps, lagging, &st.pressure.lagging)
 	}
-	if overrun := lag > t.maxLag+st.overrunMargin; overrun != t.overrun {
+	if overrun := lag > t.maxLag+st.overrunMargin+st.loan; overrun != t.overrun {
 		t.overrun = overrun
 		adjustLagCount(&st.overrunTaps, overrun, &st.pressure.overrun)
 	}

@@ -572,40 +572,6 @@ func TestReaderPausesOnOverrun(t *testing.T) {
 	}
 }
 
-// A wide window is read to its end, unless memory is short. The reader then pauses for as long as the Tap makes progress.
-func TestG07WideWindowIsBufferedOnlyUntilMemoryIsShort(t *testing.T) {
-	const frames, frameSize, limit = 300, 16 << 10, 4 << 20
-	cfg := Config{Budget: NewBudget(limit), StreamThreshold: 100, MaxStreamLag: 1000, WindowBytes: 16 * frameSize, WidenWindow: true}
-	var tap *Tap
-	in := &recorder{credit: 10, onDelivered: func(_ *Receiver, d *Delivery) { tap = d.Stream.Tap(0, 1000) }}
-	runScript(t, cfg, false, in, func(peer *testPeer) {
-		peer.receiver()
-		go func() {
-			b := frameBytes(0, firstTransfer(0), make([]byte, frameSize))
-			for i := 1; i < frames; i++ {
-				b = append(b, frameBytes(0, &amqp.Transfer{More: i < frames-1}, make([]byte, frameSize))...)
-			}
-			_, _ = peer.nc.Write(b)
-		}()
-		synctest.Wait()
-		tap.OnReadable(func() {})
-		if held := tap.Lag(); held < limit/4 || held > limit/2+largeChunk {
-			t.Errorf("%d bytes are buffered, want a quarter to a half of %d", held, limit)
-		}
-		cfg.Budget.Charge(limit / 4) // memory stays short while the Tap reads
-		defer cfg.Budget.Release(limit / 4)
-		for range 4 {
-			if _, err := tap.Read(make([]byte, 100)); err != nil {
-				t.Fatalf("a slow Tap: %v", err)
-			}
-			time.Sleep(defaultWriteTimeout / 2)
-		}
-		tap.Close()
-		peer.skipFlows()
-		in.clearCalls()
-	})
-}
-
 // If the application never resolves a lagging Tap, the session ends, because a paused reader cannot notice a dead peer.
 func TestPausedReaderTimesOut(t *testing.T) {
 	streaming(t, Config{StreamThreshold: 100, MaxStreamLag: 1000}, 512, 1, func(peer *testPeer, in *Receiver, out *Sender) {
