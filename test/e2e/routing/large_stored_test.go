@@ -62,8 +62,8 @@ func TestG07LargeMessagesAreStored(t *testing.T) {
 	}
 	nodes := s.Cluster.Nodes
 	// Concurrent messages share log segments. When one is deleted, the parts of the others may move to the state
-	// database and fill its cache and memtables. Their size is fixed before any message exists. At full size the whole
-	// allowance is less than half of one of the four messages, so memory that follows their size fails the test.
+	// database and fill its cache and memtables. Their size is fixed before any message exists. At full size the
+	// allowance, apart from the windows, is less than half of one of the four messages. So memory that follows their size fails the test.
 	cache, ok := nodes[0].Metric("posthouse_storage_memory_budget_bytes")
 	limit := maxMemoryGrowth + int64(cache)
 	if !ok || (*largeMiB >= 200 && limit >= size/2) {
@@ -72,10 +72,10 @@ func TestG07LargeMessagesAreStored(t *testing.T) {
 	before := memory(nodes)
 	peaks := watchMemory(nodes)
 	storeLarge(s, map[string]largeMessage{"single": {size}}, rate)
-	checkGrowth(s, before, peaks(), maxMemoryGrowth)
+	checkGrowth(s, before, peaks(), maxMemoryGrowth+oneWindow)
 	peaks = watchMemory(nodes)
 	storeLarge(s, map[string]largeMessage{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}, rate)
-	checkGrowth(s, before, peaks(), limit)
+	checkGrowth(s, before, peaks(), limit+allWindows*3/2) // GOGC allows half as much garbage again
 	s.End()
 }
 
@@ -88,7 +88,7 @@ func storeLarge(s *actor.Scenario, messages map[string]largeMessage, rate int64)
 	disk := nodes[1].DiskUsage("state")
 	var sent, received sync.WaitGroup
 	// The node reads the first 16 MiB of each message ahead, which TestG07LargeMessagesStream allows for. Here each message
-	// starts when the previous one is past that point, so that the bound on memory can stay below half a message.
+	// starts when the previous one is past that point, so that the bound on memory can stay low.
 	const pastReadAhead = 24 << 20
 	for x, f := range messages {
 		w, err := attachWire(nodes[0], amqp.RoleSender, s.Name(x), 0)

@@ -22,6 +22,13 @@ var largeMiB = flag.Int64("large", 40, "MiB of each large message; at most 200")
 // maxMemoryGrowth is how much a node's memory may grow while it carries large messages.
 const maxMemoryGrowth = 64 << 20
 
+// Publishers may also fill their session windows. Together, those have a quarter of the 354 MiB of message memory that the nodes of
+// these tests have, and one alone has half of that (deploy/docs/reference/bounds.md).
+const (
+	allWindows = 88 << 20
+	oneWindow  = allWindows / 2
+)
+
 // Four large messages stream at once: to all nodes, to a slow receiver, aborted partway, and to no receiver. Delivery
 // starts before the publish ends, and memory does not grow with the size.
 func TestG07LargeMessagesStream(t *testing.T) {
@@ -102,9 +109,9 @@ func TestG07LargeMessagesStream(t *testing.T) {
 	if !errors.As(err, &amqpErr) || amqpErr.Condition != amqp.ErrCondMessageSizeExceeded {
 		t.Errorf("got %v, want message-size-exceeded", err)
 	}
-	// The publishers' node reads the first 16 MiB of each message ahead (G15). All four, unabridged, would be 160 MiB.
+	// The publishers' node reads the first 16 MiB of each message ahead (G15). At full size, all four would be 800 MiB.
 	const readAhead, overhead = 16 << 20, 32 << 20
-	checkGrowth(s, before, peaks(), int64(len(messages))*readAhead+overhead)
+	checkGrowth(s, before, peaks(), int64(len(messages))*readAhead+allWindows+overhead)
 	s.End()
 }
 
