@@ -171,6 +171,11 @@ func TestG16PublishesAndAttachesWaitForAnUplink(t *testing.T) {
 // startCuttableEdge starts an edge whose interior router stores every address. cut breaks or restores its uplink.
 func startCuttableEdge(t *testing.T) (e *Router, cut func(bool)) {
 	st, _ := storeAdmitting(admitDurable)
+	return startCuttableEdgeOf(t, st)
+}
+
+// startCuttableEdgeOf is like startCuttableEdge, for an interior router with the given store.
+func startCuttableEdgeOf(t *testing.T, st *fakeStore) (e *Router, cut func(bool)) {
 	a, network := start(t, withStore(st))[0], newCutter()
 	e = buildEdge(t, "e", network, a)
 	if err := e.SetEdgeState(newFakeEdgeState()); err != nil {
@@ -213,17 +218,26 @@ func TestG16NewAddressWaitsAtADisconnectedEdge(t *testing.T) {
 	}
 }
 
+// receiveAlarms attaches a subscriber that selects only the messages with the property alarm.
+func receiveAlarms(t *testing.T, r *Router, address string) *goamqp.Receiver {
+	filter := []goamqp.LinkFilter{goamqp.NewSelectorFilter("alarm")}
+	alarms, err := session(t, r).NewReceiver(background(t), address, &goamqp.ReceiverOptions{Filters: filter})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return alarms
+}
+
 func TestG09UnselectedMessageHoldsUpNoLocalSubscriberAtADisconnectedEdge(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		e, cut := startCuttableEdge(t)
-		cut(true)
-		time.Sleep(5 * time.Second)
-		filter := []goamqp.LinkFilter{goamqp.NewSelectorFilter("alarm")}
-		alarms, err := session(t, e).NewReceiver(background(t), "readings", &goamqp.ReceiverOptions{Filters: filter})
-		if err != nil {
-			t.Fatal(err)
-		}
+		st, _ := storeAdmitting(store.Admission{Kind: store.Direct})
+		e, cut := startCuttableEdgeOf(t, st)
+		alarms := receiveAlarms(t, e, "readings")
 		s := sender(t, e, "readings", nil)
+		wantReceiptsAccepted(t, postMessages(t, s, 1, 0))
+
+		cut(true)
+		time.Sleep(2 * time.Minute)
 		ordinary := postMessages(t, s, 1, 0)
 		alarm := goamqp.NewMessage([]byte("x"))
 		alarm.ApplicationProperties = map[string]any{"alarm": true}
@@ -232,6 +246,24 @@ func TestG09UnselectedMessageHoldsUpNoLocalSubscriberAtADisconnectedEdge(t *test
 		}
 		receive(t, alarms)
 		wantReceiptsAccepted(t, ordinary)
+	})
+}
+
+func TestG01UnselectedMessageToANewAddressWaitsAtADisconnectedEdge(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, _ := storeAdmitting(admitDurable)
+		e, cut := startCuttableEdgeOf(t, st)
+		cut(true)
+		time.Sleep(5 * time.Second)
+		receiveAlarms(t, e, "orders")
+		receipts := postMessages(t, sender(t, e, "orders", nil), 3, 0)
+		time.Sleep(2 * time.Minute)
+		cut(false)
+
+		wantReceiptsAccepted(t, receipts)
+		if len(st.published) != 3 {
+			t.Errorf("the store has %d of 3 accepted messages", len(st.published))
+		}
 	})
 }
 

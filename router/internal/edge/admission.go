@@ -182,6 +182,12 @@ func (u *Uplink) NeedsInterior(address string) bool {
 		(!u.hasPolicies.Load() && naming.TemporaryOwner(address) == "")
 }
 
+// HasStatus implements publisher.Uplink. A refusal does not say whether the address is durable.
+func (u *Uplink) HasStatus(address string) bool {
+	status := u.partition.status(address)
+	return status.conn != 0 && status.refusal == nil
+}
+
 // durable reports whether the address is known to be durable.
 func (u *Uplink) durable(address string) bool {
 	return u.partition.status(address).durable || u.state.Durable(address)

@@ -96,6 +96,9 @@ func (r *route) policyWait() store.OutageWait {
 
 // holdForOutage reports whether m must wait, whatever its admission says. p.mu is held.
 func (r *route) holdForOutage(m *message, a store.Admission) bool {
+	if uplink := r.p.manager.uplink; uplink != nil && !r.hadStatus {
+		r.hadStatus = uplink.HasStatus(r.address.Name) // the uplink forgets it during an outage
+	}
 	// If no known subscription needs the message, the rules for partitions apply (admitPartitioned).
 	goesDirect := a.Kind == store.Direct && !r.awaitsUplink(m, a)
 	if goesDirect && r.p.manager.uplink == nil {
@@ -119,13 +122,15 @@ func (r *route) holdForOutage(m *message, a store.Admission) bool {
 // subscriber. An edge knows only the addresses that its clients have used, so any other may well be stored.
 // Manager.Tick notices a new subscriber.
 func (r *route) awaitsUplink(m *message, a store.Admission) bool {
-	return r.mayAwaitUplink(m, a) && !r.address.HasSubscriber(nil)
+	return r.mayAwaitUplink(m, a) && !r.address.HasSubscriber(m.Delivery) && !r.skipsUnselected(m, a)
 }
 
-// isUnselectedAtEdge reports whether a message that would otherwise wait at a disconnected edge has local subscribers, which
-// do not select it. Waiting would hold up the later messages that they do select (G9). So it is treated like those.
-func (r *route) isUnselectedAtEdge(m *message, a store.Admission) bool {
-	return r.mayAwaitUplink(m, a) && r.address.HasSubscriber(nil) && !r.address.HasSubscriber(m.Delivery)
+// skipsUnselected reports whether a disconnected edge accepts a message although none of its local subscribers selects it.
+// Waiting would hold up the later messages that they do select (G9). That is safe only if the interior router has said
+// that the address is not stored. Otherwise the message may be a queue's, and no one would get it.
+func (r *route) skipsUnselected(m *message, a store.Admission) bool {
+	isUnselected := func() bool { return r.address.HasSubscriber(nil) && !r.address.HasSubscriber(m.Delivery) }
+	return r.hadStatus && r.mayAwaitUplink(m, a) && isUnselected()
 }
 
 func (r *route) mayAwaitUplink(m *message, a store.Admission) bool {

@@ -33,6 +33,7 @@ type route struct {
 	keepsReading    bool // the waiting messages must not hold back their connection, because the store is not just busy
 	backlogged      bool // as last reported to the link
 	addressReleased bool
+	hadStatus       bool        // at an edge, the interior router has said whether the address is stored
 	wasQueue        bool        // the link has had a queue at its target; see keepToQueue
 	large           *message    // a large message that is being stored; later messages wait
 	largeHead       int64       // what is charged for the copy of its head
@@ -256,7 +257,7 @@ func (r *route) expect(m *message) store.Admission {
 // subscription. With a live subscriber the message is delivered and counted, so that such a subscription gets a gap.
 // Without one it is rejected, but not while a.Timeout is set: the cluster may only be changing its leader.
 func (r *route) admitPartitioned(m *message, a store.Admission) store.Admission {
-	isUnselected := r.isUnselectedAtEdge(m, a)
+	isUnselected := r.skipsUnselected(m, a)
 	switch {
 	case m.resent: // it gets no second copy
 	case isUnselected || r.address.HasSubscriber(m.Delivery):
