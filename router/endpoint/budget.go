@@ -28,6 +28,7 @@ import (
 //     until memory is available: unsettled ones are rejected with amqp:resource-limit-exceeded, and settled ones are
 //     dropped and counted in Stats.Refused. A [Client] releases them instead of rejecting them.
 //     A [Stream] is never refused; its reader goes on waiting.
+//   - A message that waits in the application for a consumer may need such a frame too; see [Receiver.HoldBack].
 //   - A partly received message can complete only by reading, so connections take turns to finish theirs. If that
 //     fails, the link with the largest one is detached with amqp:resource-limit-exceeded (budget_partials.go).
 //

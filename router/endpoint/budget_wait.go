@@ -14,6 +14,8 @@ import (
 //     the connection whose message has waited longest.
 //  3. Last to stop are the frames that pass straight through: whole messages, and parts of a Stream that is being read.
 //
+// Messages that would wait for a consumer (Receiver.HoldBack) stop before all of these, so that the consumer can still reply.
+//
 // A timer wakes the waiting readers. Waking them from Budget.Release would put these comparisons on the path of every
 // message.
 
@@ -29,6 +31,7 @@ const (
 
 // The room that must remain for each step, in percent of the limit.
 const (
+	heldBackHeadroom   = 12
 	unfinishedHeadroom = 8
 	turnHeadroom       = 4
 	passingHeadroom    = 2
@@ -54,7 +57,8 @@ type nextFrame struct {
 	stream   *Stream // that the frame continues, or nil
 	first    bool
 	last     bool
-	pausable bool      // see Receiver.HoldBack
+	heldBack bool      // it begins a message on a client's link that is marked by HoldBack
+	pausable bool      // it is held back, and no consumer can be waiting for its connection
 	place    time.Time // when its message first had to wait, which orders the waitList
 }
 
@@ -80,6 +84,8 @@ func (b *Budget) admits(f *nextFrame) (ok, needsTurn bool) {
 	case class == frameOnTrunk:
 		return !b.Exhausted(), false
 	case class == frameBacklogged && b.Crowded():
+		return false, false
+	case f.heldBack && !b.HasRoom(heldBackHeadroom):
 		return false, false
 	case class == framePassing, f.last:
 		return b.HasRoom(passingHeadroom), false
@@ -123,7 +129,8 @@ type waiter struct {
 }
 
 // wait blocks until the frame is admitted, stop is closed or interrupt is signaled, and then returns true. If the user's
-// readers are stalled, it may evict an unfinished message, and returns false. since is when the frame began to wait.
+// readers are stalled, it may evict an unfinished message, and returns false. It also returns false if a frame that is held
+// back can wait no longer. since is when the frame began to wait.
 func (b *Budget) wait(frame nextFrame, since time.Time, stop, interrupt <-chan struct{}) bool {
 	w := &waiter{budget: b, frame: frame, since: since, done: make(chan time.Duration, 1)}
 	b.waiting.Add(1)
@@ -131,7 +138,7 @@ func (b *Budget) wait(frame nextFrame, since time.Time, stop, interrupt <-chan s
 	b.waiters.add(w)
 	select {
 	case stalled := <-w.done:
-		if stalled > 0 {
+		if stalled > 0 && !frame.heldBack {
 			b.partials.evict(b, stalled >= deadlockTimeout)
 		}
 		return stalled == 0
@@ -192,6 +199,10 @@ func (w *waiter) wakeIfDue(now time.Time) bool {
 		return true
 	}
 	stalled := min(now.Sub(w.since), now.Sub(b.advancedAt))
+	if w.frame.heldBack {
+		// The user's other readers have room to advance, which says nothing about this frame's consumer.
+		stalled = now.Sub(w.since)
+	}
 	reportedRecently := now.Sub(conn.stallReportedAt) < budgetWaitTimeout
 	// A backlogged link waits for the application, which neither eviction nor refusal would speed up.
 	if stalled < budgetWaitTimeout || reportedRecently || w.frame.class() == frameBacklogged {
@@ -218,8 +229,11 @@ func (r *Receiver) SetBacklogged(on bool) {
 func (r *Receiver) SetCloseWhenOutOfMemory(on bool) { r.neverRefuses.Store(on) }
 
 // HoldBack is like SetBacklogged for messages that wait for a consumer, who may depend on further frames of the
-// connection. It pauses the reader only if that is not so. On a trunk it withdraws the link's credit instead, which
+// connection. If that is possible, the reader stops only when the Budget is nearly exhausted, and after budgetWaitTimeout
+// it refuses the link's messages to get to those frames. On a trunk HoldBack withdraws the link's credit instead, which
 // a router tolerates, unlike some clients.
+//
+// Closing the session's window was rejected: it would also stop a reply that the consumer sends before it takes the next message.
 func (r *Receiver) HoldBack(on bool) {
 	var changed bool
 	if on {
@@ -240,12 +254,11 @@ func (r *Receiver) HoldBack(on bool) {
 	}
 }
 
-// pausableLocked reports whether the link is held back, and no consumer can be waiting for its connection.
-func (r *Receiver) pausableLocked() bool {
-	c := r.Conn()
-	if r.heldBack.Load() == 0 || c.cfg.Trunk {
-		return false
-	}
+// holdsReaderBack reports whether HoldBack applies to the connection's reader, and not to the link's credit.
+func (r *Receiver) holdsReaderBack() bool { return r.heldBack.Load() > 0 && !r.Conn().cfg.Trunk }
+
+// pausableLocked reports whether no consumer can be waiting for the connection's frames.
+func (c *Conn) pausableLocked() bool {
 	return !c.hasLinkLocked(func(l *link) bool { return l.snd != nil || l.rcv.cur.stream != nil })
 }
 
@@ -263,6 +276,10 @@ func (rd *reader) awaitMemory() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		// The flow or disposition that would free this connection's memory may be behind the waiting frame.
-		rd.refusing = c.queued > 0 || c.outRecords*recordSize >= recordChargeStep
+		if rd.next.heldBack {
+			rd.next.receiver.refusing = true // the connection's other links still have room
+		} else {
+			rd.refusing = c.queued > 0 || c.outRecords*recordSize >= recordChargeStep
+		}
 	}
 }

@@ -33,6 +33,7 @@ type Receiver struct {
 	partialSize  atomic.Int64 // memory used by cur; read by partialSet.evict
 	backlogged   atomic.Int32 // see SetBacklogged
 	heldBack     atomic.Int32 // see HoldBack
+	refusing     bool         // messages that are held back are refused instead of pausing for memory; guarded by Conn.mu
 	neverRefuses atomic.Bool  // see SetCloseWhenOutOfMemory
 }
 

@@ -24,14 +24,18 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 	noMemory := false
 	if wanted && !c.cfg.Internal {
 		frame := nextFrame{receiver: l.rcv, stream: l.rcv.cur.stream, first: !l.rcv.cur.open, last: !t.More || t.Aborted}
-		frame.pausable = frame.first && l.rcv.pausableLocked()
+		frame.heldBack = frame.first && l.rcv.holdsReaderBack()
+		frame.pausable = frame.heldBack && c.pausableLocked()
+		// While the link is held back, it would stall the reader again as soon as it has used up the room.
+		l.rcv.refusing = l.rcv.refusing && l.rcv.holdsReaderBack()
+		refuses := c.rd.refusing || (frame.heldBack && l.rcv.refusing)
 		switch admitted, _ := c.cfg.Budget.admits(&frame); {
 		case admitted:
 			c.cfg.Budget.frameRead(&frame)
 			if frame.last || frame.stream != nil {
 				c.rd.place = time.Time{}
 			}
-		case c.rd.refusing && frame.stream == nil: // the Handler has seen the start of a Stream, so it is too late to refuse that
+		case refuses && frame.stream == nil: // the Handler has seen the start of a Stream, so it is too late to refuse that
 			noMemory = true
 		default:
 			c.rd.next = frame
@@ -44,7 +48,7 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		c.rd.pausedSession = s
 		return false
 	}
-	c.rd.refusing = noMemory || (c.rd.refusing && !wanted)
+	c.rd.refusing = c.rd.refusing && (noMemory || !wanted)
 	if !s.consumeWindowLocked(len(payload)) {
 		return true
 	}
