@@ -39,15 +39,19 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	create := req.expects == store.QueueType && h.permissionsOf(l).Check(auth.CreateQueue, req.address) == nil
 	sender, clientReceives := l.(*endpoint.Sender)
 	durable := clientReceives && req.Source != nil && isDurable(req.Attach)
+	needsExistingQueue := req.address != "" && !create && (req.expects == store.QueueType || req.hasComma)
 	proceed := func(queue bool) *amqp.Error {
 		switch {
 		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
 			return publisher.ErrNotTopic(req.address)
-		case !queue && !create && req.expects == store.QueueType && req.address != "":
-			if h.router.partitionedFor() > 0 && h.waitsInOutage(req.address) {
-				h.attachLater(l) // the queue may exist without this router's knowledge
-				return nil
+		// In this order, a lease that has just arrived has brought the list of queues.
+		case !queue && needsExistingQueue && (h.router.partitionedFor() > 0 || h.router.store.Distribution(req.address) == store.Queue):
+			if !h.waitsInOutage(req.address) {
+				return store.ErrQueueUnknown
 			}
+			h.attachLater(l)
+			return nil
+		case !queue && !create && req.expects == store.QueueType && req.address != "":
 			return h.deny(l, access.ErrNoCreate(req.address))
 		case !queue && req.hasComma:
 			return naming.ErrComma(req.address)
@@ -71,7 +75,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 			return err
 		}
 	}
-	request := store.QueueRequest{Address: req.address, User: h.permissionsOf(l).User, AutoCreate: create}
+	request := store.QueueRequest{Address: req.address, User: h.permissionsOf(l).User, AutoCreate: create, Required: needsExistingQueue}
 	pending := h.router.store.ResolveQueue(request, func(queue bool, err *amqp.Error) {
 		if store.IsOutage(err) && h.waitsInOutage(req.address) {
 			h.attachLater(l)

@@ -234,3 +234,17 @@ func TestLoginExpiresWithItsToken(t *testing.T) {
 		}
 	})
 }
+
+// A node with a new disk would end the links of the edge's clients, because it knows none of their users.
+func TestG16EdgeIsNotAdmittedBeforeTheUsersAreKnown(t *testing.T) {
+	g := NewGuard(Config{Node: "a", Required: true})
+	if err := g.Admit("e", false); !errors.Is(err, ErrNoState) {
+		t.Errorf("got %v, want ErrNoState", err)
+	}
+	if err := g.Update(NewState().Encode(), false); err != nil {
+		t.Fatal(err)
+	}
+	if err := g.Admit("e", false); err != nil {
+		t.Error(err)
+	}
+}

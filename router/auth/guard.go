@@ -142,11 +142,13 @@ func (g *Guard) current() *State { return cmp.Or(g.State(), noState) }
 
 // Admit returns an error unless a router may join the network here, as an interior router or as an edge. A node that is
 // not a member admits any until it has a State, because its only path to the cluster may lead through that router. Such a
-// router still has an empty Grant.
+// router still has an empty Grant. But a node that requires logins admits no edge without a State.
 func (g *Guard) Admit(router string, interior bool) error {
 	switch grant := g.current().GrantOf(router); {
 	case g.Removed(router):
 		return g.CheckRemoved(router)
+	case !interior && g.cfg.Required && g.State() == nil:
+		return ErrNoState // the edge's users would have no permissions here, so their links would end
 	case g.Trusts(router), g.State() == nil && !g.Trusts(g.cfg.Node):
 		return nil
 	case g.State() == nil:

@@ -35,6 +35,9 @@ type Admission struct {
 	//
 	// With Durable, the publish will probably be rejected, so live subscribers must not get a copy yet.
 	Partitioned bool
+	// Reconnecting reports, with Durable, that an edge has just lost its interior router, and takes the message for the sake
+	// of its own subscribers. A message that none of them selects must wait instead.
+	Reconnecting bool
 	// Queue reports, with Durable, that the address is a queue.
 	Queue bool
 	// MissingQueue reports, with Wait, that the policy declares a queue which does not exist. Store.AdmitQueue creates it.

@@ -100,6 +100,12 @@ const (
 	PolicyConfigured                     // from the node's configuration, which the cluster may never have had
 )
 
+// ErrQueueUnknown is the outage that a router reports if it knows no queue at an address, but has no lease to be sure.
+var ErrQueueUnknown = &amqp.Error{
+	Condition: amqp.ErrCondInternalError, Info: map[amqp.Symbol]any{"reason": "no-quorum", "retry-after-ms": uint32(1000)},
+	Description: "cannot reach a quorum to find out whether the queue exists; try again",
+}
+
 // QueueRequest asks for the queue at an address.
 type QueueRequest struct {
 	Address string
@@ -107,6 +113,9 @@ type QueueRequest struct {
 	User string
 	// AutoCreate creates the queue even if the policy does not declare it.
 	AutoCreate bool
+	// Required says that a caller without AutoCreate cannot use a topic instead.
+	// An edge that gets no answer then reports an outage.
+	Required bool
 }
 
 // Distribution selects which consumers get a message.

@@ -26,12 +26,15 @@ type partitionState struct {
 
 	mu    sync.Mutex
 	since time.Time // when the connection was lost; zero while there is one
+	// wereDirect has the addresses that were direct then. It is a copy, because statuses do not outlast an outage.
+	wereDirect map[string]bool
 }
 
 // addressState is an interior router's admission for an address.
 type addressState struct {
 	conn    uint64 // the uplinkConn.number for which it holds; 0 if it must be requested again
 	durable bool
+	direct  bool // the last answer was "not durable"; a refusal says neither
 	refusal *amqp.Error
 }
 
@@ -47,7 +50,8 @@ const disconnectTimeout = 3 * time.Second
 // setStatus records the status of an address received on connection conn, and reports whether it is the first there.
 func (ps *partitionState) setStatus(address string, up wire.AddressStatus, conn uint64) bool {
 	first := ps.status(address).conn != conn
-	ps.statuses.Store(address, addressState{conn: conn, durable: up.Durable, refusal: wire.DecodeRefusal(up.Refusal)})
+	refusal := wire.DecodeRefusal(up.Refusal)
+	ps.statuses.Store(address, addressState{conn: conn, durable: up.Durable, direct: !up.Durable && refusal == nil, refusal: refusal})
 	return first
 }
 
@@ -59,15 +63,21 @@ func (ps *partitionState) setRefused(address string, err *amqp.Error, conn uint6
 // invalidate makes the next publish to an address request its status before local clients get a copy.
 func (ps *partitionState) invalidate(address string) {
 	if h := ps.status(address); h.conn != 0 {
-		ps.statuses.Store(address, addressState{durable: h.durable})
+		ps.statuses.Store(address, addressState{durable: h.durable, direct: h.direct})
 	}
 }
 
 // begin records that the edge has no connection.
 func (ps *partitionState) begin(now time.Time) {
 	ps.mu.Lock()
+	defer ps.mu.Unlock()
 	ps.since = now
-	ps.mu.Unlock()
+	ps.wereDirect = map[string]bool{}
+	for address, stored := range ps.statuses.Range {
+		if stored.(addressState).direct {
+			ps.wereDirect[address.(string)] = true
+		}
+	}
 }
 
 // end records that the edge has a connection.
@@ -75,6 +85,7 @@ func (ps *partitionState) end() {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
 	ps.since = time.Time{}
+	ps.wereDirect = nil
 	ps.disconnected.Store(false)
 	ps.expired.Store(false)
 }
@@ -140,7 +151,7 @@ func (u *Uplink) Admit(address string) store.Admission {
 	case !disconnected && (u.hasLocalReceivers(address) || naming.TemporaryOwner(address) != ""):
 		// The edge expects a connection soon. Local clients get their copies now, and Publish queues the message for
 		// the next interior router.
-		return store.Admission{Kind: store.Durable}
+		return store.Admission{Kind: store.Durable, Reconnecting: naming.TemporaryOwner(address) == ""}
 	case !disconnected:
 		// No local client needs a copy. The publish waits for a connection, or until the edge counts as disconnected.
 		return store.Admission{Kind: store.Wait}
@@ -182,10 +193,11 @@ func (u *Uplink) NeedsInterior(address string) bool {
 		(!u.hasPolicies.Load() && naming.TemporaryOwner(address) == "")
 }
 
-// HasStatus implements publisher.Uplink. A refusal does not say whether the address is durable.
-func (u *Uplink) HasStatus(address string) bool {
-	status := u.partition.status(address)
-	return status.conn != 0 && status.refusal == nil
+// WasDirect implements publisher.Uplink.
+func (u *Uplink) WasDirect(address string) bool {
+	u.partition.mu.Lock()
+	defer u.partition.mu.Unlock()
+	return u.partition.wereDirect[address]
 }
 
 // durable reports whether the address is known to be durable.

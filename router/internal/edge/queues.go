@@ -26,6 +26,7 @@ type queueLookups struct {
 
 type queueLookup struct {
 	creator  string // the user who asks to create the queue, or empty
+	required bool   // see store.QueueRequest
 	deadline time.Time
 	done     func(queue bool, err *amqp.Error)
 }
@@ -34,12 +35,12 @@ type queueLookup struct {
 func (u *Uplink) ResolveQueue(r store.QueueRequest, done func(bool, *amqp.Error)) bool {
 	switch {
 	case r.AutoCreate:
-		u.queues.add(r.Address, queueLookup{cmp.Or(r.User, auth.Anonymous), time.Now().Add(requestTimeout), done})
+		u.queues.add(r.Address, queueLookup{creator: cmp.Or(r.User, auth.Anonymous), deadline: time.Now().Add(requestTimeout), done: done})
 	case u.conn.Load() == nil:
 		// The edge has no interior router to ask, so the caller treats the address as a topic.
 		return false
 	default:
-		u.queues.add(r.Address, queueLookup{"", time.Now().Add(u.partition.timeout), done})
+		u.queues.add(r.Address, queueLookup{required: r.Required, deadline: time.Now().Add(u.partition.timeout), done: done})
 	}
 	u.flush(nil)
 	return true
@@ -106,7 +107,7 @@ func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 	}
 }
 
-// expire fails overdue requests for creation, and treats the addresses of other overdue lookups as topics.
+// expire fails the overdue lookups that require a queue, and treats the addresses of the others as topics.
 func (q *queueLookups) expire(now time.Time) {
 	var overdue []queueLookup
 	q.mu.Lock()
@@ -119,12 +120,13 @@ func (q *queueLookups) expire(now time.Time) {
 	}
 }
 
-func (l queueLookup) finish(queue bool, createErr *amqp.Error) {
-	if l.creator == "" {
-		// The lookup did not ask for creation, so a failure to create the queue does not concern it.
-		createErr = nil
+func (l queueLookup) finish(queue bool, err *amqp.Error) {
+	// A failure to create the queue concerns only a lookup that has asked for that. An outage leaves the answer open.
+	isConcerned := l.creator != "" || (l.required && store.IsOutage(err))
+	if !isConcerned {
+		err = nil
 	}
-	l.done(queue, createErr)
+	l.done(queue, err)
 }
 
 func (q *queueLookups) removeLocked(address string, match func(queueLookup) bool) (removed []queueLookup) {

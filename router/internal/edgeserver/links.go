@@ -169,13 +169,18 @@ func (ec *Conn) resolveQueue(address, creator string) {
 	} else if request.AutoCreate {
 		refusal = cmp.Or(naming.CheckPublishable(address), ec.server.fwd.Publishers.CheckNewQueue(address))
 	}
+	// Only a lease proves that the list of queues is complete, so that is checked first.
+	mayNotKnow := st.PartitionedFor() > 0
 	switch {
 	case refusal != nil:
 		respond(false, refusal)
 	case st.Distribution(address) != store.Multicast:
 		// Anycast addresses count too, because to the edge a queue means that each message goes to one receiver.
 		respond(true, nil)
-	case !st.ResolveQueue(request, respond):
+	case st.ResolveQueue(request, respond):
+	case mayNotKnow:
+		respond(false, store.ErrQueueUnknown)
+	default:
 		respond(false, nil)
 	}
 }

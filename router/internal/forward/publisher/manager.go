@@ -57,8 +57,8 @@ type Uplink interface {
 	IsDisconnection(err *amqp.Error) bool
 	// RequestStatus asks the interior router whether an address is durable, and does not wait for the answer.
 	RequestStatus(address string)
-	// HasStatus reports whether the answer to such a request has arrived, and is still current.
-	HasStatus(address string) bool
+	// WasDirect reports whether the interior router's answer, when the edge lost it, was that the address is not durable.
+	WasDirect(address string) bool
 	// PublishesTo reports whether the uplink has a link for a user's messages to address, or is attaching one.
 	PublishesTo(address, user string) bool
 }

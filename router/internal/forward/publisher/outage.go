@@ -96,9 +96,6 @@ func (r *route) policyWait() store.OutageWait {
 
 // holdForOutage reports whether m must wait, whatever its admission says. p.mu is held.
 func (r *route) holdForOutage(m *message, a store.Admission) bool {
-	if uplink := r.p.manager.uplink; uplink != nil && !r.hadStatus {
-		r.hadStatus = uplink.HasStatus(r.address.Name) // the uplink forgets it during an outage
-	}
 	// If no known subscription needs the message, the rules for partitions apply (admitPartitioned).
 	goesDirect := a.Kind == store.Direct && !r.awaitsUplink(m, a)
 	if goesDirect && r.p.manager.uplink == nil {
@@ -130,7 +127,15 @@ func (r *route) awaitsUplink(m *message, a store.Admission) bool {
 // that the address is not stored. Otherwise the message may be a queue's, and no one would get it.
 func (r *route) skipsUnselected(m *message, a store.Admission) bool {
 	isUnselected := func() bool { return r.address.HasSubscriber(nil) && !r.address.HasSubscriber(m.Delivery) }
-	return r.hadStatus && r.mayAwaitUplink(m, a) && isUnselected()
+	return r.mayAwaitUplink(m, a) && r.p.manager.uplink.WasDirect(r.address.Name) && isUnselected()
+}
+
+// skipsStranded is like skipsUnselected, for a message that the uplink took before it noticed its loss, and has never sent.
+// The uplink has counted it for the gaps.
+func (r *route) skipsStranded(m *message, result *delivery.Result) bool {
+	uplink := r.p.manager.uplink
+	isStranded := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
+	return isStranded && waitsForRecovery(m) && uplink.WasDirect(r.address.Name) && r.address.HasSubscriber(nil)
 }
 
 func (r *route) mayAwaitUplink(m *message, a store.Admission) bool {

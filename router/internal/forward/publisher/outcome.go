@@ -60,6 +60,10 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 		r.p.sendOutcome(m, outcomeForEdge(m, result), result.Kind, r.releaseSlot(), b)
 		return
 	}
+	if r.skipsStranded(m, result) {
+		result.Kind = delivery.NoReceiver
+		result.Err = nil
+	}
 	if r.closesInsteadOfRejecting(m, result) {
 		r.p.closeConnection(result.Err)
 		r.releaseSlot()

@@ -20,6 +20,13 @@ func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 		"use it as a topic, detach its subscribers, or set type: queue in the policy", address)
 }
 
+// isSurelyNoQueue reports whether this router knows that the address has no queue. An edge leaves that to its interior router,
+// and a router without a lease to the admission, which waits for the cluster.
+func (r *route) isSurelyNoQueue() bool {
+	mgr := r.p.manager
+	return mgr.uplink == nil && mgr.store.PartitionedFor() == 0 && mgr.store.Distribution(r.address.Name) != store.Queue
+}
+
 // admitToQueue returns the store's admission for a message that needs a queue, and has a missing one created for its
 // publisher. p.mu is held.
 func (r *route) admitToQueue(m *message) store.Admission {

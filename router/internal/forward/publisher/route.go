@@ -33,7 +33,6 @@ type route struct {
 	keepsReading    bool // the waiting messages must not hold back their connection, because the store is not just busy
 	backlogged      bool // as last reported to the link
 	addressReleased bool
-	hadStatus       bool        // at an edge, the interior router has said whether the address is stored
 	wasQueue        bool        // the link has had a queue at its target; see keepToQueue
 	large           *message    // a large message that is being stored; later messages wait
 	largeHead       int64       // what is charged for the copy of its head
@@ -60,9 +59,8 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 		// A temporary or anycast address is neither a topic nor a queue, so it meets any expectation.
 		m.expects = store.AnyType
 	}
-	// An edge does not know the queues, and leaves this check to its interior router.
 	needsExistingQueue := m.noCreate && m.toQueue()
-	if needsExistingQueue && r.p.manager.uplink == nil && r.p.manager.store.Distribution(r.address.Name) != store.Queue {
+	if needsExistingQueue && r.isSurelyNoQueue() {
 		r.p.deny(m, access.ErrNoCreate(r.address.Name), b)
 		return
 	}
@@ -208,6 +206,8 @@ func (r *route) admit(m *message) store.Admission {
 		return store.Admission{Kind: store.Wait} // its copies would be made at once, and overtake the earlier ones (G3)
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(m, a)
+	case a.Reconnecting && !r.address.HasSubscriber(m.Delivery):
+		a.Kind = store.Wait // in the uplink's queue it could not outlast a disconnection
 	case a.Partitioned && r.address.HasSubscriber(m.Delivery):
 		a.Kind = store.Wait // the store will probably reject it, and a rejected message is delivered to no one
 	}
