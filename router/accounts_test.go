@@ -13,7 +13,7 @@ import (
 
 func TestG15OneUserLeavesRoomForAnother(t *testing.T) {
 	for resource, selector := range map[string]string{"links": "a = 1", "connection memory": strings.Repeat("a + ", 200) + "a = 1"} {
-		t.Run(resource, func(t *testing.T) {
+		simulateSubtest(t, resource, func(t *testing.T) {
 			guard := guardWithUsers(t, "eve", "bob")
 			r := start(t, func(c *Config) {
 				c.Guard = guard
@@ -22,7 +22,7 @@ func TestG15OneUserLeavesRoomForAnother(t *testing.T) {
 				c.ConnectionMemory = 2 << 20
 			})[0]
 			attachUntilRefused := func(user, selector string) (links int, err error) {
-				conn, err := goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain(user, testPassword)})
+				conn, err := dialAMQP(t, r.cfg.Clients, &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain(user, testPassword)})
 				if err != nil {
 					return 0, err
 				}

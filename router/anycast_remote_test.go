@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // receiveJob receives one message and leaves it unsettled.
@@ -49,7 +48,7 @@ func wantAllAccepted(t *testing.T, receipts []goamqp.SendReceipt) {
 func TestNoJobWaitsAtABusyNode(t *testing.T) {
 	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
 		for _, idle := range []int{0, 2} { // the publisher's node, then a remote node
-			t.Run(fmt.Sprint(name, " ", idle), func(t *testing.T) {
+			simulateSubtest(t, fmt.Sprint(name, " ", idle), func(t *testing.T) {
 				routers := start(t, withJobs(d), withJobs(d), withJobs(d))
 				busy := receiver(t, routers[1], "jobs", 1)
 				receiver(t, routers[1], "jobs", -1)
@@ -79,69 +78,73 @@ func TestNoJobWaitsAtABusyNode(t *testing.T) {
 // The oldest job goes first, on whichever node it waits. A busy publisher on the consumer's node cannot starve the
 // others.
 func TestOldestJobGoesFirst(t *testing.T) {
-	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
-	rcv := receiver(t, routers[1], "jobs", 1)
-	for _, r := range routers {
-		reaches(t, r, "jobs", 1)
-	}
-	near := sender(t, routers[1], "jobs", nil)
-	all := publishJobs(t, near, 1000, 1020)
-	m := receiveJob(t, rcv)
-	for i, r := range []*Router{routers[0], routers[2]} {
-		all = append(all, publishJobs(t, sender(t, r, "jobs", nil), 10*i, 10*i+10)...)
-	}
-	for came, others := 0, 0; others < 20; came++ {
-		if came == 500 {
-			t.Fatalf("got %d of 20 remote jobs and %d local ones", others, came-others)
+	simulate(t, func(t *testing.T) {
+		routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
+		rcv := receiver(t, routers[1], "jobs", 1)
+		for _, r := range routers {
+			reaches(t, r, "jobs", 1)
 		}
-		all = append(all, publishJobs(t, near, 1020+came, 1021+came)...)
+		near := sender(t, routers[1], "jobs", nil)
+		all := publishJobs(t, near, 1000, 1020)
+		m := receiveJob(t, rcv)
+		for i, r := range []*Router{routers[0], routers[2]} {
+			all = append(all, publishJobs(t, sender(t, r, "jobs", nil), 10*i, 10*i+10)...)
+		}
+		for came, others := 0, 0; others < 20; came++ {
+			if came == 500 {
+				t.Fatalf("got %d of 20 remote jobs and %d local ones", others, came-others)
+			}
+			all = append(all, publishJobs(t, near, 1020+came, 1021+came)...)
+			if err := rcv.AcceptMessage(background(t), m); err != nil {
+				t.Fatal(err)
+			}
+			if m = receiveJob(t, rcv); len(m.GetData()) < 4 {
+				others++
+			}
+		}
 		if err := rcv.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
 		}
-		if m = receiveJob(t, rcv); len(m.GetData()) < 4 {
-			others++
-		}
-	}
-	if err := rcv.AcceptMessage(background(t), m); err != nil {
-		t.Fatal(err)
-	}
-	startWorker(t, rcv, 0)
-	wantAllAccepted(t, all)
+		startWorker(t, rcv, 0)
+		wantAllAccepted(t, all)
+	})
 }
 
 // A consumer that polls with drain gets the jobs that wait on another node.
 func TestDrainFetchesRemoteJobs(t *testing.T) {
-	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
-	w := dialRaw(t, routers[1], amqp.RoleReceiver, "jobs", 1000)
-	count := uint32(10)
-	drain := func(credit uint32) {
-		w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1000, OutgoingWindow: 1000, Handle: amqp.Some(uint32(0)),
-			DeliveryCount: amqp.Some(count), LinkCredit: amqp.Some(credit), Drain: true})
-		count += credit
-	}
-	reaches(t, routers[0], "jobs", 1)
-	count = 0
-	drain(10)
-	if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
-		t.Fatalf("flow after drain = %+v, want all credit used", f)
-	}
-	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 5)
-	for i := range receipts {
-		waitForBacklog(t, routers[1], "jobs", 1)
-		drain(1)
-		if _, payload := next[*amqp.Transfer](w); !bytes.HasSuffix(payload, fmt.Append(nil, i)) {
-			t.Fatalf("got %q, want job %d", payload, i)
+	simulate(t, func(t *testing.T) {
+		routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
+		w := dialRaw(t, routers[1], amqp.RoleReceiver, "jobs", 1000)
+		count := uint32(10)
+		drain := func(credit uint32) {
+			w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1000, OutgoingWindow: 1000, Handle: amqp.Some(uint32(0)),
+				DeliveryCount: amqp.Some(count), LinkCredit: amqp.Some(credit), Drain: true})
+			count += credit
 		}
+		reaches(t, routers[0], "jobs", 1)
+		count = 0
+		drain(10)
 		if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
-			t.Fatalf("flow after job %d = %+v, want all credit used", i, f)
+			t.Fatalf("flow after drain = %+v, want all credit used", f)
 		}
-		w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: uint32(i), Last: uint32(i), Settled: true, State: amqp.Accepted{}})
-	}
-	drain(1)
-	if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
-		t.Fatalf("flow after draining an empty address = %+v, want all credit used", f)
-	}
-	wantAllAccepted(t, receipts)
+		receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 5)
+		for i := range receipts {
+			waitForBacklog(t, routers[1], "jobs", 1)
+			drain(1)
+			if _, payload := next[*amqp.Transfer](w); !bytes.HasSuffix(payload, fmt.Append(nil, i)) {
+				t.Fatalf("got %q, want job %d", payload, i)
+			}
+			if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
+				t.Fatalf("flow after job %d = %+v, want all credit used", i, f)
+			}
+			w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: uint32(i), Last: uint32(i), Settled: true, State: amqp.Accepted{}})
+		}
+		drain(1)
+		if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
+			t.Fatalf("flow after draining an empty address = %+v, want all credit used", f)
+		}
+		wantAllAccepted(t, receipts)
+	})
 }
 
 // waitForBacklog waits until r knows of at least n messages that wait for its consumers.
@@ -153,96 +156,100 @@ func waitForBacklog(t *testing.T, r *Router, address string, n int) {
 
 // While consumers attach and detach on any node, each accepted job is processed exactly once.
 func TestJobsSurviveConsumerChurn(t *testing.T) {
-	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
-	stays := startWorker(t, receiver(t, routers[2], "jobs", 1), 0)
-	reaches(t, routers[0], "jobs", 1)
-	s := sender(t, routers[0], "jobs", nil)
-	const all = 600
-	receipts := publishJobs(t, s, 0, all)
-	x := anycast.At(routers[0].fwd.Table.Find("jobs"))
-	for i := range 20 {
-		rcv := receiver(t, routers[i%2], "jobs", int32(1+i%5))
-		var m *goamqp.Message
-		eventually(t, "the new consumer has a job", func() bool {
-			if waiting, _ := x.Backlog(); waiting == 0 { // the consumer that stays may have done them all
-				receipts = append(receipts, publishJobs(t, s, len(receipts), len(receipts)+1)...)
+	simulate(t, func(t *testing.T) {
+		routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
+		stays := startWorker(t, receiver(t, routers[2], "jobs", 1), 0)
+		reaches(t, routers[0], "jobs", 1)
+		s := sender(t, routers[0], "jobs", nil)
+		const all = 600
+		receipts := publishJobs(t, s, 0, all)
+		x := anycast.At(routers[0].fwd.Table.Find("jobs"))
+		for i := range 20 {
+			rcv := receiver(t, routers[i%2], "jobs", int32(1+i%5))
+			var m *goamqp.Message
+			eventually(t, "the new consumer has a job", func() bool {
+				if waiting, _ := x.Backlog(); waiting == 0 { // the consumer that stays may have done them all
+					receipts = append(receipts, publishJobs(t, s, len(receipts), len(receipts)+1)...)
+				}
+				m = rcv.Prefetched()
+				return m != nil
+			})
+			if err := rcv.ReleaseMessage(background(t), m); err != nil {
+				t.Fatal(err)
 			}
-			m = rcv.Prefetched()
-			return m != nil
+			if err := rcv.Close(background(t)); err != nil {
+				t.Fatal(err)
+			}
+			receipts = append(receipts, publishJobs(t, s, len(receipts), len(receipts)+1)...)
+		}
+		accepted := 0
+		for i, r := range receipts {
+			switch state, err := r.Wait(background(t)); {
+			case err != nil:
+				t.Fatal(i, err)
+			case is[*goamqp.StateAccepted](state):
+				accepted++
+			case !is[*goamqp.StateReleased](state) && !is[*goamqp.StateModified](state):
+				t.Errorf("message %d: unexpected outcome %T", i, state)
+			}
+		}
+		if accepted < all-20*5 || accepted != stays.count() {
+			t.Errorf("%d jobs were accepted and %d processed", accepted, stays.count())
+		}
+		eventually(t, "no job is in flight", func() bool {
+			s := x.TestingState()
+			waiting, _ := x.Backlog()
+			return s.Lent == 0 && s.Unsettled == 0 && waiting == 0
 		})
-		if err := rcv.ReleaseMessage(background(t), m); err != nil {
-			t.Fatal(err)
-		}
-		if err := rcv.Close(background(t)); err != nil {
-			t.Fatal(err)
-		}
-		receipts = append(receipts, publishJobs(t, s, len(receipts), len(receipts)+1)...)
-	}
-	accepted := 0
-	for i, r := range receipts {
-		switch state, err := r.Wait(background(t)); {
-		case err != nil:
-			t.Fatal(i, err)
-		case is[*goamqp.StateAccepted](state):
-			accepted++
-		case !is[*goamqp.StateReleased](state) && !is[*goamqp.StateModified](state):
-			t.Errorf("message %d: unexpected outcome %T", i, state)
-		}
-	}
-	if accepted < all-20*5 || accepted != stays.count() {
-		t.Errorf("%d jobs were accepted and %d processed", accepted, stays.count())
-	}
-	eventually(t, "no job is in flight", func() bool {
-		s := x.TestingState()
-		waiting, _ := x.Backlog()
-		return s.Lent == 0 && s.Unsettled == 0 && waiting == 0
 	})
 }
 
 // A large message that is still streaming in returns to its origin if no consumer takes it, and reaches the next
 // consumer intact.
 func TestLargeJobReturnsToItsOrigin(t *testing.T) {
-	testenv.SoakOnly(t)
-	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
-	receiver(t, routers[1], "jobs", -1)
-	reaches(t, routers[0], "jobs", 1)
-	s := sender(t, routers[0], "jobs", nil)
-	for _, r := range []*Router{routers[0], routers[2]} {
-		body := string(large(20 << 20))
-		sent := make(chan error, 1)
-		go func() { sent <- s.Send(background(t), goamqp.NewMessage([]byte(body)), nil) }()
-		waitForBacklog(t, routers[1], "jobs", 1)
-		rcv := receiver(t, r, "jobs", 1)
-		m := receiveJob(t, rcv)
-		if text(m) != body {
-			t.Errorf("node %s: the body differs from the one sent", r.cfg.Node)
-		}
-		if err := rcv.AcceptMessage(background(t), m); err != nil {
-			t.Fatal(err)
-		}
-		if err := <-sent; err != nil {
-			t.Error(err)
-		}
-		if err := rcv.Close(background(t)); err != nil {
-			t.Fatal(err)
-		}
+	simulate(t, func(t *testing.T) {
+		routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
+		receiver(t, routers[1], "jobs", -1)
 		reaches(t, routers[0], "jobs", 1)
-	}
-	awaitIdle(t, routers...)
+		s := sender(t, routers[0], "jobs", nil)
+		for _, r := range []*Router{routers[0], routers[2]} {
+			body := string(large(20 << 20))
+			sent := make(chan error, 1)
+			go func() { sent <- s.Send(background(t), goamqp.NewMessage([]byte(body)), nil) }()
+			waitForBacklog(t, routers[1], "jobs", 1)
+			rcv := receiver(t, r, "jobs", 1)
+			m := receiveJob(t, rcv)
+			if text(m) != body {
+				t.Errorf("node %s: the body differs from the one sent", r.cfg.Node)
+			}
+			if err := rcv.AcceptMessage(background(t), m); err != nil {
+				t.Fatal(err)
+			}
+			if err := <-sent; err != nil {
+				t.Error(err)
+			}
+			if err := rcv.Close(background(t)); err != nil {
+				t.Fatal(err)
+			}
+			reaches(t, routers[0], "jobs", 1)
+		}
+		awaitIdle(t, routers...)
+	})
 }
 
 // The status of a consumer without credit counts the jobs waiting on other nodes, until other consumers take them.
 func TestStatusCountsRemoteBacklog(t *testing.T) {
-	mostlyWaits(t)
-	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
-	receiver(t, routers[1], "jobs", -1)
-	reaches(t, routers[0], "jobs", 1)
-	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 3)
-	wantStallReason(t, routers[1], "jobs", "the client gives no credit")
-	if n := linkOn(t, routers[1], "jobs").Waiting; n == 0 {
-		t.Error("the consumer's backlog is empty")
-	}
-	startWorker(t, receiver(t, routers[0], "jobs", 1), 0)
-	wantAllAccepted(t, receipts)
-	eventually(t, "the consumer's backlog is empty", func() bool { return linkOn(t, routers[1], "jobs").Waiting == 0 })
+	simulate(t, func(t *testing.T) {
+		routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
+		receiver(t, routers[1], "jobs", -1)
+		reaches(t, routers[0], "jobs", 1)
+		receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 3)
+		wantStallReason(t, routers[1], "jobs", "the client gives no credit")
+		if n := linkOn(t, routers[1], "jobs").Waiting; n == 0 {
+			t.Error("the consumer's backlog is empty")
+		}
+		startWorker(t, receiver(t, routers[0], "jobs", 1), 0)
+		wantAllAccepted(t, receipts)
+		eventually(t, "the consumer's backlog is empty", func() bool { return linkOn(t, routers[1], "jobs").Waiting == 0 })
+	})
 }

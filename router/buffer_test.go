@@ -78,88 +78,92 @@ func TestG07StalledSubscribersStayWithinTheMemoryBound(t *testing.T) {
 
 // Idle subscribers that have used up their share of the memory leave an active subscriber its whole buffer.
 func TestG09IdleSubscribersLeaveMemoryForActiveOnes(t *testing.T) {
-	mostlyWaits(t)
-	const total = 100
-	r := start(t, func(c *Config) {
-		neverIdle(c)
-		c.Memory = 4 << 20
-	})[0]
-	withoutCredit(t, r, "a", 100)
-	slow, fast, s := receiver(t, r, "a", 1), receiver(t, r, "a", total), sender(t, r, "a", nil)
-	send(t, s, "0")
-	consume(t, slow, 0, 1)
-	consume(t, fast, 0, 1)
-	flood(t, s, 1, total)()
-	consume(t, fast, 1, total)
-	r.fwd.Tick(time.Now())
-	if metric(t, r, "dropped_total", "memory") == 0 {
-		t.Error("the idle subscribers have not used up their share")
-	}
-	consume(t, slow, 1, total)
+	simulate(t, func(t *testing.T) {
+		const total = 100
+		r := start(t, func(c *Config) {
+			neverIdle(c)
+			c.Memory = 4 << 20
+		})[0]
+		withoutCredit(t, r, "a", 100)
+		slow, fast, s := receiver(t, r, "a", 1), receiver(t, r, "a", total), sender(t, r, "a", nil)
+		send(t, s, "0")
+		consume(t, slow, 0, 1)
+		consume(t, fast, 0, 1)
+		flood(t, s, 1, total)()
+		consume(t, fast, 1, total)
+		r.fwd.Tick(time.Now())
+		if metric(t, r, "dropped_total", "memory") == 0 {
+			t.Error("the idle subscribers have not used up their share")
+		}
+		consume(t, slow, 1, total)
+	})
 }
 
 // A buffered message is charged for more than its payload, which matters if it is small.
 func TestG07BufferedMessagesAreCharged(t *testing.T) {
-	const total = 1000
-	r := start(t, plain)[0]
-	withoutCredit(t, r, "a", 1)
-	s := sender(t, r, "a", nil)
-	before := r.fwd.Budget.Used()
-	flood(t, s, 0, total)()
-	if each := (r.fwd.Budget.Used() - before) / total; each < 700 {
-		t.Errorf("a buffered message is charged %d bytes", each)
-	}
+	simulate(t, func(t *testing.T) {
+		const total = 1000
+		r := start(t, plain)[0]
+		withoutCredit(t, r, "a", 1)
+		s := sender(t, r, "a", nil)
+		before := r.fwd.Budget.Used()
+		flood(t, s, 0, total)()
+		if each := (r.fwd.Budget.Used() - before) / total; each < 700 {
+			t.Errorf("a buffered message is charged %d bytes", each)
+		}
+	})
 }
 
 // A subscriber that settles a large prefetch before it gives more credit still has buffer space for the few messages
 // that a subscriber with a selector takes first.
 func TestG09SelectiveSubscriberCostsOthersNothing(t *testing.T) {
-	mostlyWaits(t)
-	const prefetch, total = 2 * smallBuffer, 4 * smallCredit
-	r := start(t, func(c *Config) {
-		neverIdle(c)
-		c.LinkCredit, c.SubscriberWindow = smallCredit, Window{Copies: smallBuffer, Bytes: 1 << 20, Timeout: time.Minute}
-	})[0]
-	full := withoutCredit(t, r, "a", 1)[0]
-	_, err := session(t, r).NewReceiver(background(t), "a",
-		&goamqp.ReceiverOptions{Credit: total, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("rare = TRUE")}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	s, sent := sender(t, r, "a", nil), 0
-	publish := func(n int, rare bool) {
-		t.Helper()
-		for range n {
-			m := goamqp.NewMessage([]byte(strconv.Itoa(sent)))
-			m.ApplicationProperties = map[string]any{"rare": rare}
-			if err := s.Send(background(t), m, nil); err != nil {
-				t.Fatal(err)
-			}
-			sent++
-		}
-	}
-	grant := func(credit uint32) {
-		t.Helper()
-		if err := full.IssueCredit(credit); err != nil {
+	simulate(t, func(t *testing.T) {
+		const prefetch, total = 2 * smallBuffer, 4 * smallCredit
+		r := start(t, func(c *Config) {
+			neverIdle(c)
+			c.LinkCredit, c.SubscriberWindow = smallCredit, Window{Copies: smallBuffer, Bytes: 1 << 20, Timeout: time.Minute}
+		})[0]
+		full := withoutCredit(t, r, "a", 1)[0]
+		_, err := session(t, r).NewReceiver(background(t), "a",
+			&goamqp.ReceiverOptions{Credit: total, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("rare = TRUE")}})
+		if err != nil {
 			t.Fatal(err)
 		}
-	}
-	grant(prefetch)
-	eventually(t, "both subscribers have credit", func() bool {
-		links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
-		return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Credit == 0 })
+		s, sent := sender(t, r, "a", nil), 0
+		publish := func(n int, rare bool) {
+			t.Helper()
+			for range n {
+				m := goamqp.NewMessage([]byte(strconv.Itoa(sent)))
+				m.ApplicationProperties = map[string]any{"rare": rare}
+				if err := s.Send(background(t), m, nil); err != nil {
+					t.Fatal(err)
+				}
+				sent++
+			}
+		}
+		grant := func(credit uint32) {
+			t.Helper()
+			if err := full.IssueCredit(credit); err != nil {
+				t.Fatal(err)
+			}
+		}
+		grant(prefetch)
+		eventually(t, "both subscribers have credit", func() bool {
+			links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
+			return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Credit == 0 })
+		})
+		publish(prefetch+smallCredit, false)
+		consume(t, full, 0, prefetch)
+		eventually(t, "the prefetch is settled", func() bool {
+			links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
+			return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Unsettled > 0 })
+		})
+		publish(smallBuffer/2, true)
+		r.fwd.Tick(time.Now())
+		if got := metric(t, r, "dropped_total", "window"); got != 0 {
+			t.Fatalf("%v copies were dropped", got)
+		}
+		grant(total)
+		consume(t, full, prefetch, sent)
 	})
-	publish(prefetch+smallCredit, false)
-	consume(t, full, 0, prefetch)
-	eventually(t, "the prefetch is settled", func() bool {
-		links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
-		return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Unsettled > 0 })
-	})
-	publish(smallBuffer/2, true)
-	r.fwd.Tick(time.Now())
-	if got := metric(t, r, "dropped_total", "window"); got != 0 {
-		t.Fatalf("%v copies were dropped", got)
-	}
-	grant(total)
-	consume(t, full, prefetch, sent)
 }

@@ -15,7 +15,6 @@ import (
 // A connection whose host has silently gone does not keep its client ID until the idle timeout.
 func TestClientIDOfUnreachableClientIsFreed(t *testing.T) {
 	testenv.SoakOnly(t)
-	mostlyWaits(t)
 	noIdleTimeout := func(c *Config) { c.IdleTimeout = 10 * testTimeout }
 	routers := start(t, noIdleTimeout, noIdleTimeout)
 	for _, id := range []string{"a", "b"} {

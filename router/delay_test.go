@@ -16,69 +16,74 @@ func delayedMessage(body string, key string, value any) *goamqp.Message {
 
 // Wherever publisher and subscriber are, a delayed message comes once, not early, and lets later messages pass.
 func TestG11DelayHoldsDirectCopies(t *testing.T) {
-	mostlyWaits(t)
-	routers := start(t, plain, plain)
-	e := buildEdge(t, "e", newCutter(), routers[0])
-	runEdge(t, e)
-	presettled := &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()}
-	for name, c := range map[string]struct {
-		from, to *Router
-		options  *goamqp.SenderOptions
-	}{
-		"local":      {routers[0], routers[0], nil},
-		"presettled": {routers[0], routers[0], presettled},
-		"remote":     {routers[0], routers[1], nil},
-		"edge":       {e, e, nil},
-	} {
-		r := receiver(t, c.to, name, 10)
-		if c.from == routers[0] {
-			reaches(t, routers[0], name, 1)
-		}
-		s, due := sender(t, c.from, name, c.options), time.Now().Add(150*time.Millisecond)
-		for _, m := range []*goamqp.Message{
-			delayedMessage("much later", "x-opt-delivery-delay", int64(3_600_000)),
-			delayedMessage("later", "x-opt-delivery-time", due.UnixMilli()),
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		e := buildEdge(t, "e", newCutter(), routers[0])
+		runEdge(t, e)
+		presettled := &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()}
+		for name, c := range map[string]struct {
+			from, to *Router
+			options  *goamqp.SenderOptions
+		}{
+			"local":      {routers[0], routers[0], nil},
+			"presettled": {routers[0], routers[0], presettled},
+			"remote":     {routers[0], routers[1], nil},
+			"edge":       {e, e, nil},
 		} {
-			if err := s.Send(background(t), m, nil); err != nil {
+			r := receiver(t, c.to, name, 10)
+			if c.from == routers[0] {
+				reaches(t, routers[0], name, 1)
+			}
+			s, due := sender(t, c.from, name, c.options), time.Now().Add(150*time.Millisecond)
+			for _, m := range []*goamqp.Message{
+				delayedMessage("much later", "x-opt-delivery-delay", int64(3_600_000)),
+				delayedMessage("later", "x-opt-delivery-time", due.UnixMilli()),
+			} {
+				if err := s.Send(background(t), m, nil); err != nil {
+					t.Fatal(name, err)
+				}
+			}
+			if got := text(receive(t, r)); got != "later" || time.Now().UnixMilli() < due.UnixMilli() {
+				t.Errorf("%s: got %q, %v before its time", name, got, time.Until(due))
+			}
+			if err := s.Send(background(t), goamqp.NewMessage([]byte("now")), nil); err != nil {
 				t.Fatal(name, err)
 			}
+			if got := text(receive(t, r)); got != "now" {
+				t.Errorf("%s: got %q, want the message without a delay", name, got)
+			}
 		}
-		if got := text(receive(t, r)); got != "later" || time.Now().UnixMilli() < due.UnixMilli() {
-			t.Errorf("%s: got %q, %v before its time", name, got, time.Until(due))
-		}
-		if err := s.Send(background(t), goamqp.NewMessage([]byte("now")), nil); err != nil {
-			t.Fatal(name, err)
-		}
-		if got := text(receive(t, r)); got != "now" {
-			t.Errorf("%s: got %q, want the message without a delay", name, got)
-		}
-	}
+	})
 }
 
 func TestG11DelayIsRefusedWhereItCannotWork(t *testing.T) {
-	r := start(t, endToEnd)[0]
-	receiver(t, r, "a", 10)
-	for want, value := range map[string]any{
-		`x-opt-delivery-delay is "-1"`: int64(-1), `x-opt-delivery-delay is "soon"`: "soon", "(settlement)": uint32(1000),
-	} {
-		err := sender(t, r, "a", nil).Send(background(t), delayedMessage("x", "x-opt-delivery-delay", value), nil)
-		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("delay %v: got %v, want an error with %s", value, err, want)
+	simulate(t, func(t *testing.T) {
+		r := start(t, endToEnd)[0]
+		receiver(t, r, "a", 10)
+		for want, value := range map[string]any{
+			`x-opt-delivery-delay is "-1"`: int64(-1), `x-opt-delivery-delay is "soon"`: "soon", "(settlement)": uint32(1000),
+		} {
+			err := sender(t, r, "a", nil).Send(background(t), delayedMessage("x", "x-opt-delivery-delay", value), nil)
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("delay %v: got %v, want an error with %s", value, err, want)
+			}
 		}
-	}
+	})
 }
 
 func TestG07DelayedCopiesAreBounded(t *testing.T) {
-	r := start(t, func(c *Config) { c.Memory = 32 << 20 })[0]
-	receiver(t, r, "a", 10)
-	s, m := sender(t, r, "a", nil), delayedMessage(strings.Repeat("x", 500<<10), "x-opt-delivery-delay", int64(3_600_000))
-	for range 9 { // more than an eighth
-		if err := s.Send(background(t), m, nil); err != nil {
-			if !strings.Contains(err.Error(), "no more memory for delayed messages") {
-				t.Error(err)
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) { c.Memory = 32 << 20 })[0]
+		receiver(t, r, "a", 10)
+		s, m := sender(t, r, "a", nil), delayedMessage(strings.Repeat("x", 500<<10), "x-opt-delivery-delay", int64(3_600_000))
+		for range 9 { // more than an eighth
+			if err := s.Send(background(t), m, nil); err != nil {
+				if !strings.Contains(err.Error(), "no more memory for delayed messages") {
+					t.Error(err)
+				}
+				return
 			}
-			return
 		}
-	}
-	t.Error("all messages were accepted")
+		t.Error("all messages were accepted")
+	})
 }

@@ -128,56 +128,57 @@ func TestDrainResumes(t *testing.T) {
 
 // A stopping node refuses new clients and closes existing connections one at a time, with amqp:connection:forced.
 func TestG12DrainClosesConnectionsGradually(t *testing.T) {
-	mostlyWaits(t)
-	routers := build(t, func(c *Config) { c.Drain = time.Minute })
-	r := routers[0]
-	ctx, stop := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() { done <- r.Run(ctx) }()
-	var conns []*goamqp.Conn
-	for range 21 {
-		conn, err := goamqp.Dial(background(t), r.url(), nil)
-		if err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		routers := build(t, func(c *Config) { c.Drain = time.Minute })
+		r := routers[0]
+		ctx, stop := context.WithCancel(context.Background())
+		done := make(chan error, 1)
+		go func() { done <- r.Run(ctx) }()
+		var conns []*goamqp.Conn
+		for range 21 {
+			conn, err := dialAMQP(t, r.cfg.Clients, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer conn.Close()
+			conns = append(conns, conn)
 		}
-		defer conn.Close()
-		conns = append(conns, conn)
-	}
-	began := time.Now()
-	stop()
-	eventually(t, "the node is stopping", func() bool {
-		r.drainer.mu.Lock()
-		defer r.drainer.mu.Unlock()
-		return r.drainer.stopping
+		began := time.Now()
+		stop()
+		eventually(t, "the node is stopping", func() bool {
+			r.drainer.mu.Lock()
+			defer r.drainer.mu.Unlock()
+			return r.drainer.stopping
+		})
+		late, err := dialAMQP(t, r.cfg.Clients, nil)
+		if err == nil { // go-amqp has read our open frame but not yet the close that follows it
+			defer late.Close()
+			if late.Properties()["amqp:connection-establishment-failed"] != true {
+				t.Errorf("late client: the open has the properties %v, which do not announce the refusal", late.Properties())
+			}
+			_, err = late.NewSession(background(t), nil)
+		}
+		if e := remoteError(err); e == nil || e.Condition != goamqp.ErrCondConnectionForced || !strings.Contains(e.Description, "is stopping") {
+			t.Errorf("late client: got %v, want amqp:connection:forced", err)
+		}
+		if n := counter(t, r.metrics.refused.WithLabelValues(refusedStopping)); n != 1 {
+			t.Errorf("got %v refusals, want 1", n)
+		}
+		var ends []time.Duration
+		for _, conn := range conns {
+			<-conn.Done()
+			ends = append(ends, time.Since(began))
+			if e := remoteError(conn.Err()); e == nil || e.Condition != goamqp.ErrCondConnectionForced {
+				t.Errorf("existing client: got %v, want amqp:connection:forced", conn.Err())
+			}
+		}
+		if last := slices.Max(ends); last < 20*maxDrainGap-10*time.Millisecond || last > 10*time.Second {
+			t.Errorf("21 clients were closed after %v, want a gradual drain", ends)
+		}
+		if err := <-done; err != nil {
+			t.Error(err)
+		}
 	})
-	late, err := goamqp.Dial(background(t), r.url(), nil)
-	if err == nil { // go-amqp has read our open frame but not yet the close that follows it
-		defer late.Close()
-		if late.Properties()["amqp:connection-establishment-failed"] != true {
-			t.Errorf("late client: the open has the properties %v, which do not announce the refusal", late.Properties())
-		}
-		_, err = late.NewSession(background(t), nil)
-	}
-	if e := remoteError(err); e == nil || e.Condition != goamqp.ErrCondConnectionForced || !strings.Contains(e.Description, "is stopping") {
-		t.Errorf("late client: got %v, want amqp:connection:forced", err)
-	}
-	if n := counter(t, r.metrics.refused.WithLabelValues(refusedStopping)); n != 1 {
-		t.Errorf("got %v refusals, want 1", n)
-	}
-	var ends []time.Duration
-	for _, conn := range conns {
-		<-conn.Done()
-		ends = append(ends, time.Since(began))
-		if e := remoteError(conn.Err()); e == nil || e.Condition != goamqp.ErrCondConnectionForced {
-			t.Errorf("existing client: got %v, want amqp:connection:forced", conn.Err())
-		}
-	}
-	if last := slices.Max(ends); last < 20*maxDrainGap-10*time.Millisecond || last > 10*time.Second {
-		t.Errorf("21 clients were closed after %v, want a gradual drain", ends)
-	}
-	if err := <-done; err != nil {
-		t.Error(err)
-	}
 }
 
 // remoteError returns the error with which the node closed the connection.

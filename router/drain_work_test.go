@@ -94,12 +94,13 @@ func TestG12DrainWaitsForStoredJobs(t *testing.T) {
 }
 
 func TestDrainClosesStuckConsumerAtDeadline(t *testing.T) {
-	mostlyWaits(t)
-	st, sub := durableStore()
-	r := start(t, patient(withStore(st), func(c *Config) { c.Drain = 200 * time.Millisecond }))[0]
-	takeStoredJob(t, r, sub)
-	r.SetDrained(true)
-	allLeave(t, r)
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, patient(withStore(st), func(c *Config) { c.Drain = 200 * time.Millisecond }))[0]
+		takeStoredJob(t, r, sub)
+		r.SetDrained(true)
+		allLeave(t, r)
+	})
 }
 
 // An edge that returns to its preferred router lets its consumers finish first.
@@ -125,10 +126,8 @@ func TestG12EdgeFailbackWaitsForJobs(t *testing.T) {
 
 // A server on a drained node gets requests only while no other node has one.
 func TestG12DrainSendsRequestsElsewhere(t *testing.T) {
-	mostlyWaits(t)
 	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
-		t.Run(name, func(t *testing.T) {
-			mostlyWaits(t)
+		simulateSubtest(t, name, func(t *testing.T) {
 			routers := start(t, patient(withJobs(d)), withJobs(d), withJobs(d))
 			a, b, c := routers[0], routers[1], routers[2]
 			server := session(t, a)

@@ -20,7 +20,7 @@ type storedLink struct {
 // link's attach frame.
 func onInteriorAndEdge(t *testing.T, attach func(*amqp.Attach), test func(*testing.T, storedLink)) {
 	for _, role := range []string{"interior", "edge"} {
-		t.Run(role, func(t *testing.T) {
+		simulateSubtest(t, role, func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
 			if role == "edge" {
@@ -102,31 +102,35 @@ func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 
 // If the link still had credit, the store could send it the returned message again and raise the delivery-count twice.
 func TestG04EndedLinkWithdrawsCreditBeforeItsOutcomes(t *testing.T) {
-	st, sub := durableStore()
-	l := attachStored(t, start(t, withStore(st))[0], sub, func(*amqp.Attach) {})
-	l.deliver("1")
-	next[*amqp.Transfer](l.rawConn)
-	l.nc.Close()
-	l.wantOutcomes(t, "[1 abandoned]")
-	if credit := sub.get(func() string { return fmt.Sprint(sub.creditAtOutcome) }); credit != "0" {
-		t.Errorf("the link had credit %s when it returned the message", credit)
-	}
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		l := attachStored(t, start(t, withStore(st))[0], sub, func(*amqp.Attach) {})
+		l.deliver("1")
+		next[*amqp.Transfer](l.rawConn)
+		l.nc.Close()
+		l.wantOutcomes(t, "[1 abandoned]")
+		if credit := sub.get(func() string { return fmt.Sprint(sub.creditAtOutcome) }); credit != "0" {
+			t.Errorf("the link had credit %s when it returned the message", credit)
+		}
+	})
 }
 
 // A pre-settled delivery that never left the router is not acknowledged.
 func TestG01UnsentPresettledMessagesStayStored(t *testing.T) {
-	st, sub := durableStore()
-	w := dialRaw(t, start(t, withStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
-	attachDurable(w, sub, amqp.SenderSettled, 0)
-	narrow := durableFlow(false)
-	narrow.IncomingWindow, narrow.LinkCredit = 1, amqp.Some(uint32(9))
-	w.write(narrow)
-	sub.has(t, "credit", "9", func() string { return fmt.Sprint(sub.credit) })
-	l := storedLink{rawConn: w, sub: sub}
-	l.deliver("1", "2", "3")
-	next[*amqp.Transfer](w)
-	w.nc.Close()
-	l.wantOutcomes(t, "[1 amqp.Accepted 2 amqp.Released 3 amqp.Released]")
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		w := dialRaw(t, start(t, withStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
+		attachDurable(w, sub, amqp.SenderSettled, 0)
+		narrow := durableFlow(false)
+		narrow.IncomingWindow, narrow.LinkCredit = 1, amqp.Some(uint32(9))
+		w.write(narrow)
+		sub.has(t, "credit", "9", func() string { return fmt.Sprint(sub.credit) })
+		l := storedLink{rawConn: w, sub: sub}
+		l.deliver("1", "2", "3")
+		next[*amqp.Transfer](w)
+		w.nc.Close()
+		l.wantOutcomes(t, "[1 amqp.Accepted 2 amqp.Released 3 amqp.Released]")
+	})
 }
 
 func TestG16OrderlyEndAfterASuccessExcusesThePrefetch(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 // Overdue deliveries fail, and the client's late outcomes are answered and reported. Unsent deliveries are released.
 func TestOverdueDeliveriesFail(t *testing.T) {
 	for _, mode := range []goamqp.ReceiverSettleMode{goamqp.ReceiverSettleModeFirst, goamqp.ReceiverSettleModeSecond} {
-		t.Run(fmt.Sprint(mode), func(t *testing.T) {
+		simulateSubtest(t, fmt.Sprint(mode), func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
 			rcv, err := session(t, r).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{
@@ -65,28 +65,30 @@ func dialDurable(t *testing.T, r *Router, mode amqp.ReceiverSettleMode, window u
 
 // Overdue deliveries that never fit the session window return their credit, since the client has no reason to renew it.
 func TestUnsentOverdueDeliveriesReturnCredit(t *testing.T) {
-	st, sub := durableStore()
-	w := dialDurable(t, start(t, withStore(st))[0], amqp.ReceiverFirst, 2)
-	credit := func() string { return sub.get(func() string { return fmt.Sprint(sub.seen, " ", sub.credit) }) }
-	eventually(t, "the store has the credit", func() bool { return credit() == "0 10" })
-	var all []store.Handle
-	for i := range uint64(10) {
-		all = append(all, store.Handle{Seq: i + 1})
-		sub.consumer.Deliver(store.Delivery{Handle: all[i], Payload: payload("x")})
-	}
-	next[*amqp.Transfer](w)
-	next[*amqp.Transfer](w)
-	sub.consumer.Overdue(all)
-	if got := credit(); got != "10 8" {
-		t.Errorf("store has (deliveries, credit) %s, want 10 8", got)
-	}
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		w := dialDurable(t, start(t, withStore(st))[0], amqp.ReceiverFirst, 2)
+		credit := func() string { return sub.get(func() string { return fmt.Sprint(sub.seen, " ", sub.credit) }) }
+		eventually(t, "the store has the credit", func() bool { return credit() == "0 10" })
+		var all []store.Handle
+		for i := range uint64(10) {
+			all = append(all, store.Handle{Seq: i + 1})
+			sub.consumer.Deliver(store.Delivery{Handle: all[i], Payload: payload("x")})
+		}
+		next[*amqp.Transfer](w)
+		next[*amqp.Transfer](w)
+		sub.consumer.Overdue(all)
+		if got := credit(); got != "10 8" {
+			t.Errorf("store has (deliveries, credit) %s, want 10 8", got)
+		}
+	})
 }
 
 // A client that never settles cannot make the node accumulate overdue deliveries. The link is detached, sooner when
 // memory is low.
 func TestG07OverdueDeliveriesDoNotAccumulate(t *testing.T) {
 	for _, mode := range []amqp.ReceiverSettleMode{amqp.ReceiverFirst, amqp.ReceiverSecond} {
-		t.Run(fmt.Sprint(mode), func(t *testing.T) {
+		simulateSubtest(t, fmt.Sprint(mode), func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
 			most := r.fwd.Budget.Limit() / 16 * 13

@@ -7,12 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // An exclusive subscriber gets and settles what precedes an oversized message, and then loses its link.
 func TestG01OversizedMessageEndsAnExclusiveLink(t *testing.T) {
-	testenv.SoakOnly(t)
 	onInteriorAndEdge(t, func(a *amqp.Attach) { a.MaxMessageSize = 100 }, func(t *testing.T, l storedLink) {
 		l.deliver("1", fmt.Sprintf("%200d", 2), "3")
 		first, _ := next[*amqp.Transfer](l.rawConn)
@@ -31,20 +29,22 @@ func TestG01OversizedMessageEndsAnExclusiveLink(t *testing.T) {
 
 // The size includes what the router adds. A queue's consumer keeps its link and its credit.
 func TestG01OversizedMessageIsReturnedToTheQueue(t *testing.T) {
-	st, sub := durableStore()
-	st.distribution = map[string]store.Distribution{"jobs": store.Queue}
-	w := dialRaw(t, start(t, withStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
-	w.write(&amqp.Attach{Name: "worker", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "jobs"},
-		Target: &amqp.Target{}, MaxMessageSize: 100})
-	w.write(durableFlow(false))
-	credit := func() string { return fmt.Sprint(sub.credit, " after ", sub.seen) }
-	sub.has(t, "credit", "10 after 0", credit)
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1"),
-		Gap: &store.GapReport{Gap: model.Gap{Messages: 1}, Address: "jobs"}})
-	if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[1 exceeds 100]" {
-		t.Fatalf("outcomes %s, want the message returned", got)
-	}
-	sub.has(t, "credit", "10 after 1", credit)
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: payload("2")})
-	next[*amqp.Transfer](w)
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		st.distribution = map[string]store.Distribution{"jobs": store.Queue}
+		w := dialRaw(t, start(t, withStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
+		w.write(&amqp.Attach{Name: "worker", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "jobs"},
+			Target: &amqp.Target{}, MaxMessageSize: 100})
+		w.write(durableFlow(false))
+		credit := func() string { return fmt.Sprint(sub.credit, " after ", sub.seen) }
+		sub.has(t, "credit", "10 after 0", credit)
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1"),
+			Gap: &store.GapReport{Gap: model.Gap{Messages: 1}, Address: "jobs"}})
+		if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[1 exceeds 100]" {
+			t.Fatalf("outcomes %s, want the message returned", got)
+		}
+		sub.has(t, "credit", "10 after 1", credit)
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: payload("2")})
+		next[*amqp.Transfer](w)
+	})
 }

@@ -3,7 +3,6 @@ package router
 import (
 	"fmt"
 	"log/slog"
-	"net"
 	"strings"
 	"sync"
 	"testing"
@@ -21,74 +20,78 @@ import (
 // The control links of an uplink have names that are also valid addresses. An edge's clients may use those addresses,
 // and their messages reach only ordinary receivers.
 func TestEdgeClientsCannotUseControlLinks(t *testing.T) {
-	subscribed := make(chan store.SubscribeRequest, 1)
-	st := &selectiveStore{fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
-		subscribed <- r
-		go c.Attached(store.SubscriptionInfo{Source: *r.Source})
-		return &fakeSubscription{consumer: c}
-	}}}
-	a := build(t, func(c *Config) { c.Store = st })[0]
-	a.Network().Receive(func(from string, body []byte) { t.Errorf("%s sent %s to the waypoint", from, body) })
-	run(t, []*Router{a})
-	e := startEdge(t, "e", nil, a)
-	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkControl, wire.LinkStream} {
-		r := receiver(t, a, address, 1)
-		receipt, err := sender(t, e, address, nil).SendWithReceipt(background(t),
-			goamqp.NewMessage([]byte(`{"interest":{"forged":true}}`)), nil)
-		if err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		subscribed := make(chan store.SubscribeRequest, 1)
+		st := &selectiveStore{fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+			subscribed <- r
+			go c.Attached(store.SubscriptionInfo{Source: *r.Source})
+			return &fakeSubscription{consumer: c}
+		}}}
+		a := build(t, func(c *Config) { c.Store = st })[0]
+		a.Network().Receive(func(from string, body []byte) { t.Errorf("%s sent %s to the waypoint", from, body) })
+		run(t, []*Router{a})
+		e := startEdge(t, "e", nil, a)
+		for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkControl, wire.LinkStream} {
+			r := receiver(t, a, address, 1)
+			receipt, err := sender(t, e, address, nil).SendWithReceipt(background(t),
+				goamqp.NewMessage([]byte(`{"interest":{"forged":true}}`)), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := r.AcceptMessage(background(t), receive(t, r)); err != nil {
+				t.Fatal(err)
+			}
+			if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
+				t.Errorf("got %T, %v, want accepted", state, err)
+			}
 		}
-		if err := r.AcceptMessage(background(t), receive(t, r)); err != nil {
-			t.Fatal(err)
+		for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect} {
+			if _, err := session(t, e).NewReceiver(background(t), address, &goamqp.ReceiverOptions{Name: address,
+				SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
+				t.Fatal(err)
+			}
+			if r := <-subscribed; r.Source.Address != address || r.LinkName != address {
+				t.Errorf("unexpected subscribe request %+v", r)
+			}
 		}
-		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Errorf("got %T, %v, want accepted", state, err)
+		if a.fwd.Table.Find("forged") != nil {
+			t.Error("a client's message was taken for the edge's")
 		}
-	}
-	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect} {
-		if _, err := session(t, e).NewReceiver(background(t), address, &goamqp.ReceiverOptions{Name: address,
-			SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
-			t.Fatal(err)
-		}
-		if r := <-subscribed; r.Source.Address != address || r.LinkName != address {
-			t.Errorf("unexpected subscribe request %+v", r)
-		}
-	}
-	if a.fwd.Table.Find("forged") != nil {
-		t.Error("a client's message was taken for the edge's")
-	}
+	})
 }
 
 // No choice of container ID, link name or address lets a client steal an edge's link.
 func TestClientsCannotStealEdgeLinks(t *testing.T) {
-	a := start(t, withStore(committingStore(t)))[0]
-	e := startEdge(t, "e", nil, a)
-	small := sender(t, e, "1", nil)
-	if state := send(t, small, "x"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("%T", state)
-	}
-	link := upstreamLink(e, "1")
-	if err := sender(t, e, "big", nil).Send(background(t), goamqp.NewMessage(make([]byte, 2<<20)), nil); err != nil {
-		t.Error(err)
-	}
-	conn, err := goamqp.Dial(background(t), a.url(), &goamqp.ConnOptions{ContainerID: "e"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-	s, err := conn.NewSession(background(t), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := s.NewSender(background(t), "1", &goamqp.SenderOptions{Name: link.Name()}); err != nil {
-		t.Fatal(err)
-	}
-	if state := send(t, small, "y"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("%T", state)
-	}
-	if upstreamLink(e, "1") != link {
-		t.Error("the edge's link was stolen")
-	}
+	simulate(t, func(t *testing.T) {
+		a := start(t, withStore(committingStore(t)))[0]
+		e := startEdge(t, "e", nil, a)
+		small := sender(t, e, "1", nil)
+		if state := send(t, small, "x"); !is[*goamqp.StateAccepted](state) {
+			t.Errorf("%T", state)
+		}
+		link := upstreamLink(e, "1")
+		if err := sender(t, e, "big", nil).Send(background(t), goamqp.NewMessage(make([]byte, 2<<20)), nil); err != nil {
+			t.Error(err)
+		}
+		conn, err := dialAMQP(t, a.cfg.Clients, &goamqp.ConnOptions{ContainerID: "e"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		s, err := conn.NewSession(background(t), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := s.NewSender(background(t), "1", &goamqp.SenderOptions{Name: link.Name()}); err != nil {
+			t.Fatal(err)
+		}
+		if state := send(t, small, "y"); !is[*goamqp.StateAccepted](state) {
+			t.Errorf("%T", state)
+		}
+		if upstreamLink(e, "1") != link {
+			t.Error("the edge's link was stolen")
+		}
+	})
 }
 
 // upstreamLink returns the link on which edge e forwards messages for address, or nil.
@@ -101,35 +104,37 @@ func upstreamLink(e *Router, address string) (l interface{ Name() string }) {
 
 // Edge link properties and annotations have no effect when an ordinary client sends them.
 func TestClientsCannotImpersonateEdges(t *testing.T) {
-	asked := make(chan store.SubscribeRequest, 1)
-	st := &fakeStore{onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) },
-		admission: store.Admission{Kind: store.Durable}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
-			asked <- r
-			go c.Attached(store.SubscriptionInfo{Source: *r.Source})
-			return &fakeSubscription{consumer: c}
-		}}
-	a := start(t, withStore(st))[0]
-	forged := map[string]any{string(wire.PropEdgeOwner): "root", string(wire.PropEdgeContainer): "c",
-		string(wire.PropEdgeLink): "l", string(wire.PropEdgeProducer): make([]byte, 16), string(wire.PropEdgeResent): uint64(1 << 60)}
-	if _, err := session(t, a).NewSender(background(t), "a", &goamqp.SenderOptions{Properties: forged}); err == nil {
-		t.Error("a sender with an edge's properties was accepted")
-	}
-	s := sender(t, a, "a", nil)
-	m := goamqp.NewMessage([]byte("x"))
-	m.DeliveryAnnotations = goamqp.Annotations{string(wire.AnnotationDedupKey): make([]byte, 48)}
-	if err := s.Send(background(t), m, nil); err != nil {
-		t.Error(err)
-	}
-	if p := st.published[0]; p.Key != nil {
-		t.Errorf("got deduplication key %+v, want none", p.Key)
-	}
-	if _, err := session(t, a).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{Name: "n", Properties: forged,
-		SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
-		t.Fatal(err)
-	}
-	if r := <-asked; r.Owner != auth.Anonymous || r.LinkName != "n" {
-		t.Errorf("unexpected subscribe request %+v", r)
-	}
+	simulate(t, func(t *testing.T) {
+		asked := make(chan store.SubscribeRequest, 1)
+		st := &fakeStore{onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) },
+			admission: store.Admission{Kind: store.Durable}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+				asked <- r
+				go c.Attached(store.SubscriptionInfo{Source: *r.Source})
+				return &fakeSubscription{consumer: c}
+			}}
+		a := start(t, withStore(st))[0]
+		forged := map[string]any{string(wire.PropEdgeOwner): "root", string(wire.PropEdgeContainer): "c",
+			string(wire.PropEdgeLink): "l", string(wire.PropEdgeProducer): make([]byte, 16), string(wire.PropEdgeResent): uint64(1 << 60)}
+		if _, err := session(t, a).NewSender(background(t), "a", &goamqp.SenderOptions{Properties: forged}); err == nil {
+			t.Error("a sender with an edge's properties was accepted")
+		}
+		s := sender(t, a, "a", nil)
+		m := goamqp.NewMessage([]byte("x"))
+		m.DeliveryAnnotations = goamqp.Annotations{string(wire.AnnotationDedupKey): make([]byte, 48)}
+		if err := s.Send(background(t), m, nil); err != nil {
+			t.Error(err)
+		}
+		if p := st.published[0]; p.Key != nil {
+			t.Errorf("got deduplication key %+v, want none", p.Key)
+		}
+		if _, err := session(t, a).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{Name: "n", Properties: forged,
+			SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
+			t.Fatal(err)
+		}
+		if r := <-asked; r.Owner != auth.Anonymous || r.LinkName != "n" {
+			t.Errorf("unexpected subscribe request %+v", r)
+		}
+	})
 }
 
 // committingStore returns a store that commits every message.
@@ -147,59 +152,65 @@ func committingStore(t *testing.T) *fakeStore {
 
 // An edge that has a node's name is refused even if it connected first, and its removal leaves the node's route intact.
 func TestEdgeWithNodeNameIsRefused(t *testing.T) {
-	a := start(t, plain)[0]
-	var log logBuffer
-	e := buildEdgeWith(t, "x", nil, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }, a)
-	runEdge(t, e)
-	a.peers.Testing().Add("x")
-	link := &neighbor.Link{Node: "x"}
-	a.fwd.Table.SetPeerLink("x", link)
-	eventually(t, "the edge is disconnected", func() bool { return edgeCount(a) == 0 && e.Parent() == "" })
-	eventually(t, "the edge logs the error", func() bool { return strings.Contains(log.text(), "names must be unique") })
-	if a.fwd.Paths.Link("x") != link {
-		t.Error("the node's link was removed")
-	}
+	simulate(t, func(t *testing.T) {
+		a := start(t, plain)[0]
+		var log logBuffer
+		e := buildEdgeWith(t, "x", nil, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }, a)
+		runEdge(t, e)
+		a.peers.Testing().Add("x")
+		link := &neighbor.Link{Node: "x"}
+		a.fwd.Table.SetPeerLink("x", link)
+		eventually(t, "the edge is disconnected", func() bool { return edgeCount(a) == 0 && e.Parent() == "" })
+		eventually(t, "the edge logs the error", func() bool { return strings.Contains(log.text(), "names must be unique") })
+		if a.fwd.Paths.Link("x") != link {
+			t.Error("the node's link was removed")
+		}
+	})
 }
 
 // Two live edges with one name do not keep replacing each other. The newer one stays and the older one logs the cause.
 func TestNewerOfTwoEdgesWithOneNameStaysConnected(t *testing.T) {
-	a := start(t, plain)[0]
-	var log logBuffer
-	build := func(start uint64) *Router {
-		e := buildEdgeWith(t,
-			"e", nil, func(c *Config) { c.Edge.Incarnation, c.Logger = start, slog.New(slog.NewTextHandler(&log, nil)) }, a)
-		return e
-	}
-	first, second := build(1), build(2)
-	runEdge(t, first)
-	runEdge(t, second)
-	stays := second.uplink.Testing().ConnID()
-	tries := first.uplink.Testing().ConnCount()
-	eventually(t, "the older edge has redialed", func() bool { return first.uplink.Testing().ConnCount() > tries+2 })
-	if first.Parent() != "" || second.uplink.Testing().ConnID() != stays {
-		t.Error("the older edge replaced the newer one")
-	}
-	if !strings.Contains(log.text(), "names must be unique") {
-		t.Errorf("log does not report the duplicate name: %s", log.text())
-	}
+	simulate(t, func(t *testing.T) {
+		a := start(t, plain)[0]
+		var log logBuffer
+		build := func(start uint64) *Router {
+			e := buildEdgeWith(t,
+				"e", nil, func(c *Config) { c.Edge.Incarnation, c.Logger = start, slog.New(slog.NewTextHandler(&log, nil)) }, a)
+			return e
+		}
+		first, second := build(1), build(2)
+		runEdge(t, first)
+		runEdge(t, second)
+		stays := second.uplink.Testing().ConnID()
+		tries := first.uplink.Testing().ConnCount()
+		eventually(t, "the older edge has redialed", func() bool { return first.uplink.Testing().ConnCount() > tries+2 })
+		if first.Parent() != "" || second.uplink.Testing().ConnID() != stays {
+			t.Error("the older edge replaced the newer one")
+		}
+		if !strings.Contains(log.text(), "names must be unique") {
+			t.Errorf("log does not report the duplicate name: %s", log.text())
+		}
+	})
 }
 
 // Edges with one name but different parents both stay connected, and every router logs the duplicate.
 func TestDuplicateEdgeNameOnTwoParentsIsDetectedAndLogged(t *testing.T) {
-	var logs [3]logBuffer
-	logger := func(i int) *slog.Logger { return slog.New(slog.NewTextHandler(&logs[i], nil)) }
-	routers := start(t, func(c *Config) { c.Logger = logger(0) }, func(c *Config) { c.Logger = logger(1) })
-	e := buildEdgeWith(t, "e", nil, func(c *Config) { c.Logger = logger(2) }, routers[0])
-	runEdge(t, e)
-	startEdge(t, "e", nil, routers[1])
-	for _, r := range routers {
-		eventually(t, "the duplicate is detected", func() bool { return fmt.Sprint(r.DuplicateEdges()) == "map[e:[a b]]" })
-		r.edges.Tick(time.Now())
-		r.edges.Tick(time.Now().Add(time.Hour))
-	}
-	for i := range logs {
-		eventually(t, "the duplicate is logged", func() bool { return strings.Contains(logs[i].text(), "names must be unique") })
-	}
+	simulate(t, func(t *testing.T) {
+		var logs [3]logBuffer
+		logger := func(i int) *slog.Logger { return slog.New(slog.NewTextHandler(&logs[i], nil)) }
+		routers := start(t, func(c *Config) { c.Logger = logger(0) }, func(c *Config) { c.Logger = logger(1) })
+		e := buildEdgeWith(t, "e", nil, func(c *Config) { c.Logger = logger(2) }, routers[0])
+		runEdge(t, e)
+		startEdge(t, "e", nil, routers[1])
+		for _, r := range routers {
+			eventually(t, "the duplicate is detected", func() bool { return fmt.Sprint(r.DuplicateEdges()) == "map[e:[a b]]" })
+			r.edges.Tick(time.Now())
+			r.edges.Tick(time.Now().Add(time.Hour))
+		}
+		for i := range logs {
+			eventually(t, "the duplicate is logged", func() bool { return strings.Contains(logs[i].text(), "names must be unique") })
+		}
+	})
 }
 
 // A logBuffer collects log output. It is safe for concurrent use.
@@ -222,25 +233,27 @@ func (l *logBuffer) text() string {
 
 // An edge that publishes before attaching its link for multicast copies is refused.
 func TestEdgeMustAttachDirectLinkFirst(t *testing.T) {
-	a := start(t, plain)[0]
-	nc, err := net.Dial("tcp", a.cfg.Nodes.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := nc.Write([]byte(wire.EdgePreface)); err != nil {
-		t.Fatal(err)
-	}
-	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(wire.PropCluster): "test",
-		string(wire.PropNode): "e", string(wire.PropMaxVersion): uint8(protocol.Version)}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-	s, err := conn.NewSession(background(t), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if publish, err := s.NewSender(background(t), "a", nil); err == nil {
-		t.Errorf("the attach succeeded, and send returned %v", publish.Send(background(t), goamqp.NewMessage([]byte("x")), nil))
-	}
+	simulate(t, func(t *testing.T) {
+		a := start(t, plain)[0]
+		nc, err := dialPort(t, a.cfg.Nodes)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := nc.Write([]byte(wire.EdgePreface)); err != nil {
+			t.Fatal(err)
+		}
+		conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(wire.PropCluster): "test",
+			string(wire.PropNode): "e", string(wire.PropMaxVersion): uint8(protocol.Version)}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		s, err := conn.NewSession(background(t), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if publish, err := s.NewSender(background(t), "a", nil); err == nil {
+			t.Errorf("the attach succeeded, and send returned %v", publish.Send(background(t), goamqp.NewMessage([]byte("x")), nil))
+		}
+	})
 }

@@ -30,6 +30,7 @@ func mustReceiver(t *testing.T, s *goamqp.Session, address string, o *goamqp.Rec
 
 // Costly selectors fall behind and lose messages, while a plain subscriber behind the same connection gets them all.
 func TestG15CostlySelectorsPayForThemselves(t *testing.T) {
+	// Not simulated: the selectors would take no virtual time.
 	routers := start(t, plain, func(c *Config) { c.Memory = 8 << 20 })
 	// Together the selectors cost about 200 ms per message, which far exceeds the allowance for one message. Less work
 	// would exceed only the allowance per tick, and whether it does depends on the speed of the machine.
@@ -55,79 +56,85 @@ func TestG15CostlySelectorsPayForThemselves(t *testing.T) {
 
 // When interest has filled the routers, a user who holds much of it is refused, also at an edge. Other users are not.
 func TestG15InterestIsBounded(t *testing.T) {
-	r := start(t, func(c *Config) { c.Memory = 8 << 20 })[0]
-	edge := startEdge(t, "e", nil, r)
-	name := func(i int) string { return fmt.Sprintf("%01000d", i) }
-	const remote = 7000
-	for i := range remote {
-		r.fwd.Table.SetRemoteInterest("other", name(-i), 1)
-	}
-	eventually(t, "the edge has an allowance", func() bool { return edge.fwd.Table.InterestAllowance() > 0 })
-	for _, at := range []*Router{r, edge} {
-		var err error
-		ses := session(t, at)
-		for i := 0; i < 500 && err == nil; i++ {
-			_, err = ses.NewReceiver(background(t), name(i), nil)
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) { c.Memory = 8 << 20 })[0]
+		edge := startEdge(t, "e", nil, r)
+		name := func(i int) string { return fmt.Sprintf("%01000d", i) }
+		const remote = 7000
+		for i := range remote {
+			r.fwd.Table.SetRemoteInterest("other", name(-i), 1)
 		}
-		if err == nil || !strings.Contains(err.Error(), "raise memory") {
-			t.Fatalf("got error %v at %s, want a refusal", err, at.cfg.Node)
+		eventually(t, "the edge has an allowance", func() bool { return edge.fwd.Table.InterestAllowance() > 0 })
+		for _, at := range []*Router{r, edge} {
+			var err error
+			ses := session(t, at)
+			for i := 0; i < 500 && err == nil; i++ {
+				_, err = ses.NewReceiver(background(t), name(i), nil)
+			}
+			if err == nil || !strings.Contains(err.Error(), "raise memory") {
+				t.Fatalf("got error %v at %s, want a refusal", err, at.cfg.Node)
+			}
+			q := new(subscriber.Subscriber)
+			if _, err := at.fwd.Table.Subscribe(name(1000), "alice", q); err != nil {
+				t.Fatalf("another user was refused: %v", err)
+			}
+			at.fwd.Table.Unsubscribe(at.fwd.Table.Find(name(1000)), q)
 		}
-		q := new(subscriber.Subscriber)
-		if _, err := at.fwd.Table.Subscribe(name(1000), "alice", q); err != nil {
-			t.Fatalf("another user was refused: %v", err)
+		for i := range remote {
+			r.fwd.Table.SetRemoteInterest("other", name(-i), 0)
 		}
-		at.fwd.Table.Unsubscribe(at.fwd.Table.Find(name(1000)), q)
-	}
-	for i := range remote {
-		r.fwd.Table.SetRemoteInterest("other", name(-i), 0)
-	}
-	eventually(t, "the edge has no allowance", func() bool { return edge.fwd.Table.InterestAllowance() == 0 })
+		eventually(t, "the edge has no allowance", func() bool { return edge.fwd.Table.InterestAllowance() == 0 })
+	})
 }
 
 func TestG15PatternShapesAreBounded(t *testing.T) {
-	r := start(t, plain)[0]
-	ses := session(t, r)
-	const segments = 32
-	pattern := func(shape int, word string) string {
-		return strings.NewReplacer("0", word+".", "1", "*.").Replace(fmt.Sprintf("%0*b#", segments-1, shape))
-	}
-	var all []*goamqp.Receiver
-	for shape := range model.MaxShapeSegments / segments {
-		all = append(all, mustReceiver(t, ses, pattern(shape, "a"), nil))
-	}
-	if _, err := ses.NewReceiver(background(t), pattern(len(all), "a"), nil); err == nil {
-		t.Error("one more shape was accepted")
-	}
-	mustReceiver(t, ses, pattern(1, "b"), nil) // a known shape
-
-	// More patterns match than the address remembers.
-	address := strings.Repeat("a.", segments)
-	s := sender(t, r, address, nil)
-	for _, body := range []string{"first", "second"} {
-		send(t, s, body)
-		for _, rcv := range all {
-			wantFrom(t, rcv, address, body)
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		ses := session(t, r)
+		const segments = 32
+		pattern := func(shape int, word string) string {
+			return strings.NewReplacer("0", word+".", "1", "*.").Replace(fmt.Sprintf("%0*b#", segments-1, shape))
 		}
-	}
+		var all []*goamqp.Receiver
+		for shape := range model.MaxShapeSegments / segments {
+			all = append(all, mustReceiver(t, ses, pattern(shape, "a"), nil))
+		}
+		if _, err := ses.NewReceiver(background(t), pattern(len(all), "a"), nil); err == nil {
+			t.Error("one more shape was accepted")
+		}
+		mustReceiver(t, ses, pattern(1, "b"), nil) // a known shape
+
+		// More patterns match than the address remembers.
+		address := strings.Repeat("a.", segments)
+		s := sender(t, r, address, nil)
+		for _, body := range []string{"first", "second"} {
+			send(t, s, body)
+			for _, rcv := range all {
+				wantFrom(t, rcv, address, body)
+			}
+		}
+	})
 }
 
 // Large messages that do not advance leave a link between the routers to the messages of another party.
 func TestG15StalledStreamsBlockOnlyTheirParty(t *testing.T) {
-	patient := func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Hour} }
-	routers := start(t, patient, patient)
-	const stalled = 8
-	for i := range stalled {
-		address := fmt.Sprint("bob/", i)
-		receiver(t, routers[1], address, 1)
-		reaches(t, routers[0], address, 1)
-		publisher := dialRaw(t, routers[0], amqp.RoleSender, address, 1<<20)
-		publisher.awaitCredit()
-		publisher.sendAllBut(large(3<<20), 100)
-		eventually(t, "the message has a link", func() bool { return len(lanesTo(routers[0], "b", wire.LinkStream)) == i+1 })
-	}
-	bystander := receiver(t, routers[1], "alice/films", 1)
-	reaches(t, routers[0], "alice/films", 1)
-	film := strings.Repeat("x", 3<<20)
-	send(t, sender(t, routers[0], "alice/films", nil), film)
-	wantFrom(t, bystander, "", film)
+	simulate(t, func(t *testing.T) {
+		patient := func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Hour} }
+		routers := start(t, patient, patient)
+		const stalled = 8
+		for i := range stalled {
+			address := fmt.Sprint("bob/", i)
+			receiver(t, routers[1], address, 1)
+			reaches(t, routers[0], address, 1)
+			publisher := dialRaw(t, routers[0], amqp.RoleSender, address, 1<<20)
+			publisher.awaitCredit()
+			publisher.sendAllBut(large(3<<20), 100)
+			eventually(t, "the message has a link", func() bool { return len(lanesTo(routers[0], "b", wire.LinkStream)) == i+1 })
+		}
+		bystander := receiver(t, routers[1], "alice/films", 1)
+		reaches(t, routers[0], "alice/films", 1)
+		film := strings.Repeat("x", 3<<20)
+		send(t, sender(t, routers[0], "alice/films", nil), film)
+		wantFrom(t, bystander, "", film)
+	})
 }

@@ -84,7 +84,7 @@ func TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen(t *testing.T) {
 			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, unchanged},
 		{"from a peer", &fakeStore{}, node, labeled},
 	} {
-		t.Run(where.name, func(t *testing.T) {
+		simulateSubtest(t, where.name, func(t *testing.T) {
 			routers := start(t, withStore(where.store), plain)
 			local, remote := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
 			reaches(t, routers[0], "a", 2)

@@ -15,75 +15,76 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // If the old connection breaks during a handover, waypoint messages still use the new one.
 func TestNewConnectionIsUsedIfTheOldOneBreaksDuringHandover(t *testing.T) {
-	routers := build(t, plain, plain)
-	heard := make(chan string, 1)
-	routers[0].Network().Receive(func(string, []byte) {})
-	routers[1].Network().Receive(func(_ string, body []byte) { heard <- string(body) })
-	run(t, routers)
-	old := peerOf(routers[0], "b").Out
-	old.TestingAbort()
-	var next *peering.TestingConn
-	eventually(t, "a new connection is in use", func() bool { next = peerOf(routers[0], "b").Out; return next != nil && next != old })
-	old.TestingHandOver(next)
-	if !routers[0].Network().Send("b", 1, []byte("hello")) {
-		t.Fatal("Send found no path")
-	}
-	eventually(t, "the message arrives", func() bool { return len(heard) > 0 })
+	simulate(t, func(t *testing.T) {
+		routers := build(t, plain, plain)
+		heard := make(chan string, 1)
+		routers[0].Network().Receive(func(string, []byte) {})
+		routers[1].Network().Receive(func(_ string, body []byte) { heard <- string(body) })
+		run(t, routers)
+		old := peerOf(routers[0], "b").Out
+		old.TestingAbort()
+		var next *peering.TestingConn
+		eventually(t, "a new connection is in use", func() bool { next = peerOf(routers[0], "b").Out; return next != nil && next != old })
+		old.TestingHandOver(next)
+		if !routers[0].Network().Send("b", 1, []byte("hello")) {
+			t.Fatal("Send found no path")
+		}
+		eventually(t, "the message arrives", func() bool { return len(heard) > 0 })
+	})
 }
 
 // Copies that wait during a handover do not expire, however long the old connection takes to drain.
 func TestCopiesDoNotExpireDuringHandover(t *testing.T) {
-	routers := start(t, plain, plain)
-	a, b := routers[0], routers[1]
-	r := receiver(t, b, "news", 10)
-	reaches(t, a, "news", 1)
-	link := peerOf(a, "b").Direct
-	link.Pause(endpoint.PriorityNormal)
-	if err := sendAsync(sender(t, a, "news", nil), "hello", true); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "it waits", link.IsBusy)
-	a.fwd.Tick(time.Now().Add(time.Hour))
-	link.Resume()
-	if m := receive(t, r); text(m) != "hello" {
-		t.Errorf("got %s", text(m))
-	}
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		a, b := routers[0], routers[1]
+		r := receiver(t, b, "news", 10)
+		reaches(t, a, "news", 1)
+		link := peerOf(a, "b").Direct
+		link.Pause(endpoint.PriorityNormal)
+		if err := sendAsync(sender(t, a, "news", nil), "hello", true); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "it waits", link.IsBusy)
+		a.fwd.Tick(time.Now().Add(time.Hour))
+		link.Resume()
+		if m := receive(t, r); text(m) != "hello" {
+			t.Errorf("got %s", text(m))
+		}
+	})
 }
 
 // Repeated handovers keep only the most recently retired connection open for its unsettled messages.
 func TestRetiredConnectionsDoNotAccumulate(t *testing.T) {
-	testenv.SoakOnly(t)
-	mostlyWaits(t)
-	var x cable
-	// With end-to-end settlement, a message has no outcome until its consumer settles it.
-	routers := start(t, func(c *Config) { x.from(c); endToEnd(c) }, endToEnd, endToEnd)
-	a, b := routers[0], routers[1]
-	r := temporaryReceiver(t, session(t, b))
-	s := sender(t, a, r.Address(), nil)
-	var done []*peering.TestingConn
-	for range 2 {
-		done = append(done, x.reroute(t, routers, true))
-		if _, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("hello")), nil); err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		var x cable
+		// With end-to-end settlement, a message has no outcome until its consumer settles it.
+		routers := start(t, func(c *Config) { x.from(c); endToEnd(c) }, endToEnd, endToEnd)
+		a, b := routers[0], routers[1]
+		r := temporaryReceiver(t, session(t, b))
+		s := sender(t, a, r.Address(), nil)
+		var done []*peering.TestingConn
+		for range 2 {
+			done = append(done, x.reroute(t, routers, true))
+			if _, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("hello")), nil); err != nil {
+				t.Fatal(err)
+			}
+			receive(t, r)
+			x.reroute(t, routers, false)
 		}
-		receive(t, r)
-		x.reroute(t, routers, false)
-	}
-	eventually(t, "the first retired connection is closed", func() bool { return done[0].TestingClosed() })
-	if done[1].TestingClosed() || !done[1].TestingBusy() {
-		t.Error("the last retired connection closed with unsettled messages")
-	}
+		eventually(t, "the first retired connection is closed", func() bool { return done[0].TestingClosed() })
+		if done[1].TestingClosed() || !done[1].TestingBusy() {
+			t.Error("the last retired connection closed with unsettled messages")
+		}
+	})
 }
 
 // When a tunnel to a peer breaks, a new tunnel opens without waiting for a hanging dial to the peer's own address.
 func TestHangingDialDoesNotDelayTunnel(t *testing.T) {
-	testenv.SoakOnly(t)
-	mostlyWaits(t)
 	for name, dead := range map[string]func(context.Context) (net.Conn, error){
 		"dial hangs": func(ctx context.Context) (net.Conn, error) { <-ctx.Done(); return nil, ctx.Err() },
 		"silence": func(context.Context) (net.Conn, error) {
@@ -92,8 +93,7 @@ func TestHangingDialDoesNotDelayTunnel(t *testing.T) {
 			return near, nil
 		},
 	} {
-		t.Run(name, func(t *testing.T) {
-			mostlyWaits(t)
+		simulateSubtest(t, name, func(t *testing.T) {
 			var cut, dying atomic.Bool
 			patient := func(c *Config) { c.PeerIdleTimeout = 10 * testTimeout }
 			routers := start(t, func(c *Config) {
@@ -105,8 +105,7 @@ func TestHangingDialDoesNotDelayTunnel(t *testing.T) {
 					case p.Name == "b" && cut.Load():
 						return nil, errors.New("network is down")
 					}
-					var d net.Dialer
-					return d.DialContext(ctx, "tcp", p.Address)
+					return dialPeer(ctx, p)
 				}
 			}, patient, patient)
 			cut.Store(true)
@@ -124,36 +123,37 @@ func TestHangingDialDoesNotDelayTunnel(t *testing.T) {
 
 // The packets of each group stay in order, and none is lost, when a direct connection takes over from a tunneled one.
 func TestHandoverKeepsPacketsOfEachGroupInOrder(t *testing.T) {
-	mostlyWaits(t)
-	var x cable
-	routers := build(t, x.from, plain, plain)
-	groups := []uint32{0, 1, 2, wire.NoGroup}
-	var received [4]atomic.Uint32
-	routers[1].Network().Receive(func(_ string, packet []byte) {
-		if got, want := binary.BigEndian.Uint32(packet[1:]), received[packet[0]].Add(1); got != want {
-			t.Errorf("group %d: got packet %d, want %d", groups[packet[0]], got, want)
-		}
-	})
-	run(t, routers)
-	tunneled := x.reroute(t, routers, true)
-	sent, packet := uint32(0), make([]byte, 1<<10)
-	sendRound := func() {
-		sent++
-		binary.BigEndian.PutUint32(packet[1:], sent)
-		for i, group := range groups {
-			if packet[0] = byte(i); !routers[0].Network().Send("b", group, packet) {
-				t.Fatalf("group %d: Send found no path", group)
+	simulate(t, func(t *testing.T) {
+		var x cable
+		routers := build(t, x.from, plain, plain)
+		groups := []uint32{0, 1, 2, wire.NoGroup}
+		var received [4]atomic.Uint32
+		routers[1].Network().Receive(func(_ string, packet []byte) {
+			if got, want := binary.BigEndian.Uint32(packet[1:]), received[packet[0]].Add(1); got != want {
+				t.Errorf("group %d: got packet %d, want %d", groups[packet[0]], got, want)
+			}
+		})
+		run(t, routers)
+		tunneled := x.reroute(t, routers, true)
+		sent, packet := uint32(0), make([]byte, 1<<10)
+		sendRound := func() {
+			sent++
+			binary.BigEndian.PutUint32(packet[1:], sent)
+			for i, group := range groups {
+				if packet[0] = byte(i); !routers[0].Network().Send("b", group, packet) {
+					t.Fatalf("group %d: Send found no path", group)
+				}
 			}
 		}
-	}
-	sendRound()
-	x.set(false)
-	eventually(t, "the direct connection has taken over", func() bool {
 		sendRound()
-		return peerOf(routers[0], "b").Out != tunneled
+		x.set(false)
+		eventually(t, "the direct connection has taken over", func() bool {
+			sendRound()
+			return peerOf(routers[0], "b").Out != tunneled
+		})
+		sendRound()
+		for i := range groups {
+			eventually(t, "all packets have arrived", func() bool { return received[i].Load() == sent })
+		}
 	})
-	sendRound()
-	for i := range groups {
-		eventually(t, "all packets have arrived", func() bool { return received[i].Load() == sent })
-	}
 }

@@ -18,12 +18,12 @@ import (
 func TestMessagesLostOnThePathFail(t *testing.T) {
 	for name, d := range map[string]store.Distribution{"multicast": store.Multicast, "closest": store.Closest, "balanced": store.Balanced} {
 		for _, lost := range []string{"client", "first hop", "last hop"} {
-			t.Run(name+", "+lost, func(t *testing.T) {
+			simulateSubtest(t, name+", "+lost, func(t *testing.T) {
 				routers, cuts := network(t, 3, line(3), func(c *Config) {
 					c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": d},
 						release: map[string]bool{"jobs": true}, endToEnd: true}
 				})
-				conn, err := goamqp.Dial(background(t), routers[2].url(), nil)
+				conn, err := dialAMQP(t, routers[2].cfg.Clients, nil)
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -64,7 +64,7 @@ func TestMessagesLostOnThePathFail(t *testing.T) {
 // A consumer three hops away that does not settle blocks its publisher, and memory stays bounded on every node.
 func TestG07DistantConsumerBlocksPublisher(t *testing.T) {
 	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			const window, most = 100, 1 << 20
 			routers, _ := network(t, 4, line(4), func(c *Config) { withJobs(d)(c); c.LinkCredit = window })
 			slow := receiver(t, routers[3], "jobs", 5)
@@ -89,43 +89,45 @@ func TestG07DistantConsumerBlocksPublisher(t *testing.T) {
 
 // A large message streams through a chain of nodes, and small messages overtake it on every hop.
 func TestLargeMessageDoesNotBlockAnyHop(t *testing.T) {
-	routers, _ := network(t, 3, line(3), plain)
-	film, news := dialRaw(t, routers[2], amqp.RoleReceiver, "films", 1<<20), receiver(t, routers[2], "news", 10)
-	reaches(t, routers[0], "films", 1)
-	reaches(t, routers[0], "news", 1)
-	pub, small := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20), sender(t, routers[0], "news", nil)
-	pub.awaitCredit()
-	message := large(5 << 20)
-	rest := pub.sendAllBut(message, 100)
-	got := 0
-	for got < delivery.MaxInline { // the start arrives before the end has been sent
-		tr, payload := next[*amqp.Transfer](film)
-		if got += len(payload); !tr.More {
-			t.Fatalf("the message ended after %d bytes", got)
+	simulate(t, func(t *testing.T) {
+		routers, _ := network(t, 3, line(3), plain)
+		film, news := dialRaw(t, routers[2], amqp.RoleReceiver, "films", 1<<20), receiver(t, routers[2], "news", 10)
+		reaches(t, routers[0], "films", 1)
+		reaches(t, routers[0], "news", 1)
+		pub, small := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20), sender(t, routers[0], "news", nil)
+		pub.awaitCredit()
+		message := large(5 << 20)
+		rest := pub.sendAllBut(message, 100)
+		got := 0
+		for got < delivery.MaxInline { // the start arrives before the end has been sent
+			tr, payload := next[*amqp.Transfer](film)
+			if got += len(payload); !tr.More {
+				t.Fatalf("the message ended after %d bytes", got)
+			}
 		}
-	}
-	for i := range 10 {
-		if err := sendAsync(small, fmt.Sprint(i), true); err != nil {
-			t.Fatal(err)
+		for i := range 10 {
+			if err := sendAsync(small, fmt.Sprint(i), true); err != nil {
+				t.Fatal(err)
+			}
+			if m := receive(t, news); text(m) != fmt.Sprint(i) {
+				t.Errorf("got %s, want %d", text(m), i)
+			}
 		}
-		if m := receive(t, news); text(m) != fmt.Sprint(i) {
-			t.Errorf("got %s, want %d", text(m), i)
+		pub.part(rest, false)
+		for more := true; more; {
+			tr, payload := next[*amqp.Transfer](film)
+			got, more = got+len(payload), tr.More
 		}
-	}
-	pub.part(rest, false)
-	for more := true; more; {
-		tr, payload := next[*amqp.Transfer](film)
-		got, more = got+len(payload), tr.More
-	}
-	if got != len(message) {
-		t.Errorf("got %d bytes, want %d", got, len(message))
-	}
+		if got != len(message) {
+			t.Errorf("got %d bytes, want %d", got, len(message))
+		}
+	})
 }
 
 // Messages are stored in publish order regardless of priority, including through an edge.
 func TestG03StoredOrderIgnoresPriority(t *testing.T) {
 	for _, viaEdge := range []bool{false, true} {
-		t.Run(fmt.Sprint("edge=", viaEdge), func(t *testing.T) {
+		simulateSubtest(t, fmt.Sprint("edge=", viaEdge), func(t *testing.T) {
 			var stored []string
 			// called from one goroutine
 			st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
@@ -168,30 +170,32 @@ func TestG03StoredOrderIgnoresPriority(t *testing.T) {
 // A thousand clients of an edge cost its parent one connection and one copy per message. Other nodes do not see the
 // edge.
 func TestEdgeClientsShareOneConnection(t *testing.T) {
-	routers, _ := network(t, 2, line(2), plain)
-	e := startEdge(t, "e", nil, routers[1])
-	const clients = 1000
-	var receivers []*goamqp.Receiver
-	for range clients {
-		receivers = append(receivers, receiver(t, e, "news", 1))
-	}
-	reaches(t, routers[1], "news", 1)
-	reaches(t, routers[0], "news", 1)
-	if n := len(routers[1].connections.from(0)); n != 1 {
-		t.Errorf("the node above has %d connections", n)
-	}
-	if nodes := routers[0].Nodes(); len(nodes) != 2 {
-		t.Errorf("Nodes() = %+v, want the two interior routers", nodes)
-	}
-	if err := sendAsync(sender(t, routers[0], "news", nil), "x", true); err != nil {
-		t.Fatal(err)
-	}
-	for _, r := range receivers {
-		if m := receive(t, r); text(m) != "x" {
-			t.Errorf("got %s", text(m))
+	simulate(t, func(t *testing.T) {
+		routers, _ := network(t, 2, line(2), plain)
+		e := startEdge(t, "e", nil, routers[1])
+		const clients = 1000
+		var receivers []*goamqp.Receiver
+		for range clients {
+			receivers = append(receivers, receiver(t, e, "news", 1))
 		}
-	}
-	if n := copiesSent(t, 1, routers[1]); n != 1 {
-		t.Errorf("the parent sent %v copies, want 1", n)
-	}
+		reaches(t, routers[1], "news", 1)
+		reaches(t, routers[0], "news", 1)
+		if n := len(routers[1].connections.from(0)); n != 1 {
+			t.Errorf("the node above has %d connections", n)
+		}
+		if nodes := routers[0].Nodes(); len(nodes) != 2 {
+			t.Errorf("Nodes() = %+v, want the two interior routers", nodes)
+		}
+		if err := sendAsync(sender(t, routers[0], "news", nil), "x", true); err != nil {
+			t.Fatal(err)
+		}
+		for _, r := range receivers {
+			if m := receive(t, r); text(m) != "x" {
+				t.Errorf("got %s", text(m))
+			}
+		}
+		if n := copiesSent(t, 1, routers[1]); n != 1 {
+			t.Errorf("the parent sent %v copies, want 1", n)
+		}
+	})
 }

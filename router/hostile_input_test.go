@@ -61,6 +61,7 @@ func TestG15SectionsCannotBeForged(t *testing.T) {
 }
 
 func TestG15BusyConnectionDoesNotBlockRevocations(t *testing.T) {
+	// Not simulated: the clock would stand still while a goroutine waits for the mutex.
 	r := start(t, plain)[0]
 	sender(t, r, "a", nil)
 	busy := r.connections.from(0)[0].client
@@ -79,9 +80,11 @@ func TestG15BusyConnectionDoesNotBlockRevocations(t *testing.T) {
 }
 
 func TestG11TransferWithoutPayloadIsRejected(t *testing.T) {
-	r := start(t, plain)[0]
-	state := outcomeOf(t, rawSender(t, dialClient(t, r), "a", amqp.SenderUnsettled), nil)
-	if rejected, _ := state.(amqp.Rejected); rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
-		t.Errorf("got the outcome %v, want a rejection with %s", state, amqp.ErrCondDecodeError)
-	}
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		state := outcomeOf(t, rawSender(t, dialClient(t, r), "a", amqp.SenderUnsettled), nil)
+		if rejected, _ := state.(amqp.Rejected); rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
+			t.Errorf("got the outcome %v, want a rejection with %s", state, amqp.ErrCondDecodeError)
+		}
+	})
 }

@@ -7,19 +7,21 @@ import (
 )
 
 func TestCommittedMessageIsUnroutedUnlessItIsStored(t *testing.T) {
-	f := newTxnFixture(t, func(*Config) {})
-	anonymous := f.sender("")
-	rolledBack := f.declare()
-	f.ok(f.send(rolledBack, anonymous, "withdrawn", "x"))
-	f.ok(rolledBack.Rollback(background(f)))
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, func(*Config) {})
+		anonymous := f.sender("")
+		rolledBack := f.declare()
+		f.ok(f.send(rolledBack, anonymous, "withdrawn", "x"))
+		f.ok(rolledBack.Rollback(background(f)))
 
-	committed := f.declare()
-	f.ok(f.send(committed, anonymous, "q", "stored"))
-	f.ok(f.send(committed, anonymous, "ordres", "lost"))
-	f.ok(f.commit(committed, "q:stored", store.Result{Kind: store.Committed}))
+		committed := f.declare()
+		f.ok(f.send(committed, anonymous, "q", "stored"))
+		f.ok(f.send(committed, anonymous, "ordres", "lost"))
+		f.ok(f.commit(committed, "q:stored", store.Result{Kind: store.Committed}))
 
-	eventually(t, "a message is unrouted", func() bool { return len(f.router.Unrouted()) > 0 })
-	if got := f.router.Unrouted(); len(got) != 1 || got[0].Address != "ordres" {
-		t.Errorf("got %+v, want only ordres", got)
-	}
+		eventually(t, "a message is unrouted", func() bool { return len(f.router.Unrouted()) > 0 })
+		if got := f.router.Unrouted(); len(got) != 1 || got[0].Address != "ordres" {
+			t.Errorf("got %+v, want only ordres", got)
+		}
+	})
 }

@@ -18,7 +18,7 @@ import (
 
 func dial(t testing.TB, r *Router, container string) *goamqp.Conn {
 	t.Helper()
-	conn, err := goamqp.Dial(background(t), r.url(),
+	conn, err := dialAMQP(t, r.cfg.Clients,
 		&goamqp.ConnOptions{ContainerID: container, Properties: map[string]any{"product": "tester", "version": "1.0"}})
 	if err != nil {
 		t.Fatal(err)
@@ -29,58 +29,60 @@ func dial(t testing.TB, r *Router, container string) *goamqp.Conn {
 
 // Connections can be listed by page, user and address, and closed with a reason that reaches the client.
 func TestConnectionsAreListedAndClosed(t *testing.T) {
-	r := start(t, plain)[0]
-	var conns []*goamqp.Conn
-	for i := range 5 {
-		conns = append(conns, dial(t, r, fmt.Sprint("client ", i)))
-	}
-	s, err := conns[3].NewSession(background(t), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := s.NewSender(background(t), "orders", nil); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "all connections are open", func() bool { all, _ := r.Connections(Filter{}, 0, 10); return len(all) == 5 })
-	var seen []string
-	pages := 0
-	for from := uint64(0); from != 0 || pages == 0; pages++ {
-		var page []ConnectionInfo
-		page, from = r.Connections(Filter{}, from, 2)
-		for _, i := range page {
-			seen = append(seen, i.ContainerID)
-			if i.User != auth.Anonymous || i.Product != "tester 1.0" || i.Remote == "" || i.TLS != "" || i.IdleTimeout != time.Minute ||
-				i.PeerIdleTimeout != 30*time.Second || i.Stats.FramesIn == 0 || time.Since(i.Since) > time.Minute {
-				t.Errorf("%+v", i)
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		var conns []*goamqp.Conn
+		for i := range 5 {
+			conns = append(conns, dial(t, r, fmt.Sprint("client ", i)))
+		}
+		s, err := conns[3].NewSession(background(t), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := s.NewSender(background(t), "orders", nil); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "all connections are open", func() bool { all, _ := r.Connections(Filter{}, 0, 10); return len(all) == 5 })
+		var seen []string
+		pages := 0
+		for from := uint64(0); from != 0 || pages == 0; pages++ {
+			var page []ConnectionInfo
+			page, from = r.Connections(Filter{}, from, 2)
+			for _, i := range page {
+				seen = append(seen, i.ContainerID)
+				if i.User != auth.Anonymous || i.Product != "tester 1.0" || i.Remote == "" || i.TLS != "" || i.IdleTimeout != time.Minute ||
+					i.PeerIdleTimeout != 30*time.Second || i.Stats.FramesIn == 0 || time.Since(i.Since) > time.Minute {
+					t.Errorf("%+v", i)
+				}
 			}
 		}
-	}
-	if pages != 3 || fmt.Sprint(seen) != "[client 0 client 1 client 2 client 3 client 4]" {
-		t.Errorf("got %d pages with %q, want 3 pages with all clients in order", pages, seen)
-	}
-	if found, _ := r.Connections(Filter{User: "nobody"}, 0, 10); len(found) != 0 {
-		t.Errorf("unknown user has %d connections, want 0", len(found))
-	}
-	found, _ := r.Connections(Filter{User: auth.Anonymous, Address: "orders"}, 0, 10)
-	if len(found) != 1 || found[0].ContainerID != "client 3" || found[0].Stats.Sessions != 1 || found[0].Stats.Links != 1 {
-		t.Fatalf("connections with a link on orders = %+v, want client 3", found)
-	}
-	if _, ok := r.CloseConnection(found[0].Number, "move to another node"); !ok {
-		t.Fatal("CloseConnection did not find the connection")
-	}
-	<-conns[3].Done()
-	var closed *goamqp.ConnError
-	if err := conns[3].Err(); !errors.As(err, &closed) || closed.RemoteErr == nil ||
-		closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced || closed.RemoteErr.Description != "move to another node" {
-		t.Errorf("client got %v, want amqp:connection:forced with the reason", err)
-	}
-	eventually(t, "the connection is gone", func() bool { _, ok := r.Connection(found[0].Number); return !ok })
-	if _, ok := r.CloseConnection(found[0].Number, "again"); ok {
-		t.Error("CloseConnection found a closed connection")
-	}
-	if _, err := r.TraceConnection(found[0].Number, 0); !errors.Is(err, endpoint.ErrClosed) {
-		t.Errorf("TraceConnection on a closed connection = %v, want ErrClosed", err)
-	}
+		if pages != 3 || fmt.Sprint(seen) != "[client 0 client 1 client 2 client 3 client 4]" {
+			t.Errorf("got %d pages with %q, want 3 pages with all clients in order", pages, seen)
+		}
+		if found, _ := r.Connections(Filter{User: "nobody"}, 0, 10); len(found) != 0 {
+			t.Errorf("unknown user has %d connections, want 0", len(found))
+		}
+		found, _ := r.Connections(Filter{User: auth.Anonymous, Address: "orders"}, 0, 10)
+		if len(found) != 1 || found[0].ContainerID != "client 3" || found[0].Stats.Sessions != 1 || found[0].Stats.Links != 1 {
+			t.Fatalf("connections with a link on orders = %+v, want client 3", found)
+		}
+		if _, ok := r.CloseConnection(found[0].Number, "move to another node"); !ok {
+			t.Fatal("CloseConnection did not find the connection")
+		}
+		<-conns[3].Done()
+		var closed *goamqp.ConnError
+		if err := conns[3].Err(); !errors.As(err, &closed) || closed.RemoteErr == nil ||
+			closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced || closed.RemoteErr.Description != "move to another node" {
+			t.Errorf("client got %v, want amqp:connection:forced with the reason", err)
+		}
+		eventually(t, "the connection is gone", func() bool { _, ok := r.Connection(found[0].Number); return !ok })
+		if _, ok := r.CloseConnection(found[0].Number, "again"); ok {
+			t.Error("CloseConnection found a closed connection")
+		}
+		if _, err := r.TraceConnection(found[0].Number, 0); !errors.Is(err, endpoint.ErrClosed) {
+			t.Errorf("TraceConnection on a closed connection = %v, want ErrClosed", err)
+		}
+	})
 }
 
 // linkOn returns the only link attached to address.
@@ -103,152 +105,161 @@ func wantStallReason(t testing.TB, r *Router, address, reason string) {
 
 // The status of a subscriber without credit shows its backlog and stall time, until it grants credit.
 func TestStatusShowsASubscribersStallUntilItGrantsCredit(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute} })[0]
-	s, err := session(t, r).NewReceiver(background(t), "slow", &goamqp.ReceiverOptions{Credit: -1})
-	if err != nil {
-		t.Fatal(err)
-	}
-	wantStallReason(t, r, "slow", "")
-	p := sender(t, r, "slow", nil)
-	for range 3 {
-		if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute} })[0]
+		s, err := session(t, r).NewReceiver(background(t), "slow", &goamqp.ReceiverOptions{Credit: -1})
+		if err != nil {
 			t.Fatal(err)
 		}
-	}
-	of := func(publisher bool) LinkInfo {
-		links, _, _ := r.Links(Filter{Address: "slow"}, 0, LinkPosition{}, 10)
-		for _, l := range links {
-			if l.Publisher() == publisher {
-				return l
+		wantStallReason(t, r, "slow", "")
+		p := sender(t, r, "slow", nil)
+		for range 3 {
+			if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+				t.Fatal(err)
 			}
 		}
-		return LinkInfo{}
-	}
-	eventually(t, "two copies wait and one is dropped", func() bool { l := of(false); return l.Waiting == 2 && l.Dropped == 1 })
-	if l := of(false); l.Stalled.Reason != "the client gives no credit" || l.Credit != 0 ||
-		l.Subscription != "" || l.User != auth.Anonymous {
-		t.Errorf("unexpected subscriber status %+v", l)
-	}
-	eventually(t, "the publisher's deliveries are settled", func() bool {
-		l := of(true)
-		return l.Deliveries == 3 && l.Unsettled == 0 && l.Stalled == (Stall{})
-	})
-	if err := s.IssueCredit(2); err != nil {
-		t.Fatal(err)
-	}
-	for range 2 {
-		if err := s.AcceptMessage(background(t), receive(t, s)); err != nil {
+		of := func(publisher bool) LinkInfo {
+			links, _, _ := r.Links(Filter{Address: "slow"}, 0, LinkPosition{}, 10)
+			for _, l := range links {
+				if l.Publisher() == publisher {
+					return l
+				}
+			}
+			return LinkInfo{}
+		}
+		eventually(t, "two copies wait and one is dropped", func() bool { l := of(false); return l.Waiting == 2 && l.Dropped == 1 })
+		if l := of(false); l.Stalled.Reason != "the client gives no credit" || l.Credit != 0 ||
+			l.Subscription != "" || l.User != auth.Anonymous {
+			t.Errorf("unexpected subscriber status %+v", l)
+		}
+		eventually(t, "the publisher's deliveries are settled", func() bool {
+			l := of(true)
+			return l.Deliveries == 3 && l.Unsettled == 0 && l.Stalled == (Stall{})
+		})
+		if err := s.IssueCredit(2); err != nil {
 			t.Fatal(err)
 		}
-	}
-	eventually(t, "the stall ends", func() bool {
-		l := of(false)
-		return l.Stalled == (Stall{}) && l.Deliveries == 2 && l.Waiting == 0 && l.Unsettled == 0
+		for range 2 {
+			if err := s.AcceptMessage(background(t), receive(t, s)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		eventually(t, "the stall ends", func() bool {
+			l := of(false)
+			return l.Stalled == (Stall{}) && l.Deliveries == 2 && l.Waiting == 0 && l.Unsettled == 0
+		})
 	})
 }
 
 // The status of a stalled publisher gives the reason.
 func TestStatusSaysWhyAPublisherIsStalled(t *testing.T) {
-	kept := store.Admission{Kind: store.Durable}
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
-	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 2 })[0]
-	p := sender(t, r, "a", nil)
-	wantStallReason(t, r, "a", "")
-	for range 2 {
-		if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		kept := store.Admission{Kind: store.Durable}
+		st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
+		r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 2 })[0]
+		p := sender(t, r, "a", nil)
+		wantStallReason(t, r, "a", "")
+		for range 2 {
+			if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	wantStallReason(t, r, "a", "messages are waiting for admission by the store")
-	eventually(t, "both messages wait", func() bool { l := linkOn(t, r, "a"); return l.Waiting == 2 && l.Credit == 0 })
-	st.admit(kept)
-	wantStallReason(t, r, "a", "no credit: its messages wait for their outcomes")
-	eventually(t, "the store has both messages", func() bool { return st.len() == 2 })
-	for _, p := range st.published {
-		p.Receipt.Done(store.Result{Kind: store.Committed})
-	}
-	wantStallReason(t, r, "a", "")
-	st.setPressure(store.PressureLow, "disk", kept)
-	wantStallReason(t, r, "a", "disk is low: credit is reduced")
-	if l := linkOn(t, r, "a"); l.Withheld != 1 {
-		t.Errorf("link status = %+v, want Withheld 1", l)
-	}
-	st.setPressure(store.PressureNone, "", kept)
-	wantStallReason(t, r, "a", "")
+		wantStallReason(t, r, "a", "messages are waiting for admission by the store")
+		eventually(t, "both messages wait", func() bool { l := linkOn(t, r, "a"); return l.Waiting == 2 && l.Credit == 0 })
+		st.admit(kept)
+		wantStallReason(t, r, "a", "no credit: its messages wait for their outcomes")
+		eventually(t, "the store has both messages", func() bool { return st.len() == 2 })
+		for _, p := range st.published {
+			p.Receipt.Done(store.Result{Kind: store.Committed})
+		}
+		wantStallReason(t, r, "a", "")
+		st.setPressure(store.PressureLow, "disk", kept)
+		wantStallReason(t, r, "a", "disk is low: credit is reduced")
+		if l := linkOn(t, r, "a"); l.Withheld != 1 {
+			t.Errorf("link status = %+v, want Withheld 1", l)
+		}
+		st.setPressure(store.PressureNone, "", kept)
+		wantStallReason(t, r, "a", "")
+	})
 }
 
 // On an anycast address, a publisher stalls until a consumer attaches, and a consumer's status counts the whole
 // backlog.
 func TestStatusSaysWhyAnycastLinksAreStalled(t *testing.T) {
-	r := start(t, withJobs(store.Balanced))[0]
-	p := sender(t, r, "jobs", nil)
-	wantStallReason(t, r, "jobs", "the anycast address has no consumers")
-	if _, err := session(t, r).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the consumer is stalled", func() bool {
-		links, _, _ := r.Links(Filter{Address: "jobs"}, 0, LinkPosition{}, 10)
-		return len(links) == 2 && links[0].Publisher() && links[0].Stalled == (Stall{}) && links[0].Unsettled == 1 &&
-			links[1].Waiting == 1 && links[1].Stalled.Reason == "the client gives no credit" && !links[1].Stalled.Since.IsZero()
+	simulate(t, func(t *testing.T) {
+		r := start(t, withJobs(store.Balanced))[0]
+		p := sender(t, r, "jobs", nil)
+		wantStallReason(t, r, "jobs", "the anycast address has no consumers")
+		if _, err := session(t, r).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the consumer is stalled", func() bool {
+			links, _, _ := r.Links(Filter{Address: "jobs"}, 0, LinkPosition{}, 10)
+			return len(links) == 2 && links[0].Publisher() && links[0].Stalled == (Stall{}) && links[0].Unsettled == 1 &&
+				links[1].Waiting == 1 && links[1].Stalled.Reason == "the client gives no credit" && !links[1].Stalled.Since.IsZero()
+		})
 	})
 }
 
 // The status of a durable link shows its subscription and backlog, and is pending until the store answers.
 func TestDurableLinkStatusShowsSubscriptionBacklogAndStall(t *testing.T) {
-	var consumer store.Consumer
-	begun := make(chan struct{})
-	st := &fakeStore{subscribe: func(_ store.SubscribeRequest, c store.Consumer) store.Subscription {
-		consumer = c
-		close(begun)
-		return store.NoSubscription{}
-	}}
-	r := start(t, withStore(st))[0]
-	attached := make(chan error, 1)
-	s := session(t, r)
-	go func() {
-		_, err := s.NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{Name: "x", Credit: 1,
-			SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{string(wire.PropSubscription): "billing"}})
-		attached <- err
-	}()
-	<-begun
-	eventually(t, "the link is listed", func() bool { links, _, _ := r.Links(Filter{}, 0, LinkPosition{}, 10); return len(links) == 1 })
-	if l := linkOn(t, r, "orders"); !l.Pending || l.Subscription != "billing" || l.Stalled.Reason == "" {
-		t.Errorf("status before the store answers = %+v, want pending", l)
-	}
-	consumer.Attached(store.SubscriptionInfo{Name: "billing", Source: amqp.Source{Address: "orders"}})
-	if err := <-attached; err != nil {
-		t.Fatal(err)
-	}
-	consumer.State(store.SubscriptionState{Backlog: 7})
-	eventually(t, "the link has credit", func() bool { return linkOn(t, r, "orders").Credit == 1 })
-	if l := linkOn(t, r, "orders"); l.Pending || l.Subscription != "billing" || l.Backlog != 7 || l.Stalled != (Stall{}) || l.Publisher() {
-		t.Errorf("with credit: %+v", l)
-	}
-	m := amqp.Message{Data: [][]byte{[]byte("x")}}
-	consumer.Deliver(store.Delivery{Payload: m.Append(nil)})
-	eventually(t, "the link stalls", func() bool {
-		l := linkOn(t, r, "orders")
-		return l.Stalled.Reason == "the client gives no credit" && !l.Stalled.Since.IsZero() && l.Unsettled == 1
-	})
+	simulate(t, func(t *testing.T) {
+		var consumer store.Consumer
+		begun := make(chan struct{})
+		st := &fakeStore{subscribe: func(_ store.SubscribeRequest, c store.Consumer) store.Subscription {
+			consumer = c
+			close(begun)
+			return store.NoSubscription{}
+		}}
+		r := start(t, withStore(st))[0]
+		attached := make(chan error, 1)
+		s := session(t, r)
+		go func() {
+			_, err := s.NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{Name: "x", Credit: 1,
+				SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{string(wire.PropSubscription): "billing"}})
+			attached <- err
+		}()
+		<-begun
+		eventually(t, "the link is listed", func() bool { links, _, _ := r.Links(Filter{}, 0, LinkPosition{}, 10); return len(links) == 1 })
+		if l := linkOn(t, r, "orders"); !l.Pending || l.Subscription != "billing" || l.Stalled.Reason == "" {
+			t.Errorf("status before the store answers = %+v, want pending", l)
+		}
+		consumer.Attached(store.SubscriptionInfo{Name: "billing", Source: amqp.Source{Address: "orders"}})
+		if err := <-attached; err != nil {
+			t.Fatal(err)
+		}
+		consumer.State(store.SubscriptionState{Backlog: 7})
+		eventually(t, "the link has credit", func() bool { return linkOn(t, r, "orders").Credit == 1 })
+		if l := linkOn(t, r, "orders"); l.Pending || l.Subscription != "billing" || l.Backlog != 7 || l.Stalled != (Stall{}) || l.Publisher() {
+			t.Errorf("with credit: %+v", l)
+		}
+		m := amqp.Message{Data: [][]byte{[]byte("x")}}
+		consumer.Deliver(store.Delivery{Payload: m.Append(nil)})
+		eventually(t, "the link stalls", func() bool {
+			l := linkOn(t, r, "orders")
+			return l.Stalled.Reason == "the client gives no credit" && !l.Stalled.Since.IsZero() && l.Unsettled == 1
+		})
 
-	// Without a backlog, only the age of the delivery shows that the client is hung.
-	consumer.State(store.SubscriptionState{Backlog: 1})
-	l := linkOn(t, r, "orders")
-	if l.Stalled != (Stall{}) || l.OldestSince.IsZero() {
-		t.Fatalf("with a recent delivery: %+v", l)
-	}
-	l.OldestSince = l.OldestSince.Add(-time.Minute)
-	consumer.(*durableLink).describe(&l)
-	if l.Stalled != (Stall{l.OldestSince, "the client has not settled its oldest delivery"}) {
-		t.Errorf("with an old delivery: %+v", l)
-	}
+		// Without a backlog, only the age of the delivery shows that the client is hung.
+		consumer.State(store.SubscriptionState{Backlog: 1})
+		l := linkOn(t, r, "orders")
+		if l.Stalled != (Stall{}) || l.OldestSince.IsZero() {
+			t.Fatalf("with a recent delivery: %+v", l)
+		}
+		l.OldestSince = l.OldestSince.Add(-time.Minute)
+		consumer.(*durableLink).describe(&l)
+		if l.Stalled != (Stall{l.OldestSince, "the client has not settled its oldest delivery"}) {
+			t.Errorf("with an old delivery: %+v", l)
+		}
+	})
 }
 
 // Listing and tracing are safe while links attach and detach, and never expose a partly initialized link.
 func TestLinksAreListedWhileTheyChange(t *testing.T) {
+	// Not simulated: the clients never pause, so the clock would stand still.
 	r := start(t, plain)[0]
 	stop := make(chan struct{})
 	var wg sync.WaitGroup

@@ -75,7 +75,7 @@ func TestLargeMessagesAreStored(t *testing.T) {
 		{"streamed", large(5 << 20), large(5 << 20)},
 		{"with delivery annotations", annotated.Append(nil), without.Append(nil)},
 	} {
-		t.Run(x.name, func(t *testing.T) {
+		simulateSubtest(t, x.name, func(t *testing.T) {
 			st, kept := readingStore()
 			r := start(t, withStore(st))[0]
 			rcv := receiver(t, r, "films", 10)
@@ -118,94 +118,102 @@ func TestLargeMessagesAreStored(t *testing.T) {
 
 // If a publisher aborts or disconnects during a large message, the store sees the abort and later messages proceed.
 func TestStoreSeesTheAbortOfALargeMessage(t *testing.T) {
-	st, kept := readingStore()
-	r := start(t, withStore(st))[0]
-	for _, leave := range []bool{false, true} {
-		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
-		pub.awaitCredit()
-		pub.sendAllBut(large(3<<20), 1000)
-		eventually(t, "the store is reading the message", func() bool { return st.len() > 0 })
-		if leave {
-			pub.nc.Close()
-		} else {
-			pub.write(&amqp.Transfer{Aborted: true})
-		}
-		if k := <-kept; !errors.Is(k.err, endpoint.ErrAborted) {
-			t.Errorf("the store read %d bytes, %v, want ErrAborted", len(k.bytes), k.err)
-		}
-		if !leave {
-			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
-			(<-kept).Receipt.Done(store.Result{Kind: store.Committed})
-			if d, _ := next[*amqp.Disposition](pub); d.First != 1 || d.State != (amqp.Accepted{}) {
-				t.Errorf("unexpected disposition %+v", d)
+	simulate(t, func(t *testing.T) {
+		st, kept := readingStore()
+		r := start(t, withStore(st))[0]
+		for _, leave := range []bool{false, true} {
+			pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+			pub.awaitCredit()
+			pub.sendAllBut(large(3<<20), 1000)
+			eventually(t, "the store is reading the message", func() bool { return st.len() > 0 })
+			if leave {
+				pub.nc.Close()
+			} else {
+				pub.write(&amqp.Transfer{Aborted: true})
 			}
+			if k := <-kept; !errors.Is(k.err, endpoint.ErrAborted) {
+				t.Errorf("the store read %d bytes, %v, want ErrAborted", len(k.bytes), k.err)
+			}
+			if !leave {
+				pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
+				(<-kept).Receipt.Done(store.Result{Kind: store.Committed})
+				if d, _ := next[*amqp.Disposition](pub); d.First != 1 || d.State != (amqp.Accepted{}) {
+					t.Errorf("unexpected disposition %+v", d)
+				}
+			}
+			st.mu.Lock()
+			st.published = nil
+			st.mu.Unlock()
+			awaitIdle(t, r)
 		}
-		st.mu.Lock()
-		st.published = nil
-		st.mu.Unlock()
-		awaitIdle(t, r)
-	}
+	})
 }
 
 // A large message rejected at its first frame gets its outcome after its last, when go-amqp expects it. The link stays
 // open.
 func TestLargeMessageIsRejectedAfterLastFrame(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
-		if p.Tail != nil {
-			p.Tail.Close()
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
+			if p.Tail != nil {
+				p.Tail.Close()
+			}
+			p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
+		}}
+		r := start(t, withStore(st))[0]
+		s := sender(t, r, "films", nil)
+		for range 10 {
+			if state := send(t, s, string(make([]byte, 3<<20))); !is[*goamqp.StateRejected](state) {
+				t.Errorf("unexpected outcome %T", state)
+			}
 		}
-		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
-	}}
-	r := start(t, withStore(st))[0]
-	s := sender(t, r, "films", nil)
-	for range 10 {
-		if state := send(t, s, string(make([]byte, 3<<20))); !is[*goamqp.StateRejected](state) {
+		st.admit(store.Admission{})
+		if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
 			t.Errorf("unexpected outcome %T", state)
 		}
-	}
-	st.admit(store.Admission{})
-	if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("unexpected outcome %T", state)
-	}
-	awaitIdle(t, r)
+		awaitIdle(t, r)
+	})
 }
 
 // A rejected message that is then aborted gets no outcome and returns its credit.
 func TestRejectedLargeMessageIsAborted(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
-		if p.Tail != nil {
-			p.Tail.Close()
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
+			if p.Tail != nil {
+				p.Tail.Close()
+			}
+			p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
+		}}
+		r := start(t, func(c *Config) { withStore(st)(c); c.LinkCredit = 1 })[0]
+		pub := dialRawAttach(t, r, &amqp.Attach{Role: amqp.RoleSender, RcvSettleMode: amqp.ReceiverSecond,
+			Source: &amqp.Source{}, Target: &amqp.Target{Address: "films"}}, 1<<20)
+		for range 3 {
+			pub.awaitCredit()
+			pub.sendAllBut(large(3<<20), 1000)
+			pub.write(&amqp.Transfer{Aborted: true})
 		}
-		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
-	}}
-	r := start(t, func(c *Config) { withStore(st)(c); c.LinkCredit = 1 })[0]
-	pub := dialRawAttach(t, r, &amqp.Attach{Role: amqp.RoleSender, RcvSettleMode: amqp.ReceiverSecond,
-		Source: &amqp.Source{}, Target: &amqp.Target{Address: "films"}}, 1<<20)
-	for range 3 {
 		pub.awaitCredit()
-		pub.sendAllBut(large(3<<20), 1000)
-		pub.write(&amqp.Transfer{Aborted: true})
-	}
-	pub.awaitCredit()
-	awaitIdle(t, r)
+		awaitIdle(t, r)
+	})
 }
 
 // A stored message is rejected if the sections before its body exceed delivery.MaxInline.
 func TestOversizedHeadIsRejected(t *testing.T) {
-	st, _ := readingStore()
-	r := start(t, withStore(st))[0]
-	s := sender(t, r, "a", nil)
-	m := goamqp.NewMessage([]byte("x"))
-	m.ApplicationProperties = map[string]any{"k": string(make([]byte, delivery.MaxInline))}
-	receipt, err := s.SendWithReceipt(background(t), m, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	state, err := receipt.Wait(background(t))
-	if x, ok := state.(*goamqp.StateRejected); !ok || x.Error.Condition != goamqp.ErrCondMessageSizeExceeded {
-		t.Errorf("got %T, %v, want amqp:link:message-size-exceeded", state, err)
-	}
-	awaitIdle(t, r)
+	simulate(t, func(t *testing.T) {
+		st, _ := readingStore()
+		r := start(t, withStore(st))[0]
+		s := sender(t, r, "a", nil)
+		m := goamqp.NewMessage([]byte("x"))
+		m.ApplicationProperties = map[string]any{"k": string(make([]byte, delivery.MaxInline))}
+		receipt, err := s.SendWithReceipt(background(t), m, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		state, err := receipt.Wait(background(t))
+		if x, ok := state.(*goamqp.StateRejected); !ok || x.Error.Condition != goamqp.ErrCondMessageSizeExceeded {
+			t.Errorf("got %T, %v, want amqp:link:message-size-exceeded", state, err)
+		}
+		awaitIdle(t, r)
+	})
 }
 
 // A fakeTail is the streamed remainder of a large delivery from the store.
@@ -267,34 +275,36 @@ func largeDelivery(seq uint64, message []byte) (store.Delivery, *fakeTail) {
 
 // A large stored message streams to the client with an updated header, and the client's outcome reaches the store.
 func TestLargeStoredMessageIsStreamedAndItsOutcomeReturns(t *testing.T) {
-	st, sub := durableStore()
-	r := start(t, withStore(st))[0]
-	_, rcv := durableReceiver(t, r, 5)
-	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
-	body := string(large(5 << 20))
-	d, x := largeDelivery(1, payload(body))
-	d.DeliveryCount = 3
-	sub.consumer.Deliver(d)
-	rest := payload(body)[len(d.Payload):]
-	x.put(rest[:2<<20], nil)
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: payload("behind")})
-	x.put(rest[2<<20:], io.EOF)
-	m := receive(t, rcv)
-	if text(m) != body || m.Header.DeliveryCount != 3 {
-		t.Errorf("got %d bytes with header %+v, want the whole body and delivery-count 3", len(text(m)), m.Header)
-	}
-	if m := receive(t, rcv); text(m) != "behind" {
-		t.Errorf("got %q", text(m))
-	}
-	if err := rcv.AcceptMessage(background(t), m); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the store has the outcome",
-		func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
-	if !x.isClosed() {
-		t.Error("the tail was not closed")
-	}
-	awaitIdle(t, r)
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, withStore(st))[0]
+		_, rcv := durableReceiver(t, r, 5)
+		eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+		body := string(large(5 << 20))
+		d, x := largeDelivery(1, payload(body))
+		d.DeliveryCount = 3
+		sub.consumer.Deliver(d)
+		rest := payload(body)[len(d.Payload):]
+		x.put(rest[:2<<20], nil)
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: payload("behind")})
+		x.put(rest[2<<20:], io.EOF)
+		m := receive(t, rcv)
+		if text(m) != body || m.Header.DeliveryCount != 3 {
+			t.Errorf("got %d bytes with header %+v, want the whole body and delivery-count 3", len(text(m)), m.Header)
+		}
+		if m := receive(t, rcv); text(m) != "behind" {
+			t.Errorf("got %q", text(m))
+		}
+		if err := rcv.AcceptMessage(background(t), m); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the store has the outcome",
+			func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
+		if !x.isClosed() {
+			t.Error("the tail was not closed")
+		}
+		awaitIdle(t, r)
+	})
 }
 
 // attachDurable attaches a durable link with handle 1 and credit 10, and waits until the store has the credit.
@@ -314,35 +324,38 @@ func durableFlow(drain bool) *amqp.Flow {
 
 // A drain during a large delivery completes after the whole message has been sent.
 func TestDrainCompletesAfterTheLargeDeliveryInProgress(t *testing.T) {
-	st, sub := durableStore()
-	r := start(t, withStore(st))[0]
-	w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
-	attachDurable(w, sub, amqp.SenderUnsettled, 0)
-	message := large(3 << 20)
-	d, x := largeDelivery(1, message)
-	sub.consumer.Deliver(d)
-	_, first := next[*amqp.Transfer](w)
-	w.write(durableFlow(true))
-	eventually(t, "the store sees the drain", func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
-	sub.consumer.Drained(10)
-	x.put(message[len(d.Payload):], io.EOF)
-	got := len(first)
-	for more := true; more; {
-		tr, payload := next[*amqp.Transfer](w)
-		got, more = got+len(payload), tr.More
-	}
-	if got < len(message) {
-		t.Errorf("got %d bytes, want %d", got, len(message))
-	}
-	for {
-		if f, _ := next[*amqp.Flow](w); f.Handle.Set && f.Drain && f.LinkCredit.Value == 0 && f.DeliveryCount.Value == 10 {
-			break
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, withStore(st))[0]
+		w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
+		attachDurable(w, sub, amqp.SenderUnsettled, 0)
+		message := large(3 << 20)
+		d, x := largeDelivery(1, message)
+		sub.consumer.Deliver(d)
+		_, first := next[*amqp.Transfer](w)
+		w.write(durableFlow(true))
+		eventually(t, "the store sees the drain", func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
+		sub.consumer.Drained(10)
+		x.put(message[len(d.Payload):], io.EOF)
+		got := len(first)
+		for more := true; more; {
+			tr, payload := next[*amqp.Transfer](w)
+			got, more = got+len(payload), tr.More
 		}
-	}
+		if got < len(message) {
+			t.Errorf("got %d bytes, want %d", got, len(message))
+		}
+		for {
+			if f, _ := next[*amqp.Flow](w); f.Handle.Set && f.Drain && f.LinkCredit.Value == 0 && f.DeliveryCount.Value == 10 {
+				break
+			}
+		}
+	})
 }
 
 // The store gets an outcome however a large delivery ends.
 func TestStoreGetsAnOutcomeHoweverALargeDeliveryEnds(t *testing.T) {
+	// Not simulated: the kernel's buffers take the 3 MiB that the client does not read.
 	for _, x := range []struct {
 		name string
 		mode amqp.SenderSettleMode
@@ -384,24 +397,26 @@ func TestStoreGetsAnOutcomeHoweverALargeDeliveryEnds(t *testing.T) {
 
 // A large message with a non-standard format is stored and delivered unchanged.
 func TestLargeMessageInAnotherFormatIsStoredUnchanged(t *testing.T) {
-	st, kept := readingStore()
-	r := start(t, withStore(st))[0]
-	for _, size := range []int{delivery.MaxInline + 1, 4 << 20} {
-		message := large(size)
-		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
-		pub.awaitCredit()
-		pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(0)), DeliveryTag: []byte{1},
-			MessageFormat: amqp.Some(uint32(5)), More: true}, message[:frameBytes]...)
-		for at := frameBytes; at < len(message); at += frameBytes {
-			pub.part(message[at:min(at+frameBytes, len(message))], at+frameBytes < len(message))
+	simulate(t, func(t *testing.T) {
+		st, kept := readingStore()
+		r := start(t, withStore(st))[0]
+		for _, size := range []int{delivery.MaxInline + 1, 4 << 20} {
+			message := large(size)
+			pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+			pub.awaitCredit()
+			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(0)), DeliveryTag: []byte{1},
+				MessageFormat: amqp.Some(uint32(5)), More: true}, message[:frameBytes]...)
+			for at := frameBytes; at < len(message); at += frameBytes {
+				pub.part(message[at:min(at+frameBytes, len(message))], at+frameBytes < len(message))
+			}
+			k := <-kept
+			k.Receipt.Done(store.Result{Kind: store.Committed})
+			d := store.Delivery{Payload: k.Payload, Tail: deliveryTail{k.Tail}}
+			head, tail, format, err := content.StoredHead(nil, &d)
+			if got := append(append(head, tail...), k.bytes[len(k.Payload):]...); err != nil || format != 5 || !bytes.Equal(got, message) {
+				t.Errorf("got %d bytes, want %d (format %d, error %v)", len(got), len(message), format, err)
+			}
 		}
-		k := <-kept
-		k.Receipt.Done(store.Result{Kind: store.Committed})
-		d := store.Delivery{Payload: k.Payload, Tail: deliveryTail{k.Tail}}
-		head, tail, format, err := content.StoredHead(nil, &d)
-		if got := append(append(head, tail...), k.bytes[len(k.Payload):]...); err != nil || format != 5 || !bytes.Equal(got, message) {
-			t.Errorf("got %d bytes, want %d (format %d, error %v)", len(got), len(message), format, err)
-		}
-	}
-	awaitIdle(t, r)
+		awaitIdle(t, r)
+	})
 }

@@ -10,7 +10,7 @@ import (
 // sessionAs opens a session on a new connection with the given container ID.
 func sessionAs(t *testing.T, r *Router, container string) *goamqp.Session {
 	t.Helper()
-	conn, err := goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{ContainerID: container})
+	conn, err := dialAMQP(t, r.cfg.Clients, &goamqp.ConnOptions{ContainerID: container})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,47 +38,51 @@ func isStolen(err error) bool {
 
 // Hosts that share a container-id and link names do not evict each other.
 func TestEqualLinkNamesCoexist(t *testing.T) {
-	routers := start(t, plain, plain)
-	var receivers []*goamqp.Receiver
-	var senders []*goamqp.Sender
-	for _, r := range []*Router{routers[0], routers[0], routers[1]} {
-		s := sessionAs(t, r, "fleet")
-		receivers = append(receivers, subscribe(t, s, "news", "link"))
-		snd, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Name: "link"})
-		if err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		var receivers []*goamqp.Receiver
+		var senders []*goamqp.Sender
+		for _, r := range []*Router{routers[0], routers[0], routers[1]} {
+			s := sessionAs(t, r, "fleet")
+			receivers = append(receivers, subscribe(t, s, "news", "link"))
+			snd, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Name: "link"})
+			if err != nil {
+				t.Fatal(err)
+			}
+			senders = append(senders, snd)
 		}
-		senders = append(senders, snd)
-	}
-	reaches(t, routers[0], "news", 3)
-	reaches(t, routers[1], "news", 2)
-	for _, snd := range senders {
-		if err := snd.Send(background(t), goamqp.NewMessage([]byte("x")), &goamqp.SendOptions{Settled: true}); err != nil {
-			t.Fatal(err)
+		reaches(t, routers[0], "news", 3)
+		reaches(t, routers[1], "news", 2)
+		for _, snd := range senders {
+			if err := snd.Send(background(t), goamqp.NewMessage([]byte("x")), &goamqp.SendOptions{Settled: true}); err != nil {
+				t.Fatal(err)
+			}
+			for _, rcv := range receivers {
+				receive(t, rcv)
+			}
 		}
-		for _, rcv := range receivers {
-			receive(t, rcv)
-		}
-	}
+	})
 }
 
 func TestLinkIsStolenWithinAConnection(t *testing.T) {
-	r := start(t, plain)[0]
-	conn, err := goamqp.Dial(background(t), r.url(), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-	var links []*goamqp.Receiver
-	for range 2 {
-		s, err := conn.NewSession(background(t), nil)
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		conn, err := dialAMQP(t, r.cfg.Clients, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		links = append(links, subscribe(t, s, "news", "link"))
-	}
-	if _, err := links[0].Receive(background(t), nil); !isStolen(err) {
-		t.Fatalf("the first link ends with %v", err)
-	}
-	reaches(t, r, "news", 1)
+		defer conn.Close()
+		var links []*goamqp.Receiver
+		for range 2 {
+			s, err := conn.NewSession(background(t), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			links = append(links, subscribe(t, s, "news", "link"))
+		}
+		if _, err := links[0].Receive(background(t), nil); !isStolen(err) {
+			t.Fatalf("the first link ends with %v", err)
+		}
+		reaches(t, r, "news", 1)
+	})
 }

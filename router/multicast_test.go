@@ -31,43 +31,45 @@ func copiesSent(t *testing.T, atLeast int, routers ...*Router) (copies int) {
 
 // In a chain of four nodes, every subscriber gets each message and every link carries it once.
 func TestG05EachLinkCarriesAMessageOnce(t *testing.T) {
-	routers, _ := network(t, 4, line(4), plain)
-	var receivers []*goamqp.Receiver
-	for _, r := range routers {
-		receivers = append(receivers, receiver(t, r, "news", 200))
-	}
-	for _, r := range routers {
-		reaches(t, r, "news", 4)
-	}
-	const count = 100
-	s := sender(t, routers[0], "news", nil)
-	for i := range count {
-		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(fmt.Sprint(i))), nil)
-		if err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		routers, _ := network(t, 4, line(4), plain)
+		var receivers []*goamqp.Receiver
+		for _, r := range routers {
+			receivers = append(receivers, receiver(t, r, "news", 200))
 		}
-		for _, r := range receivers {
-			m := receive(t, r)
-			if text(m) != fmt.Sprint(i) {
-				t.Fatalf("got %s, want %d", text(m), i)
-			}
-			if err := r.AcceptMessage(background(t), m); err != nil {
+		for _, r := range routers {
+			reaches(t, r, "news", 4)
+		}
+		const count = 100
+		s := sender(t, routers[0], "news", nil)
+		for i := range count {
+			receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(fmt.Sprint(i))), nil)
+			if err != nil {
 				t.Fatal(err)
 			}
+			for _, r := range receivers {
+				m := receive(t, r)
+				if text(m) != fmt.Sprint(i) {
+					t.Fatalf("got %s, want %d", text(m), i)
+				}
+				if err := r.AcceptMessage(background(t), m); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
+				t.Errorf("message %d: got %T, %v, want accepted", i, state, err)
+			}
 		}
-		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Errorf("message %d: got %T, %v, want accepted", i, state, err)
+		for i, r := range routers {
+			want := 2 * count // one for its client and one for the next node
+			if i == 3 {
+				want = count
+			}
+			if got := copiesSent(t, want, r); got != want {
+				t.Errorf("node %s sent %v copies of %d messages, want %d", r.cfg.Node, got, count, want)
+			}
 		}
-	}
-	for i, r := range routers {
-		want := 2 * count // one for its client and one for the next node
-		if i == 3 {
-			want = count
-		}
-		if got := copiesSent(t, want, r); got != want {
-			t.Errorf("node %s sent %v copies of %d messages, want %d", r.cfg.Node, got, count, want)
-		}
-	}
+	})
 }
 
 // Redundant paths add no copies: each message costs one per other node and one per subscriber, from any publisher.
@@ -80,7 +82,7 @@ func TestG05RedundantPathsAddNoCopies(t *testing.T) {
 		}
 	}
 	for name, links := range map[string][][2]int{"ring": ring, "full mesh": all} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			routers, _ := network(t, size, links, plain)
 			var receivers []*goamqp.Receiver
 			for _, r := range routers {
@@ -123,7 +125,7 @@ func TestG05RedundantPathsAddNoCopies(t *testing.T) {
 // accepted message reached a subscriber.
 func TestG05RedundantPathsNeverDuplicate(t *testing.T) {
 	for _, size := range []int{3, 5} {
-		t.Run(fmt.Sprint(size, " nodes"), func(t *testing.T) {
+		simulateSubtest(t, fmt.Sprint(size, " nodes"), func(t *testing.T) {
 			var links [][2]int
 			for i := range size {
 				for j := range i {
@@ -246,13 +248,15 @@ func TestG05RedundantPathsNeverDuplicate(t *testing.T) {
 
 // A node that connects learns all of a peer's subscriptions, however many there are.
 func TestConnectingNodeLearnsAllOfAPeersManySubscriptions(t *testing.T) {
-	routers := build(t, plain, plain)
-	const addresses = 50_000
-	for i := range addresses {
-		routers[1].peers.SetInterest(fmt.Sprintf("<&>.%050d", i), 1)
-	}
-	run(t, routers)
-	for _, i := range []int{0, addresses / 2, addresses - 1} {
-		reaches(t, routers[0], fmt.Sprintf("<&>.%050d", i), 1)
-	}
+	simulate(t, func(t *testing.T) {
+		routers := build(t, plain, plain)
+		const addresses = 50_000
+		for i := range addresses {
+			routers[1].peers.SetInterest(fmt.Sprintf("<&>.%050d", i), 1)
+		}
+		run(t, routers)
+		for _, i := range []int{0, addresses / 2, addresses - 1} {
+			reaches(t, routers[0], fmt.Sprintf("<&>.%050d", i), 1)
+		}
+	})
 }

@@ -100,304 +100,315 @@ func network(t *testing.T, n int, links [][2]int, change func(*Config)) ([]*Rout
 
 // Multicast, anycast, temporary addresses and large messages all work across a chain of four nodes.
 func TestMessagesOfEveryKindCrossAChainOfNodes(t *testing.T) {
-	routers, _ := network(t, 4, line(4), func(c *Config) {
-		c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
+	simulate(t, func(t *testing.T) {
+		routers, _ := network(t, 4, line(4), func(c *Config) {
+			c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
+		})
+		first, last := routers[0], routers[3]
+		for _, x := range []struct{ from, to *Router }{{first, last}, {last, first}} {
+			r := receiver(t, x.to, "news", 10)
+			reaches(t, x.from, "news", 1)
+			s := sender(t, x.from, "news", nil)
+			receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("hello")), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := r.AcceptMessage(background(t), receive(t, r)); err != nil {
+				t.Fatal(err)
+			}
+			if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
+				t.Errorf("got %T, %v, want accepted", state, err)
+			}
+			r.Close(background(t))
+			reaches(t, x.from, "news", 0)
+		}
+
+		worker := receiver(t, last, "jobs", 10)
+		reaches(t, first, "jobs", 1)
+		receipts := publishJobs(t, sender(t, first, "jobs", nil), 0, 5)
+		for range 5 {
+			if err := worker.AcceptMessage(background(t), receive(t, worker)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		wantAllAccepted(t, receipts)
+
+		reply := temporaryReceiver(t, session(t, first))
+		answers := sender(t, last, reply.Address(), nil)
+		if err := answers.Send(background(t), goamqp.NewMessage([]byte("answer")), &goamqp.SendOptions{Settled: true}); err != nil {
+			t.Fatal(err)
+		}
+		if m := receive(t, reply); text(m) != "answer" {
+			t.Errorf("got %s", text(m))
+		}
+
+		big := receiver(t, last, "big", 1)
+		reaches(t, first, "big", 1)
+		body := make([]byte, 8<<20)
+		sent := make(chan error, 1)
+		go func() {
+			sent <- sender(t, first, "big", nil).Send(background(t), goamqp.NewMessage(body), nil)
+		}()
+		m := receive(t, big)
+		if len(m.GetData()) != len(body) {
+			t.Errorf("got %d bytes, want %d", len(m.GetData()), len(body))
+		}
+		if err := big.AcceptMessage(background(t), m); err != nil {
+			t.Fatal(err)
+		}
+		if err := <-sent; err != nil {
+			t.Error(err)
+		}
 	})
-	first, last := routers[0], routers[3]
-	for _, x := range []struct{ from, to *Router }{{first, last}, {last, first}} {
-		r := receiver(t, x.to, "news", 10)
-		reaches(t, x.from, "news", 1)
-		s := sender(t, x.from, "news", nil)
-		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("hello")), nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := r.AcceptMessage(background(t), receive(t, r)); err != nil {
-			t.Fatal(err)
-		}
-		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Errorf("got %T, %v, want accepted", state, err)
-		}
-		r.Close(background(t))
-		reaches(t, x.from, "news", 0)
-	}
-
-	worker := receiver(t, last, "jobs", 10)
-	reaches(t, first, "jobs", 1)
-	receipts := publishJobs(t, sender(t, first, "jobs", nil), 0, 5)
-	for range 5 {
-		if err := worker.AcceptMessage(background(t), receive(t, worker)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	wantAllAccepted(t, receipts)
-
-	reply := temporaryReceiver(t, session(t, first))
-	answers := sender(t, last, reply.Address(), nil)
-	if err := answers.Send(background(t), goamqp.NewMessage([]byte("answer")), &goamqp.SendOptions{Settled: true}); err != nil {
-		t.Fatal(err)
-	}
-	if m := receive(t, reply); text(m) != "answer" {
-		t.Errorf("got %s", text(m))
-	}
-
-	big := receiver(t, last, "big", 1)
-	reaches(t, first, "big", 1)
-	body := make([]byte, 8<<20)
-	sent := make(chan error, 1)
-	go func() {
-		sent <- sender(t, first, "big", nil).Send(background(t), goamqp.NewMessage(body), nil)
-	}()
-	m := receive(t, big)
-	if len(m.GetData()) != len(body) {
-		t.Errorf("got %d bytes, want %d", len(m.GetData()), len(body))
-	}
-	if err := big.AcceptMessage(background(t), m); err != nil {
-		t.Fatal(err)
-	}
-	if err := <-sent; err != nil {
-		t.Error(err)
-	}
 }
 
 // Both ends of a link use the higher of the connector's and the listener's cost.
 func TestLinkCostIsTheHigherOfBothEnds(t *testing.T) {
-	for _, x := range []struct{ listener, connector, want uint32 }{{7, 3, 7}, {3, 7, 7}, {0, 3, 3}} {
-		l := listen(t)
-		routers := start(t, func(c *Config) { c.Peers, c.MoreNodes = nil, []Listener{{l, x.listener}} },
-			func(c *Config) {
-				c.Peers, c.Connectors = nil, []Connector{{Address: l.Addr().String(), Cost: x.connector}}
-			})
-		for i, r := range routers {
-			other := routers[1-i].cfg.Node
-			eventually(t, "the nodes are neighbors", func() bool { _, cost := r.Path(r.cfg.Node, other); return cost > 0 })
-			if _, cost := r.Path(r.cfg.Node, other); cost != uint64(x.want) {
-				t.Errorf("listener cost %d, connector cost %d: %s has cost %d, want the higher", x.listener, x.connector, r.cfg.Node, cost)
+	simulate(t, func(t *testing.T) {
+		for _, x := range []struct{ listener, connector, want uint32 }{{7, 3, 7}, {3, 7, 7}, {0, 3, 3}} {
+			l := listen(t)
+			routers := start(t, func(c *Config) { c.Peers, c.MoreNodes = nil, []Listener{{l, x.listener}} },
+				func(c *Config) {
+					c.Peers, c.Connectors = nil, []Connector{{Address: l.Addr().String(), Cost: x.connector}}
+				})
+			for i, r := range routers {
+				other := routers[1-i].cfg.Node
+				eventually(t, "the nodes are neighbors", func() bool { _, cost := r.Path(r.cfg.Node, other); return cost > 0 })
+				if _, cost := r.Path(r.cfg.Node, other); cost != uint64(x.want) {
+					t.Errorf("listener cost %d, connector cost %d: %s has cost %d, want the higher", x.listener, x.connector, r.cfg.Node, cost)
+				}
 			}
 		}
-	}
+	})
 }
 
 // When one link of a ring is cut, traffic takes the other path and every message in flight gets an outcome.
 func TestRingHeals(t *testing.T) {
-	release := map[string]bool{}
-	for i := range 4 {
-		release[fmt.Sprint("news", i)] = true // release messages while no subscriber is reachable
-	}
-	routers, cuts := network(t, 4, append(line(4), [2]int{0, 3}), func(c *Config) { c.Store = &fakeStore{release: release} })
-	for round, from := range routers {
-		to := routers[(round+1)%4]
-		address := fmt.Sprint("news", round)
-		adjacent := func() bool {
-			next, _, _ := topology(from).Next(to.cfg.Node)
-			return next == to.cfg.Node && destinationCount(from, address) == 1
+	simulate(t, func(t *testing.T) {
+		release := map[string]bool{}
+		for i := range 4 {
+			release[fmt.Sprint("news", i)] = true // release messages while no subscriber is reachable
 		}
-		r := receiver(t, to, address, 1000)
-		eventually(t, "the nodes are neighbors", adjacent)
-		s := sender(t, from, address, nil)
-		const count = 300
-		done, cut := make(chan struct{}), make(chan struct{})
-		cutOnce := sync.OnceFunc(func() {
-			cuts.set(to, from, true) // to dialled this connection
-			close(cut)
-		})
-		go func() {
-			defer close(done)
-			for n := 0; n < count; {
-				if n == count/2 {
-					<-cut // messages are accepted on enqueue, so the publisher could finish before the cut
-				}
-				if is[*goamqp.StateAccepted](send(t, s, fmt.Sprint(n))) {
-					n++
-				}
+		routers, cuts := network(t, 4, append(line(4), [2]int{0, 3}), func(c *Config) { c.Store = &fakeStore{release: release} })
+		for round, from := range routers {
+			to := routers[(round+1)%4]
+			address := fmt.Sprint("news", round)
+			adjacent := func() bool {
+				next, _, _ := topology(from).Next(to.cfg.Node)
+				return next == to.cfg.Node && destinationCount(from, address) == 1
 			}
-		}()
-		for last := -1; last < count-1; {
-			m := receive(t, r)
-			var i int
-			if _, err := fmt.Sscan(text(m), &i); err != nil || i < last {
-				t.Fatalf("got %q after %d", text(m), last)
-			}
-			if last = i; i == 10 {
-				cutOnce()
-			}
-			if err := r.AcceptMessage(background(t), m); err != nil {
-				t.Fatal(err)
-			}
-		}
-		<-done
-		if next, _, _ := topology(from).Next(to.cfg.Node); next == to.cfg.Node {
-			t.Errorf("round %d: the route still uses the cut link", round)
-		}
-		cuts.set(to, from, false)
-		eventually(t, "the nodes are neighbors again", adjacent)
-	}
-}
-
-// A silent peer is eventually forgotten unless it is in the configuration.
-func TestUnconfiguredPeersAreForgotten(t *testing.T) {
-	r := start(t, plain, plain)[0]
-	r.peers.Testing().Add("stranger")
-	r.peers.Testing().ForgetUnknown(time.Now())
-	if !r.peers.Knows("stranger") {
-		t.Error("the peer was forgotten too early")
-	}
-	r.peers.Testing().ForgetUnknown(time.Now().Add(2 * mesh.ForgetAfter))
-	if r.peers.Knows("stranger") || !r.peers.Knows("b") {
-		t.Errorf("known peers = %v, want only b", r.Connected())
-	}
-}
-
-// Two nodes reconnect even if each forgets the other while the connection is being restored.
-func TestPeerReconnectsWhileBeingForgotten(t *testing.T) {
-	testenv.SoakOnly(t)
-	routers, cuts := network(t, 2, line(2), func(c *Config) {
-		c.Store = &fakeStore{release: map[string]bool{"news": true, "to-a": true, "to-b": true}}
-	})
-	a, b := routers[0], routers[1]
-	receivers := []*goamqp.Receiver{receiver(t, a, "news", 100), receiver(t, b, "news", 100)}
-	receiver(t, a, "to-a", 100)
-	receiver(t, b, "to-b", 100)
-	probes := []*goamqp.Sender{sender(t, b, "to-a", nil), sender(t, a, "to-b", nil)}
-	rng := testenv.Rand(0)
-	for round := range 5 {
-		cuts.set(b, a, true)
-		time.Sleep(time.Duration(rng.IntN(5000)) * time.Microsecond)
-		var forget sync.WaitGroup
-		for _, r := range []*Router{a, b} {
-			rng := testenv.Rand(rng.Uint64())
-			other := b.cfg.Node
-			if r == b {
-				other = a.cfg.Node
-			}
-			forget.Go(func() {
-				for range 100 {
-					r.peers.Testing().Forget(other)
-					time.Sleep(time.Duration(rng.IntN(1000)) * time.Microsecond)
-				}
+			r := receiver(t, to, address, 1000)
+			eventually(t, "the nodes are neighbors", adjacent)
+			s := sender(t, from, address, nil)
+			const count = 300
+			done, cut := make(chan struct{}), make(chan struct{})
+			cutOnce := sync.OnceFunc(func() {
+				cuts.set(to, from, true) // to dialled this connection
+				close(cut)
 			})
-		}
-		time.Sleep(time.Duration(rng.IntN(5000)) * time.Microsecond)
-		cuts.set(b, a, false)
-		forget.Wait()
-		// A router remembers remote subscribers while their route is down, so reaches alone does not prove a route.
-		for _, probe := range probes {
-			eventually(t, "the route is back", func() bool {
-				_, accepted := send(t, probe, "probe").(*goamqp.StateAccepted)
-				return accepted
-			})
-		}
-		for _, r := range routers {
-			reaches(t, r, "news", 2)
-			s := sender(t, r, "news", nil)
-			if err := s.Send(background(t), goamqp.NewMessage(fmt.Append(nil, r.cfg.Node, round)),
-				&goamqp.SendOptions{Settled: true}); err != nil {
-				t.Fatal(err)
-			}
-			for _, x := range receivers {
-				if m := receive(t, x); text(m) != fmt.Sprint(r.cfg.Node, round) {
-					t.Fatalf("unexpected message %s in round %d", text(m), round)
+			go func() {
+				defer close(done)
+				for n := 0; n < count; {
+					if n == count/2 {
+						<-cut // messages are accepted on enqueue, so the publisher could finish before the cut
+					}
+					if is[*goamqp.StateAccepted](send(t, s, fmt.Sprint(n))) {
+						n++
+					}
 				}
-			}
-		}
-	}
-}
-
-// Across a network, closest picks the nearest consumer. Balanced spreads jobs over consumers, not over nodes.
-func TestAnycastFollowsDistanceAndConsumerCountAcrossHops(t *testing.T) {
-	routers, _ := network(t, 3, line(3), func(c *Config) {
-		c.Store = &fakeStore{distribution: map[string]store.Distribution{"near": store.Closest, "even": store.Balanced}}
-		c.nearTimeout = testTimeout
-	})
-	a, b, c := routers[0], routers[1], routers[2]
-	far, near := receiver(t, c, "near", 100), receiver(t, b, "near", 100)
-	waitForCredit(t, b, "near")
-	reaches(t, a, "near", 2)
-	receipts := publishJobs(t, sender(t, a, "near", nil), 0, 10)
-	for range receipts {
-		if err := near.AcceptMessage(background(t), receive(t, near)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if m := far.Prefetched(); m != nil {
-		t.Errorf("the distant consumer received %s", text(m))
-	}
-
-	one := receiver(t, b, "even", 1000)
-	var many []*goamqp.Receiver
-	for range 4 {
-		many = append(many, receiver(t, c, "even", 1000))
-	}
-	eventually(t, "a knows c's consumer count", func() bool {
-		x := a.fwd.Table.Find("even")
-		return x != nil && slices.Contains(x.Targets().Locations, table.Location{Cost: 2, Consumers: 4})
-	})
-	const jobs = 100
-	s := sender(t, a, "even", nil)
-	// A consumer that settles early gets more jobs, so receive all of them before accepting any.
-	given := func(receivers ...*goamqp.Receiver) (each []int) {
-		each, got := make([]int, len(receivers)), make([][]*goamqp.Message, len(receivers))
-		eventually(t, "all jobs are received", func() bool {
-			all := 0
-			for i, r := range receivers {
-				for m := r.Prefetched(); m != nil; m = r.Prefetched() {
-					got[i] = append(got[i], m)
+			}()
+			for last := -1; last < count-1; {
+				m := receive(t, r)
+				var i int
+				if _, err := fmt.Sscan(text(m), &i); err != nil || i < last {
+					t.Fatalf("got %q after %d", text(m), last)
 				}
-				each[i] = len(got[i])
-				all += each[i]
-			}
-			return all == jobs
-		})
-		for i, r := range receivers {
-			for _, m := range got[i] {
+				if last = i; i == 10 {
+					cutOnce()
+				}
 				if err := r.AcceptMessage(background(t), m); err != nil {
 					t.Fatal(err)
 				}
 			}
+			<-done
+			if next, _, _ := topology(from).Next(to.cfg.Node); next == to.cfg.Node {
+				t.Errorf("round %d: the route still uses the cut link", round)
+			}
+			cuts.set(to, from, false)
+			eventually(t, "the nodes are neighbors again", adjacent)
 		}
-		return each
-	}
-	publishJobs(t, s, 0, jobs)
-	eventually(t, "both nodes have granted enough credit", func() bool {
-		x := anycast.At(a.fwd.Table.Find("even"))
-		reported := 0
-		for _, credit := range x.TestingState().Credit {
-			if credit > jobs {
-				reported++
+	})
+}
+
+// A silent peer is eventually forgotten unless it is in the configuration.
+func TestUnconfiguredPeersAreForgotten(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain, plain)[0]
+		r.peers.Testing().Add("stranger")
+		r.peers.Testing().ForgetUnknown(time.Now())
+		if !r.peers.Knows("stranger") {
+			t.Error("the peer was forgotten too early")
+		}
+		r.peers.Testing().ForgetUnknown(time.Now().Add(2 * mesh.ForgetAfter))
+		if r.peers.Knows("stranger") || !r.peers.Knows("b") {
+			t.Errorf("known peers = %v, want only b", r.Connected())
+		}
+	})
+}
+
+// Two nodes reconnect even if each forgets the other while the connection is being restored.
+func TestPeerReconnectsWhileBeingForgotten(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		routers, cuts := network(t, 2, line(2), func(c *Config) {
+			c.Store = &fakeStore{release: map[string]bool{"news": true, "to-a": true, "to-b": true}}
+		})
+		a, b := routers[0], routers[1]
+		receivers := []*goamqp.Receiver{receiver(t, a, "news", 100), receiver(t, b, "news", 100)}
+		receiver(t, a, "to-a", 100)
+		receiver(t, b, "to-b", 100)
+		probes := []*goamqp.Sender{sender(t, b, "to-a", nil), sender(t, a, "to-b", nil)}
+		rng := testenv.Rand(0)
+		for round := range 5 {
+			cuts.set(b, a, true)
+			time.Sleep(time.Duration(rng.IntN(5000)) * time.Microsecond)
+			var forget sync.WaitGroup
+			for _, r := range []*Router{a, b} {
+				rng := testenv.Rand(rng.Uint64())
+				other := b.cfg.Node
+				if r == b {
+					other = a.cfg.Node
+				}
+				forget.Go(func() {
+					for range 100 {
+						r.peers.Testing().Forget(other)
+						time.Sleep(time.Duration(rng.IntN(1000)) * time.Microsecond)
+					}
+				})
+			}
+			time.Sleep(time.Duration(rng.IntN(5000)) * time.Microsecond)
+			cuts.set(b, a, false)
+			forget.Wait()
+			// A router remembers remote subscribers while their route is down, so reaches alone does not prove a route.
+			for _, probe := range probes {
+				eventually(t, "the route is back", func() bool {
+					_, accepted := send(t, probe, "probe").(*goamqp.StateAccepted)
+					return accepted
+				})
+			}
+			for _, r := range routers {
+				reaches(t, r, "news", 2)
+				s := sender(t, r, "news", nil)
+				if err := s.Send(background(t), goamqp.NewMessage(fmt.Append(nil, r.cfg.Node, round)),
+					&goamqp.SendOptions{Settled: true}); err != nil {
+					t.Fatal(err)
+				}
+				for _, x := range receivers {
+					if m := receive(t, x); text(m) != fmt.Sprint(r.cfg.Node, round) {
+						t.Fatalf("unexpected message %s in round %d", text(m), round)
+					}
+				}
 			}
 		}
-		return reported == 2
 	})
-	given(append(many, one)...)
-	eventually(t, "all jobs are settled", func() bool {
-		x := anycast.At(a.fwd.Table.Find("even"))
-		return x.TestingState().Unsettled == 0
+}
+
+// Across a network, closest picks the nearest consumer. Balanced spreads jobs over consumers, not over nodes.
+func TestAnycastFollowsDistanceAndConsumerCountAcrossHops(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		routers, _ := network(t, 3, line(3), func(c *Config) {
+			c.Store = &fakeStore{distribution: map[string]store.Distribution{"near": store.Closest, "even": store.Balanced}}
+			c.nearTimeout = testTimeout
+		})
+		a, b, c := routers[0], routers[1], routers[2]
+		far, near := receiver(t, c, "near", 100), receiver(t, b, "near", 100)
+		waitForCredit(t, b, "near")
+		reaches(t, a, "near", 2)
+		receipts := publishJobs(t, sender(t, a, "near", nil), 0, 10)
+		for range receipts {
+			if err := near.AcceptMessage(background(t), receive(t, near)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if m := far.Prefetched(); m != nil {
+			t.Errorf("the distant consumer received %s", text(m))
+		}
+
+		one := receiver(t, b, "even", 1000)
+		var many []*goamqp.Receiver
+		for range 4 {
+			many = append(many, receiver(t, c, "even", 1000))
+		}
+		eventually(t, "a knows c's consumer count", func() bool {
+			x := a.fwd.Table.Find("even")
+			return x != nil && slices.Contains(x.Targets().Locations, table.Location{Cost: 2, Consumers: 4})
+		})
+		const jobs = 100
+		s := sender(t, a, "even", nil)
+		// A consumer that settles early gets more jobs, so receive all of them before accepting any.
+		given := func(receivers ...*goamqp.Receiver) (each []int) {
+			each, got := make([]int, len(receivers)), make([][]*goamqp.Message, len(receivers))
+			eventually(t, "all jobs are received", func() bool {
+				all := 0
+				for i, r := range receivers {
+					for m := r.Prefetched(); m != nil; m = r.Prefetched() {
+						got[i] = append(got[i], m)
+					}
+					each[i] = len(got[i])
+					all += each[i]
+				}
+				return all == jobs
+			})
+			for i, r := range receivers {
+				for _, m := range got[i] {
+					if err := r.AcceptMessage(background(t), m); err != nil {
+						t.Fatal(err)
+					}
+				}
+			}
+			return each
+		}
+		publishJobs(t, s, 0, jobs)
+		eventually(t, "both nodes have granted enough credit", func() bool {
+			x := anycast.At(a.fwd.Table.Find("even"))
+			reported := 0
+			for _, credit := range x.TestingState().Credit {
+				if credit > jobs {
+					reported++
+				}
+			}
+			return reported == 2
+		})
+		given(append(many, one)...)
+		eventually(t, "all jobs are settled", func() bool {
+			x := anycast.At(a.fwd.Table.Find("even"))
+			return x.TestingState().Unsettled == 0
+		})
+		publishJobs(t, s, 0, jobs)
+		each := given(append([]*goamqp.Receiver{one}, many...)...)
+		if each[0] < jobs/10 || each[0] > jobs*3/10 {
+			t.Errorf("%d jobs were split %d, want about a fifth for the first consumer", jobs, each)
+		}
 	})
-	publishJobs(t, s, 0, jobs)
-	each := given(append([]*goamqp.Receiver{one}, many...)...)
-	if each[0] < jobs/10 || each[0] > jobs*3/10 {
-		t.Errorf("%d jobs were split %d, want about a fifth for the first consumer", jobs, each)
-	}
 }
 
 // A near consumer that is slow, but not slow enough to time out, does not keep jobs from an idle distant one.
 func TestSlowNearConsumerDoesNotHoardJobs(t *testing.T) {
-	routers, _ := network(t, 3, line(3), withJobs(store.Closest))
-	slow := startWorker(t, receiver(t, routers[1], "jobs", 1), anycast.NearTimeout/2)
-	reaches(t, routers[0], "jobs", 1)
-	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 50)
-	eventually(t, "the slow consumer is working", func() bool { return slow.count() >= 3 })
-	idle := startWorker(t, receiver(t, routers[2], "jobs", 10), 0)
-	wantAllAccepted(t, receipts)
-	if s, i := slow.count(), idle.count(); i < s {
-		t.Errorf("the slow consumer processed %d jobs and the idle one only %d", s, i)
-	}
+	simulate(t, func(t *testing.T) {
+		routers, _ := network(t, 3, line(3), withJobs(store.Closest))
+		slow := startWorker(t, receiver(t, routers[1], "jobs", 1), anycast.NearTimeout/2)
+		reaches(t, routers[0], "jobs", 1)
+		receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 50)
+		eventually(t, "the slow consumer is working", func() bool { return slow.count() >= 3 })
+		idle := startWorker(t, receiver(t, routers[2], "jobs", 10), 0)
+		wantAllAccepted(t, receipts)
+		if s, i := slow.count(), idle.count(); i < s {
+			t.Errorf("the slow consumer processed %d jobs and the idle one only %d", s, i)
+		}
+	})
 }
 
 // A saturated 160 kbit/s link loses no messages and does not trip the idle timeout.
 func TestSlowLinkStaysUp(t *testing.T) {
-	testenv.SoakOnly(t)
-	mostlyWaits(t)
 	for name, joined := range map[string]func(t *testing.T, change func(*Config)) []*Router{
 		"connector": func(t *testing.T, change func(*Config)) []*Router {
 			routers, _ := network(t, 2, line(2), change)
@@ -405,17 +416,10 @@ func TestSlowLinkStaysUp(t *testing.T) {
 		},
 		"cluster": func(t *testing.T, change func(*Config)) []*Router { return start(t, change, change) },
 	} {
-		t.Run(name, func(t *testing.T) {
-			mostlyWaits(t)
+		simulateSubtest(t, name, func(t *testing.T) {
 			routers := joined(t, func(c *Config) {
 				c.PeerIdleTimeout = 2 * time.Second
 				dial := c.DialNode
-				if dial == nil {
-					dial = func(ctx context.Context, p Peer) (net.Conn, error) {
-						var d net.Dialer
-						return d.DialContext(ctx, "tcp", p.Address)
-					}
-				}
 				c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
 					nc, err := dial(ctx, p)
 					if err == nil {

@@ -17,92 +17,98 @@ func noLocal() *goamqp.ReceiverOptions {
 }
 
 func TestNoLocalExcludesItsConnection(t *testing.T) {
-	interior := start(t, plain)[0]
-	for _, r := range []*Router{interior, startEdge(t, "edge", newCutter(), interior)} {
-		address := "news." + r.cfg.Node
-		s := session(t, r)
-		var filtered []*goamqp.Receiver
-		for _, source := range []string{address, "news.*"} {
-			rcv, err := s.NewReceiver(background(t), source, noLocal())
-			if err != nil || rcv.LinkSourceFilterValue("mine") == nil {
-				t.Fatalf("%s: the filter is not in force; error %v", source, err)
-			}
-			filtered = append(filtered, rcv)
-		}
-		all, err := s.NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: 100})
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, target := range []string{address, ""} {
-			for _, mode := range []goamqp.SenderSettleMode{goamqp.SenderSettleModeSettled, goamqp.SenderSettleModeUnsettled} {
-				own, err := s.NewSender(background(t), target, &goamqp.SenderOptions{SettlementMode: &mode})
-				if err == nil {
-					err = own.Send(background(t), &goamqp.Message{Properties: &goamqp.MessageProperties{To: &address}, Data: [][]byte{{'x'}}}, nil)
+	simulate(t, func(t *testing.T) {
+		interior := start(t, plain)[0]
+		for _, r := range []*Router{interior, startEdge(t, "edge", newCutter(), interior)} {
+			address := "news." + r.cfg.Node
+			s := session(t, r)
+			var filtered []*goamqp.Receiver
+			for _, source := range []string{address, "news.*"} {
+				rcv, err := s.NewReceiver(background(t), source, noLocal())
+				if err != nil || rcv.LinkSourceFilterValue("mine") == nil {
+					t.Fatalf("%s: the filter is not in force; error %v", source, err)
 				}
-				if err != nil {
-					t.Fatal(err)
+				filtered = append(filtered, rcv)
+			}
+			all, err := s.NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: 100})
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, target := range []string{address, ""} {
+				for _, mode := range []goamqp.SenderSettleMode{goamqp.SenderSettleModeSettled, goamqp.SenderSettleModeUnsettled} {
+					own, err := s.NewSender(background(t), target, &goamqp.SenderOptions{SettlementMode: &mode})
+					if err == nil {
+						err = own.Send(background(t), &goamqp.Message{Properties: &goamqp.MessageProperties{To: &address}, Data: [][]byte{{'x'}}}, nil)
+					}
+					if err != nil {
+						t.Fatal(err)
+					}
+					receive(t, all)
 				}
-				receive(t, all)
+			}
+			send(t, sender(t, r, address, nil), "foreign")
+			for _, rcv := range filtered {
+				if got := text(receive(t, rcv)); got != "foreign" {
+					t.Errorf("at %s, %s got its own message %q", r.cfg.Node, rcv.Address(), got)
+				}
 			}
 		}
-		send(t, sender(t, r, address, nil), "foreign")
-		for _, rcv := range filtered {
-			if got := text(receive(t, rcv)); got != "foreign" {
-				t.Errorf("at %s, %s got its own message %q", r.cfg.Node, rcv.Address(), got)
-			}
-		}
-	}
+	})
 }
 
 func TestG11NoLocalIsLeftOutOnQueues(t *testing.T) {
-	r := start(t, withJobs(store.Balanced))[0]
-	w := connectJMS(t, r, "", "app")
-	filter := amqp.FilterSet{{Name: "no-local", Described: amqp.Described{Descriptor: amqp.FilterNoLocalCode, Value: "NoLocalFilter{}"}}}
-	handle := uint32(2)
-	for address, want := range map[string]int{
-		"jobs": 0, createTemporary(w, 0, capabilityTemporaryQueue): 0, "news": 1,
-	} {
-		if source := attachConsumer(w, handle, &amqp.Source{Address: address, Filter: filter}); source == nil || len(source.Filter) != want {
-			t.Errorf("%s: got source %+v, want %d filters", address, source, want)
+	simulate(t, func(t *testing.T) {
+		r := start(t, withJobs(store.Balanced))[0]
+		w := connectJMS(t, r, "", "app")
+		filter := amqp.FilterSet{{Name: "no-local", Described: amqp.Described{Descriptor: amqp.FilterNoLocalCode, Value: "NoLocalFilter{}"}}}
+		handle := uint32(2)
+		for address, want := range map[string]int{
+			"jobs": 0, createTemporary(w, 0, capabilityTemporaryQueue): 0, "news": 1,
+		} {
+			if source := attachConsumer(w, handle, &amqp.Source{Address: address, Filter: filter}); source == nil || len(source.Filter) != want {
+				t.Errorf("%s: got source %+v, want %d filters", address, source, want)
+			}
+			handle++
 		}
-		handle++
-	}
-	attachConsumer(w, handle, &amqp.Source{Address: "news", Filter: filter, Capabilities: []amqp.Symbol{capabilityShared}})
-	if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondNotAllowed {
-		t.Errorf("a shared subscription got %v, want amqp:not-allowed", d.Error)
-	}
+		attachConsumer(w, handle, &amqp.Source{Address: "news", Filter: filter, Capabilities: []amqp.Symbol{capabilityShared}})
+		if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondNotAllowed {
+			t.Errorf("a shared subscription got %v, want amqp:not-allowed", d.Error)
+		}
+	})
 }
 
 // The store learns which client has published a message, also through an edge and for a large message.
 func TestPublishesCarryTheirClient(t *testing.T) {
-	clients := make(chan selector.ClientHash, 1)
-	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
-		if p.Tail != nil {
-			p.Tail.Close()
-		}
-		clients <- p.Client
-		p.Receipt.Done(store.Result{Kind: store.Committed})
-	}}
-	interior := start(t, withStore(st))[0]
-	for _, r := range []*Router{interior, startEdge(t, "edge", newCutter(), interior)} {
-		conn, err := goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{ContainerID: "app"})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer conn.Close()
-		ses, err := conn.NewSession(background(t), nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		s, err := ses.NewSender(background(t), "a", nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, size := range []int{1, 3 << 20} {
-			send(t, s, string(make([]byte, size)))
-			if got, want := <-clients, selector.HashClient(auth.Anonymous, "app"); got != want {
-				t.Errorf("%d bytes at %s: got client %x, want %x", size, r.cfg.Node, got, want)
+	simulate(t, func(t *testing.T) {
+		clients := make(chan selector.ClientHash, 1)
+		st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
+			if p.Tail != nil {
+				p.Tail.Close()
+			}
+			clients <- p.Client
+			p.Receipt.Done(store.Result{Kind: store.Committed})
+		}}
+		interior := start(t, withStore(st))[0]
+		for _, r := range []*Router{interior, startEdge(t, "edge", newCutter(), interior)} {
+			conn, err := dialAMQP(t, r.cfg.Clients, &goamqp.ConnOptions{ContainerID: "app"})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer conn.Close()
+			ses, err := conn.NewSession(background(t), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			s, err := ses.NewSender(background(t), "a", nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, size := range []int{1, 3 << 20} {
+				send(t, s, string(make([]byte, size)))
+				if got, want := <-clients, selector.HashClient(auth.Anonymous, "app"); got != want {
+					t.Errorf("%d bytes at %s: got client %x, want %x", size, r.cfg.Node, got, want)
+				}
 			}
 		}
-	}
+	})
 }

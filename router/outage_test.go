@@ -12,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -175,8 +176,14 @@ func startCuttableEdge(t *testing.T) (e *Router, cut func(bool)) {
 }
 
 // startCuttableEdgeOf is like startCuttableEdge, for an interior router with the given store.
-func startCuttableEdgeOf(t *testing.T, st *fakeStore) (e *Router, cut func(bool)) {
-	a, network := start(t, withStore(st))[0], newCutter()
+func startCuttableEdgeOf(t *testing.T, st *fakeStore, changes ...func(*Config)) (e *Router, cut func(bool)) {
+	configure := func(c *Config) {
+		c.Store = st
+		for _, change := range changes {
+			change(c)
+		}
+	}
+	a, network := start(t, configure)[0], newCutter()
 	e = buildEdge(t, "e", network, a)
 	if err := e.SetEdgeState(newFakeEdgeState()); err != nil {
 		t.Fatal(err)
@@ -249,6 +256,24 @@ func TestG09UnselectedMessageHoldsUpNoLocalSubscriberAtADisconnectedEdge(t *test
 	})
 }
 
+// The uplink has taken the second message, as it does while its interior router is frozen.
+func TestG09UnselectedMessageInTheUplinkEndsNoConnection(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, _ := storeAdmitting(store.Admission{Kind: store.Direct})
+		e, cut := startCuttableEdgeOf(t, st, func(c *Config) { c.LinkCredit = 1 })
+		receiveAlarms(t, e, "readings")
+		s := sender(t, e, "readings", nil)
+		wantReceiptsAccepted(t, postMessages(t, s, 1, 0))
+
+		st.admit(store.Admission{Kind: store.Wait})
+		receipts := postMessages(t, s, 2, 0)
+		time.Sleep(time.Second)
+		cut(true)
+		time.Sleep(5 * time.Second)
+		wantReceiptsAccepted(t, receipts[1:])
+	})
+}
+
 func TestG01UnselectedMessageToANewAddressWaitsAtADisconnectedEdge(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		st, _ := storeAdmitting(admitDurable)
@@ -267,22 +292,82 @@ func TestG01UnselectedMessageToANewAddressWaitsAtADisconnectedEdge(t *testing.T)
 	})
 }
 
-// The edge passes the message to its uplink for the sake of a subscriber, which leaves. A silent loss of the uplink has
-// the same effect.
-func TestG16NewAddressIsNotRejectedOnceTheUplinkHasTakenItsMessage(t *testing.T) {
-	for _, outage := range []time.Duration{10 * time.Second, time.Minute} {
-		simulate(t, func(t *testing.T) {
-			e, cut := startCuttableEdge(t)
-			filter := []goamqp.LinkFilter{goamqp.NewSelectorFilter("color = 'red'")}
-			other, err := session(t, e).NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{Filters: filter})
+// For three seconds after it has lost its uplink, an edge expects another.
+func TestG16UnselectedMessageWaitsWhileAnEdgeReconnects(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		e, cut := startCuttableEdge(t)
+		receiveAlarms(t, e, "orders")
+		cut(true)
+		time.Sleep(time.Second)
+		receipts := postMessages(t, sender(t, e, "orders", nil), 3, 0)
+		time.Sleep(time.Minute)
+		cut(false)
+		wantReceiptsAccepted(t, receipts)
+	})
+}
+
+// A router without a lease may not know a queue. It must not tell a user who cannot create one that there is none.
+func TestG16UnknownQueueIsNotDeniedWithoutALease(t *testing.T) {
+	for _, where := range []string{"member", "edge"} {
+		simulateSubtest(t, where, func(t *testing.T) {
+			st, _ := storeAdmitting(admitDurable)
+			st.partitioned.Store(true)
+			withWorker := func(c *Config) { c.Guard, c.PlainWithoutTLS = guardWithWorker(t), true }
+			r := start(t, func(c *Config) {
+				withWorker(c)
+				c.Store = unknownQueueStore{st}
+			})[0]
+			if where == "edge" {
+				r = buildEdgeWith(t, "e", nil, withWorker, r)
+				runEdge(t, r)
+			}
+			job := goamqp.NewMessage([]byte("x"))
+			job.Properties = &goamqp.MessageProperties{To: new("jobs")}
+			job.Annotations = goamqp.Annotations{"x-opt-jms-dest": int8(0)} // a queue
+			receipt, err := senderAs(t, r, "worker", "c", "", nil).SendWithReceipt(background(t), job, nil)
 			if err != nil {
 				t.Fatal(err)
 			}
+			time.Sleep(time.Second)
+			st.partitioned.Store(false)
+			st.admit(admitDurable)
+			wantReceiptsAccepted(t, []goamqp.SendReceipt{receipt})
+		})
+	}
+}
+
+// unknownQueueStore has every queue, but can tell that only while it has a lease.
+type unknownQueueStore struct{ *fakeStore }
+
+func (s unknownQueueStore) AdmitQueue(store.QueueRequest) store.Admission {
+	if s.partitioned.Load() {
+		return store.Admission{Kind: store.Wait}
+	}
+	return store.Admission{Kind: store.Durable, Queue: true}
+}
+
+// guardWithWorker has the user worker, who may use every address but create no queue.
+func guardWithWorker(t *testing.T) *auth.Guard {
+	guard := guardWithUsers(t, "worker")
+	state := auth.NewState()
+	state.Roles["worker"] = &auth.Role{Send: []string{"#"}, Receive: []string{"#"}}
+	state.Users["worker"] = &auth.User{Password: guard.State().Users["worker"].Password, Roles: []string{"worker"}}
+	if err := guard.Update(state.Encode(), false); err != nil {
+		t.Fatal(err)
+	}
+	return guard
+}
+
+// The uplink has taken a message, but has had no credit to send it. A silent loss of the uplink has the same effect.
+func TestG16NewAddressIsNotRejectedOnceTheUplinkHasTakenItsMessage(t *testing.T) {
+	for _, outage := range []time.Duration{10 * time.Second, time.Minute} {
+		simulate(t, func(t *testing.T) {
+			st, _ := storeAdmitting(store.Admission{Kind: store.Wait})
+			e, cut := startCuttableEdgeOf(t, st, func(c *Config) { c.LinkCredit = 1 })
+			receipts := postMessages(t, sender(t, e, "orders", nil), 2, 0)[1:]
+			time.Sleep(time.Second)
 			cut(true)
-			time.Sleep(time.Second)
-			receipts := postMessages(t, sender(t, e, "orders", nil), 1, 0)
-			time.Sleep(time.Second)
-			other.Close(background(t))
+			st.admit(admitDurable)
 			time.Sleep(outage)
 			cut(false)
 

@@ -123,185 +123,200 @@ func flood(t *testing.T, s *goamqp.Sender, from, to int) (wait func()) {
 }
 
 func TestG09IdleSubscriberNeverBlocksAPublisher(t *testing.T) {
-	mostlyWaits(t)
-	n := startSmall(t, noPolicy, plain)
-	const prefetch, total = 5, 5 * smallCredit
-	var waits []func()
-	var receivers []*goamqp.Receiver
-	for _, p := range placements {
-		receivers = append(receivers, n.subscribe(t, p[1], p, prefetch))
-		eventually(t, "the subscriber has credit", func() bool { return linkOn(t, n[p[1]], p).Credit == prefetch })
-		waits = append(waits, flood(t, sender(t, n[p[0]], p, nil), 0, total))
-	}
-	for _, wait := range waits {
-		wait()
-	}
-	want := float64(len(placements) * (total - prefetch - smallBuffer))
-	eventually(t, "the excess is counted", func() bool { return n.dropped(t) == want })
-	for _, rcv := range receivers {
-		consume(t, rcv, 0, prefetch+smallBuffer)
-	}
+	simulate(t, func(t *testing.T) {
+		n := startSmall(t, noPolicy, plain)
+		const prefetch, total = 5, 5 * smallCredit
+		var waits []func()
+		var receivers []*goamqp.Receiver
+		for _, p := range placements {
+			receivers = append(receivers, n.subscribe(t, p[1], p, prefetch))
+			eventually(t, "the subscriber has credit", func() bool { return linkOn(t, n[p[1]], p).Credit == prefetch })
+			waits = append(waits, flood(t, sender(t, n[p[0]], p, nil), 0, total))
+		}
+		for _, wait := range waits {
+			wait()
+		}
+		want := float64(len(placements) * (total - prefetch - smallBuffer))
+		eventually(t, "the excess is counted", func() bool { return n.dropped(t) == want })
+		for _, rcv := range receivers {
+			consume(t, rcv, 0, prefetch+smallBuffer)
+		}
+	})
 }
 
 // The publisher's node may not know yet that the last subscriber at another node has closed.
 func TestG09ClosedSubscriberNeverFailsAPublisher(t *testing.T) {
-	a := start(t, plain, plain)[0]
-	a.fwd.Table.SetRemoteInterest("b", "news", 1)
-	reaches(t, a, "news", 1)
-	if state := send(t, sender(t, a, "news", nil), "x"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("the publisher got %T", state)
-	}
+	simulate(t, func(t *testing.T) {
+		a := start(t, plain, plain)[0]
+		a.fwd.Table.SetRemoteInterest("b", "news", 1)
+		reaches(t, a, "news", 1)
+		if state := send(t, sender(t, a, "news", nil), "x"); !is[*goamqp.StateAccepted](state) {
+			t.Errorf("the publisher got %T", state)
+		}
+	})
 }
 
 func TestG09FastestSubscriberLosesNothing(t *testing.T) {
-	const total = 10 * smallCredit
-	n := startSmall(t, noPolicy, neverIdle)
-	for _, p := range placements {
-		rcv, s := n.subscribe(t, p[1], p, 1), sender(t, n[p[0]], p, nil)
-		send(t, s, "0")
-		consume(t, rcv, 0, 1)
-		wait := flood(t, s, 1, total)
-		consume(t, rcv, 1, total)
-		wait()
-	}
-	if got := n.dropped(t); got != 0 {
-		t.Errorf("%v copies were dropped", got)
-	}
+	simulate(t, func(t *testing.T) {
+		const total = 10 * smallCredit
+		n := startSmall(t, noPolicy, neverIdle)
+		for _, p := range placements {
+			rcv, s := n.subscribe(t, p[1], p, 1), sender(t, n[p[0]], p, nil)
+			send(t, s, "0")
+			consume(t, rcv, 0, 1)
+			wait := flood(t, s, 1, total)
+			consume(t, rcv, 1, total)
+			wait()
+		}
+		if got := n.dropped(t); got != 0 {
+			t.Errorf("%v copies were dropped", got)
+		}
+	})
 }
 
 // A subscriber that counts as active but takes nothing does not stop a faster one, wherever the two are, and its buffer
 // stays bounded.
 func TestG09CreditFollowsTheFastestSubscriber(t *testing.T) {
-	n := startSmall(t, noPolicy, neverIdle)
-	const total = 10 * smallCredit
-	for _, p := range []string{"aaa", "aab", "aba", "abf", "afb", "eea", "eae"} { // publisher, fast, slow
-		slow, s := n.subscribe(t, p[2], p, 1), sender(t, n[p[0]], p, nil)
-		send(t, s, "0")
-		receive(t, slow)
-		fast := n.subscribe(t, p[1], p, 2*total)
-		eventually(t, "the fast subscriber has credit", func() bool {
-			links, _, _ := n[p[1]].Links(Filter{Address: p}, 0, LinkPosition{}, 10)
-			for _, l := range links {
-				if l.Credit == 2*total {
-					return true
+	simulate(t, func(t *testing.T) {
+		n := startSmall(t, noPolicy, neverIdle)
+		const total = 10 * smallCredit
+		for _, p := range []string{"aaa", "aab", "aba", "abf", "afb", "eea", "eae"} { // publisher, fast, slow
+			slow, s := n.subscribe(t, p[2], p, 1), sender(t, n[p[0]], p, nil)
+			send(t, s, "0")
+			receive(t, slow)
+			fast := n.subscribe(t, p[1], p, 2*total)
+			eventually(t, "the fast subscriber has credit", func() bool {
+				links, _, _ := n[p[1]].Links(Filter{Address: p}, 0, LinkPosition{}, 10)
+				for _, l := range links {
+					if l.Credit == 2*total {
+						return true
+					}
 				}
+				return false
+			})
+			before := n.dropped(t)
+			for i := 1; i < total; i++ {
+				send(t, s, strconv.Itoa(i))
+				consume(t, fast, i, i+1)
 			}
-			return false
-		})
-		before := n.dropped(t)
-		for i := 1; i < total; i++ {
-			send(t, s, strconv.Itoa(i))
-			consume(t, fast, i, i+1)
+			eventually(t, "the slow subscriber's excess is dropped: "+p, func() bool {
+				n[p[2]].fwd.Tick(time.Now())
+				return n.dropped(t)-before >= total-1-smallBuffer-smallCredit
+			})
 		}
-		eventually(t, "the slow subscriber's excess is dropped: "+p, func() bool {
-			n[p[2]].fwd.Tick(time.Now())
-			return n.dropped(t)-before >= total-1-smallBuffer-smallCredit
-		})
-	}
+	})
 }
 
 // A slow non-durable subscriber does not throttle a topic that stores its messages.
 func TestG15StoredTopicIsNotPaced(t *testing.T) {
-	n := startSmall(t, storeAll, neverIdle)
-	for _, p := range placements {
-		slow := n.subscribe(t, p[1], p, 1)
-		s := sender(t, n[p[0]], p, nil)
-		send(t, s, "0")
-		receive(t, slow)
-		flood(t, s, 1, 5*smallCredit)()
-	}
+	simulate(t, func(t *testing.T) {
+		n := startSmall(t, storeAll, neverIdle)
+		for _, p := range placements {
+			slow := n.subscribe(t, p[1], p, 1)
+			s := sender(t, n[p[0]], p, nil)
+			send(t, s, "0")
+			receive(t, slow)
+			flood(t, s, 1, 5*smallCredit)()
+		}
+	})
 }
 
 // A publisher that ignores outcomes cannot fill the node's memory with paced messages.
 func TestG07PacedBytesAreBounded(t *testing.T) {
-	r := start(t, func(c *Config) {
-		neverIdle(c)
-		c.SubscriberWindow = Window{Copies: 1000, Bytes: 64 << 10, Timeout: 10 * time.Second}
-	})[0]
-	rcv, s := receiver(t, r, "a", 1), sender(t, r, "a", nil)
-	send(t, s, "0")
-	first := receive(t, rcv)
-	const total = 8
-	for range total {
-		m := goamqp.NewMessage(make([]byte, 40<<10))
-		if err := s.Send(background(t), m, &goamqp.SendOptions{Settled: true}); err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			neverIdle(c)
+			c.SubscriberWindow = Window{Copies: 1000, Bytes: 64 << 10, Timeout: 10 * time.Second}
+		})[0]
+		rcv, s := receiver(t, r, "a", 1), sender(t, r, "a", nil)
+		send(t, s, "0")
+		first := receive(t, rcv)
+		const total = 8
+		for range total {
+			m := goamqp.NewMessage(make([]byte, 40<<10))
+			if err := s.Send(background(t), m, &goamqp.SendOptions{Settled: true}); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	session := anyPublisher(r).Link.Session()
-	eventually(t, "the session is throttled", session.Backpressured)
-	for m, i := first, 0; i < total; i++ {
-		if err := rcv.AcceptMessage(background(t), m); err != nil {
-			t.Fatal(err)
+		session := anyPublisher(r).Link.Session()
+		eventually(t, "the session is throttled", session.Backpressured)
+		for m, i := first, 0; i < total; i++ {
+			if err := rcv.AcceptMessage(background(t), m); err != nil {
+				t.Fatal(err)
+			}
+			m = receive(t, rcv)
 		}
-		m = receive(t, rcv)
-	}
-	eventually(t, "the session is open again", func() bool { return !session.Backpressured() })
+		eventually(t, "the session is open again", func() bool { return !session.Backpressured() })
+	})
 }
 
 // A responder with one anonymous link serves a client while another client's temporary queue is stalled.
 func TestG09StalledTemporaryQueueBlocksNoOtherReplies(t *testing.T) {
-	n := startSmall(t, noPolicy, plain)
-	const total = smallBuffer * tempQueueFactor
-	for _, p := range placements {
-		stalled, err := session(t, n[p[1]]).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
-		if err != nil {
-			t.Fatal(err)
-		}
-		healthy := temporaryReceiver(t, session(t, n[p[1]]))
-		eventually(t, "edge f is known", func() bool { return n['a'].fwd.Table.ParentOf("f") == "b" })
-		responder := sender(t, n[p[0]], "", nil)
-		for i := range total + smallCredit {
-			for _, address := range []string{stalled.Address(), healthy.Address()} {
-				receipt, err := responder.SendWithReceipt(background(t), to(address, strconv.Itoa(i)), nil)
-				if err != nil {
-					t.Fatal(err)
-				}
-				wantAllAccepted(t, []goamqp.SendReceipt{receipt})
+	simulate(t, func(t *testing.T) {
+		n := startSmall(t, noPolicy, plain)
+		const total = smallBuffer * tempQueueFactor
+		for _, p := range placements {
+			stalled, err := session(t, n[p[1]]).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
+			if err != nil {
+				t.Fatal(err)
 			}
-			consume(t, healthy, i, i+1)
+			healthy := temporaryReceiver(t, session(t, n[p[1]]))
+			eventually(t, "edge f is known", func() bool { return n['a'].fwd.Table.ParentOf("f") == "b" })
+			responder := sender(t, n[p[0]], "", nil)
+			for i := range total + smallCredit {
+				for _, address := range []string{stalled.Address(), healthy.Address()} {
+					receipt, err := responder.SendWithReceipt(background(t), to(address, strconv.Itoa(i)), nil)
+					if err != nil {
+						t.Fatal(err)
+					}
+					wantAllAccepted(t, []goamqp.SendReceipt{receipt})
+				}
+				consume(t, healthy, i, i+1)
+			}
+			if err := stalled.IssueCredit(1); err != nil {
+				t.Fatal(err)
+			}
+			consume(t, stalled, 0, 1)
 		}
-		if err := stalled.IssueCredit(1); err != nil {
-			t.Fatal(err)
+		if got, want := n.dropped(t), float64(len(placements)*smallCredit); got != want {
+			t.Errorf("%v replies were dropped, want %v", got, want)
 		}
-		consume(t, stalled, 0, 1)
-	}
-	if got, want := n.dropped(t), float64(len(placements)*smallCredit); got != want {
-		t.Errorf("%v replies were dropped, want %v", got, want)
-	}
+	})
 }
 
 // A temporary queue keeps messages before its first consumer attaches, and between consumers.
 func TestTemporaryQueueBuffersWithoutAConsumer(t *testing.T) {
-	routers := start(t, plain, plain)
-	ses := session(t, routers[0])
-	creator, err := ses.NewSender(background(t), "", &goamqp.SenderOptions{DynamicAddress: true}) // as Qpid JMS does
-	if err != nil {
-		t.Fatal(err)
-	}
-	flood(t, sender(t, routers[1], creator.Address(), nil), 0, 10)()
-	if _, err := ses.NewReceiver(background(t), creator.Address(), &goamqp.ReceiverOptions{MaxMessageSize: 1}); err != nil {
-		t.Fatal(err) // it can take none of the messages, and must not destroy them
-	}
-	for i := range 10 {
-		rcv, err := ses.NewReceiver(background(t), creator.Address(), &goamqp.ReceiverOptions{Credit: 3})
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		ses := session(t, routers[0])
+		creator, err := ses.NewSender(background(t), "", &goamqp.SenderOptions{DynamicAddress: true}) // as Qpid JMS does
 		if err != nil {
 			t.Fatal(err)
 		}
-		m := receive(t, rcv)
-		if text(m) != strconv.Itoa(i) || (i == 1 && (m.Header == nil || m.Header.DeliveryCount != 1)) {
-			t.Fatalf("consumer %d got message %s with header %+v", i, text(m), m.Header)
+		flood(t, sender(t, routers[1], creator.Address(), nil), 0, 10)()
+		if _, err := ses.NewReceiver(background(t), creator.Address(), &goamqp.ReceiverOptions{MaxMessageSize: 1}); err != nil {
+			t.Fatal(err) // it can take none of the messages, and must not destroy them
 		}
-		if i == 0 {
-			receive(t, rcv) // and never settles it
+		for i := range 10 {
+			rcv, err := ses.NewReceiver(background(t), creator.Address(), &goamqp.ReceiverOptions{Credit: 3})
+			if err != nil {
+				t.Fatal(err)
+			}
+			m := receive(t, rcv)
+			if text(m) != strconv.Itoa(i) || (i == 1 && (m.Header == nil || m.Header.DeliveryCount != 1)) {
+				t.Fatalf("consumer %d got message %s with header %+v", i, text(m), m.Header)
+			}
+			if i == 0 {
+				receive(t, rcv) // and never settles it
+			}
+			if err := rcv.AcceptMessage(background(t), m); err != nil {
+				t.Fatal(err)
+			}
+			if err := rcv.Close(background(t)); err != nil {
+				t.Fatal(err)
+			}
 		}
-		if err := rcv.AcceptMessage(background(t), m); err != nil {
-			t.Fatal(err)
-		}
-		if err := rcv.Close(background(t)); err != nil {
-			t.Fatal(err)
-		}
-	}
+	})
 }
 
 // 2.6.12: a delivery that its sender settles returns its credit, and the consumer is notified.
@@ -310,7 +325,7 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 		"balanced":   func() *fakeStore { return &fakeStore{distribution: map[string]store.Distribution{"a": store.Balanced}} },
 		"end-to-end": func() *fakeStore { return &fakeStore{endToEnd: true} },
 	} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			n := startSmall(t, st, plain)
 			for _, p := range placements {
 				consumer := dialRaw(t, n[p[1]], amqp.RoleReceiver, "a", 1000)
@@ -337,7 +352,7 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 		})
 	}
 	for name, admission := range map[string]store.AdmissionKind{"not yet stored": store.Durable, "withheld": store.Wait} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			s := newManualStore()
 			s.admission.Kind = admission
 			r := start(t, func(c *Config) { c.Store, c.LinkCredit = s, 1 })[0]
@@ -356,18 +371,20 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 
 // A presettled message returns its credit before the other router has answered. That does not mean that it has no receiver.
 func TestPresettledMessageForAnotherRouterIsNotUnrouted(t *testing.T) {
-	n := startSmall(t, noPolicy, plain)
-	for _, p := range placements {
-		rcv := n.subscribe(t, p[1], p, smallBuffer)
-		s := sender(t, n[p[0]], p, &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()})
-		for i := range smallBuffer {
-			if err := s.Send(background(t), goamqp.NewMessage([]byte(strconv.Itoa(i))), nil); err != nil {
-				t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		n := startSmall(t, noPolicy, plain)
+		for _, p := range placements {
+			rcv := n.subscribe(t, p[1], p, smallBuffer)
+			s := sender(t, n[p[0]], p, &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()})
+			for i := range smallBuffer {
+				if err := s.Send(background(t), goamqp.NewMessage([]byte(strconv.Itoa(i))), nil); err != nil {
+					t.Fatal(err)
+				}
+			}
+			consume(t, rcv, 0, smallBuffer)
+			if got := metric(t, n[p[0]], "unrouted_total"); got != 0 {
+				t.Fatalf("from %c to %c, %v messages count as unrouted", p[0], p[1], got)
 			}
 		}
-		consume(t, rcv, 0, smallBuffer)
-		if got := metric(t, n[p[0]], "unrouted_total"); got != 0 {
-			t.Fatalf("from %c to %c, %v messages count as unrouted", p[0], p[1], got)
-		}
-	}
+	})
 }

@@ -54,37 +54,41 @@ func (s *countingStore) CountPartitioned(string) bool {
 }
 
 func TestG01PartitionedTopicNeedsLiveSubscriber(t *testing.T) {
-	st := &countingStore{fakeStore: fakeStore{admission: store.Admission{Kind: store.Direct, Partitioned: true, Err: errTestNoQuorum}}}
-	a := start(t, func(c *Config) { c.Store = st })[0]
-	e := startEdge(t, "e", nil, a)
-	for _, at := range []*Router{a, e} {
-		address := "news." + at.cfg.Node
-		st.passed.Store(0)
-		s := sender(t, at, address, nil)
-		wantNoQuorum(t, send(t, s, "rejected"))
-		if n := st.passed.Load(); n != 0 {
-			t.Errorf("%s: %d rejected messages were counted as loss", address, n)
+	simulate(t, func(t *testing.T) {
+		st := &countingStore{fakeStore: fakeStore{admission: store.Admission{Kind: store.Direct, Partitioned: true, Err: errTestNoQuorum}}}
+		a := start(t, func(c *Config) { c.Store = st })[0]
+		e := startEdge(t, "e", nil, a)
+		for _, at := range []*Router{a, e} {
+			address := "news." + at.cfg.Node
+			st.passed.Store(0)
+			s := sender(t, at, address, nil)
+			wantNoQuorum(t, send(t, s, "rejected"))
+			if n := st.passed.Load(); n != 0 {
+				t.Errorf("%s: %d rejected messages were counted as loss", address, n)
+			}
+			r := receiver(t, at, address, 10)
+			reaches(t, a, address, 1)
+			wantDelivered(t, s, r, "accepted")
+			if n := st.passed.Load(); n != 1 {
+				t.Errorf("%s: %d messages were counted as loss, want 1", address, n)
+			}
 		}
-		r := receiver(t, at, address, 10)
-		reaches(t, a, address, 1)
-		wantDelivered(t, s, r, "accepted")
-		if n := st.passed.Load(); n != 1 {
-			t.Errorf("%s: %d messages were counted as loss, want 1", address, n)
-		}
-	}
+	})
 }
 
 func TestG01RejectedWithoutQuorumIsNotDelivered(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Durable, Partitioned: true, Err: errTestNoQuorum, Timeout: time.Nanosecond}}
-	st.rejectsInOutage = true
-	a := start(t, withStore(st))[0]
-	s, r := sender(t, a, "orders", nil), receiver(t, a, "orders", 10)
-	wantNoQuorum(t, send(t, s, "rejected"))
-	if n := st.len(); n != 0 {
-		t.Errorf("the store got %d rejected messages", n)
-	}
-	st.admit(store.Admission{})
-	wantDelivered(t, s, r, "accepted")
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{admission: store.Admission{Kind: store.Durable, Partitioned: true, Err: errTestNoQuorum, Timeout: time.Nanosecond}}
+		st.rejectsInOutage = true
+		a := start(t, withStore(st))[0]
+		s, r := sender(t, a, "orders", nil), receiver(t, a, "orders", 10)
+		wantNoQuorum(t, send(t, s, "rejected"))
+		if n := st.len(); n != 0 {
+			t.Errorf("the store got %d rejected messages", n)
+		}
+		st.admit(store.Admission{})
+		wantDelivered(t, s, r, "accepted")
+	})
 }
 
 // fakeEdgeState is an EdgeState in memory.
@@ -143,94 +147,101 @@ func (s *fakeEdgeState) Report() {
 }
 
 func TestG01EdgeRestartsDisconnected(t *testing.T) {
-	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue},
-		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
-	a := start(t, func(c *Config) { c.Store = st })[0]
-	build := func(state EdgeState) *Router {
-		e := buildEdge(t, "e", nil, a)
-		if err := e.SetEdgeState(state); err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue},
+			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+		a := start(t, func(c *Config) { c.Store = st })[0]
+		build := func(state EdgeState) *Router {
+			e := buildEdge(t, "e", nil, a)
+			if err := e.SetEdgeState(state); err != nil {
+				t.Fatal(err)
+			}
+			return e
 		}
-		return e
-	}
-	state := newFakeEdgeState()
-	e := build(state)
-	runEdge(t, e)
-	send(t, sender(t, e, "kept", nil), "x")
-	eventually(t, "the edge persists the durable address", func() bool { return state.Durable("kept") })
+		state := newFakeEdgeState()
+		e := build(state)
+		runEdge(t, e)
+		send(t, sender(t, e, "kept", nil), "x")
+		eventually(t, "the edge persists the durable address", func() bool { return state.Durable("kept") })
 
-	for _, c := range []struct {
-		state   EdgeState
-		address string
-		want    store.AdmissionKind
-	}{
-		{state, "kept", store.Wait},
-		{state, "jobs", store.Wait},
-		{state, "news", store.Direct},
-		{newFakeEdgeState(), "news", store.Wait},
-	} {
-		e := build(c.state)
-		e.cfg.Clients.Close()
-		e.uplink.Testing().UpdatePartition(time.Now().Add(edge.TestingDisconnectTimeout))
-		if got := e.store.Admit(c.address); got.Kind != c.want || got.Err == nil {
-			t.Errorf("%s (persisted: %t): got %+v, want kind %d", c.address, c.state == state, got, c.want)
+		for _, c := range []struct {
+			state   EdgeState
+			address string
+			want    store.AdmissionKind
+		}{
+			{state, "kept", store.Wait},
+			{state, "jobs", store.Wait},
+			{state, "news", store.Direct},
+			{newFakeEdgeState(), "news", store.Wait},
+		} {
+			e := build(c.state)
+			e.cfg.Clients.Close()
+			e.uplink.Testing().UpdatePartition(time.Now().Add(edge.TestingDisconnectTimeout))
+			if got := e.store.Admit(c.address); got.Kind != c.want || got.Err == nil {
+				t.Errorf("%s (persisted: %t): got %+v, want kind %d", c.address, c.state == state, got, c.want)
+			}
 		}
-	}
+	})
 }
 
 // An interior router that has lost its disk knows only its configured policies until it reaches the cluster.
 func TestG01EdgeKeepsPoliciesUnderPartitionedInterior(t *testing.T) {
-	st := &fakeStore{distribution: map[string]store.Distribution{"new": store.Queue}}
-	st.partitioned.Store(true)
-	e, state := buildEdge(t, "e", nil, start(t, withStore(st))[0]), newFakeEdgeState()
-	state.policies = (&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue}}).Policies()
-	if err := e.SetEdgeState(state); err != nil {
-		t.Fatal(err)
-	}
-	runEdge(t, e)
-	if e.store.Distribution("jobs") != store.Queue {
-		t.Error("the edge forgot a queue")
-	}
-	st.partitioned.Store(false)
-	eventually(t, "the edge gets the current policies", func() bool { return e.store.Distribution("new") == store.Queue })
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{distribution: map[string]store.Distribution{"new": store.Queue}}
+		st.partitioned.Store(true)
+		e, state := buildEdge(t, "e", nil, start(t, withStore(st))[0]), newFakeEdgeState()
+		state.policies = (&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue}}).Policies()
+		if err := e.SetEdgeState(state); err != nil {
+			t.Fatal(err)
+		}
+		runEdge(t, e)
+		if e.store.Distribution("jobs") != store.Queue {
+			t.Error("the edge forgot a queue")
+		}
+		st.partitioned.Store(false)
+		eventually(t, "the edge gets the current policies", func() bool { return e.store.Distribution("new") == store.Queue })
+	})
 }
 
 func TestUncommittedOutcomeEndsLinkInModeSecond(t *testing.T) {
-	st, sub := durableStore()
-	st.rejectsInOutage = true
-	r := start(t, func(c *Config) { c.Store, c.outageTimeout = st, time.Millisecond })[0]
-	w := dialDurable(t, r, amqp.ReceiverSecond, 10)
-	eventually(t, "the store has credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("x")})
-	next[*amqp.Transfer](w)
-	w.write(&amqp.Disposition{Role: amqp.RoleReceiver, State: amqp.Accepted{}})
-	if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondDetachForced {
-		t.Errorf("the link ended with %+v", d)
-	}
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		st.rejectsInOutage = true
+		r := start(t, func(c *Config) { c.Store, c.outageTimeout = st, time.Millisecond })[0]
+		w := dialDurable(t, r, amqp.ReceiverSecond, 10)
+		eventually(t, "the store has credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("x")})
+		next[*amqp.Transfer](w)
+		w.write(&amqp.Disposition{Role: amqp.RoleReceiver, State: amqp.Accepted{}})
+		if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondDetachForced {
+			t.Errorf("the link ended with %+v", d)
+		}
+	})
 }
 
 func TestG09AnycastKeepsWorkingOnADisconnectedEdge(t *testing.T) {
-	mostlyWaits(t)
-	a := start(t, withStore(&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced, "rpc": store.Closest}}))[0]
-	c := newCutter()
-	e := buildEdge(t, "e", c, a)
-	e.uplink.Testing().SetDisconnectTimeout(0)
-	runEdge(t, e)
-	jobs, before := sender(t, e, "jobs", nil), receiver(t, e, "jobs", 1)
-	c.set(e, a, true)
-	eventually(t, "the edge is disconnected", e.uplink.Testing().Disconnected)
-	for i := range 3 {
-		wantDelivered(t, jobs, before, fmt.Sprint(i))
-	}
-	during := receiver(t, e, "rpc", 1)
-	wantDelivered(t, sender(t, e, "rpc", nil), during, "local")
+	simulate(t, func(t *testing.T) {
+		a := start(t, withStore(&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced, "rpc": store.Closest}}))[0]
+		c := newCutter()
+		e := buildEdge(t, "e", c, a)
+		e.uplink.Testing().SetDisconnectTimeout(0)
+		runEdge(t, e)
+		jobs, before := sender(t, e, "jobs", nil), receiver(t, e, "jobs", 1)
+		c.set(e, a, true)
+		eventually(t, "the edge is disconnected", e.uplink.Testing().Disconnected)
+		for i := range 3 {
+			wantDelivered(t, jobs, before, fmt.Sprint(i))
+		}
+		during := receiver(t, e, "rpc", 1)
+		wantDelivered(t, sender(t, e, "rpc", nil), during, "local")
 
-	c.set(e, a, false)
-	reaches(t, a, "rpc", 1)
-	wantDelivered(t, sender(t, a, "rpc", nil), during, "remote")
-	reaches(t, a, "jobs", 1)
-	eventually(t, "the edge is connected", func() bool { return !e.uplink.Testing().Disconnected() })
-	wantDelivered(t, jobs, before, "after")
+		c.set(e, a, false)
+		reaches(t, a, "rpc", 1)
+		wantDelivered(t, sender(t, a, "rpc", nil), during, "remote")
+		reaches(t, a, "jobs", 1)
+		eventually(t, "the edge is connected", func() bool { return !e.uplink.Testing().Disconnected() })
+		wantDelivered(t, jobs, before, "after")
+	})
 }
 
 func (s *fakeEdgeState) OnChange(func()) {}

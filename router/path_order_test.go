@@ -13,7 +13,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // latency is an adjustable one-way delay, in nanoseconds.
@@ -64,7 +63,6 @@ func (l *latency) wrap(nc net.Conn) net.Conn {
 type throttle struct{ bytesPerMS int }
 
 func (x throttle) wrap(nc net.Conn) net.Conn {
-	_ = nc.(*net.TCPConn).SetReadBuffer(64 << 10)
 	near, far := net.Pipe()
 	for _, pipe := range [][2]net.Conn{{nc, far}, {far, nc}} {
 		go func() {
@@ -135,161 +133,165 @@ func sendAsync(s *goamqp.Sender, body string, settled bool) (err error) {
 
 // When a shorter route appears, the messages on the old route arrive first, and none is lost.
 func TestG03OrderIsKeptWhenAShorterRouteAppears(t *testing.T) {
-	a, d, join, slow := twoRoutes(t, time.Minute)
-	r := receiver(t, d, "news", 10_000)
-	reaches(t, a, "news", 1)
-	slow.Store(int64(100 * time.Millisecond))
-	stop, publishers := make(chan struct{}), sync.WaitGroup{}
-	sent := make([]int, 2)
-	for i, settled := range []bool{true, false} {
-		s := sender(t, a, "news", nil)
-		publishers.Go(func() {
-			for ; ; sent[i]++ {
-				select {
-				case <-stop:
-					return
-				default:
+	simulate(t, func(t *testing.T) {
+		a, d, join, slow := twoRoutes(t, time.Minute)
+		r := receiver(t, d, "news", 10_000)
+		reaches(t, a, "news", 1)
+		slow.Store(int64(100 * time.Millisecond))
+		stop, publishers := make(chan struct{}), sync.WaitGroup{}
+		sent := make([]int, 2)
+		for i, settled := range []bool{true, false} {
+			s := sender(t, a, "news", nil)
+			publishers.Go(func() {
+				for ; ; sent[i]++ {
+					select {
+					case <-stop:
+						return
+					default:
+					}
+					if err := sendAsync(s, fmt.Sprint(i, " ", sent[i]), settled); err != nil {
+						t.Error(err)
+					}
+					// A faster publisher would use up its credit, and the old route could be empty when the new one appears.
+					time.Sleep(time.Millisecond)
 				}
-				if err := sendAsync(s, fmt.Sprint(i, " ", sent[i]), settled); err != nil {
-					t.Error(err)
-				}
-				time.Sleep(100 * time.Microsecond)
+			})
+		}
+		next := make([]int, 2)
+		receiveNext := func() {
+			var i, n int
+			m := receive(t, r)
+			if _, err := fmt.Sscan(text(m), &i, &n); err != nil || n != next[i] {
+				t.Fatalf("got %q out of order, want %d", text(m), next[i])
 			}
-		})
-	}
-	next := make([]int, 2)
-	receiveNext := func() {
-		var i, n int
-		m := receive(t, r)
-		if _, err := fmt.Sscan(text(m), &i, &n); err != nil || n != next[i] {
-			t.Fatalf("got %q out of order, want %d", text(m), next[i])
+			next[i]++
+			if err := r.AcceptMessage(background(t), m); err != nil {
+				t.Fatal(err)
+			}
 		}
-		next[i]++
-		if err := r.AcceptMessage(background(t), m); err != nil {
-			t.Fatal(err)
+		const some = 500
+		for range some {
+			receiveNext()
 		}
-	}
-	const some = 500
-	for range some {
-		receiveNext()
-	}
-	joined := make(chan struct{})
-	go func() { defer close(joined); join() }()
-	for more := some; more > 0; {
-		receiveNext()
-		select {
-		case <-joined:
-			more--
-		default:
+		joined := make(chan struct{})
+		go func() { defer close(joined); join() }()
+		for more := some; more > 0; {
+			receiveNext()
+			select {
+			case <-joined:
+				more--
+			default:
+			}
 		}
-	}
-	close(stop)
-	publishers.Wait()
-	for next[0] < sent[0] || next[1] < sent[1] {
-		receiveNext()
-	}
+		close(stop)
+		publishers.Wait()
+		for next[0] < sent[0] || next[1] < sent[1] {
+			receiveNext()
+		}
+	})
 }
 
 // After a route change, messages queued on a slow route still arrive first, for as long as that route makes progress.
 // High-priority messages do not wait for them.
 func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
-	testenv.SoakOnly(t)
-	mostlyWaits(t)
-	a, d, join := twoRoutesWith(t, multicast.FlushTimeout, throttle{1000}.wrap)
-	normal, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)
-	reaches(t, a, "news", 1)
-	reaches(t, a, "alarms", 1)
-	s, alarms := sender(t, a, "news", nil), sender(t, a, "alarms", nil)
-	const before, after = 400, 50
-	big := make([]byte, 10_000)
-	for i := range before {
-		if err := sendAsync(s, fmt.Sprint(i, " ", string(big)), true); err != nil {
-			t.Fatal(err)
-		}
-	}
-	join()
-	for i := range after {
-		if err := sendAsync(s, fmt.Sprint(before+i, " "), true); err != nil {
-			t.Fatal(err)
-		}
-	}
-	m := goamqp.NewMessage([]byte("fire"))
-	m.Header = &goamqp.MessageHeader{Priority: 9}
-	if err := alarms.Send(background(t), m, &goamqp.SendOptions{Settled: true}); err != nil {
-		t.Fatal(err)
-	}
-	receive(t, urgent)
-	early := true
-	for i := range before + after {
-		m := normal.Prefetched()
-		if m == nil {
-			if early && i > before/2 {
-				t.Errorf("%d normal messages arrived before the alarm", i)
+	simulate(t, func(t *testing.T) {
+		a, d, join := twoRoutesWith(t, multicast.FlushTimeout, throttle{1000}.wrap)
+		normal, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)
+		reaches(t, a, "news", 1)
+		reaches(t, a, "alarms", 1)
+		s, alarms := sender(t, a, "news", nil), sender(t, a, "alarms", nil)
+		const before, after = 400, 50
+		big := make([]byte, 10_000)
+		for i := range before {
+			if err := sendAsync(s, fmt.Sprint(i, " ", string(big)), true); err != nil {
+				t.Fatal(err)
 			}
-			m, early = receive(t, normal), false
 		}
-		var n int
-		if _, err := fmt.Sscan(text(m), &n); err != nil || n != i {
-			t.Fatalf("got message %d, want %d", n, i)
+		join()
+		for i := range after {
+			if err := sendAsync(s, fmt.Sprint(before+i, " "), true); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	if n := metric(t, d, "dropped_total", "late"); n != 0 {
-		t.Errorf("%v copies were dropped as late", n)
-	}
+		m := goamqp.NewMessage([]byte("fire"))
+		m.Header = &goamqp.MessageHeader{Priority: 9}
+		if err := alarms.Send(background(t), m, &goamqp.SendOptions{Settled: true}); err != nil {
+			t.Fatal(err)
+		}
+		receive(t, urgent)
+		early := true
+		for i := range before + after {
+			m := normal.Prefetched()
+			if m == nil {
+				if early && i > before/2 {
+					t.Errorf("%d normal messages arrived before the alarm", i)
+				}
+				m, early = receive(t, normal), false
+			}
+			var n int
+			if _, err := fmt.Sscan(text(m), &n); err != nil || n != i {
+				t.Fatalf("got message %d, want %d", n, i)
+			}
+		}
+		if n := metric(t, d, "dropped_total", "late"); n != 0 {
+			t.Errorf("%v copies were dropped as late", n)
+		}
+	})
 }
 
 // If the old route makes no progress, the new one takes over after the flush timeout. Messages that arrive on the old
 // route afterwards are dropped.
 func TestG03OldRouteTimesOut(t *testing.T) {
-	mostlyWaits(t)
-	a, d, join, slow := twoRoutes(t, 100*time.Millisecond)
-	r := receiver(t, d, "news", 10_000)
-	reaches(t, a, "news", 1)
-	s := sender(t, a, "news", nil)
-	slow.Store(int64(500 * time.Millisecond))
-	old, joined := routedConn(a, "c"), make(chan struct{})
-	go func() {
-		defer close(joined)
-		eventually(t, "a message is on the old route", old.TestingBusy)
-		join()
-	}()
-	var receipts []goamqp.SendReceipt
-	for more := true; more; time.Sleep(20 * time.Millisecond) {
-		select {
-		case <-joined:
-			more = false
-		default:
+	simulate(t, func(t *testing.T) {
+		a, d, join, slow := twoRoutes(t, 100*time.Millisecond)
+		r := receiver(t, d, "news", 10_000)
+		reaches(t, a, "news", 1)
+		s := sender(t, a, "news", nil)
+		slow.Store(int64(500 * time.Millisecond))
+		old, joined := routedConn(a, "c"), make(chan struct{})
+		go func() {
+			defer close(joined)
+			eventually(t, "a message is on the old route", old.TestingBusy)
+			join()
+		}()
+		var receipts []goamqp.SendReceipt
+		for more := true; more; time.Sleep(20 * time.Millisecond) {
+			select {
+			case <-joined:
+				more = false
+			default:
+			}
+			receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage(fmt.Append(nil, len(receipts))), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			receipts = append(receipts, receipt)
 		}
-		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage(fmt.Append(nil, len(receipts))), nil)
-		if err != nil {
-			t.Fatal(err)
+		received := map[int]bool{}
+		for last := -1; last < len(receipts)-1; {
+			m := receive(t, r)
+			n, err := strconv.Atoi(text(m))
+			if err != nil || n <= last {
+				t.Fatalf("%q arrived out of order, after %d", text(m), last)
+			}
+			last, received[n] = n, true
+			if err := r.AcceptMessage(background(t), m); err != nil {
+				t.Fatal(err)
+			}
 		}
-		receipts = append(receipts, receipt)
-	}
-	received := map[int]bool{}
-	for last := -1; last < len(receipts)-1; {
-		m := receive(t, r)
-		n, err := strconv.Atoi(text(m))
-		if err != nil || n <= last {
-			t.Fatalf("%q arrived out of order, after %d", text(m), last)
+		stop := acceptInBackground(t, r)
+		for i, receipt := range receipts {
+			state, err := receipt.Wait(background(t))
+			if err != nil || is[*goamqp.StateAccepted](state) != received[i] {
+				t.Errorf("message %d: received %t, but its outcome is %T, %v", i, received[i], state, err)
+				break
+			}
 		}
-		last, received[n] = n, true
-		if err := r.AcceptMessage(background(t), m); err != nil {
-			t.Fatal(err)
+		if late := stop(); len(late) > 0 {
+			t.Fatalf("%q arrived out of order, after the last message", late)
 		}
-	}
-	stop := acceptInBackground(t, r)
-	for i, receipt := range receipts {
-		state, err := receipt.Wait(background(t))
-		if err != nil || is[*goamqp.StateAccepted](state) != received[i] {
-			t.Errorf("message %d: received %t, but its outcome is %T, %v", i, received[i], state, err)
-			break
+		if n := metric(t, d, "dropped_total", "late"); n == 0 || int(n) != len(receipts)-len(received) {
+			t.Errorf("%v copies were dropped as late, want the %d that were not received", n, len(receipts)-len(received))
 		}
-	}
-	if late := stop(); len(late) > 0 {
-		t.Fatalf("%q arrived out of order, after the last message", late)
-	}
-	if n := metric(t, d, "dropped_total", "late"); n == 0 || int(n) != len(receipts)-len(received) {
-		t.Errorf("%v copies were dropped as late, want the %d that were not received", n, len(receipts)-len(received))
-	}
+	})
 }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"net"
 	"testing"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -45,7 +44,7 @@ func pipelineTransfers(t *testing.T, r *Router, sasl, settled bool, address stri
 	for _, p := range last {
 		b = amqp.AppendFrame(b, 0, p)
 	}
-	nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
+	nc, err := dialPort(t, r.cfg.Clients)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,6 +56,7 @@ func pipelineTransfers(t *testing.T, r *Router, sasl, settled bool, address stri
 }
 
 func TestPipelinedMessagesAreStored(t *testing.T) {
+	// Not simulated: with TCP, the first write to a closed socket still succeeds.
 	st := storingAll()
 	r := start(t, withStore(st))[0]
 	want := 0
@@ -80,123 +80,133 @@ func TestPipelinedMessagesAreStored(t *testing.T) {
 
 // The first messages to a queue are withheld while the queue is created, and the close arrives meanwhile.
 func TestPipelinedUnsettledMessagesOutliveTheirLink(t *testing.T) {
-	st := storingAll()
-	st.admission.Kind = store.Wait
-	r := start(t, withStore(st))[0]
-	next[*amqp.Close](pipelineTransfers(t, r, false, false, "a", 5, &amqp.Close{}))
-	st.admit(store.Admission{Kind: store.Durable})
-	eventually(t, "the messages are stored", func() bool { return st.len() == 5 })
+	simulate(t, func(t *testing.T) {
+		st := storingAll()
+		st.admission.Kind = store.Wait
+		r := start(t, withStore(st))[0]
+		next[*amqp.Close](pipelineTransfers(t, r, false, false, "a", 5, &amqp.Close{}))
+		st.admit(store.Admission{Kind: store.Durable})
+		eventually(t, "the messages are stored", func() bool { return st.len() == 5 })
+	})
 }
 
 // A pipelining client must not see a clean close when its messages were discarded.
 func TestG11PipelinedFailureIsReported(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait}} // never returns credit
-	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 2 })[0]
-	for address, want := range map[string]amqp.Symbol{"$reserved": amqp.ErrCondNotFound, "a": amqp.ErrCondTransferLimitExceeded} {
-		w := pipeline(t, r, false, address, 3, &amqp.End{}, &amqp.Close{})
-		var got *amqp.Error
-		for closed := false; !closed && got == nil; {
-			switch p, _ := next[amqp.Performative](w); p := p.(type) {
-			case *amqp.Detach:
-				got = p.Error
-			case *amqp.End:
-				got = p.Error
-			case *amqp.Close:
-				got, closed = p.Error, true
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{admission: store.Admission{Kind: store.Wait}} // never returns credit
+		r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 2 })[0]
+		for address, want := range map[string]amqp.Symbol{"$reserved": amqp.ErrCondNotFound, "a": amqp.ErrCondTransferLimitExceeded} {
+			w := pipeline(t, r, false, address, 3, &amqp.End{}, &amqp.Close{})
+			var got *amqp.Error
+			for closed := false; !closed && got == nil; {
+				switch p, _ := next[amqp.Performative](w); p := p.(type) {
+				case *amqp.Detach:
+					got = p.Error
+				case *amqp.End:
+					got = p.Error
+				case *amqp.Close:
+					got, closed = p.Error, true
+				}
+			}
+			if got == nil || got.Condition != want {
+				t.Errorf("address %s: got error %v, want %s", address, got, want)
 			}
 		}
-		if got == nil || got.Condition != want {
-			t.Errorf("address %s: got error %v, want %s", address, got, want)
-		}
-	}
-	st.admit(store.Admission{})
-	eventually(t, "the withheld messages are released", func() bool { return r.fwd.Publishers.BlockedRoutes() == 0 })
+		st.admit(store.Admission{})
+		eventually(t, "the withheld messages are released", func() bool { return r.fwd.Publishers.BlockedRoutes() == 0 })
+	})
 }
 
 // Qpid JMS stalls when the session window closes in the middle of a message, so its window never closes. It then writes a
 // whole message before the flow that lets its own consumer receive that message, and the router must read up to that flow.
 func TestQpidJMSWritesLargeMessagesAtOnce(t *testing.T) {
-	r := start(t, plain)[0]
-	nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer nc.Close()
-	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
-		t.Fatal(err)
-	}
-	w := newRawConn(t, nc)
-	w.write(&amqp.Open{ContainerID: "jms", MaxFrameSize: 1 << 20, Properties: map[amqp.Symbol]any{"product": "QpidJMS"}})
-	w.write(&amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1 << 30, HandleMax: 1})
-	if begin, _ := next[*amqp.Begin](w); begin.IncomingWindow < 1<<30 {
-		t.Fatalf("incoming-window is %d", begin.IncomingWindow)
-	}
-	w.write(&amqp.Attach{Name: "in", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a"}, Target: &amqp.Target{}})
-	w.write(&amqp.Flow{IncomingWindow: 1, Handle: amqp.Some(uint32(1)), LinkCredit: amqp.Some(uint32(1))})
-	w.write(&amqp.Attach{Name: "out", Role: amqp.RoleSender, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{},
-		Target: &amqp.Target{Address: "a"}, InitialDeliveryCount: amqp.Some(uint32(0))})
-	w.awaitCredit()
-	message := large(16 << 20)
-	w.part(w.sendAllBut(message, frameBytes), false)
-	w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(1)), IncomingWindow: 1 << 20})
-	var got []byte
-	for more := true; more; {
-		transfer, payload := next[*amqp.Transfer](w)
-		got, more = append(got, payload...), transfer.More && !transfer.Aborted
-	}
-	if !bytes.Equal(got, message) {
-		t.Errorf("received %d bytes of %d", len(got), len(message))
-	}
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		nc, err := dialPort(t, r.cfg.Clients)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer nc.Close()
+		if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
+			t.Fatal(err)
+		}
+		w := newRawConn(t, nc)
+		w.write(&amqp.Open{ContainerID: "jms", MaxFrameSize: 1 << 20, Properties: map[amqp.Symbol]any{"product": "QpidJMS"}})
+		w.write(&amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1 << 30, HandleMax: 1})
+		if begin, _ := next[*amqp.Begin](w); begin.IncomingWindow < 1<<30 {
+			t.Fatalf("incoming-window is %d", begin.IncomingWindow)
+		}
+		w.write(&amqp.Attach{Name: "in", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a"}, Target: &amqp.Target{}})
+		w.write(&amqp.Flow{IncomingWindow: 1, Handle: amqp.Some(uint32(1)), LinkCredit: amqp.Some(uint32(1))})
+		w.write(&amqp.Attach{Name: "out", Role: amqp.RoleSender, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{},
+			Target: &amqp.Target{Address: "a"}, InitialDeliveryCount: amqp.Some(uint32(0))})
+		w.awaitCredit()
+		message := large(16 << 20)
+		w.part(w.sendAllBut(message, frameBytes), false)
+		w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(1)), IncomingWindow: 1 << 20})
+		var got []byte
+		for more := true; more; {
+			transfer, payload := next[*amqp.Transfer](w)
+			got, more = append(got, payload...), transfer.More && !transfer.Aborted
+		}
+		if !bytes.Equal(got, message) {
+			t.Errorf("received %d bytes of %d", len(got), len(message))
+		}
+	})
 }
 
 func TestReservedAnnotationsAreRemoved(t *testing.T) {
-	st := storingAll()
-	routers := start(t, withStore(st), plain)
-	receivers := []*goamqp.Receiver{receiver(t, routers[0], "a", 10), receiver(t, routers[1], "a", 10)}
-	reaches(t, routers[0], "a", 2)
-	s := sender(t, routers[0], "a", nil)
-	for i, size := range []int{1, 3 << 20} { // the second one is streamed
-		if size > delivery.MaxInline {
-			st.admit(store.Admission{})
-		}
-		m := goamqp.NewMessage(make([]byte, size))
-		m.Annotations = goamqp.Annotations{string(annotationGap): "forged", "x-opt-posthouse-dead-letter": "forged", "x-opt-mine": "stays"}
-		if _, err := s.SendWithReceipt(background(t), m, nil); err != nil {
-			t.Fatal(err)
-		}
-		for _, rcv := range receivers {
-			got := receive(t, rcv)
-			if len(got.Annotations) != 1 || got.Annotations["x-opt-mine"] != "stays" || len(got.GetData()) != size {
-				t.Errorf("message %d: annotations %v, %d bytes", i, got.Annotations, len(got.GetData()))
+	simulate(t, func(t *testing.T) {
+		st := storingAll()
+		routers := start(t, withStore(st), plain)
+		receivers := []*goamqp.Receiver{receiver(t, routers[0], "a", 10), receiver(t, routers[1], "a", 10)}
+		reaches(t, routers[0], "a", 2)
+		s := sender(t, routers[0], "a", nil)
+		for i, size := range []int{1, 3 << 20} { // the second one is streamed
+			if size > delivery.MaxInline {
+				st.admit(store.Admission{})
+			}
+			m := goamqp.NewMessage(make([]byte, size))
+			m.Annotations = goamqp.Annotations{string(annotationGap): "forged", "x-opt-posthouse-dead-letter": "forged", "x-opt-mine": "stays"}
+			if _, err := s.SendWithReceipt(background(t), m, nil); err != nil {
+				t.Fatal(err)
+			}
+			for _, rcv := range receivers {
+				got := receive(t, rcv)
+				if len(got.Annotations) != 1 || got.Annotations["x-opt-mine"] != "stays" || len(got.GetData()) != size {
+					t.Errorf("message %d: annotations %v, %d bytes", i, got.Annotations, len(got.GetData()))
+				}
 			}
 		}
-	}
-	eventually(t, "the first message is stored", func() bool { return st.len() == 1 })
-	if stored := st.published[0].Payload; bytes.Contains(stored, []byte("forged")) || !bytes.Contains(stored, []byte("stays")) {
-		t.Errorf("stored as %q", stored)
-	}
+		eventually(t, "the first message is stored", func() bool { return st.len() == 1 })
+		if stored := st.published[0].Payload; bytes.Contains(stored, []byte("forged")) || !bytes.Contains(stored, []byte("stays")) {
+			t.Errorf("stored as %q", stored)
+		}
 
-	m := goamqp.NewMessage([]byte("x"))
-	m.Format, m.Annotations = 0x80013700, goamqp.Annotations{string(annotationGap): "forged"}
-	var refused *goamqp.Error
-	if err := s.Send(background(t), m, nil); !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotAllowed {
-		t.Errorf("a forged annotation in another message format: %v", err)
-	}
+		m := goamqp.NewMessage([]byte("x"))
+		m.Format, m.Annotations = 0x80013700, goamqp.Annotations{string(annotationGap): "forged"}
+		var refused *goamqp.Error
+		if err := s.Send(background(t), m, nil); !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotAllowed {
+			t.Errorf("a forged annotation in another message format: %v", err)
+		}
+	})
 }
 
 // A temporary queue rebuilds the head of a message that its consumer returns.
 func TestReservedAnnotationsStayRemovedOnRedelivery(t *testing.T) {
-	r := start(t, plain)[0]
-	rcv := temporaryReceiver(t, session(t, r))
-	m := goamqp.NewMessage([]byte("x"))
-	m.Annotations = goamqp.Annotations{string(annotationGap): "forged"}
-	if err := sender(t, r, rcv.Address(), nil).Send(background(t), m, nil); err != nil {
-		t.Fatal(err)
-	}
-	if err := rcv.ModifyMessage(background(t), receive(t, rcv), &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
-		t.Fatal(err)
-	}
-	if m := receive(t, rcv); m.Header == nil || m.Header.DeliveryCount != 1 || len(m.Annotations) != 0 {
-		t.Errorf("redelivered with header %+v and annotations %v", m.Header, m.Annotations)
-	}
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		rcv := temporaryReceiver(t, session(t, r))
+		m := goamqp.NewMessage([]byte("x"))
+		m.Annotations = goamqp.Annotations{string(annotationGap): "forged"}
+		if err := sender(t, r, rcv.Address(), nil).Send(background(t), m, nil); err != nil {
+			t.Fatal(err)
+		}
+		if err := rcv.ModifyMessage(background(t), receive(t, rcv), &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
+			t.Fatal(err)
+		}
+		if m := receive(t, rcv); m.Header == nil || m.Header.DeliveryCount != 1 || len(m.Annotations) != 0 {
+			t.Errorf("redelivered with header %+v and annotations %v", m.Header, m.Annotations)
+		}
+	})
 }

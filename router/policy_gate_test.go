@@ -64,14 +64,15 @@ func TestClientsWaitForTheFirstPolicy(t *testing.T) {
 
 // A node that cannot reach its cluster serves clients after all. Those that turn out to use a queue keep their links.
 func TestG09ClientsAreServedWithoutTheFirstPolicy(t *testing.T) {
-	mostlyWaits(t)
-	st := newStartingStore()
-	r := start(t, func(c *Config) { c.Store, c.TimeScale = st, 100 })[0]
-	worker := receiver(t, r, "jobs", 10)
-	st.receivePolicy()
-	st.sub.hasCredit(t, "10")
-	st.sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("job")})
-	receive(t, worker)
+	simulate(t, func(t *testing.T) {
+		st := newStartingStore()
+		r := start(t, func(c *Config) { c.Store, c.TimeScale = st, 100 })[0]
+		worker := receiver(t, r, "jobs", 10)
+		st.receivePolicy()
+		st.sub.hasCredit(t, "10")
+		st.sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("job")})
+		receive(t, worker)
+	})
 }
 
 func TestEdgeClientsWaitForTheFirstPolicy(t *testing.T) {

@@ -10,29 +10,31 @@ import (
 )
 
 func TestQuorumWatchEndsAndIsRefusedWithoutAQuorum(t *testing.T) {
-	store := &fakeStore{}
-	r := start(t, func(c *Config) { c.Store = store })[0]
-	ctx, client := background(t), session(t, r)
+	simulate(t, func(t *testing.T) {
+		store := &fakeStore{}
+		r := start(t, func(c *Config) { c.Store = store })[0]
+		ctx, client := background(t), session(t, r)
 
-	watch, err := client.NewReceiver(ctx, quorumAddress, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	store.partitioned.Store(true)
-	_, err = watch.Receive(ctx, nil)
-	wantReason(t, "an attached link", err, "no-quorum")
-	_, err = client.NewReceiver(ctx, quorumAddress, nil)
-	wantReason(t, "a new link", err, "no-quorum")
+		watch, err := client.NewReceiver(ctx, quorumAddress, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		store.partitioned.Store(true)
+		_, err = watch.Receive(ctx, nil)
+		wantReason(t, "an attached link", err, "no-quorum")
+		_, err = client.NewReceiver(ctx, quorumAddress, nil)
+		wantReason(t, "a new link", err, "no-quorum")
 
-	store.partitioned.Store(false)
-	watch, err = client.NewReceiver(ctx, quorumAddress, nil)
-	if err != nil {
-		t.Fatalf("on the same connection, after the partition: %v", err)
-	}
-	if err := watch.Close(ctx); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the router forgets the links", func() bool { return len(r.quorum.links.List()) == 0 })
+		store.partitioned.Store(false)
+		watch, err = client.NewReceiver(ctx, quorumAddress, nil)
+		if err != nil {
+			t.Fatalf("on the same connection, after the partition: %v", err)
+		}
+		if err := watch.Close(ctx); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the router forgets the links", func() bool { return len(r.quorum.links.List()) == 0 })
+	})
 }
 
 func TestG12QuorumWatchReportsADrain(t *testing.T) {

@@ -20,7 +20,11 @@ func dialClient(t *testing.T, r *Router) *endpointtest.Client {
 // dialEndpoint is like dialClient, for any listener.
 func dialEndpoint(t *testing.T, to net.Addr, cfg endpoint.Config) *endpointtest.Client {
 	t.Helper()
-	c, err := endpointtest.Dial(background(t), to.String(), cfg)
+	nc, err := dialListener(background(t), to.String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	c, err := endpointtest.New(background(t), nc, cfg)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -18,49 +18,49 @@ func to(address, body string) *goamqp.Message {
 
 // An anonymous link routes each message by its "to" property, in order, to local and remote receivers.
 func TestRelayRoutesEachMessageByItsAddressInOrder(t *testing.T) {
-	routers := start(t, plain, plain)
-	const addresses, each = 3, 100
-	for i := range addresses {
-		name := fmt.Sprint("news.", i)
-		reached := 0
-		for _, r := range routers {
-			rcv := receiver(t, r, name, 10)
-			defer func() {
-				for n := range each {
-					m, err := rcv.Receive(background(t), nil)
-					if err != nil {
-						t.Fatal(err)
-					}
-					if got := string(m.GetData()); got != fmt.Sprint(name, " ", n) {
-						t.Fatalf("%s at %s: got %q, want message %d", name, r.cfg.Node, got, n)
-					}
-					if err := rcv.AcceptMessage(background(t), m); err != nil {
-						t.Fatal(err)
-					}
-				}
-			}()
-			reached++
-		}
-		for _, r := range routers {
-			reaches(t, r, name, reached)
-		}
-	}
-	s := sender(t, routers[0], "", nil)
-	for n := range each {
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		const addresses, each = 3, 100
 		for i := range addresses {
 			name := fmt.Sprint("news.", i)
-			if _, err := s.SendWithReceipt(background(t), to(name, fmt.Sprint(name, " ", n)), nil); err != nil {
-				t.Fatal(err)
+			reached := 0
+			for _, r := range routers {
+				rcv := receiver(t, r, name, 10)
+				defer func() {
+					for n := range each {
+						m, err := rcv.Receive(background(t), nil)
+						if err != nil {
+							t.Fatal(err)
+						}
+						if got := string(m.GetData()); got != fmt.Sprint(name, " ", n) {
+							t.Fatalf("%s at %s: got %q, want message %d", name, r.cfg.Node, got, n)
+						}
+						if err := rcv.AcceptMessage(background(t), m); err != nil {
+							t.Fatal(err)
+						}
+					}
+				}()
+				reached++
+			}
+			for _, r := range routers {
+				reaches(t, r, name, reached)
 			}
 		}
-	}
+		s := sender(t, routers[0], "", nil)
+		for n := range each {
+			for i := range addresses {
+				name := fmt.Sprint("news.", i)
+				if _, err := s.SendWithReceipt(background(t), to(name, fmt.Sprint(name, " ", n)), nil); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+	})
 }
 
 // A relayed message with an invalid address is rejected with the error that an attach would get. If it is presettled,
 // the link is detached instead.
 func TestRelayRefusesInvalidAddresses(t *testing.T) {
-	r := start(t, plain)[0]
-	acceptAll(t, receiver(t, r, "news", 10))
 	for name, test := range map[string]struct {
 		m    *goamqp.Message
 		want goamqp.ErrCond
@@ -73,7 +73,9 @@ func TestRelayRefusesInvalidAddresses(t *testing.T) {
 		"temporary prefix alone":    {to("_temp/", "x"), ""},
 		"valid address":             {to("news", "x"), ""},
 	} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
+			r := start(t, plain)[0]
+			acceptAll(t, receiver(t, r, "news", 10))
 			s := sender(t, r, "", nil)
 			err := s.Send(background(t), test.m, nil)
 			var e *goamqp.Error
@@ -98,70 +100,71 @@ func TestRelayRefusesInvalidAddresses(t *testing.T) {
 
 // An address whose consumer settles nothing takes only a quarter of the link's window from the other addresses.
 func TestRelayIsNotBlockedByOneAddress(t *testing.T) {
-	mostlyWaits(t)
-	r := start(t, func(c *Config) { endToEnd(c); c.LinkCredit = 20 })[0]
-	stuck := receiver(t, r, "stuck", 1000)
-	acceptAll(t, receiver(t, r, "news", 1000))
-	s := sender(t, r, "", nil)
-	var unsettled, refused atomic.Int64
-	wait := func(receipt goamqp.SendReceipt) {
-		state, err := receipt.Wait(t.Context())
-		if _, released := state.(*goamqp.StateReleased); err == nil && released {
-			refused.Add(1)
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) { endToEnd(c); c.LinkCredit = 20 })[0]
+		stuck := receiver(t, r, "stuck", 1000)
+		acceptAll(t, receiver(t, r, "news", 1000))
+		s := sender(t, r, "", nil)
+		var unsettled, refused atomic.Int64
+		wait := func(receipt goamqp.SendReceipt) {
+			state, err := receipt.Wait(t.Context())
+			if _, released := state.(*goamqp.StateReleased); err == nil && released {
+				refused.Add(1)
+			}
+			unsettled.Add(-1)
 		}
-		unsettled.Add(-1)
-	}
-	for range 20 { // all the link's credit
-		receipt, err := s.SendWithReceipt(background(t), to("stuck", "x"), nil)
-		if err != nil {
-			t.Fatal(err)
+		for range 20 { // all the link's credit
+			receipt, err := s.SendWithReceipt(background(t), to("stuck", "x"), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			unsettled.Add(1)
+			go wait(receipt)
 		}
-		unsettled.Add(1)
-		go wait(receipt)
-	}
-	began := time.Now()
-	for range 100 {
-		if err := s.Send(background(t), to("news", "y"), nil); err != nil {
-			t.Fatal(err)
+		began := time.Now()
+		for range 100 {
+			if err := s.Send(background(t), to("news", "y"), nil); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	if time.Since(began) < stuckTimeout/2 {
-		t.Error("the other address was never blocked, so the test is ineffective")
-	}
-	if unsettled.Load() != 20 || refused.Load() != 0 {
-		t.Errorf("of 20 messages %d are unsettled and %d released, want 20 and 0", unsettled.Load(), refused.Load())
-	}
-	for range 3 {
-		receipt, err := s.SendWithReceipt(background(t), to("stuck", "x"), nil)
-		if err != nil {
-			t.Fatal(err)
+		if time.Since(began) < stuckTimeout/2 {
+			t.Error("the other address was never blocked, so the test is ineffective")
 		}
-		if state, err := receipt.Wait(background(t)); err != nil || state == nil {
-			t.Fatal(err)
-		} else if _, ok := state.(*goamqp.StateReleased); !ok {
-			t.Errorf("got %T for a further message, want released", state)
+		if unsettled.Load() != 20 || refused.Load() != 0 {
+			t.Errorf("of 20 messages %d are unsettled and %d released, want 20 and 0", unsettled.Load(), refused.Load())
 		}
-	}
-	// Once the consumer settles its messages, the address accepts new ones.
-	for range 20 {
-		m, err := stuck.Receive(background(t), nil)
-		if err != nil {
-			t.Fatal(err)
+		for range 3 {
+			receipt, err := s.SendWithReceipt(background(t), to("stuck", "x"), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if state, err := receipt.Wait(background(t)); err != nil || state == nil {
+				t.Fatal(err)
+			} else if _, ok := state.(*goamqp.StateReleased); !ok {
+				t.Errorf("got %T for a further message, want released", state)
+			}
 		}
-		if err := stuck.AcceptMessage(background(t), m); err != nil {
-			t.Fatal(err)
+		// Once the consumer settles its messages, the address accepts new ones.
+		for range 20 {
+			m, err := stuck.Receive(background(t), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := stuck.AcceptMessage(background(t), m); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	eventually(t, "all messages are settled", func() bool { return unsettled.Load() == 0 })
-	acceptAll(t, stuck)
-	for range 100 {
-		if err := s.Send(background(t), to("stuck", "z"), nil); err != nil {
-			t.Fatal(err)
+		eventually(t, "all messages are settled", func() bool { return unsettled.Load() == 0 })
+		acceptAll(t, stuck)
+		for range 100 {
+			if err := s.Send(background(t), to("stuck", "z"), nil); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	if refused.Load() != 0 {
-		t.Errorf("%d of the first 20 messages were released", refused.Load())
-	}
-	p := anyPublisher(r)
-	eventually(t, "the publisher has its full credit", func() bool { return p.Link.Credit() == 20 })
+		if refused.Load() != 0 {
+			t.Errorf("%d of the first 20 messages were released", refused.Load())
+		}
+		p := anyPublisher(r)
+		eventually(t, "the publisher has its full credit", func() bool { return p.Link.Credit() == 20 })
+	})
 }

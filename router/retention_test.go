@@ -95,7 +95,7 @@ func TestG15MessagesKeepNothingUncharged(t *testing.T) {
 func TestG15AnycastBacklogHoldsBackOnlyItsLink(t *testing.T) {
 	const memory, size, total = 16 << 20, 120_000, 160
 	for _, where := range []string{"interior", "edge"} {
-		t.Run(where, func(t *testing.T) {
+		simulateSubtest(t, where, func(t *testing.T) {
 			r := startWithMemory(t, memory, &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}})
 			at := r
 			if where == "edge" {
@@ -137,19 +137,21 @@ func TestG15AnycastBacklogHoldsBackOnlyItsLink(t *testing.T) {
 
 // Consumers without credit are passed over once per tick, and not for each message.
 func TestG15AnycastFindsTheReadyConsumer(t *testing.T) {
-	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
-	idle := session(t, routers[0])
-	for range 300 {
-		mustReceiver(t, idle, "jobs", &goamqp.ReceiverOptions{Credit: -1})
-	}
-	startWorker(t, receiver(t, routers[0], "jobs", 1), 0)
-	for _, r := range routers {
-		s := sender(t, r, "jobs", nil)
-		eventually(t, "the idle consumers are left out", func() bool {
-			for range 100 {
-				mustSend(t, s, goamqp.NewMessage(nil))
-			}
-			return anycast.At(routers[0].fwd.Table.Find("jobs")).TestingState().Ready <= 1
-		})
-	}
+	simulate(t, func(t *testing.T) {
+		routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
+		idle := session(t, routers[0])
+		for range 300 {
+			mustReceiver(t, idle, "jobs", &goamqp.ReceiverOptions{Credit: -1})
+		}
+		startWorker(t, receiver(t, routers[0], "jobs", 1), 0)
+		for _, r := range routers {
+			s := sender(t, r, "jobs", nil)
+			eventually(t, "the idle consumers are left out", func() bool {
+				for range 100 {
+					mustSend(t, s, goamqp.NewMessage(nil))
+				}
+				return anycast.At(routers[0].fwd.Table.Find("jobs")).TestingState().Ready <= 1
+			})
+		}
+	})
 }

@@ -3,7 +3,6 @@ package router
 import (
 	"context"
 	"errors"
-	"flag"
 	"fmt"
 	"maps"
 	"net"
@@ -30,14 +29,13 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	flag.Set("test.parallel", "6") // the parallel tests mostly wait; the command line overrides this
 	goleak.VerifyTestMain(m)
 }
 
 func listen(t testing.TB) net.Listener {
 	t.Helper()
 	if isSimulated(t) {
-		return listenOnPipe(t)
+		return listenInMemory(t)
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -54,21 +52,15 @@ func start(t testing.TB, change ...func(*Config)) []*Router {
 	return routers
 }
 
-// leakChecked holds the tests that already have a goroutine leak check, or that must not get one.
+// leakChecked holds the running tests that already have a goroutine leak check, or that must not get one.
 var leakChecked sync.Map
-
-// mostlyWaits marks a test as parallel. Use it only for tests that need little CPU, even under the race detector: some
-// parallel tests have short peer timeouts. TestMain finds the goroutines that parallel tests leak.
-func mostlyWaits(t *testing.T) {
-	leakChecked.Store(t, true)
-	t.Parallel()
-}
 
 // build is like start, but leaves it to the caller to run the routers.
 func build(t testing.TB, change ...func(*Config)) []*Router {
 	t.Helper()
 	// Check once per test. Its first routers are stopped last, and may still be starting when others are built.
 	if _, known := leakChecked.LoadOrStore(t, true); !known {
+		t.Cleanup(func() { leakChecked.Delete(t) }) // t would keep its routers on the heap
 		before := goleak.IgnoreCurrent()
 		t.Cleanup(func() { goleak.VerifyNone(t, before) })
 	}
@@ -180,8 +172,6 @@ func eventually(t testing.TB, what string, condition func() bool) {
 	}
 }
 
-func (r *Router) url() string { return "amqp://" + r.cfg.Clients.Addr().String() }
-
 func background(t testing.TB) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	t.Cleanup(cancel)
@@ -190,11 +180,7 @@ func background(t testing.TB) context.Context {
 
 func session(t testing.TB, r *Router) *goamqp.Session {
 	t.Helper()
-	nc, err := dialListener(background(t), r.cfg.Clients.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	conn, err := goamqp.NewConn(background(t), nc, nil)
+	conn, err := dialAMQP(t, r.cfg.Clients, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -266,49 +252,51 @@ func receive(t testing.TB, r *goamqp.Receiver) *goamqp.Message {
 }
 
 func TestMulticastReachesEverySubscriberOnceAtEveryNode(t *testing.T) {
-	routers := start(t, plain, plain, plain)
-	var receivers []*goamqp.Receiver
-	for i := range 6 {
-		receivers = append(receivers, receiver(t, routers[i%3], "news", 100))
-	}
-	for _, r := range routers {
-		reaches(t, r, "news", 4) // two local subscribers and two nodes
-	}
-	publishers := []*goamqp.Sender{sender(t, routers[0], "news", nil), sender(t, routers[2], "news", nil)}
-	const each = 20
-	var wg sync.WaitGroup
-	for p, s := range publishers {
-		wg.Go(func() {
-			for i := range each {
-				if _, ok := send(t, s, fmt.Sprintf("%d/%d", p, i)).(*goamqp.StateAccepted); !ok {
-					t.Errorf("message %d/%d was not accepted", p, i)
-				}
-			}
-		})
-	}
-	for i, r := range receivers {
-		wg.Go(func() {
-			next := [2]int{}
-			for range each * len(publishers) {
-				m := receive(t, r)
-				var p, n int
-				fmt.Sscanf(text(m), "%d/%d", &p, &n)
-				if n != next[p] {
-					t.Errorf("receiver %d: got %s, want number %d", i, text(m), next[p])
-				}
-				next[p]++
-				if err := r.AcceptMessage(background(t), m); err != nil {
-					t.Error(err)
-				}
-			}
-		})
-	}
-	wg.Wait()
-	for i, r := range receivers {
-		if m := r.Prefetched(); m != nil {
-			t.Errorf("receiver %d got the extra message %s", i, text(m))
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain, plain)
+		var receivers []*goamqp.Receiver
+		for i := range 6 {
+			receivers = append(receivers, receiver(t, routers[i%3], "news", 100))
 		}
-	}
+		for _, r := range routers {
+			reaches(t, r, "news", 4) // two local subscribers and two nodes
+		}
+		publishers := []*goamqp.Sender{sender(t, routers[0], "news", nil), sender(t, routers[2], "news", nil)}
+		const each = 20
+		var wg sync.WaitGroup
+		for p, s := range publishers {
+			wg.Go(func() {
+				for i := range each {
+					if _, ok := send(t, s, fmt.Sprintf("%d/%d", p, i)).(*goamqp.StateAccepted); !ok {
+						t.Errorf("message %d/%d was not accepted", p, i)
+					}
+				}
+			})
+		}
+		for i, r := range receivers {
+			wg.Go(func() {
+				next := [2]int{}
+				for range each * len(publishers) {
+					m := receive(t, r)
+					var p, n int
+					fmt.Sscanf(text(m), "%d/%d", &p, &n)
+					if n != next[p] {
+						t.Errorf("receiver %d: got %s, want number %d", i, text(m), next[p])
+					}
+					next[p]++
+					if err := r.AcceptMessage(background(t), m); err != nil {
+						t.Error(err)
+					}
+				}
+			})
+		}
+		wg.Wait()
+		for i, r := range receivers {
+			if m := r.Prefetched(); m != nil {
+				t.Errorf("receiver %d got the extra message %s", i, text(m))
+			}
+		}
+	})
 }
 
 func TestEndToEndPublisherGetsTheSubscribersOutcome(t *testing.T) {
@@ -362,29 +350,31 @@ func TestEndToEndPublisherGetsTheSubscribersOutcome(t *testing.T) {
 
 // A publish without subscribers gets the outcome that the policy sets, and counts as unrouted.
 func TestUnroutedPublishGetsTheOutcomeThatThePolicySets(t *testing.T) {
-	r := start(t, withStore(&fakeStore{release: map[string]bool{"b": true}}))[0]
-	if state := send(t, sender(t, r, "a", nil), "x"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("default policy: got %T, want accepted", state)
-	}
-	b := sender(t, r, "b", nil)
-	if state := send(t, b, "x"); !is[*goamqp.StateReleased](state) {
-		t.Errorf("policy release: got %T, want released", state)
-	}
-	rcv := receiver(t, r, "b", 1)
-	reaches(t, r, "b", 1)
-	receipt, err := b.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := rcv.AcceptMessage(background(t), receive(t, rcv)); err != nil {
-		t.Fatal(err)
-	}
-	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-		t.Errorf("with a subscriber: got %T, %v, want accepted", state, err)
-	}
-	if n := metric(t, r, "unrouted_total"); n != 2 {
-		t.Errorf("got %v unrouted messages, want 2", n)
-	}
+	simulate(t, func(t *testing.T) {
+		r := start(t, withStore(&fakeStore{release: map[string]bool{"b": true}}))[0]
+		if state := send(t, sender(t, r, "a", nil), "x"); !is[*goamqp.StateAccepted](state) {
+			t.Errorf("default policy: got %T, want accepted", state)
+		}
+		b := sender(t, r, "b", nil)
+		if state := send(t, b, "x"); !is[*goamqp.StateReleased](state) {
+			t.Errorf("policy release: got %T, want released", state)
+		}
+		rcv := receiver(t, r, "b", 1)
+		reaches(t, r, "b", 1)
+		receipt, err := b.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := rcv.AcceptMessage(background(t), receive(t, rcv)); err != nil {
+			t.Fatal(err)
+		}
+		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
+			t.Errorf("with a subscriber: got %T, %v, want accepted", state, err)
+		}
+		if n := metric(t, r, "unrouted_total"); n != 2 {
+			t.Errorf("got %v unrouted messages, want 2", n)
+		}
+	})
 }
 
 func is[T goamqp.DeliveryState](s goamqp.DeliveryState) bool { _, ok := s.(T); return ok }
@@ -392,49 +382,53 @@ func is[T goamqp.DeliveryState](s goamqp.DeliveryState) bool { _, ok := s.(T); r
 // A subscriber without credit does not delay another subscriber, and receives only the messages that fit into its
 // window.
 func TestSlowSubscriberDoesNotBlockOthers(t *testing.T) {
-	r := start(t, func(c *Config) {
-		c.SubscriberWindow = Window{Copies: 10, Bytes: 1 << 20, Timeout: time.Minute}
-		c.LinkCredit = 5
-	})[0]
-	slow := receiver(t, r, "a", -1) // manual credit, none yet
-	fast := receiver(t, r, "a", 100)
-	reaches(t, r, "a", 2)
-	s := sender(t, r, "a", nil)
-	for i := range 100 {
-		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(fmt.Sprint(i))), nil)
-		if err != nil {
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			c.SubscriberWindow = Window{Copies: 10, Bytes: 1 << 20, Timeout: time.Minute}
+			c.LinkCredit = 5
+		})[0]
+		slow := receiver(t, r, "a", -1) // manual credit, none yet
+		fast := receiver(t, r, "a", 100)
+		reaches(t, r, "a", 2)
+		s := sender(t, r, "a", nil)
+		for i := range 100 {
+			receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(fmt.Sprint(i))), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			m := receive(t, fast)
+			if text(m) != fmt.Sprint(i) {
+				t.Fatalf("got %s, want %d", text(m), i)
+			}
+			if err := fast.AcceptMessage(background(t), m); err != nil {
+				t.Fatal(err)
+			}
+			if _, err := receipt.Wait(background(t)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := slow.IssueCredit(100); err != nil {
 			t.Fatal(err)
 		}
-		m := receive(t, fast)
-		if text(m) != fmt.Sprint(i) {
-			t.Fatalf("got %s, want %d", text(m), i)
+		for i := range 10 { // the size of its window
+			if m := receive(t, slow); text(m) != fmt.Sprint(i) {
+				t.Errorf("slow got %s, want %d", text(m), i)
+			}
 		}
-		if err := fast.AcceptMessage(background(t), m); err != nil {
-			t.Fatal(err)
-		}
-		if _, err := receipt.Wait(background(t)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if err := slow.IssueCredit(100); err != nil {
-		t.Fatal(err)
-	}
-	for i := range 10 { // the size of its window
-		if m := receive(t, slow); text(m) != fmt.Sprint(i) {
-			t.Errorf("slow got %s, want %d", text(m), i)
-		}
-	}
+	})
 }
 
 func TestQueuedCopyTimesOut(t *testing.T) {
-	r := start(t, func(c *Config) {
-		endToEnd(c)
-		c.SubscriberWindow = Window{Copies: 10, Bytes: 1 << 20, Timeout: 100 * time.Millisecond}
-	})[0]
-	receiver(t, r, "a", -1)
-	if state, ok := send(t, sender(t, r, "a", nil), "x").(*goamqp.StateReleased); !ok {
-		t.Errorf("got %T", state)
-	}
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			endToEnd(c)
+			c.SubscriberWindow = Window{Copies: 10, Bytes: 1 << 20, Timeout: 100 * time.Millisecond}
+		})[0]
+		receiver(t, r, "a", -1)
+		if state, ok := send(t, sender(t, r, "a", nil), "x").(*goamqp.StateReleased); !ok {
+			t.Errorf("got %T", state)
+		}
+	})
 }
 
 func TestDetachReleasesQueuedCopies(t *testing.T) {
@@ -442,7 +436,7 @@ func TestDetachReleasesQueuedCopies(t *testing.T) {
 		"detach": func(r *goamqp.Receiver, _ *goamqp.Session) { r.Close(context.Background()) },
 		"end":    func(_ *goamqp.Receiver, s *goamqp.Session) { s.Close(context.Background()) },
 	} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			r := start(t, endToEnd)[0]
 			ses := session(t, r)
 			rcv, err := ses.NewReceiver(background(t), "a", &goamqp.ReceiverOptions{Credit: -1})
@@ -468,80 +462,84 @@ func TestDetachReleasesQueuedCopies(t *testing.T) {
 }
 
 func TestPresettledMessagesReachEverySubscriberInOrder(t *testing.T) {
-	const n = 3000 // more than the link's credit
-	largeWindow := func(c *Config) { c.SubscriberWindow = Window{Copies: n, Bytes: 1 << 20, Timeout: time.Minute} }
-	routers := start(t, largeWindow, largeWindow)
-	local, remote := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
-	reaches(t, routers[0], "a", 2)
-	settled := goamqp.SenderSettleModeSettled
-	s := sender(t, routers[0], "a", &goamqp.SenderOptions{SettlementMode: &settled})
-	go func() {
-		for i := range n {
-			if err := s.Send(background(t), goamqp.NewMessage([]byte(fmt.Sprint(i))), nil); err != nil {
-				t.Error(err)
-				return
+	simulate(t, func(t *testing.T) {
+		const n = 3000 // more than the link's credit
+		largeWindow := func(c *Config) { c.SubscriberWindow = Window{Copies: n, Bytes: 1 << 20, Timeout: time.Minute} }
+		routers := start(t, largeWindow, largeWindow)
+		local, remote := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
+		reaches(t, routers[0], "a", 2)
+		settled := goamqp.SenderSettleModeSettled
+		s := sender(t, routers[0], "a", &goamqp.SenderOptions{SettlementMode: &settled})
+		go func() {
+			for i := range n {
+				if err := s.Send(background(t), goamqp.NewMessage([]byte(fmt.Sprint(i))), nil); err != nil {
+					t.Error(err)
+					return
+				}
+			}
+		}()
+		for _, r := range []*goamqp.Receiver{local, remote} {
+			for i := range n {
+				m := receive(t, r)
+				if text(m) != fmt.Sprint(i) {
+					t.Fatalf("got %s, want %d", text(m), i)
+				}
+				if err := r.AcceptMessage(background(t), m); err != nil {
+					t.Fatal(err)
+				}
 			}
 		}
-	}()
-	for _, r := range []*goamqp.Receiver{local, remote} {
-		for i := range n {
-			m := receive(t, r)
-			if text(m) != fmt.Sprint(i) {
-				t.Fatalf("got %s, want %d", text(m), i)
-			}
-			if err := r.AcceptMessage(background(t), m); err != nil {
-				t.Fatal(err)
-			}
-		}
-	}
+	})
 }
 
 func TestLargeMessagesCrossNodes(t *testing.T) {
-	routers := start(t, plain, plain)
-	r := receiver(t, routers[1], "a", 10)
-	reaches(t, routers[0], "a", 1)
-	body := make([]byte, 10<<20)
-	for i := range body {
-		body[i] = byte(i * 7)
-	}
-	receipt, err := sender(t, routers[0], "a", nil).SendWithReceipt(background(t), goamqp.NewMessage(body), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	m := receive(t, r)
-	if text(m) != string(body) {
-		t.Error("the body has changed")
-	}
-	if err := r.AcceptMessage(background(t), m); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := receipt.Wait(background(t)); err != nil {
-		t.Fatal(err)
-	}
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		r := receiver(t, routers[1], "a", 10)
+		reaches(t, routers[0], "a", 1)
+		body := make([]byte, 10<<20)
+		for i := range body {
+			body[i] = byte(i * 7)
+		}
+		receipt, err := sender(t, routers[0], "a", nil).SendWithReceipt(background(t), goamqp.NewMessage(body), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		m := receive(t, r)
+		if text(m) != string(body) {
+			t.Error("the body has changed")
+		}
+		if err := r.AcceptMessage(background(t), m); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := receipt.Wait(background(t)); err != nil {
+			t.Fatal(err)
+		}
+	})
 }
 
 func TestBadAttachesAreRefused(t *testing.T) {
-	r := start(t, plain)[0]
-	var e *goamqp.Error
 	for name, test := range map[string]struct {
-		attach func(s *goamqp.Session) error
+		attach func(ctx context.Context, s *goamqp.Session) error
 		want   goamqp.ErrCond
 	}{
-		"reserved address": {func(s *goamqp.Session) error {
+		"reserved address": {func(ctx context.Context, s *goamqp.Session) error {
 			_,
-				err := s.NewSender(background(t), "$waypoint/1", nil)
+				err := s.NewSender(ctx, "$waypoint/1", nil)
 			return err
 		}, goamqp.ErrCondNotFound},
-		"no address": {func(s *goamqp.Session) error { _, err := s.NewReceiver(background(t), "", nil); return err },
+		"no address": {func(ctx context.Context, s *goamqp.Session) error { _, err := s.NewReceiver(ctx, "", nil); return err },
 			goamqp.ErrCondInvalidField},
-		"durable without a waypoint": {func(s *goamqp.Session) error {
-			_, err := s.NewReceiver(background(t), "a",
+		"durable without a waypoint": {func(ctx context.Context, s *goamqp.Session) error {
+			_, err := s.NewReceiver(ctx, "a",
 				&goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
 			return err
 		}, goamqp.ErrCondNotImplemented},
 	} {
-		t.Run(name, func(t *testing.T) {
-			err := test.attach(session(t, r))
+		simulateSubtest(t, name, func(t *testing.T) {
+			r := start(t, plain)[0]
+			var e *goamqp.Error
+			err := test.attach(background(t), session(t, r))
 			if !errors.As(err, &e) || e.Condition != test.want {
 				t.Errorf("got %v, want %s", err, test.want)
 			}
@@ -551,15 +549,15 @@ func TestBadAttachesAreRefused(t *testing.T) {
 
 // The node port accepts only members of this cluster.
 func TestNodePortRefusesNonMembers(t *testing.T) {
-	r := start(t, plain, plain)[0]
 	for name, properties := range map[string]map[string]any{
 		"a client":        nil,
 		"another cluster": {"posthouse:cluster": "other", "posthouse:node": "b", string(wire.PropMaxVersion): uint8(protocol.Version)},
 		"an unknown node": {"posthouse:cluster": "test", "posthouse:node": "z", string(wire.PropMaxVersion): uint8(protocol.Version)},
 		"another version": {"posthouse:cluster": "test", "posthouse:node": "b", "posthouse:protocol-min": uint8(98), "posthouse:protocol-max": uint8(99)},
 	} {
-		t.Run(name, func(t *testing.T) {
-			conn, err := goamqp.Dial(background(t), "amqp://"+r.cfg.Nodes.Addr().String(), &goamqp.ConnOptions{Properties: properties})
+		simulateSubtest(t, name, func(t *testing.T) {
+			r := start(t, plain, plain)[0]
+			conn, err := dialAMQP(t, r.cfg.Nodes, &goamqp.ConnOptions{Properties: properties})
 			if err == nil {
 				defer conn.Close()
 				_, err = conn.NewSession(background(t), nil)
@@ -573,16 +571,18 @@ func TestNodePortRefusesNonMembers(t *testing.T) {
 
 // The clients' max-message-size does not apply to packets between waypoints.
 func TestPacketsIgnoreMaxMessageSize(t *testing.T) {
-	var got atomic.Int64
-	routers := build(t, plain, func(c *Config) { c.MaxMessageSize = 64 << 10 })
-	routers[1].Network().Receive(func(string, []byte) { got.Add(1) })
-	run(t, routers)
-	for _, size := range []int{1000, 1 << 20, 4 << 20, 1000} {
-		if !routers[0].Network().Send("b", 1, make([]byte, size)) {
-			t.Fatal("no route")
+	simulate(t, func(t *testing.T) {
+		var got atomic.Int64
+		routers := build(t, plain, func(c *Config) { c.MaxMessageSize = 64 << 10 })
+		routers[1].Network().Receive(func(string, []byte) { got.Add(1) })
+		run(t, routers)
+		for _, size := range []int{1000, 1 << 20, 4 << 20, 1000} {
+			if !routers[0].Network().Send("b", 1, make([]byte, size)) {
+				t.Fatal("no route")
+			}
 		}
-	}
-	eventually(t, "all packets have arrived", func() bool { return got.Load() == 4 })
+		eventually(t, "all packets have arrived", func() bool { return got.Load() == 4 })
+	})
 }
 
 // annotationGap is the annotation that reports dropped messages to a subscriber.

@@ -2,30 +2,44 @@ package router
 
 import (
 	"context"
-	"fmt"
 	"net"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/raft/rafttest"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 var (
-	simulatedTests sync.Map // the *testing.T of each running simulation
-	pipeListeners  sync.Map // *pipeListener by address
-	lastPipePort   atomic.Int32
+	simulatedTests    sync.Map // the *testing.T of each running simulation
+	simulatedNetworks sync.Map // the *rafttest.Network of each listener in memory, by address
+	lastSimulatedPort atomic.Int32
 )
 
-// simulate runs a test in virtual time, with pipes instead of sockets. A sleep then takes no time, and ends only when
-// the routers have done all that they can. Use it to show that something does not happen.
+// simulate runs a test in virtual time, with a network in memory. A sleep then takes no time, and ends only when the
+// routers have done all that they can.
+//
+// Computing takes no virtual time, so a test of what something costs must not use it. The clock also stands still
+// while a goroutine spins or waits for a mutex.
 func simulate(t *testing.T, test func(*testing.T)) {
 	testenv.Synctest(t, func(t *testing.T) {
 		leakChecked.Store(t, true) // Synctest finds leaks itself
+		defer leakChecked.Delete(t)
 		simulatedTests.Store(t, true)
 		defer simulatedTests.Delete(t)
+		// The clock stops after the last cleanup, and a goroutine that still sleeps then counts as leaked.
+		t.Cleanup(func() { time.Sleep(time.Second) })
 		test(t)
 	})
+}
+
+// simulateSubtest is t.Run with a simulation for the subtest. A simulation cannot have subtests of its own.
+func simulateSubtest(t *testing.T, name string, test func(*testing.T)) {
+	t.Run(name, func(t *testing.T) { simulate(t, test) })
 }
 
 func isSimulated(t testing.TB) bool {
@@ -33,57 +47,47 @@ func isSimulated(t testing.TB) bool {
 	return ok
 }
 
+// newSimulatedAddress returns an unused address. Its IP address is reserved for documentation, so no socket has it.
+func newSimulatedAddress() string {
+	address := net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: int(lastSimulatedPort.Add(1))}
+	return address.String()
+}
+
+func listenInMemory(t testing.TB) net.Listener {
+	address := newSimulatedAddress()
+	network := rafttest.NewNetwork()
+	simulatedNetworks.Store(address, network)
+	t.Cleanup(func() { simulatedNetworks.Delete(address) })
+	return network.Listen(address)
+}
+
+// unusedAddress returns an address in memory that refuses connections.
+func unusedAddress(t testing.TB) string {
+	l := listenInMemory(t)
+	l.Close()
+	return l.Addr().String()
+}
+
 // dialListener connects to the address of a listener from listen.
 func dialListener(ctx context.Context, address string) (net.Conn, error) {
-	if l, ok := pipeListeners.Load(address); ok {
-		return l.(*pipeListener).dial(ctx)
+	if network, ok := simulatedNetworks.Load(address); ok {
+		return network.(*rafttest.Network).Dialer(newSimulatedAddress())(ctx, address)
 	}
 	return new(net.Dialer).DialContext(ctx, "tcp", address)
 }
 
 func dialPeer(ctx context.Context, p Peer) (net.Conn, error) { return dialListener(ctx, p.Address) }
 
-// pipeListener is a net.Listener in memory.
-type pipeListener struct {
-	address  *net.TCPAddr
-	accepted chan net.Conn
-	closed   context.Context
-	close    func()
+// dialPort connects to one of a router's listeners.
+func dialPort(t testing.TB, port net.Listener) (net.Conn, error) {
+	return dialListener(background(t), port.Addr().String())
 }
 
-func listenOnPipe(t testing.TB) *pipeListener {
-	// The IP address is reserved for documentation, so no socket has it.
-	l := &pipeListener{address: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: int(lastPipePort.Add(1))}, accepted: make(chan net.Conn)}
-	l.closed, l.close = context.WithCancel(context.Background())
-	pipeListeners.Store(l.address.String(), l)
-	t.Cleanup(func() { pipeListeners.Delete(l.address.String()) })
-	return l
-}
-
-func (l *pipeListener) dial(ctx context.Context) (net.Conn, error) {
-	near, far := net.Pipe()
-	select {
-	case l.accepted <- far:
-		return near, nil
-	case <-l.closed.Done():
-		return nil, fmt.Errorf("nothing listens at %v", l.address)
-	case <-ctx.Done():
-		return nil, ctx.Err()
+// dialAMQP opens an AMQP connection to one of a router's listeners.
+func dialAMQP(t testing.TB, port net.Listener, o *goamqp.ConnOptions) (*goamqp.Conn, error) {
+	nc, err := dialPort(t, port)
+	if err != nil {
+		return nil, err
 	}
+	return goamqp.NewConn(background(t), nc, o)
 }
-
-func (l *pipeListener) Accept() (net.Conn, error) {
-	select {
-	case nc := <-l.accepted:
-		return nc, nil
-	case <-l.closed.Done():
-		return nil, net.ErrClosed
-	}
-}
-
-func (l *pipeListener) Close() error {
-	l.close()
-	return nil
-}
-
-func (l *pipeListener) Addr() net.Addr { return l.address }

@@ -9,7 +9,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // pausingConn stops writing after a number of bytes, until resume is closed.
@@ -47,7 +46,7 @@ func sendSlowly(t *testing.T, r *Router, address, body string) (finish func()) {
 // sendPart publishes body to address as mallory, and pauses after about size bytes. The outcome goes to sent.
 func sendPart(t *testing.T, r *Router, address, body string, size int, sent chan<- error) (resume func()) {
 	t.Helper()
-	socket, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
+	socket, err := dialPort(t, r.cfg.Clients)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -69,120 +68,125 @@ func sendPart(t *testing.T, r *Router, address, body string, size int, sent chan
 
 // Mallory publishes a large message slowly. The subscriber is at another router, and alice publishes at either.
 func TestG15SlowPublisherHoldsUpNoOtherUser(t *testing.T) {
-	const readAhead = 4 << 20
-	guard := guardWithUsers(t, "alice", "mallory")
-	secure := func(c *Config) {
-		neverIdle(c)
-		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
-		c.StreamReadAhead = readAhead
-		c.Guard = guard
-		c.PlainWithoutTLS = true
-	}
-	routers := start(t, secure, secure)
-	near, far := routers[0], routers[1]
-	subscribe := func(address string) *goamqp.Receiver {
-		subscriber, err := loggedInSession(t, far, "alice").NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: 10})
-		if err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		const readAhead = 4 << 20
+		guard := guardWithUsers(t, "alice", "mallory")
+		secure := func(c *Config) {
+			neverIdle(c)
+			c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
+			c.StreamReadAhead = readAhead
+			c.Guard = guard
+			c.PlainWithoutTLS = true
 		}
-		reaches(t, near, address, 1)
-		return subscriber
-	}
-	awaitStream := func(address string) {
-		eventually(t, "the message is on its way to the subscriber", func() bool {
-			return far.fwd.Table.Find(address).Targets().Subscribers[0].Link.Outstanding() > 0
-		})
-	}
+		routers := start(t, secure, secure)
+		near, far := routers[0], routers[1]
+		subscribe := func(address string) *goamqp.Receiver {
+			subscriber, err := loggedInSession(t, far, "alice").NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: 10})
+			if err != nil {
+				t.Fatal(err)
+			}
+			reaches(t, near, address, 1)
+			return subscriber
+		}
+		awaitStream := func(address string) {
+			eventually(t, "the message is on its way to the subscriber", func() bool {
+				return far.fwd.Table.Find(address).Targets().Subscribers[0].Link.Outstanding() > 0
+			})
+		}
 
-	// A message that fits into the read-ahead is forwarded when it is complete.
-	subscriber := subscribe("photos")
-	photo := strings.Repeat("x", readAhead-1000)
-	finish := sendSlowly(t, near, "photos", photo)
-	send(t, senderIn(t, loggedInSession(t, near, "alice"), "photos"), "small")
-	wantFrom(t, subscriber, "", "small")
-	finish()
-	wantFrom(t, subscriber, "", photo)
+		// A message that fits into the read-ahead is forwarded when it is complete.
+		subscriber := subscribe("photos")
+		photo := strings.Repeat("x", readAhead-1000)
+		finish := sendSlowly(t, near, "photos", photo)
+		send(t, senderIn(t, loggedInSession(t, near, "alice"), "photos"), "small")
+		wantFrom(t, subscriber, "", "small")
+		finish()
+		wantFrom(t, subscriber, "", photo)
 
-	// A larger one gives way to another user, but not to its own.
-	film := strings.Repeat("x", 2*readAhead)
-	ownSubscriber := subscribe("own-films")
-	finishOwn := sendSlowly(t, near, "own-films", film)
-	awaitStream("own-films")
-	send(t, senderIn(t, loggedInSession(t, near, "mallory"), "own-films"), "small")
+		// A larger one gives way to another user, but not to its own.
+		film := strings.Repeat("x", 2*readAhead)
+		ownSubscriber := subscribe("own-films")
+		finishOwn := sendSlowly(t, near, "own-films", film)
+		awaitStream("own-films")
+		send(t, senderIn(t, loggedInSession(t, near, "mallory"), "own-films"), "small")
 
-	subscriber = subscribe("films")
-	finish = sendSlowly(t, near, "films", film)
-	awaitStream("films")
-	send(t, senderIn(t, loggedInSession(t, near, "alice"), "films"), "small")
-	wantFrom(t, subscriber, "", "small")
-	finish()
-	if dropped := far.fwd.Table.Find("films").Targets().Subscribers[0].Status().Dropped; dropped != 1 {
-		t.Errorf("%d copies are counted as dropped, want 1", dropped)
-	}
+		subscriber = subscribe("films")
+		finish = sendSlowly(t, near, "films", film)
+		awaitStream("films")
+		send(t, senderIn(t, loggedInSession(t, near, "alice"), "films"), "small")
+		wantFrom(t, subscriber, "", "small")
+		finish()
+		if dropped := far.fwd.Table.Find("films").Targets().Subscribers[0].Status().Dropped; dropped != 1 {
+			t.Errorf("%d copies are counted as dropped, want 1", dropped)
+		}
 
-	finishOwn()
-	wantFrom(t, ownSubscriber, "", film)
-	wantFrom(t, ownSubscriber, "", "small")
+		finishOwn()
+		wantFrom(t, ownSubscriber, "", film)
+		wantFrom(t, ownSubscriber, "", "small")
+	})
 }
 
 // A complete large message of mallory's waits on the link behind her slow one. Only the slow one is aborted.
 func TestG15SlowStreamIsAbortedInFrontOfACompleteOne(t *testing.T) {
-	const readAhead = 4 << 20
-	r := start(t, func(c *Config) {
-		neverIdle(c)
-		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
-		c.StreamReadAhead = readAhead
-		c.Guard = guardWithUsers(t, "alice", "mallory")
-		c.PlainWithoutTLS = true
-	})[0]
-	subscriber, err := loggedInSession(t, r, "alice").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: 10})
-	if err != nil {
-		t.Fatal(err)
-	}
-	reaches(t, r, "films", 1)
-	queue := r.fwd.Table.Find("films").Targets().Subscribers[0]
-	finish := sendSlowly(t, r, "films", strings.Repeat("x", 2*readAhead))
-	eventually(t, "the slow message is on its way", func() bool { return queue.Link.Outstanding() > 0 })
-	photo := strings.Repeat("x", readAhead/2)
-	send(t, senderIn(t, loggedInSession(t, r, "mallory"), "films"), photo)
-	send(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "small")
+	simulate(t, func(t *testing.T) {
+		const readAhead = 4 << 20
+		r := start(t, func(c *Config) {
+			neverIdle(c)
+			c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
+			c.StreamReadAhead = readAhead
+			c.Guard = guardWithUsers(t, "alice", "mallory")
+			c.PlainWithoutTLS = true
+		})[0]
+		subscriber, err := loggedInSession(t, r, "alice").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: 10})
+		if err != nil {
+			t.Fatal(err)
+		}
+		reaches(t, r, "films", 1)
+		queue := r.fwd.Table.Find("films").Targets().Subscribers[0]
+		finish := sendSlowly(t, r, "films", strings.Repeat("x", 2*readAhead))
+		eventually(t, "the slow message is on its way", func() bool { return queue.Link.Outstanding() > 0 })
+		photo := strings.Repeat("x", readAhead/2)
+		send(t, senderIn(t, loggedInSession(t, r, "mallory"), "films"), photo)
+		send(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "small")
 
-	wantFrom(t, subscriber, "", photo)
-	wantFrom(t, subscriber, "", "small")
-	finish()
+		wantFrom(t, subscriber, "", photo)
+		wantFrom(t, subscriber, "", "small")
+		finish()
+	})
 }
 
 // Mallory's unfinished messages fill the interior router's memory, which stops the edge's connection until they are refused.
 func TestG15UnfinishedMessagesDoNotStopAnEdge(t *testing.T) {
-	testenv.SoakOnly(t)
-	const messages = 8
-	interior := startWithMemory(t, 24<<20, nil)
-	edge := buildEdgeWith(t, "e", nil, func(c *Config) {
-		c.Guard = guardWithUsers(t, "alice", "mallory")
-		c.PlainWithoutTLS = true
-		c.StreamReadAhead = delivery.MaxInline
-	}, interior)
-	runEdge(t, edge)
+	simulate(t, func(t *testing.T) {
+		const messages = 8
+		interior := startWithMemory(t, 24<<20, nil)
+		edge := buildEdgeWith(t, "e", nil, func(c *Config) {
+			c.Guard = guardWithUsers(t, "alice", "mallory")
+			c.PlainWithoutTLS = true
+			c.StreamReadAhead = delivery.MaxInline
+		}, interior)
+		runEdge(t, edge)
 
-	// All messages must wait for a subscriber before the memory fills. Later ones would be dropped, and take no memory.
-	film := strings.Repeat("x", 12<<20)
-	results := make(chan error, messages)
-	var resumes []func()
-	for i := range messages {
-		address := fmt.Sprint("films", i)
-		if _, err := loggedInSession(t, interior, "mallory").NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: -1}); err != nil {
-			t.Fatal(err)
+		// All messages must wait for a subscriber before the memory fills. Later ones would be dropped, and take no memory.
+		film := strings.Repeat("x", 12<<20)
+		results := make(chan error, messages)
+		var resumes []func()
+		for i := range messages {
+			address := fmt.Sprint("films", i)
+			if _, err := loggedInSession(t, interior, "mallory").NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+				t.Fatal(err)
+			}
+			resumes = append(resumes, sendPart(t, edge, address, film, delivery.MaxInline*3/2, results))
+			eventually(t, address+" waits for its subscriber", func() bool {
+				return interior.fwd.Table.Find(address).Targets().Subscribers[0].Status().Waiting == 1
+			})
 		}
-		resumes = append(resumes, sendPart(t, edge, address, film, delivery.MaxInline*3/2, results))
-		eventually(t, address+" waits for its subscriber", func() bool {
-			return interior.fwd.Table.Find(address).Targets().Subscribers[0].Status().Waiting == 1
-		})
-	}
-	for _, resume := range resumes {
-		resume()
-	}
-	if err := <-results; err == nil || !strings.Contains(err.Error(), "so many unfinished large messages") {
-		t.Fatalf("mallory's first result is %v, want a refusal", err)
-	}
-	send(t, senderIn(t, loggedInSession(t, edge, "alice"), "news"), "passes")
+		for _, resume := range resumes {
+			resume()
+		}
+		if err := <-results; err == nil || !strings.Contains(err.Error(), "so many unfinished large messages") {
+			t.Fatalf("mallory's first result is %v, want a refusal", err)
+		}
+		send(t, senderIn(t, loggedInSession(t, edge, "alice"), "news"), "passes")
+	})
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -140,21 +139,21 @@ func TestStoreDecidesDurableOutcome(t *testing.T) {
 	limit := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")
 	for name, test := range map[string]struct {
 		answer store.Result
-		direct func(r *goamqp.Receiver, m *goamqp.Message) error // nil: the subscriber does not settle
+		direct func(ctx context.Context, r *goamqp.Receiver, m *goamqp.Message) error // nil: the subscriber does not settle
 		check  func(goamqp.DeliveryState, error) bool
 	}{
-		"stored, and the subscriber rejects": {store.Result{Kind: store.Committed}, func(r *goamqp.Receiver, m *goamqp.Message) error {
-			return r.RejectMessage(background(t), m, nil)
+		"stored, and the subscriber rejects": {store.Result{Kind: store.Committed}, func(ctx context.Context, r *goamqp.Receiver, m *goamqp.Message) error {
+			return r.RejectMessage(ctx, m, nil)
 		}, func(s goamqp.DeliveryState, err error) bool { _, ok := s.(*goamqp.StateAccepted); return ok }},
 		"refused, and the subscriber accepts": {store.Result{Kind: store.Rejected, Err: limit},
-			func(r *goamqp.Receiver, m *goamqp.Message) error {
-				return r.AcceptMessage(background(t), m)
+			func(ctx context.Context, r *goamqp.Receiver, m *goamqp.Message) error {
+				return r.AcceptMessage(ctx, m)
 			}, func(s goamqp.DeliveryState, err error) bool {
 				x, ok := s.(*goamqp.StateRejected)
 				return ok && x.Error.Condition == goamqp.ErrCondResourceLimitExceeded
 			}},
-		"unmatched, and the subscriber rejects": {store.Result{Kind: store.Unmatched}, func(r *goamqp.Receiver, m *goamqp.Message) error {
-			return r.RejectMessage(background(t), m, nil)
+		"unmatched, and the subscriber rejects": {store.Result{Kind: store.Unmatched}, func(ctx context.Context, r *goamqp.Receiver, m *goamqp.Message) error {
+			return r.RejectMessage(ctx, m, nil)
 		}, func(s goamqp.DeliveryState, err error) bool { _, ok := s.(*goamqp.StateRejected); return ok }},
 		"unknown": {store.Result{Kind: store.Unknown}, nil, func(_ goamqp.DeliveryState, err error) bool {
 			var e *goamqp.ConnError
@@ -162,7 +161,7 @@ func TestStoreDecidesDurableOutcome(t *testing.T) {
 				e.RemoteErr.Info["outcome-unknown"] == uint32(1)
 		}},
 	} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			st := &fakeStore{admission: store.Admission{Kind: store.Durable}, endToEnd: true}
 			r := start(t, withStore(st))[0]
 			rcv := receiver(t, r, "a", 10)
@@ -173,7 +172,7 @@ func TestStoreDecidesDurableOutcome(t *testing.T) {
 			}
 			m := receive(t, rcv) // direct subscribers do not wait for the store
 			if test.direct != nil {
-				if err := test.direct(rcv, m); err != nil {
+				if err := test.direct(background(t), rcv, m); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -188,76 +187,82 @@ func TestStoreDecidesDurableOutcome(t *testing.T) {
 
 // Publishes that wait for admission stay in order with those that follow them.
 func TestWithheldPublishesKeepTheirOrder(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait},
-		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
-	r := start(t, withStore(st))[0]
-	s := sender(t, r, "a", nil)
-	const n = 500
-	var receipts []goamqp.SendReceipt
-	for i := range n {
-		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(fmt.Sprint(i))), nil)
-		if err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{admission: store.Admission{Kind: store.Wait},
+			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+		r := start(t, withStore(st))[0]
+		s := sender(t, r, "a", nil)
+		const n = 500
+		var receipts []goamqp.SendReceipt
+		for i := range n {
+			receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(fmt.Sprint(i))), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			receipts = append(receipts, receipt)
+			if i == n/2 {
+				st.admit(store.Admission{Kind: store.Durable})
+			}
 		}
-		receipts = append(receipts, receipt)
-		if i == n/2 {
-			st.admit(store.Admission{Kind: store.Durable})
+		for _, receipt := range receipts {
+			if state, err := receipt.Wait(background(t)); err != nil {
+				t.Fatalf("%T %v", state, err)
+			}
 		}
-	}
-	for _, receipt := range receipts {
-		if state, err := receipt.Wait(background(t)); err != nil {
-			t.Fatalf("%T %v", state, err)
+		for i, p := range st.published {
+			var m amqp.Sections
+			if err := m.Scan(p.Payload); err != nil {
+				t.Fatal(err)
+			}
+			if got := string(m.AppendData(nil)); got != fmt.Sprint(i) {
+				t.Fatalf("position %d: got message %s", i, got)
+			}
 		}
-	}
-	for i, p := range st.published {
-		var m amqp.Sections
-		if err := m.Scan(p.Payload); err != nil {
-			t.Fatal(err)
-		}
-		if got := string(m.AppendData(nil)); got != fmt.Sprint(i) {
-			t.Fatalf("position %d: got message %s", i, got)
-		}
-	}
+	})
 }
 
 // A withheld publish goes to the subscribers that exist when it is admitted, including those on other nodes.
 func TestWithheldPublishesReachNewSubscribers(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
-	routers := start(t, withStore(st), plain)
-	s := sender(t, routers[0], "a", nil)
-	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the publish is withheld", func() bool { return metric(t, routers[0], "credit_stalls_total") == 1 })
-	rcv := receiver(t, routers[1], "a", 10)
-	reaches(t, routers[0], "a", 1)
-	st.admit(store.Admission{})
-	if m := receive(t, rcv); text(m) != "x" {
-		t.Errorf("got %q", text(m))
-	} else if err := rcv.AcceptMessage(background(t), m); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := receipt.Wait(background(t)); err != nil {
-		t.Fatal(err)
-	}
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
+		routers := start(t, withStore(st), plain)
+		s := sender(t, routers[0], "a", nil)
+		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the publish is withheld", func() bool { return metric(t, routers[0], "credit_stalls_total") == 1 })
+		rcv := receiver(t, routers[1], "a", 10)
+		reaches(t, routers[0], "a", 1)
+		st.admit(store.Admission{})
+		if m := receive(t, rcv); text(m) != "x" {
+			t.Errorf("got %q", text(m))
+		} else if err := rcv.AcceptMessage(background(t), m); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := receipt.Wait(background(t)); err != nil {
+			t.Fatal(err)
+		}
+	})
 }
 
 // Direct subscribers get no copy of a rejected publish.
 func TestG06RejectedPublishIsNotDelivered(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
-	r := start(t, withStore(st))[0]
-	rcv := receiver(t, r, "a", 10)
-	reaches(t, r, "a", 1)
-	s := sender(t, r, "a", nil)
-	if state, ok := send(t, s, "x").(*goamqp.StateRejected); !ok || state.Error.Condition != goamqp.ErrCondResourceLimitExceeded {
-		t.Errorf("got %T %v", state, state)
-	}
-	st.admit(store.Admission{})
-	send(t, s, "y")
-	if got := text(receive(t, rcv)); got != "y" {
-		t.Errorf("the subscriber got %q, want only the message that was not rejected", got)
-	}
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
+		r := start(t, withStore(st))[0]
+		rcv := receiver(t, r, "a", 10)
+		reaches(t, r, "a", 1)
+		s := sender(t, r, "a", nil)
+		if state, ok := send(t, s, "x").(*goamqp.StateRejected); !ok || state.Error.Condition != goamqp.ErrCondResourceLimitExceeded {
+			t.Errorf("got %T %v", state, state)
+		}
+		st.admit(store.Admission{})
+		send(t, s, "y")
+		if got := text(receive(t, rcv)); got != "y" {
+			t.Errorf("the subscriber got %q, want only the message that was not rejected", got)
+		}
+	})
 }
 
 // acceptInBackground accepts every message that rcv gets, until stop is called. stop returns their bodies.
@@ -385,19 +390,21 @@ func payload(body string) []byte {
 
 // first-acquirer defaults to false, so the router must add a header to a first delivery that has none.
 func TestOnlyTheFirstDeliveryIsMarkedFirstAcquirer(t *testing.T) {
-	st, sub := durableStore()
-	r := start(t, withStore(st))[0]
-	_, rcv := durableReceiver(t, r, 5)
-	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
-	bare := amqp.Message{Data: [][]byte{[]byte("x")}}
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: bare.Append(nil)})
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: bare.Append(nil), Redelivered: true})
-	if m := receive(t, rcv); m.Header == nil || !m.Header.FirstAcquirer {
-		t.Errorf("first delivery: got header %+v", m.Header)
-	}
-	if m := receive(t, rcv); m.Header != nil && m.Header.FirstAcquirer {
-		t.Errorf("redelivery: got header %+v", m.Header)
-	}
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, withStore(st))[0]
+		_, rcv := durableReceiver(t, r, 5)
+		eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+		bare := amqp.Message{Data: [][]byte{[]byte("x")}}
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: bare.Append(nil)})
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: bare.Append(nil), Redelivered: true})
+		if m := receive(t, rcv); m.Header == nil || !m.Header.FirstAcquirer {
+			t.Errorf("first delivery: got header %+v", m.Header)
+		}
+		if m := receive(t, rcv); m.Header != nil && m.Header.FirstAcquirer {
+			t.Errorf("redelivery: got header %+v", m.Header)
+		}
+	})
 }
 
 // A delivery carries the remaining TTL, which is at least 1ms because the message had not expired when it was
@@ -439,79 +446,83 @@ func TestDeliveryHasRemainingTTL(t *testing.T) {
 
 // Deliveries beyond the client's credit wait for more credit, in order.
 func TestDeliveryWaitsForCredit(t *testing.T) {
-	st, sub := durableStore()
-	r := start(t, withStore(st))[0]
-	_, rcv := durableReceiver(t, r, -1)
-	if err := rcv.IssueCredit(1); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "1" })
-	for i := range 3 {
-		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i)}, Payload: payload(fmt.Sprint(i))})
-	}
-	for i := range 3 {
-		if m := receive(t, rcv); text(m) != fmt.Sprint(i) {
-			t.Errorf("got %s, want %d", text(m), i)
-		}
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, withStore(st))[0]
+		_, rcv := durableReceiver(t, r, -1)
 		if err := rcv.IssueCredit(1); err != nil {
 			t.Fatal(err)
 		}
-	}
-	if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[]" {
-		t.Errorf("got outcomes %s, want none", got)
-	}
+		eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "1" })
+		for i := range 3 {
+			sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i)}, Payload: payload(fmt.Sprint(i))})
+		}
+		for i := range 3 {
+			if m := receive(t, rcv); text(m) != fmt.Sprint(i) {
+				t.Errorf("got %s, want %d", text(m), i)
+			}
+			if err := rcv.IssueCredit(1); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[]" {
+			t.Errorf("got outcomes %s, want none", got)
+		}
+	})
 }
 
 func TestDurableLinkCarriesCreditDeliveriesGapsAndOutcomes(t *testing.T) {
-	st, sub := durableStore()
-	r := start(t, withStore(st))[0]
-	_, rcv := durableReceiver(t, r, 5)
-	if got := fmt.Sprint(rcv.Properties()["posthouse:max-messages"]); got != "7" {
-		t.Errorf("got attach properties %v", rcv.Properties())
-	}
-	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, withStore(st))[0]
+		_, rcv := durableReceiver(t, r, 5)
+		if got := fmt.Sprint(rcv.Properties()["posthouse:max-messages"]); got != "7" {
+			t.Errorf("got attach properties %v", rcv.Properties())
+		}
+		eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 
-	gap := &store.GapReport{Unknown: 2, Address: "a",
-		Gap: model.Gap{Messages: 12, Causes: [model.NumCauses]uint64{model.CauseMaxMessages: 12},
-			Ranges: []model.GapRange{{From: 3, Through: 14, Messages: 12, Cause: model.CauseMaxMessages}}}}
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 16, Count: 2}, DeliveryCount: 2, Payload: payload("two"),
-		Redelivered: true, Gap: gap})
-	one, two := receive(t, rcv), receive(t, rcv)
-	if text(one) != "one" || one.Header.DeliveryCount != 0 || !one.Header.FirstAcquirer || len(one.Annotations) != 0 {
-		t.Errorf("first: %q %+v %v", text(one), one.Header, one.Annotations)
-	}
-	if text(two) != "two" || two.Header.DeliveryCount != 2 || two.Header.FirstAcquirer || !two.Header.Durable {
-		t.Errorf("second: %q %+v", text(two), two.Header)
-	}
-	reported, _ := two.Annotations["x-opt-posthouse-gap"].(map[string]any)
-	if reported["messages"] != uint64(12) || fmt.Sprint(reported["causes"]) != "map[max-messages:12]" ||
-		reported["partitioned-unknown"] != uint64(2) {
-		t.Errorf("gap: %v", two.Annotations)
-	}
-	if err := rcv.AcceptMessage(background(t), two); err != nil {
-		t.Fatal(err)
-	}
-	if err := rcv.ReleaseMessage(background(t), one); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the store has both outcomes", func() bool {
-		return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[16 amqp.Accepted 15 amqp.Released]"
+		gap := &store.GapReport{Unknown: 2, Address: "a",
+			Gap: model.Gap{Messages: 12, Causes: [model.NumCauses]uint64{model.CauseMaxMessages: 12},
+				Ranges: []model.GapRange{{From: 3, Through: 14, Messages: 12, Cause: model.CauseMaxMessages}}}}
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 16, Count: 2}, DeliveryCount: 2, Payload: payload("two"),
+			Redelivered: true, Gap: gap})
+		one, two := receive(t, rcv), receive(t, rcv)
+		if text(one) != "one" || one.Header.DeliveryCount != 0 || !one.Header.FirstAcquirer || len(one.Annotations) != 0 {
+			t.Errorf("first: %q %+v %v", text(one), one.Header, one.Annotations)
+		}
+		if text(two) != "two" || two.Header.DeliveryCount != 2 || two.Header.FirstAcquirer || !two.Header.Durable {
+			t.Errorf("second: %q %+v", text(two), two.Header)
+		}
+		reported, _ := two.Annotations["x-opt-posthouse-gap"].(map[string]any)
+		if reported["messages"] != uint64(12) || fmt.Sprint(reported["causes"]) != "map[max-messages:12]" ||
+			reported["partitioned-unknown"] != uint64(2) {
+			t.Errorf("gap: %v", two.Annotations)
+		}
+		if err := rcv.AcceptMessage(background(t), two); err != nil {
+			t.Fatal(err)
+		}
+		if err := rcv.ReleaseMessage(background(t), one); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the store has both outcomes", func() bool {
+			return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[16 amqp.Accepted 15 amqp.Released]"
+		})
 	})
 }
 
 // The router answers a detach only after the outcomes are committed. The oldest unsettled delivery counts as failed.
 func TestDurableDetachWaitsForStore(t *testing.T) {
 	for name, test := range map[string]struct {
-		leave func(rcv *goamqp.Receiver, s *goamqp.Session) error
+		leave func(ctx context.Context, rcv *goamqp.Receiver, s *goamqp.Session) error
 		want  string
 	}{
-		"close the receiver": {func(rcv *goamqp.Receiver, _ *goamqp.Session) error { return rcv.Close(background(t)) },
+		"close the receiver": {func(ctx context.Context, rcv *goamqp.Receiver, _ *goamqp.Session) error { return rcv.Close(ctx) },
 			"{Closed:true Abnormal:false Event:1}"},
-		"end the session": {func(_ *goamqp.Receiver, s *goamqp.Session) error { return s.Close(background(t)) },
+		"end the session": {func(ctx context.Context, _ *goamqp.Receiver, s *goamqp.Session) error { return s.Close(ctx) },
 			"{Closed:false Abnormal:true Event:2}"},
 	} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			st, sub := durableStore()
 			sub.delayDetach = true
 			r := start(t, withStore(st))[0]
@@ -521,7 +532,7 @@ func TestDurableDetachWaitsForStore(t *testing.T) {
 			sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
 			receive(t, rcv)
 			done := make(chan error, 1)
-			go func() { done <- test.leave(rcv, s) }()
+			go func() { done <- test.leave(background(t), rcv, s) }()
 			eventually(t, "the store has the detach", func() bool { return sub.get(func() string { return sub.detached }) == test.want })
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[15 abandoned]" {
 				t.Errorf("outcomes before the detach: %s", got)
@@ -546,10 +557,10 @@ func TestDurableDetachWaitsForStore(t *testing.T) {
 // not wait for the response.
 func TestDurableCloseWaitsForStore(t *testing.T) {
 	for name, leave := range map[string][]amqp.Performative{"alone": {&amqp.Close{}}, "after a detach": {&amqp.Detach{}, &amqp.Close{}}} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			st, sub := durableStore()
 			sub.delayDetach = true
-			nc, err := net.Dial("tcp", start(t, withStore(st))[0].cfg.Clients.Addr().String())
+			nc, err := dialPort(t, start(t, withStore(st))[0].cfg.Clients)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -588,67 +599,73 @@ func TestDurableCloseWaitsForStore(t *testing.T) {
 }
 
 func TestStolenDurableLinkEndsWithTheStoresError(t *testing.T) {
-	st, sub := durableStore()
-	r := start(t, withStore(st))[0]
-	_, rcv := durableReceiver(t, r, 5)
-	sub.consumer.Ended(amqp.Errorf(amqp.ErrCondStolen, "stolen"))
-	_, err := rcv.Receive(background(t), nil)
-	var e *goamqp.LinkError
-	if !errors.As(err, &e) || e.RemoteErr == nil || e.RemoteErr.Condition != goamqp.ErrCondStolen {
-		t.Errorf("got %v", err)
-	}
-	if got := sub.get(func() string { return sub.detached }); got != "" {
-		t.Errorf("got Detach %s for a link that the store ended itself", got)
-	}
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, withStore(st))[0]
+		_, rcv := durableReceiver(t, r, 5)
+		sub.consumer.Ended(amqp.Errorf(amqp.ErrCondStolen, "stolen"))
+		_, err := rcv.Receive(background(t), nil)
+		var e *goamqp.LinkError
+		if !errors.As(err, &e) || e.RemoteErr == nil || e.RemoteErr.Condition != goamqp.ErrCondStolen {
+			t.Errorf("got %v", err)
+		}
+		if got := sub.get(func() string { return sub.detached }); got != "" {
+			t.Errorf("got Detach %s for a link that the store ended itself", got)
+		}
+	})
 }
 
 func TestDurableLinkDrainIsPassedToTheStore(t *testing.T) {
-	st, sub := durableStore()
-	r := start(t, withStore(st))[0]
-	_, rcv := durableReceiver(t, r, -1)
-	if err := rcv.IssueCredit(3); err != nil {
-		t.Fatal(err)
-	}
-	done := make(chan error, 1)
-	go func() { done <- rcv.DrainCredit(background(t), nil) }()
-	eventually(t, "the store has the drain request",
-		func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
-	sub.mu.Lock()
-	limit := sub.seen + uint64(sub.credit)
-	sub.mu.Unlock()
-	sub.consumer.Drained(limit)
-	if err := <-done; err != nil {
-		t.Error(err)
-	}
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, withStore(st))[0]
+		_, rcv := durableReceiver(t, r, -1)
+		if err := rcv.IssueCredit(3); err != nil {
+			t.Fatal(err)
+		}
+		done := make(chan error, 1)
+		go func() { done <- rcv.DrainCredit(background(t), nil) }()
+		eventually(t, "the store has the drain request",
+			func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
+		sub.mu.Lock()
+		limit := sub.seen + uint64(sub.credit)
+		sub.mu.Unlock()
+		sub.consumer.Drained(limit)
+		if err := <-done; err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 // A client that polls asks again as soon as it has a message, before the store has answered its first drain.
 func TestLateAnswerDoesNotCompleteTheNextDrain(t *testing.T) {
-	st, sub := durableStore()
-	r := start(t, withStore(st))[0]
-	w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
-	attachDurable(w, sub, amqp.SenderUnsettled, 0)
-	poll := func(received uint32) {
-		flow := durableFlow(true)
-		flow.DeliveryCount = amqp.Some(received)
-		flow.LinkCredit = amqp.Some(uint32(1))
-		w.write(flow)
-		sub.has(t, "seen, credit and drain", fmt.Sprint(received, 1, true), func() string { return fmt.Sprint(sub.seen, sub.credit, sub.drain) })
-	}
-	poll(0)
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1")})
-	next[*amqp.Transfer](w)
-	poll(1)
+	simulate(t, func(t *testing.T) {
+		st, sub := durableStore()
+		r := start(t, withStore(st))[0]
+		w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
+		attachDurable(w, sub, amqp.SenderUnsettled, 0)
+		poll := func(received uint32) {
+			flow := durableFlow(true)
+			flow.DeliveryCount = amqp.Some(received)
+			flow.LinkCredit = amqp.Some(uint32(1))
+			w.write(flow)
+			sub.has(t, "seen, credit and drain", fmt.Sprint(received, 1, true), func() string { return fmt.Sprint(sub.seen, sub.credit, sub.drain) })
+		}
+		poll(0)
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1")})
+		next[*amqp.Transfer](w)
+		poll(1)
 
-	sub.consumer.Drained(1)
-	sub.consumer.State(store.SubscriptionState{Backlog: 1}) // sends a flow, which shows the link's credit
-	if flow, _ := next[*amqp.Flow](w); flow.LinkCredit.Value != 1 {
-		t.Fatalf("the second poll has credit %d after the answer to the first, want 1", flow.LinkCredit.Value)
-	}
-	sub.consumer.Drained(2)
-	if flow, _ := next[*amqp.Flow](w); flow.LinkCredit.Value != 0 {
-		t.Fatalf("the second poll has credit %d after its own answer, want 0", flow.LinkCredit.Value)
-	}
+		sub.consumer.Drained(1)
+		sub.consumer.State(store.SubscriptionState{Backlog: 1}) // sends a flow, which shows the link's credit
+		if flow, _ := next[*amqp.Flow](w); flow.LinkCredit.Value != 1 {
+			t.Fatalf("the second poll has credit %d after the answer to the first, want 1", flow.LinkCredit.Value)
+		}
+		sub.consumer.Drained(2)
+		if flow, _ := next[*amqp.Flow](w); flow.LinkCredit.Value != 0 {
+			t.Fatalf("the second poll has credit %d after its own answer, want 0", flow.LinkCredit.Value)
+		}
+	})
 }
 
 // bufferCount counts the delivery buffers that have not been released.
@@ -667,7 +684,7 @@ func TestQueuedDeliveriesAreReleased(t *testing.T) {
 			sub.consumer.Overdue([]store.Handle{{Seq: 1}, {Seq: 2}})
 		},
 	} {
-		t.Run(end, func(t *testing.T) {
+		simulateSubtest(t, end, func(t *testing.T) {
 			st, sub := durableStore()
 			_, rcv := durableReceiver(t, start(t, withStore(st))[0], -1)
 			out := bufferCount{&atomic.Int64{}}
@@ -686,23 +703,25 @@ func TestQueuedDeliveriesAreReleased(t *testing.T) {
 
 // Presettled publishes that wait for admission survive the end of their link.
 func TestPresettledPublishesOutliveTheirLink(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait},
-		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
-	r := start(t, withStore(st))[0]
-	settled := goamqp.SenderSettleModeSettled
-	s := sender(t, r, "a", &goamqp.SenderOptions{SettlementMode: &settled})
-	for range 3 {
-		if err := s.Send(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{admission: store.Admission{Kind: store.Wait},
+			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+		r := start(t, withStore(st))[0]
+		settled := goamqp.SenderSettleModeSettled
+		s := sender(t, r, "a", &goamqp.SenderOptions{SettlementMode: &settled})
+		for range 3 {
+			if err := s.Send(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := s.Close(background(t)); err != nil {
 			t.Fatal(err)
 		}
-	}
-	if err := s.Close(background(t)); err != nil {
-		t.Fatal(err)
-	}
-	st.admit(store.Admission{Kind: store.Durable})
-	eventually(t, "all are published", func() bool { return st.len() == 3 })
-	eventually(t, "the address is removed", func() bool {
-		return r.fwd.Table.Len() == 0
+		st.admit(store.Admission{Kind: store.Durable})
+		eventually(t, "all are published", func() bool { return st.len() == 3 })
+		eventually(t, "the address is removed", func() bool {
+			return r.fwd.Table.Len() == 0
+		})
 	})
 }
 
@@ -712,10 +731,10 @@ func TestDetachedLinksAreTrackedOnce(t *testing.T) {
 		properties map[string]any
 		want       int64
 	}{"removed": {nil, 0}, "on-close keep": {map[string]any{"posthouse:on-close": "keep"}, 2}} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
-			conn, err := goamqp.Dial(background(t), r.url(), nil)
+			conn, err := dialAMQP(t, r.cfg.Clients, nil)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -17,7 +17,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // rawConn is a client connection with one session, which the test drives frame by frame. Any error fails the test.
@@ -58,7 +57,7 @@ func dialRawAttach(t *testing.T, r *Router, a *amqp.Attach, window uint32) *rawC
 // dialRawContainer is like dialRawAttach, with a container-id derived from the client's local address.
 func dialRawContainer(t *testing.T, r *Router, container func(net.Addr) string, a *amqp.Attach, window uint32) *rawConn {
 	t.Helper()
-	nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
+	nc, err := dialPort(t, r.cfg.Clients)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -136,162 +135,182 @@ func awaitIdle(t *testing.T, routers ...*Router) {
 // Local and remote receivers get the start of a large message before the publisher has sent its end. The publisher gets
 // its outcome when the message is complete.
 func TestLargeMessagesAreStreamed(t *testing.T) {
-	routers := start(t, plain, plain, plain)
-	near, far := dialRaw(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialRaw(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
-	whole := receiver(t, routers[2], "films", 10)
-	reaches(t, routers[0], "films", 3)
-	pub := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20)
-	pub.awaitCredit()
-	for round := range uint32(3) {
-		message := large(3<<20 + int(round))
-		tail := pub.sendAllBut(message, 100)
-		got := [2][]byte{}
-		for i, w := range []*rawConn{near, far} {
-			for len(got[i]) < delivery.MaxInline {
-				tr, payload := next[*amqp.Transfer](w)
-				got[i] = append(got[i], payload...)
-				if !tr.More {
-					t.Fatalf("the delivery ended after %d bytes", len(got[i]))
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain, plain)
+		near, far := dialRaw(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialRaw(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
+		whole := receiver(t, routers[2], "films", 10)
+		reaches(t, routers[0], "films", 3)
+		pub := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20)
+		pub.awaitCredit()
+		for round := range uint32(3) {
+			message := large(3<<20 + int(round))
+			tail := pub.sendAllBut(message, 100)
+			got := [2][]byte{}
+			for i, w := range []*rawConn{near, far} {
+				for len(got[i]) < delivery.MaxInline {
+					tr, payload := next[*amqp.Transfer](w)
+					got[i] = append(got[i], payload...)
+					if !tr.More {
+						t.Fatalf("the delivery ended after %d bytes", len(got[i]))
+					}
+				}
+				// An outcome takes effect only once the message is complete.
+				w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: round, Last: round, Settled: true, State: amqp.Accepted{}})
+			}
+			pub.part(tail, false)
+			for i, w := range []*rawConn{near, far} {
+				for {
+					tr, payload := next[*amqp.Transfer](w)
+					got[i] = append(got[i], payload...)
+					if !tr.More {
+						break
+					}
+				}
+				if sha256.Sum256(got[i]) != sha256.Sum256(message) {
+					t.Errorf("receiver %d got %d bytes that differ from the %d sent", i, len(got[i]), len(message))
 				}
 			}
-			// An outcome takes effect only once the message is complete.
-			w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: round, Last: round, Settled: true, State: amqp.Accepted{}})
-		}
-		pub.part(tail, false)
-		for i, w := range []*rawConn{near, far} {
-			for {
-				tr, payload := next[*amqp.Transfer](w)
-				got[i] = append(got[i], payload...)
-				if !tr.More {
-					break
-				}
+			if m := receive(t, whole); len(m.GetData()) != 3<<20+int(round) {
+				t.Errorf("received %d bytes", len(m.GetData()))
 			}
-			if sha256.Sum256(got[i]) != sha256.Sum256(message) {
-				t.Errorf("receiver %d got %d bytes that differ from the %d sent", i, len(got[i]), len(message))
+			if d, _ := next[*amqp.Disposition](pub); d.First != round || d.State != (amqp.Accepted{}) {
+				t.Errorf("got disposition %+v", d)
 			}
 		}
-		if m := receive(t, whole); len(m.GetData()) != 3<<20+int(round) {
-			t.Errorf("received %d bytes", len(m.GetData()))
+		awaitIdle(t, routers...)
+		if n := len(lanesTo(routers[0], "b", wire.LinkStream)); n != 1 {
+			t.Errorf("got %d stream links, want 1", n)
 		}
-		if d, _ := next[*amqp.Disposition](pub); d.First != round || d.State != (amqp.Accepted{}) {
-			t.Errorf("got disposition %+v", d)
-		}
-	}
-	awaitIdle(t, routers...)
-	if n := len(lanesTo(routers[0], "b", wire.LinkStream)); n != 1 {
-		t.Errorf("got %d stream links, want 1", n)
-	}
+	})
 }
 
 // If a publisher aborts or disconnects, all copies are aborted, and it gets no outcome.
 func TestAbortOfALargeMessageAbortsAllItsCopies(t *testing.T) {
-	routers := start(t, plain, plain)
-	near, far := dialRaw(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialRaw(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
-	reaches(t, routers[0], "films", 2)
-	for _, leave := range []bool{false, true} {
-		pub := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20)
-		pub.awaitCredit()
-		pub.sendAllBut(large(2<<20), 1000)
-		for _, w := range []*rawConn{near, far} {
-			next[*amqp.Transfer](w)
-		}
-		if leave {
-			pub.nc.Close()
-		} else {
-			pub.write(&amqp.Transfer{Aborted: true})
-		}
-		for _, w := range []*rawConn{near, far} {
-			for {
-				if tr, _ := next[*amqp.Transfer](w); tr.Aborted {
-					break
-				} else if !tr.More {
-					t.Fatal("the delivery completed, want aborted")
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		near, far := dialRaw(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialRaw(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
+		reaches(t, routers[0], "films", 2)
+		for _, leave := range []bool{false, true} {
+			pub := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20)
+			pub.awaitCredit()
+			pub.sendAllBut(large(2<<20), 1000)
+			for _, w := range []*rawConn{near, far} {
+				next[*amqp.Transfer](w)
+			}
+			if leave {
+				pub.nc.Close()
+			} else {
+				pub.write(&amqp.Transfer{Aborted: true})
+			}
+			for _, w := range []*rawConn{near, far} {
+				for {
+					if tr, _ := next[*amqp.Transfer](w); tr.Aborted {
+						break
+					} else if !tr.More {
+						t.Fatal("the delivery completed, want aborted")
+					}
+				}
+			}
+			awaitIdle(t, routers...)
+			if !leave {
+				// The link stays usable, and its credit is returned.
+				pub.write(&amqp.Transfer{DeliveryID: amqp.Some(pub.id), DeliveryTag: []byte{9}}, large(10)...)
+				for _, w := range []*rawConn{near, far} {
+					tr, _ := next[*amqp.Transfer](w)
+					w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: tr.DeliveryID.Value, Last: tr.DeliveryID.Value,
+						Settled: true, State: amqp.Accepted{}})
+				}
+				if d, _ := next[*amqp.Disposition](pub); d.First != pub.id || d.State != (amqp.Accepted{}) {
+					t.Errorf("got disposition %+v", d)
 				}
 			}
 		}
-		awaitIdle(t, routers...)
-		if !leave {
-			// The link stays usable, and its credit is returned.
-			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(pub.id), DeliveryTag: []byte{9}}, large(10)...)
-			for _, w := range []*rawConn{near, far} {
-				tr, _ := next[*amqp.Transfer](w)
-				w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: tr.DeliveryID.Value, Last: tr.DeliveryID.Value,
-					Settled: true, State: amqp.Accepted{}})
-			}
-			if d, _ := next[*amqp.Disposition](pub); d.First != pub.id || d.State != (amqp.Accepted{}) {
-				t.Errorf("got disposition %+v", d)
-			}
-		}
-	}
+	})
 }
 
 // A large message that cannot be decoded is rejected.
 func TestMalformedLargeMessageIsRejected(t *testing.T) {
-	r := start(t, plain)[0]
-	pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
-	pub.awaitCredit()
-	message := large(2 << 20)
-	message[2] = 0x10
-	pub.part(pub.sendAllBut(message, 1000), false)
-	d, _ := next[*amqp.Disposition](pub)
-	if s, ok := d.State.(amqp.Rejected); !ok || s.Error.Condition != amqp.ErrCondDecodeError {
-		t.Errorf("got disposition %+v", d)
-	}
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+		pub.awaitCredit()
+		message := large(2 << 20)
+		message[2] = 0x10
+		pub.part(pub.sendAllBut(message, 1000), false)
+		d, _ := next[*amqp.Disposition](pub)
+		if s, ok := d.State.(amqp.Rejected); !ok || s.Error.Condition != amqp.ErrCondDecodeError {
+			t.Errorf("got disposition %+v", d)
+		}
+	})
 }
 
 // A withheld large message is routed when it is admitted, even if it is incomplete.
 func TestWithheldLargeMessageIsRoutedOnceAdmitted(t *testing.T) {
-	for _, then := range []store.AdmissionKind{store.Direct, store.Durable} {
-		st, publishes := readingStore()
-		st.admission = store.Admission{Kind: store.Wait}
-		r := start(t, withStore(st))[0]
-		rcv := dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
-		reaches(t, r, "films", 1)
-		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
-		pub.awaitCredit()
-		message := large(2 << 20)
-		tail := pub.sendAllBut(message, 1000)
-		eventually(t, "the message is buffered", func() bool { return r.fwd.Budget.Used() > 1<<20 })
-		st.admit(store.Admission{Kind: then})
-		st.admissionChanged()
-		pub.part(tail, false)
-		if then == store.Durable {
-			k := <-publishes
-			if !bytes.Equal(k.bytes, message) {
-				t.Errorf("stored %d bytes of %d", len(k.bytes), len(message))
+	simulate(t, func(t *testing.T) {
+		for _, then := range []store.AdmissionKind{store.Direct, store.Durable} {
+			st, publishes := readingStore()
+			st.admission = store.Admission{Kind: store.Wait}
+			r := start(t, withStore(st))[0]
+			rcv := dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
+			reaches(t, r, "films", 1)
+			pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+			pub.awaitCredit()
+			message := large(2 << 20)
+			tail := pub.sendAllBut(message, 1000)
+			eventually(t, "the message is buffered", func() bool { return r.fwd.Budget.Used() > 1<<20 })
+			st.admit(store.Admission{Kind: then})
+			st.admissionChanged()
+			pub.part(tail, false)
+			if then == store.Durable {
+				k := <-publishes
+				if !bytes.Equal(k.bytes, message) {
+					t.Errorf("stored %d bytes of %d", len(k.bytes), len(message))
+				}
+				k.Receipt.Done(store.Result{Kind: store.Committed})
 			}
-			k.Receipt.Done(store.Result{Kind: store.Committed})
-		}
-		got := 0
-		for {
-			tr, payload := next[*amqp.Transfer](rcv)
-			if got += len(payload); !tr.More {
-				break
+			got := 0
+			for {
+				tr, payload := next[*amqp.Transfer](rcv)
+				if got += len(payload); !tr.More {
+					break
+				}
 			}
+			if got != len(message) {
+				t.Errorf("received %d bytes of %d", got, len(message))
+			}
+			rcv.write(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true, State: amqp.Accepted{}})
+			if d, _ := next[*amqp.Disposition](pub); d.State != (amqp.Accepted{}) {
+				t.Errorf("got disposition %+v", d)
+			}
+			awaitIdle(t, r)
 		}
-		if got != len(message) {
-			t.Errorf("received %d bytes of %d", got, len(message))
-		}
-		rcv.write(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true, State: amqp.Accepted{}})
-		if d, _ := next[*amqp.Disposition](pub); d.State != (amqp.Accepted{}) {
-			t.Errorf("got disposition %+v", d)
-		}
-		awaitIdle(t, r)
-	}
+	})
 }
 
-// A receiver that stops reading loses the message, which continues to the others. It delays no further message while it
-// is stalled.
-func TestStalledReceiverDelaysOnlyTheFirstLargeMessage(t *testing.T) {
-	testenv.SoakOnly(t)
+// A receiver that stops reading loses the message, which continues to the others. It delays the publisher once, and no
+// further message while it is stalled.
+func TestStalledReceiverDelaysOnlyOneLargeMessage(t *testing.T) {
+	simulateSubtest(t, "the first, if it exceeds the publisher's window", func(t *testing.T) {
+		checkStalledReceiverDelaysOnly(t, 0, 16<<20)
+	})
+	simulateSubtest(t, "the second, if a borrowed window has room for the first", func(t *testing.T) {
+		checkStalledReceiverDelaysOnly(t, 1, 96<<20)
+	})
+}
+
+// checkStalledReceiverDelaysOnly sends messages of 8 MiB to a router with that many bytes of memory, of which it lends an eighth.
+func checkStalledReceiverDelaysOnly(t *testing.T, delayedMessage int, memory int64) {
 	const timeout = 5 * time.Second
-	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout} })[0]
+	r := start(t, func(c *Config) {
+		c.Memory = memory
+		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout}
+	})[0]
 	stalled := dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames
 	quick := receiver(t, r, "films", 10)
 	reaches(t, r, "films", 2)
 	s := sender(t, r, "films", nil)
 	body := string(large(8 << 20))
-	for i := range 3 {
+	for i := range 4 {
 		began := time.Now()
 		got := make(chan *goamqp.Message, 1)
 		go func() {
@@ -310,10 +329,15 @@ func TestStalledReceiverDelaysOnlyTheFirstLargeMessage(t *testing.T) {
 		if m := <-got; text(m) != body {
 			t.Error("received a different message")
 		}
-		if elapsed := time.Since(began); (i == 0) != (elapsed >= timeout) {
-			t.Errorf("message %d took %v; only the first should wait for the stalled receiver", i, elapsed)
+		var want time.Duration
+		if i == delayedMessage {
+			want = timeout
+		}
+		if elapsed := time.Since(began); elapsed < want || elapsed > want+time.Second {
+			t.Errorf("message %d took %v, want %v", i, elapsed, want)
 		}
 	}
+	awaitIdle(t, r) // although the receiver is still stalled
 	// The receiver recovers, and gets new messages.
 	for range 3 {
 		next[*amqp.Transfer](stalled)
@@ -336,56 +360,59 @@ func TestStalledReceiverDelaysOnlyTheFirstLargeMessage(t *testing.T) {
 
 // A publisher that stalls in the middle of a message is detached, because it blocks its receivers.
 func TestStalledPublisherIsDetached(t *testing.T) {
-	testenv.SoakOnly(t)
-	r := start(t, func(c *Config) {
-		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
-	})[0]
-	rcv := dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
-	reaches(t, r, "films", 1)
-	pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
-	pub.awaitCredit()
-	pub.sendAllBut(large(2<<20), 1000)
-	if d, _ := next[*amqp.Detach](pub); d.Error == nil || d.Error.Condition != amqp.ErrCondResourceLimitExceeded {
-		t.Errorf("got %+v", d)
-	}
-	for {
-		if tr, _ := next[*amqp.Transfer](rcv); tr.Aborted {
-			break
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
+		})[0]
+		rcv := dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
+		reaches(t, r, "films", 1)
+		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+		pub.awaitCredit()
+		pub.sendAllBut(large(2<<20), 1000)
+		if d, _ := next[*amqp.Detach](pub); d.Error == nil || d.Error.Condition != amqp.ErrCondResourceLimitExceeded {
+			t.Errorf("got %+v", d)
 		}
-	}
-	awaitIdle(t, r)
+		for {
+			if tr, _ := next[*amqp.Transfer](rcv); tr.Aborted {
+				break
+			}
+		}
+		awaitIdle(t, r)
+	})
 }
 
 // A receiver without credit gets the message once it grants some. The publisher is not blocked while the message fits
 // into the buffer.
 func TestLargeMessagesWaitForCredit(t *testing.T) {
-	r := start(t, plain)[0]
-	late := receiver(t, r, "films", -1)
-	quick := receiver(t, r, "films", 10)
-	reaches(t, r, "films", 2)
-	s := sender(t, r, "films", nil)
-	body := string(large(3 << 20))
-	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(body)), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if m := receive(t, quick); text(m) != body {
-		t.Error("received a different message")
-	}
-	if err := late.IssueCredit(1); err != nil {
-		t.Fatal(err)
-	}
-	m := receive(t, late)
-	if text(m) != body {
-		t.Error("received a different message")
-	}
-	if err := late.AcceptMessage(background(t), m); err != nil {
-		t.Fatal(err)
-	}
-	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-		t.Errorf("got %T, %v, want accepted", state, err)
-	}
-	awaitIdle(t, r)
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		late := receiver(t, r, "films", -1)
+		quick := receiver(t, r, "films", 10)
+		reaches(t, r, "films", 2)
+		s := sender(t, r, "films", nil)
+		body := string(large(3 << 20))
+		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(body)), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if m := receive(t, quick); text(m) != body {
+			t.Error("received a different message")
+		}
+		if err := late.IssueCredit(1); err != nil {
+			t.Fatal(err)
+		}
+		m := receive(t, late)
+		if text(m) != body {
+			t.Error("received a different message")
+		}
+		if err := late.AcceptMessage(background(t), m); err != nil {
+			t.Fatal(err)
+		}
+		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
+			t.Errorf("got %T, %v, want accepted", state, err)
+		}
+		awaitIdle(t, r)
+	})
 }
 
 // Streaming also works for other message formats, anycast, relays and presettled messages.
@@ -453,121 +480,130 @@ func TestLargeMessagesArriveInOtherFormatsByAnycastAndByRelay(t *testing.T) {
 
 // Several publishers stream messages that exceed the buffer to several receivers, without deadlock or timeouts.
 func TestConcurrentLargeMessagesDoNotDeadlock(t *testing.T) {
-	r := start(t, plain)[0]
-	const publishers, each = 4, 3
-	body := string(large(3 << 20))
-	var wg sync.WaitGroup
-	for range 3 {
-		rcv := receiver(t, r, "films", 100)
-		wg.Go(func() {
-			for range publishers * each {
-				m, err := rcv.Receive(background(t), nil)
-				if err == nil {
-					err = rcv.AcceptMessage(background(t), m)
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		const publishers, each = 4, 3
+		body := string(large(3 << 20))
+		var wg sync.WaitGroup
+		for range 3 {
+			rcv := receiver(t, r, "films", 100)
+			wg.Go(func() {
+				for range publishers * each {
+					m, err := rcv.Receive(background(t), nil)
+					if err == nil {
+						err = rcv.AcceptMessage(background(t), m)
+					}
+					if err != nil || text(m) != body {
+						t.Errorf("missing or wrong message: %v", err)
+						return
+					}
 				}
-				if err != nil || text(m) != body {
-					t.Errorf("missing or wrong message: %v", err)
-					return
+			})
+		}
+		reaches(t, r, "films", 3)
+		for range publishers {
+			s := sender(t, r, "films", nil)
+			wg.Go(func() {
+				for range each {
+					if err := s.Send(background(t), goamqp.NewMessage([]byte(body)), nil); err != nil {
+						t.Error(err)
+						return
+					}
 				}
-			}
-		})
-	}
-	reaches(t, r, "films", 3)
-	for range publishers {
-		s := sender(t, r, "films", nil)
-		wg.Go(func() {
-			for range each {
-				if err := s.Send(background(t), goamqp.NewMessage([]byte(body)), nil); err != nil {
-					t.Error(err)
-					return
-				}
-			}
-		})
-	}
-	wg.Wait()
-	if n := metric(t, r, "dropped_total", "time"); n != 0 {
-		t.Errorf("%v copies were dropped", n)
-	}
+			})
+		}
+		wg.Wait()
+		if n := metric(t, r, "dropped_total", "time"); n != 0 {
+			t.Errorf("%v copies were dropped", n)
+		}
+	})
 }
 
 // A subscriber that stops reading its socket blocks its connection's writer. The publisher must go on all the same.
 func TestG09FrozenSubscriberDoesNotBlockALargePublish(t *testing.T) {
-	testenv.SoakOnly(t)
-	r := start(t, func(c *Config) {
-		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
-	})[0]
-	dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
-	reaches(t, r, "films", 1)
-	if state := send(t, sender(t, r, "films", nil), string(make([]byte, 24<<20))); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("got %T, want accepted", state)
-	}
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
+		})[0]
+		dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
+		reaches(t, r, "films", 1)
+		if state := send(t, sender(t, r, "films", nil), string(make([]byte, 24<<20))); !is[*goamqp.StateAccepted](state) {
+			t.Errorf("got %T, want accepted", state)
+		}
+	})
 }
 
 // A large reply waits for the requester's credit like a small one, within the temporary queue's byte limit.
 func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
-	r := start(t, func(c *Config) {
-		withReadAhead(c)
-	})[0]
-	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
-	if err != nil {
-		t.Fatal(err)
-	}
-	s, body := sender(t, r, rcv.Address(), nil), string(large(3<<20))
-	for range 10 {
-		if state := send(t, s, body); !is[*goamqp.StateAccepted](state) {
-			t.Errorf("got %T, want accepted", state)
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			withReadAhead(c)
+		})[0]
+		rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
+		if err != nil {
+			t.Fatal(err)
 		}
-	}
-	eventually(t, "the tenth message is dropped", func() bool { return metric(t, r, "dropped_total", "window") == 1 })
-	r.fwd.Tick(time.Now().Add(time.Hour))
-	if err := rcv.IssueCredit(1); err != nil {
-		t.Fatal(err)
-	}
-	if m := receive(t, rcv); text(m) != body {
-		t.Errorf("received %d bytes, want %d", len(text(m)), len(body))
-	}
+		s, body := sender(t, r, rcv.Address(), nil), string(large(3<<20))
+		for range 10 {
+			if state := send(t, s, body); !is[*goamqp.StateAccepted](state) {
+				t.Errorf("got %T, want accepted", state)
+			}
+		}
+		eventually(t, "the tenth message is dropped", func() bool { return metric(t, r, "dropped_total", "window") == 1 })
+		r.fwd.Tick(time.Now().Add(time.Hour))
+		if err := rcv.IssueCredit(1); err != nil {
+			t.Fatal(err)
+		}
+		if m := receive(t, rcv); text(m) != body {
+			t.Errorf("received %d bytes, want %d", len(text(m)), len(body))
+		}
+	})
 }
 
 // A temporary queue does not keep a stream for a second delivery, so it must count one that its consumer gives back.
 func TestTemporaryQueueCountsTheStreamsThatItLoses(t *testing.T) {
-	r := start(t, plain)[0]
-	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := rcv.IssueCredit(3); err != nil {
-		t.Fatal(err)
-	}
-	s := sender(t, r, rcv.Address(), nil)
-	for range 3 {
-		if state := send(t, s, string(large(3<<20))); !is[*goamqp.StateAccepted](state) {
-			t.Fatalf("got %T, want accepted", state)
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
+		if err != nil {
+			t.Fatal(err)
 		}
-	}
+		if err := rcv.IssueCredit(3); err != nil {
+			t.Fatal(err)
+		}
+		s := sender(t, r, rcv.Address(), nil)
+		for range 3 {
+			if state := send(t, s, string(large(3<<20))); !is[*goamqp.StateAccepted](state) {
+				t.Fatalf("got %T, want accepted", state)
+			}
+		}
 
-	// The consumer accepts one, releases one, and leaves one unsettled.
-	if err := rcv.AcceptMessage(background(t), receive(t, rcv)); err != nil {
-		t.Fatal(err)
-	}
-	if err := rcv.ReleaseMessage(background(t), receive(t, rcv)); err != nil {
-		t.Fatal(err)
-	}
-	receive(t, rcv)
-	if err := rcv.Close(background(t)); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "two messages are counted", func() bool { return metric(t, r, "dropped_total", "window") == 2 })
+		// The consumer accepts one, releases one, and leaves one unsettled.
+		if err := rcv.AcceptMessage(background(t), receive(t, rcv)); err != nil {
+			t.Fatal(err)
+		}
+		if err := rcv.ReleaseMessage(background(t), receive(t, rcv)); err != nil {
+			t.Fatal(err)
+		}
+		receive(t, rcv)
+		if err := rcv.Close(background(t)); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "two messages are counted", func() bool { return metric(t, r, "dropped_total", "window") == 2 })
+	})
 }
 
 func TestTemporaryQueueCountsAnUndeliverableMessage(t *testing.T) {
-	r := start(t, plain)[0]
-	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-	send(t, sender(t, r, rcv.Address(), nil), "reply")
-	if err := rcv.ModifyMessage(background(t), receive(t, rcv), &goamqp.ModifyMessageOptions{UndeliverableHere: true}); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the message is counted", func() bool { return metric(t, r, "dropped_total", "failures") == 1 })
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		send(t, sender(t, r, rcv.Address(), nil), "reply")
+		if err := rcv.ModifyMessage(background(t), receive(t, rcv), &goamqp.ModifyMessageOptions{UndeliverableHere: true}); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the message is counted", func() bool { return metric(t, r, "dropped_total", "failures") == 1 })
+	})
 }

@@ -57,42 +57,46 @@ func TestG16ResponderSurvivesItsCallers(t *testing.T) {
 
 // A responder that never closes its senders reaches neither the connection's limit on links nor the node's.
 func TestG16PastCallersDoNotUseUpLinks(t *testing.T) {
-	r := start(t, func(c *Config) {
-		c.HandleMax = 32
-		c.MaxLinks = 5
-	})[0]
-	const kept = 8 // a quarter of the handles
-	responder := connectJMS(t, r, "", "responder")
-	for i := range uint32(100) {
-		address := fmt.Sprint("_temp/a/gone", i)
-		responder.write(&amqp.Attach{Name: address, Handle: i % (kept + 1), Role: amqp.RoleSender,
-			Target: &amqp.Target{Address: address}, InitialDeliveryCount: amqp.Some[uint32](0)})
-		if response, _ := next[*amqp.Attach](responder); response.Target == nil {
-			t.Fatalf("sender %d was refused", i)
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			c.HandleMax = 32
+			c.MaxLinks = 5
+		})[0]
+		const kept = 8 // a quarter of the handles
+		responder := connectJMS(t, r, "", "responder")
+		for i := range uint32(100) {
+			address := fmt.Sprint("_temp/a/gone", i)
+			responder.write(&amqp.Attach{Name: address, Handle: i % (kept + 1), Role: amqp.RoleSender,
+				Target: &amqp.Target{Address: address}, InitialDeliveryCount: amqp.Some[uint32](0)})
+			if response, _ := next[*amqp.Attach](responder); response.Target == nil {
+				t.Fatalf("sender %d was refused", i)
+			}
+			if i < kept {
+				continue
+			}
+			oldest := (i - kept) % (kept + 1)
+			if d, _ := next[*amqp.Detach](responder); d.Handle != oldest || !d.Closed || d.Error != nil {
+				t.Fatalf("got %+v, want handle %d closed without an error", d, oldest)
+			}
+			responder.write(&amqp.Detach{Handle: oldest, Closed: true})
 		}
-		if i < kept {
-			continue
+		if n := r.ledger.Total(account.Links); n != 0 {
+			t.Errorf("%d link slots are in use", n)
 		}
-		oldest := (i - kept) % (kept + 1)
-		if d, _ := next[*amqp.Detach](responder); d.Handle != oldest || !d.Closed || d.Error != nil {
-			t.Fatalf("got %+v, want handle %d closed without an error", d, oldest)
-		}
-		responder.write(&amqp.Detach{Handle: oldest, Closed: true})
-	}
-	if n := r.ledger.Total(account.Links); n != 0 {
-		t.Errorf("%d link slots are in use", n)
-	}
+	})
 }
 
 func TestJMSReplyToDeletedAddressIsRejected(t *testing.T) {
-	const address = "_temp/a/gone"
-	r := start(t, plain)[0]
-	reply := to(address, "reply")
-	reply.Annotations = goamqp.Annotations{"x-opt-jms-dest": int8(2)}
-	for _, target := range []string{address, ""} {
-		err := sender(t, r, target, nil).Send(background(t), reply, nil)
-		if e, ok := errors.AsType[*goamqp.Error](err); !ok || amqp.Symbol(e.Condition) != amqp.ErrCondNotFound {
-			t.Errorf("target %q: got %v, want amqp:not-found", target, err)
+	simulate(t, func(t *testing.T) {
+		const address = "_temp/a/gone"
+		r := start(t, plain)[0]
+		reply := to(address, "reply")
+		reply.Annotations = goamqp.Annotations{"x-opt-jms-dest": int8(2)}
+		for _, target := range []string{address, ""} {
+			err := sender(t, r, target, nil).Send(background(t), reply, nil)
+			if e, ok := errors.AsType[*goamqp.Error](err); !ok || amqp.Symbol(e.Condition) != amqp.ErrCondNotFound {
+				t.Errorf("target %q: got %v, want amqp:not-found", target, err)
+			}
 		}
-	}
+	})
 }

@@ -44,79 +44,83 @@ func detachLink(w *rawConn, handle uint32, closed bool) *amqp.Error {
 }
 
 func TestOnlyItsConnectionReceivesFromTemporaryDestination(t *testing.T) {
-	routers := start(t, plain, plain)
-	routers = append(routers, startEdge(t, "edge", newCutter(), routers[1]))
-	for _, capability := range []amqp.Symbol{capabilityTemporaryQueue, capabilityTemporaryTopic} {
-		for _, home := range []*Router{routers[0], routers[2]} {
-			w := connectJMS(t, home, "", string(capability)+home.cfg.Node)
-			address := createTemporary(w, 0, capability)
-			attachConsumer(w, 1, &amqp.Source{Address: address, Capabilities: []amqp.Symbol{capability}})
-			for _, r := range routers {
-				var e *goamqp.Error
-				if _, err := session(t, r).NewReceiver(background(t), address, nil); !errors.As(err, &e) ||
-					e.Condition != goamqp.ErrCondResourceLocked {
-					t.Fatalf("another connection's receiver at %s got %v, want amqp:resource-locked", r.cfg.Node, err)
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		routers = append(routers, startEdge(t, "edge", newCutter(), routers[1]))
+		for _, capability := range []amqp.Symbol{capabilityTemporaryQueue, capabilityTemporaryTopic} {
+			for _, home := range []*Router{routers[0], routers[2]} {
+				w := connectJMS(t, home, "", string(capability)+home.cfg.Node)
+				address := createTemporary(w, 0, capability)
+				attachConsumer(w, 1, &amqp.Source{Address: address, Capabilities: []amqp.Symbol{capability}})
+				for _, r := range routers {
+					var e *goamqp.Error
+					if _, err := session(t, r).NewReceiver(background(t), address, nil); !errors.As(err, &e) ||
+						e.Condition != goamqp.ErrCondResourceLocked {
+						t.Fatalf("another connection's receiver at %s got %v, want amqp:resource-locked", r.cfg.Node, err)
+					}
+					s := sender(t, r, address, nil)
+					eventually(t, "the edge is known", func() bool { return is[*goamqp.StateAccepted](send(t, s, "x")) })
+					next[*amqp.Transfer](w)
 				}
-				s := sender(t, r, address, nil)
-				eventually(t, "the edge is known", func() bool { return is[*goamqp.StateAccepted](send(t, s, "x")) })
-				next[*amqp.Transfer](w)
 			}
 		}
-	}
+	})
 }
 
 func TestTemporaryDestinationLastsUntilClosedOrDisconnected(t *testing.T) {
-	r := start(t, func(c *Config) { c.MaxLinks = 5 })[0]
-	exists := r.fwd.Temporaries.Exists
-	w := connectJMS(t, r, "", "app")
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) { c.MaxLinks = 5 })[0]
+		exists := r.fwd.Temporaries.Exists
+		w := connectJMS(t, r, "", "app")
 
-	address := createTemporary(w, 0, capabilityTemporaryQueue)
-	if err := detachLink(w, 0, true); err != nil || exists(address) {
-		t.Fatalf("after a closing detach: error %v, exists %t", err, exists(address))
-	}
-	w.write(&amqp.Attach{Name: "late", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: address}})
-	if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != naming.ErrTemporaryDeleted(address).Condition {
-		t.Fatalf("a receiver on the deleted address got %v", d.Error)
-	}
-	w.write(&amqp.Detach{Closed: true})
+		address := createTemporary(w, 0, capabilityTemporaryQueue)
+		if err := detachLink(w, 0, true); err != nil || exists(address) {
+			t.Fatalf("after a closing detach: error %v, exists %t", err, exists(address))
+		}
+		w.write(&amqp.Attach{Name: "late", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: address}})
+		if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != naming.ErrTemporaryDeleted(address).Condition {
+			t.Fatalf("a receiver on the deleted address got %v", d.Error)
+		}
+		w.write(&amqp.Detach{Closed: true})
 
-	address = createTemporary(w, 0, capabilityTemporaryQueue)
-	if err := detachLink(w, 0, false); err != nil || !exists(address) {
-		t.Fatalf("after a non-closing detach: error %v, exists %t", err, exists(address))
-	}
-	s := sender(t, r, address, nil)
-	send(t, s, "buffered")
-	s.Close(background(t))
-	attachConsumer(w, 1, &amqp.Source{Address: address})
-	next[*amqp.Transfer](w)
-	closeCreator := func() *amqp.Error {
-		w.write(&amqp.Attach{Name: "creator", Role: amqp.RoleSender, Target: &amqp.Target{Address: address},
-			InitialDeliveryCount: amqp.Some(uint32(0))})
-		return detachLink(w, 0, true)
-	}
-	if err := closeCreator(); err == nil || err.Condition != amqp.ErrCondResourceLocked || !exists(address) {
-		t.Fatalf("deletion while in use: error %v, exists %t", err, exists(address))
-	}
-	if detachLink(w, 1, true); !exists(address) {
-		t.Fatal("the address ended with its last link")
-	}
-	if err := closeCreator(); err != nil || exists(address) {
-		t.Fatalf("deletion by the reattached link: error %v, exists %t", err, exists(address))
-	}
+		address = createTemporary(w, 0, capabilityTemporaryQueue)
+		if err := detachLink(w, 0, false); err != nil || !exists(address) {
+			t.Fatalf("after a non-closing detach: error %v, exists %t", err, exists(address))
+		}
+		s := sender(t, r, address, nil)
+		send(t, s, "buffered")
+		s.Close(background(t))
+		attachConsumer(w, 1, &amqp.Source{Address: address})
+		next[*amqp.Transfer](w)
+		closeCreator := func() *amqp.Error {
+			w.write(&amqp.Attach{Name: "creator", Role: amqp.RoleSender, Target: &amqp.Target{Address: address},
+				InitialDeliveryCount: amqp.Some(uint32(0))})
+			return detachLink(w, 0, true)
+		}
+		if err := closeCreator(); err == nil || err.Condition != amqp.ErrCondResourceLocked || !exists(address) {
+			t.Fatalf("deletion while in use: error %v, exists %t", err, exists(address))
+		}
+		if detachLink(w, 1, true); !exists(address) {
+			t.Fatal("the address ended with its last link")
+		}
+		if err := closeCreator(); err != nil || exists(address) {
+			t.Fatalf("deletion by the reattached link: error %v, exists %t", err, exists(address))
+		}
 
-	// Addresses without links count against the limit, outlive their session, and end with the connection.
-	var all []string
-	for range r.cfg.MaxLinks - 1 {
-		all = append(all, createTemporary(w, 0, capabilityTemporaryTopic))
-		detachLink(w, 0, false)
-	}
-	if createTemporary(w, 0, capabilityTemporaryTopic) != "" {
-		t.Error("an address was created beyond the limit")
-	}
-	w.write(&amqp.End{})
-	if next[*amqp.End](w); all[3] == "" || !exists(all[3]) {
-		t.Errorf("address %q did not outlive its session", all[3])
-	}
-	w.nc.Close()
-	eventually(t, "all is released", func() bool { return r.fwd.Table.Len() == 0 && r.ledger.Total(account.Links) == 0 })
+		// Addresses without links count against the limit, outlive their session, and end with the connection.
+		var all []string
+		for range r.cfg.MaxLinks - 1 {
+			all = append(all, createTemporary(w, 0, capabilityTemporaryTopic))
+			detachLink(w, 0, false)
+		}
+		if createTemporary(w, 0, capabilityTemporaryTopic) != "" {
+			t.Error("an address was created beyond the limit")
+		}
+		w.write(&amqp.End{})
+		if next[*amqp.End](w); all[3] == "" || !exists(all[3]) {
+			t.Errorf("address %q did not outlive its session", all[3])
+		}
+		w.nc.Close()
+		eventually(t, "all is released", func() bool { return r.fwd.Table.Len() == 0 && r.ledger.Total(account.Links) == 0 })
+	})
 }

@@ -27,63 +27,67 @@ func temporaryReceiver(t *testing.T, s *goamqp.Session) *goamqp.Receiver {
 
 // Every node routes to a temporary address by its name alone. No interest is advertised for it.
 func TestTemporaryAddressIsRoutedByItsNameAlone(t *testing.T) {
-	routers := start(t, endToEnd, endToEnd, endToEnd)
-	rcv := temporaryReceiver(t, session(t, routers[0]))
-	name := rcv.Address()
-	if !strings.HasPrefix(name, "_temp/a/") {
-		t.Fatalf("the address is %q", name)
-	}
-	for i, r := range routers {
-		for _, target := range []string{name, ""} {
-			s := sender(t, r, target, nil)
-			receipt, err := s.SendWithReceipt(background(t), to(name, r.cfg.Node), nil)
-			if err != nil {
-				t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		routers := start(t, endToEnd, endToEnd, endToEnd)
+		rcv := temporaryReceiver(t, session(t, routers[0]))
+		name := rcv.Address()
+		if !strings.HasPrefix(name, "_temp/a/") {
+			t.Fatalf("the address is %q", name)
+		}
+		for i, r := range routers {
+			for _, target := range []string{name, ""} {
+				s := sender(t, r, target, nil)
+				receipt, err := s.SendWithReceipt(background(t), to(name, r.cfg.Node), nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				m, err := rcv.Receive(background(t), nil)
+				if err != nil {
+					t.Fatalf("from %s: %v", r.cfg.Node, err)
+				}
+				if string(m.GetData()) != r.cfg.Node {
+					t.Errorf("from %s: %q", r.cfg.Node, m.GetData())
+				}
+				if err := rcv.RejectMessage(background(t), m, &goamqp.Error{Condition: "test:no"}); err != nil {
+					t.Fatal(err)
+				}
+				if state, err := receipt.Wait(background(t)); err != nil {
+					t.Fatal(err)
+				} else if _, ok := state.(*goamqp.StateRejected); !ok {
+					t.Errorf("the publisher got %T, want rejected", state)
+				}
 			}
-			m, err := rcv.Receive(background(t), nil)
-			if err != nil {
-				t.Fatalf("from %s: %v", r.cfg.Node, err)
-			}
-			if string(m.GetData()) != r.cfg.Node {
-				t.Errorf("from %s: %q", r.cfg.Node, m.GetData())
-			}
-			if err := rcv.RejectMessage(background(t), m, &goamqp.Error{Condition: "test:no"}); err != nil {
-				t.Fatal(err)
-			}
-			if state, err := receipt.Wait(background(t)); err != nil {
-				t.Fatal(err)
-			} else if _, ok := state.(*goamqp.StateRejected); !ok {
-				t.Errorf("the publisher got %T, want rejected", state)
+			if i > 0 {
+				if nodes, _ := r.fwd.Table.Receivers(name); len(nodes) > 0 {
+					t.Errorf("%s has remote interest in %s", r.cfg.Node, name)
+				}
 			}
 		}
-		if i > 0 {
-			if nodes, _ := r.fwd.Table.Receivers(name); len(nodes) > 0 {
-				t.Errorf("%s has remote interest in %s", r.cfg.Node, name)
-			}
-		}
-	}
+	})
 }
 
 // A temporary address is deleted with the link that created it. All nodes then release messages to it.
 func TestTemporaryAddressEnds(t *testing.T) {
-	routers := start(t, plain, plain)
-	rcv := temporaryReceiver(t, session(t, routers[0]))
-	name := rcv.Address()
-	all := []*goamqp.Sender{sender(t, routers[0], name, nil), sender(t, routers[1], name, nil)}
-	if err := rcv.Close(background(t)); err != nil {
-		t.Fatal(err)
-	}
-	for _, s := range all {
-		awaitReleased(t, s, name)
-	}
-	var refused *goamqp.Error
-	_, err := session(t, routers[0]).NewReceiver(background(t), name, nil)
-	if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotFound {
-		t.Errorf("a new subscriber: %v", err)
-	}
-	if routers[0].fwd.Temporaries.Exists(name) {
-		t.Error("the address is left")
-	}
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		rcv := temporaryReceiver(t, session(t, routers[0]))
+		name := rcv.Address()
+		all := []*goamqp.Sender{sender(t, routers[0], name, nil), sender(t, routers[1], name, nil)}
+		if err := rcv.Close(background(t)); err != nil {
+			t.Fatal(err)
+		}
+		for _, s := range all {
+			awaitReleased(t, s, name)
+		}
+		var refused *goamqp.Error
+		_, err := session(t, routers[0]).NewReceiver(background(t), name, nil)
+		if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotFound {
+			t.Errorf("a new subscriber: %v", err)
+		}
+		if routers[0].fwd.Temporaries.Exists(name) {
+			t.Error("the address is left")
+		}
+	})
 }
 
 func isDeleted(err error) bool {
@@ -94,12 +98,12 @@ func isDeleted(err error) bool {
 // The lifetime policies (3.5.10 to 3.5.13) count links on all nodes. Those that depend on messages behave as if there
 // were none.
 func TestLifetimePoliciesCountLinksOnAllNodes(t *testing.T) {
-	routers := start(t, plain, plain, plain)
 	for policy, stays := range map[uint64]bool{
 		amqp.CodeDeleteOnClose: false, amqp.CodeDeleteOnNoMessages: false, amqp.CodeDeleteOnNoLinks: true,
 		amqp.CodeDeleteOnNoLinksOrMessages: true,
 	} {
-		t.Run(fmt.Sprintf("%#x", policy), func(t *testing.T) {
+		simulateSubtest(t, fmt.Sprintf("%#x", policy), func(t *testing.T) {
+			routers := start(t, plain, plain, plain)
 			lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: policy, Value: []any{}}}
 			creator := dialRawSource(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 			response, _ := next[*amqp.Attach](creator)
@@ -136,7 +140,6 @@ func TestLifetimePoliciesCountLinksOnAllNodes(t *testing.T) {
 
 // The lifetime policies also hold across edges, including edges that fail over.
 func TestLifetimePoliciesHoldAcrossEdges(t *testing.T) {
-	mostlyWaits(t)
 	const e, f = 3, 4 // edges; e connects to a or b, and f to b or c
 	for name, at := range map[string]struct{ creator, subscriber, publisher int }{
 		"on an edge, linked from an interior router and another edge": {e, 2, f},
@@ -145,8 +148,7 @@ func TestLifetimePoliciesHoldAcrossEdges(t *testing.T) {
 	} {
 		for policy, stays := range map[uint64]bool{amqp.CodeDeleteOnClose: false, amqp.CodeDeleteOnNoLinks: true} {
 			for _, moves := range []bool{false, true} {
-				t.Run(fmt.Sprint(name, ", survives: ", stays, ", failover: ", moves), func(t *testing.T) {
-					mostlyWaits(t)
+				simulateSubtest(t, fmt.Sprint(name, ", survives: ", stays, ", failover: ", moves), func(t *testing.T) {
 					c, all := newCutter(), start(t, plain, plain, plain)
 					all = append(all, startEdge(t, "e", c, all[0], all[1]), startEdge(t, "f", c, all[1], all[2]))
 					lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: policy, Value: []any{}}}
@@ -196,105 +198,112 @@ func TestLifetimePoliciesHoldAcrossEdges(t *testing.T) {
 // The interior router accepts an edge's link to another node's temporary address, and detaches it on learning that the
 // address is gone. The edge must answer the publishes that were in flight, and not attach again to resend them.
 func TestEdgeAnswersPublishesToDeletedAddresses(t *testing.T) {
-	mostlyWaits(t)
-	routers := start(t, plain, plain)
-	e := startEdge(t, "e", newCutter(), routers[0])
-	s, ctx := sender(t, e, "", nil), background(t)
-	for i := range 200 {
-		receipt, err := s.SendWithReceipt(ctx, to(fmt.Sprint(naming.TemporaryPrefix, "b/gone", i), "x"), nil)
-		if err != nil {
-			t.Fatal(err)
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		e := startEdge(t, "e", newCutter(), routers[0])
+		s, ctx := sender(t, e, "", nil), background(t)
+		for i := range 200 {
+			receipt, err := s.SendWithReceipt(ctx, to(fmt.Sprint(naming.TemporaryPrefix, "b/gone", i), "x"), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if state, err := receipt.Wait(ctx); err != nil {
+				t.Fatalf("publish %d: %v", i, err)
+			} else if _, accepted := state.(*goamqp.StateAccepted); accepted {
+				t.Fatalf("publish %d was accepted", i)
+			}
 		}
-		if state, err := receipt.Wait(ctx); err != nil {
-			t.Fatalf("publish %d: %v", i, err)
-		} else if _, accepted := state.(*goamqp.StateAccepted); accepted {
-			t.Fatalf("publish %d was accepted", i)
-		}
-	}
+	})
 }
 
 // An address whose only links are at an edge survives the edge's failover.
 func TestTemporaryAddressSurvivesEdgeFailover(t *testing.T) {
-	c, routers := newCutter(), start(t, plain, plain, plain)
-	e := startEdge(t, "e", c, routers[0], routers[1])
-	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
-	creator := dialRawSource(t, routers[2], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
-	response, _ := next[*amqp.Attach](creator)
-	name := response.Source.Address
-	s := sender(t, e, name, nil)
-	awaitLinkingNodes(t, routers[2], name, 1)
-	creator.nc.Close()
-	eventually(t, "the creator has disconnected", func() bool { return len(routers[2].connections.from(0)) == 0 })
-	c.set(e, routers[0], true)
-	awaitLinkingNodes(t, routers[2], name, 2) // the lost connection still counts for a while
-	if err := s.Close(background(t)); err != nil {
-		t.Fatal(err)
-	}
-	awaitLinkingNodes(t, routers[2], name, 1)
+	simulate(t, func(t *testing.T) {
+		c, routers := newCutter(), start(t, plain, plain, plain)
+		e := startEdge(t, "e", c, routers[0], routers[1])
+		lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
+		creator := dialRawSource(t, routers[2], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
+		response, _ := next[*amqp.Attach](creator)
+		name := response.Source.Address
+		s := sender(t, e, name, nil)
+		awaitLinkingNodes(t, routers[2], name, 1)
+		creator.nc.Close()
+		eventually(t, "the creator has disconnected", func() bool { return len(routers[2].connections.from(0)) == 0 })
+		c.set(e, routers[0], true)
+		awaitLinkingNodes(t, routers[2], name, 2) // the lost connection still counts for a while
+		if err := s.Close(background(t)); err != nil {
+			t.Fatal(err)
+		}
+		awaitLinkingNodes(t, routers[2], name, 1)
+	})
 }
 
 // An edge's temporary address survives the edge's return to its preferred parent if it has remote links, and is deleted
 // with the last of them.
 func TestTemporaryAddressSurvivesEdgeFailback(t *testing.T) {
-	c, a := newCutter(), build(t, plain)[0]
-	// b is not connected to a, so nothing but the edge's return prompts a to report its links
-	b := start(t, func(c *Config) { c.Node = "b" })[0]
-	run(t, []*Router{a})
-	e := buildEdge(t, "e", c, a, b)
-	e.uplink.Testing().SetFailbackInterval(100 * time.Millisecond)
-	c.set(e, a, true)
-	runEdge(t, e)
-	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
-	creator := dialRawSource(t, e, amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
-	response, _ := next[*amqp.Attach](creator)
-	name := response.Source.Address
-	r := receiver(t, a, name, 10)
-	receiver(t, b, name, 10)
-	awaitRemoteLinks(t, e, name)
-	creator.nc.Close()
-	eventually(t, "the creator has disconnected", func() bool { return len(e.connections.from(0)) == 0 })
-	c.set(e, a, false)
-	eventually(t, "the edge has failed back", func() bool { return e.Parent() == "a" })
-	awaitRemoteLinks(t, e, name)
-	e.fwd.Tick(time.Now().Add(time.Hour))
-	if !e.fwd.Temporaries.Exists(name) {
-		t.Fatal("the address was deleted although it has a link")
-	}
-	if err := r.Close(background(t)); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the address is deleted", func() bool { return !e.fwd.Temporaries.Exists(name) })
+	simulate(t, func(t *testing.T) {
+		c, a := newCutter(), build(t, plain)[0]
+		// b is not connected to a, so nothing but the edge's return prompts a to report its links
+		b := start(t, func(c *Config) { c.Node = "b" })[0]
+		run(t, []*Router{a})
+		e := buildEdge(t, "e", c, a, b)
+		e.uplink.Testing().SetFailbackInterval(100 * time.Millisecond)
+		c.set(e, a, true)
+		runEdge(t, e)
+		lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
+		creator := dialRawSource(t, e, amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
+		response, _ := next[*amqp.Attach](creator)
+		name := response.Source.Address
+		r := receiver(t, a, name, 10)
+		receiver(t, b, name, 10)
+		awaitRemoteLinks(t, e, name)
+		creator.nc.Close()
+		eventually(t, "the creator has disconnected", func() bool { return len(e.connections.from(0)) == 0 })
+		c.set(e, a, false)
+		eventually(t, "the edge has failed back", func() bool { return e.Parent() == "a" })
+		awaitRemoteLinks(t, e, name)
+		e.fwd.Tick(time.Now().Add(time.Hour))
+		if !e.fwd.Temporaries.Exists(name) {
+			t.Fatal("the address was deleted although it has a link")
+		}
+		if err := r.Close(background(t)); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the address is deleted", func() bool { return !e.fwd.Temporaries.Exists(name) })
+	})
 }
 
 // If a temporary address is deleted while its edge is disconnected, the remote links to it end when the edge
 // reconnects.
 func TestTemporaryAddressEndsOnDisconnectedEdge(t *testing.T) {
-	c, routers := newCutter(), start(t, plain, plain)
-	e := startEdge(t, "e", c, routers[0])
-	creator, err := goamqp.Dial(background(t), e.url(), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	s, err := creator.NewSession(background(t), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	name := temporaryReceiver(t, s).Address()
-	var elsewhere []*goamqp.Receiver
-	for _, r := range routers {
-		elsewhere = append(elsewhere, receiver(t, r, name, 10))
-	}
-	awaitRemoteLinks(t, e, name)
-	c.set(e, routers[0], true)
-	eventually(t, "the edge is disconnected", func() bool { return e.Parent() == "" })
-	creator.Close()
-	eventually(t, "the address is deleted", func() bool { return !e.fwd.Temporaries.Exists(name) })
-	c.set(e, routers[0], false)
-	for i, r := range elsewhere {
-		if _, err := r.Receive(background(t), nil); !isDeleted(err) {
-			t.Errorf("the receiver at node %d got %v, want amqp:resource-deleted", i, err)
+	simulate(t, func(t *testing.T) {
+		c, routers := newCutter(), start(t, plain, plain)
+		e := startEdge(t, "e", c, routers[0])
+		creator, err := dialAMQP(t, e.cfg.Clients, nil)
+		if err != nil {
+			t.Fatal(err)
 		}
-	}
+		s, err := creator.NewSession(background(t), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		name := temporaryReceiver(t, s).Address()
+		var elsewhere []*goamqp.Receiver
+		for _, r := range routers {
+			elsewhere = append(elsewhere, receiver(t, r, name, 10))
+		}
+		awaitRemoteLinks(t, e, name)
+		c.set(e, routers[0], true)
+		eventually(t, "the edge is disconnected", func() bool { return e.Parent() == "" })
+		creator.Close()
+		eventually(t, "the address is deleted", func() bool { return !e.fwd.Temporaries.Exists(name) })
+		c.set(e, routers[0], false)
+		for i, r := range elsewhere {
+			if _, err := r.Receive(background(t), nil); !isDeleted(err) {
+				t.Errorf("the receiver at node %d got %v, want amqp:resource-deleted", i, err)
+			}
+		}
+	})
 }
 
 // awaitRemoteLinks waits until a temporary address has links on other nodes, and the record of them is not stale.
@@ -321,86 +330,92 @@ func awaitLinkingNodes(t *testing.T, r *Router, name string, nodes int) {
 // The links of a node that disconnects briefly keep an address alive. After the timeout the address is deleted, and the
 // node's links end when it reconnects.
 func TestDisconnectedNodeKeepsATemporaryAddressUntilTheTimeout(t *testing.T) {
-	routers := start(t, plain, plain)
-	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
-	creator := dialRawSource(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
-	response, _ := next[*amqp.Attach](creator)
-	name := response.Source.Address
-	rcv := receiver(t, routers[1], name, 10)
-	awaitLinkingNodes(t, routers[0], name, 1)
-	creator.nc.Close()
-	temporaries := routers[0].fwd.Temporaries
-	reconnect := func() { // the node reconnects immediately and reports its links
-		control := peerOf(routers[1], "a").Control
-		control.Conn().Abort()
-		eventually(t, "the node has reconnected", func() bool {
-			a := peerOf(routers[1], "a")
-			return a.Control != nil && a.Control != control && a.Synced
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
+		creator := dialRawSource(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
+		response, _ := next[*amqp.Attach](creator)
+		name := response.Source.Address
+		rcv := receiver(t, routers[1], name, 10)
+		awaitLinkingNodes(t, routers[0], name, 1)
+		creator.nc.Close()
+		temporaries := routers[0].fwd.Temporaries
+		reconnect := func() { // the node reconnects immediately and reports its links
+			control := peerOf(routers[1], "a").Control
+			control.Conn().Abort()
+			eventually(t, "the node has reconnected", func() bool {
+				a := peerOf(routers[1], "a")
+				return a.Control != nil && a.Control != control && a.Synced
+			})
+		}
+		reconnect()
+		eventually(t, "the node has reported its links", func() bool {
+			local, confirmed := temporaries.Links(name)
+			return confirmed["b"] && local == 0
 		})
-	}
-	reconnect()
-	eventually(t, "the node has reported its links", func() bool {
-		local, confirmed := temporaries.Links(name)
-		return confirmed["b"] && local == 0
+		routers[0].fwd.Tick(time.Now().Add(time.Hour))
+		if !temporaries.Exists(name) {
+			t.Fatal("the address was deleted although a node has links to it")
+		}
+		now := time.Now()
+		temporaries.MarkStale("b", now)
+		if routers[0].fwd.Tick(now.Add(staleLinkTimeout - 1)); !temporaries.Exists(name) {
+			t.Fatal("the address was deleted before the timeout")
+		}
+		if routers[0].fwd.Tick(now.Add(staleLinkTimeout)); temporaries.Exists(name) {
+			t.Fatal("the address was not deleted after the timeout")
+		}
+		reconnect()
+		if _, err := rcv.Receive(background(t), nil); !isDeleted(err) {
+			t.Errorf("the subscriber got %v, want amqp:resource-deleted", err)
+		}
 	})
-	routers[0].fwd.Tick(time.Now().Add(time.Hour))
-	if !temporaries.Exists(name) {
-		t.Fatal("the address was deleted although a node has links to it")
-	}
-	now := time.Now()
-	temporaries.MarkStale("b", now)
-	if routers[0].fwd.Tick(now.Add(staleLinkTimeout - 1)); !temporaries.Exists(name) {
-		t.Fatal("the address was deleted before the timeout")
-	}
-	if routers[0].fwd.Tick(now.Add(staleLinkTimeout)); temporaries.Exists(name) {
-		t.Fatal("the address was not deleted after the timeout")
-	}
-	reconnect()
-	if _, err := rcv.Receive(background(t), nil); !isDeleted(err) {
-		t.Errorf("the subscriber got %v, want amqp:resource-deleted", err)
-	}
 }
 
 func errOf[T any](_ T, err error) error { return err }
 
 // A sender may create a temporary address, as JMS does, and receivers on any node may attach to it.
 func TestSenderCreatesATemporaryAddressThatAnyNodeCanUse(t *testing.T) {
-	routers := start(t, plain, plain)
-	for _, last := range []bool{false, true} {
-		props := &goamqp.SenderOptions{DynamicAddress: true}
-		if last {
-			props.TargetExpiryPolicy = goamqp.ExpiryPolicyLinkDetach
-		}
-		s, err := session(t, routers[0]).NewSender(background(t), "", props)
-		if err != nil {
-			t.Fatal(err)
-		}
-		name := s.Address()
-		near, far := receiver(t, routers[0], name, 10), receiver(t, routers[1], name, 10)
-		acceptAll(t, near)
-		acceptAll(t, far)
-		reaches(t, routers[0], name, 2)
-		for range 3 {
-			if err := s.Send(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+	simulate(t, func(t *testing.T) {
+		routers := start(t, plain, plain)
+		for _, last := range []bool{false, true} {
+			props := &goamqp.SenderOptions{DynamicAddress: true}
+			if last {
+				props.TargetExpiryPolicy = goamqp.ExpiryPolicyLinkDetach
+			}
+			s, err := session(t, routers[0]).NewSender(background(t), "", props)
+			if err != nil {
 				t.Fatal(err)
 			}
+			name := s.Address()
+			near, far := receiver(t, routers[0], name, 10), receiver(t, routers[1], name, 10)
+			acceptAll(t, near)
+			acceptAll(t, far)
+			reaches(t, routers[0], name, 2)
+			for range 3 {
+				if err := s.Send(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+					t.Fatal(err)
+				}
+			}
 		}
-	}
+	})
 }
 
 // A temporary address cannot have a durable subscription, whether it exists or is requested by the same attach.
 func TestTemporaryAddressRefusesDurableSubscriptions(t *testing.T) {
-	r := start(t, plain)[0]
-	var e *goamqp.Error
-	durable := goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState}
-	dynamic := durable
-	dynamic.DynamicAddress = true
-	for what, err := range map[string]error{
-		"durable":             errOf(session(t, r).NewReceiver(background(t), "_temp/b/x", &durable)),
-		"durable and dynamic": errOf(session(t, r).NewReceiver(background(t), "", &dynamic)),
-	} {
-		if !errors.As(err, &e) || e.Condition != goamqp.ErrCondNotAllowed {
-			t.Errorf("%s: %v", what, err)
+	simulate(t, func(t *testing.T) {
+		r := start(t, plain)[0]
+		var e *goamqp.Error
+		durable := goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState}
+		dynamic := durable
+		dynamic.DynamicAddress = true
+		for what, err := range map[string]error{
+			"durable":             errOf(session(t, r).NewReceiver(background(t), "_temp/b/x", &durable)),
+			"durable and dynamic": errOf(session(t, r).NewReceiver(background(t), "", &dynamic)),
+		} {
+			if !errors.As(err, &e) || e.Condition != goamqp.ErrCondNotAllowed {
+				t.Errorf("%s: %v", what, err)
+			}
 		}
-	}
+	})
 }

@@ -52,92 +52,100 @@ func TestDirectTerminusKeepsOnlySupportedFeatures(t *testing.T) {
 }
 
 func TestG11UnknownLinkPropertiesAreRefused(t *testing.T) {
-	s := session(t, start(t, withJobs(store.Balanced))[0])
-	wantRefusal := func(key string, err error) {
-		t.Helper()
-		refused, _ := errors.AsType[*goamqp.Error](err)
-		if refused == nil || refused.Condition != goamqp.ErrCondInvalidField || refused.Info["property"] != key {
-			t.Errorf("%s: got %v, want amqp:invalid-field that names the property", key, err)
+	simulate(t, func(t *testing.T) {
+		s := session(t, start(t, withJobs(store.Balanced))[0])
+		wantRefusal := func(key string, err error) {
+			t.Helper()
+			refused, _ := errors.AsType[*goamqp.Error](err)
+			if refused == nil || refused.Condition != goamqp.ErrCondInvalidField || refused.Info["property"] != key {
+				t.Errorf("%s: got %v, want amqp:invalid-field that names the property", key, err)
+			}
 		}
-	}
-	for _, key := range []string{"posthouse:subscripton", "posthouse:max-messages", "posthouse:producer"} {
-		_, err := s.NewReceiver(background(t), "news", &goamqp.ReceiverOptions{Properties: map[string]any{key: "1"}})
-		wantRefusal(key, err)
-	}
-	for _, key := range []string{"posthouse:producr", "posthouse:subscription"} {
-		_, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Properties: map[string]any{key: "1"}})
-		wantRefusal(key, err)
-	}
-	if _, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Properties: map[string]any{"vendor:x": "1"}}); err != nil {
-		t.Errorf("another vendor's property: %v", err)
-	}
+		for _, key := range []string{"posthouse:subscripton", "posthouse:max-messages", "posthouse:producer"} {
+			_, err := s.NewReceiver(background(t), "news", &goamqp.ReceiverOptions{Properties: map[string]any{key: "1"}})
+			wantRefusal(key, err)
+		}
+		for _, key := range []string{"posthouse:producr", "posthouse:subscription"} {
+			_, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Properties: map[string]any{key: "1"}})
+			wantRefusal(key, err)
+		}
+		if _, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Properties: map[string]any{"vendor:x": "1"}}); err != nil {
+			t.Errorf("another vendor's property: %v", err)
+		}
+	})
 }
 
 func TestG11UnsupportedSourceFeaturesAreRefused(t *testing.T) {
-	s := session(t, start(t, withJobs(store.Balanced))[0])
-	for name, test := range map[string]struct {
-		address string
-		options goamqp.ReceiverOptions
-	}{
-		"selector": {"jobs", goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("x = 1")}}},
-		"browser":  {"jobs", goamqp.ReceiverOptions{SourceDistributionMode: goamqp.SourceDistributionModeCopy}},
-	} {
-		_, err := s.NewReceiver(background(t), test.address, &test.options)
-		var refused *goamqp.Error
-		if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotImplemented {
-			t.Errorf("%s: got %v, want amqp:not-implemented", name, err)
+	simulate(t, func(t *testing.T) {
+		s := session(t, start(t, withJobs(store.Balanced))[0])
+		for name, test := range map[string]struct {
+			address string
+			options goamqp.ReceiverOptions
+		}{
+			"selector": {"jobs", goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("x = 1")}}},
+			"browser":  {"jobs", goamqp.ReceiverOptions{SourceDistributionMode: goamqp.SourceDistributionModeCopy}},
+		} {
+			_, err := s.NewReceiver(background(t), test.address, &test.options)
+			var refused *goamqp.Error
+			if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotImplemented {
+				t.Errorf("%s: got %v, want amqp:not-implemented", name, err)
+			}
 		}
-	}
+	})
 }
 
 // The response has the client's spelling of the address, and only the capabilities that apply to it.
 func TestG11AttachResponseReportsWhatIsInForce(t *testing.T) {
-	st := newQueueStore(store.Queue)
-	st.distribution["jobs"] = store.Balanced
-	r := start(t, func(c *Config) { c.Store = st })[0]
-	for _, test := range []struct {
-		source amqp.Source
-		want   []amqp.Symbol
-	}{
-		{amqp.Source{Address: "/news", Capabilities: []amqp.Symbol{"topic", "temporary-queue", "x"}}, []amqp.Symbol{"topic"}},
-		{amqp.Source{Address: "/news", Capabilities: []amqp.Symbol{"x"}, ExpiryPolicy: amqp.ExpireNever}, nil},
-		{amqp.Source{Address: "/a", Capabilities: []amqp.Symbol{"queue", "x"}}, []amqp.Symbol{"queue"}},
-		{amqp.Source{Address: "/jobs", Capabilities: []amqp.Symbol{"queue", "topic"}}, nil},
-	} {
-		desired := []amqp.Symbol{"SHARED-SUBS", "topic"}
-		got := attachResponse(t, r, amqp.Attach{Name: "l", Source: &test.source, DesiredCapabilities: desired})
-		if got.Source.Address != test.source.Address || !slices.Equal(got.Source.Capabilities, test.want) ||
-			len(got.OfferedCapabilities) > 0 {
-			t.Errorf("for %+v: got %+v, offered %v", test.source, got.Source, got.OfferedCapabilities)
+	simulate(t, func(t *testing.T) {
+		st := newQueueStore(store.Queue)
+		st.distribution["jobs"] = store.Balanced
+		r := start(t, func(c *Config) { c.Store = st })[0]
+		for _, test := range []struct {
+			source amqp.Source
+			want   []amqp.Symbol
+		}{
+			{amqp.Source{Address: "/news", Capabilities: []amqp.Symbol{"topic", "temporary-queue", "x"}}, []amqp.Symbol{"topic"}},
+			{amqp.Source{Address: "/news", Capabilities: []amqp.Symbol{"x"}, ExpiryPolicy: amqp.ExpireNever}, nil},
+			{amqp.Source{Address: "/a", Capabilities: []amqp.Symbol{"queue", "x"}}, []amqp.Symbol{"queue"}},
+			{amqp.Source{Address: "/jobs", Capabilities: []amqp.Symbol{"queue", "topic"}}, nil},
+		} {
+			desired := []amqp.Symbol{"SHARED-SUBS", "topic"}
+			got := attachResponse(t, r, amqp.Attach{Name: "l", Source: &test.source, DesiredCapabilities: desired})
+			if got.Source.Address != test.source.Address || !slices.Equal(got.Source.Capabilities, test.want) ||
+				len(got.OfferedCapabilities) > 0 {
+				t.Errorf("for %+v: got %+v, offered %v", test.source, got.Source, got.OfferedCapabilities)
+			}
 		}
-	}
+	})
 }
 
 func TestG11MisusedPatternsAreRefused(t *testing.T) {
-	s := session(t, start(t, withJobs(store.Balanced))[0])
-	want := func(err error, condition goamqp.ErrCond, text string) {
-		t.Helper()
-		refused, _ := errors.AsType[*goamqp.Error](err)
-		if refused == nil || refused.Condition != condition || !strings.Contains(refused.Description, text) {
-			t.Errorf("got %v, want %s with %q", err, condition, text)
+	simulate(t, func(t *testing.T) {
+		s := session(t, start(t, withJobs(store.Balanced))[0])
+		want := func(err error, condition goamqp.ErrCond, text string) {
+			t.Helper()
+			refused, _ := errors.AsType[*goamqp.Error](err)
+			if refused == nil || refused.Condition != condition || !strings.Contains(refused.Description, text) {
+				t.Errorf("got %v, want %s with %q", err, condition, text)
+			}
 		}
-	}
-	for _, expiry := range []goamqp.ExpiryPolicy{goamqp.ExpiryPolicyLinkDetach, goamqp.ExpiryPolicyNever} {
-		_, err := s.NewReceiver(background(t), "a.#.b", &goamqp.ReceiverOptions{SourceExpiryPolicy: expiry})
-		want(err, goamqp.ErrCondInvalidField, "# must be the last segment")
-		_, err = s.NewReceiver(background(t), "a.*", &goamqp.ReceiverOptions{SourceExpiryPolicy: expiry, SourceCapabilities: []string{"queue"}})
-		want(err, goamqp.ErrCondNotAllowed, "cannot be a queue")
-	}
-	_, err := s.NewReceiver(background(t), "_temp/#", nil)
-	want(err, goamqp.ErrCondNotAllowed, "never match temporary addresses")
-	for _, capabilities := range [][]string{nil, {"queue"}} {
-		_, err = s.NewSender(background(t), "a.*", &goamqp.SenderOptions{TargetCapabilities: capabilities})
+		for _, expiry := range []goamqp.ExpiryPolicy{goamqp.ExpiryPolicyLinkDetach, goamqp.ExpiryPolicyNever} {
+			_, err := s.NewReceiver(background(t), "a.#.b", &goamqp.ReceiverOptions{SourceExpiryPolicy: expiry})
+			want(err, goamqp.ErrCondInvalidField, "# must be the last segment")
+			_, err = s.NewReceiver(background(t), "a.*", &goamqp.ReceiverOptions{SourceExpiryPolicy: expiry, SourceCapabilities: []string{"queue"}})
+			want(err, goamqp.ErrCondNotAllowed, "cannot be a queue")
+		}
+		_, err := s.NewReceiver(background(t), "_temp/#", nil)
+		want(err, goamqp.ErrCondNotAllowed, "never match temporary addresses")
+		for _, capabilities := range [][]string{nil, {"queue"}} {
+			_, err = s.NewSender(background(t), "a.*", &goamqp.SenderOptions{TargetCapabilities: capabilities})
+			want(err, goamqp.ErrCondNotAllowed, "cannot publish to the pattern")
+		}
+		anonymous, err := s.NewSender(background(t), "", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = anonymous.Send(background(t), &goamqp.Message{Properties: &goamqp.MessageProperties{To: new("a.#")}, Value: 1}, nil)
 		want(err, goamqp.ErrCondNotAllowed, "cannot publish to the pattern")
-	}
-	anonymous, err := s.NewSender(background(t), "", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = anonymous.Send(background(t), &goamqp.Message{Properties: &goamqp.MessageProperties{To: new("a.#")}, Value: 1}, nil)
-	want(err, goamqp.ErrCondNotAllowed, "cannot publish to the pattern")
+	})
 }

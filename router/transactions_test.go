@@ -91,9 +91,6 @@ type txnFixture struct {
 }
 
 func newTxnFixture(t *testing.T, change func(*Config)) *txnFixture {
-	if !isSimulated(t) {
-		mostlyWaits(t)
-	}
 	fake, sub := durableStore()
 	fake.admission = store.Admission{Kind: store.Durable}
 	fake.distribution = map[string]store.Distribution{"balanced": store.Balanced}
@@ -230,27 +227,29 @@ func (f *txnFixture) subscriber(address string, credit int32) *goamqp.Receiver {
 var committed = store.Result{Kind: store.Committed}
 
 func TestTransactionCommitsAsOne(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	direct := f.subscriber("topic", 10)
-	_, messages := f.consume(3)
-	tx, fixed, relay := f.declare(), f.sender("q1"), f.sender("")
-	presettled, err := f.client.AttachSender(background(t),
-		amqp.Attach{Target: &amqp.Target{Address: "q1"}, SndSettleMode: amqp.SenderSettled})
-	f.ok(err)
-	f.ok(errors.Join(f.send(tx, fixed, "", "a"), f.send(tx, presettled, "", "b"),
-		f.send(tx, relay, "q2", "c"), f.send(tx, relay, "topic", "d")))
-	tx.Accept(messages[0])
-	tx.Settle(messages[1], amqp.Rejected{})
-	tx.Settle(messages[2], amqp.Released{})
-	fixed.Link.Detach(true, nil) // JMS closes producers before it commits
-	f.wantNext(direct, "topic")
-	f.wantNoCommit()
-	f.wantOutcomes("")
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		direct := f.subscriber("topic", 10)
+		_, messages := f.consume(3)
+		tx, fixed, relay := f.declare(), f.sender("q1"), f.sender("")
+		presettled, err := f.client.AttachSender(background(t),
+			amqp.Attach{Target: &amqp.Target{Address: "q1"}, SndSettleMode: amqp.SenderSettled})
+		f.ok(err)
+		f.ok(errors.Join(f.send(tx, fixed, "", "a"), f.send(tx, presettled, "", "b"),
+			f.send(tx, relay, "q2", "c"), f.send(tx, relay, "topic", "d")))
+		tx.Accept(messages[0])
+		tx.Settle(messages[1], amqp.Rejected{})
+		tx.Settle(messages[2], amqp.Released{})
+		fixed.Link.Detach(true, nil) // JMS closes producers before it commits
+		f.wantNext(direct, "topic")
+		f.wantNoCommit()
+		f.wantOutcomes("")
 
-	f.ok(f.commit(tx, "q1:a, q1:b, q2:c, 1 amqp.Accepted, 2 amqp.Rejected", committed))
-	f.wantNext(direct, "topic", "d")
-	f.wantOutcomes("3 amqp.Released")
-	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionUnknownID, "not open")
+		f.ok(f.commit(tx, "q1:a, q1:b, q2:c, 1 amqp.Accepted, 2 amqp.Rejected", committed))
+		f.wantNext(direct, "topic", "d")
+		f.wantOutcomes("3 amqp.Released")
+		f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionUnknownID, "not open")
+	})
 }
 
 // Nothing of a transaction that does not commit reaches a subscriber, and its deliveries return to the store.
@@ -299,7 +298,7 @@ func TestTransactionRollsBack(t *testing.T) {
 			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionTimeout, "ack-timeout")
 		}, "1 failed, 2 failed"},
 	} {
-		t.Run(name, func(t *testing.T) {
+		simulateSubtest(t, name, func(t *testing.T) {
 			f := newTxnFixture(t, plain)
 			direct := f.subscriber("topic", 10)
 			_, messages := f.consume(3) // the third is only prefetched
@@ -316,347 +315,386 @@ func TestTransactionRollsBack(t *testing.T) {
 }
 
 func TestTransactionWithUnknownOutcomeIsNoRollback(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	r, messages := f.consume(1)
-	tx := f.declare()
-	tx.Accept(messages[0])
-	// The connection ends, and not only the links, because clients would not attach those again (G16).
-	commitErr := f.commit(tx, "1 amqp.Accepted", store.Result{Kind: store.Unknown})
-	for _, err := range []error{commitErr, r.Ended(background(t))} {
-		if e, hasCondition := errors.AsType[*amqp.Error](err); hasCondition || err == nil {
-			t.Fatalf("got %v, want amqp:connection:forced and no outcome or detach", e)
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		r, messages := f.consume(1)
+		tx := f.declare()
+		tx.Accept(messages[0])
+		// The connection ends, and not only the links, because clients would not attach those again (G16).
+		commitErr := f.commit(tx, "1 amqp.Accepted", store.Result{Kind: store.Unknown})
+		for _, err := range []error{commitErr, r.Ended(background(t))} {
+			if e, hasCondition := errors.AsType[*amqp.Error](err); hasCondition || err == nil {
+				t.Fatalf("got %v, want amqp:connection:forced and no outcome or detach", e)
+			}
 		}
-	}
-	f.wantError(f.client.Wait(), amqp.ErrCondConnectionForced, "unknown")
-	sub := f.store.sub
-	eventually(t, "the store's link has ended", func() bool { return sub.get(func() string { return sub.detached }) != "" })
-	f.wantOutcomes("")
+		f.wantError(f.client.Wait(), amqp.ErrCondConnectionForced, "unknown")
+		sub := f.store.sub
+		eventually(t, "the store's link has ended", func() bool { return sub.get(func() string { return sub.detached }) != "" })
+		f.wantOutcomes("")
+	})
 }
 
 // Qpid JMS would not acknowledge a prefetched message that the router has settled, and would commit the rest.
 func TestTransactionFailsWithOverduePrefetchedMessage(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	tx := f.declare()
-	_, messages := f.consume(2)
-	f.store.sub.consumer.Overdue([]store.Handle{{Seq: 1}})
-	f.wantOutcomes("1 failed")
-	if out := f.store.sub.consumer.(*durableLink).link.Conn().Stats().UnsettledOut; out != 2 {
-		t.Fatalf("got %d unsettled deliveries, want 2", out)
-	}
-	f.ok(f.send(tx, f.sender("q"), "", "a"))
-	tx.Accept(messages[0])
-	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionTimeout, "prefetch")
-	f.wantNoCommit()
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		tx := f.declare()
+		_, messages := f.consume(2)
+		f.store.sub.consumer.Overdue([]store.Handle{{Seq: 1}})
+		f.wantOutcomes("1 failed")
+		if out := f.store.sub.consumer.(*durableLink).link.Conn().Stats().UnsettledOut; out != 2 {
+			t.Fatalf("got %d unsettled deliveries, want 2", out)
+		}
+		f.ok(f.send(tx, f.sender("q"), "", "a"))
+		tx.Accept(messages[0])
+		f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionTimeout, "prefetch")
+		f.wantNoCommit()
 
-	tx = f.declare()
-	tx.Accept(messages[1])
-	f.ok(f.commit(tx, "2 amqp.Accepted", committed))
+		tx = f.declare()
+		tx.Accept(messages[1])
+		f.ok(f.commit(tx, "2 amqp.Accepted", committed))
+	})
 }
 
 // The timeout starts with the first work, because a JMS session always has an open transaction.
 func TestTransactionTimesOut(t *testing.T) {
-	f := newTxnFixture(t, func(c *Config) { c.TransactionTimeout = 20 * time.Millisecond })
-	_, messages := f.consume(1)
-	idle, tx := f.declare(), f.declare()
-	tx.Accept(messages[0])
-	f.wantOutcomes("1 failed")
-	f.wantError(f.send(tx, f.sender("q"), "", "a"), amqp.ErrCondTransactionTimeout, "amqp.transaction-timeout")
-	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionTimeout, "amqp.transaction-timeout")
-	f.ok(idle.Commit(background(t)))
-	f.wantNoCommit()
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, func(c *Config) { c.TransactionTimeout = 20 * time.Millisecond })
+		_, messages := f.consume(1)
+		idle, tx := f.declare(), f.declare()
+		tx.Accept(messages[0])
+		f.wantOutcomes("1 failed")
+		f.wantError(f.send(tx, f.sender("q"), "", "a"), amqp.ErrCondTransactionTimeout, "amqp.transaction-timeout")
+		f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionTimeout, "amqp.transaction-timeout")
+		f.ok(idle.Commit(background(t)))
+		f.wantNoCommit()
+	})
 }
 
 // A transaction may exceed the publisher's credit and the subscriber's buffer.
 func TestG09DirectTransactionUsesNoStore(t *testing.T) {
-	f := newTxnFixture(t, func(c *Config) {
-		c.LinkCredit, c.SubscriberWindow, c.activeTicks = 4, Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute}, 1000
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, func(c *Config) {
+			c.LinkCredit, c.SubscriberWindow, c.activeTicks = 4, Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute}, 1000
+		})
+		direct := f.subscriber("topic", 1)
+
+		// A subscriber is idle until it has taken a message, and an idle one loses what exceeds its buffer. go-amqp sends
+		// its first credit in the background, so the commit could otherwise arrive before it.
+		send(t, sender(t, f.router, "topic", nil), "0")
+		consume(t, direct, 0, 1)
+
+		tx, s := f.declare(), f.sender("topic")
+		for i := range 20 {
+			f.ok(f.send(tx, s, "", fmt.Sprint(i)))
+		}
+		f.ok(tx.Commit(background(t)))
+		consume(t, direct, 0, 20)
+		eventually(t, "the publisher has credit again", func() bool { return s.Link.Credit() > 0 })
+		f.wantNoCommit()
 	})
-	direct := f.subscriber("topic", 1)
-
-	// A subscriber is idle until it has taken a message, and an idle one loses what exceeds its buffer. go-amqp sends
-	// its first credit in the background, so the commit could otherwise arrive before it.
-	send(t, sender(t, f.router, "topic", nil), "0")
-	consume(t, direct, 0, 1)
-
-	tx, s := f.declare(), f.sender("topic")
-	for i := range 20 {
-		f.ok(f.send(tx, s, "", fmt.Sprint(i)))
-	}
-	f.ok(tx.Commit(background(t)))
-	consume(t, direct, 0, 20)
-	eventually(t, "the publisher has credit again", func() bool { return s.Link.Credit() > 0 })
-	f.wantNoCommit()
 }
 
 // An address that gains a durable subscription before the commit stores the message, even if the store must wait.
 func TestG02TransactionIsAdmittedAtCommit(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	f.store.admit(store.Admission{})
-	tx := f.declare()
-	f.ok(f.send(tx, f.sender("q"), "", "a"))
-	f.store.admit(store.Admission{Kind: store.Wait})
-	time.AfterFunc(10*time.Millisecond, func() { f.store.admit(store.Admission{Kind: store.Durable}) })
-	f.ok(f.commit(tx, "q:a", committed))
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		f.store.admit(store.Admission{})
+		tx := f.declare()
+		f.ok(f.send(tx, f.sender("q"), "", "a"))
+		f.store.admit(store.Admission{Kind: store.Wait})
+		time.AfterFunc(10*time.Millisecond, func() { f.store.admit(store.Admission{Kind: store.Durable}) })
+		f.ok(f.commit(tx, "q:a", committed))
+	})
 }
 
 func TestTransactionOutlivesDetachedConsumer(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	r, messages := f.consume(1)
-	tx := f.declare()
-	tx.Accept(messages[0])
-	r.Link.Detach(false, nil)
-	if err := r.Ended(background(t)); !errors.Is(err, endpointtest.ErrLinkLost) {
-		t.Fatal(err)
-	}
-	sub := f.store.sub
-	detached := func() bool { return sub.get(func() string { return sub.detached }) != "" }
-	if detached() {
-		t.Fatal("the subscription was detached before the commit")
-	}
-	f.ok(f.commit(tx, "1 amqp.Accepted", committed))
-	if !detached() {
-		t.Error("the subscription is still attached")
-	}
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		r, messages := f.consume(1)
+		tx := f.declare()
+		tx.Accept(messages[0])
+		r.Link.Detach(false, nil)
+		if err := r.Ended(background(t)); !errors.Is(err, endpointtest.ErrLinkLost) {
+			t.Fatal(err)
+		}
+		sub := f.store.sub
+		detached := func() bool { return sub.get(func() string { return sub.detached }) != "" }
+		if detached() {
+			t.Fatal("the subscription was detached before the commit")
+		}
+		f.ok(f.commit(tx, "1 amqp.Accepted", committed))
+		if !detached() {
+			t.Error("the subscription is still attached")
+		}
+	})
 }
 
 func TestTransactionFailsWithEndedConsumer(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	r, messages := f.consume(1)
-	tx := f.declare()
-	tx.Accept(messages[0])
-	f.ok(f.send(tx, f.sender("q"), "", "a"))
-	f.store.sub.consumer.Ended(amqp.Errorf(amqp.ErrCondStolen, "stolen"))
-	f.wantError(r.Ended(background(t)), amqp.ErrCondStolen, "")
-	f.sync() // the router has the response to its detach
-	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "has ended")
-	f.wantNoCommit()
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		r, messages := f.consume(1)
+		tx := f.declare()
+		tx.Accept(messages[0])
+		f.ok(f.send(tx, f.sender("q"), "", "a"))
+		f.store.sub.consumer.Ended(amqp.Errorf(amqp.ErrCondStolen, "stolen"))
+		f.wantError(r.Ended(background(t)), amqp.ErrCondStolen, "")
+		f.sync() // the router has the response to its detach
+		f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "has ended")
+		f.wantNoCommit()
+	})
 }
 
 // A non-durable subscriber gets what it rolls back or releases again, before newer messages, and not forever.
 func TestTransactionRedeliversToTopicSubscriber(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Address: "topic"}}, 1)
-	f.ok(err)
-	next := func(body string, count uint32) *endpointtest.Message {
-		t.Helper()
-		m := f.receive(r)
-		if string(m.Data[0]) != body || m.Header.DeliveryCount != count {
-			t.Fatalf("got %q with header %+v, want %q with delivery-count %d", m.Data, m.Header, body, count)
-		}
-		return m
-	}
-	s := f.sender("topic")
-	publish := func(body string) {
-		_, err := s.Transfer(background(t), endpoint.Outgoing{Tail: payload(body)})
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Address: "topic"}}, 1)
 		f.ok(err)
-	}
-	publish("a")
-	publish("b")
-	a, b := next("a", 0), next("b", 0)
-	r.Link.SetCredit(0, nil)
-	publish("c")
-	b.Settle(amqp.Released{})
-	tx := f.declare()
-	tx.Accept(a)
-	f.ok(tx.Rollback(background(t)))
-	r.Link.SetCredit(1, nil)
-	a = next("a", 1)
-	next("b", 0).Settle(amqp.Accepted{})
-	next("c", 0)
-	for failures := uint32(2); failures <= 10; failures++ {
-		tx = f.declare()
+		next := func(body string, count uint32) *endpointtest.Message {
+			t.Helper()
+			m := f.receive(r)
+			if string(m.Data[0]) != body || m.Header.DeliveryCount != count {
+				t.Fatalf("got %q with header %+v, want %q with delivery-count %d", m.Data, m.Header, body, count)
+			}
+			return m
+		}
+		s := f.sender("topic")
+		publish := func(body string) {
+			_, err := s.Transfer(background(t), endpoint.Outgoing{Tail: payload(body)})
+			f.ok(err)
+		}
+		publish("a")
+		publish("b")
+		a, b := next("a", 0), next("b", 0)
+		r.Link.SetCredit(0, nil)
+		publish("c")
+		b.Settle(amqp.Released{})
+		tx := f.declare()
 		tx.Accept(a)
 		f.ok(tx.Rollback(background(t)))
-		if failures < 10 {
-			a = next("a", failures)
+		r.Link.SetCredit(1, nil)
+		a = next("a", 1)
+		next("b", 0).Settle(amqp.Accepted{})
+		next("c", 0)
+		for failures := uint32(2); failures <= 10; failures++ {
+			tx = f.declare()
+			tx.Accept(a)
+			f.ok(tx.Rollback(background(t)))
+			if failures < 10 {
+				a = next("a", failures)
+			}
 		}
-	}
-	publish("d")
-	next("d", 0)
+		publish("d")
+		next("d", 0)
+	})
 }
 
 // JMS request/reply: a reply to a temporary queue is sent and received in transactions.
 func TestTemporaryQueueSupportsCommitAndRollback(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Dynamic: true}}, 10)
-	f.ok(err)
-	tx := f.declare()
-	f.ok(f.send(tx, f.sender(r.Link.Remote().Source.Address), "", "reply"))
-	f.ok(tx.Commit(background(t)))
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Dynamic: true}}, 10)
+		f.ok(err)
+		tx := f.declare()
+		f.ok(f.send(tx, f.sender(r.Link.Remote().Source.Address), "", "reply"))
+		f.ok(tx.Commit(background(t)))
 
-	tx = f.declare()
-	tx.Accept(f.receive(r))
-	f.ok(tx.Rollback(background(t)))
-	if m := f.receive(r); string(m.Data[0]) != "reply" || m.Header.DeliveryCount != 1 {
-		t.Errorf("after the rollback: got %q with header %+v", m.Data, m.Header)
-	}
-	f.wantNoCommit()
+		tx = f.declare()
+		tx.Accept(f.receive(r))
+		f.ok(tx.Rollback(background(t)))
+		if m := f.receive(r); string(m.Data[0]) != "reply" || m.Header.DeliveryCount != 1 {
+			t.Errorf("after the rollback: got %q with header %+v", m.Data, m.Header)
+		}
+		f.wantNoCommit()
+	})
 }
 
 // Rolled-back messages come before newer ones, five times. After that they no longer block the queue.
 func TestRollbackKeepsTheOrderOfATemporaryQueue(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	dynamic := amqp.Attach{Source: &amqp.Source{Dynamic: true}, Target: &amqp.Target{}}
-	r, err := f.client.StartReceiver(dynamic, endpointtest.ReceiverOptions{}) // without a prefetch
-	f.ok(err)
-	_, err = r.Attached(background(t))
-	f.ok(err)
-	s := sender(t, f.router, r.Link.Remote().Source.Address, nil)
-	for _, body := range []string{"first", "second", "third"} {
-		f.ok(s.Send(background(t), goamqp.NewMessage([]byte(body)), nil))
-	}
-
-	for rollbacks := range 6 {
-		tx := f.declare()
-		for _, want := range []string{"first", "second"} {
-			r.Link.Grant(1, nil)
-			m := f.receive(r)
-			if string(m.Data[0]) != want {
-				t.Fatalf("after %d rollbacks: got %q, want %q", rollbacks, m.Data[0], want)
-			}
-			if rollbacks > 0 && int(m.Header.DeliveryCount) != rollbacks {
-				t.Errorf("after %d rollbacks: %q has the delivery-count %d", rollbacks, want, m.Header.DeliveryCount)
-			}
-			tx.Accept(m)
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		dynamic := amqp.Attach{Source: &amqp.Source{Dynamic: true}, Target: &amqp.Target{}}
+		r, err := f.client.StartReceiver(dynamic, endpointtest.ReceiverOptions{}) // without a prefetch
+		f.ok(err)
+		_, err = r.Attached(background(t))
+		f.ok(err)
+		s := sender(t, f.router, r.Link.Remote().Source.Address, nil)
+		for _, body := range []string{"first", "second", "third"} {
+			f.ok(s.Send(background(t), goamqp.NewMessage([]byte(body)), nil))
 		}
-		f.ok(tx.Rollback(background(t)))
-	}
 
-	f.router.fwd.Tick(time.Now()) // a slow consumer must get past them too
-	r.Link.Grant(3, nil)
-	for _, want := range []string{"third", "first", "second"} {
-		if m := f.receive(r); string(m.Data[0]) != want {
-			t.Fatalf("after the last rollback: got %q, want %q", m.Data[0], want)
+		for rollbacks := range 6 {
+			tx := f.declare()
+			for _, want := range []string{"first", "second"} {
+				r.Link.Grant(1, nil)
+				m := f.receive(r)
+				if string(m.Data[0]) != want {
+					t.Fatalf("after %d rollbacks: got %q, want %q", rollbacks, m.Data[0], want)
+				}
+				if rollbacks > 0 && int(m.Header.DeliveryCount) != rollbacks {
+					t.Errorf("after %d rollbacks: %q has the delivery-count %d", rollbacks, want, m.Header.DeliveryCount)
+				}
+				tx.Accept(m)
+			}
+			f.ok(tx.Rollback(background(t)))
 		}
-	}
+
+		f.router.fwd.Tick(time.Now()) // a slow consumer must get past them too
+		r.Link.Grant(3, nil)
+		for _, want := range []string{"third", "first", "second"} {
+			if m := f.receive(r); string(m.Data[0]) != want {
+				t.Fatalf("after the last rollback: got %q, want %q", m.Data[0], want)
+			}
+		}
+	})
 }
 
 // The publisher to a balanced address gets its consumer's outcome when that commits.
 func TestBalancedMessageIsAcceptedOnlyIfItsConsumerCommits(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Address: "balanced"}}, 10)
-	f.ok(err)
-	s := sender(t, f.router, "balanced", nil)
-	for _, commit := range []bool{false, true} {
-		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Address: "balanced"}}, 10)
 		f.ok(err)
-		tx := f.declare()
-		tx.Accept(f.receive(r))
-		if commit {
-			f.ok(f.send(tx, f.sender("balanced"), "", "next"))
-			f.ok(tx.Commit(background(t)))
-		} else {
-			f.ok(tx.Rollback(background(t)))
+		s := sender(t, f.router, "balanced", nil)
+		for _, commit := range []bool{false, true} {
+			receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
+			f.ok(err)
+			tx := f.declare()
+			tx.Accept(f.receive(r))
+			if commit {
+				f.ok(f.send(tx, f.sender("balanced"), "", "next"))
+				f.ok(tx.Commit(background(t)))
+			} else {
+				f.ok(tx.Rollback(background(t)))
+			}
+			if state, err := receipt.Wait(background(t)); is[*goamqp.StateAccepted](state) != commit || err != nil {
+				t.Errorf("commit=%v: the publisher got %T, %v", commit, state, err)
+			}
 		}
-		if state, err := receipt.Wait(background(t)); is[*goamqp.StateAccepted](state) != commit || err != nil {
-			t.Errorf("commit=%v: the publisher got %T, %v", commit, state, err)
+		if m := f.receive(r); string(m.Data[0]) != "next" {
+			t.Errorf("got %q", m.Data)
 		}
-	}
-	if m := f.receive(r); string(m.Data[0]) != "next" {
-		t.Errorf("got %q", m.Data)
-	}
+	})
 }
 
 // A message in a transaction is deduplicated and delayed like any other.
 func TestTransactionKeepsKeyAndDelay(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	direct := f.subscriber("q", 10)
-	s, err := f.client.AttachSender(background(t), amqp.Attach{
-		Target: &amqp.Target{Address: "q"}, Properties: map[amqp.Symbol]any{"posthouse:producer": "p"}})
-	f.ok(err)
-	tx := f.declare()
-	for id, delay := range []int64{3_600_000, 0} {
-		f.ok(tx.Send(background(t), s, &amqp.Message{Properties: &amqp.Properties{MessageID: uint64(id)},
-			MessageAnnotations: amqp.Map{{Key: amqp.AnnotationDeliveryDelay, Value: delay}}, Data: [][]byte{fmt.Append(nil, delay)}}))
-	}
-	go func() {
-		c := <-f.store.commits
-		if len(c.Publishes) != 2 || c.Publishes[0].Key == nil || *c.Publishes[0].Key == *c.Publishes[1].Key {
-			t.Errorf("the store got %+v, want two messages with different keys", c.Publishes)
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		direct := f.subscriber("q", 10)
+		s, err := f.client.AttachSender(background(t), amqp.Attach{
+			Target: &amqp.Target{Address: "q"}, Properties: map[amqp.Symbol]any{"posthouse:producer": "p"}})
+		f.ok(err)
+		tx := f.declare()
+		for id, delay := range []int64{3_600_000, 0} {
+			f.ok(tx.Send(background(t), s, &amqp.Message{Properties: &amqp.Properties{MessageID: uint64(id)},
+				MessageAnnotations: amqp.Map{{Key: amqp.AnnotationDeliveryDelay, Value: delay}}, Data: [][]byte{fmt.Append(nil, delay)}}))
 		}
-		c.done(committed)
-	}()
-	f.ok(tx.Commit(background(t)))
-	if got := text(receive(t, direct)); got != "0" {
-		t.Errorf("the subscriber got the message with a delay of %s ms", got)
-	}
+		go func() {
+			c := <-f.store.commits
+			if len(c.Publishes) != 2 || c.Publishes[0].Key == nil || *c.Publishes[0].Key == *c.Publishes[1].Key {
+				t.Errorf("the store got %+v, want two messages with different keys", c.Publishes)
+			}
+			c.done(committed)
+		}()
+		f.ok(tx.Commit(background(t)))
+		if got := text(receive(t, direct)); got != "0" {
+			t.Errorf("the subscriber got the message with a delay of %s ms", got)
+		}
+	})
 }
 
 func TestG07TransactionCountsAreBounded(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	s, err := f.client.AttachSender(background(t), amqp.Attach{Target: &amqp.Target{Address: "q"}, SndSettleMode: amqp.SenderSettled})
-	f.ok(err)
-	tx := f.declare()
-	for range txn.MaxWork + 1 {
-		f.ok(f.send(tx, s, "", "x"))
-	}
-	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "10,000 messages")
-	for range txn.MaxOpen {
-		f.declare()
-	}
-	_, err = f.client.Declare(background(t))
-	f.wantError(err, amqp.ErrCondTransactionRollback, "open transactions")
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		s, err := f.client.AttachSender(background(t), amqp.Attach{Target: &amqp.Target{Address: "q"}, SndSettleMode: amqp.SenderSettled})
+		f.ok(err)
+		tx := f.declare()
+		for range txn.MaxWork + 1 {
+			f.ok(f.send(tx, s, "", "x"))
+		}
+		f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "10,000 messages")
+		for range txn.MaxOpen {
+			f.declare()
+		}
+		_, err = f.client.Declare(background(t))
+		f.wantError(err, amqp.ErrCondTransactionRollback, "open transactions")
+	})
 }
 
 func TestG07TransactionsShareMemory(t *testing.T) {
-	f := newTxnFixture(t, func(c *Config) { c.Memory = 8 << 20 })
-	first, s, body := f.declare(), f.sender("q"), strings.Repeat("x", 1_000_000)
-	f.ok(errors.Join(f.send(first, s, "", body), f.send(f.declare(), s, "", body)))
-	f.wantError(f.send(f.declare(), s, "", body), amqp.ErrCondResourceLimitExceeded, "open transactions use")
-	f.ok(first.Rollback(background(t)))
-	f.ok(f.send(f.declare(), s, "", body))
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, func(c *Config) { c.Memory = 8 << 20 })
+		first, s, body := f.declare(), f.sender("q"), strings.Repeat("x", 1_000_000)
+		f.ok(errors.Join(f.send(first, s, "", body), f.send(f.declare(), s, "", body)))
+		f.wantError(f.send(f.declare(), s, "", body), amqp.ErrCondResourceLimitExceeded, "open transactions use")
+		f.ok(first.Rollback(background(t)))
+		f.ok(f.send(f.declare(), s, "", body))
+	})
 }
 
 func TestG07ConnectionHasAShareOfTransactionMemory(t *testing.T) {
-	f := newTxnFixture(t, func(c *Config) { c.Memory = 64 << 20 })
-	first, s, body := f.declare(), f.sender("q"), strings.Repeat("x", 1_000_000)
-	for range 8 {
-		f.ok(f.send(first, s, "", body))
-	}
-	f.wantError(f.send(f.declare(), s, "", body), amqp.ErrCondResourceLimitExceeded, "open transactions of this connection")
-	hog := f.client
-	f.client = f.dial()
-	f.ok(f.send(f.declare(), f.sender("q"), "", body))
-	f.client = hog
-	f.ok(first.Rollback(background(t)))
-	f.ok(f.send(f.declare(), s, "", body))
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, func(c *Config) { c.Memory = 64 << 20 })
+		first, s, body := f.declare(), f.sender("q"), strings.Repeat("x", 1_000_000)
+		for range 8 {
+			f.ok(f.send(first, s, "", body))
+		}
+		f.wantError(f.send(f.declare(), s, "", body), amqp.ErrCondResourceLimitExceeded, "open transactions of this connection")
+		hog := f.client
+		f.client = f.dial()
+		f.ok(f.send(f.declare(), f.sender("q"), "", body))
+		f.client = hog
+		f.ok(first.Rollback(background(t)))
+		f.ok(f.send(f.declare(), s, "", body))
+	})
 }
 
 func TestG07LargeMessagesOfTransactionAreBounded(t *testing.T) {
-	f := newTxnFixture(t, func(c *Config) { c.Memory = 64 << 20 })
-	s, tx := f.sender("q"), f.declare()
-	f.wantError(f.send(tx, s, "", strings.Repeat("x", 20<<20)), amqp.ErrCondMessageSizeExceeded, "at most 8 MiB")
-	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "at most 8 MiB")
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, func(c *Config) { c.Memory = 64 << 20 })
+		s, tx := f.sender("q"), f.declare()
+		f.wantError(f.send(tx, s, "", strings.Repeat("x", 20<<20)), amqp.ErrCondMessageSizeExceeded, "at most 8 MiB")
+		f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "at most 8 MiB")
 
-	tx = f.declare()
-	f.ok(f.send(tx, s, "", strings.Repeat("x", 5<<20)))
-	f.wantError(f.send(tx, s, "", strings.Repeat("x", 5<<20)), amqp.ErrCondResourceLimitExceeded, "commit more often")
-	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "commit more often")
-	f.wantNoCommit()
-	eventually(t, "the messages are freed", func() bool { return f.router.fwd.Budget.Used() < 1<<20 })
+		tx = f.declare()
+		f.ok(f.send(tx, s, "", strings.Repeat("x", 5<<20)))
+		f.wantError(f.send(tx, s, "", strings.Repeat("x", 5<<20)), amqp.ErrCondResourceLimitExceeded, "commit more often")
+		f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "commit more often")
+		f.wantNoCommit()
+		eventually(t, "the messages are freed", func() bool { return f.router.fwd.Budget.Used() < 1<<20 })
+	})
 }
 
 func TestTransactionTimeoutAllowsSlowListener(t *testing.T) {
-	if got := start(t, plain)[0].cfg.TransactionTimeout; got != 5*time.Minute {
-		t.Errorf("the default timeout is %v, want 5m", got)
-	}
+	simulate(t, func(t *testing.T) {
+		if got := start(t, plain)[0].cfg.TransactionTimeout; got != 5*time.Minute {
+			t.Errorf("the default timeout is %v, want 5m", got)
+		}
+	})
 }
 
 func TestTransactionIDIsScopedToConnection(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	foreign := f.declare()
-	f.client = f.dial()
-	f.declare()
-	f.wantError(f.send(foreign, f.sender("q"), "", "a"), amqp.ErrCondTransactionUnknownID, "not open")
-	r, messages := f.consume(1)
-	foreign.Accept(messages[0])
-	f.wantError(r.Ended(background(t)), amqp.ErrCondTransactionUnknownID, "not open")
-	f.wantOutcomes("1 default")
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		foreign := f.declare()
+		f.client = f.dial()
+		f.declare()
+		f.wantError(f.send(foreign, f.sender("q"), "", "a"), amqp.ErrCondTransactionUnknownID, "not open")
+		r, messages := f.consume(1)
+		foreign.Accept(messages[0])
+		f.wantError(r.Ended(background(t)), amqp.ErrCondTransactionUnknownID, "not open")
+		f.wantOutcomes("1 default")
+	})
 }
 
 func TestG11EdgeRefusesTransactions(t *testing.T) {
-	f := newTxnFixture(t, plain)
-	edge := startEdge(t, "edge", nil, f.router)
-	_, err := endpointtest.DialTransacted(background(t), edge.cfg.Clients.Addr().String(), nil)
-	f.wantError(err, amqp.ErrCondNotImplemented, "edge router")
+	simulate(t, func(t *testing.T) {
+		f := newTxnFixture(t, plain)
+		edge := startEdge(t, "edge", nil, f.router)
+		client := dialEndpoint(t, edge.cfg.Clients.Addr(), endpoint.Config{SASL: &endpoint.Credentials{}})
+		err := client.AttachCoordinator(background(t))
+		f.wantError(err, amqp.ErrCondNotImplemented, "edge router")
+	})
 }

@@ -62,140 +62,154 @@ func TestG09IdleSubscriberDoesNotBlockLargeMessages(t *testing.T) {
 }
 
 func TestG09BufferedLargeMessagesAreChargedToTheIdleSubscriber(t *testing.T) {
-	r := start(t, func(c *Config) {
-		withReadAhead(c)
-		c.Guard = guardWithUsers(t, "alice", "mallory")
-		c.PlainWithoutTLS = true
-	})[0]
-	if _, err := loggedInSession(t, r, "mallory").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
-		t.Fatal(err)
-	}
-	reaches(t, r, "films", 1)
-	sendSixMiB(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "a", "b")
-	eventually(t, "mallory pays for two messages, and alice for none", func() bool {
-		return r.fwd.Budget.For("mallory").Held() >= 12<<20 && r.fwd.Budget.For("alice").Held() < 1<<20
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			withReadAhead(c)
+			c.Guard = guardWithUsers(t, "alice", "mallory")
+			c.PlainWithoutTLS = true
+		})[0]
+		if _, err := loggedInSession(t, r, "mallory").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+			t.Fatal(err)
+		}
+		reaches(t, r, "films", 1)
+		sendSixMiB(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "a", "b")
+		eventually(t, "mallory pays for two messages, and alice for none", func() bool {
+			return r.fwd.Budget.For("mallory").Held() >= 12<<20 && r.fwd.Budget.For("alice").Held() < 1<<20
+		})
 	})
 }
 
 // A subscriber with credit stops reading in the middle of a message. It keeps that message, and buffers nine more.
 func TestG09SubscriberThatStopsReadingDoesNotBlockLargeMessages(t *testing.T) {
-	r := start(t, func(c *Config) {
-		withReadAhead(c)
-		c.activeTicks = 1
-	})[0]
-	dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames
-	reaches(t, r, "films", 1)
-	sendSixMiB(t, sender(t, r, "films", nil), strings.Split("abcdefghijkl", "")...)
-	if n := metric(t, r, "dropped_total", "window"); n < 1 {
-		t.Errorf("%v copies were dropped, want those that exceed the buffer", n)
-	}
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			withReadAhead(c)
+			c.activeTicks = 1
+		})[0]
+		dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames
+		reaches(t, r, "films", 1)
+		sendSixMiB(t, sender(t, r, "films", nil), strings.Split("abcdefghijkl", "")...)
+		if n := metric(t, r, "dropped_total", "window"); n < 1 {
+			t.Errorf("%v copies were dropped, want those that exceed the buffer", n)
+		}
+	})
 }
 
 // A message that is forwarded while it arrives does not wait for a subscriber that has taken nothing for a whole
 // timeout.
 func TestG09LongIdleSubscriberDoesNotDelayAnUnfinishedMessage(t *testing.T) {
-	const timeout = time.Second
-	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout} })[0]
-	receiver(t, r, "films", -1)
-	reaches(t, r, "films", 1)
-	send(t, sender(t, r, "films", nil), "small")
-	queue := r.fwd.Table.Find("films").Targets().Subscribers[0]
-	eventually(t, "the small message has waited for the timeout", func() bool { return time.Since(queue.Status().StalledSince) > timeout })
+	simulate(t, func(t *testing.T) {
+		const timeout = time.Second
+		r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout} })[0]
+		receiver(t, r, "films", -1)
+		reaches(t, r, "films", 1)
+		send(t, sender(t, r, "films", nil), "small")
+		queue := r.fwd.Table.Find("films").Targets().Subscribers[0]
+		eventually(t, "the small message has waited for the timeout", func() bool { return time.Since(queue.Status().StalledSince) > timeout })
 
-	pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
-	pub.awaitCredit()
-	pub.sendAllBut(large(2<<20), 100_000)
-	eventually(t, "the copy is dropped or buffered", func() bool { return queue.Status().Dropped == 1 || queue.Status().Waiting == 2 })
-	if status := queue.Status(); status.Waiting != 1 {
-		t.Errorf("%d copies wait, want only the small one", status.Waiting)
-	}
-	pub.write(&amqp.Transfer{Aborted: true})
+		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+		pub.awaitCredit()
+		pub.sendAllBut(large(2<<20), 100_000)
+		eventually(t, "the copy is dropped or buffered", func() bool { return queue.Status().Dropped == 1 || queue.Status().Waiting == 2 })
+		if status := queue.Status(); status.Waiting != 1 {
+			t.Errorf("%d copies wait, want only the small one", status.Waiting)
+		}
+		pub.write(&amqp.Transfer{Aborted: true})
+	})
 }
 
 // An active subscriber paces the publisher, so it loses nothing of a burst that exceeds its buffer.
 func TestActiveSubscriberGetsEveryLargeMessageBesideAnIdleOne(t *testing.T) {
-	r := start(t, func(c *Config) {
-		withReadAhead(c)
-		neverIdle(c)
-	})[0]
-	receiver(t, r, "films", -1) // it has never taken a message, so it is idle
-	active := receiver(t, r, "films", -1)
-	reaches(t, r, "films", 2)
-	s := sender(t, r, "films", nil)
-	sendSixMiB(t, s, "a")
-	receiveSixMiB(t, active, "a")
+	simulate(t, func(t *testing.T) {
+		r := start(t, func(c *Config) {
+			withReadAhead(c)
+			neverIdle(c)
+		})[0]
+		receiver(t, r, "films", -1) // it has never taken a message, so it is idle
+		active := receiver(t, r, "films", -1)
+		reaches(t, r, "films", 2)
+		s := sender(t, r, "films", nil)
+		sendSixMiB(t, s, "a")
+		receiveSixMiB(t, active, "a")
 
-	// The third message exceeds the publisher's paced bytes, so it is answered only when the subscriber makes progress.
-	sendSixMiB(t, s, "b", "c")
-	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(sixMiB("d"))), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	waiting := r.fwd.Table.Find("films").Targets().Subscribers[1]
-	eventually(t, "three messages wait", func() bool { return waiting.Status().Waiting == 3 })
-	if !anyPublisher(r).Link.Session().Backpressured() {
-		t.Error("the publisher does not wait for the active subscriber")
-	}
-	receiveSixMiB(t, active, "b", "c", "d")
-	wantAllAccepted(t, []goamqp.SendReceipt{receipt})
+		// The third message exceeds the publisher's paced bytes, so it is answered only when the subscriber makes progress.
+		sendSixMiB(t, s, "b", "c")
+		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(sixMiB("d"))), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		waiting := r.fwd.Table.Find("films").Targets().Subscribers[1]
+		eventually(t, "three messages wait", func() bool { return waiting.Status().Waiting == 3 })
+		if !anyPublisher(r).Link.Session().Backpressured() {
+			t.Error("the publisher does not wait for the active subscriber")
+		}
+		receiveSixMiB(t, active, "b", "c", "d")
+		wantAllAccepted(t, []goamqp.SendReceipt{receipt})
+	})
 }
 
 // Large and small messages take different links between routers, and also to and from an edge.
 func TestG03LargeAndSmallMessagesStayInOrder(t *testing.T) {
-	n := startSmall(t, noPolicy, func(c *Config) {
-		withReadAhead(c)
-		neverIdle(c)
+	simulate(t, func(t *testing.T) {
+		n := startSmall(t, noPolicy, func(c *Config) {
+			withReadAhead(c)
+			neverIdle(c)
+		})
+		for _, p := range []string{"ab", "ef"} {
+			rcv := n.subscribe(t, p[1], p, 100)
+			s := sender(t, n[p[0]], p, nil)
+			sizes := []int{1, 3 << 20, 2, 3, 5 << 20, 3<<20 + 1, 4, 1 << 19, 3<<20 + 2, 5}
+			for _, size := range sizes {
+				if err := sendAsync(s, strings.Repeat("x", size), false); err != nil {
+					t.Fatal(err)
+				}
+			}
+			for i, size := range sizes {
+				if got := len(receive(t, rcv).GetData()); got != size {
+					t.Fatalf("from %c to %c, message %d has %d bytes, want %d", p[0], p[1], i, got, size)
+				}
+			}
+		}
 	})
-	for _, p := range []string{"ab", "ef"} {
-		rcv := n.subscribe(t, p[1], p, 100)
-		s := sender(t, n[p[0]], p, nil)
-		sizes := []int{1, 3 << 20, 2, 3, 5 << 20, 3<<20 + 1, 4, 1 << 19, 3<<20 + 2, 5}
-		for _, size := range sizes {
-			if err := sendAsync(s, strings.Repeat("x", size), false); err != nil {
-				t.Fatal(err)
-			}
-		}
-		for i, size := range sizes {
-			if got := len(receive(t, rcv).GetData()); got != size {
-				t.Fatalf("from %c to %c, message %d has %d bytes, want %d", p[0], p[1], i, got, size)
-			}
-		}
-	}
 }
 
 func TestTemporaryQueueKeepsAndRedeliversALargeMessage(t *testing.T) {
-	routers := start(t, withReadAhead, withReadAhead)
-	ses := session(t, routers[0])
-	creator, err := ses.NewSender(background(t), "", &goamqp.SenderOptions{DynamicAddress: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-	sendSixMiB(t, sender(t, routers[1], creator.Address(), nil), "a")
-	rcv := mustReceiver(t, ses, creator.Address(), nil)
-	if err := rcv.ModifyMessage(background(t), receive(t, rcv), &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
-		t.Fatal(err)
-	}
-	if m := receive(t, rcv); text(m) != sixMiB("a") || m.Header.DeliveryCount != 1 {
-		t.Errorf("the second delivery has %d bytes and the header %+v", len(text(m)), m.Header)
-	}
+	simulate(t, func(t *testing.T) {
+		routers := start(t, withReadAhead, withReadAhead)
+		ses := session(t, routers[0])
+		creator, err := ses.NewSender(background(t), "", &goamqp.SenderOptions{DynamicAddress: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		sendSixMiB(t, sender(t, routers[1], creator.Address(), nil), "a")
+		rcv := mustReceiver(t, ses, creator.Address(), nil)
+		if err := rcv.ModifyMessage(background(t), receive(t, rcv), &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
+			t.Fatal(err)
+		}
+		if m := receive(t, rcv); text(m) != sixMiB("a") || m.Header.DeliveryCount != 1 {
+			t.Errorf("the second delivery has %d bytes and the header %+v", len(text(m)), m.Header)
+		}
+	})
 }
 
 // An edge sends a large message on a link of its own, so it must first have the results of the earlier ones.
 func TestG03LargeMessageWaitsAtAnEdgeForEarlierOnes(t *testing.T) {
-	st, publishes := readingStore()
-	e := startEdge(t, "e", nil, start(t, withStore(st))[0])
-	s := sender(t, e, "a", nil)
-	if err := sendAsync(s, "small", false); err != nil {
-		t.Fatal(err)
-	}
-	small := waitFor(t, publishes, "the small message")
-	if err := sendAsync(s, strings.Repeat("x", 2<<20), false); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the large message waits or is stored", func() bool { return anyPublisher(e).Waiting == 1 || len(publishes) > 0 })
-	if len(publishes) > 0 {
-		t.Error("the large message did not wait")
-	}
-	small.Receipt.Done(store.Result{Kind: store.Committed})
-	waitFor(t, publishes, "the large message").Receipt.Done(store.Result{Kind: store.Committed})
+	simulate(t, func(t *testing.T) {
+		st, publishes := readingStore()
+		e := startEdge(t, "e", nil, start(t, withStore(st))[0])
+		s := sender(t, e, "a", nil)
+		if err := sendAsync(s, "small", false); err != nil {
+			t.Fatal(err)
+		}
+		small := waitFor(t, publishes, "the small message")
+		if err := sendAsync(s, strings.Repeat("x", 2<<20), false); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the large message waits or is stored", func() bool { return anyPublisher(e).Waiting == 1 || len(publishes) > 0 })
+		if len(publishes) > 0 {
+			t.Error("the large message did not wait")
+		}
+		small.Receipt.Done(store.Result{Kind: store.Committed})
+		waitFor(t, publishes, "the large message").Receipt.Done(store.Result{Kind: store.Committed})
+	})
 }
