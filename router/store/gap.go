@@ -117,6 +117,20 @@ func (r *ReportedGaps) replace(first, end int, with ...GapSpan) {
 	}
 }
 
+// Fresh returns the parts of a span that have not been reported, in order.
+func (r *ReportedGaps) Fresh(span GapSpan) (parts []GapSpan) {
+	for _, s := range r.Spans {
+		if before := (GapSpan{span.After, min(s.After, span.Through)}); before.After < before.Through {
+			parts = append(parts, before)
+		}
+		span.After = max(span.After, s.Through)
+	}
+	if span.After < span.Through {
+		parts = append(parts, span)
+	}
+	return parts
+}
+
 // Unreported returns how many of the versions above after, through through, have not been reported.
 func (r *ReportedGaps) Unreported(after, through uint64) uint64 {
 	n := through - after

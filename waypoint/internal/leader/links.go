@@ -353,12 +353,17 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 }
 
 // collectDepartures adds to the batch the links and routers that lose their deliveries: those that another link replaces,
-// those that have died, and those that detach.
+// those whose subscription is removed, those that have died, and those that detach.
 func (lm *linkManager) collectDepartures(b *batch.Batch) {
 	marks := lm.dispatcher.marks
 	for _, l := range lm.proposedAttaches {
 		if c := lm.dispatcher.find(l.sub); !c.fenced && c.holder != (shard.Holder{}) {
 			marks.fence(b, c, c.maybeHeld(nil)) // even with nothing to interrupt, the old link must get no more
+		}
+	}
+	for _, op := range b.Cmd.SetStatus {
+		if c := lm.dispatcher.find(op.Sub); c != nil && op.Status.Removed && !c.status.Removed {
+			marks.interruptAll(b, c) // after an undelete, the messages come again
 		}
 	}
 	marks.collectInterrupts(b)

@@ -161,6 +161,15 @@ func (k *markKeeper) interrupt(c *cursor, h *holder) {
 	c.interruptThrough = max(c.interruptThrough, through)
 }
 
+// interruptAll adds the interruption of all of a cursor's deliveries to the batch. There are no more until that is applied.
+func (k *markKeeper) interruptAll(b *batch.Batch, c *cursor) {
+	through := c.maybeHeld(nil)
+	for _, h := range c.holders {
+		through = max(through, c.maybeHeld(h))
+	}
+	k.fence(b, c, through)
+}
+
 // collectInterrupts adds the scheduled interruptions to the batch.
 func (k *markKeeper) collectInterrupts(b *batch.Batch) {
 	for _, c := range k.interrupted {

@@ -73,6 +73,8 @@ var scriptCommands = map[string]func(*script, *command){
 	"subscribe":           (*script).subscribe,
 	"set-limits":          func(s *script, c *command) { s.ts.setLimits(s.sub(c), c.limits()) },
 	"unsubscribe":         func(s *script, c *command) { s.ts.unsubscribe(s.sub(c)) },
+	"delete":              func(s *script, c *command) { s.setRemoved(s.sub(c), true) },
+	"undelete":            func(s *script, c *command) { s.setRemoved(s.sub(c), false) },
 	"dead-letter-address": (*script).setDeadLetterAddress,
 
 	"publish":    (*script).publish,
@@ -392,4 +394,9 @@ func (s *script) browse(c *command) {
 		seqs = append(seqs, m.Seq)
 	}
 	s.printf("a browser gets %v", seqs)
+}
+
+func (s *script) setRemoved(sub uint64, removed bool) {
+	update := &pb.CursorLimits{Sub: sub, Limits: model.Limits{}.Encode(), Removed: removed}
+	s.ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{update}}, nil)
 }

@@ -32,6 +32,7 @@ import (
 //	subscribe sub=NAME [address=news] [owner=me] [shared] [LIMIT=VALUE...]
 //	set-limits [sub=NAME] [LIMIT=VALUE...]      replaces all limits
 //	unsubscribe [sub=NAME]
+//	delete [sub=NAME] | undelete [sub=NAME]      keeps the backlog meanwhile
 //	dead-letter-address [name=ADDRESS] [fails=ERROR]
 //
 // Routers, which connect when they are first used and again after they have lost their session:

@@ -38,6 +38,7 @@ type carriedGap struct {
 	span     store.GapSpan     // from the leader
 	loss     rpc.PartitionLoss // accepting the delivery acknowledges it
 	reported *store.GapMark    // nil unless the subscriber gets a report
+	fresh    []store.GapSpan   // the parts of span that no earlier delivery has reported
 }
 
 // report returns the report for a delivery that the consumer is about to get, or nil if there is nothing new.
@@ -75,6 +76,7 @@ func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport 
 	if r.Messages == 0 && r.UnknownCause == 0 && r.Unknown == 0 {
 		return nil
 	}
+	d.gap.fresh = g.reported.Fresh(d.gap.span)
 	g.reported.Add(r.Mark)
 	// r.Unknown is the number of partitioned routers that have not reported their loss yet.
 	g.unknownRouters = max(g.unknownRouters, r.Unknown)
@@ -102,7 +104,10 @@ func (g *linkGaps) unseen(d *delivery) {
 	if d.gap == nil || d.gap.reported == nil {
 		return
 	}
-	g.reported.Remove(*d.gap.reported)
+	g.reported.Remove(store.GapMark{Partitioned: d.gap.reported.Partitioned})
+	for _, span := range d.gap.fresh {
+		g.reported.Remove(store.GapMark{GapSpan: span})
+	}
 	// The earlier value is not kept. Resetting it may repeat a report, but never omits one.
 	g.unknownRouters = 0
 	d.gap.reported = nil

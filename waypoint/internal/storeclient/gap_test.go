@@ -128,6 +128,8 @@ func TestG06LinkReportsEachDropOnce(t *testing.T) {
 	report(12, 13, "1 of 13, 1 max-age")
 	gaps.unseen(unsent)
 	report(0, 13, "4 of 13, 4 max-age") // versions 9 and 10 come back from another link
+	gaps.unseen(report(0, 14, "1 of 14, 1 max-age"))
+	report(0, 13, "nothing") // the unseen report has left these out
 
 	gaps.loss = rpc.PartitionLoss{AtMost: 7}
 	report(13, 14, "8 of 21, 1 max-age")
