@@ -80,6 +80,7 @@ type Transport struct {
 	mu        sync.Mutex
 	idle      map[hraft.ServerAddress][]*rpcConn
 	responded map[hraft.ServerAddress]time.Time // when each replica last responded to a call
+	swept     time.Time                         // the last call of forgetSilentLocked
 	closed    chan struct{}                     // closed by Close, with mu held
 }
 
@@ -219,7 +220,30 @@ func (t *Transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcRespon
 func (t *Transport) noteResponse(from hraft.ServerAddress) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.responded[from] = time.Now()
+	now := time.Now()
+	t.responded[from] = now
+	if now.Sub(t.swept) > forgetAfter {
+		t.swept = now
+		t.forgetSilentLocked(now)
+	}
+}
+
+// forgetAfter is how long a replica may be silent before its idle connections are closed.
+const forgetAfter = 10 * time.Second
+
+// forgetSilentLocked closes the idle connections to replicas that no longer respond. Raft never calls a removed replica
+// again, so no failed call would close them.
+func (t *Transport) forgetSilentLocked(now time.Time) {
+	for replica, at := range t.responded {
+		if now.Sub(at) <= max(forgetAfter, t.cfg.HeartbeatTimeout) {
+			continue
+		}
+		for _, c := range t.idle[replica] {
+			_ = c.Close()
+		}
+		delete(t.idle, replica)
+		delete(t.responded, replica)
+	}
 }
 
 // Responds reports whether the replica with the given server ID has responded to any RPC within the heartbeat timeout.
