@@ -124,7 +124,9 @@ var allowedImports = map[string][]string{
 		"router/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp",
 	},
 
-	"waypoint/internal/shard": {"waypoint/internal/codec", "router/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
+	"waypoint/internal/shard": {
+		"waypoint/internal/codec", "waypoint/internal/invariants", "router/model", "waypoint/internal/pb", "raft/clustertime", "storage",
+	},
 
 	"waypoint/internal/deadletter": {"router/amqp"},
 
@@ -164,7 +166,7 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/leader/cond":     leaderImports(),
 
 	"waypoint/internal/meta": {
-		"router/auth",
+		"router/auth", "waypoint/internal/invariants",
 		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
@@ -317,7 +319,7 @@ func TestAndInsideOrHasBrackets(t *testing.T) {
 func TestOnlyKnownTopLevelDirectoriesExist(t *testing.T) {
 	allowed := []string{"cmd", "deploy", "raft", "router", "storage", "test", "waypoint"}
 	// Running a node, building a release or the site, and the soak leave these. Git ignores them.
-	allowed = append(allowed, "posthouse-data", "dist", "endurance-results", "openstack-logs")
+	allowed = append(allowed, "posthouse-data", "dist", "endurance-results", "system-results", "openstack-logs")
 	entries, err := os.ReadDir(testenv.Root())
 	if err != nil {
 		t.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/invariants"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -161,6 +162,11 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 		r.outcomes = append(r.outcomes, a.applyOp(o))
 	}
 	a.write(w)
+	if invariants.Enabled {
+		if err := m.checkInvariantsLocked(); err != nil {
+			m.fatal("a command of meta has broken an invariant", err)
+		}
+	}
 	r.epoch = m.header.Epoch
 	return r
 }

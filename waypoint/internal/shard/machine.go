@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/invariants"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -148,6 +149,11 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	m.last.level = max(m.last.level, m.decoder.header.MinVersion)
 	m.applyCtx.run(&m.command)
 	m.applyCtx.end()
+	if invariants.Enabled {
+		if err := m.check(); err != nil {
+			m.config.Fatal("a shard's command has broken an invariant", err)
+		}
+	}
 	m.command.Reset() // release the entry's bytes
 	// One wide transaction must not leave megabytes of scratch space with every shard.
 	if cap(m.applyCtx.stored) > maxScratchRecords {
