@@ -32,7 +32,7 @@ func (r *Router) Bridges() []BridgeStatus { return r.bridges.Status() }
 
 func (r *Router) newBridges() *bridge.Manager {
 	return bridge.NewManager(bridge.Config{
-		Limits: r.clientConfig(), Router: bridgeHost{r}, Logger: r.cfg.Logger, Registerer: r.cfg.Registerer,
+		Limits: r.clientConfig(), Router: bridgeHost{r}, Dial: r.cfg.DialBroker, Logger: r.cfg.Logger, Registerer: r.cfg.Registerer,
 	})
 }
 

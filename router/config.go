@@ -56,6 +56,8 @@ type Config struct {
 	ClientTLS *tls.Config
 	// DialNode connects to another router, within PeerIdleTimeout. Default: plain TCP.
 	DialNode func(ctx context.Context, p Peer) (net.Conn, error)
+	// DialBroker connects to the host:port of an external broker or a hub, below any TLS. Default: plain TCP.
+	DialBroker func(ctx context.Context, address string) (net.Conn, error)
 
 	// SecureTunnel adds TLS to a connection with the named router that other routers relay. dialed is set at the end that
 	// opened it. It must not block. Default: no TLS.
@@ -196,6 +198,11 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Admit == nil {
 		c.Admit = func(net.Conn, ConnKind) bool { return true }
+	}
+	if c.DialBroker == nil {
+		c.DialBroker = func(ctx context.Context, address string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "tcp", address)
+		}
 	}
 	if c.DialNode == nil {
 		c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {

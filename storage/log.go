@@ -35,7 +35,7 @@ type Log struct {
 	s     *Store
 	group uint32
 
-	wmu    sync.Mutex     // held while writing and syncing entries
+	wmu    ioMutex        // held while writing and syncing entries
 	writer *segmentWriter // of the last segment, if this process created it and has not sealed it; guarded by wmu
 	vmu    sync.Mutex     // held while writing and syncing hard; acquired after wmu
 
@@ -54,7 +54,7 @@ type Log struct {
 }
 
 func newLog(s *Store, group uint32) *Log {
-	return &Log{s: s, group: group, recent: recentEntries{limit: s.cfg.EntryCache}}
+	return &Log{s: s, group: group, wmu: make(ioMutex, 1), recent: recentEntries{limit: s.cfg.EntryCache}}
 }
 
 // First returns the first index, or 0 if the log is empty. It does not block.
@@ -135,6 +135,13 @@ func (l *Log) readRecord(g *segment, i uint64) (Entry, error) {
 	e, _, err := parseRecord(b, i)
 	return e, err
 }
+
+// ioMutex is a mutex that is held during I/O. It has a capacity of 1. Unlike with a sync.Mutex, a simulation's virtual
+// time advances while a goroutine waits for it, so its disk can be slow.
+type ioMutex chan struct{}
+
+func (m ioMutex) Lock()   { m <- struct{}{} }
+func (m ioMutex) Unlock() { <-m }
 
 // writable starts a call that changes the entries, and done ends it.
 func (l *Log) writable() (done func(), err error) {

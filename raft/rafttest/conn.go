@@ -17,10 +17,12 @@ var errReset = errors.New("connection reset")
 
 // conn is one end of a connection.
 type conn struct {
-	net           *Network
-	local, remote string
-	in, out       *pipe
-	once          sync.Once
+	net                   *Network
+	local, remote         string // the hosts
+	localAddr, remoteAddr addr
+	in, out               *pipe
+	peer                  *conn
+	once                  sync.Once
 }
 
 func (c *conn) Read(b []byte) (int, error)  { return c.in.read(b) }
@@ -35,13 +37,28 @@ func (c *conn) Close() error {
 	return nil
 }
 
+// CloseWrite is like that of net.TCPConn.
+func (c *conn) CloseWrite() error {
+	c.out.closeWrite()
+	return nil
+}
+
+// PeerHasClosed reports whether the peer's close or a reset has arrived, even if earlier bytes are still unread.
+func (c *conn) PeerHasClosed() bool {
+	p := c.in
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	hasBytesInTransit := len(p.parts) > 0 && time.Now().Before(p.parts[len(p.parts)-1].due)
+	return p.err != nil || (p.writeClosed && !p.blocked && !hasBytesInTransit)
+}
+
 func (c *conn) reset() {
 	c.in.fail(errReset)
 	c.out.fail(errReset)
 }
 
-func (c *conn) LocalAddr() net.Addr  { return addr(c.local) }
-func (c *conn) RemoteAddr() net.Addr { return addr(c.remote) }
+func (c *conn) LocalAddr() net.Addr  { return c.localAddr }
+func (c *conn) RemoteAddr() net.Addr { return c.remoteAddr }
 
 func (c *conn) SetDeadline(t time.Time) error {
 	c.in.readDeadline.set(t)

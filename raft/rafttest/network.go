@@ -10,6 +10,8 @@ import (
 
 // Network connects hosts by name. Each ordered pair of hosts is a link. Bytes sent over a blocked link arrive when it
 // is unblocked, as with TCP retransmission, so a stream never has a hole.
+//
+// An address is a host's name, or host:port for a host with several listeners.
 type Network struct {
 	mu        sync.Mutex
 	links     map[[2]string]*link
@@ -49,21 +51,25 @@ func (n *Network) linkLocked(from, to string) *link {
 	return l
 }
 
-// Listen makes a host reachable, and replaces its previous listener.
-func (n *Network) Listen(host string) net.Listener {
+// Listen makes an address reachable, and replaces its previous listener.
+func (n *Network) Listen(address string) net.Listener {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	l := &listener{net: n, host: host, conns: make(chan net.Conn), closed: make(chan struct{})}
-	n.listeners[host] = l
+	l := &listener{net: n, address: address, conns: make(chan net.Conn), closed: make(chan struct{})}
+	n.listeners[address] = l
 	return l
 }
 
-// Dialer returns a dial function for a host; addresses are host names.
+// Dialer returns a dial function for a host.
 func (n *Network) Dialer(from string) func(context.Context, string) (net.Conn, error) {
 	return func(ctx context.Context, to string) (net.Conn, error) { return n.dial(ctx, from, to) }
 }
 
-func (n *Network) dial(ctx context.Context, from, to string) (net.Conn, error) {
+func (n *Network) dial(ctx context.Context, from, address string) (net.Conn, error) {
+	to, source := address, from
+	if host, _, err := net.SplitHostPort(address); err == nil {
+		to, source = host, net.JoinHostPort(from, "49152")
+	}
 	for {
 		n.mu.Lock()
 		out, back := n.linkLocked(from, to), n.linkLocked(to, from)
@@ -77,18 +83,19 @@ func (n *Network) dial(ctx context.Context, from, to string) (net.Conn, error) {
 		n.mu.Unlock()
 		select {
 		case <-ctx.Done():
-			return nil, fmt.Errorf("dial %s from %s: %w", to, from, ctx.Err())
+			return nil, fmt.Errorf("dial %s from %s: %w", address, from, ctx.Err())
 		case <-up:
 		}
 	}
-	l := n.listeners[to]
+	l := n.listeners[address]
 	if l == nil {
 		n.mu.Unlock()
-		return nil, fmt.Errorf("dial %s from %s: connection refused", to, from)
+		return nil, fmt.Errorf("dial %s from %s: connection refused", address, from)
 	}
 	there, here := newPipe(n, from, to), newPipe(n, to, from)
-	a := &conn{net: n, local: from, remote: to, in: here, out: there}
-	b := &conn{net: n, local: to, remote: from, in: there, out: here}
+	a := &conn{net: n, local: from, remote: to, localAddr: addr(source), remoteAddr: addr(address), in: here, out: there}
+	b := &conn{net: n, local: to, remote: from, localAddr: addr(address), remoteAddr: addr(source), in: there, out: here}
+	a.peer, b.peer = b, a
 	n.conns[a], n.conns[b] = struct{}{}, struct{}{}
 	n.mu.Unlock()
 	select {
@@ -96,10 +103,10 @@ func (n *Network) dial(ctx context.Context, from, to string) (net.Conn, error) {
 		return a, nil
 	case <-l.closed:
 		_, _ = a.Close(), b.Close()
-		return nil, fmt.Errorf("dial %s from %s: connection refused", to, from)
+		return nil, fmt.Errorf("dial %s from %s: connection refused", address, from)
 	case <-ctx.Done():
 		_, _ = a.Close(), b.Close()
-		return nil, fmt.Errorf("dial %s from %s: %w", to, from, ctx.Err())
+		return nil, fmt.Errorf("dial %s from %s: %w", address, from, ctx.Err())
 	}
 }
 
@@ -205,16 +212,20 @@ func (n *Network) remove(c *conn) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.conns, c)
+	// The pipes stay until both ends have closed, so that a close crosses a blocked link once that is unblocked.
+	if _, isOpen := n.conns[c.peer]; isOpen {
+		return
+	}
 	delete(n.linkLocked(c.local, c.remote).pipes, c.out)
 	delete(n.linkLocked(c.remote, c.local).pipes, c.in)
 }
 
 type listener struct {
-	net    *Network
-	host   string
-	conns  chan net.Conn
-	closed chan struct{}
-	once   sync.Once
+	net     *Network
+	address string
+	conns   chan net.Conn
+	closed  chan struct{}
+	once    sync.Once
 }
 
 func (l *listener) Accept() (net.Conn, error) {
@@ -231,14 +242,14 @@ func (l *listener) Close() error {
 		close(l.closed)
 		l.net.mu.Lock()
 		defer l.net.mu.Unlock()
-		if l.net.listeners[l.host] == l {
-			delete(l.net.listeners, l.host)
+		if l.net.listeners[l.address] == l {
+			delete(l.net.listeners, l.address)
 		}
 	})
 	return nil
 }
 
-func (l *listener) Addr() net.Addr { return addr(l.host) }
+func (l *listener) Addr() net.Addr { return addr(l.address) }
 
 type addr string
 

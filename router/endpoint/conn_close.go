@@ -61,6 +61,9 @@ func (c *Conn) PeerHasClosed() bool {
 	c.mu.Lock()
 	ended := c.closeRcvd || c.dead
 	c.mu.Unlock()
+	if simulated, ok := belowTLS(c.socket).(interface{ PeerHasClosed() bool }); ok {
+		return ended || simulated.PeerHasClosed()
+	}
 	socket := rawSocket(c.socket)
 	return ended || (socket != nil && socketPeerClosed(socket))
 }

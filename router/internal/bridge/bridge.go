@@ -213,16 +213,24 @@ func (b *bridge) dial(ctx context.Context, url string) (nc net.Conn, cfg endpoin
 	cfg.Hostname = cmp.Or(broker.Hostname, host)
 	cfg.IdleTimeout = idleTimeout
 	cfg.SASL = &endpoint.Credentials{User: broker.User, Password: broker.Password, External: broker.Certificate != ""}
-	dialer := &net.Dialer{Timeout: dialTimeout}
-	if !secure {
-		nc, err = dialer.DialContext(ctx, "tcp", address)
+	var tlsConfig *tls.Config
+	if secure {
+		if tlsConfig, err = broker.TLS(); err != nil {
+			return nil, cfg, err
+		}
+		tlsConfig.ServerName = host
+	}
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	defer cancel()
+	if nc, err = b.cfg.Dial(ctx, address); err != nil || !secure {
 		return nc, cfg, err
 	}
-	tlsConfig, err := broker.TLS()
-	if err == nil {
-		nc, err = (&tls.Dialer{NetDialer: dialer, Config: tlsConfig}).DialContext(ctx, "tcp", address)
+	client := tls.Client(nc, tlsConfig)
+	if err := client.HandshakeContext(ctx); err != nil {
+		nc.Close()
+		return nil, cfg, err
 	}
-	return nc, cfg, err
+	return client, cfg, nil
 }
 
 // newAttach returns the attach of a link on which every delivery gets an outcome.

@@ -39,6 +39,8 @@ type Config struct {
 	// Limits has the frame, message and memory limits of all connections. Its Budget must not be nil.
 	Limits endpoint.Config
 	Router Router
+	// Dial connects to a host:port, below any TLS.
+	Dial func(ctx context.Context, address string) (net.Conn, error)
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // may be nil

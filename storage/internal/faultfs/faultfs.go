@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -36,6 +37,7 @@ func (op Op) String() string { return opNames[op] }
 // Fault describes which operations to affect, and how.
 type Fault struct {
 	Classes []disk.Class // empty matches all classes
+	Except  string       // files whose path contains it do not match
 	Op      Op
 	Skip    int             // number of matching operations to let through first
 	Times   int             // number of operations to affect after that; 0 for all
@@ -100,7 +102,8 @@ func (fs *FS) inject(name string, op Op) error {
 	fs.mu.Lock()
 	var hit []Fault
 	for _, a := range fs.faults {
-		if !a.matches(class, op) {
+		isExempt := a.Except != "" && strings.Contains(name, a.Except)
+		if isExempt || !a.matches(class, op) {
 			continue
 		}
 		a.seen++

@@ -24,7 +24,7 @@ const (
 
 // listenTCP listens on address, the value of the setting key. If the host is a name that does not resolve to an
 // address of this machine, listenTCP retries for ownNameWait: a pod's DNS record appears, or stops pointing to the
-// previous pod, only some time after the pod has started. bind is net.ListenConfig.Listen, except in tests.
+// previous pod, only some time after the pod has started. bind is Host.Listen.
 func listenTCP(ctx context.Context, log *slog.Logger, key, address string,
 	bind func(ctx context.Context, network, address string) (net.Listener, error)) (net.Listener, error) {
 	host, _, _ := net.SplitHostPort(address)
@@ -118,11 +118,14 @@ func (n *Node) listen(ctx context.Context) (err error) {
 
 // bind returns a listener whose sockets start in pool. Node.Close closes it.
 func (n *Node) bind(ctx context.Context, pool *socketPool, key, address string) (net.Listener, error) {
-	l, err := listenTCP(ctx, n.log, key, address, new(net.ListenConfig).Listen)
+	l, err := listenTCP(ctx, n.log, key, address, n.host.Listen)
 	if err != nil {
 		return nil, err
 	}
 	n.bound = append(n.bound, l)
+	if _, usesDescriptors := l.(*net.TCPListener); !usesDescriptors {
+		return l, nil
+	}
 	pooled := pooledListener{Listener: l, pools: n.sockets, pool: pool}
 	switch pool {
 	case &n.sockets.clientHandshakes:

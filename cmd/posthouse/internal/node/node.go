@@ -33,6 +33,7 @@ import (
 // Node is an open node. Call Run, then Close.
 type Node struct {
 	cfg     *config.Config
+	host    Host
 	version string
 	log     *slog.Logger
 	started time.Time
@@ -70,7 +71,12 @@ type Node struct {
 // Open opens the node's data and listeners; ctx bounds the wait for a disk that is full and for host names.
 // fatal ends the process and must not return.
 func Open(ctx context.Context, cfg *config.Config, version string, log *slog.Logger, fatal func(string, error)) (*Node, error) {
-	n := &Node{cfg: cfg, version: version, log: log, started: time.Now(), resolver: newResolver(log)}
+	return Host{}.Open(ctx, cfg, version, log, fatal)
+}
+
+// Open is like the function Open, for a node on h.
+func (h Host) Open(ctx context.Context, cfg *config.Config, version string, log *slog.Logger, fatal func(string, error)) (*Node, error) {
+	n := &Node{cfg: cfg, host: h.withDefaults(), version: version, log: log, started: time.Now(), resolver: newResolver(log)}
 	if err := n.open(ctx, fatal); err != nil {
 		n.Close()
 		return nil, err
@@ -145,7 +151,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 		Dir: n.cfg.Data, Guard: n.guard, FirstAdmin: n.cfg.Auth.AdminUser, FirstAdminPassword: adminPassword,
 		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg), ServiceAccountDir: n.cfg.Auth.ServiceAccountDir,
 		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, UndeleteWindow: n.cfg.Subscriptions.Undelete,
-		Events: n.events.enqueue, Memory: budgetsOf(n.cfg), Logger: n.log, Registerer: registry, Fatal: fatal,
+		Events: n.events.enqueue, Memory: budgetsOf(n.cfg), Logger: n.log, Registerer: registry, Fatal: fatal, Clock: n.host.Uptime,
 	})
 	if err != nil {
 		return WithRemedy(err)
@@ -208,10 +214,11 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	sc.OpenFiles = n.descriptors.store
 	sc.ScrubInterval = cfg.Disk.Scrub
 	sc.ScrubRate = cfg.Disk.ScrubRate
+	n.host.Storage(&sc)
 	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
-	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: Peers(cfg), Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
+	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: Peers(cfg), Listener: n.raftListener, Dial: n.dialRaft, Clock: n.host.Now,
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal,
 		MaxFeatureLevel: uint32(min(cfg.Cluster.MaxFeatureLevel, math.MaxInt32)), Authenticated: n.nodeCerts != nil,
 		VerifyName: n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Shards: uint32(cfg.Cluster.Shards), Zone: cfg.Zone,
@@ -232,7 +239,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		ClientAddresses: n.advertisedAddresses(),
 		Nodes:           n.routerListener, MoreClients: n.extraClientListeners,
 		MoreNodes: n.interRouterListeners,
-		Edges:     n.edgeListeners, DialNode: n.dialNode,
+		Edges:     n.edgeListeners, DialNode: n.dialNode, DialBroker: n.host.Dial,
 		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP, LoginContext: socketContext,

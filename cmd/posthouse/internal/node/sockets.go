@@ -292,21 +292,28 @@ func (s *socketPools) admitRaft(nc net.Conn) { s.move(nc, &s.raft) }
 // trackHTTP is the http.Server.ConnState of the admin and metrics listeners.
 func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
 	trackHeader(nc, state)
+	c := socketBeneath(nc)
+	if c == nil {
+		return // it is in no pool
+	}
 	switch state {
 	case http.StateActive:
-		socketBeneath(nc).setStage(stageRequested, "")
-		socketBeneath(nc).received = largeHandshakeBytes + 1 // its handshake is over
+		c.setStage(stageRequested, "")
+		c.received = largeHandshakeBytes + 1 // its handshake is over
 	case http.StateIdle:
-		socketBeneath(nc).setStage(stageTalking, "")
+		c.setStage(stageTalking, "")
 	case http.StateHijacked: // AMQP over WebSocket
-		socketBeneath(nc).received = 0 // its handshake begins now
+		c.received = 0 // its handshake begins now
 		s.move(nc, &s.clientHandshakes)
 	}
 }
 
 // protectRequest implements httpapi.Config.Protect.
 func (s *socketPools) protectRequest(ctx context.Context) (end func()) {
-	c := ctx.Value(socketKey{}).(*socket)
+	c, isPooled := ctx.Value(socketKey{}).(*socket)
+	if !isPooled {
+		return func() {}
+	}
 	s.move(c, &s.adminActive) // if the pool has shrunk and is full, the request runs unprotected
 	return func() { s.move(c, &s.adminIdle) }
 }

@@ -176,7 +176,11 @@ func (n *Node) verifyRaftPeer(nc net.Conn, name string) error {
 
 // dial connects to address. With cluster.tls, the peer's certificate must be valid for name.
 func (n *Node) dial(ctx context.Context, name, address string) (net.Conn, error) {
-	c, err := n.resolver.dial(ctx, address)
+	dial := n.host.Dial
+	if dial == nil {
+		dial = n.resolver.dial
+	}
+	c, err := dial(ctx, address)
 	if err != nil || n.nodeCerts == nil {
 		return c, err
 	}

@@ -1,0 +1,40 @@
+// Package nodetest runs a whole node on a simulated machine, for the tests of Posthouse itself. To test an application,
+// use package posthousetest.
+package nodetest
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
+)
+
+// Host is the network, the clocks and the disk of a node.
+type Host = node.Host
+
+// Process is one run of `posthouse serve`.
+type Process struct {
+	Host        Host
+	ConfigFile  string
+	Environment []string // as from os.Environ
+	Logger      *slog.Logger
+	// Fatal is called where the process would exit at once. If it returns, the caller blocks forever.
+	Fatal func(msg string, err error)
+}
+
+// Serve runs the node until ctx is done or the node stops by itself, and closes it. Canceling hurry ends the gradual part of
+// the shutdown.
+func (p Process) Serve(ctx, hurry context.Context) error {
+	cfg, err := config.Load(p.ConfigFile, p.Environment, nil)
+	if err != nil {
+		return err
+	}
+	n, err := p.Host.Open(ctx, cfg, "nodetest", p.Logger, p.Fatal)
+	if err != nil {
+		return err
+	}
+	defer context.AfterFunc(hurry, n.SkipDrain)()
+	return errors.Join(n.Run(ctx), n.Close())
+}
