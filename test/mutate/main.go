@@ -97,6 +97,9 @@ func (m mutant) judge(control, mutated result) (string, error) {
 // run runs the mutant's test with the given overlay file, or on the unchanged sources if overlay is empty.
 func (m mutant) run(overlay string) result {
 	cmd := exec.Command("go", "test", "-tags=e2e", "-vet=off", "-json", "-count=1", "-timeout=5m", "-run=^"+m.test+"$", m.pkg)
+	if m.pkg == systemPkg && overlay != "" {
+		cmd.Args = append(cmd.Args, "-timeout=10m", "-seeds=1000") // it stops at the first failure
+	}
 	cmd.Dir = testenv.Root()
 	// GOFLAGS also reaches the server binary that an end-to-end test builds. The default seed and sizes apply even in
 	// the soak, so that the result does not depend on chance.

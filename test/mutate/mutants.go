@@ -13,6 +13,12 @@ type mutant struct {
 	assertion string // a regular expression for the test's failure message
 }
 
+// The random test of the whole system has no scenario for any mutant. It gets ten minutes to find one.
+const (
+	systemPkg  = "./test/system"
+	systemTest = "TestEveryFeatureKeepsTheGuaranteesAmongFaults"
+)
+
 // scriptDiffers returns the assertion that a block of the named datadriven script has produced the wrong output. The
 // block's commands come between its position and the complaint.
 func scriptDiffers(script string) string { return script + `:\d+:\n(.*\n){1,12}.*expected:` }
@@ -1047,5 +1053,44 @@ var mutants = []mutant{
 		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
 		pkg:   "./test/e2e/auth", test: "TestG13CompromisedRouterCannotExceedItsGrant",
 		assertion: `no response from the leader: \$waypoint/meta`,
+	},
+	{
+		name: "system-one-short-disk-erases-drops", guarantee: "G17",
+		edits: []edit{{
+			"waypoint/drop_allowance.go", `	return quorumValue(disks, unknown,`,
+			`for _, r := range disks { if r.DiskTotal > 0 { unknown = min(unknown, room(r)) } }; return unknown; return quorumValue(disks, unknown,`,
+		}},
+		pkg: systemPkg, test: systemTest,
+		assertion: `has not kept it after a drop|has erased kept messages`,
+	},
+	{
+		name: "system-departed-client-takes-over", guarantee: "G16",
+		edits: []edit{{"waypoint/internal/meta/takeover.go", `return in.MayDisplace == attachID(s.ID, s.Gen)`, `return true`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `was stolen`,
+	},
+	{
+		name: "system-edge-rejects-a-new-address", guarantee: "G16",
+		edits: []edit{
+			{"router/internal/forward/publisher/outage.go", `return isDisconnectedEdge && waitsForRecovery(m)`, `return isDisconnectedEdge && false`},
+			{"router/internal/forward/publisher/outage.go", `return result.Kind == delivery.Rejected && waitsForRecovery(m)`, `return false`},
+		},
+		pkg: systemPkg, test: systemTest,
+		assertion: `refused without a valid reason\n.*this edge is disconnected`,
+	},
+	{
+		name: "system-unknown-commit-ends-links", guarantee: "G16",
+		edits: []edit{{
+			"router/internal/txn/commit.go", `c.manager.publishers.CloseForOutage(k.link.Conn(), err)`,
+			`for _, r := range t.retirements { r.Link.ForceDetach(err) }; k.link.ForceDetach(err)`,
+		}},
+		pkg: systemPkg, test: systemTest,
+		assertion: `was ended: amqp:link:detach-forced`,
+	},
+	{
+		name: "system-dead-letters-ignore-permissions", guarantee: "G13",
+		edits: []edit{{"waypoint/deadletters.go", `return move.ErrDenied`, `_ = move.ErrDenied`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `has got a message that was published after`,
 	},
 }

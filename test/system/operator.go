@@ -1,0 +1,226 @@
+package system
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// changeKind is something that an operator does.
+type changeKind string
+
+const (
+	create     changeKind = "create"
+	edit       changeKind = "edit"
+	setLimit   changeKind = "set-limit"
+	seek       changeKind = "seek"
+	deletion   changeKind = "delete" // always followed by a restoration
+	restore    changeKind = "undelete"
+	redeliver  changeKind = "redeliver"
+	purge      changeKind = "purge" // with --keep
+	resume     changeKind = "resume"
+	revoke     changeKind = "revoke" // always followed by a grant
+	grant      changeKind = "grant"
+	setPolicy  changeKind = "set-policy"
+	setMembers changeKind = "set-members"
+)
+
+// adminRequest sends one request. A repetition must do no harm.
+type adminRequest func(ctx context.Context, api *admin.Client) error
+
+// begin records that a change is about to be requested.
+func (h *history) begin(c *change) *change {
+	h.record(func() {
+		c.period = period{h.now(), never}
+		h.changes = append(h.changes, c)
+	})
+	return c
+}
+
+// isAnswered reports whether a request has succeeded or was refused. Otherwise it may have taken effect, or may yet.
+func isAnswered(err error) bool {
+	return err == nil || (errors.As(err, new(*admin.Error)) && !errors.Is(err, admin.ErrUnavailable))
+}
+
+// ask repeats a request at random members until one answers. It reports whether that took several attempts.
+func (a actor) ask(request adminRequest, announce func(node string)) (wasRepeated bool, err error) {
+	for {
+		node := pick(a.random, a.system.Members())
+		announce(node)
+		err := request(a.ctx, a.system.Admin(node))
+		if isAnswered(err) || !sleep(a.ctx, 500*time.Millisecond) {
+			return wasRepeated, err
+		}
+		wasRepeated = true
+	}
+}
+
+// must makes a request that nothing may refuse, at a time without faults.
+func (a actor) must(what string, request adminRequest) {
+	if _, err := a.ask(request, func(string) {}); err != nil {
+		a.history.problem("cannot %s: %v", what, err)
+	}
+}
+
+// perform makes a change, and records it. It returns once the change can have no further effect.
+func (a actor) perform(c *change, request adminRequest) error {
+	a.history.begin(c)
+	wasRepeated, err := a.ask(request, a.nemesis.announce)
+	if wasRepeated {
+		// An earlier attempt may still be on its way, behind a fault.
+		a.nemesis.outlast(a.ctx)
+	}
+	a.history.record(func() { c.ended, c.err, c.wasRepeated = a.history.now(), err, wasRepeated })
+	return err
+}
+
+// ignoring returns a request whose only result is its error.
+func ignoring[Request, Result any](method func(*admin.Client, context.Context, Request) (Result, error), r Request) adminRequest {
+	return func(ctx context.Context, api *admin.Client) error {
+		_, err := method(api, ctx, r)
+		return err
+	}
+}
+
+func (b *backlog) mayBeAbsent() bool {
+	return b.creation != atStart || slices.Contains(b.changes, deletion)
+}
+
+func (b *backlog) createRequest() adminRequest {
+	if b.isQueue {
+		return ignoring((*admin.Client).CreateQueue, admin.CreateQueueRequest{Address: b.name, Limits: b.limits})
+	}
+	return ignoring((*admin.Client).CreateSubscription, admin.CreateSubscriptionRequest{
+		Name: b.name, Owner: b.owner, Address: b.first.address(), Selector: b.first.selector(), Shared: b.isShared, Limits: b.limits,
+	})
+}
+
+// tend is the operator of one backlog. Its changes follow each other, so the checker knows their order.
+func (a actor) tend(b *backlog) {
+	if b.creation == lateByOperator {
+		sleep(a.calm, a.between(time.Second, 20*time.Second))
+		a.create(b)
+	}
+	for sleep(a.calm, a.between(time.Second, 8*time.Second)) {
+		a.observe(b)
+		if len(b.changes) > 0 && a.chance(70) {
+			a.change(b, pick(a.random, b.changes))
+		}
+	}
+}
+
+// observe records a backlog's status, if the member that it asks knows that.
+func (a actor) observe(b *backlog) (s admin.Subscription, err error) {
+	ctx, cancel := context.WithTimeout(a.ctx, minPatience)
+	defer cancel()
+	asked := a.history.now()
+	s, err = a.system.Admin(pick(a.random, a.system.Members())).Subscription(ctx, b.ref())
+	if err == nil && s.Error != "" {
+		err = errors.New(s.Error)
+	}
+	if err == nil {
+		a.history.record(func() { a.history.statuses = append(a.history.statuses, status{b, asked, a.history.now(), s}) })
+	}
+	return s, err
+}
+
+func (a actor) change(b *backlog, kind changeKind) {
+	c := &change{kind: kind, backlog: b}
+	var request adminRequest
+	switch kind {
+	case edit:
+		c.definition = a.plan.newDefinition(a.random, b.flow)
+		c.details = fmt.Sprint(c.definition)
+		request = ignoring((*admin.Client).EditSubscription, admin.EditSubscriptionRequest{
+			SubscriptionRef: b.ref(), Address: new(c.definition.address()), Selector: new(c.definition.selector()),
+		})
+	case setLimit:
+		c.maxMessages = 5 + a.Uint64N(30)
+		c.details = fmt.Sprint(c.maxMessages)
+		request = b.limitsRequest(model.Limits{MaxMessages: c.maxMessages})
+	case seek:
+		c.details = oneOf(a.random, "latest", "-1s", "-4s")
+		request = ignoring((*admin.Client).Seek, admin.SeekRequest{SubscriptionRef: b.ref(), To: c.details})
+	case deletion:
+		request = ignoring((*admin.Client).DeleteSubscription, admin.DeleteSubscriptionRequest{SubscriptionRef: b.ref()})
+		defer a.restore(b)
+	case redeliver:
+		request = b.redeliverRequest(a.chance(50))
+	case purge:
+		request = ignoring((*admin.Client).Purge, admin.PurgeRequest{SubscriptionRef: b.ref(), Keep: true})
+	case resume:
+		request = ignoring((*admin.Client).Resume, b.ref())
+	}
+	_ = a.perform(c, request) // the checker judges refusals
+}
+
+func (a actor) restore(b *backlog) {
+	sleep(a.calm, a.between(0, 4*time.Second))
+	undelete := ignoring((*admin.Client).Undelete, admin.UndeleteRequest{SubscriptionRef: b.ref()})
+	if a.perform(&change{kind: restore, backlog: b}, unlessActive(b, undelete)) != nil {
+		a.create(b)
+	}
+}
+
+func (a actor) create(b *backlog) {
+	// The checker judges refusals.
+	_ = a.perform(&change{kind: create, backlog: b, definition: b.first}, unlessActive(b, b.createRequest()))
+}
+
+// unlessActive returns a request whose refusal counts as success if the backlog exists, as it does after a lost response.
+func unlessActive(b *backlog, request adminRequest) adminRequest {
+	return func(ctx context.Context, api *admin.Client) error {
+		err := request(ctx, api)
+		if err == nil || !isAnswered(err) {
+			return err
+		}
+		switch s, lookupErr := api.Subscription(ctx, b.ref()); {
+		case !isAnswered(lookupErr):
+			return lookupErr
+		case lookupErr != nil:
+			return err
+		case s.State != "active":
+			return admin.Errorf(admin.ErrUnavailable, "%s is %s", b.name, s.State)
+		}
+		return nil
+	}
+}
+
+func (b *backlog) limitsRequest(l model.Limits) adminRequest {
+	return ignoring((*admin.Client).SetLimits, admin.SetLimitsRequest{SubscriptionRef: b.ref(), Limits: l})
+}
+
+func (b *backlog) redeliverRequest(leaveRoom bool) adminRequest {
+	return func(ctx context.Context, api *admin.Client) error {
+		_, err := api.RedeliverAll(ctx, admin.RedeliverRequest{SubscriptionRef: b.ref(), LeaveRoom: leaveRoom}, func(admin.Redelivery) {})
+		return err
+	}
+}
+
+// changePermissions takes a flow away from a user for a while, again and again.
+func (a actor) changePermissions(user string) {
+	allow := func(patterns []string) adminRequest {
+		return ignoring((*admin.Client).UpdateRole, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: &patterns})
+	}
+	for sleep(a.calm, a.between(time.Second, 20*time.Second)) {
+		f := pick(a.random, a.plan.flows)
+		_ = a.perform(&change{kind: revoke, user: user, flow: f, details: f.namespace}, allow(a.plan.readable(f)))
+		sleep(a.calm, a.between(time.Second, 15*time.Second))
+		_ = a.perform(&change{kind: grant, user: user, flow: f, details: f.namespace}, allow(a.plan.readable(nil)))
+	}
+}
+
+func (a actor) changePolicy() {
+	for sleep(a.calm, a.between(time.Second, 10*time.Second)) {
+		_ = a.perform(&change{kind: setPolicy}, policyRequest(a.plan.policy(&a.random))) // the checker judges refusals
+	}
+}
+
+func policyRequest(p model.Policy) adminRequest {
+	return ignoring((*admin.Client).SetPolicy, admin.SetPolicyRequest{Policy: admin.PolicyDocument{Policy: p}})
+}

@@ -1,0 +1,98 @@
+package system
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+var (
+	seeds      = flag.Int("seeds", 2, "how many seeds to run")
+	faults     = flag.Int("faults", 25, "how many faults to inject in each run")
+	everything = flag.Bool("everything", false, "use all features and kinds of fault, instead of a random subset")
+	standstill = flag.Duration("standstill", time.Minute, "fail if a virtual second takes this long")
+	logLevel   = slog.LevelInfo
+)
+
+func init() { flag.TextVar(&logLevel, "log", logLevel, "the nodes' log level") }
+
+func TestEveryFeatureKeepsTheGuaranteesAmongFaults(t *testing.T) {
+	var hasFailed atomic.Bool
+	var faultCount, accepted atomic.Int64
+	t.Cleanup(func() { t.Logf("in all: %d faults, %d accepted messages", faultCount.Load(), accepted.Load()) })
+	for seed := range testenv.Seeds(*seeds) {
+		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
+			t.Parallel()
+			if hasFailed.Load() {
+				t.Skip("another seed has failed")
+			}
+			var log logBuffer
+			var report *Report
+			inVirtualTime(t, &log, func(t *testing.T) {
+				s := startSimulation(t, seed, &log)
+				defer s.close()
+				report = Run(s, Options{Seed: seed, Faults: *faults, Everything: *everything})
+			})
+			faultCount.Add(int64(report.Faults))
+			accepted.Add(int64(report.Accepted))
+			if len(report.Violations) == 0 {
+				t.Log(report.Summary())
+				return
+			}
+			hasFailed.Store(true)
+			t.Error(report)
+			save(t, "history.txt", report.Details())
+			save(t, "nodes.log", log.String())
+		})
+	}
+}
+
+// save writes a file that the flag -artifacts keeps.
+func save(t *testing.T, name, text string) {
+	if err := os.WriteFile(filepath.Join(t.ArtifactDir(), name), []byte(text), 0o600); err != nil {
+		t.Error(err)
+	}
+}
+
+// inVirtualTime runs f in a bubble. If time stands still there, it saves the log, and ends the process with the stacks of
+// all goroutines. The cause is then a busy loop, or a mutex whose holder waits for something.
+func inVirtualTime(t *testing.T, log *logBuffer, f func(*testing.T)) {
+	var seconds atomic.Int64
+	watching, stop := context.WithCancel(context.Background())
+	defer stop()
+	go func() {
+		for last := int64(-1); sleep(watching, *standstill); last = seconds.Load() {
+			if seconds.Load() == last {
+				save(t, "nodes.log", log.String())
+				debug.SetTraceback("all")
+				panic(fmt.Sprintf("%s: virtual time stands still at %d s", t.Name(), last))
+			}
+		}
+	}()
+	defer func() {
+		// A bubble panics if goroutines remain. Those that meet damaged data block forever by design.
+		failure := recover()
+		isExpected := strings.Contains(log.String(), damageMarker) || strings.Contains(log.String(), fatalPrefix)
+		if failure != nil && !(isExpected && strings.HasPrefix(fmt.Sprint(failure), "deadlock")) {
+			panic(failure)
+		}
+	}()
+	testenv.Synctest(t, func(t *testing.T) {
+		go func() {
+			for sleep(t.Context(), time.Second) {
+				seconds.Add(1)
+			}
+		}()
+		f(t)
+	})
+}
