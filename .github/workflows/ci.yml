@@ -45,19 +45,38 @@ jobs:
           check-latest: true # the Go that a release would use
       - run: CGO_ENABLED=0 go run golang.org/x/vuln/cmd/govulncheck@v1.10.0 ./cmd/posthouse ./waypoint/client
 
-  soak:
+  soak-steps:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 360
+    outputs:
+      steps: ${{ steps.list.outputs.steps }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "steps=$(bash .ci/run soak-steps)" >> "$GITHUB_OUTPUT"
+
+  # Each step is a job of its own, so that one failure or timeout hides no other.
+  soak:
+    needs: soak-steps
+    name: soak ${{ matrix.step }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        step: ${{ fromJSON(needs.soak-steps.outputs.steps) }}
     env:
       POSTHOUSE_TEST_SEED: ${{ inputs.seed }}
     steps:
       - uses: actions/checkout@v4
-      - run: $RUN_IN_DEBIAN bash .ci/run soak
-      - name: Save the inputs that fuzzing found
+      - run: $RUN_IN_DEBIAN bash .ci/run soak install ${{ matrix.step }}
+      - name: Save the inputs that fuzzing found, and the histories and logs of random tests
         if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: fuzz-inputs
-          path: "**/testdata/fuzz/**"
+          name: ${{ matrix.step }}-results
+          path: |
+            **/testdata/fuzz/**
+            system-results
+            endurance-results
           if-no-files-found: ignore

@@ -130,13 +130,6 @@ func (b *Subscriber) Attach(n *cluster.Node) {
 	b.current().start()
 }
 
-// SetFailover replaces Subscription.MayBreak, for a cluster whose members change.
-func (b *Subscriber) SetFailover(nodes []*cluster.Node) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.config.MayBreak = slices.Clone(nodes)
-}
-
 // Leave ends the link without deleting the subscription.
 func (b *Subscriber) Leave() {
 	b.mu.Lock()

@@ -45,6 +45,9 @@ type Options struct {
 	ShortTimeouts bool
 	// OnDisk puts the data on disk instead of tmpfs. In the soak the data is always on disk.
 	OnDisk bool
+
+	// BeforeStart, if set, is called when all nodes have their addresses, and none has started.
+	BeforeStart func(*Cluster)
 }
 
 const timeScale = 2
@@ -107,6 +110,9 @@ func Start(t testing.TB, o Options) *Cluster {
 	}
 	c.addRouters(c.dir, binary, o)
 	t.Cleanup(c.stop)
+	if o.BeforeStart != nil {
+		o.BeforeStart(c)
+	}
 	if o.Stopped {
 		return c
 	}

@@ -36,7 +36,6 @@ const (
 	PropStartIgnored  = "posthouse:start-ignored"  // in the attach response, with the reason
 	PropStartAdjusted = "posthouse:start-adjusted" // likewise
 
-	AnnotationGap      = "x-opt-posthouse-gap"
 	AnnotationSequence = "x-opt-posthouse-sequence" // on stored deliveries
 
 	PropMaxDeliveries = "posthouse:max-deliveries"

@@ -1,6 +1,6 @@
 //go:build e2e
 
-package endurance
+package system
 
 import (
 	"fmt"
@@ -16,69 +16,54 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-const (
-	sampleInterval = 3 * time.Second // does not divide faultInterval, so that samples fall in every phase of a fault
-	profiles       = 10              // of each kind, in one run
-	mib            = 1 << 20
-)
+const mib = 1 << 20
 
-// columns are those of each node's CSV file. Only the survivor's file has latencies.
+// columns are those of samples.csv.
 var columns = []string{
-	"minute", "heap_mib", "rss_mib", "goroutines", "descriptors", "disk_mib", "state_mib", "metrics",
-	"subscriptions", "shards_led", "cpu_percent", "stored_ms", "stored_max_ms", "request_ms", "visit_ms",
+	"minute", "idle", "heap_mib", "rss_mib", "goroutines", "descriptors", "disk_mib", "state_mib", "metrics",
+	"subscriptions", "shards_led", "cpu_percent",
 }
 
-// sample has the values of one node at one time, by column.
+// sample has the values of a node at one time, by column.
 type sample map[string]float64
 
-// sampler writes the samples of each node to NODE.csv, and saves the survivor's profiles.
+// sampler writes the samples of one node to samples.csv.
 type sampler struct {
-	t       *testing.T
-	start   time.Time
-	group   *group
-	samples []sample // of the survivor
+	t        *testing.T
+	node     *cluster.Node
+	file     io.Writer
+	start    time.Time
+	previous sample
+	idle     []sample // those between runs
 }
 
-func startSampler(t *testing.T, c *cluster.Cluster, load *workload, dir string) *sampler {
-	s := &sampler{t: t, start: time.Now(), group: newGroup(t.Context())}
-	for _, node := range c.Nodes {
-		file := create(t, dir, node.Name+".csv")
-		s.writeRow(file, columns)
-		var previous sample
-		s.group.repeat(sampleInterval, func(int) {
-			values, err := measure(node)
-			if err != nil {
-				load.events.Printf("no sample of %s: %v", node.Name, err)
-				return
-			}
-			values["minute"] = time.Since(s.start).Minutes()
-			values.addCPUSince(previous)
-			previous = values
-			if node == survivor(c) {
-				values.addLatencies(load)
-				s.samples = append(s.samples, values)
-			}
-			s.writeRow(file, values.row())
-		})
-	}
-	s.group.repeat(*duration/profiles, func(n int) {
-		if err := saveProfiles(survivor(c), dir, n); err != nil {
-			load.events.Printf("no profile: %v", err)
-		}
-	})
+func newSampler(t *testing.T, node *cluster.Node, dir string) *sampler {
+	file, err := os.Create(filepath.Join(dir, "samples.csv"))
+	must(t, err)
+	t.Cleanup(func() { must(t, file.Close()) })
+	s := &sampler{t: t, node: node, file: file, start: time.Now()}
+	s.writeRow(columns)
 	return s
 }
 
-// stop returns the survivor's samples.
-func (s *sampler) stop() []sample {
-	s.group.stop()
-	return s.samples
+func (s *sampler) take(isIdle bool) {
+	values, err := measure(s.node)
+	if err != nil {
+		return // the node is frozen
+	}
+	values["minute"] = time.Since(s.start).Minutes()
+	values.addCPUSince(s.previous)
+	s.previous = values
+	if isIdle {
+		values["idle"] = 1
+		s.idle = append(s.idle, values)
+	}
+	s.writeRow(values.row())
 }
 
-func (s *sampler) writeRow(file io.Writer, row []string) {
-	if _, err := fmt.Fprintln(file, strings.Join(row, ",")); err != nil {
-		s.t.Error(err)
-	}
+func (s *sampler) writeRow(row []string) {
+	_, err := fmt.Fprintln(s.file, strings.Join(row, ","))
+	must(s.t, err)
 }
 
 func measure(node *cluster.Node) (sample, error) {
@@ -128,23 +113,9 @@ func scrape(node *cluster.Node) (sums map[string]float64, series int, err error)
 func (s sample) addCPUSince(previous sample) {
 	used := s["cpu_s"] - previous["cpu_s"]
 	elapsed := 60 * (s["minute"] - previous["minute"])
-	sameProcess := previous != nil && used >= 0
-	if sameProcess && elapsed > 1 {
+	if previous != nil {
 		s["cpu_percent"] = 100 * used / elapsed
 	}
-}
-
-func (s sample) addLatencies(load *workload) {
-	add := func(column string, millis []float64, q float64) {
-		if len(millis) > 0 {
-			s[column] = quantile(millis, q)
-		}
-	}
-	stored := load.stored.take()
-	add("stored_ms", stored, 0.5)
-	add("stored_max_ms", stored, 1)
-	add("request_ms", load.request.take(), 0.5)
-	add("visit_ms", load.visit.take(), 0.5)
 }
 
 func (s sample) row() []string {
