@@ -110,7 +110,8 @@ func (c checker) dropsAreReported(b *backlog) {
 		}
 	}
 	if reported := min(sum, total); reported < uint64(len(missed)) {
-		c.violation(fmt.Sprintf("G6: %s has missed %d messages, but its gaps report %d; the last:", b.name, len(missed), reported), missed[len(missed)-1])
+		last := missed[len(missed)-1]
+		c.violation(fmt.Sprintf("G6: %s has missed %d messages, but its gaps report %d; the last:", b.name, len(missed), reported), last)
 	}
 }
 

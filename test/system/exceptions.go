@@ -56,12 +56,13 @@ const (
 	everyCopy     exception = "non-durable subscribers get every copy"
 )
 
-// concepts/guarantees.md, "Partitions", and guides/membership.md
+// concepts/guarantees.md, "Partitions", guides/dead-letters.md and guides/membership.md
 const (
-	lostPermission exception = "the user has lost the permission"
-	permissionLag  exception = "a node that is cut off uses the permissions that it last knew"
-	changeIsUnsafe exception = "a change of members is refused while a fault makes it unsafe"
-	alreadyDone    exception = "an earlier attempt of the request has succeeded"
+	lostPermission    exception = "the user has lost the permission"
+	grantedByOperator exception = "an operator may let a user read the dead letters of the operator's queue"
+	permissionLag     exception = "a node that is cut off uses the permissions that it last knew"
+	changeIsUnsafe    exception = "a change of members is refused while a fault makes it unsafe"
+	alreadyDone       exception = "an earlier attempt of the request has succeeded"
 )
 
 // lossException returns why a message may be gone for good.
@@ -318,6 +319,9 @@ func directCopyException(m *message) exception {
 const permissionDelay = time.Second
 
 func (f *facts) permissionException(revocation *change, d *delivery) exception {
+	if d.deadLetter != nil && f.source(d).isQueue {
+		return grantedByOperator // no user of the workload has created a queue
+	}
 	known := revocation.ended + permissionDelay
 	// The faults are in the order of their beginnings, so one can prolong the effect of another.
 	for _, fault := range f.faults {

@@ -135,7 +135,8 @@ func (d *delivery) String() string {
 		from = d.backlog.name
 	}
 	text := fmt.Sprintf("%.3f message %d from %s at %s on link %d, sequence=%d copy=%t first-acquirer=%t delivery-count=%d: %s at %.3f",
-		d.at.Seconds(), d.message.id, from, d.node, d.link, d.sequence, d.isCopy, d.firstAcquirer, d.deliveryCount, d.outcome, d.settled.Seconds())
+		d.at.Seconds(), d.message.id, from, d.node, d.link, d.sequence, d.isCopy, d.firstAcquirer, d.deliveryCount,
+		d.outcome, d.settled.Seconds())
 	if d.txn != nil {
 		text += " " + d.txn.String()
 	}
@@ -256,6 +257,8 @@ func (h *history) problem(format string, args ...any) {
 }
 
 func (s status) String() string {
-	return fmt.Sprintf("%.3f %s: %d messages of %d bytes, %d in flight, %d enqueued, %d acknowledged, %d superseded, dropped %v, %d unreported, %d kept, %v",
-		s.at.Seconds(), s.Name, s.Messages, s.Bytes, s.InFlight, s.Enqueued, s.Acknowledged, s.Superseded, s.Causes, s.Unreported, s.Kept.Messages, s.BlockedReasons)
+	return fmt.Sprintf("%.3f %s: %d messages of %d bytes, %d in flight, %d enqueued, %d acknowledged, %d superseded, "+
+		"dropped %v, %d unreported, %d kept, %v",
+		s.at.Seconds(), s.Name, s.Messages, s.Bytes, s.InFlight, s.Enqueued, s.Acknowledged, s.Superseded,
+		s.Causes, s.Unreported, s.Kept.Messages, s.BlockedReasons)
 }

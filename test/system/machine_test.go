@@ -79,7 +79,8 @@ func (m *machine) peer() admin.Peer {
 // stands still while a goroutine waits for a mutex. So their files cannot be slow.
 func (m *machine) slowDown(delay time.Duration) (undo func()) {
 	const journal = "ffffffff" // the group in its files' names
-	return m.disk.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Except: journal, Op: storagetest.Sync, Delay: delay})
+	logs := []storagetest.Class{storagetest.Segment}
+	return m.disk.Inject(storagetest.Fault{Classes: logs, Except: journal, Op: storagetest.Sync, Delay: delay})
 }
 
 func (m *machine) start() { m.startProcess(false) }

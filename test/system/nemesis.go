@@ -249,7 +249,8 @@ func (a actor) changeMembers() {
 	want := len(a.system.Members()) - len(request.Remove)
 	a.awaitHealth(func(view admin.Cluster) bool {
 		allVote := !slices.ContainsFunc(view.Nodes, func(m admin.Member) bool { return m.State != admin.MemberVoter })
-		return len(view.Nodes) == want && allVote && len(view.Moves) == 0 && (request.Remove == nil || slices.Contains(view.Removed, request.Remove[0]))
+		hasLeft := request.Remove == nil || slices.Contains(view.Removed, request.Remove[0])
+		return len(view.Nodes) == want && allVote && len(view.Moves) == 0 && hasLeft
 	})
 	for _, name := range request.Remove {
 		retirement := &fault{node: name}

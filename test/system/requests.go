@@ -83,7 +83,8 @@ func (a actor) call(ctx context.Context, c *client) error {
 			properties.MessageID = uint64(id)
 			a.history.calls = append(a.history.calls, &call{id: id, link: link, sent: a.history.now()})
 		})
-		request := &amqp.Message{Header: &amqp.Header{Priority: amqp.DefaultPriority, FirstAcquirer: true}, Properties: properties, Value: "request"}
+		header := &amqp.Header{Priority: amqp.DefaultPriority, FirstAcquirer: true}
+		request := &amqp.Message{Header: header, Properties: properties, Value: "request"}
 		if _, err := out.Send(ctx, &endpoint.Outgoing{Tail: request.Append(nil)}); err != nil {
 			return err
 		}

@@ -285,7 +285,8 @@ func (a actor) leftovers(b *backlog) error {
 		return fmt.Errorf("show %s: %w", b.name, err)
 	}
 	if s.Messages > 0 {
-		return fmt.Errorf("%s still has %d messages, %d in flight, consumer at %q: %v", b.name, s.Messages, s.InFlight, s.AttachedNode, s.BlockedReasons)
+		return fmt.Errorf("%s still has %d messages, %d in flight, consumer at %q: %v",
+			b.name, s.Messages, s.InFlight, s.AttachedNode, s.BlockedReasons)
 	}
 	return nil
 }
