@@ -322,6 +322,14 @@ func (f *facts) permissionException(revocation *change, d *delivery) exception {
 	if d.deadLetter != nil && f.source(d).isQueue {
 		return grantedByOperator // no user of the workload has created a queue
 	}
+	if d.deadLetter != nil {
+		// Only a node with a lease moves dead letters, so no fault can prolong this.
+		const leaseTime = 3 * time.Second
+		if d.message.sent.began <= revocation.ended+leaseTime {
+			return permissionLag
+		}
+		return none
+	}
 	known := revocation.ended + permissionDelay
 	// The faults are in the order of their beginnings, so one can prolong the effect of another.
 	for _, fault := range f.faults {
