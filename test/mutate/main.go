@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
@@ -36,9 +37,15 @@ func main() {
 	}
 	var failed atomic.Int32
 	var group errgroup.Group
+	var searching sync.Mutex
 	group.SetLimit(3) // several tests detect their mutant by waiting for something that never happens
 	for _, m := range selected {
 		group.Go(func() error {
+			if m.pkg == systemPkg {
+				// The search uses every core for up to ten minutes.
+				searching.Lock()
+				defer searching.Unlock()
+			}
 			line, err := m.check()
 			if err != nil {
 				failed.Add(1)
