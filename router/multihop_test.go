@@ -367,6 +367,10 @@ func TestAnycastFollowsDistanceAndConsumerCountAcrossHops(t *testing.T) {
 			}
 			return each
 		}
+		// A router requests credit only if a job arrives while its probe is outstanding.
+		for _, r := range routers {
+			addLatency(r.cfg.Nodes, time.Millisecond)
+		}
 		publishJobs(t, s, 0, jobs)
 		eventually(t, "both nodes have granted enough credit", func() bool {
 			x := anycast.At(a.fwd.Table.Find("even"))

@@ -68,6 +68,12 @@ func unusedAddress(t testing.TB) string {
 	return l.Addr().String()
 }
 
+// addLatency delays the open connections to a listener in memory, in both directions.
+func addLatency(port net.Listener, latency time.Duration) {
+	network, _ := simulatedNetworks.Load(port.Addr().String())
+	network.(*rafttest.Network).DelayAll(latency)
+}
+
 // dialListener connects to the address of a listener from listen.
 func dialListener(ctx context.Context, address string) (net.Conn, error) {
 	if network, ok := simulatedNetworks.Load(address); ok {
