@@ -119,7 +119,7 @@ func (s *Session) notifyEndedLocked(err *amqp.Error) {
 		return
 	}
 	s.notified = true
-	s.loan.repay(s.conn.cfg.Budget, s.loan.bytes)
+	s.loan.end(s.conn.cfg.Budget)
 	for _, l := range s.byHandle {
 		if l != nil {
 			l.notifyDetachedLocked(Detached{Err: err, Lost: true})

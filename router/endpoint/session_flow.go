@@ -13,7 +13,8 @@ import (
 // a window sized for the largest frames would throttle a peer that sends small messages. The window is therefore
 // Config.WindowBytes, and any loan (session_loan.go), divided by the recent frame size.
 //
-// A granted window is never reduced, because some peers then underflow an unsigned counter.
+// A granted window is reduced only when a loan expires. If transfers are on their way, some peers then underflow an unsigned
+// counter, and ignore the window until the next flow.
 
 // incomingWindow is the state of a session's incoming window. The backpressure counters are updated by Taps on other
 // connections; the other fields are guarded by Conn.mu.
@@ -42,7 +43,11 @@ func (s *Session) Backpressured() bool {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.rd.waitingLink != nil || s.waitsForTapsLocked()
+	return s.backpressuredLocked()
+}
+
+func (s *Session) backpressuredLocked() bool {
+	return s.conn.rd.waitingLink != nil || s.waitsForTapsLocked()
 }
 
 func (s *Session) waitsForTapsLocked() bool {
@@ -109,6 +114,19 @@ func (s *Session) renewWindowLocked() {
 	s.slack = cfg.SessionWindow - min(s.window, cfg.SessionWindow)
 }
 
+// narrowWindowLocked reduces the window to its target, and tells the peer. What the peer was granted before stays tolerated.
+func (s *Session) narrowWindowLocked() {
+	target := s.targetWindowLocked()
+	if s.window <= target || !s.liveLocked() {
+		return
+	}
+	s.slack += s.window - target
+	s.window = target
+	s.needFlow = true
+	s.markDirtyLocked()
+	s.conn.signalWriterLocked(nil)
+}
+
 // targetWindowLocked updates the frame size estimate and returns the window that matches it.
 func (s *Session) targetWindowLocked() uint32 {
 	cfg := &s.conn.cfg
@@ -126,7 +144,7 @@ func (s *Session) targetWindowLocked() uint32 {
 		}
 	}
 	if !s.notified { // an ended session has repaid its loan for good
-		s.loan.topUp(cfg, int64(cfg.SessionWindow)*int64(s.avgPayload)-cfg.WindowBytes)
+		s.borrowLocked(int64(cfg.SessionWindow)*int64(s.avgPayload) - cfg.WindowBytes)
 	}
 	frames := max(uint64(cfg.WindowBytes+s.loan.bytes)/s.avgPayload, minWindow)
 	return uint32(min(frames, uint64(cfg.SessionWindow)))
@@ -187,7 +205,7 @@ func (s *Session) consumeWindowLocked(payload int) bool {
 	s.nextIncoming++
 	s.transfers++
 	s.sampleBytes += uint64(payload)
-	s.loan.received(s.conn.cfg.Budget, int64(payload), s.conn.rd.lastFrame)
+	s.loan.received(&s.conn.cfg, int64(payload), s.conn.rd.lastFrame)
 	s.maybeRenewWindowLocked()
 	return true
 }

@@ -1,34 +1,52 @@
 package endpoint
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 // A window of Config.WindowBytes limits a distant peer to that much per round trip, and Proton copies all of a large message
 // each time that the window reopens. So with Config.WidenWindow, a session that uses its window quickly borrows a wider one.
 //
-// A granted window cannot be taken back. The loans of all sessions therefore share a part of the spare memory, and each byte
-// that arrives repays one. Giving every session a wide window was rejected: a few publishers then filled the memory during an
-// outage, and could be stopped only by not reading their connections. Growing it slowly, as TCP does, was rejected too,
-// because the first round trips cost Proton the most.
+// The loans of all sessions share a part of the spare memory, and each byte that arrives repays one. Giving every session a
+// wide window was rejected: a few publishers then filled the memory during an outage, and could be stopped only by not
+// reading their connections. Growing it slowly, as TCP does, was rejected too, because the first round trips cost Proton the
+// most.
+//
+// A session that is no longer busy loses its loan, or a pool of idle connections would hold all that there is to lend. This is
+// the only time that a window shrinks. The peer may use the wide window before it reads the flow that narrows it. Its
+// transfers are then tolerated, as those of any peer that ignores the window.
 
 // burstTime is the time within which a session must use half of Config.WindowBytes in order to borrow.
 const burstTime = time.Second
+
+// loanTerm is how long a session keeps its loan after it was last busy.
+const loanTerm = 2 * time.Second
 
 // windowLoan is the part of a session's window beyond Config.WindowBytes. Conn.mu guards it.
 type windowLoan struct {
 	bytes      int64 // granted, and not yet received
 	burstBytes int64 // received since burstBegan
 	burstBegan time.Time
+	lastBusy   time.Time
+	expiry     *time.Timer // calls Session.expireLoan; nil if no call is due
 }
 
 // received records a frame's payload, in bytes.
-func (w *windowLoan) received(budget *Budget, payload int64, now time.Time) {
+func (w *windowLoan) received(cfg *Config, payload int64, now time.Time) {
 	if now.Sub(w.burstBegan) > burstTime {
 		w.burstBegan = now
 		w.burstBytes = 0
 	}
 	w.burstBytes += payload
-	w.repay(budget, payload)
+	if w.isBusy(cfg) {
+		w.lastBusy = now
+	}
+	w.repay(cfg.Budget, payload)
 }
+
+// isBusy reports whether the latest burst was large enough to borrow.
+func (w *windowLoan) isBusy(cfg *Config) bool { return w.burstBytes >= cfg.WindowBytes/2 }
 
 // repay returns up to n bytes.
 func (w *windowLoan) repay(budget *Budget, n int64) {
@@ -38,11 +56,21 @@ func (w *windowLoan) repay(budget *Budget, n int64) {
 	}
 }
 
-// topUp raises the loan of a busy session to at most useful bytes. It takes half of what the other sessions have left, so that
+// end repays the whole loan. The session borrows again only after another burst.
+func (w *windowLoan) end(budget *Budget) {
+	w.repay(budget, w.bytes)
+	w.burstBytes = 0
+	if w.expiry != nil {
+		w.expiry.Stop()
+		w.expiry = nil
+	}
+}
+
+// borrowLocked raises the loan of a busy session to at most useful bytes. It takes half of what the other sessions have left, so that
 // the next one finds something too.
-func (w *windowLoan) topUp(cfg *Config, useful int64) {
-	isBusy := w.burstBytes >= cfg.WindowBytes/2
-	if !cfg.WidenWindow || !isBusy {
+func (s *Session) borrowLocked(useful int64) {
+	cfg, w := &s.conn.cfg, &s.loan
+	if !cfg.WidenWindow || !w.isBusy(cfg) {
 		return
 	}
 	budget := cfg.Budget
@@ -53,4 +81,29 @@ func (w *windowLoan) topUp(cfg *Config, useful int64) {
 		w.bytes += more
 		budget.lentToWindows.Add(more)
 	}
+	if w.bytes > 0 && w.expiry == nil {
+		w.expiry = time.AfterFunc(loanTerm, s.expireLoan)
+	}
+}
+
+// expireLoan ends the loan and narrows the window, if the session has not been busy for loanTerm.
+func (s *Session) expireLoan() {
+	c := s.conn
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s.loan.expiry == nil {
+		return // the session has ended
+	}
+	if remaining := loanTerm - time.Since(s.loan.lastBusy); remaining > 0 {
+		s.loan.expiry.Reset(remaining)
+		return
+	}
+	isWithinMessage := func(l *link) bool { return l != nil && l.rcv != nil && l.rcv.cur.open }
+	if s.backpressuredLocked() || slices.ContainsFunc(s.byHandle, isWithinMessage) {
+		// The peer is not idle. It is held back, or it is Proton, which stops for seconds to copy a large message.
+		s.loan.expiry.Reset(loanTerm)
+		return
+	}
+	s.loan.end(c.cfg.Budget)
+	s.narrowWindowLocked()
 }

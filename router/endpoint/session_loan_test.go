@@ -47,6 +47,51 @@ func TestG07BusySessionsShareTheMemoryForWideWindows(t *testing.T) {
 	}
 }
 
+func TestIdleSessionLosesItsWideWindow(t *testing.T) {
+	const frameSize, limit = 1024, 1 << 20
+	payload := make([]byte, frameSize-32)
+	cfg := Config{Budget: NewBudget(limit), MaxFrameSize: frameSize, WindowBytes: 15 * frameSize, WidenWindow: true}
+	h := &recorder{credit: 1000}
+	runScript(t, cfg, false, h, func(peer *testPeer) {
+		peer.receiver()
+		var id uint32
+		send := func(frames uint32) {
+			for range frames {
+				peer.write(0, settledTransfer(id), payload...)
+				id++
+			}
+		}
+		send(minWindow / 2)
+		wide := next[*amqp.Flow](peer).IncomingWindow
+
+		peer.write(0, firstTransfer(id), payload...)
+		id++
+		time.Sleep(5 * loanTerm)
+		if cfg.Budget.lentToWindows.Load() == 0 {
+			t.Error("the loan ended within a message")
+		}
+		peer.write(0, &amqp.Transfer{Settled: amqp.Some(true)})
+
+		time.Sleep(loanTerm)
+		if narrow := next[*amqp.Flow](peer).IncomingWindow; narrow != minWindow || wide < 4*minWindow {
+			t.Errorf("the window went from %d to %d frames, want from a wide one to %d", wide, narrow, minWindow)
+		}
+		if lent := cfg.Budget.lentToWindows.Load(); lent != 0 {
+			t.Errorf("the idle session still has %d bytes", lent)
+		}
+
+		// A blocking client reads the flow only after it has sent its next messages.
+		session := h.rcv[0].Session()
+		session.Throttle(true)
+		send(wide - 2)
+		synctest.Wait()
+		if session.notified {
+			t.Error("using the earlier window ended the session")
+		}
+		h.clearCalls()
+	})
+}
+
 // A paused reader would stop the connection's other sessions, and end this one after Config.WriteTimeout.
 func TestG16PeerThatKeepsToAWideWindowIsReadAndThenStopped(t *testing.T) {
 	const frameSize, limit = 16 << 10, 64 << 20
