@@ -41,16 +41,16 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	durable := clientReceives && req.Source != nil && isDurable(req.Attach)
 	needsExistingQueue := req.address != "" && !create && (req.expects == store.QueueType || req.hasComma)
 	proceed := func(queue bool) *amqp.Error {
+		if !queue && needsExistingQueue {
+			if h.router.partitionedFor() > 0 {
+				return h.awaitQueueList(l, req.address)
+			}
+			// A lease that has just arrived has brought the list of queues.
+			queue = h.router.store.Distribution(req.address) == store.Queue
+		}
 		switch {
 		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
 			return publisher.ErrNotTopic(req.address)
-		// In this order, a lease that has just arrived has brought the list of queues.
-		case !queue && needsExistingQueue && (h.router.partitionedFor() > 0 || h.router.store.Distribution(req.address) == store.Queue):
-			if !h.waitsInOutage(req.address) {
-				return store.ErrQueueUnknown
-			}
-			h.attachLater(l)
-			return nil
 		case !queue && !create && req.expects == store.QueueType && req.address != "":
 			return h.deny(l, access.ErrNoCreate(req.address))
 		case !queue && req.hasComma:
@@ -94,6 +94,15 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		return nil
 	}
 	return proceed(false)
+}
+
+// awaitQueueList handles an attach that needs an existing queue, while this router has no lease and so cannot know them all.
+func (h *clientConn) awaitQueueList(l endpoint.Link, address string) *amqp.Error {
+	if !h.waitsInOutage(address) {
+		return store.ErrQueueUnknown
+	}
+	h.attachLater(l)
+	return nil
 }
 
 // attachLater starts an attach again that has met an outage.

@@ -97,16 +97,13 @@ func (r *ReportedGaps) Add(m GapMark) {
 	r.replace(first, end, joined)
 }
 
-// Remove undoes Add for a report that the client has not got.
-func (r *ReportedGaps) Remove(m GapMark) {
-	if m.Partitioned > 0 {
-		r.Partitioned = 0 // all that is unacknowledged is reported again
-	}
-	i := slices.IndexFunc(r.Spans, func(s GapSpan) bool { return s.After <= m.After && m.Through <= s.Through })
-	if i < 0 || m.After >= m.Through {
+// Remove undoes Add for the span of a report that the client has not got.
+func (r *ReportedGaps) Remove(span GapSpan) {
+	i := slices.IndexFunc(r.Spans, func(s GapSpan) bool { return s.After <= span.After && span.Through <= s.Through })
+	if i < 0 || span.After >= span.Through {
 		return
 	}
-	rest := []GapSpan{{r.Spans[i].After, m.After}, {m.Through, r.Spans[i].Through}}
+	rest := []GapSpan{{r.Spans[i].After, span.After}, {span.Through, r.Spans[i].Through}}
 	r.replace(i, i+1, slices.DeleteFunc(rest, func(s GapSpan) bool { return s.After == s.Through })...)
 }
 

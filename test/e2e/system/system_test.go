@@ -46,8 +46,7 @@ func mustPass(t *testing.T, p *processes, report *system.Report, dir string) {
 	}
 	save(t, dir, "history.txt", report.Details())
 	p.saveLogs(dir)
-	// A run that was given up has not asked for the exits, which may be the cause.
-	t.Fatalf("%vexits: %q", report, p.Exits())
+	t.Fatal(report)
 }
 
 func save(t testing.TB, dir, name, text string) {

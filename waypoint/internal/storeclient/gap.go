@@ -104,9 +104,11 @@ func (g *linkGaps) unseen(d *delivery) {
 	if d.gap == nil || d.gap.reported == nil {
 		return
 	}
-	g.reported.Remove(store.GapMark{Partitioned: d.gap.reported.Partitioned})
+	if d.gap.reported.Partitioned > 0 {
+		g.reported.Partitioned = 0 // all that is unacknowledged is reported again
+	}
 	for _, span := range d.gap.fresh {
-		g.reported.Remove(store.GapMark{GapSpan: span})
+		g.reported.Remove(span)
 	}
 	// The earlier value is not kept. Resetting it may repeat a report, but never omits one.
 	g.unknownRouters = 0
