@@ -27,6 +27,9 @@ func check(seed uint64, p *plan, h *history) *Report {
 		if isComplete && !b.holdsDeadLetters() {
 			c.acceptedMessagesAreHandled(b)
 			c.dropsAreReported(b)
+			c.gapsCoverTheCounters(b)
+			c.seeksReplay(b)
+			c.rejectedMessagesMove(b)
 		}
 		c.messagesAreStoredOnce(b)
 		c.orderHolds(b)
@@ -35,6 +38,10 @@ func check(seed uint64, p *plan, h *history) *Report {
 		c.windowHolds(b)
 		c.keptMessagesStay(b)
 		c.failuresAreBounded(b)
+		c.acceptedMessagesStayGone(b)
+		c.groupsHaveOneHolder(b)
+		c.higherPrioritiesGoFirst(b)
+		c.olderValuesAreSuperseded(b)
 	}
 	for _, d := range h.deliveries {
 		c.deliveryIsDue(d)
@@ -115,6 +122,23 @@ func (c checker) dropsAreReported(b *backlog) {
 	}
 }
 
+// G6: the gaps count every drop that the admin API has counted, except those that a consumer has asked for.
+func (c checker) gapsCoverTheCounters(b *backlog) {
+	var total uint64
+	for _, d := range c.deliveriesAt[b] {
+		if d.gap != nil {
+			total = max(total, d.gap.total)
+		}
+	}
+	for _, s := range c.statuses {
+		isUnreported := s.backlog == b && s.at < c.drained && s.Dropped-s.Causes["rejected"] > total
+		if isUnreported && !c.allows(c.counterException(b)) {
+			c.violation(fmt.Sprintf("G6: the gaps of %s report only %d of these drops:\n    %v", b.name, total, s))
+			return
+		}
+	}
+}
+
 // G17: a message that is kept stays, until it is redelivered.
 func (c checker) keptMessagesStay(b *backlog) {
 	var previous status
@@ -168,7 +192,7 @@ func (c checker) canDrop(b *backlog, cause string, within period) bool {
 	case "suspended":
 		return l.Overflow == model.OverflowSuspend
 	case "expired":
-		return c.plan.uses(expiry)
+		return b.mayExpire()
 	case "disk":
 		return c.quorumMayLackSpace(within)
 	case "limit-in-flight":
@@ -182,7 +206,7 @@ func (c checker) canDrop(b *backlog, cause string, within period) bool {
 	case "partitioned":
 		return len(c.disturbances(within)) > 0
 	case "upstream":
-		return b.flow.isForwarded && (c.plan.uses(expiry) || c.refusesLargeMessages(b.flow))
+		return b.flow.isForwarded && (b.flow.hasTTL || c.refusesLargeMessages(b.flow))
 	}
 	return false
 }
@@ -210,22 +234,30 @@ func (c checker) messagesAreStoredOnce(b *backlog) {
 }
 
 // G3: the messages of one link are stored in the order sent. Those of one group are first delivered in the order stored.
+// With a max-in-flight of 1, so are the retries of those that have failed.
 func (c checker) orderHolds(b *backlog) {
-	seen := map[uint64]bool{} // sequence numbers
-	var firsts []*delivery
+	if b.holdsDeadLetters() {
+		return
+	}
+	previous := map[uint64]*delivery{} // by sequence number
+	var firsts, ordered []*delivery
 	for _, d := range c.deliveriesAt[b] {
-		if !seen[d.sequence] && !b.holdsDeadLetters() {
-			seen[d.sequence] = true
+		switch before := previous[d.sequence]; {
+		case before == nil:
 			firsts = append(firsts, d)
+			ordered = append(ordered, d)
+		case b.limits.MaxInFlight == 1 && before.link == d.link && before.outcome == failed:
+			ordered = append(ordered, d)
 		}
+		previous[d.sequence] = d
 	}
 
 	latest := map[string]*delivery{} // by group
-	for _, d := range firsts {
+	for _, d := range ordered {
 		group, isOrdered := groupOf(b, d.message)
 		switch later := latest[group]; {
 		case !isOrdered:
-		case later == nil || later.sequence < d.sequence:
+		case later == nil || later.sequence <= d.sequence:
 			latest[group] = d
 		case !c.allows(c.overtakingException(b, d, later)):
 			c.violation(fmt.Sprintf("G3: %s has delivered the first of these messages after the second", b.name), d.message, later.message)
@@ -275,13 +307,9 @@ func (c checker) redeliveriesAreMarked(b *backlog) {
 
 // G6: a message does not come again after max-deliveries failures. Those on other links may never have reached the node.
 func (c checker) failuresAreBounded(b *backlog) {
-	type place struct {
-		link     int
-		sequence uint64
-	}
 	failures := map[place][]*delivery{}
 	for _, d := range c.deliveriesAt[b] {
-		key := place{d.link, d.sequence}
+		key := d.place()
 		earlier := failures[key]
 		isUsedUp := b.limits.MaxDeliveries > 0 && uint64(len(earlier)) >= b.limits.MaxDeliveries && earlier[len(earlier)-1].settled < d.at
 		if isUsedUp && !c.allows(c.retryException(earlier[0], d)) {
@@ -348,11 +376,13 @@ func (c checker) deliveryIsDue(d *delivery) {
 		c.violation("G1: a message was delivered although it was rejected or rolled back", m)
 	case b != nil && !c.mayTake(b, m):
 		c.violation(fmt.Sprintf("G2: %s has a message that it has not subscribed to", b.name), m)
+	case b == nil && !d.asked.takes(m):
+		c.violation("a non-durable subscriber has got a message that it has not subscribed to", m)
 	case d.deadLetter != nil && !c.isDead(b, d):
 		c.violation(fmt.Sprintf("G6: %s has made a dead letter without its reason", b.name), m)
 	case d.deadLetter == nil && d.at < m.sent.began+m.delay-clockTolerance && !c.allows(c.earlyException(d, m.delay)):
 		c.violation("a delayed message was delivered early", m)
-	case b != nil && d.deadLetter == nil && m.ttl > 0 && d.at > c.storing(m).ended+m.ttl+time.Second && !c.allows(c.lateException(d)):
+	case b != nil && d.deadLetter == nil && m.ttl > 0 && d.at > c.storing(m).ended+m.ttl+transitTime && !c.allows(c.lateException(d)):
 		c.violation("an expired message was delivered", m)
 	}
 }
@@ -366,10 +396,31 @@ func (c checker) isDead(b *backlog, d *delivery) bool {
 	case "rejected":
 		return c.wasSettled(b, d.message, d.at, rejected)
 	case "expired":
-		m := d.message
-		return m.ttl > 0 && (d.at >= m.sent.began+m.ttl-clockTolerance || c.allows(c.earlyException(d, m.ttl)))
+		return c.hasOutlived(d, d.message.ttl)
+	case "max-age":
+		return c.hasOutlived(d, time.Duration(b.limits.MaxAgeMS)*time.Millisecond)
+	case "max-deliveries":
+		return b.limits.MaxDeliveries > 0 && !c.hadAttemptsLeft(b, d)
 	}
 	return c.canDrop(b, d.deadLetter.reason, period{0, d.at})
+}
+
+// hasOutlived reports whether a lifetime can have passed when a dead letter arrives. A lifetime of 0 never does.
+func (c checker) hasOutlived(d *delivery, lifetime time.Duration) bool {
+	return lifetime > 0 && (d.at >= d.message.sent.began+lifetime-clockTolerance || c.allows(c.earlyException(d, lifetime)))
+}
+
+// hadAttemptsLeft reports whether a dead letter's message is known to have been delivered fewer than max-deliveries times.
+func (c checker) hadAttemptsLeft(b *backlog, letter *delivery) bool {
+	var last *delivery
+	for _, d := range c.deliveriesOf[letter.message] {
+		if d.backlog == b && d.sequence == letter.deadLetter.sequence {
+			last = d
+		}
+	}
+	// A delivery on a link that has ended may not have arrived.
+	sawAll := last != nil && b.consumers == 1 && c.arrivals[last.link].ended > letter.at
+	return sawAll && uint64(last.deliveryCount)+1 < b.limits.MaxDeliveries && !c.allows(c.retryException(last, letter))
 }
 
 // G13: a user gains no message without having been allowed to receive from its address since it was published.

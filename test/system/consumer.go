@@ -85,7 +85,7 @@ func (k *consumer) useLink(ctx context.Context, c *client) error {
 	if err != nil {
 		return err
 	}
-	jobs, stop := c.prefetch(ctx, in, k.backlog)
+	jobs, stop := c.prefetch(ctx, in, k.backlog, definition{})
 	defer stop()
 	leave := time.After(k.between(time.Second, 15*time.Second))
 	for {
@@ -152,8 +152,8 @@ func selecting(attach amqp.Attach, d definition) amqp.Attach {
 }
 
 // prefetch records a link's messages as they arrive, and passes them on. It closes jobs when the link has ended or ctx is
-// done. stop records those that have arrived, and no more.
-func (c *client) prefetch(ctx context.Context, in *endpointtest.Receiver, b *backlog) (jobs <-chan job, stop func()) {
+// done. stop records those that have arrived, and no more. The link has either a backlog or a definition.
+func (c *client) prefetch(ctx context.Context, in *endpointtest.Receiver, b *backlog, asked definition) (jobs <-chan job, stop func()) {
 	link := c.history.newLink()
 	buffer := make(chan job, maxPrefetch)
 	ctx, cancel := context.WithCancel(ctx)
@@ -167,7 +167,7 @@ func (c *client) prefetch(ctx context.Context, in *endpointtest.Receiver, b *bac
 			} else if err != nil {
 				return
 			}
-			d := &delivery{backlog: b, user: c.user, node: c.node, link: link}
+			d := &delivery{backlog: b, asked: asked, user: c.user, node: c.node, link: link}
 			c.history.arrived(d, got.Message)
 			select {
 			case buffer <- job{got, in.Link, d}:
@@ -281,14 +281,15 @@ func (a actor) subscribeDirectly(ctx context.Context, f *flow) {
 		defer c.Abort()
 		end := linkEnd{flow: f, link: period{began: a.history.now()}}
 		d := a.plan.newDefinition(a.random, f)
-		in, err := c.Receiver(ctx, selecting(amqp.Attach{Source: &amqp.Source{Address: d.addresses[0]}}, d), maxPrefetch)
+		d.addresses = d.addresses[:1]
+		in, err := c.Receiver(ctx, selecting(amqp.Attach{Source: &amqp.Source{Address: d.address()}}, d), maxPrefetch)
 		if err != nil {
 			c.noteLinkEnd(end)
 			return
 		}
 		attached, leave := context.WithTimeout(ctx, a.between(time.Second, 20*time.Second))
 		defer leave()
-		jobs, stop := c.prefetch(attached, in, nil)
+		jobs, stop := c.prefetch(attached, in, nil, d)
 		for j := range jobs {
 			j.Settle(amqp.Accepted{})
 		}

@@ -24,6 +24,7 @@ const (
 	superseded     exception = "last-value supersedes an older message"
 	replayed       exception = "a seek replays messages"
 	cannotSeek     exception = "a seek fails if its position is not retained, or the backlog would exceed its limits"
+	wasEdited      exception = "a seek applies the present address and selector"
 	refusedForGood exception = "a site drops a message that the hub refuses for good"
 )
 
@@ -38,7 +39,7 @@ const (
 // concepts/addresses.md, concepts/delivery.md, concepts/limits.md and concepts/subscriptions.md
 const (
 	subscriberIsAway exception = "a direct message is released if its subscribers have become unreachable"
-	heldInTransit    exception = "a fault can hold a delivery up until its message has expired"
+	heldInTransit    exception = "a fault can hold a delivery up"
 	wasDelayed       exception = "a delayed message holds back nothing"
 	backlogIsFull    exception = "a full backlog with the overflow reject refuses messages"
 	absentConsumer   exception = "after a failover, what an absent consumer may have does not count"
@@ -58,6 +59,7 @@ const (
 
 // concepts/guarantees.md, "Partitions", guides/dead-letters.md and guides/membership.md
 const (
+	noDeadLetters     exception = "the policy has no dead-letter address for a while"
 	lostPermission    exception = "the user has lost the permission"
 	grantedByOperator exception = "an operator may let a user read the dead letters of the operator's queue"
 	permissionLag     exception = "a node that is cut off uses the permissions that it last knew"
@@ -94,8 +96,10 @@ func (f *facts) refusesLargeMessages(of *flow) bool {
 // erasureException returns why a backlog may keep fewer messages at the end of a period.
 func (f *facts) erasureException(b *backlog, within period) exception {
 	switch {
-	case f.plan.uses(expiry):
+	case b.mayExpire():
 		return expiredByTTL
+	case b.limits.MaxAgeMS > 0:
+		return expiredByAge
 	case f.changed(b, seek, within):
 		return replayed
 	case f.quorumMayLackSpace(within):
@@ -244,26 +248,68 @@ func (f *facts) countException(first, second *delivery) exception {
 	return none
 }
 
-// retryException returns why a failure between two deliveries may not have counted.
+// retryException returns why the outcome of a delivery may not have counted when a later one arrives.
 func (f *facts) retryException(first, last *delivery) exception {
-	// An edge attaches again without ending the client's link, and takes its deliveries back.
-	if last.backlog.limits.AckTimeoutMS > 0 || len(f.disturbances(period{first.at, last.at})) > 0 {
+	if first.backlog.limits.AckTimeoutMS > 0 || f.mayTakeBack(first, period{first.at, last.at}) {
 		return takenBack
 	}
-	return f.repeatException(last.backlog, first, last)
+	return f.repeatException(first.backlog, first, last)
+}
+
+// turnException returns why a message may have arrived out of its turn, which came within a period.
+func (f *facts) turnException(d *delivery, turn period) exception {
+	if f.mayHoldUp(turn) {
+		return heldInTransit
+	}
+	return f.repeatException(d.backlog, d, d)
+}
+
+// replayException returns why a message may not come again after a seek.
+func (f *facts) replayException(ch *change, m *message) exception {
+	switch {
+	case f.changed(ch.backlog, edit, period{m.sent.began, never}):
+		return wasEdited
+	case f.mayAffectQuorum(WrongClock, period{m.sent.began, ch.ended}):
+		return wrongClock
+	}
+	return f.lossException(ch.backlog, m)
+}
+
+// counterException returns why the counters of a backlog may have drops that its gaps lack.
+func (f *facts) counterException(b *backlog) exception {
+	switch {
+	case f.changed(b, seek, always):
+		return replayed
+	case f.wasErased(b, always):
+		return diskWasShort
+	}
+	return none
+}
+
+// moveException returns why the rejected messages of a backlog may have been dropped instead of moved.
+func (f *facts) moveException(b *backlog) exception {
+	switch {
+	case f.plan.uses(policyChanges):
+		return noDeadLetters
+	case len(f.permissionChanges(b.owner, b.flow)) > 0:
+		return lostPermission
+	case f.quorumMayLackSpace(always):
+		return diskWasShort
+	}
+	return none
 }
 
 // windowException returns why some of a link's unsettled deliveries may no longer count when the next one arrives.
 func (f *facts) windowException(window []*delivery, next *delivery) exception {
 	b := next.backlog
-	// Latency can have held each delivery up.
-	within := period{window[0].at - time.Second, next.at}
+	within := period{window[0].at - transitTime, next.at}
 	limitDrops := b.limits.MaxBytes > 0 || b.limits.MaxAgeMS > 0 || b.limits.LastValue == model.On
 	hasLeft := slices.ContainsFunc(window, func(d *delivery) bool {
-		hasTimedOut := b.limits.AckTimeoutMS > 0 && next.at-d.at+time.Second >= time.Duration(b.limits.AckTimeoutMS)*time.Millisecond
+		hasTimedOut := b.limits.AckTimeoutMS > 0 && next.at-d.at+transitTime >= time.Duration(b.limits.AckTimeoutMS)*time.Millisecond
 		return d.message.ttl > 0 || hasTimedOut
 	})
-	if limitDrops || hasLeft || f.changed(b, seek, within) || f.changed(b, purge, within) || len(f.disturbances(within)) > 0 {
+	operatorDrops := f.changed(b, seek, within) || f.changed(b, purge, within)
+	if limitDrops || hasLeft || operatorDrops || f.mayTakeBack(window[0], within) {
 		return takenBack
 	}
 	return none
@@ -271,7 +317,7 @@ func (f *facts) windowException(window []*delivery, next *delivery) exception {
 
 // lateException returns why a message may arrive after its time to live.
 func (f *facts) lateException(d *delivery) exception {
-	if len(f.disturbances(period{d.message.sent.began, d.at})) > 0 {
+	if f.mayHoldUp(period{d.at, d.at}) {
 		return heldInTransit
 	}
 	return none
@@ -279,7 +325,10 @@ func (f *facts) lateException(d *delivery) exception {
 
 // rollbackException returns why the commit of a transaction that only sends may have failed.
 func (f *facts) rollbackException(m *message) exception {
-	rejects := func(b *backlog) bool { return b.limits.Overflow == model.OverflowReject }
+	rejects := func(b *backlog) bool {
+		isTarget := slices.ContainsFunc(f.messages, func(part *message) bool { return part.txn == m.txn && part.flow == b.flow })
+		return b.limits.Overflow == model.OverflowReject && isTarget
+	}
 	switch {
 	case len(f.disturbances(period{m.sent.began, m.txn.committed.ended})) > 0:
 		return askedForErrors
@@ -333,7 +382,8 @@ func (f *facts) permissionException(revocation *change, d *delivery) exception {
 	known := revocation.ended + permissionDelay
 	// The faults are in the order of their beginnings, so one can prolong the effect of another.
 	for _, fault := range f.faults {
-		isolates := fault.kind != ShortDisk && fault.kind != WrongClock
+		isOnItsPath := fault.node == d.node || fault.isAtMember() || (fault.node == Router && d.node == Edge)
+		isolates := isOnItsPath && fault.kind != ShortDisk && fault.kind != WrongClock
 		// Only a direct message can pass a node that cannot reach the cluster.
 		began := revocation.ended
 		if d.backlog == nil {

@@ -1,6 +1,7 @@
 package system
 
 import (
+	"cmp"
 	"slices"
 )
 
@@ -12,17 +13,19 @@ type facts struct {
 	deliveriesOf  map[*message][]*delivery
 	deliveriesAt  map[*backlog][]*delivery
 	changesOf     map[*backlog][]*change
+	arrivals      map[int]period        // by link, from its first delivery to its last
 	seenCommitted map[*transaction]bool // one of its messages was delivered
 }
 
 func newFacts(p *plan, h *history) *facts {
 	f := &facts{
 		history: h, plan: p, deliveriesOf: map[*message][]*delivery{}, deliveriesAt: map[*backlog][]*delivery{},
-		changesOf: map[*backlog][]*change{}, seenCommitted: map[*transaction]bool{},
+		changesOf: map[*backlog][]*change{}, arrivals: map[int]period{}, seenCommitted: map[*transaction]bool{},
 	}
 	for _, d := range h.deliveries {
 		f.deliveriesOf[d.message] = append(f.deliveriesOf[d.message], d)
 		f.deliveriesAt[d.backlog] = append(f.deliveriesAt[d.backlog], d)
+		f.arrivals[d.link] = period{cmp.Or(f.arrivals[d.link].began, d.at), d.at}
 		if d.message.txn != nil {
 			f.seenCommitted[d.message.txn] = true
 		}
@@ -166,6 +169,20 @@ func (f *facts) disturbances(within period) (all []*fault) {
 		}
 	}
 	return all
+}
+
+// mayHoldUp reports whether a fault can have kept a delivery or an outcome on its way within a period.
+func (f *facts) mayHoldUp(within period) bool {
+	return slices.ContainsFunc(f.faults, func(fault *fault) bool {
+		holds := slices.Contains([]FaultKind{Freeze, Partition, OneWayPartition, Latency}, fault.kind)
+		return holds && fault.node != Site && fault.extended(transitTime).overlaps(within)
+	})
+}
+
+// mayTakeBack reports whether a fault can have taken a delivery back within a period, without ending the client's link.
+func (f *facts) mayTakeBack(d *delivery, within period) bool {
+	// An edge attaches again when it changes its uplink.
+	return f.mayHoldUp(within) || (d.node == Edge && len(f.disturbances(within)) > 0)
 }
 
 // source returns the backlog for which a delivery counts. A dead letter counts for the one that it came from.

@@ -111,7 +111,8 @@ func (t *transaction) String() string {
 // delivery is one arrival of a message at a consumer.
 type delivery struct {
 	message *message
-	backlog *backlog // nil at a non-durable subscriber
+	backlog *backlog   // nil at a non-durable subscriber
+	asked   definition // by a non-durable subscriber
 	user    string
 	node    string
 	link    int
@@ -182,8 +183,9 @@ type change struct {
 	err         error // if it was refused
 	wasRepeated bool  // so an earlier attempt may have taken effect
 
-	definition  definition // after a creation or an edit
-	maxMessages uint64     // after setLimit
+	definition  definition    // after a creation or an edit
+	maxMessages uint64        // after setLimit
+	rewind      time.Duration // of a seek; 0 for one to the latest message
 	details     string
 }
 

@@ -44,7 +44,7 @@ func (p *plan) newMessage(r random, f *flow, address string) *message {
 		m.size = minLargeBody + r.IntN(maxBody-minLargeBody)
 	}
 	// A delay must be shorter than the time to live, so a message has only one of them.
-	if p.maybe(r, expiry, 15) {
+	if f.hasTTL && r.chance(20) {
 		m.ttl = r.between(time.Millisecond, 4*time.Second)
 	} else if p.maybe(r, delays, 15) {
 		m.delay = r.between(10*time.Millisecond, maxDelay)

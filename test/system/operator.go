@@ -144,7 +144,10 @@ func (a actor) change(b *backlog, kind changeKind) {
 		c.details = fmt.Sprint(c.maxMessages)
 		request = b.limitsRequest(model.Limits{MaxMessages: c.maxMessages})
 	case seek:
-		c.details = oneOf(a.random, "latest", "-1s", "-4s")
+		c.details = "latest"
+		if c.rewind = oneOf(a.random, 0, time.Second, 4*time.Second, 4*time.Second); c.rewind > 0 {
+			c.details = fmt.Sprint(-c.rewind)
+		}
 		request = ignoring((*admin.Client).Seek, admin.SeekRequest{SubscriptionRef: b.ref(), To: c.details})
 	case deletion:
 		request = ignoring((*admin.Client).DeleteSubscription, admin.DeleteSubscriptionRequest{SubscriptionRef: b.ref()})

@@ -29,6 +29,7 @@ type flow struct {
 	namespace   string
 	isQueue     bool
 	deadLetters bool
+	hasTTL      bool // some of its messages expire
 	isForwarded bool // the site forwards it
 }
 
@@ -109,6 +110,9 @@ func (b *backlog) ref() admin.SubscriptionRef {
 
 func (b *backlog) holdsDeadLetters() bool { return b.flow == nil }
 
+// mayExpire reports whether a backlog can have messages with a time to live. Dead letters have none.
+func (b *backlog) mayExpire() bool { return b.flow != nil && b.flow.hasTTL }
+
 func (b *backlog) isExclusive() bool { return !b.isQueue && !b.isShared }
 
 func (b *backlog) String() string {
@@ -141,6 +145,7 @@ func newPlan(r random, prefix string, features []feature, faults []FaultKind) *p
 	for i := range 3 {
 		f := &flow{namespace: fmt.Sprint(prefix, "flow", i), deadLetters: p.maybe(r, deadLetters, 70)}
 		f.isQueue = i > 0 && p.maybe(r, queues, 60)
+		f.hasTTL = p.maybe(r, expiry, 50)
 		f.isForwarded = i == 0 && p.uses(forwarding)
 		p.flows = append(p.flows, f)
 		p.addBacklogs(r, f)
@@ -232,7 +237,7 @@ func (p *plan) newLimits(r random, b *backlog) (l model.Limits) {
 		}
 	}
 	if p.maybe(r, limits, 40) {
-		l.MaxInFlight = 1 + r.Uint64N(6)
+		l.MaxInFlight = oneOf[uint64](r, 1, 1, 2, 3, 6)
 	}
 	if p.maybe(r, expiry, 25) {
 		l.MaxAgeMS = uint64(r.between(2*maxDelay, 10*time.Second).Milliseconds())

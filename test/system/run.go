@@ -119,8 +119,10 @@ func (a actor) conduct(faults int) {
 	a.nemesis.working.Wait()
 	producing.Wait()
 	consuming.Wait()
-	step("the removal of all state", drainTime, a.tearDown)
+	step("the removal of the backlogs", drainTime, a.tearDown)
 	step("the return to idle memory", drainTime, a.awaitIdle)
+	// The accounts of a user leave the metrics with that user.
+	step("the removal of the users", drainTime, a.deleteUsers)
 }
 
 func (a actor) fork() actor { return actor{a.run, a.random.fork()} }
@@ -370,10 +372,16 @@ func (a actor) tearDown() {
 			ignoring((*admin.Client).DeleteBroker, admin.NameRef{Name: p.siteRule()}),
 			deleteAllBacklogs,
 		)
-		a.atSite(userDeletions(p.sender())...)
 	}
 	a.must("reset the policy", policyRequest(model.Policy{}))
 	a.must("delete the backlogs", deleteAllBacklogs)
+}
+
+func (a actor) deleteUsers() {
+	p := a.plan
+	if p.uses(forwarding) {
+		a.atSite(userDeletions(p.sender())...)
+	}
 	for _, user := range p.users() {
 		for _, request := range userDeletions(user) {
 			a.must("delete "+user, request)
@@ -406,6 +414,7 @@ var idleAccounts = map[string]float64{
 
 // awaitIdle waits until no node holds anything for the clients that have left.
 func (a actor) awaitIdle() {
+	seen := map[string]bool{}
 	for _, node := range slices.Concat(a.system.Members(), []string{Router, Edge, Site}) {
 		a.poll(func() error {
 			metrics, err := a.system.Metrics(a.ctx, node)
@@ -413,6 +422,7 @@ func (a actor) awaitIdle() {
 				fields := strings.Fields(line)
 				name, _, _ := strings.Cut(fields[0], "{")
 				value, _ := strconv.ParseFloat(fields[len(fields)-1], 64)
+				seen[name] = true
 				if limit, isAccount := idleAccounts[name]; isAccount && math.Abs(value) > limit {
 					err = errors.Join(err, fmt.Errorf("G7: the idle node %s reports %s", node, strings.TrimSpace(line)))
 				}
@@ -420,5 +430,9 @@ func (a actor) awaitIdle() {
 			return err
 		})
 	}
-
+	for name := range idleAccounts {
+		if !seen[name] {
+			a.history.problem("no node reports %s", name)
+		}
+	}
 }

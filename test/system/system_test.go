@@ -5,10 +5,13 @@ import (
 	"flag"
 	"fmt"
 	"log/slog"
+	"maps"
 	"os"
 	"path/filepath"
 	"runtime/debug"
+	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -28,8 +31,8 @@ func init() { flag.TextVar(&logLevel, "log", logLevel, "the nodes' log level") }
 
 func TestEveryFeatureKeepsTheGuaranteesAmongFaults(t *testing.T) {
 	var hasFailed atomic.Bool
-	var faultCount, accepted atomic.Int64
-	t.Cleanup(func() { t.Logf("in all: %d faults, %d accepted messages", faultCount.Load(), accepted.Load()) })
+	total := totals{exceptions: map[string]int{}}
+	t.Cleanup(func() { t.Log(&total) })
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			t.Parallel()
@@ -43,8 +46,7 @@ func TestEveryFeatureKeepsTheGuaranteesAmongFaults(t *testing.T) {
 				defer s.close()
 				report = Run(s, Options{Seed: seed, Faults: *faults, Everything: *everything})
 			})
-			faultCount.Add(int64(report.Faults))
-			accepted.Add(int64(report.Accepted))
+			total.add(report)
 			if len(report.Violations) == 0 {
 				t.Log(report.Summary())
 				return
@@ -55,6 +57,31 @@ func TestEveryFeatureKeepsTheGuaranteesAmongFaults(t *testing.T) {
 			save(t, "nodes.log", log.String())
 		})
 	}
+}
+
+// totals sums the reports of several seeds. Its list of exceptions shows one that is too wide, or no longer needed.
+type totals struct {
+	mu               sync.Mutex
+	faults, accepted int
+	exceptions       map[string]int
+}
+
+func (s *totals) add(r *Report) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.faults += r.Faults
+	s.accepted += r.Accepted
+	for name, n := range r.Exceptions {
+		s.exceptions[name] += n
+	}
+}
+
+func (s *totals) String() string {
+	text := fmt.Sprintf("in all: %d faults, %d accepted messages, and these exceptions:", s.faults, s.accepted)
+	for _, name := range slices.Sorted(maps.Keys(s.exceptions)) {
+		text += fmt.Sprintf("\n%8d  %s", s.exceptions[name], name)
+	}
+	return text
 }
 
 // save writes a file that the flag -artifacts keeps.

@@ -1,0 +1,141 @@
+package system
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// The rules of deploy/docs/concepts/delivery.md and the guides: which message a consumer gets next.
+
+// transitTime is how long a delivery may take from the leader to its consumer, while no fault holds it up.
+const transitTime = time.Second
+
+// place is a stored message on one link.
+type place struct {
+	link     int
+	sequence uint64
+}
+
+func (d *delivery) place() place { return place{d.link, d.sequence} }
+
+// isFresh reports whether a delivery is the first of its message, and no delay or time to live has affected its turn.
+func (d *delivery) isFresh() bool {
+	return d.firstAcquirer && !d.isCopy && d.message.delay == 0 && d.message.ttl == 0
+}
+
+// G4: a message that a consumer has accepted does not come again on its link.
+func (c checker) acceptedMessagesStayGone(b *backlog) {
+	previous := map[place]*delivery{}
+	for _, d := range c.deliveriesAt[b] {
+		first := previous[d.place()]
+		wasAccepted := first != nil && first.outcome == accepted && first.txn == nil
+		if wasAccepted && !c.allows(c.retryException(first, d)) {
+			c.violation(fmt.Sprintf("G4: %s has repeated a message that was accepted", b.name), d.message)
+		}
+		previous[d.place()] = d
+	}
+}
+
+// G3: only one consumer at a time has unsettled messages of a group.
+func (c checker) groupsHaveOneHolder(b *backlog) {
+	unsettled := map[string][]*delivery{} // by group
+	for _, d := range c.deliveriesAt[b] {
+		group, isOrdered := groupOf(b, d.message)
+		if !isOrdered {
+			continue
+		}
+		// Only a later delivery shows that a link was still attached.
+		held := slices.DeleteFunc(unsettled[group], func(other *delivery) bool {
+			return other.settled <= d.at || c.arrivals[other.link].ended <= d.at
+		})
+		for _, other := range held {
+			if other.link != d.link && !c.allows(cmp.Or(c.retryException(other, d), c.windowException([]*delivery{other}, d))) {
+				c.violation(fmt.Sprintf("G3: %s has given one group to two consumers", b.name), other.message, d.message)
+				return
+			}
+		}
+		unsettled[group] = append(held, d)
+	}
+}
+
+// With priority-delivery, a message that waits goes before those of a lower priority.
+func (c checker) higherPrioritiesGoFirst(b *backlog) {
+	if b.limits.PriorityDelivery != model.On {
+		return
+	}
+	earlier := map[int][]*delivery{} // by link
+	for _, d := range c.deliveriesAt[b] {
+		if !d.isFresh() || d.message.group != "" {
+			continue
+		}
+		waiting := c.storing(d.message).ended + transitTime
+		for _, other := range earlier[d.link] {
+			hasOvertaken := other.message.priority < d.message.priority && other.at > waiting
+			if hasOvertaken && !c.allows(c.turnException(d, period{other.at, d.at})) {
+				c.violation(fmt.Sprintf("%s has delivered a lower priority first", b.name), other.message, d.message)
+				return
+			}
+		}
+		earlier[d.link] = append(earlier[d.link], d)
+	}
+}
+
+// With last-value, a consumer that attaches gets only the newest of the values that wait.
+func (c checker) olderValuesAreSuperseded(b *backlog) {
+	if b.limits.LastValue != model.On {
+		return
+	}
+	type key struct{ address, key string }
+	previous := map[key]*delivery{}
+	for _, d := range c.deliveriesAt[b] {
+		if !d.isFresh() || d.message.key == "" {
+			continue
+		}
+		k := key{d.message.address, d.message.key}
+		older := previous[k]
+		previous[k] = d
+		if older == nil || older.sequence > d.sequence {
+			continue
+		}
+		bothWaited := c.storing(d.message).ended+transitTime < c.arrivals[older.link].began
+		if bothWaited && !c.allows(c.turnException(older, period{older.at, older.at})) {
+			c.violation(fmt.Sprintf("%s has delivered a value that was superseded", b.name), older.message, d.message)
+		}
+	}
+}
+
+// A seek to a time in the past delivers what has been stored since.
+func (c checker) seeksReplay(b *backlog) {
+	for _, ch := range c.changesOf[b] {
+		if ch.rewind == 0 || ch.err != nil {
+			continue
+		}
+		isReplay := func(d *delivery) bool { return c.source(d) == b && d.at >= ch.began }
+		for _, m := range c.owed(b) {
+			isInRange := m.sent.began > ch.ended-ch.rewind+transitTime && c.storing(m).ended < ch.began
+			if isInRange && !slices.ContainsFunc(c.deliveriesOf[m], isReplay) && !c.allows(c.replayException(ch, m)) {
+				c.violation(fmt.Sprintf("%s has not replayed a message after this change: %v", b.name, ch), m)
+				break
+			}
+		}
+	}
+}
+
+// Rejected messages move to the dead-letter queue. A single rejection may not have reached the leader, but many have.
+func (c checker) rejectedMessagesMove(b *backlog) {
+	const many = 10
+	rejections := 0
+	for _, d := range c.deliveriesAt[b] {
+		if d.outcome == rejected {
+			rejections++
+		}
+	}
+	hasMoved := slices.ContainsFunc(c.deliveries, func(d *delivery) bool { return d.deadLetter != nil && c.source(d) == b })
+	if b.flow.deadLetters && rejections >= many && !hasMoved && !c.allows(c.moveException(b)) {
+		c.violation(fmt.Sprintf("%s has no dead letter after %d rejections", b.name, rejections))
+	}
+}
