@@ -339,12 +339,17 @@ func Reportable(cur *shard.Cursor) bool {
 	return !cur.Status.Removed && !strings.HasPrefix(cur.Address, "$")
 }
 
-// nearestLimit returns the size limit of which a backlog uses the larger fraction.
+// nearestLimit returns the size limit that has just dropped messages, or else the one of which a backlog uses the larger fraction.
 func (a *Alarms) nearestLimit(cur *shard.Cursor) (name string, limit, used uint64) {
 	l := cur.SizeLimits()
 	backlog, _ := a.cfg.Counted(cur)
 	messagesAreNearer := l.MaxMessages > 0 &&
 		(l.MaxBytes == 0 || float64(backlog.Messages)/float64(l.MaxMessages) >= float64(backlog.Bytes)/float64(l.MaxBytes))
+	// The backlog may have drained since it was full.
+	drops := a.dropped[cur.Sub]
+	if byMessages, byBytes := drops[model.CauseMaxMessages], drops[cur.BytesCause()]; byMessages != byBytes {
+		messagesAreNearer = byMessages > byBytes
+	}
 	if messagesAreNearer {
 		return model.CauseMaxMessages.String(), l.MaxMessages, backlog.Messages
 	}

@@ -23,3 +23,14 @@ func TestEventNamesTheLimitThatIsNearer(t *testing.T) {
 		}
 	}
 }
+
+func TestEventNamesTheLimitThatDroppedAlthoughTheBacklogHasDrained(t *testing.T) {
+	a := &Alarms{
+		cfg:     Config{Counted: func(*shard.Cursor) (shard.Totals, bool) { return shard.Totals{}, true }},
+		dropped: map[uint64]map[model.Cause]uint64{1: {model.CauseMaxBytes: 3}},
+	}
+	cur := &shard.Cursor{Sub: 1, Limits: model.Limits{MaxMessages: 10, MaxBytes: 1000}}
+	if name, _, _ := a.nearestLimit(cur); name != "max-bytes" {
+		t.Errorf("got %s, want max-bytes", name)
+	}
+}
