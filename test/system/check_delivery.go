@@ -84,26 +84,26 @@ func (c checker) higherPrioritiesGoFirst(b *backlog) {
 	}
 }
 
-// With last-value, a consumer that attaches gets only the newest of the values that wait.
+// With last-value, at most two values of a key wait: the newest, and one that is spared for a slow consumer.
 func (c checker) olderValuesAreSuperseded(b *backlog) {
 	if b.limits.LastValue != model.On {
 		return
 	}
-	type key struct{ address, key string }
-	previous := map[key]*delivery{}
+	type key struct {
+		link         int
+		address, key string
+	}
+	waited := map[key][]*delivery{} // the values that were stored before their link's first delivery
 	for _, d := range c.deliveriesAt[b] {
-		if !d.isFresh() || d.message.key == "" {
+		hasWaited := c.storing(d.message).ended+transitTime < c.arrivals[d.link].began
+		if !d.isFresh() || d.message.key == "" || !hasWaited {
 			continue
 		}
-		k := key{d.message.address, d.message.key}
-		older := previous[k]
-		previous[k] = d
-		if older == nil || older.sequence > d.sequence {
-			continue
-		}
-		bothWaited := c.storing(d.message).ended+transitTime < c.arrivals[older.link].began
-		if bothWaited && !c.allows(c.turnException(older, period{older.at, older.at})) {
-			c.violation(fmt.Sprintf("%s has delivered a value that was superseded", b.name), older.message, d.message)
+		k := key{d.link, d.message.address, d.message.key}
+		waited[k] = append(waited[k], d)
+		if oldest := waited[k][0]; len(waited[k]) > 2 && !c.allows(c.turnException(d, period{oldest.at, oldest.at})) {
+			c.violation(fmt.Sprintf("%s has delivered a value that was superseded", b.name), oldest.message, d.message)
+			return
 		}
 	}
 }

@@ -128,6 +128,9 @@ func (f *facts) mustTake(b *backlog, m *message) bool {
 // mayTake reports whether a backlog can have taken a message.
 func (f *facts) mayTake(b *backlog, m *message) bool {
 	within := f.storing(m)
+	if m.wasResent {
+		within.ended = never // a fault can hold one copy back until after the outcome of another
+	}
 	if f.changed(b, seek, period{within.began, never}) {
 		within.ended = never // a seek applies the present definition to earlier messages
 	}
