@@ -7,6 +7,7 @@ import (
 	"io"
 	"sync"
 	"testing"
+	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
@@ -110,6 +111,31 @@ func TestLargeMessagesAreStored(t *testing.T) {
 			}
 			if m := receive(t, rcv); text(m) != "behind" {
 				t.Errorf("got %q", text(m))
+			}
+			awaitIdle(t, r)
+		})
+	}
+}
+
+// The client resends from the large message on, or the store may yet get it. Either way it must not have been overtaken.
+func TestG03NoMessageFollowsALargeOneThatEndsItsConnection(t *testing.T) {
+	for name, result := range map[string]store.Result{
+		"unknown": {Kind: store.Unknown},
+		"outage":  {Kind: store.Rejected, Err: admitDiskFull.Err},
+	} {
+		simulateSubtest(t, name, func(t *testing.T) {
+			st, kept := readingStore()
+			r := start(t, withStore(st))[0]
+			pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+			pub.awaitCredit()
+			pub.part(pub.sendAllBut(large(2<<20), 1000), false)
+			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
+			first := <-kept
+			time.Sleep(time.Second)
+			first.Receipt.Done(result)
+			time.Sleep(time.Minute) // the client does not answer the close
+			if n := st.len(); n != 1 {
+				t.Errorf("the store has got %d messages, want only the large one", n)
 			}
 			awaitIdle(t, r)
 		})

@@ -178,6 +178,9 @@ func (r *route) closesInsteadOfRejecting(m *message, result *delivery.Result) bo
 
 // closeConnection ends the wait of all messages on the publisher's connection.
 func (p *Publisher) closeConnection(cause *amqp.Error) {
+	p.mu.Lock()
+	p.ended = true
+	p.mu.Unlock()
 	p.outage.lackedQuorum.Store(true)
 	p.outage.closeOnce.Do(func() { p.manager.CloseForOutage(p.link.Conn(), cause) })
 }

@@ -50,7 +50,7 @@ type Publisher struct {
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
 
 	mu            sync.Mutex
-	ended         bool
+	ended         bool   // the link is gone, or this router is ending it
 	closed        bool   // the link is gone; each route releases its address once it is idle
 	withheld      uint32 // credit withheld because of pressure
 	pressure      store.Pressure

@@ -299,6 +299,10 @@ func (r *route) retry() (bytes int) {
 			// The route must wait for the result of a large message, or its turn is over.
 			return bytes
 		}
+		if p.ended && !p.closed {
+			// The link is being ended over an earlier message, which these must not overtake (G3). See discardBlocked.
+			return bytes
+		}
 		admission := r.admit(r.blocked[0])
 		if admission.Kind == store.Wait {
 			return bytes
