@@ -317,8 +317,11 @@ func (f *facts) windowException(window []*delivery, next *delivery) exception {
 
 // lateException returns why a message may arrive after its time to live.
 func (f *facts) lateException(d *delivery) exception {
-	if f.mayHoldUp(period{d.at, d.at}) {
+	switch {
+	case f.mayHoldUp(period{d.at, d.at}):
 		return heldInTransit
+	case f.mayAffectQuorum(WrongClock, period{d.at - lateExpiry, d.at}):
+		return wrongClock // for that long, downtime may be the return of a wrong clock
 	}
 	return none
 }
