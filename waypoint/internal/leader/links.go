@@ -362,7 +362,12 @@ func (lm *linkManager) collectDepartures(b *batch.Batch) {
 		}
 	}
 	for _, op := range b.Cmd.SetStatus {
-		if c := lm.dispatcher.find(op.Sub); c != nil && op.Status.Removed && !c.status.Removed {
+		// After a leader change, routers can hold deliveries of a cursor that is not open yet.
+		cur, _ := lm.machine.Cursor(op.Sub)
+		if isRemoval := op.Status.Removed && !cur.Status.Removed; !isRemoval || len(cur.Holders) == 0 {
+			continue
+		}
+		if c := lm.openCursor(op.Sub); c != nil {
 			marks.interruptAll(b, c) // after an undelete, the messages come again
 		}
 	}
