@@ -40,6 +40,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 		c.failuresAreBounded(b)
 		c.acceptedMessagesStayGone(b)
 		c.groupsHaveOneHolder(b)
+		c.retriesGoFirst(b)
 		c.higherPrioritiesGoFirst(b)
 		c.olderValuesAreSuperseded(b)
 	}
@@ -234,30 +235,22 @@ func (c checker) messagesAreStoredOnce(b *backlog) {
 }
 
 // G3: the messages of one link are stored in the order sent. Those of one group are first delivered in the order stored.
-// With a max-in-flight of 1, so are the retries of those that have failed.
 func (c checker) orderHolds(b *backlog) {
-	if b.holdsDeadLetters() {
-		return
-	}
-	previous := map[uint64]*delivery{} // by sequence number
-	var firsts, ordered []*delivery
+	seen := map[uint64]bool{} // sequence numbers
+	var firsts []*delivery
 	for _, d := range c.deliveriesAt[b] {
-		switch before := previous[d.sequence]; {
-		case before == nil:
+		if !seen[d.sequence] && !b.holdsDeadLetters() {
+			seen[d.sequence] = true
 			firsts = append(firsts, d)
-			ordered = append(ordered, d)
-		case b.limits.MaxInFlight == 1 && before.link == d.link && before.outcome == failed:
-			ordered = append(ordered, d)
 		}
-		previous[d.sequence] = d
 	}
 
 	latest := map[string]*delivery{} // by group
-	for _, d := range ordered {
+	for _, d := range firsts {
 		group, isOrdered := groupOf(b, d.message)
 		switch later := latest[group]; {
 		case !isOrdered:
-		case later == nil || later.sequence <= d.sequence:
+		case later == nil || later.sequence < d.sequence:
 			latest[group] = d
 		case !c.allows(c.overtakingException(b, d, later)):
 			c.violation(fmt.Sprintf("G3: %s has delivered the first of these messages after the second", b.name), d.message, later.message)
@@ -272,10 +265,12 @@ func (c checker) orderHolds(b *backlog) {
 		if m.resultOf != nil || d.isCopy || m.mayBeStoredLate() {
 			continue
 		}
-		if later := lastSent[m.link]; later != nil && later.id > m.id {
+		switch later := lastSent[m.link]; {
+		case later == nil || later.id < m.id:
+			lastSent[m.link] = m
+		case !c.allows(c.lateStoreException(b, m)):
 			c.violation(fmt.Sprintf("G3: %s has stored the first of these messages after the second", b.name), m, later)
 		}
-		lastSent[m.link] = m
 	}
 }
 

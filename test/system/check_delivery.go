@@ -62,6 +62,30 @@ func (c checker) groupsHaveOneHolder(b *backlog) {
 	}
 }
 
+// G3: with a max-in-flight of 1, no later message of its group passes one that has failed.
+func (c checker) retriesGoFirst(b *backlog) {
+	if b.limits.MaxInFlight != 1 {
+		return
+	}
+	type linkGroup struct {
+		link  int
+		group string
+	}
+	previous := map[place]*delivery{}
+	latest := map[linkGroup]*delivery{}
+	for _, d := range c.deliveriesAt[b] {
+		group, isOrdered := groupOf(b, d.message)
+		key := linkGroup{d.link, group}
+		attempt, other := previous[d.place()], latest[key]
+		wasPassed := attempt != nil && attempt.outcome == failed && other.sequence > d.sequence
+		if isOrdered && wasPassed && !c.allows(c.overtakingException(b, d, other)) {
+			c.violation(fmt.Sprintf("G3: %s has retried the first of these messages after the second", b.name), d.message, other.message)
+		}
+		previous[d.place()] = d
+		latest[key] = d
+	}
+}
+
 // With priority-delivery, a message that waits goes before those of a lower priority.
 func (c checker) higherPrioritiesGoFirst(b *backlog) {
 	if b.limits.PriorityDelivery != model.On {

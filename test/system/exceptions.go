@@ -25,6 +25,7 @@ const (
 	replayed       exception = "a seek replays messages"
 	cannotSeek     exception = "a seek fails if its position is not retained, or the backlog would exceed its limits"
 	wasEdited      exception = "a seek applies the present address and selector"
+	forwardedAgain exception = "a forwarded message that no subscription took can be repeated, out of order"
 	refusedForGood exception = "a site drops a message that the hub refuses for good"
 )
 
@@ -221,6 +222,14 @@ func (f *facts) overtakingException(b *backlog, d, later *delivery) exception {
 		return wrongClock // it has seemed expired for a while
 	case f.changed(b, seek, period{d.message.sent.began, d.at}):
 		return replayed
+	}
+	return none
+}
+
+// lateStoreException returns why a message may be stored after a later one of its link.
+func (f *facts) lateStoreException(b *backlog, m *message) exception {
+	if m.node == Site && !f.mustTake(b, m) {
+		return forwardedAgain
 	}
 	return none
 }
