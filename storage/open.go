@@ -140,6 +140,9 @@ func (s *Store) open() error {
 	if err := s.metrics.register(s.cfg.Registerer, s); err != nil {
 		return err
 	}
+	if err := s.watchPresence(); err != nil {
+		return err
+	}
 	// From here on, corruption terminates the process. Until now a background job of Pebble could only record it.
 	s.fs.armed.Store(true)
 	if c := s.openErr.Load(); c != nil {

@@ -22,7 +22,7 @@ var (
 )
 
 // emptyDirectoryFiles may exist in a directory that counts as empty.
-var emptyDirectoryFiles = []string{"LOCK", "lost+found", disk.Restoring + disk.Temporary}
+var emptyDirectoryFiles = []string{lockFile, "lost+found", disk.Restoring + disk.Temporary}
 
 // CheckRestore returns the error with which Open would refuse to restore into cfg.Dir, except for ErrLocked. It returns
 // ErrNoSpace if the disk would be at SpaceFull with size more bytes. It writes nothing.
