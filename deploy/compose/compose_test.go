@@ -159,6 +159,10 @@ func TestUpStartsASecureClusterThatSurvivesANodeLoss(t *testing.T) {
 	if list := s.app(0).Properties()["failover-server-list"]; list != nil {
 		t.Errorf("node a announces addresses that clients on the host cannot reach: %v", list)
 	}
+	contexts := s.read("contexts.yaml")
+	if strings.Count(contexts, "amqps://") != 6 || strings.Count(contexts, "https://") != 6 {
+		t.Errorf("want two contexts that each name all three nodes, got:\n%s", contexts)
+	}
 	checkContainerIsKilled(t, s)
 	s.must("docker", "start", s.container("c"))
 
