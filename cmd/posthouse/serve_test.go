@@ -31,7 +31,7 @@ func TestConfigCheckVerifiesTheClusterCertificate(t *testing.T) {
 	file := filepath.Join("d", "a", "posthouse.yaml")
 	for _, line := range []string{
 		"cluster init --dir d --nodes a=10.0.0.1 --no-context",
-		"cert renew --dir d/ca d/a/node.crt",
+		"cert renew d/a/node.crt",
 		"config check " + file,
 		"cert init --dir other",
 		"cert renew --dir other --new-ca d/a/node.crt",

@@ -149,6 +149,17 @@ func Renew(dir string, p Pair, validity time.Duration, otherCA bool) (Issued, er
 	return issued, err
 }
 
+// FindCA returns the directory of the CA for a certificate that Issue or `posthouse cluster init` has written, or "".
+func FindCA(certFile string) string {
+	dir := filepath.Dir(certFile)
+	for _, candidate := range []string{dir, filepath.Join(dir, "..", CAName)} {
+		if _, err := os.Stat(pairIn(candidate, CAName).Key); err == nil {
+			return candidate
+		}
+	}
+	return ""
+}
+
 // ReadCertificate returns the certificate with which a PEM file begins. It does not verify it.
 func ReadCertificate(file string) (*x509.Certificate, error) {
 	text, err := os.ReadFile(file)

@@ -92,8 +92,9 @@ func newCertRenew(env *command.Env) *cobra.Command {
 		Use:   "renew FILE",
 		Short: "Replace a certificate with a new one for the same names",
 		Long:  "Replace the certificate in FILE, and its key, with new ones for the same names. A node reloads them without a restart.",
-		Example: `  posthouse cert renew --dir certs certs/a.crt
-  posthouse cert renew --dir posthouse-cluster/ca posthouse-cluster/a/node.crt   # after cluster init`,
+		Example: `  posthouse cert renew certs/a.crt
+  posthouse cert renew posthouse-cluster/a/node.crt   # after cluster init
+  posthouse cert renew --dir /media/vault/ca node.crt`,
 		Args: cobra.ExactArgs(1),
 		RunE: command.RunAndPrint(env, func(_ context.Context, args []string) (certs.Issued, error) {
 			d, err := command.ParseValidity(valid)
@@ -101,11 +102,14 @@ func newCertRenew(env *command.Env) *cobra.Command {
 				return certs.Issued{}, err
 			}
 			file := args[0]
+			if dir = cmp.Or(dir, certs.FindCA(file)); dir == "" {
+				return certs.Issued{}, exit.Usagef("found no ca.key next to %s, or in ../ca from there; name the CA's directory with --dir", file)
+			}
 			return certs.Renew(dir, certs.Pair{Cert: file, Key: cmp.Or(key, strings.TrimSuffix(file, filepath.Ext(file))+".key")}, d, newCA)
 		}, printCertificate),
 	}
 	f := cmd.Flags()
-	f.StringVar(&dir, "dir", "certs", "directory of the CA")
+	f.StringVar(&dir, "dir", "", "directory of the CA (default: that of FILE, or ../ca from there)")
 	f.StringVar(&key, "key", "", "file for the new key (default: FILE with the extension .key)")
 	f.StringVar(&valid, "valid", "365d", "validity period, capped at the CA's expiry")
 	f.BoolVar(&newCA, "new-ca", false, "renew a certificate that another CA has signed")
