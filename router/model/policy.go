@@ -324,5 +324,5 @@ func (r *Rule) validate() error {
 	if i := strings.Index(r.Pattern, "#"); i >= 0 && i != len(r.Pattern)-1 {
 		return errors.New("'#' may only be the last segment")
 	}
-	return cmp.Or(CheckNotList(r.Pattern), r.validateNamespaceDepth())
+	return cmp.Or(CheckNotList(r.Pattern), r.validateNamespaceDepth(), r.checkDefaults())
 }

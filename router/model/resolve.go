@@ -77,13 +77,13 @@ func (p *Policy) BuiltinQueueRule(address string) Rule {
 
 func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effective Limits, adjusted []Adjustment) {
 	rule := p.limitsRule(address)
-	defaults := rule.Defaults.Or(p.Default.Defaults).Or(fallback.Defaults)
-	caps := rule.Caps.Or(p.Default.Caps).Or(fallback.Caps)
-	caps.MaxInFlight = min(caps.MaxInFlight, maxInFlight)
+	chosen := rule.Defaults.Or(p.Default.Defaults)
+	defaults := chosen.Or(fallback.Defaults)
+	caps := p.capsOf(rule, fallback.Caps.RaisedTo(chosen))
 
 	effective = requested.Or(defaults)
 	if min(effective.MaxDeliveries, caps.MaxDeliveries) != Unlimited {
-		effective.spreadRetries(requested.Or(rule.Defaults).Or(p.Default.Defaults), caps)
+		effective.spreadRetries(requested.Or(chosen), caps)
 	}
 	for _, f := range limitFields {
 		if !f.HasCap() {
@@ -104,6 +104,51 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	return effective, adjusted
 }
 
+// capsOf returns the caps that apply under a rule. fallback supplies those that the operator has not set.
+func (p *Policy) capsOf(rule *Rule, fallback Limits) Limits {
+	caps := rule.Caps.Or(p.Default.Caps).Or(fallback)
+	caps.MaxInFlight = min(caps.MaxInFlight, maxInFlight)
+	return caps
+}
+
+// RaisedTo returns the built-in caps l, each at least as high as the operator's default (G18).
+func (l Limits) RaisedTo(defaults Limits) Limits {
+	for _, f := range limitFields {
+		if f.HasCap() {
+			*f.At(&l) = max(*f.At(&l), *f.At(&defaults))
+		}
+	}
+	return l
+}
+
+// checkDefaults refuses a default above a cap of the same rule.
+func (r *Rule) checkDefaults() error {
+	for _, f := range limitFields {
+		if limit := *f.At(&r.Caps); limit != 0 && *f.At(&r.Defaults) > limit {
+			return fmt.Errorf("default-%s: %s exceeds the cap %[1]s: %[3]s; lower the default, or raise the cap",
+				f.Name, f.Get(&r.Defaults), f.Get(&r.Caps))
+		}
+	}
+	return nil
+}
+
+// LoweredDefaults describes each default of the operator that a cap lowers. One of the two is inherited, or the cap is fixed.
+func (p *Policy) LoweredDefaults() (lowered []string) {
+	for _, rule := range append([]Rule{p.Default}, p.Rules...) {
+		chosen := rule.Defaults.Or(p.Default.Defaults)
+		caps := p.capsOf(&rule, builtin.Caps.RaisedTo(chosen))
+		for _, f := range limitFields {
+			// What a rule only inherits is reported once, for the default rule.
+			hasOwnValue := *f.At(&rule.Defaults) != 0 || *f.At(&rule.Caps) != 0
+			if f.HasCap() && hasOwnValue && *f.At(&chosen) > *f.At(&caps) {
+				lowered = append(lowered, fmt.Sprintf("%s: default-%s %s is lowered to %s, the cap that applies there",
+					cmp.Or(rule.Pattern, "default"), f.Name, f.Get(&chosen), f.Get(&caps)))
+			}
+		}
+	}
+	return lowered
+}
+
 // limitsRule returns the rule that supplies the limits of a subscription on address.
 //
 // A list combines the rules of its elements. It gets the lowest caps, so that it evades none. It gets the loosest defaults,
@@ -117,10 +162,13 @@ func (p *Policy) limitsRule(address string) *Rule {
 	for element := range Elements(address) {
 		rule := p.For(element)
 		defaults := rule.Defaults.Or(p.Default.Defaults)
-		combined.combineLimits(defaults, rule.Caps.Or(p.Default.Caps).Or(builtin.Caps))
+		combined.relaxDefaults(defaults)
 		combined.AllowReject = combined.AllowReject && (rule.AllowReject || defaults.Overflow == OverflowReject)
 		combined.Defaults.Overflow = defaults.Overflow
 		modes[defaults.Overflow] = true
+	}
+	for element := range Elements(address) {
+		combined.lowerCaps(p.capsOf(p.For(element), builtin.Caps.RaisedTo(combined.Defaults)))
 	}
 	switch {
 	case modes[OverflowReject] && combined.AllowReject:
@@ -131,8 +179,8 @@ func (p *Policy) limitsRule(address string) *Rule {
 	return combined
 }
 
-// combineLimits relaxes r's defaults and lowers its caps to those of one more element of a list.
-func (r *Rule) combineLimits(defaults, caps Limits) {
+// relaxDefaults combines r's defaults with those of one more element of a list.
+func (r *Rule) relaxDefaults(defaults Limits) {
 	for _, f := range limitFields {
 		value := *f.At(&defaults)
 		// Pacing drops nothing, so a chosen value such as max-active-consumers: 1 need not compete with the built-in one.
@@ -147,6 +195,12 @@ func (r *Rule) combineLimits(defaults, caps Limits) {
 			// A switch that drops messages, such as last-value, stays on only if it is on for every element.
 			*combined = value
 		}
+	}
+}
+
+// lowerCaps combines r's caps with those of one more element of a list.
+func (r *Rule) lowerCaps(caps Limits) {
+	for _, f := range limitFields {
 		*f.At(&r.Caps) = min(cmp.Or(*f.At(&r.Caps), Unlimited), *f.At(&caps))
 	}
 }

@@ -139,3 +139,44 @@ func TestLoweredByLeavesOutLimitsThatOnlyPace(t *testing.T) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
+
+func TestG18DefaultRaisesTheBuiltInCap(t *testing.T) {
+	const year = 365 * dayMS
+	p := &Policy{Rules: []Rule{
+		{Pattern: "audit", Defaults: Limits{MaxAgeMS: year}},
+		{Pattern: "ledger", Defaults: Limits{MaxAgeMS: Unlimited}},
+	}}
+	p.Prepare()
+	for address, want := range map[string]uint64{"audit": year, "ledger": Unlimited, "audit,news": year, "news": 7 * dayMS} {
+		if got, _ := p.Resolve(address, Limits{}); got.MaxAgeMS != want {
+			t.Errorf("%s: got the max-age %d ms, want %d", address, got.MaxAgeMS, want)
+		}
+	}
+	for address, want := range map[string]uint64{"audit": year, "news": 90 * dayMS} {
+		if got, adjusted := p.Resolve(address, Limits{MaxAgeMS: 2 * year}); got.MaxAgeMS != want || len(adjusted) != 1 {
+			t.Errorf("%s: a request for two years got %d ms and %v, want %d and an adjustment", address, got.MaxAgeMS, adjusted, want)
+		}
+	}
+	if lowered := p.LoweredDefaults(); lowered != nil {
+		t.Errorf("got the warnings %q, want none", lowered)
+	}
+}
+
+func TestG18DefaultAboveACapIsRefusedOrReported(t *testing.T) {
+	year, month := Limits{MaxAgeMS: 365 * dayMS}, Limits{MaxAgeMS: 30 * dayMS}
+	sameRule := &Policy{Rules: []Rule{{Pattern: "audit", Defaults: year, Caps: month}}}
+	if err := sameRule.Check(); err == nil || !strings.Contains(err.Error(), "default-max-age: 365d exceeds the cap max-age: 30d") {
+		t.Errorf("got %v, want a refusal that names both fields", err)
+	}
+	for want, p := range map[string]*Policy{
+		"logs: default-max-age 365d is lowered to 30d":  {Default: Rule{Defaults: year}, Rules: []Rule{{Pattern: "logs", Caps: month}}},
+		"audit: default-max-age 365d is lowered to 30d": {Default: Rule{Caps: month}, Rules: []Rule{{Pattern: "audit", Defaults: year}}},
+		"default: default-max-in-flight none is lowered to 1000000": {
+			Default: Rule{Defaults: Limits{MaxInFlight: Unlimited}}, Rules: []Rule{{Pattern: "jobs"}},
+		},
+	} {
+		if got := p.LoweredDefaults(); p.Check() != nil || len(got) != 1 || !strings.HasPrefix(got[0], want) {
+			t.Errorf("got %q and %v, want only the warning %q", got, p.Check(), want)
+		}
+	}
+}

@@ -108,7 +108,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.volume()),
 		Discarding: beginToDiscard(from, to),
 	}
-	change.Warnings = append(change.Warnings, a.deadLetterWarnings(to)...)
+	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.deadLetterWarnings(to))
 	for i := range all {
 		s := all[i]
 		if s.State == meta.Removing.String() {
@@ -402,6 +402,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	if effective.IsQueue() {
 		builtin = p.BuiltinQueueRule(address)
 	}
+	builtin.Caps = builtin.Caps.RaisedTo(effective.Defaults.Or(p.Default.Defaults))
 	// The built-in redelivery delays depend on max-deliveries.
 	limits, _ := p.Resolve(address, model.Limits{})
 	builtin.Defaults.RedeliveryDelayMS = limits.RedeliveryDelayMS
