@@ -56,6 +56,9 @@ type RedeliverRequest struct {
 	Through   uint64 `json:"-" query:"through" minimum:"1" doc:"The last position. Default: the subscription's head."`
 	LeaveRoom bool   `json:"-" query:"leave-room" doc:"Fill the backlog only to half of its limits, to leave room for new messages."`
 	DryRun    bool   `json:"-" query:"dry-run" doc:"Count the page's messages, whether or not they fit, and change nothing."`
+
+	CountedMessages uint64 `json:"-" query:"counted-messages" doc:"For a dry run: the messages of the earlier pages, which take room."`
+	CountedBytes    uint64 `json:"-" query:"counted-bytes" doc:"Their size."`
 }
 
 // Redeliver appends copies of one page of kept messages to their subscription's backlog. It is safe to repeat.
@@ -72,6 +75,7 @@ type RedeliverPage struct {
 	Amount
 	Next     uint64 `json:"next,omitempty" doc:"The value of from for the next page. Absent on the last page."`
 	Full     string `json:"full,omitempty" doc:"Why the next message does not fit: max-messages, max-bytes, disk, suspended or memory."`
+	Fitting  uint64 `json:"fitting,omitempty" doc:"For a dry run: how many of the messages fit. full is about the first that does not."`
 	TooLarge uint64 `json:"tooLarge,omitempty" doc:"Messages that stay kept, because each alone exceeds max-bytes."`
 	Total    uint64 `json:"total" doc:"Messages ever redelivered to the subscription. Unlike messages, it is exact after a retry."`
 

@@ -25,8 +25,9 @@ type Redelivery struct {
 	TooLarge    uint64 `json:"tooLarge,omitempty"` // as in RedeliverPage
 }
 
-// RedeliverAll counts the kept messages that req selects and, unless req.DryRun is set, redelivers them. It continues after
-// a failover. At a full backlog it returns with Full set; with req.LeaveRoom it waits for a consumer to make room instead.
+// RedeliverAll counts the kept messages that req selects, and redelivers them. It continues after a failover. At a full
+// backlog it returns with Full set; with req.LeaveRoom it waits for a consumer to make room instead.
+// With req.DryRun it changes nothing, and returns the result that it would have now.
 //
 // progress may be nil, and is called after each page. With an error, the result has the progress that is known.
 func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progress func(Redelivery)) (Redelivery, error) {
@@ -34,13 +35,20 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 	// Counting first also fixes the selection and reads the running total, before a response that matters can be lost.
 	count, err := r.count(ctx)
 	done := Redelivery{DryRun: req.DryRun, Through: r.req.Through, Selected: count.Amount}
-	if err != nil || req.DryRun || count.Messages == 0 {
+	if err != nil || count.Messages == 0 {
 		done.TooLarge = count.TooLarge
 		return done, err
 	}
+	if req.DryRun {
+		done.Redelivered, done.TooLarge = count.Messages, count.TooLarge
+		if req.stopsAt(count.Full) {
+			done.Redelivered, done.Remaining, done.Full = count.Fitting, count.Messages-count.Fitting, count.Full
+		}
+		return done, nil
+	}
 	wait := minRedeliverWait
 	for from := req.From; ; {
-		page, err := r.page(ctx, from, false)
+		page, err := r.page(ctx, from, nil)
 		if err != nil {
 			return done, err
 		}
@@ -57,8 +65,7 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 			return done, nil
 		case page.Full == "":
 			continue
-		case !req.LeaveRoom, page.Full == model.CauseSuspended.String(), page.Full == FullOfRuns:
-			// No consumer can help with the last two.
+		case req.stopsAt(page.Full):
 			r.req.From = from
 			left, err := r.count(ctx)
 			done.Remaining = left.Messages
@@ -68,6 +75,12 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 		}
 		backOff(ctx, &wait)
 	}
+}
+
+// stopsAt reports whether a redelivery ends at a page with the given RedeliverPage.Full.
+func (req *RedeliverRequest) stopsAt(full string) bool {
+	consumerCanHelp := full != model.CauseSuspended.String() && full != FullOfRuns
+	return full != "" && !(req.LeaveRoom && consumerCanHelp)
 }
 
 // redeliverer requests the pages of one redelivery.
@@ -80,7 +93,11 @@ type redeliverer struct {
 // count adds up the pages of a dry run.
 func (r *redeliverer) count(ctx context.Context) (sum RedeliverPage, err error) {
 	for from := r.req.From; ; {
-		page, err := r.page(ctx, from, true)
+		page, err := r.page(ctx, from, &sum.Amount)
+		if sum.Full == "" {
+			sum.Fitting += page.Fitting
+			sum.Full = page.Full
+		}
 		sum.Messages += page.Messages
 		sum.Bytes += page.Bytes
 		sum.TooLarge += page.TooLarge
@@ -92,11 +109,15 @@ func (r *redeliverer) count(ctx context.Context) (sum RedeliverPage, err error) 
 	}
 }
 
-// page requests one page, with retries, and makes later pages select the same messages.
-func (r *redeliverer) page(ctx context.Context, from uint64, dryRun bool) (RedeliverPage, error) {
+// page requests one page, with retries, and makes later pages select the same messages. counted is what the earlier
+// pages of a dry run have found, and nil for a real one.
+func (r *redeliverer) page(ctx context.Context, from uint64, counted *Amount) (RedeliverPage, error) {
 	req := r.req
 	req.From = from
-	req.DryRun = dryRun
+	req.DryRun = counted != nil
+	if req.DryRun {
+		req.CountedMessages, req.CountedBytes = counted.Messages, counted.Bytes
+	}
 	wait := minRedeliverWait
 	for start := time.Now(); ; backOff(ctx, &wait) {
 		page, err := r.client.Redeliver(ctx, req)

@@ -55,3 +55,20 @@ func TestG17RedeliveryKeepsItsSelectionAndCountAcrossAFailover(t *testing.T) {
 		t.Errorf("got %+v, %v; want %+v", got, err, want)
 	}
 }
+
+func TestG18RedeliveryPreviewStopsWhereTheBacklogIsFull(t *testing.T) {
+	page := func(fitting, next uint64, full string) RedeliverPage {
+		return RedeliverPage{Amount: Amount{Messages: 10, Bytes: 100}, Fitting: fitting, Next: next, Full: full, ID: 7, Through: 50}
+	}
+	c := scriptedClient(t,
+		exchange{"dry-run=true", page(10, 11, "")},
+		exchange{"counted-bytes=100&counted-messages=10&dry-run=true&from=11&id=7&through=50", page(4, 21, "max-bytes")},
+		// A smaller message may fit, but the redelivery has ended before it.
+		exchange{"counted-bytes=200&counted-messages=20&dry-run=true&from=21&id=7&through=50", page(1, 0, "max-bytes")},
+	)
+	got, err := c.RedeliverAll(t.Context(), RedeliverRequest{DryRun: true}, nil)
+	want := Redelivery{DryRun: true, Through: 50, Selected: Amount{Messages: 30, Bytes: 300}, Redelivered: 14, Remaining: 16, Full: "max-bytes"}
+	if err != nil || got != want {
+		t.Errorf("got %+v, %v; want %+v", got, err, want)
+	}
+}

@@ -3355,7 +3355,7 @@ components:
           description: The version now in force.
           type: string
         warnings:
-          description: Limits that exceed the disk volume, and dead-letter queues that users share.
+          description: Limits that exceed the disk volume or a cap, and dead-letter queues that users share.
           items:
             type: string
           type:
@@ -3565,6 +3565,11 @@ components:
       properties:
         bytes:
           description: Their size.
+          format: int64
+          minimum: 0
+          type: integer
+        fitting:
+          description: "For a dry run: how many of the messages fit. full is about the first that does not."
           format: int64
           minimum: 0
           type: integer
@@ -8752,6 +8757,24 @@ paths:
           schema:
             description: Count the page's messages, whether or not they fit, and change nothing.
             type: boolean
+        - description: "For a dry run: the messages of the earlier pages, which take room."
+          explode: false
+          in: query
+          name: counted-messages
+          schema:
+            description: "For a dry run: the messages of the earlier pages, which take room."
+            format: int64
+            minimum: 0
+            type: integer
+        - description: Their size.
+          explode: false
+          in: query
+          name: counted-bytes
+          schema:
+            description: Their size.
+            format: int64
+            minimum: 0
+            type: integer
       responses:
         "200":
           content:

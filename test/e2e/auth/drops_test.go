@@ -90,7 +90,7 @@ func TestG17ConsoleLetsAnOwnerBrowseAndRedeliverDrops(t *testing.T) {
 
 	v.post("messages"+dropped, "action", "redeliver", "seq", first, "confirm", "yes").want(http.StatusOK, "Redelivered 1 message")
 	v.get("messages?name="+name).want(http.StatusOK, "copy of "+first)
-	v.post(page, "action", "redeliver", "since", "2h").want(http.StatusOK, "Redeliver 2 messages")
+	v.post(page, "action", "redeliver", "since", "2h").want(http.StatusOK, "Redeliver 1 message").want(http.StatusOK, "1 message left")
 	v.post(page, "action", "redeliver", "confirm", "yes", "through", fmt.Sprint(s.Head))
 	v.want(http.StatusConflict, "1 message left").want(http.StatusConflict, "--follow")
 }

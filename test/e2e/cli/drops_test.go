@@ -51,8 +51,11 @@ func TestG17CLIListsReadsAndRedeliversDrops(t *testing.T) {
 		t.Errorf("want 10 exported drops, got\n%s", out)
 	}
 
-	wantContains(t, do("redeliver", "--dry-run"), "would redeliver 10 messages")
+	preview := []string{"subscription", "redeliver", name, "--dry-run"}
+	wantFailure(t, n, 1, []string{"would redeliver 0 of 10 messages", "the backlog is full"}, preview...)
+	wantContains(t, do("redeliver", "--dry-run", "--follow"), "would redeliver 10 of 10 messages")
 	do("set", "--max-messages", "6")
+	wantFailure(t, n, 1, []string{"would redeliver 2 of 10 messages", "8 messages left"}, preview...)
 	wantContains(t, do("redeliver", "--selector", "kind = 'urgent'"), "redelivered 1 of 1 message")
 	wantContains(t, do("peek"), "copy of "+first)
 	wantFailure(t, n, 1, []string{"8 messages left", "raise max-messages", "--follow"}, "subscription", "redeliver", name)

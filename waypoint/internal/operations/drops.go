@@ -88,6 +88,7 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	}
 	resp, err := rpc.Call[*pb.RedeliverResponse](ctx, a.cfg.Leaders, s.Shard, &pb.RedeliverRequest{
 		Sub: s.ID, From: req.From, Through: through, Filter: filter, Selector: req.Selector, LeaveRoom: req.LeaveRoom, DryRun: req.DryRun,
+		CountedMessages: req.CountedMessages, CountedBytes: req.CountedBytes,
 	})
 	if err != nil {
 		return page, err
@@ -97,7 +98,8 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	}
 	return admin.RedeliverPage{
 		Amount: admin.Amount{Messages: resp.Messages, Bytes: resp.Bytes}, Next: resp.Next, Full: resp.Full, TooLarge: resp.TooLarge,
-		Total: resp.Total, ID: s.ID, Through: through, Since: formatDropTime(filter.Since), Until: formatDropTime(filter.Until),
+		Fitting: resp.Fitting, Total: resp.Total, ID: s.ID, Through: through,
+		Since: formatDropTime(filter.Since), Until: formatDropTime(filter.Until),
 	}, nil
 }
 

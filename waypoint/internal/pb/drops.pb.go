@@ -363,9 +363,12 @@ type RedeliverRequest struct {
 	// leave_room fills the backlog only to half of its limits, so that new messages do not make it overflow.
 	LeaveRoom bool `protobuf:"varint,6,opt,name=leave_room,json=leaveRoom,proto3" json:"leave_room,omitempty"`
 	// dry_run counts the page's messages, whether or not they fit, and changes nothing.
-	DryRun        bool `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DryRun bool `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// counted_messages and counted_bytes measure what the earlier pages of a dry run have found. It would be in the backlog by now.
+	CountedMessages uint64 `protobuf:"varint,8,opt,name=counted_messages,json=countedMessages,proto3" json:"counted_messages,omitempty"`
+	CountedBytes    uint64 `protobuf:"varint,9,opt,name=counted_bytes,json=countedBytes,proto3" json:"counted_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RedeliverRequest) Reset() {
@@ -447,6 +450,20 @@ func (x *RedeliverRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *RedeliverRequest) GetCountedMessages() uint64 {
+	if x != nil {
+		return x.CountedMessages
+	}
+	return 0
+}
+
+func (x *RedeliverRequest) GetCountedBytes() uint64 {
+	if x != nil {
+		return x.CountedBytes
+	}
+	return 0
+}
+
 // RedeliverResponse responds to RedeliverRequest.
 type RedeliverResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -461,7 +478,9 @@ type RedeliverResponse struct {
 	// too_large counts the messages that were passed over because each alone exceeds max-bytes. They stay kept.
 	TooLarge uint64 `protobuf:"varint,5,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`
 	// total counts all messages that the subscription has ever had redelivered. Unlike messages, it survives a retry.
-	Total         uint64 `protobuf:"varint,6,opt,name=total,proto3" json:"total,omitempty"`
+	Total uint64 `protobuf:"varint,6,opt,name=total,proto3" json:"total,omitempty"`
+	// fitting counts the messages of a dry run that precede the first one that does not fit. full is then about that one.
+	Fitting       uint64 `protobuf:"varint,7,opt,name=fitting,proto3" json:"fitting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -538,6 +557,13 @@ func (x *RedeliverResponse) GetTotal() uint64 {
 	return 0
 }
 
+func (x *RedeliverResponse) GetFitting() uint64 {
+	if x != nil {
+		return x.Fitting
+	}
+	return 0
+}
+
 var File_drops_proto protoreflect.FileDescriptor
 
 const file_drops_proto_rawDesc = "" +
@@ -570,7 +596,7 @@ const file_drops_proto_rawDesc = "" +
 	" \x01(\x04R\x05moved\x12\x1d\n" +
 	"\n" +
 	"kept_bytes\x18\v \x01(\x04R\tkeptBytes\x12\x16\n" +
-	"\x06folded\x18\f \x01(\bR\x06folded\"\xd5\x01\n" +
+	"\x06folded\x18\f \x01(\bR\x06folded\"\xa5\x02\n" +
 	"\x10RedeliverRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
@@ -579,14 +605,17 @@ const file_drops_proto_rawDesc = "" +
 	"\bselector\x18\x05 \x01(\tR\bselector\x12\x1d\n" +
 	"\n" +
 	"leave_room\x18\x06 \x01(\bR\tleaveRoom\x12\x17\n" +
-	"\adry_run\x18\a \x01(\bR\x06dryRun\"\xa0\x01\n" +
+	"\adry_run\x18\a \x01(\bR\x06dryRun\x12)\n" +
+	"\x10counted_messages\x18\b \x01(\x04R\x0fcountedMessages\x12#\n" +
+	"\rcounted_bytes\x18\t \x01(\x04R\fcountedBytes\"\xba\x01\n" +
 	"\x11RedeliverResponse\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x12\n" +
 	"\x04next\x18\x03 \x01(\x04R\x04next\x12\x12\n" +
 	"\x04full\x18\x04 \x01(\tR\x04full\x12\x1b\n" +
 	"\ttoo_large\x18\x05 \x01(\x04R\btooLarge\x12\x14\n" +
-	"\x05total\x18\x06 \x01(\x04R\x05totalB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
+	"\x05total\x18\x06 \x01(\x04R\x05total\x12\x18\n" +
+	"\afitting\x18\a \x01(\x04R\afittingB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 
 var (
 	file_drops_proto_rawDescOnce sync.Once

@@ -48,16 +48,21 @@ func tryRedeliver(r *request, s *admin.Subscription, dryRun bool) (done admin.Re
 
 func previewRedeliver(r *request, s *admin.Subscription) (*confirmation, error) {
 	found, err := tryRedeliver(r, s, true)
-	if err == nil && found.Selected.Messages == 0 {
+	leftOut := loss.OfRedelivery(found)
+	if err == nil && found.Redelivered == 0 {
 		cause := cmp.Or(selector.Warning(r.Form("selector")), "no recoverable drop matches")
-		err = cmp.Or(loss.OfRedelivery(found), admin.Errorf(admin.ErrNotFound, "there is nothing to redeliver: %s", cause))
+		err = admin.Errorf(admin.ErrNotFound, "there is nothing to redeliver: %s", cause)
+		if leftOut != nil {
+			err = admin.Errorf(admin.ErrConflict, "nothing can be redelivered now: %v", leftOut)
+		}
+	}
+	count := human.Plural(found.Redelivered, "message")
+	effects := []string{"Appends copies of " + count + " to this backlog, and to no other. No waiting message is evicted."}
+	if leftOut != nil {
+		effects = append(effects, leftOut.Error()+".")
 	}
 	return &confirmation{
-		Question: "Redeliver dropped messages to " + s.Name + "?", Button: "Redeliver " + human.Plural(found.Selected.Messages, "message"),
-		Effects: []string{
-			"Appends copies of " + amount(found.Selected.Messages, found.Selected.Bytes) + " to this backlog, and to no other.",
-			"Stops when the backlog is full, so that no waiting message is evicted.",
-		},
+		Question: "Redeliver dropped messages to " + s.Name + "?", Button: "Redeliver " + count, Effects: effects,
 		Fields: url.Values{"through": {fmt.Sprint(found.Through)}},
 	}, err
 }

@@ -57,6 +57,9 @@ func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Messa
 	if !ok {
 		return
 	}
+	if req.DryRun && r.cfg.allowance().DiskIsTight {
+		p.response.Full = model.CauseDisk.String() // as in propose
+	}
 	epoch := r.cfg.Epoch
 	r.cfg.ReadVerified(reply, func() error {
 		switch err := r.read(p, &cur); {
@@ -83,13 +86,14 @@ func (r *Redeliverer) cursorOf(p *page) (shard.Cursor, bool) {
 	return cur, true
 }
 
-// read finds the originals of a page, as far as they would fit now. A dry run only counts them. It runs off the loop.
+// read finds the originals of a page, as far as they would fit now. A dry run counts them, and also those that
+// do not fit. It runs off the loop.
 func (r *Redeliverer) read(p *page, cur *shard.Cursor) error {
 	search, err := message.NewSearch(r.cfg.Machine, p.req.Selector)
 	if err != nil {
 		return err
 	}
-	backlog := cur.Backlog
+	backlog := cur.Backlog.Add(shard.Totals{Messages: p.req.CountedMessages, Bytes: p.req.CountedBytes})
 	size := 0
 	needsPayload := !p.req.DryRun || p.req.Selector != ""
 	drops := message.NewDrops(r.cfg.Machine, r.cfg.Raft, cur, p.req.Filter)
@@ -105,6 +109,10 @@ func (r *Redeliverer) read(p *page, cur *shard.Cursor) error {
 			p.response.TooLarge++
 		case p.req.DryRun:
 			p.count(totals)
+			if p.response.Full == "" && p.fits(cur, backlog, totals) {
+				p.response.Fitting++
+				backlog = backlog.Add(totals)
+			}
 		case !p.fits(cur, backlog, totals):
 			return false
 		default:

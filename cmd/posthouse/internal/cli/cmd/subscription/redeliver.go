@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -57,7 +56,7 @@ half of its limits, which leaves room for new messages.`,
 	flags.StringVar(&req.Selector, "selector", "", backlog.SelectorUsage)
 	cmd.PreRun = backlog.WarnOfSelector
 	flags.BoolVar(&req.LeaveRoom, "follow", false, "continue as the consumer makes room")
-	flags.BoolVar(&req.DryRun, "dry-run", false, "count the messages, and change nothing")
+	flags.BoolVar(&req.DryRun, "dry-run", false, "show what would be redelivered, and change nothing")
 	return cmd
 }
 
@@ -73,16 +72,14 @@ func redeliver(env *command.Env, cmd *cobra.Command, req admin.RedeliverRequest)
 		_ = bar.Set64(int64(p.Redelivered))
 	})
 	_ = bar.Close()
-	selected := human.Plural(done.Selected.Messages, "message")
-	switch {
-	case err != nil && done.Redelivered == 0:
+	if err != nil && done.Redelivered == 0 {
 		return err
-	case req.DryRun:
-		if done.TooLarge > 0 {
-			fmt.Fprintf(cmd.ErrOrStderr(), "%s would be left, each larger than max-bytes\n", human.Plural(done.TooLarge, "message"))
-		}
-		return env.Out.Printf(done, "would redeliver %s (%s) to %s\n", selected, config.FormatSize(int64(done.Selected.Bytes)), req.Name)
 	}
-	printErr := env.Out.Printf(done, "redelivered %s of %s to %s\n", human.Count(done.Redelivered), selected, req.Name)
+	verb := "redelivered"
+	if req.DryRun {
+		verb = "would redeliver"
+	}
+	selected := human.Plural(done.Selected.Messages, "message")
+	printErr := env.Out.Printf(done, "%s %s of %s to %s\n", verb, human.Count(done.Redelivered), selected, req.Name)
 	return cmp.Or(err, loss.OfRedelivery(done), printErr)
 }
