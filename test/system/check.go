@@ -409,7 +409,9 @@ func (c checker) hasOutlived(d *delivery, lifetime time.Duration) bool {
 func (c checker) hadAttemptsLeft(b *backlog, letter *delivery) bool {
 	var last *delivery
 	for _, d := range c.deliveriesOf[letter.message] {
-		if d.backlog == b && d.sequence == letter.deadLetter.sequence {
+		// A seek starts the count again.
+		isAttempt := d.backlog == b && d.sequence == letter.deadLetter.sequence
+		if isAttempt && (last == nil || d.deliveryCount >= last.deliveryCount) {
 			last = d
 		}
 	}

@@ -242,7 +242,7 @@ func (f *facts) repeatException(b *backlog, first, second *delivery) exception {
 	return none
 }
 
-// countException returns why two deliveries that are both marked as redeliveries may have the same count.
+// countException returns why two deliveries that are both marked as redeliveries may have the same count, or a falling one.
 func (f *facts) countException(first, second *delivery) exception {
 	mayBeStale := func(d *delivery) bool {
 		return slices.ContainsFunc(f.disturbances(period{d.at, d.at}), func(fault *fault) bool {
@@ -250,7 +250,9 @@ func (f *facts) countException(first, second *delivery) exception {
 			return (fault.node == d.node || d.node == Edge) && (fault.kind == Freeze || fault.kind == Partition)
 		})
 	}
-	areMarked := !first.firstAcquirer && !second.firstAcquirer && min(first.deliveryCount, second.deliveryCount) > 0
+	// A release raises no count.
+	areCounted := first.deliveryCount > 0 && (second.deliveryCount > 0 || first.outcome == released)
+	areMarked := !first.firstAcquirer && !second.firstAcquirer && areCounted
 	if areMarked && (mayBeStale(first) || mayBeStale(second)) {
 		return raisedLocally
 	}
@@ -426,7 +428,7 @@ func (f *facts) refusalException(m *message) exception {
 		return none
 	}
 	reason, _ := m.refusal.Info["reason"].(string)
-	isOutage := slices.Contains([]string{"no-quorum", "disk", "memory"}, reason) && isDisturbed
+	isOutage := slices.Contains([]string{"no-quorum", "disk", "memory", "no-credit"}, reason) && isDisturbed
 	isDisconnectedEdge := m.refusal.Condition == amqp.ErrCondResourceLimitExceeded // an interior router has another condition
 	rejects := func(b *backlog) bool {
 		return b.limits.Overflow == model.OverflowReject || (b.isQueue && b.limits.Overflow == model.OverflowUnset)
