@@ -41,7 +41,7 @@ type PolicyChange struct {
 	Retention      []RetentionChange  `json:"retention,omitempty" doc:"Retained messages that are deleted."`
 	MayPurge       []string           `json:"mayPurge,omitempty" doc:"Deleted subscriptions with a backlog, for which their owners' caps leave no room."`
 	UnknownUsers   []string           `json:"unknownUsers,omitempty" doc:"Names that have caps in the policy, but are not users."`
-	Warnings       []string           `json:"warnings,omitempty" doc:"Limits that exceed the disk volume or a cap, and dead-letter queues that users share."`
+	Warnings       []string           `json:"warnings,omitempty" doc:"Limits that exceed the disk volume or a cap, and shared dead-letter queues."`
 }
 
 // PolicyDifference is the change to one rule.

@@ -3355,7 +3355,7 @@ components:
           description: The version now in force.
           type: string
         warnings:
-          description: Limits that exceed the disk volume or a cap, and dead-letter queues that users share.
+          description: Limits that exceed the disk volume or a cap, and shared dead-letter queues.
           items:
             type: string
           type:
