@@ -308,7 +308,18 @@ func checkStalledReceiverDelaysOnly(t *testing.T, delayedMessage int, memory int
 	stalled := dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames
 	quick := receiver(t, r, "films", 10)
 	reaches(t, r, "films", 2)
-	s := sender(t, r, "films", nil)
+	publishing := session(t, r)
+	attach := func(address string) *goamqp.Sender {
+		s, err := publishing.NewSender(background(t), address, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s
+	}
+	// The session borrows first. Otherwise the stalled receiver could close its window before that is renewed.
+	send(t, attach("elsewhere"), string(large(900<<10)))
+	time.Sleep(time.Millisecond)
+	s := attach("films")
 	body := string(large(8 << 20))
 	for i := range 4 {
 		began := time.Now()
