@@ -51,11 +51,14 @@ func TestG17CLIListsReadsAndRedeliversDrops(t *testing.T) {
 		t.Errorf("want 10 exported drops, got\n%s", out)
 	}
 
-	preview := []string{"subscription", "redeliver", name, "--dry-run"}
-	wantFailure(t, n, 1, []string{"would redeliver 0 of 10 messages", "the backlog is full"}, preview...)
+	failedPreview := func() string {
+		out, err := n.Command("subscription", "redeliver", name, "--dry-run")
+		return fmt.Sprint(out, err)
+	}
+	wantContains(t, failedPreview(), "would redeliver 0 of 10 messages", "exit status 1", "the backlog is full")
 	wantContains(t, do("redeliver", "--dry-run", "--follow"), "would redeliver 10 of 10 messages")
 	do("set", "--max-messages", "6")
-	wantFailure(t, n, 1, []string{"would redeliver 2 of 10 messages", "8 messages left"}, preview...)
+	wantContains(t, failedPreview(), "would redeliver 2 of 10 messages", "exit status 1", "8 messages left")
 	wantContains(t, do("redeliver", "--selector", "kind = 'urgent'"), "redelivered 1 of 1 message")
 	wantContains(t, do("peek"), "copy of "+first)
 	wantFailure(t, n, 1, []string{"8 messages left", "raise max-messages", "--follow"}, "subscription", "redeliver", name)
