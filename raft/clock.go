@@ -157,6 +157,8 @@ func (c *groupClock) check() {
 	if c.epoch == 0 || c.epoch != g.proposer.currentEpoch() || c.writing.Load() {
 		return
 	}
+	// This goroutine can be paused while it reads the wall clocks, so it reads elapsed time on both sides.
+	before := g.Now()
 	reached, notPassed, ok := g.quorumWall()
 	if !ok {
 		return
@@ -165,7 +167,7 @@ func (c *groupClock) check() {
 	timeline := g.Timeline()
 	// Clocks that disagree leave a range. Take the value in it that is closest to the time that expiry uses, so that
 	// only a quorum can cause a jump or sustain a forward one.
-	skew := min(max(timeline.Skew(reached, now), timeline.ExpirySkew()), timeline.Skew(notPassed, now))
+	skew := min(max(timeline.Skew(reached, now), timeline.ExpirySkew()), timeline.Skew(notPassed, before))
 	// Only the part of the skew that the pending jumps do not explain is new.
 	jump := skew - timeline.PendingSize()
 	if max(jump, -jump) > clustertime.Tolerance {
@@ -242,14 +244,15 @@ func millis(ms int64) time.Duration { return time.Duration(ms) * time.Millisecon
 func (g *Group) quorumWall() (reached, notPassed int64, ok bool) {
 	var clocks []int64
 	voters := 0
+	own := g.cfg.Clock().UnixMilli()
 	for _, m := range g.Members() {
 		if !m.Voter {
 			continue
 		}
 		voters++
 		if m.Self {
-			clocks = append(clocks, g.cfg.Clock().UnixMilli())
-		} else if clock, ok := g.node.peerClock(m); ok {
+			clocks = append(clocks, own)
+		} else if clock, ok := g.node.peerClock(m, own); ok {
 			clocks = append(clocks, clock)
 		}
 	}
@@ -268,15 +271,18 @@ func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool)
 	return clocks[len(clocks)-quorum], clocks[quorum-1], true
 }
 
-// peerClock estimates a live member's wall clock, in Unix milliseconds, from its last status.
-func (n *Node) peerClock(m Member) (int64, bool) {
+// peerClock estimates a live member's wall clock from its last status. own is this node's. Both are in Unix milliseconds.
+func (n *Node) peerClock(m Member, own int64) (int64, bool) {
 	p := n.peers.Get(m.Node)
 	if p.Last == nil || p.Last.Self != identity.DirectoryOf(m.Replica) {
 		return 0, false
 	}
-	// Assume that the peer read its clock halfway through the round trip.
-	age, roundTrip := time.Since(p.Received), p.Received.Sub(p.Requested)
-	return p.Last.Clock + (age + roundTrip/2).Milliseconds(), p.Live && roundTrip <= maxClockRoundTrip
+	// The peer read its clock at some point of the round trip, and rounded it down. Take the possible value that is closest
+	// to this node's clock. The middle would turn uneven latency into drift, and delays would end early.
+	earliest := p.Last.Clock + time.Since(p.Received).Milliseconds()
+	latest := p.Last.Clock + time.Since(p.Requested).Milliseconds() + 1
+	isUsable := p.Live && p.Received.Sub(p.Requested) <= maxClockRoundTrip
+	return min(max(own, earliest), latest), isUsable
 }
 
 // adoptElapsed offers the estimates in a peer's status to this node's replicas.

@@ -25,6 +25,26 @@ func (c *Cluster) skew(group uint32) time.Duration {
 // an election, and does not catch up while only two clocks are left and one of them is behind.
 func shortElections(_ string, rc *raft.Config) { rc.HeartbeatTimeout = 150 * time.Millisecond }
 
+// A busy node answers late. If that counted as drift, the group's time would move in steps, and delays would end early.
+func TestUnevenLatencyDoesNotMoveTheGroupsTime(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, _ uint64) {
+		c := Start(t, Options{})
+		leader := c.Leader(1)
+		group := c.Node(leader).Group(1)
+		offset := func() time.Duration { return time.Until(time.UnixMilli(group.Now())) }
+		time.Sleep(5 * time.Second)
+		before := offset()
+
+		for _, name := range c.Names() {
+			c.Net.Delay(leader, name, 60*time.Millisecond)
+		}
+		time.Sleep(5 * time.Second)
+		if moved := offset() - before; moved.Abs() > 2*time.Millisecond {
+			t.Errorf("the group's time has moved by %v", moved)
+		}
+	})
+}
+
 // One wrong clock, on the leader or a follower, neither moves nor stops the group's time.
 func TestOneWrongClockDoesNotAffectTheGroupsTime(t *testing.T) {
 	for name, wrong := range map[string]func(k *rafttest.Clock, by time.Duration){
