@@ -235,6 +235,14 @@ func receiveAlarms(t *testing.T, r *Router, address string) *goamqp.Receiver {
 	return alarms
 }
 
+func sendAlarm(t *testing.T, s *goamqp.Sender) {
+	alarm := goamqp.NewMessage([]byte("x"))
+	alarm.ApplicationProperties = map[string]any{"alarm": true}
+	if err := s.Send(background(t), alarm, nil); err != nil {
+		t.Fatal(err)
+	}
+}
+
 func TestG09UnselectedMessageHoldsUpNoLocalSubscriberAtADisconnectedEdge(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		st, _ := storeAdmitting(store.Admission{Kind: store.Direct})
@@ -246,11 +254,7 @@ func TestG09UnselectedMessageHoldsUpNoLocalSubscriberAtADisconnectedEdge(t *test
 		cut(true)
 		time.Sleep(2 * time.Minute)
 		ordinary := postMessages(t, s, 1, 0)
-		alarm := goamqp.NewMessage([]byte("x"))
-		alarm.ApplicationProperties = map[string]any{"alarm": true}
-		if err := s.Send(background(t), alarm, nil); err != nil {
-			t.Fatal(err)
-		}
+		sendAlarm(t, s)
 		receive(t, alarms)
 		wantReceiptsAccepted(t, ordinary)
 	})
@@ -271,6 +275,20 @@ func TestG09UnselectedMessageInTheUplinkEndsNoConnection(t *testing.T) {
 		cut(true)
 		time.Sleep(5 * time.Second)
 		wantReceiptsAccepted(t, receipts[1:])
+	})
+}
+
+func TestG09UnselectedMessageToANewTopicHoldsUpNoLocalSubscriber(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		e, cut := startCuttableEdge(t)
+		cut(true)
+		time.Sleep(5 * time.Second)
+		alarms := receiveAlarms(t, e, "readings")
+		s := sender(t, e, "readings", &goamqp.SenderOptions{TargetCapabilities: []string{"topic"}})
+
+		wantReceiptsAccepted(t, postMessages(t, s, 3, 0))
+		sendAlarm(t, s)
+		receive(t, alarms)
 	})
 }
 

@@ -76,8 +76,11 @@ func (p *publisher) connectAndSend(ctx context.Context, node string) {
 
 func (p *publisher) attach(ctx context.Context, c *client) (*endpointtest.Sender, error) {
 	attach := amqp.Attach{Source: &amqp.Source{}, Target: &amqp.Target{Address: p.address}}
-	if p.flow.isQueue && p.chance(50) {
-		attach.Target.Capabilities = []amqp.Symbol{"queue"}
+	if p.chance(50) {
+		attach.Target.Capabilities = []amqp.Symbol{"topic"}
+		if p.flow.isQueue {
+			attach.Target.Capabilities = []amqp.Symbol{"queue"}
+		}
 	}
 	if p.producer != "" {
 		attach.Properties = map[amqp.Symbol]any{"posthouse:producer": p.producer}

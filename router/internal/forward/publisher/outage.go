@@ -123,11 +123,16 @@ func (r *route) awaitsUplink(m *message, a store.Admission) bool {
 }
 
 // skipsUnselected reports whether a disconnected edge accepts a message although none of its local subscribers selects it.
-// Waiting would hold up the later messages that they do select (G9). That is safe only if the interior router has said
-// that the address is not stored. Otherwise the message may be a queue's, and no one would get it.
+// Waiting would hold up the later messages that they do select (G9).
 func (r *route) skipsUnselected(m *message, a store.Admission) bool {
 	isUnselected := func() bool { return r.address.HasSubscriber(nil) && !r.address.HasSubscriber(m.Delivery) }
-	return r.mayAwaitUplink(m, a) && r.p.manager.uplink.WasDirect(r.address.Name) && isUnselected()
+	return r.mayAwaitUplink(m, a) && r.isForTopic(m) && isUnselected()
+}
+
+// isForTopic reports whether a disconnected edge knows that m is not for a queue: its publisher has asked for a topic, or
+// the interior router has said that the address is not stored. A queue's message must wait, or no one would ever get it.
+func (r *route) isForTopic(m *message) bool {
+	return m.expects == store.TopicType || r.p.manager.uplink.WasDirect(r.address.Name)
 }
 
 // skipsStranded is like skipsUnselected, for a message that the uplink took before it noticed its loss, and has never sent.
@@ -135,7 +140,7 @@ func (r *route) skipsUnselected(m *message, a store.Admission) bool {
 func (r *route) skipsStranded(m *message, result *delivery.Result) bool {
 	uplink := r.p.manager.uplink
 	isStranded := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
-	return isStranded && waitsForRecovery(m) && uplink.WasDirect(r.address.Name) && r.address.HasSubscriber(nil)
+	return isStranded && waitsForRecovery(m) && r.isForTopic(m) && r.address.HasSubscriber(nil)
 }
 
 func (r *route) mayAwaitUplink(m *message, a store.Admission) bool {

@@ -299,8 +299,8 @@ func (r *route) retry() (bytes int) {
 			// The route must wait for the result of a large message, or its turn is over.
 			return bytes
 		}
-		if p.ended && !p.closed {
-			// The link is being ended over an earlier message, which these must not overtake (G3). See discardBlocked.
+		if linkIsEnding := p.ended && !p.closed; linkIsEnding {
+			// An earlier message has ended it, and these must not overtake that one (G3). See discardBlocked.
 			return bytes
 		}
 		admission := r.admit(r.blocked[0])
