@@ -36,6 +36,7 @@ type addressState struct {
 	durable bool
 	direct  bool // the last answer was "not durable"; a refusal says neither
 	refusal *amqp.Error
+	queueAt time.Time // when the answer was "a queue"; otherwise zero
 }
 
 func (ps *partitionState) status(address string) addressState {
@@ -51,7 +52,11 @@ const disconnectTimeout = 3 * time.Second
 func (ps *partitionState) setStatus(address string, up wire.AddressStatus, conn uint64) bool {
 	first := ps.status(address).conn != conn
 	refusal := wire.DecodeRefusal(up.Refusal)
-	ps.statuses.Store(address, addressState{conn: conn, durable: up.Durable, direct: !up.Durable && refusal == nil, refusal: refusal})
+	state := addressState{conn: conn, durable: up.Durable, direct: !up.Durable && refusal == nil, refusal: refusal}
+	if up.Queue {
+		state.queueAt = time.Now()
+	}
+	ps.statuses.Store(address, state)
 	return first
 }
 
@@ -122,6 +127,9 @@ func (u *Uplink) Admit(address string) store.Admission {
 			return store.Admission{Kind: store.Wait, Err: errInteriorPartitioned, Timeout: requestTimeout}
 		case h.conn == a.number && h.refusal != nil:
 			return store.Admission{Kind: store.Reject, Err: h.refusal}
+		case u.hasJoiningReceivers(address, h):
+			// They would get a copy, and some consumer would get the stored message too.
+			return store.Admission{Kind: store.Wait}
 		case a.partitionedAt.Load() > 0 && (h.durable || u.state.Durable(address)):
 			// The interior router will probably reject the message for lack of a quorum, so local clients get no copy
 			// yet.
@@ -218,6 +226,17 @@ func (u *Uplink) hasLocalReceivers(address string) bool {
 		return true
 	}
 	if naming.TemporaryOwner(address) != "" || u.Distribution(address) != store.Multicast {
+		return false
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.interest[address]
+}
+
+// hasJoiningReceivers reports whether receivers that attached during an outage, as if to a topic, have yet to join the queue
+// at their address. They do that at once. Later ones may be right, because the queue may have been removed.
+func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
+	if h.queueAt.IsZero() || time.Since(h.queueAt) > u.partition.timeout {
 		return false
 	}
 	u.mu.Lock()

@@ -83,7 +83,7 @@ func (ec *Conn) boundsOf(owner string) *userBounds {
 
 // ReportAdmission implements publisher.EdgeConn.
 func (ec *Conn) ReportAdmission(address string, a store.Admission) {
-	w := wire.AddressStatus{Durable: a.Kind == store.Durable}
+	w := wire.AddressStatus{Durable: a.Kind == store.Durable, Queue: a.Queue}
 	if a.Kind == store.Reject {
 		w = wire.AddressStatus{Durable: true, Refusal: wire.EncodeRefusal(a.Err)}
 	}

@@ -120,6 +120,7 @@ type NetworkView struct {
 // AddressStatus is the store's admission for an address that an edge publishes to.
 type AddressStatus struct {
 	Durable bool `json:"durable,omitempty"`
+	Queue   bool `json:"queue,omitempty"` // when the status was sent; a change causes no update
 	// an encoded amqp.Rejected, so that the edge gives its own clients no copies of rejected messages
 	Refusal []byte `json:"refusal,omitempty"`
 }
