@@ -235,10 +235,14 @@ func receiveAlarms(t *testing.T, r *Router, address string) *goamqp.Receiver {
 	return alarms
 }
 
-func sendAlarm(t *testing.T, s *goamqp.Sender) {
+func newAlarm() *goamqp.Message {
 	alarm := goamqp.NewMessage([]byte("x"))
 	alarm.ApplicationProperties = map[string]any{"alarm": true}
-	if err := s.Send(background(t), alarm, nil); err != nil {
+	return alarm
+}
+
+func sendAlarm(t *testing.T, s *goamqp.Sender) {
+	if err := s.Send(background(t), newAlarm(), nil); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -275,6 +279,53 @@ func TestG09UnselectedMessageInTheUplinkEndsNoConnection(t *testing.T) {
 		cut(true)
 		time.Sleep(5 * time.Second)
 		wantReceiptsAccepted(t, receipts[1:])
+	})
+}
+
+func TestG01MessageInTheUplinkIsNotAcceptedForADurableTopic(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, _ := storeAdmitting(admitDurable)
+		e, cut := startCuttableEdgeOf(t, st, func(c *Config) { c.LinkCredit = 1 })
+		receiveAlarms(t, e, "readings")
+		s := sender(t, e, "readings", &goamqp.SenderOptions{TargetCapabilities: []string{"topic"}})
+		wantReceiptsAccepted(t, postMessages(t, s, 1, 0))
+
+		// Another publisher uses up the uplink's credit.
+		st.admit(store.Admission{Kind: store.Wait})
+		postMessages(t, sender(t, e, "readings", nil), 1, 0)
+		time.Sleep(time.Second)
+		stranded := postMessages(t, s, 1, 0)[0]
+		time.Sleep(time.Second)
+		cut(true)
+		time.Sleep(time.Minute)
+		if state, err := stranded.Wait(background(t)); err == nil {
+			t.Errorf("a message that no one has stored got the outcome %T", state)
+		}
+	})
+}
+
+// The interior router's notice that moves the receiver to the queue is late.
+func TestG04ReceiverThatAttachedInAnOutageGetsNoCopyOfAQueuesMessage(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, _ := storeAdmitting(store.Admission{Kind: store.Durable, Queue: true})
+		e, cut := startCuttableEdgeOf(t, st)
+		cut(true)
+		time.Sleep(5 * time.Second)
+		alarms := receiveAlarms(t, e, "orders")
+		s := sender(t, e, "orders", nil)
+		postMessages(t, s, 1, 0)
+		if _, err := s.SendWithReceipt(background(t), newAlarm(), nil); err != nil {
+			t.Fatal(err)
+		}
+
+		cut(false)
+		for e.Parent() == "" {
+			time.Sleep(10 * time.Millisecond)
+		}
+		time.Sleep(500 * time.Millisecond)
+		if alarms.Prefetched() != nil {
+			t.Error("the receiver has got a direct copy")
+		}
 	})
 }
 

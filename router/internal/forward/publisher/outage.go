@@ -136,11 +136,12 @@ func (r *route) isForTopic(m *message) bool {
 }
 
 // skipsStranded is like skipsUnselected, for a message that the uplink took before it noticed its loss, and has never sent.
-// The uplink has counted it for the gaps.
+// The uplink has counted it for the gaps, unless the address needs an interior router.
 func (r *route) skipsStranded(m *message, result *delivery.Result) bool {
 	uplink := r.p.manager.uplink
 	isStranded := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
-	return isStranded && waitsForRecovery(m) && r.isForTopic(m) && r.address.HasSubscriber(nil)
+	isCounted := isStranded && !uplink.NeedsInterior(r.address.Name)
+	return isCounted && waitsForRecovery(m) && r.isForTopic(m) && r.address.HasSubscriber(nil)
 }
 
 func (r *route) mayAwaitUplink(m *message, a store.Admission) bool {
