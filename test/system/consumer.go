@@ -282,7 +282,11 @@ func (a actor) subscribeDirectly(ctx context.Context, f *flow) {
 		end := linkEnd{flow: f, link: period{began: a.history.now()}}
 		d := a.plan.newDefinition(a.random, f)
 		d.addresses = d.addresses[:1]
-		in, err := c.Receiver(ctx, selecting(amqp.Attach{Source: &amqp.Source{Address: d.address()}}, d), maxPrefetch)
+		attach := amqp.Attach{Source: &amqp.Source{Address: d.address()}, Target: &amqp.Target{}, SndSettleMode: amqp.SenderUnsettled}
+		in, err := c.StartReceiver(selecting(attach, d), endpointtest.ReceiverOptions{Credit: maxPrefetch})
+		if err == nil {
+			_, err = in.Attached(ctx)
+		}
 		if err != nil {
 			c.noteLinkEnd(end)
 			return
@@ -292,6 +296,7 @@ func (a actor) subscribeDirectly(ctx context.Context, f *flow) {
 		jobs, stop := c.prefetch(attached, in, nil, d)
 		for j := range jobs {
 			j.Settle(amqp.Accepted{})
+			in.Link.Grant(1, nil)
 		}
 		stop()
 		c.noteLinkEnd(end)
