@@ -2,6 +2,7 @@ package config
 
 import (
 	"fmt"
+	"math"
 	"net"
 	"net/netip"
 	"os"
@@ -247,6 +248,12 @@ func (c *Config) validate() *validationError {
 	if c.AMQP.MaxFrameSize < 512 || c.AMQP.MaxFrameSize > 1<<30 {
 		return keys{"amqp.max-frame-size"}.errorf("%d is not between 512 (the AMQP minimum) and 1GiB; 64KiB is typical",
 			c.AMQP.MaxFrameSize)
+	}
+	if c.AMQP.MaxSessions < 2 || c.AMQP.MaxSessions > 65536 {
+		return keys{"amqp.max-sessions"}.errorf("%d is not between 2 and 65536 (the AMQP maximum); 1024 is typical", c.AMQP.MaxSessions)
+	}
+	if c.AMQP.MaxLinks < 2 || c.AMQP.MaxLinks > math.MaxInt32 {
+		return keys{"amqp.max-links"}.errorf("%d is not between 2 and %d; 8192 is typical", c.AMQP.MaxLinks, math.MaxInt32)
 	}
 	if c.AMQP.Drain > MaxDrain {
 		return keys{"amqp.drain"}.errorf("%s is above the maximum of %s; it delays every shutdown, so use a value such as 30s",

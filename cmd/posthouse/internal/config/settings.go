@@ -63,7 +63,7 @@ func (t *table) clientSettings(a *AMQP) {
 			"must begin with a PROXY header, version 1 or 2. Others must not.")
 	t.value("amqp.max-frame-size", "64KiB", "largest frame accepted", size(&a.MaxFrameSize))
 	t.value("amqp.max-message-size", "256MiB", "largest message accepted", size(&a.MaxMessageSize))
-	t.value("amqp.idle-timeout", "60s", "close connections that are silent for this long", duration(&a.IdleTimeout)).
+	t.value("amqp.idle-timeout", "60s", "close connections that are silent for this long", timeout(&a.IdleTimeout)).
 		detail("A client whose host still answers TCP gets 2.5 times as long.")
 	t.value("amqp.link-credit", "1000", "unsettled messages per publisher link", positive(&a.LinkCredit))
 	t.value("amqp.max-sessions", "1024", "sessions per connection", positive(&a.MaxSessions))
@@ -75,7 +75,7 @@ func (t *table) clientSettings(a *AMQP) {
 	t.value("amqp.max-node-links", "50000", "client links per node", positive(&a.MaxNodeLinks)).
 		detail("Further links are refused with amqp:resource-limit-exceeded.",
 			"The default is for each GiB of memory.")
-	t.value("amqp.transaction-timeout", "5m", "roll back transactions that stay open this long", duration(&a.TxnTimeout)).
+	t.value("amqp.transaction-timeout", "5m", "roll back transactions that stay open this long", timeout(&a.TxnTimeout)).
 		detail("The time starts with a transaction's first message or acknowledgement.")
 	t.value("amqp.drain", "5s", "time for clients to finish their work at shutdown", duration(&a.Drain)).
 		detail("Consumers get no new work, and each client is disconnected when it has finished.",

@@ -33,7 +33,21 @@ func parsed[T any](typeName string, to *T, parse func(string) (T, error)) value 
 
 func duration(to *time.Duration) value { return parsed("DURATION", to, model.ParseDuration) }
 
-func size(to *int64) value { return parsed("SIZE", to, model.ParseSize) }
+// timeout is a duration that cannot be turned off.
+func timeout(to *time.Duration) value { return parsed("DURATION", to, aboveZero(model.ParseDuration)) }
+
+func size(to *int64) value { return parsed("SIZE", to, aboveZero(model.ParseSize)) }
+
+// aboveZero makes parse refuse zero, which the node's parts would replace with their defaults (G18).
+func aboveZero[T ~int64](parse func(string) (T, error)) func(string) (T, error) {
+	return func(s string) (T, error) {
+		v, err := parse(s)
+		if err == nil && v == 0 {
+			err = fmt.Errorf("%q must be greater than zero; omit it to use the default", s)
+		}
+		return v, err
+	}
+}
 
 // limit parses one field of to. Empty text leaves it unchanged.
 func limit(f model.LimitField, to *model.Limits) value {

@@ -241,7 +241,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		MoreNodes: n.interRouterListeners,
 		Edges:     n.edgeListeners, DialNode: n.dialNode, DialBroker: n.host.Dial,
 		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
-		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
+		ChannelMax: uint16(cfg.AMQP.MaxSessions - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP, LoginContext: socketContext,
 		MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain, TransactionTimeout: cfg.AMQP.TxnTimeout,
 		Memory: budgets.Messages, ConnectionMemory: budgets.Connections, BufferMemory: budgets.Buffers, AddressMemory: budgets.Addresses,
