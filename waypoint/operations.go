@@ -48,7 +48,9 @@ func (w *Waypoint) operationsConfig() operations.Config {
 		cfg.BrokerRules = w.client.EachBrokerRule
 	}
 	if w.meta != nil {
-		cfg.Member = &operations.Member{Store: w.cfg.Store, Raft: w.cfg.Raft, Meta: w.meta.machine, Backups: w.backups, Volume: w.volume}
+		cfg.Member = &operations.Member{
+			Store: w.cfg.Store, Raft: w.cfg.Raft, Meta: w.meta.machine, Backups: w.backups, Volume: w.volume, MaxDedupMessages: w.dedupMessages(),
+		}
 		for _, s := range w.shards {
 			cfg.Member.Shards = append(cfg.Member.Shards, s.machine)
 		}

@@ -58,6 +58,8 @@ type Member struct {
 	Backups *Backups // shared by all Admins of the node
 	// Volume returns the size in bytes that the volumes of a majority of each shard's voters reach, or 0 if unknown.
 	Volume func() uint64
+	// MaxDedupMessages is the largest deduplication window that this node's memory allows, in messages of one producer.
+	MaxDedupMessages uint64
 }
 
 // BrokerRules calls visit with each broker rule that this node has received, and the shard of the rule's address.

@@ -108,7 +108,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.volume()),
 		Discarding: beginToDiscard(from, to),
 	}
-	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.deadLetterWarnings(to))
+	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to))
 	for i := range all {
 		s := all[i]
 		if s.State == meta.Removing.String() {
@@ -196,6 +196,17 @@ func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 		check(&rule, "max-bytes", rule.Defaults.MaxBytes)
 		if history, ok := rule.Retention(); ok {
 			check(&rule, "retain-bytes", history.MaxBytes)
+		}
+	}
+	return warnings
+}
+
+// dedupWarnings describes the deduplication windows of a policy that do not fit into this node's memory.
+func (a *Admin) dedupWarnings(p *model.Policy) (warnings []string) {
+	for _, rule := range append([]model.Rule{p.Default}, p.Rules...) {
+		if m := a.cfg.Member; m != nil && rule.DedupMessages > m.MaxDedupMessages {
+			warnings = append(warnings, fmt.Sprintf("%s: deduplicate-messages %d is lowered to %d; for more, raise the nodes' memory",
+				cmp.Or(rule.Pattern, "default"), rule.DedupMessages, m.MaxDedupMessages))
 		}
 	}
 	return warnings

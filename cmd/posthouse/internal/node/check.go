@@ -94,5 +94,8 @@ func (n *Node) summary() []string {
 	if len(cfg.Policies) > 0 {
 		policies += "; they apply only to a new cluster (see posthouse policy)"
 	}
+	for _, lowered := range new(initialPolicy(cfg)).LoweredDefaults() {
+		policies += "; " + lowered
+	}
 	return []string{node, data, clients, login, api, policies}
 }

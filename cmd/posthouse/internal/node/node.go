@@ -103,6 +103,9 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	if err := checkInitialPolicy(n.cfg); err != nil {
 		return err
 	}
+	for _, lowered := range new(initialPolicy(n.cfg)).LoweredDefaults() {
+		n.log.Warn("a cap lowers a default in the configured policy; lower the default, or raise the cap", "default", lowered)
+	}
 	adminPassword, err := n.cfg.Auth.AdminVerifier()
 	if err != nil {
 		return err

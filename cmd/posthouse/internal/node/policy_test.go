@@ -157,3 +157,18 @@ func TestAPIAndMetricsShowTheUsageOfUserCaps(t *testing.T) {
 		t.Error("the usage metric is missing")
 	}
 }
+
+func TestG18LoweredPolicyValuesAreReported(t *testing.T) {
+	t.Parallel()
+	summary, err := Check(testConfig(t, "--limits.default.max-age=30d", "--policies=pattern=logs,max-age=1d"))
+	if want := "logs: default-max-age 30d is lowered to 1d"; err != nil || !strings.Contains(strings.Join(summary, "\n"), want) {
+		t.Errorf("the check of the configuration returned %q, %v; want %q", summary, err, want)
+	}
+
+	var change admin.PolicyChange
+	policy := `{"policies": [{"pattern": "orders", "deduplicate-messages": 100000000}]}`
+	code := start(t).call("PUT", admin.PathPolicy+"?dry-run", policy, &change)
+	if want := "orders: deduplicate-messages 100000000 is lowered to"; !strings.Contains(strings.Join(change.Warnings, "\n"), want) {
+		t.Errorf("a new policy got %d with the warnings %q, want %q", code, change.Warnings, want)
+	}
+}
