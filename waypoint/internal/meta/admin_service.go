@@ -38,7 +38,7 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 		q.fail(err)
 		return
 	}
-	as.continueCreate(q, c, 0)
+	as.continueCreate(q, c, in.DryRun, 0)
 }
 
 // newCreation validates an operator's request for a subscription, and returns the operation that creates it.
@@ -76,7 +76,7 @@ func newCreation(policy *model.Policy, in *pb.CreateSubscriptionRequest) (*pb.Me
 }
 
 // continueCreate takes the next step of a create request. awaited is the subscription that the request last waited for.
-func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uint64) {
+func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool, awaited uint64) {
 	if q.answered {
 		return
 	}
@@ -100,11 +100,16 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 			q.fail(err)
 			return
 		}
-		retry := func() { as.continueCreate(q, c, awaited) }
+		retry := func() { as.continueCreate(q, c, dryRun, awaited) }
 		strict := rpc.Limits(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
-		if as.admission.admit(q, c, strict, retry) {
+		if dryRun {
+			// admit could purge a deleted subscription to make room.
+			if _, ok := as.admission.admitToCaps(q, newSubscription(c), strict, retry); ok {
+				q.respond(nil)
+			}
+		} else if as.admission.admit(q, c, strict, retry) {
 			// Every outcome leads back here. If a concurrent request has won the name, the cases below compare the two.
-			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
+			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, dryRun, out.id) })
 		}
 	case current.Identity.Shared != c.Identity.Shared || current.Identity.Volatile:
 		// A volatile subscription ends with its last link, so it cannot stand in for the requested one.
@@ -120,7 +125,7 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists; move it with posthouse subscription seek",
 			current.Name()))
 	case current.State == Creating:
-		as.lifecycle.await(current.ID, q, func() { as.continueCreate(q, c, current.ID) })
+		as.lifecycle.await(current.ID, q, func() { as.continueCreate(q, c, dryRun, current.ID) })
 	default:
 		q.respond(as.info(current))
 	}

@@ -84,11 +84,16 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 }
 
 // PreviewSubscription reports the broker rules that could make a backlog drop messages once a subscription exists.
+// It fails if the request is invalid, conflicts with an existing subscription, or exceeds the policy's caps.
 func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.CreateSubscriptionRequest) (preview admin.SubscriptionPreview, err error) {
 	defer a.translate(ctx, &err)
 	create, err := a.checkCreation(caller, req, a.userExists)
 	if err != nil {
+		return preview, err
+	}
+	create.DryRun = true
+	if _, err := a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, create); err != nil {
 		return preview, err
 	}
 	policy, err := a.Policy(ctx)

@@ -1279,7 +1279,9 @@ type CreateSubscriptionRequest struct {
 	// shared is as in Identity.
 	Shared bool `protobuf:"varint,7,opt,name=shared,proto3" json:"shared,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
-	Start         string `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
+	Start string `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
+	// dry_run only validates the request, except against the cluster's bounds and the shard's history. The response may be empty.
+	DryRun        bool `protobuf:"varint,9,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1368,6 +1370,13 @@ func (x *CreateSubscriptionRequest) GetStart() string {
 		return x.Start
 	}
 	return ""
+}
+
+func (x *CreateSubscriptionRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
 }
 
 // ListSubscriptionsRequest requests a page of subscriptions in order of ID.
@@ -2728,7 +2737,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x12\x1b\n" +
-	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\xf2\x01\n" +
+	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\x8b\x02\n" +
 	"\x19CreateSubscriptionRequest\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -2737,7 +2746,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\bterminus\x18\x05 \x01(\v2\x13.posthouse.TerminusR\bterminus\x12\x16\n" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x16\n" +
 	"\x06shared\x18\a \x01(\bR\x06shared\x12\x14\n" +
-	"\x05start\x18\b \x01(\tR\x05start\"\xc9\x03\n" +
+	"\x05start\x18\b \x01(\tR\x05start\x12\x17\n" +
+	"\adry_run\x18\t \x01(\bR\x06dryRun\"\xc9\x03\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12,\n" +

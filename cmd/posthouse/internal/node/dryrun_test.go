@@ -295,3 +295,35 @@ func TestPermanentDeleteOfAnAmbiguousNameDeletesNothing(t *testing.T) {
 		t.Errorf("undelete alice's subscription: status %d", code)
 	}
 }
+
+// wantSameRefusal checks that a request and its dry run both fail, and with the same status.
+func wantSameRefusal(t *testing.T, n *testNode, method, path, body string) {
+	t.Helper()
+	preview := n.call(method, path+"?dry-run", body, nil)
+	if action := n.call(method, path, body, nil); action == 200 || preview != action {
+		t.Errorf("%s %s %s: the dry run got %d, and the action %d", method, path, body, preview, action)
+	}
+}
+
+func TestG18PreviewRefusesWhatCreationRefuses(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	policy := `{"policies": [{"pattern": "rpc", "distribution": "balanced"}], "users": [{"name": "anonymous", "max-subscriptions": 1}]}`
+	if code := n.call("PUT", admin.PathPolicy, policy, nil); code != 200 {
+		t.Fatal(code)
+	}
+	if code := n.call("POST", admin.PathSubscriptions+"?dry-run", `{"name": "billing", "address": "refunds"}`, nil); code != 200 {
+		t.Fatal(code)
+	}
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
+		t.Fatalf("creation after a dry run with another address got %d", code)
+	}
+	for _, body := range []string{
+		`{"name": "billing", "address": "refunds"}`,
+		`{"name": "balanced", "address": "rpc"}`,
+		`{"name": "malformed", "address": "orders", "selector": "a ===="}`,
+		`{"name": "one-too-many", "address": "orders"}`,
+	} {
+		wantSameRefusal(t, n, "POST", admin.PathSubscriptions, body)
+	}
+}
