@@ -368,8 +368,8 @@ func (a actor) tearDown() {
 	p := a.plan
 	if p.uses(forwarding) {
 		a.atSite(
-			ignoring((*admin.Client).DeleteBrokerRule, admin.NameRef{Name: p.siteRule()}),
-			ignoring((*admin.Client).DeleteBroker, admin.NameRef{Name: p.siteRule()}),
+			ignoring((*admin.Client).DeleteBrokerRule, admin.DeleteRequest{Name: p.siteRule()}),
+			ignoring((*admin.Client).DeleteBroker, admin.DeleteRequest{Name: p.siteRule()}),
 			deleteAllBacklogs,
 		)
 	}
@@ -401,8 +401,8 @@ func deleteAllBacklogs(ctx context.Context, api *admin.Client) error {
 }
 
 func userDeletions(user string) []adminRequest {
-	ref := admin.NameRef{Name: user}
-	return []adminRequest{ignoring((*admin.Client).DeleteUser, ref), ignoring((*admin.Client).DeleteRole, ref)}
+	req := admin.DeleteRequest{Name: user}
+	return []adminRequest{ignoring((*admin.Client).DeleteUser, req), ignoring((*admin.Client).DeleteRole, req)}
 }
 
 // idleAccounts has the highest values of some metrics at a node without clients and backlogs (G7).

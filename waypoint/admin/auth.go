@@ -39,6 +39,12 @@ type NameRef struct {
 	Name string `json:"-" path:"name" doc:"Its name."`
 }
 
+// DeleteRequest is the request to remove a user, a role, a router grant, a broker or a broker rule.
+type DeleteRequest struct {
+	Name   string `json:"-" path:"name" doc:"Its name."`
+	DryRun bool   `json:"-" query:"dry-run" doc:"Check the request, and remove nothing."`
+}
+
 // User is an account.
 type User struct {
 	Name        string   `json:"name" doc:"User name."`
@@ -85,8 +91,8 @@ func (c *Client) UpdateUser(ctx context.Context, req UpdateUserRequest) (User, e
 
 // DeleteUser removes a user with its tokens, and closes its connections. Its durable subscriptions remain. Removing the
 // last administrator fails with ErrConflict.
-func (c *Client) DeleteUser(ctx context.Context, ref NameRef) (User, error) {
-	return call[User](ctx, c, http.MethodDelete, PathUser, ref)
+func (c *Client) DeleteUser(ctx context.Context, req DeleteRequest) (User, error) {
+	return call[User](ctx, c, http.MethodDelete, PathUser, req)
 }
 
 // Role is a named set of permissions. Each list holds address patterns, in which ${user} stands for the user's name.
@@ -136,8 +142,8 @@ func (c *Client) UpdateRole(ctx context.Context, req UpdateRoleRequest) (Role, e
 }
 
 // DeleteRole removes a role. It fails with ErrConflict while a user has the role.
-func (c *Client) DeleteRole(ctx context.Context, ref NameRef) (Role, error) {
-	return call[Role](ctx, c, http.MethodDelete, PathRole, ref)
+func (c *Client) DeleteRole(ctx context.Context, req DeleteRequest) (Role, error) {
+	return call[Role](ctx, c, http.MethodDelete, PathRole, req)
 }
 
 // Token is a credential for the admin API, with the permissions of its user.
@@ -167,14 +173,15 @@ func (c *Client) CreateToken(ctx context.Context, req CreateTokenRequest) (Token
 	return call[Token](ctx, c, http.MethodPost, PathTokens, req)
 }
 
-// TokenRef identifies an API token.
-type TokenRef struct {
-	ID string `json:"-" path:"id" doc:"The token's ID."`
+// DeleteTokenRequest is the request of Client.DeleteToken.
+type DeleteTokenRequest struct {
+	ID     string `json:"-" path:"id" doc:"The token's ID."`
+	DryRun bool   `json:"-" query:"dry-run" doc:"Check the request, and revoke nothing."`
 }
 
 // DeleteToken revokes an API token.
-func (c *Client) DeleteToken(ctx context.Context, ref TokenRef) (Token, error) {
-	return call[Token](ctx, c, http.MethodDelete, PathToken, ref)
+func (c *Client) DeleteToken(ctx context.Context, req DeleteTokenRequest) (Token, error) {
+	return call[Token](ctx, c, http.MethodDelete, PathToken, req)
 }
 
 // RouterGrant admits interior routers or edges that are not cluster members, and limits what they may do. It applies
@@ -209,6 +216,6 @@ func (c *Client) UpdateRouterGrant(ctx context.Context, req UpdateRouterGrantReq
 }
 
 // DeleteRouterGrant removes a router grant, and disconnects the routers that no other grant admits.
-func (c *Client) DeleteRouterGrant(ctx context.Context, ref NameRef) (RouterGrant, error) {
-	return call[RouterGrant](ctx, c, http.MethodDelete, PathRouter, ref)
+func (c *Client) DeleteRouterGrant(ctx context.Context, req DeleteRequest) (RouterGrant, error) {
+	return call[RouterGrant](ctx, c, http.MethodDelete, PathRouter, req)
 }

@@ -131,8 +131,8 @@ func (c *Client) UpdateBroker(ctx context.Context, req UpdateBrokerRequest) (Bro
 }
 
 // DeleteBroker removes a broker. It fails with ErrConflict while a rule uses it.
-func (c *Client) DeleteBroker(ctx context.Context, ref NameRef) (Broker, error) {
-	return call[Broker](ctx, c, http.MethodDelete, PathBroker, ref)
+func (c *Client) DeleteBroker(ctx context.Context, req DeleteRequest) (Broker, error) {
+	return call[Broker](ctx, c, http.MethodDelete, PathBroker, req)
 }
 
 // CreateBrokerRuleRequest is the request of Client.CreateBrokerRule.
@@ -175,6 +175,6 @@ func (c *Client) UpdateBrokerRule(ctx context.Context, req UpdateBrokerRuleReque
 }
 
 // DeleteBrokerRule removes a rule.
-func (c *Client) DeleteBrokerRule(ctx context.Context, ref NameRef) (model.BrokerRule, error) {
-	return call[model.BrokerRule](ctx, c, http.MethodDelete, PathBrokerRule, ref)
+func (c *Client) DeleteBrokerRule(ctx context.Context, req DeleteRequest) (model.BrokerRule, error) {
+	return call[model.BrokerRule](ctx, c, http.MethodDelete, PathBrokerRule, req)
 }

@@ -80,7 +80,7 @@ func TestG15EveryWayToCreateAQueueIsCharged(t *testing.T) {
 		if used := wantUsage(apiAs(c.Nodes[0], user)); used["connections"] != 1 {
 			t.Errorf("the user holds %v, want one connection", used)
 		}
-		must(c.Nodes[0].API().DeleteUser(deadline(t), admin.NameRef{Name: user}))(t)
+		must(c.Nodes[0].API().DeleteUser(deadline(t), admin.DeleteRequest{Name: user}))(t)
 		wantUsage(c.Nodes[0].API())
 	})
 }

@@ -109,7 +109,7 @@ func TestG13ConsoleNeedsAValidSession(t *testing.T) {
 	v.get("").want(http.StatusOK, loginForm)
 	token := must(api.CreateToken(deadline(t), admin.CreateTokenRequest{User: user}))(t)
 	v.post("login", "token", token.Secret).want(http.StatusOK, "Failures tolerated")
-	must(api.DeleteToken(deadline(t), admin.TokenRef{ID: token.ID}))(t)
+	must(api.DeleteToken(deadline(t), admin.DeleteTokenRequest{ID: token.ID}))(t)
 	v.get("").want(http.StatusOK, loginForm)
 }
 

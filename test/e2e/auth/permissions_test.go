@@ -232,7 +232,7 @@ func TestG13RevocationEndsLinksAndConnections(t *testing.T) {
 
 		must(api.UpdateUser(ctx, admin.UpdateUserRequest{NameRef: ref, Password: new(password)}))(t)
 		idle := connect(t, n, user)
-		must(api.DeleteUser(ctx, ref))(t)
+		must(api.DeleteUser(ctx, admin.DeleteRequest{Name: user}))(t)
 		select {
 		case <-idle.Done():
 			wantUnauthorized(t, "the connection of a removed user", idle.Err())
@@ -258,7 +258,7 @@ func TestG13TokenActsAsItsUserOnlyWhileValid(t *testing.T) {
 	expired := must(api.CreateToken(ctx, admin.CreateTokenRequest{User: user, Valid: "1ms"}))(t)
 	time.Sleep(time.Until(*expired.Expires))
 	wrong := try(token.Secret + "a")
-	must(api.DeleteToken(ctx, admin.TokenRef{ID: token.ID}))(t)
+	must(api.DeleteToken(ctx, admin.DeleteTokenRequest{ID: token.ID}))(t)
 	for what, err := range map[string]error{"wrong": wrong, "expired": try(expired.Secret), "revoked": try(token.Secret)} {
 		if !errors.Is(err, admin.ErrUnauthenticated) {
 			t.Errorf("a token that is %s: %v", what, err)
@@ -305,7 +305,7 @@ func TestG13AuditLogHasActionsAndDenialsButNoSecrets(t *testing.T) {
 	must(api.CreateUser(ctx, admin.CreateUserRequest{Name: user, Password: secret}))(t)
 	must(api.UpdateUser(ctx, admin.UpdateUserRequest{NameRef: admin.NameRef{Name: user}, Password: new(password)}))(t)
 	token := must(api.CreateToken(ctx, admin.CreateTokenRequest{User: user}))(t)
-	_, mistake := api.DeleteToken(ctx, admin.TokenRef{ID: token.Secret})
+	_, mistake := api.DeleteToken(ctx, admin.DeleteTokenRequest{ID: token.Secret})
 	_, _ = apiAs(n, user).Users(ctx)
 	_ = connect(t, n, user).send("orders", text("hello"))
 	wantLogged(t, n, "admin action", "user=admin", "POST /v1/users", user)
@@ -358,7 +358,7 @@ func TestG13LoginsWorkWithoutAQuorum(t *testing.T) {
 			t.Errorf("%s has the verifiers of users that are not granted to it", n.Name)
 		}
 	}
-	must(c.Nodes[0].API().DeleteUser(deadline(t), admin.NameRef{Name: user}))(t)
+	must(c.Nodes[0].API().DeleteUser(deadline(t), admin.DeleteRequest{Name: user}))(t)
 	c.Connector("edge", "a").Heal()
 	c.Connector("far", "branch").Heal()
 	for _, conn := range conns {
@@ -421,7 +421,7 @@ func TestG13LastAdministratorKeepsAPassword(t *testing.T) {
 	first := admin.NameRef{Name: cluster.AdminUser}
 	for what, err := range map[string]error{
 		"remove the password": errorOf(api.UpdateUser(deadline(t), admin.UpdateUserRequest{NameRef: first, Password: new("")})),
-		"remove the user":     errorOf(api.DeleteUser(deadline(t), first)),
+		"remove the user":     errorOf(api.DeleteUser(deadline(t), admin.DeleteRequest{Name: first.Name})),
 	} {
 		if !errors.Is(err, admin.ErrConflict) {
 			t.Errorf("%s: got %v, want a conflict", what, err)

@@ -237,7 +237,7 @@ func testCompromised(t *testing.T, edge bool) {
 	if s := must(api.Subscription(ctx, bobs))(t); s.Messages != 1 || s.Enqueued != 1 {
 		t.Errorf("bob's subscription has changed: %+v", s)
 	}
-	must(api.DeleteRouterGrant(ctx, admin.NameRef{Name: name}))(t)
+	must(api.DeleteRouterGrant(ctx, admin.DeleteRequest{Name: name}))(t)
 	wantLogged(t, member, "login failed", "router="+name, "has no grant") // it was disconnected, and has tried again
 }
 

@@ -136,7 +136,7 @@ func TestG13RevokedCertificateStaysOut(t *testing.T) {
 		wantClosedWith(t, thief, goamqp.ErrCondUnauthorizedAccess)
 		must(owner.NewSession(deadline(t), nil))(t)
 
-		must(member.API().DeleteUser(deadline(t), admin.NameRef{Name: name}))(t)
+		must(member.API().DeleteUser(deadline(t), admin.DeleteRequest{Name: name}))(t)
 		wantClosedWith(t, owner, goamqp.ErrCondUnauthorizedAccess)
 		must(member.API().CreateUser(deadline(t), admin.CreateUserRequest{Name: name}))(t)
 		replacement.succeeds(t)

@@ -334,7 +334,7 @@ func TestAdministratorEditsUsersAndPolicyButMonitorCannot(t *testing.T) {
 		t.Error("a monitor sees an operator's button")
 	}
 	// A live page notices that its session has ended.
-	must(n.API().DeleteUser(t.Context(), admin.NameRef{Name: "eve"}))(t)
+	must(n.API().DeleteUser(t.Context(), admin.DeleteRequest{Name: "eve"}))(t)
 	b.see("main", "Log in")
 }
 

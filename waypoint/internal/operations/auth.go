@@ -114,6 +114,21 @@ func changeAuth[View any](ctx context.Context, a *Admin, edit func(*auth.State) 
 	return view, err
 }
 
+// changeAuthOrCheck is changeAuth, except that a dry run commits nothing.
+func changeAuthOrCheck[View any](ctx context.Context, a *Admin, dryRun bool, edit func(*auth.State) (View, error)) (view View, err error) {
+	if !dryRun {
+		return changeAuth(ctx, a, edit)
+	}
+	defer a.translate(ctx, &err)
+	s, err := readAuth(ctx, a.cfg.Leaders)
+	if err != nil {
+		return view, err
+	}
+	hadAdministrator := s.HasAdministrator()
+	view, err = edit(s)
+	return view, cmp.Or(err, checkEdited(s, hadAdministrator, len(s.Encode())))
+}
+
 // errMissing and errTaken are for an entry of the given kind, which is also the name of its CLI command.
 func errMissing(kind, name string) error {
 	return admin.Errorf(admin.ErrNotFound, "%s %.200q not found; see `posthouse %s ls`", kind, name, kind)
@@ -175,18 +190,8 @@ func (a *Admin) CreateUser(ctx context.Context, req admin.CreateUserRequest) (ad
 }
 
 // UpdateUser changes a user's passwords or roles.
-func (a *Admin) UpdateUser(ctx context.Context, req admin.UpdateUserRequest) (_ admin.User, err error) {
-	if !req.DryRun {
-		return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) { return updateUser(s, req.Name, req) })
-	}
-	defer a.translate(ctx, &err)
-	s, err := readAuth(ctx, a.cfg.Leaders)
-	if err != nil {
-		return admin.User{}, err
-	}
-	hadAdministrator := s.HasAdministrator()
-	view, err := updateUser(s, req.Name, req)
-	return view, cmp.Or(err, checkEdited(s, hadAdministrator, len(s.Encode())))
+func (a *Admin) UpdateUser(ctx context.Context, req admin.UpdateUserRequest) (admin.User, error) {
+	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.User, error) { return updateUser(s, req.Name, req) })
 }
 
 // updateUser changes a user in s.
@@ -212,10 +217,10 @@ func updateUser(s *auth.State, name string, change admin.UpdateUserRequest) (adm
 }
 
 // DeleteUser removes a user.
-func (a *Admin) DeleteUser(ctx context.Context, ref admin.NameRef) (admin.User, error) {
-	return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) {
-		defer delete(s.Users, ref.Name)
-		return updateUser(s, ref.Name, admin.UpdateUserRequest{})
+func (a *Admin) DeleteUser(ctx context.Context, req admin.DeleteRequest) (admin.User, error) {
+	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.User, error) {
+		defer delete(s.Users, req.Name)
+		return updateUser(s, req.Name, admin.UpdateUserRequest{})
 	})
 }
 
@@ -279,11 +284,11 @@ func updateRole(s *auth.State, name string, change admin.UpdateRoleRequest) (adm
 }
 
 // DeleteRole removes a role that no user has.
-func (a *Admin) DeleteRole(ctx context.Context, ref admin.NameRef) (admin.Role, error) {
-	return changeAuth(ctx, a, func(s *auth.State) (admin.Role, error) {
-		view, err := updateRole(s, ref.Name, admin.UpdateRoleRequest{})
-		delete(s.Roles, ref.Name)
-		return view, cmp.Or(err, checkRoleUnused(s, ref.Name))
+func (a *Admin) DeleteRole(ctx context.Context, req admin.DeleteRequest) (admin.Role, error) {
+	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.Role, error) {
+		view, err := updateRole(s, req.Name, admin.UpdateRoleRequest{})
+		delete(s.Roles, req.Name)
+		return view, cmp.Or(err, checkRoleUnused(s, req.Name))
 	})
 }
 
@@ -351,14 +356,14 @@ func (a *Admin) CreateToken(ctx context.Context, req admin.CreateTokenRequest) (
 }
 
 // DeleteToken revokes an API token.
-func (a *Admin) DeleteToken(ctx context.Context, ref admin.TokenRef) (admin.Token, error) {
-	return changeAuth(ctx, a, func(s *auth.State) (admin.Token, error) {
-		user, t := s.FindToken(ref.ID)
+func (a *Admin) DeleteToken(ctx context.Context, req admin.DeleteTokenRequest) (admin.Token, error) {
+	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.Token, error) {
+		user, t := s.FindToken(req.ID)
 		if t == nil {
-			return admin.Token{}, errMissing("token", auth.RedactToken(ref.ID))
+			return admin.Token{}, errMissing("token", auth.RedactToken(req.ID))
 		}
 		view := tokenView(user, t)
-		s.Users[user].Tokens = slices.DeleteFunc(s.Users[user].Tokens, func(t auth.Token) bool { return t.ID == ref.ID })
+		s.Users[user].Tokens = slices.DeleteFunc(s.Users[user].Tokens, func(t auth.Token) bool { return t.ID == req.ID })
 		return view, nil
 	})
 }
@@ -421,9 +426,9 @@ func updateGrant(s *auth.State, name string, users, addresses *[]string) (admin.
 }
 
 // DeleteRouterGrant removes a router grant.
-func (a *Admin) DeleteRouterGrant(ctx context.Context, ref admin.NameRef) (admin.RouterGrant, error) {
-	return changeAuth(ctx, a, func(s *auth.State) (admin.RouterGrant, error) {
-		defer delete(s.Routers, ref.Name)
-		return updateGrant(s, ref.Name, nil, nil)
+func (a *Admin) DeleteRouterGrant(ctx context.Context, req admin.DeleteRequest) (admin.RouterGrant, error) {
+	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.RouterGrant, error) {
+		defer delete(s.Routers, req.Name)
+		return updateGrant(s, req.Name, nil, nil)
 	})
 }

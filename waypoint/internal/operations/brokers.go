@@ -97,20 +97,20 @@ func updateBroker(s *auth.State, name string, to admin.BrokerSettings, rules []m
 }
 
 // DeleteBroker removes a broker that no rule uses.
-func (a *Admin) DeleteBroker(ctx context.Context, ref admin.NameRef) (admin.Broker, error) {
+func (a *Admin) DeleteBroker(ctx context.Context, req admin.DeleteRequest) (admin.Broker, error) {
 	policy, err := a.Policy(ctx)
 	if err != nil {
 		return admin.Broker{}, err
 	}
 	for _, r := range policy.BrokerRules {
-		if r.Broker == ref.Name {
+		if r.Broker == req.Name {
 			return admin.Broker{}, admin.Errorf(admin.ErrConflict,
-				"the rule %q uses broker %q; remove it with `posthouse broker rule rm` first", r.Name, ref.Name)
+				"the rule %q uses broker %q; remove it with `posthouse broker rule rm` first", r.Name, req.Name)
 		}
 	}
-	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) {
-		defer delete(s.Brokers, ref.Name)
-		return updateBroker(s, ref.Name, admin.BrokerSettings{}, nil)
+	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.Broker, error) {
+		defer delete(s.Brokers, req.Name)
+		return updateBroker(s, req.Name, admin.BrokerSettings{}, nil)
 	})
 }
 
@@ -466,9 +466,9 @@ func resolveFeed(subs []*pb.SubscriptionInfo, rule *model.BrokerRule) error {
 }
 
 // DeleteBrokerRule removes a rule.
-func (a *Admin) DeleteBrokerRule(ctx context.Context, ref admin.NameRef) (model.BrokerRule, error) {
-	return editBrokerRules(ctx, a, false, func(p *model.Policy) (rule model.BrokerRule, _ error) {
-		i, err := findBrokerRule(p, ref.Name)
+func (a *Admin) DeleteBrokerRule(ctx context.Context, req admin.DeleteRequest) (model.BrokerRule, error) {
+	return editBrokerRules(ctx, a, req.DryRun, func(p *model.Policy) (rule model.BrokerRule, _ error) {
+		i, err := findBrokerRule(p, req.Name)
 		if err != nil {
 			return rule, err
 		}

@@ -32,6 +32,8 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 		"DELETE /v1/subscriptions/billing/messages/3?dry-run=true":        admin.DropResult{Name: "billing", Messages: 1},
 		"POST /v1/broker-rules?dry-run=true":                              rule,
 		"PATCH /v1/broker-rules/legacy?dry-run=true":                      rule,
+		"DELETE /v1/brokers/old?dry-run=true":                             admin.Broker{},
+		"DELETE /v1/tokens/abc?dry-run=true":                              admin.Token{},
 		"GET /v1/dead-letters":                                            []admin.DeadLetterQueue{{Address: "dead", Subscription: &dead}},
 		"GET /v1/subscriptions/dead?owner=%24operator":                    dead,
 		"GET /v1/subscriptions/dead/messages?count=100&owner=%24operator": admin.Messages{Messages: []admin.Message{letter}},

@@ -137,9 +137,14 @@ var userActions = map[string]action{
 		return "Updated the user " + u.Name + ".", err
 	}},
 	"remove-user": {
-		preview: confirmRemoval("Remove", "user", "Closes its connections and revokes its tokens.", "Keeps its durable subscriptions."),
-		next:    "users", run: func(r *request) (string, error) {
-			u, err := r.api.DeleteUser(r.ctx, r.nameRef())
+		preview: func(r *request) (*confirmation, error) {
+			if _, err := r.api.DeleteUser(r.ctx, admin.DeleteRequest{Name: r.Form("name"), DryRun: true}); err != nil {
+				return nil, err
+			}
+			return confirmRemoval("Remove", "user", "Closes its connections and revokes its tokens.", "Keeps its durable subscriptions.")(r)
+		},
+		next: "users", run: func(r *request) (string, error) {
+			u, err := r.api.DeleteUser(r.ctx, admin.DeleteRequest{Name: r.Form("name")})
 			return "Removed the user " + u.Name + ".", err
 		},
 	},
@@ -163,14 +168,14 @@ var userActions = map[string]action{
 	"remove-role": {
 		preview: confirmRemoval("Remove", "role", "This succeeds only if no user has the role."),
 		next:    "users", run: func(r *request) (string, error) {
-			role, err := r.api.DeleteRole(r.ctx, r.nameRef())
+			role, err := r.api.DeleteRole(r.ctx, admin.DeleteRequest{Name: r.Form("name")})
 			return "Removed the role " + role.Name + ".", err
 		},
 	},
 	"revoke-token": {
 		preview: confirmRemoval("Revoke", "token", "Requests and console sessions that use it are refused from now on."),
 		next:    "users", run: func(r *request) (string, error) {
-			t, err := r.api.DeleteToken(r.ctx, admin.TokenRef{ID: r.Form("name")})
+			t, err := r.api.DeleteToken(r.ctx, admin.DeleteTokenRequest{ID: r.Form("name")})
 			return "Revoked the token " + t.ID + ".", err
 		},
 	},

@@ -327,3 +327,24 @@ func TestG18PreviewRefusesWhatCreationRefuses(t *testing.T) {
 		wantSameRefusal(t, n, "POST", admin.PathSubscriptions, body)
 	}
 }
+
+func TestG18PreviewRefusesWhatRemovalRefuses(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	for _, request := range [][3]string{
+		{"POST", "/v1/roles", `{"name": "orders"}`},
+		{"POST", "/v1/users", `{"name": "root", "password": "long enough", "roles": ["administrator"]}`},
+		{"POST", "/v1/users", `{"name": "bob", "roles": ["orders"]}`},
+		{"DELETE", "/v1/users/bob?dry-run", ""}, // bob remains, so his role is still in use below
+	} {
+		if code := n.call(request[0], request[1], request[2], nil); code != 200 {
+			t.Fatal(request, code)
+		}
+	}
+	for _, path := range []string{
+		"/v1/users/root", "/v1/users/unknown", "/v1/roles/orders", "/v1/tokens/unknown", "/v1/routers/unknown", "/v1/brokers/unknown",
+		strings.Replace(admin.PathBrokerRule, "{name}", "unknown", 1),
+	} {
+		wantSameRefusal(t, n, "DELETE", path, "")
+	}
+}

@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Confirmation guards a command that destroys something. All such commands behave alike:
@@ -136,14 +137,18 @@ func (env *Env) PreviewLosses(losses ...string) Preview {
 
 // NewRemove completes cmd as a command that calls remove after confirmation. loss and done are formats for its
 // argument.
-func NewRemove(env *Env, cmd *cobra.Command, loss, done string, remove func(context.Context, string) (any, error)) *cobra.Command {
+func NewRemove(env *Env, cmd *cobra.Command, loss, done string,
+	remove func(context.Context, admin.DeleteRequest) (any, error)) *cobra.Command {
 	confirm := NewConfirmation(cmd)
 	cmd.Aliases, cmd.Args = []string{"remove", "delete"}, cobra.ExactArgs(1)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if ok, err := confirm.Proceed(func() (Preview, error) { return env.PreviewLosses(fmt.Sprintf(loss, args[0])), nil }); !ok {
+		if ok, err := confirm.Proceed(func() (Preview, error) {
+			_, err := remove(cmd.Context(), admin.DeleteRequest{Name: args[0], DryRun: true})
+			return env.PreviewLosses(fmt.Sprintf(loss, args[0])), err
+		}); !ok {
 			return err
 		}
-		removed, err := remove(cmd.Context(), args[0])
+		removed, err := remove(cmd.Context(), admin.DeleteRequest{Name: args[0]})
 		if err != nil {
 			return err
 		}

@@ -39,7 +39,9 @@ subscriptions and its other credentials. This does not affect the certificates w
 			return err
 		}
 		ended := loss.Login{Credential: auth.CertificateCredential(serial)}
-		if ok, err := confirm.Proceed(previewRevocation(cmd.Context(), env, "revokes the certificate "+serial, ended)); !ok {
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			return previewRevocation(cmd.Context(), env, "revokes the certificate "+serial, ended)
+		}); !ok {
 			return err
 		}
 		revoked, err := env.Admin.RevokeCertificate(cmd.Context(), admin.RevokedCertificate{Serial: serial, Description: cmp.Or(*description, user)})

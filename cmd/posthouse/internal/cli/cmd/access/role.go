@@ -35,8 +35,8 @@ Four roles are built in:
 	}, newRoleAdd(env), newRoleList(env), newRoleSet(env),
 		command.NewRemove(env, &cobra.Command{Use: "rm NAME", Short: "Remove a role that no user has", Example: "  posthouse role rm orders"},
 			"removes the role %s", "removed role %s\n",
-			func(ctx context.Context, name string) (any, error) {
-				return env.Admin.DeleteRole(ctx, admin.NameRef{Name: name})
+			func(ctx context.Context, req admin.DeleteRequest) (any, error) {
+				return env.Admin.DeleteRole(ctx, req)
 			}))
 }
 

@@ -34,8 +34,8 @@ matches any suffix; of several matching grants, the one with the longest name ap
 			Long:    "Remove a router grant, and disconnect the routers that no other grant admits.",
 			Example: "  posthouse router rm 'shop-*'",
 		}, "removes the grant %s, and disconnects the routers that depend on it", "removed router grant %s\n",
-			func(ctx context.Context, name string) (any, error) {
-				return env.Admin.DeleteRouterGrant(ctx, admin.NameRef{Name: name})
+			func(ctx context.Context, req admin.DeleteRequest) (any, error) {
+				return env.Admin.DeleteRouterGrant(ctx, req)
 			}))
 }
 

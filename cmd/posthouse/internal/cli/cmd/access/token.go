@@ -25,8 +25,8 @@ $POSTHOUSE_TOKEN, and to the API in the header "Authorization: Bearer TOKEN".`,
 	}, newTokenAdd(env), newTokenList(env),
 		command.NewRemove(env, &cobra.Command{Use: "rm ID", Short: "Revoke a token", Example: "  posthouse token rm k7q2mxw4hd3z"},
 			"revokes the token %s", "revoked token %s\n",
-			func(ctx context.Context, id string) (any, error) {
-				return env.Admin.DeleteToken(ctx, admin.TokenRef{ID: id})
+			func(ctx context.Context, req admin.DeleteRequest) (any, error) {
+				return env.Admin.DeleteToken(ctx, admin.DeleteTokenRequest{ID: req.Name, DryRun: req.DryRun})
 			}))
 }
 

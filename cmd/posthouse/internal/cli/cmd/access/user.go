@@ -78,10 +78,15 @@ until you remove them. The last administrator cannot be removed.`,
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		action := fmt.Sprintf("removes the user %s and its tokens", args[0])
-		if ok, err := confirm.Proceed(previewRevocation(cmd.Context(), env, action, loss.Login{User: args[0]})); !ok {
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			if _, err := env.Admin.DeleteUser(cmd.Context(), admin.DeleteRequest{Name: args[0], DryRun: true}); err != nil {
+				return command.Preview{}, err
+			}
+			return previewRevocation(cmd.Context(), env, action, loss.Login{User: args[0]})
+		}); !ok {
 			return err
 		}
-		u, err := env.Admin.DeleteUser(cmd.Context(), admin.NameRef{Name: args[0]})
+		u, err := env.Admin.DeleteUser(cmd.Context(), admin.DeleteRequest{Name: args[0]})
 		if err != nil {
 			return err
 		}

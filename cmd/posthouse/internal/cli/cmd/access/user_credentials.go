@@ -116,12 +116,10 @@ func previewUserUpdate(ctx context.Context, env *command.Env, request admin.Upda
 }
 
 // previewRevocation lists an action, and then the connections that it closes.
-func previewRevocation(ctx context.Context, env *command.Env, action string, ended loss.Login) func() (command.Preview, error) {
-	return func() (command.Preview, error) {
-		closed, err := loss.OfLogins(ctx, env.Admin, ended)
-		if len(closed) == 0 {
-			action += "; no open connection is affected"
-		}
-		return env.PreviewLosses(append([]string{action}, closed...)...), err
+func previewRevocation(ctx context.Context, env *command.Env, action string, ended loss.Login) (command.Preview, error) {
+	closed, err := loss.OfLogins(ctx, env.Admin, ended)
+	if len(closed) == 0 {
+		action += "; no open connection is affected"
 	}
+	return env.PreviewLosses(append([]string{action}, closed...)...), err
 }

@@ -31,7 +31,7 @@ func authAPI(t *testing.T, loginRequired bool) (string, func() string) {
 		"GET /v1/roles": []admin.Role{{Name: "monitor", BuiltIn: true}, role}, "POST /v1/roles": role,
 		"PATCH /v1/roles/orders": role, "DELETE /v1/roles/orders": role,
 		"GET /v1/tokens": []admin.Token{token}, "POST /v1/tokens": created, "DELETE /v1/tokens/t1": token,
-		"PATCH /v1/users/bob?dry-run=true": user,
+		"PATCH /v1/users/bob?dry-run=true": user, "DELETE /v1/users/bob?dry-run=true": user,
 		"GET /v1/connections?user=bob": admin.Connections{
 			Connections: []admin.Connection{{User: "bob", Credential: "password 01"}}, Unreachable: []admin.Unreachable{{Node: "b"}},
 		},
@@ -78,6 +78,8 @@ func TestAuthCommandsSendRequestsAndPrintResults(t *testing.T) {
 		{"role add orders --send a.>", `POST /v1/roles {"name":"orders","send":["a.\u003e"]}`, "> is not a wildcard"},
 		{"role set orders", "", "nothing to change"},
 		{"role ls", "GET /v1/roles", "monitor  built-in"},
+		{"role rm used --dry-run", "DELETE /v1/roles/used", "posthouse: "},
+		{"user rm nobody --dry-run", "DELETE /v1/users/nobody", "posthouse: "},
 		{"role rm orders -y", "DELETE /v1/roles/orders", "removed role orders"},
 		{"token add bob --description CI --valid 90d", `POST /v1/tokens {"user":"bob","description":"CI","valid":"90d"}`, "added token t1"},
 		{"token add bob --valid=", "", "--valid"},

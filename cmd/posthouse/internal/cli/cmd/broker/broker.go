@@ -43,8 +43,8 @@ One member runs each rule, and another takes over if that member fails.`,
 			Short:   "Remove a broker that no rule uses",
 			Example: "  posthouse broker rm rabbit",
 		}, "removes the broker %s and its credentials", "removed broker %s\n",
-			func(ctx context.Context, name string) (any, error) {
-				return env.Admin.DeleteBroker(ctx, admin.NameRef{Name: name})
+			func(ctx context.Context, req admin.DeleteRequest) (any, error) {
+				return env.Admin.DeleteBroker(ctx, req)
 			}))
 }
 

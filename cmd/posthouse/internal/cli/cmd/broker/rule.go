@@ -266,20 +266,19 @@ discards messages that have no subscriber. So stop the publishers first, or decl
 		list, _ := env.Admin.Brokers(cmd.Context()) // only for the warning
 		warning := topicWarning(&policy.Policy, list.Rules, args[0])
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			rule, err := env.Admin.DeleteBrokerRule(cmd.Context(), admin.DeleteRequest{Name: args[0], DryRun: true})
 			losses := []string{"removes the broker rule " + args[0]}
 			if warning != "" {
 				losses = append(losses, warning)
 			}
-			for _, r := range list.Rules {
-				if backlog := backlogLeftBy(&r.BrokerRule); r.Name == args[0] && backlog != "" {
-					losses[0] += "; " + backlog
-				}
+			if backlog := backlogLeftBy(&rule); backlog != "" {
+				losses[0] += "; " + backlog
 			}
-			return env.PreviewLosses(losses...), nil
+			return env.PreviewLosses(losses...), err
 		}); !ok {
 			return err
 		}
-		removed, err := env.Admin.DeleteBrokerRule(cmd.Context(), admin.NameRef{Name: args[0]})
+		removed, err := env.Admin.DeleteBrokerRule(cmd.Context(), admin.DeleteRequest{Name: args[0]})
 		if err != nil {
 			return err
 		}
