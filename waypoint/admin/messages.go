@@ -189,6 +189,7 @@ type RequeueRequest struct {
 	Count        int    `json:"count,omitempty" doc:"Maximum number of messages. Default and upper bound: 100."`
 	Subscription string `json:"subscription,omitempty" doc:"Requeue only the dead letters of this subscription."`
 	To           string `json:"to,omitempty" doc:"Publish the messages to this address instead."`
+	DryRun       bool   `json:"-" query:"dry-run" doc:"Check the request, but not each message, and move nothing."`
 }
 
 // Requeue moves a batch of dead letters back to the subscriptions that they came from.

@@ -256,7 +256,7 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	if denial != nil {
 		return result, admin.Errorf(admin.ErrForbidden, "%v", denial)
 	}
-	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil {
+	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil || req.DryRun {
 		return result, err
 	}
 	// Without To, each message returns to its origin, which is recorded in its payload. So the shard checks the send

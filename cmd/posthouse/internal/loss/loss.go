@@ -108,14 +108,22 @@ func OfRetention(changes []admin.RetentionChange) (losses []string) {
 }
 
 // OfRequeue describes the destinations that have no room for the dead letters that req selects from a queue. Only those with
-// the overflow drop-oldest lose messages, because the others refuse a requeued message. all includes the others too.
+// the overflow drop-oldest lose messages, because the others refuse a requeued message. all includes the others too,
+// and the destinations that do not exist. It fails if the request would.
 func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription,
 	req admin.RequeueRequest) (losses, all []string, err error) {
+	req.DryRun = true
+	if _, err := api.Requeue(ctx, req); err != nil {
+		return nil, nil, err
+	}
 	m, err := countMoves(ctx, api, queue, req)
 	if err != nil {
 		return nil, nil, err
 	}
-	destinations, err := m.destinations(ctx, api, model.CanonicalQueue(req.To))
+	destinations, missing, err := m.destinations(ctx, api, model.CanonicalQueue(req.To))
+	for _, name := range missing {
+		all = append(all, "cannot move the dead letters for "+name+", because no such queue or subscription exists")
+	}
 	for _, to := range destinations {
 		moved := m.total
 		if req.To == "" {
@@ -132,6 +140,8 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 		if overflow == model.OverflowDropOldest {
 			text = "drops messages: " + text
 			losses = append(losses, text)
+		} else {
+			text = "cannot move all dead letters: " + text
 		}
 		all = append(all, text)
 	}
@@ -181,22 +191,36 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 	return m, nil
 }
 
-// destinations returns the subscriptions of the address to, or else the origins that still exist.
-func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) (found []admin.Subscription, err error) {
+// destinations returns the subscriptions of the address to, or else the origins that still exist. missing names the others.
+func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) (found []admin.Subscription, missing []string, err error) {
 	if to != "" {
 		found, err = api.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
-		return slices.DeleteFunc(found, func(s admin.Subscription) bool { return !model.Subscribes(s.Address, to) }), err
+		found = slices.DeleteFunc(found, func(s admin.Subscription) bool { return !model.Subscribes(s.Address, to) })
+		if err != nil || len(found) > 0 {
+			return found, nil, err
+		}
+		policy, err := api.Policy(ctx)
+		if err != nil {
+			return nil, nil, err
+		}
+		policy.Prepare()
+		if policy.For(to).IsQueue() {
+			return nil, nil, nil // its first message creates the queue
+		}
+		return nil, []string{to}, nil
 	}
 	byName := func(a, b admin.SubscriptionRef) int { return cmp.Compare(a.Name, b.Name) }
 	for _, ref := range slices.SortedFunc(maps.Keys(m.byOrigin), byName) {
 		switch s, err := api.Subscription(ctx, ref); {
 		case err == nil:
 			found = append(found, s)
-		case !errors.Is(err, admin.ErrNotFound):
-			return nil, err
+		case errors.Is(err, admin.ErrNotFound):
+			missing = append(missing, ref.Name)
+		default:
+			return nil, nil, err
 		}
 	}
-	return found, nil
+	return found, missing, nil
 }
 
 func sum(a, b admin.Amount) admin.Amount {

@@ -348,3 +348,16 @@ func TestG18PreviewRefusesWhatRemovalRefuses(t *testing.T) {
 		wantSameRefusal(t, n, "DELETE", path, "")
 	}
 }
+
+func TestG18PreviewRefusesWhatRequeueRefuses(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	if code := n.call("POST", admin.PathQueues, `{"address": "failed"}`, nil); code != 200 {
+		t.Fatal(code)
+	}
+	requeue := admin.PathSubscriptions + "/failed/requeue"
+	if code := n.call("POST", requeue+"?dry-run", `{"to": "orders"}`, nil); code != 200 {
+		t.Errorf("a valid dry run got %d", code)
+	}
+	wantSameRefusal(t, n, "POST", requeue, `{"to": "orders.*"}`)
+}

@@ -185,8 +185,8 @@ instead, as new messages for all its subscribers.`,
 		request.At = position
 		request.Through = cmp.Or(position, s.Head)
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
-			losses, _, err := loss.OfRequeue(cmd.Context(), env.Admin, &s, request)
-			return env.PreviewLosses(losses...), err
+			losses, all, err := loss.OfRequeue(cmd.Context(), env.Admin, &s, request)
+			return command.Preview{Losses: losses, Print: env.PreviewLosses(all...).Print}, err
 		}); !ok {
 			return err
 		}
