@@ -201,6 +201,12 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		q.fail(errOverCap(adjusted))
 		return
 	}
+	if asked := rpc.Limits(in.Limits); s.Identity.Volatile && (asked.Overflow == model.OverflowReject || asked.KeepDroppedMS > model.Off) {
+		// restrictVolatile would replace the value.
+		q.fail(rpc.Errorf(amqp.ErrCondNotAllowed,
+			"%q is not durable, so it can have neither overflow reject nor keep-dropped; subscribe durably", s.Name()))
+		return
+	}
 	err = CheckPriority(operator.Or(s.ClientLimits), wanted, s.Identity.Shared || s.Identity.Queue)
 	if err != nil && affectsPriority(rpc.Limits(in.Limits)) {
 		q.fail(err)

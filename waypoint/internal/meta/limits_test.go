@@ -74,6 +74,21 @@ func TestG11ForbiddenOverflowModeIsRefused(t *testing.T) {
 	})
 }
 
+func TestG18SetLimitsRefusesWhatANonDurableSubscriptionCannotHave(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		in := attachRequest("l", "a", c.routers[0])
+		in.Identity = &pb.Identity{Owner: "anna", Name: "workers", Shared: true, Volatile: true}
+		out, err := callMeta[*pb.OpenResponse](c.sim, c.client, in)
+		if err != nil {
+			t.Fatal(err)
+		}
+		set := &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Id: out.Sub, AnyOwner: true}, Limits: model.Limits{KeepDroppedMS: 60_000}.Encode()}
+		if _, err := callMeta[*pb.SubscriptionInfo](c.sim, c.client, set); err == nil || !strings.Contains(err.Error(), "is not durable") {
+			t.Errorf("setting keep-dropped returned %v, want a refusal", err)
+		}
+	})
+}
+
 func TestPolicyDifferencesNameTheKeys(t *testing.T) {
 	one := model.Rule{Pattern: "a", Isolated: model.IsolatedRefuse, Caps: model.Limits{MaxBytes: 1}}
 	other := model.Rule{Pattern: "a", Caps: model.Limits{MaxBytes: 2}, Defaults: model.Limits{MaxAgeMS: 1}}

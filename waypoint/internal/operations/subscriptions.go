@@ -234,7 +234,8 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 			"%q is a queue, which cannot be undeleted: its backlog (%s) would be lost; pass --now (API: now=true) to delete it anyway",
 			s.Name, countMessages(s.Messages))
 	case req.DryRun:
-		if window := a.cfg.UndeleteWindow; window > 0 && !req.Now && s.Owner != model.QueueOwner {
+		restorable := !req.Now && s.Owner != model.QueueOwner && !s.NonDurable
+		if window := a.cfg.UndeleteWindow; window > 0 && restorable {
 			s.DeletedUntil = new(time.Now().Add(window).UTC())
 		}
 		return s, nil

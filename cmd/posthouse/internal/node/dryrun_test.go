@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"net/url"
 	"strconv"
 	"strings"
 	"testing"
@@ -360,4 +361,24 @@ func TestG18PreviewRefusesWhatRequeueRefuses(t *testing.T) {
 		t.Errorf("a valid dry run got %d", code)
 	}
 	wantSameRefusal(t, n, "POST", requeue, `{"to": "orders.*"}`)
+}
+
+func TestG18PreviewPromisesNoUndeleteOfANonDurableSubscription(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	options := &goamqp.ReceiverOptions{Name: "workers", SourceCapabilities: []string{"topic", "shared", "global"}}
+	if _, err := n.dial(ctx, "").NewReceiver(ctx, "orders", options); err != nil {
+		t.Fatal(err)
+	}
+	var all []admin.Subscription
+	if n.call("GET", admin.PathSubscriptions, "", &all); len(all) != 1 || !all[0].NonDurable {
+		t.Fatalf("got %+v, want one non-durable subscription", all)
+	}
+	var preview admin.Subscription
+	code := n.call("DELETE", admin.PathSubscriptions+"/"+url.PathEscape(all[0].Name)+"?dry-run", "", &preview)
+	if code != 200 || preview.DeletedUntil != nil {
+		t.Errorf("the dry run got %d, and promises an undelete until %v", code, preview.DeletedUntil)
+	}
 }
