@@ -22,6 +22,9 @@ func TestCommandsAskAgainIfABacklogHasGrownDuringTheQuestion(t *testing.T) {
 		"policy apply -f file.yaml": func(n uint64) any { return admin.PolicyChange{Retention: []admin.RetentionChange{{Drops: n}}} },
 		"queue rm jobs":             func(n uint64) any { return admin.Subscription{Messages: n} },
 		"subscription rm a --now":   func(n uint64) any { return admin.Subscription{Messages: n} },
+		"subscription seek a --to latest": func(n uint64) any {
+			return admin.SeekResult{Skipped: admin.Amount{Messages: n}}
+		},
 		"subscription set a --max-messages 1": func(n uint64) any {
 			return admin.LimitsPreview{Drops: map[string]admin.Amount{"max-messages": {Messages: n}}}
 		},
@@ -30,7 +33,9 @@ func TestCommandsAskAgainIfABacklogHasGrownDuringTheQuestion(t *testing.T) {
 			var backlog, changes atomic.Uint64
 			backlog.Store(1)
 			api := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
-				if r.Method != http.MethodGet && !r.URL.Query().Has("dry-run") {
+				var body struct{ DryRun bool }
+				json.NewDecoder(r.Body).Decode(&body)
+				if r.Method != http.MethodGet && !r.URL.Query().Has("dry-run") && !body.DryRun {
 					changes.Add(1)
 				}
 				json.NewEncoder(w).Encode(preview(backlog.Load()))

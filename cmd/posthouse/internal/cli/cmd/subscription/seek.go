@@ -42,8 +42,16 @@ that is older than that is refused, and so is one that would put the backlog ove
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			r, err := env.Admin.Seek(cmd.Context(), request)
 			effect := fmt.Sprintf("replays %s and drops %s of %s",
-				human.Plural(r.Replayed.Messages, "message"), human.Count(r.Skipped.Messages), r.Name)
-			return command.Preview{Losses: []string{effect}, Print: func() error { return output.Print(env.Out, r, printSeek) }}, err
+				human.Plural(r.Replayed.Messages, "message"), human.Plural(r.Skipped.Messages, "message"), r.Name)
+			return command.Preview{
+				Losses: []string{effect},
+				Print:  func() error { return output.Print(env.Out, r, printSeek) },
+				Drops:  r.Skipped.Messages,
+				Recount: func() (uint64, error) { // "latest" and a relative time move on while the user decides
+					now, err := env.Admin.Seek(cmd.Context(), request)
+					return now.Skipped.Messages, err
+				},
+			}, err
 		}); !ok {
 			return err
 		}
