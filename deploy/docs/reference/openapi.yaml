@@ -5173,6 +5173,13 @@ paths:
           schema:
             description: Its name.
             type: string
+        - description: Check the request, and remove nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the request, and remove nothing.
+            type: boolean
       responses:
         "200":
           content:
@@ -5378,6 +5385,13 @@ paths:
           schema:
             description: Its name.
             type: string
+        - description: Check the request, and remove nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the request, and remove nothing.
+            type: boolean
       responses:
         "200":
           content:
@@ -7039,6 +7053,13 @@ paths:
           schema:
             description: Its name.
             type: string
+        - description: Check the request, and remove nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the request, and remove nothing.
+            type: boolean
       responses:
         "200":
           content:
@@ -7259,6 +7280,13 @@ paths:
           schema:
             description: Its name.
             type: string
+        - description: Check the request, and remove nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the request, and remove nothing.
+            type: boolean
       responses:
         "200":
           content:
@@ -8844,6 +8872,13 @@ paths:
             format: int64
             minimum: 1
             type: integer
+        - description: Check the request, but not each message, and move nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the request, but not each message, and move nothing.
+            type: boolean
       requestBody:
         content:
           application/json:
@@ -9303,6 +9338,13 @@ paths:
           schema:
             description: The token's ID.
             type: string
+        - description: Check the request, and revoke nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the request, and revoke nothing.
+            type: boolean
       responses:
         "200":
           content:
@@ -9453,6 +9495,13 @@ paths:
           schema:
             description: Its name.
             type: string
+        - description: Check the request, and remove nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the request, and remove nothing.
+            type: boolean
       responses:
         "200":
           content:
