@@ -551,6 +551,12 @@ var mutants = []mutant{
 		assertion: `unsettled deliveries, and memory for`,
 	},
 	{
+		name: "direct-gap-reported-again", guarantee: "G6",
+		edits: []edit{{"router/internal/forward/subscriber/send.go", `s.gap = gap{}`, ``}},
+		pkg:   "./router/internal/forward/subscriber", test: "TestG06SlowSubscriberIsToldOfEachDropOnce",
+		assertion: `annotations of the next message`,
+	},
+	{
 		name: "fan-out-without-an-allowance", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/subscriber/group.go", `offerWithin(g.list(), allowed,`, `offerWithin(g.list(), allowed+time.Hour,`}},
 		pkg:   "./router", test: "TestG15CostlySelectorsPayForThemselves",

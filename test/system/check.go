@@ -62,6 +62,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 	}
 	c.transactedWorkIsDoneOnce()
 	c.directMessagesArriveOnce()
+	c.directGapsAddUp()
 	c.requestsAreAnswered(isComplete)
 	return c.report
 }
@@ -493,6 +494,20 @@ func (c checker) transactedWorkIsDoneOnce() {
 			if c.settlement(d) == accepted && !c.allows(c.repeatException(d.backlog, done, d)) {
 				c.violation(fmt.Sprintf("G5: two transactions have acknowledged a message of %s", d.backlog.name), d.message)
 			}
+		}
+	}
+}
+
+// G6: the link of a non-durable subscriber reports each drop once, and skips none.
+func (c checker) directGapsAddUp() {
+	sums := map[int]uint64{} // by link
+	for _, d := range c.deliveriesAt[nil] {
+		if d.gap == nil {
+			continue
+		}
+		sums[d.link] += d.gap.messages
+		if sums[d.link] != d.gap.total {
+			c.violation("G6: the gaps of a non-durable subscriber do not add up to their total", d.message)
 		}
 	}
 }

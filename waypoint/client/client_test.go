@@ -96,6 +96,20 @@ func TestOnlyARepeatedGapIsReduced(t *testing.T) {
 	}
 }
 
+func TestGapOfADirectSubscriberIsNeverARepeat(t *testing.T) {
+	annotation := amqp.Map{{Key: "messages", Value: uint64(5)}, {Key: "total", Value: uint64(5)}}
+	d := new(Delivery)
+	d.Raw, _ = Decode((&amqp.Message{MessageAnnotations: amqp.Map{{Key: amqp.Symbol(annotationGap), Value: annotation}}}).Append(nil))
+	var f gapFilter
+	if g := f.filter(d); g == nil || g.Messages != 5 || g.UnknownCause != "" {
+		t.Errorf("on the first link: got %+v, want 5 messages", g)
+	}
+	f.linkChanged()
+	if g := f.filter(d); g == nil || g.Messages != 5 || g.UnknownCause != CauseDisconnected {
+		t.Errorf("on the second link: got %+v, want 5 messages and the disconnection", g)
+	}
+}
+
 func TestGapHasTheRangesOfItsMessages(t *testing.T) {
 	report := store.GapReport{Gap: model.Gap{Messages: 8, Ranges: []model.GapRange{
 		{From: 1, Through: 5, Messages: 5, Cause: model.CauseMaxAge},

@@ -19,11 +19,12 @@ type Gap struct {
 	Messages uint64 `json:"messages"`
 	// UpperBound means that fewer may have been lost. For example, a purge also counts the messages that were being processed.
 	UpperBound bool `json:"upperBound,omitempty"`
-	// Total is the subscription's running total, including Messages.
+	// Total is the subscription's running total, including Messages. Without a durable subscription, it restarts at a reconnect.
 	Total uint64 `json:"total"`
 	// Causes divides Messages by cause. Just after a failover, it can also count messages of an earlier gap.
 	Causes map[Cause]uint64 `json:"causes"`
-	// Ranges says which messages were lost, in the order in which they were dropped. Those of CausePartitioned are in none.
+	// Ranges says which messages were lost, in the order in which they were dropped. Those of CausePartitioned are in none,
+	// and neither are direct messages.
 	Ranges []GapRange `json:"ranges,omitempty"`
 
 	// PartitionedUnknown is the number of partitioned nodes at which further messages may have bypassed the subscription.
@@ -69,6 +70,7 @@ const (
 	CauseReplaced      Cause = "replaced"        // it was in a subscription that this one replaced; the count is an upper bound
 	CauseDisconnected  Cause = "disconnected"    // it was published while a consumer without a durable subscription reconnected
 	CauseRemoved       Cause = "removed"         // the durable subscription was removed, or expired, while its consumer reconnected
+	CauseWindow        Cause = "window"          // the buffer of a consumer without a durable subscription was full
 )
 
 // String describes the gap, as in "42 messages lost (2 expired, 40 max-age)".
@@ -166,14 +168,15 @@ func (f *gapFilter) linkChanged() {
 
 // filter returns the gap to report with d, or nil.
 func (f *gapFilter) filter(d *Delivery) *Gap {
-	missedDirectMessages := f.wasUnattached && d.Sequence == 0
-	f.wasUnattached = false
+	isDirect := d.Sequence == 0
 	g := GapOf(d.Raw)
-	if g == nil {
-		if missedDirectMessages {
-			return &Gap{UnknownCause: CauseDisconnected}
-		}
-		return nil
+	if isDirect && f.wasUnattached {
+		g = joinGaps(&Gap{UnknownCause: CauseDisconnected}, g)
+	}
+	f.wasUnattached = false
+	if g == nil || isDirect {
+		// Without a durable subscription, each link counts from zero and repeats nothing.
+		return g
 	}
 	// A total that has gone down belongs to counters that have restarted, for example after a seek.
 	if f.mayRepeat && g.Total >= f.total {

@@ -35,15 +35,9 @@ func (m *Message) ForClient() (head, tail []byte) {
 // failures more than it was published with. first is the head from ForClient or ForWildcard. The new head is not charged. It is nil
 // if nothing changes.
 func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte) {
-	if m.format != wire.FormatAMQP {
-		return nil, nil
-	}
-	if first == nil {
-		first = m.encoded[:m.bodyAt]
-	}
 	var s amqp.Sections
-	if len(first) > 0 && s.Scan(first) != nil {
-		return nil, nil // unreachable: Scan has validated the message
+	if !m.scanSentHead(&s, first) {
+		return nil, nil
 	}
 	header, err := s.Header()
 	if err != nil || (!header.FirstAcquirer && failures == 0) {
@@ -56,6 +50,29 @@ func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte)
 		return nil, nil
 	}
 	return head, m.body()
+}
+
+// WithGap returns the message with a gap annotation. first is the head from ForClient, ForWildcard or Redelivered. The new head is
+// not charged. It is nil if the message cannot be edited.
+func (m *Message) WithGap(first []byte, gap amqp.Map) (head, tail []byte) {
+	var s amqp.Sections
+	if !m.scanSentHead(&s, first) {
+		return nil, nil
+	}
+	edit := amqp.Edit{MessageAnnotations: []amqp.Change{amqp.Set(annotationGap, gap)}}
+	head, err := edit.AppendHead(nil, &s)
+	if err != nil {
+		return nil, nil
+	}
+	return head, m.body()
+}
+
+// scanSentHead scans head into s, or the published head if head is nil. It returns false for a message in another format.
+func (m *Message) scanSentHead(s *amqp.Sections, head []byte) bool {
+	if head == nil {
+		head = m.encoded[:m.bodyAt]
+	}
+	return m.format == wire.FormatAMQP && (len(head) == 0 || s.Scan(head) == nil)
 }
 
 // AddAddress encodes the head for ForWildcard, unless it has done so before, and returns its size. The first call writes to m.

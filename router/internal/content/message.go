@@ -182,7 +182,7 @@ func (m *Message) Size() int {
 func (m *Message) Footprint() int { return len(m.head) + cap(m.buffer.Bytes()) }
 
 // Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods
-// that return or cache a head do that themselves, except SplitForStore and Redelivered.
+// that return or cache a head do that themselves, except SplitForStore, Redelivered and WithGap.
 func (m *Message) Charge(head []byte) {
 	const small = 256
 	if cap(head) > small {

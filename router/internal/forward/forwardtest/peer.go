@@ -32,6 +32,7 @@ type Peer struct {
 type Arrival struct {
 	Name          string // "marker" for a flush marker
 	DeliveryCount uint32
+	Annotations   string     // the message annotations, as fmt prints an amqp.Map; empty if there are none
 	Label         wire.Label // only at a neighbor
 	Link          *endpoint.Receiver
 
@@ -134,6 +135,13 @@ func (a *Arrival) decode(d *endpoint.Delivery) (err error) {
 		return err
 	}
 	a.DeliveryCount = header.DeliveryCount
+	if s.Has(amqp.SectionMessageAnnotations) {
+		m, err := amqp.DecodeMessage(payload)
+		if err != nil {
+			return err
+		}
+		a.Annotations = fmt.Sprint(m.MessageAnnotations)
+	}
 	value, err := s.ApplicationProperty("name")
 	name, _ := value.Text()
 	a.Name = string(name)

@@ -71,9 +71,9 @@ type Group struct {
 
 // membership is a subscriber's place in its group.
 type membership struct {
-	group         *Group
-	joined        uint64
-	droppedBefore uint64 // Group.dropped when it joined
+	group        *Group
+	joined       uint64
+	groupDropped uint64 // Group.dropped when it joined, or last counted those drops
 }
 
 // NewGroup returns an empty group for an address or pattern.
@@ -87,7 +87,7 @@ func (u *User) NewGroup(address string) *Group {
 func (g *Group) Add(s *Subscriber) {
 	g.lastJoined++
 	s.mu.Lock() // no message has reached it yet, so this cannot invert the lock order
-	s.membership = membership{group: g, joined: g.lastJoined, droppedBefore: g.dropped.Load()}
+	s.membership = membership{group: g, joined: g.lastJoined, groupDropped: g.dropped.Load()}
 	s.mu.Unlock()
 	members := append(g.list(), s) // earlier snapshots end before the new element
 	g.members.Store(&members)

@@ -41,7 +41,7 @@ func (s *Subscriber) SendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	behindOthers := s.buffer.Len() > 0 || s.readsLarge || s.group.jobs.Load() > 0
-	if s.closed || behindOthers {
+	if s.closed || behindOthers || s.hasGapLocked() {
 		return false
 	}
 	if _, err := s.Link.Send(&endpoint.Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, b); err != nil {
@@ -82,6 +82,7 @@ func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Bat
 		s.setCookieLocked(&out, d, receipt)
 	}
 	s.setPayload(&out, c)
+	reportsGap := s.hasGapLocked() && s.annotateLocked(&out, d)
 	ref, status := s.writer.Send(d, &out, b)
 	switch status {
 	case delivery.Blocked:
@@ -90,11 +91,14 @@ func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Bat
 		finish(d, delivery.Released, nil, b)
 		return true, false
 	case delivery.TooLarge:
-		s.countDropped(delivery.DropSize, 1)
+		s.countUnsent(d, delivery.DropSize)
 		finish(d, delivery.Rejected, delivery.ErrTooLarge, b)
 		return true, false
 	}
 
+	if reportsGap {
+		s.gap = gap{}
+	}
 	if c.Returns == 0 {
 		s.opts.Calls.Received(d.CallPart) // a redelivery has been counted already
 	}
@@ -125,12 +129,20 @@ func (s *Subscriber) setPayload(out *endpoint.Outgoing, c *buffer.Copy) {
 		return
 	}
 	head, tail := message.Redelivered(out.Prefix, uint32(c.Failures))
-	// A message that the new header would make too large goes out unchanged.
-	if limit := s.Link.MaxMessageSize(); head != nil && (limit == 0 || uint64(len(head)+len(tail)) <= limit) {
-		out.Prefix = head
-		out.Tail = tail
-		out.SharePrefix = false
+	s.replaceHead(out, head, tail)
+}
+
+// replaceHead gives a copy a head of its own. It returns false if head is nil, or would make the message too large for the client.
+func (s *Subscriber) replaceHead(out *endpoint.Outgoing, head, tail []byte) bool {
+	limit := s.Link.MaxMessageSize()
+	isTooLarge := limit != 0 && uint64(len(head)+len(tail)) > limit
+	if head == nil || isTooLarge {
+		return false
 	}
+	out.Prefix = head
+	out.Tail = tail
+	out.SharePrefix = false
+	return true
 }
 
 // maxPrefetch is how many unsettled copies in a row count as taken when they are sent. Later ones count when they are settled.

@@ -8,7 +8,6 @@ package subscriber
 import (
 	"math"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -45,18 +44,19 @@ type Subscriber struct {
 	wildcard bool // the client has subscribed to a pattern, so each copy names its address
 	observer bool // the pattern begins with a wildcard, so the client has no part in pacing
 	activity Activity
-	dropped  atomic.Uint64
 
 	mu           sync.Mutex
-	membership   // written once, by Group.Add
+	membership   // set by Group.Add
 	buffer       buffer.Buffer
 	writer       delivery.Writer
 	slow         slowStreams
-	unsettled    int  // copies sent and without an outcome
-	sinceOutcome int  // unsettled copies sent since the client's last outcome
-	redelivers   bool // see EnableRedelivery
-	readsLarge   bool // the link may still be writing a large message
-	watched      bool // it is in Set.watched
+	gap          gap
+	dropped      uint64 // all copies so far, including those of the gap
+	unsettled    int    // copies sent and without an outcome
+	sinceOutcome int    // unsettled copies sent since the client's last outcome
+	redelivers   bool   // see EnableRedelivery
+	readsLarge   bool   // the link may still be writing a large message
+	watched      bool   // it is in Set.watched
 	closed       bool
 }
 
@@ -193,12 +193,20 @@ func finish(d *delivery.Delivery, kind delivery.Kind, err *amqp.Error, b *endpoi
 }
 
 func (s *Subscriber) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoint.Batch) {
-	s.countDropped(cause, 1)
+	s.countUnsent(d, cause)
 	finish(d, delivery.Released, nil, b)
 }
 
+// countUnsent counts a dropped copy of d. Only an end-to-end message may still be returned to its publisher.
+func (s *Subscriber) countUnsent(d *delivery.Delivery, cause delivery.Cause) {
+	s.countDropped(cause, 1)
+	if d.OnEnqueue {
+		s.gap.certain++
+	}
+}
+
 func (s *Subscriber) countDropped(cause delivery.Cause, copies int) {
-	s.dropped.Add(uint64(copies))
+	s.addToGapLocked(cause, uint64(copies))
 	s.set.Metrics.Dropped(cause, copies)
 }
 
@@ -227,10 +235,6 @@ type Status struct {
 func (s *Subscriber) Status() Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	dropped := s.dropped.Load()
-	if s.group != nil {
-		// Add the messages that the worker has dropped for the whole group since this subscriber joined it.
-		dropped += s.group.dropped.Load() - s.droppedBefore
-	}
-	return Status{Waiting: s.buffer.Len(), Dropped: dropped, StalledSince: s.buffer.StalledSince(), TooManyUnsettled: s.tooManyUnsettledLocked()}
+	s.countGroupDropsLocked()
+	return Status{Waiting: s.buffer.Len(), Dropped: s.dropped, StalledSince: s.buffer.StalledSince(), TooManyUnsettled: s.tooManyUnsettledLocked()}
 }
