@@ -97,7 +97,7 @@ func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, n
 func (a *admission) admit(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
-		case admin.PathHealth, admin.PathReady, admin.PathMetrics:
+		case admin.PathHealth, admin.PathReady, admin.PathMetrics, admin.PathWhoAmI:
 			next.ServeHTTP(w, r) // their cost is bounded, and they must work while the API is busy
 		default:
 			a.serve(w, r, callerOf(r.Context()).actor.User, next.ServeHTTP)

@@ -52,6 +52,17 @@ func (t *Target) OpenAdmin(ctx context.Context, timeout time.Duration) *admin.Cl
 	return client
 }
 
+// HasLevel reports whether a user has a built-in role of at least the given level. A command checks that before a request that
+// the user has not asked for, because the node records each refusal in its audit log.
+func HasLevel(user admin.Identity, wanted auth.Level) bool {
+	suffices := func(role string) bool {
+		level, _ := auth.BuiltInRole(role)
+		return level >= wanted
+	}
+	isUnrestricted := !user.LoginRequired && user.User == auth.Anonymous
+	return isUnrestricted || slices.ContainsFunc(user.Roles, suffices)
+}
+
 // Nodes returns the URLs of the target's nodes, without a login. The caller must not change them.
 func (t *Target) Nodes() []*url.URL { return t.nodes }
 

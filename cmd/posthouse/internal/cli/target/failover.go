@@ -6,12 +6,12 @@ package target
 
 import (
 	"context"
-	"errors"
 	"net/http"
 	"net/url"
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -38,14 +38,13 @@ func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url
 			tick.Sleep(ctx, time.Duration(i)*probeStagger)
 			probe := client
 			probe.URL = node.String()
-			results <- result{i, probe.Ready(ctx)}
+			results <- result{i, checkReady(ctx, &probe)}
 		}()
 	}
 	responding := len(nodes)
 	for range nodes {
 		r := <-results
-		// A user who may not check readiness would learn no more from the other nodes.
-		if r.err == nil || errors.Is(r.err, admin.ErrForbidden) {
+		if r.err == nil {
 			return nodes[r.index]
 		}
 		if isError[*admin.Error](r.err) {
@@ -56,6 +55,18 @@ func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url
 		return nil
 	}
 	return nodes[responding]
+}
+
+// checkReady returns nil if a node is ready. For a user who may not ask that, it is enough that the node accepts the login.
+func checkReady(ctx context.Context, client *admin.Client) error {
+	if client.User == "" && client.Token == "" {
+		return client.Ready(ctx) // an anonymous caller may do everything, or cannot log in
+	}
+	me, err := client.WhoAmI(ctx)
+	if err != nil || !HasLevel(me, auth.Monitor) {
+		return err
+	}
+	return client.Ready(ctx)
 }
 
 // Roam makes client, which is from t.OpenAdmin, choose another node after a request has got no response. Only a command

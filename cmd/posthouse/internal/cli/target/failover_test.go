@@ -4,6 +4,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -20,8 +21,18 @@ func hangUp(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
 
 func TestCommandChoosesAReadyNode(t *testing.T) {
 	t.Setenv("POSTHOUSE_TOKEN", "secret") // the readiness check needs a login too
-	ready := clitest.FakeNode(t, http.StatusOK, clitest.RespondWith(admin.Diagnosis{Text: "from the ready node"}))
-	unready := clitest.FakeNode(t, http.StatusServiceUnavailable, clitest.RespondWith(admin.Diagnosis{Text: "from the unready node"}))
+	monitor := admin.Identity{User: "alice", Roles: []string{"monitor"}, LoginRequired: true}
+	node := func(readiness int, text string) string {
+		return clitest.FakeNode(t, readiness, func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path == admin.PathWhoAmI {
+				clitest.RespondWith(monitor)(w, r)
+				return
+			}
+			clitest.RespondWith(admin.Diagnosis{Text: text})(w, r)
+		})
+	}
+	ready := node(http.StatusOK, "from the ready node")
+	unready := node(http.StatusServiceUnavailable, "from the unready node")
 	for name, test := range map[string]clitest.Invocation{
 		"one is ready":  {Args: []string{deadNode + "," + unready + "," + ready}, Want: []string{"from the ready node"}},
 		"none is ready": {Args: []string{deadNode + "," + unready}, Want: []string{"from the unready node"}},
@@ -30,6 +41,35 @@ func TestCommandChoosesAReadyNode(t *testing.T) {
 		"mixed schemes": {Args: []string{deadNode + ",https://b"}, Code: exit.Usage, Want: []string{"the same scheme"}},
 	} {
 		t.Run(name, func(t *testing.T) { test.Check(t, posthouse, "subscription", "why", "billing", "--api") })
+	}
+}
+
+// A node would refuse these requests, and record "access denied" in its audit log.
+func TestCommandAsksForNothingThatItsUserMayNotSee(t *testing.T) {
+	t.Setenv("POSTHOUSE_TOKEN", "secret")
+	for _, test := range []struct {
+		user      admin.Identity
+		args      []string
+		forbidden []string
+	}{
+		{admin.Identity{User: "app", LoginRequired: true}, []string{"whoami"}, []string{admin.PathReady}},
+		{admin.Identity{User: "app", LoginRequired: false}, []string{"whoami"}, []string{admin.PathReady}},
+		{
+			admin.Identity{User: "dashboard", Roles: []string{"monitor"}, LoginRequired: true},
+			[]string{"support-bundle", filepath.Join(t.TempDir(), "bundle.zip")},
+			[]string{admin.PathSettings, admin.PathLog, admin.PathProfiles},
+		},
+	} {
+		node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if slices.ContainsFunc(test.forbidden, func(path string) bool { return strings.HasPrefix(r.URL.Path, path) }) {
+				t.Errorf("%s has requested %s for %+v", test.args[0], r.URL.Path, test.user)
+			}
+			clitest.RespondWith(test.user)(w, r)
+		}))
+		if code, _, stderr := posthouse.Run(append(test.args, "--api", deadNode+","+node.URL)...); code != 0 {
+			t.Errorf("%s: exit %d: %s", test.args[0], code, stderr)
+		}
+		node.Close()
 	}
 }
 

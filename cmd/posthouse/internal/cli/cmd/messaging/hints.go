@@ -51,18 +51,10 @@ func startHints(ctx context.Context, t *target.Target, timeout time.Duration) *h
 func openAsMonitor(ctx context.Context, t *target.Target, timeout time.Duration) *admin.Client {
 	api := t.OpenAdmin(ctx, timeout)
 	// Check the roles first, so that an application's user leaves no refused requests in the audit log.
-	if me, err := api.WhoAmI(ctx); err != nil || !mayMonitor(me) {
+	if me, err := api.WhoAmI(ctx); err != nil || !target.HasLevel(me, auth.Monitor) {
 		return nil
 	}
 	return api
-}
-
-func mayMonitor(me admin.Identity) bool {
-	monitors := func(role string) bool {
-		level, _ := auth.BuiltInRole(role)
-		return level >= auth.Monitor
-	}
-	return !me.LoginRequired || slices.ContainsFunc(me.Roles, monitors)
 }
 
 // client waits for the login. It returns nil if the admin API is unreachable, slow or forbidden.

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -35,11 +37,15 @@ var sources = map[string]string{
 	"cpu.pprof":      admin.PathProfiles + fmt.Sprintf("profile?seconds=%.0f", cpuProfileTime.Seconds()),
 }
 
+// administratorsFiles are the sources that need the role administrator.
+var administratorsFiles = []string{"settings.json", "log.txt", "goroutines.txt", "heap.pprof", "cpu.pprof"}
+
 // bundle holds what has been collected. Its keys are paths in the archive, or "nodes/NODE" for a node that is missing altogether.
 type bundle struct {
 	env     *command.Env
 	files   map[string][]byte
 	missing map[string]error
+	skipped []string // the sources that the user may not read
 }
 
 // responses holds what one node has answered, by file.
@@ -51,6 +57,10 @@ type responses struct {
 
 // collect asks the nodes of --api, and then the others that those know. It fails only if it gets nothing.
 func (b *bundle) collect(ctx context.Context) error {
+	// If the node does not say who the user is, it is better to ask for too much than to miss a profile.
+	if me, err := b.env.Admin.WhoAmI(ctx); err == nil && !target.HasLevel(me, auth.Administrator) {
+		b.skipped = administratorsFiles
+	}
 	given := map[string]string{}
 	for _, u := range b.env.Target.Nodes() {
 		given[u.Host] = u.String()
@@ -127,7 +137,9 @@ func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*
 		client := *b.env.Admin
 		client.URL = address
 		for file := range sources {
-			wg.Go(func() { r.get(ctx, client, file) })
+			if !slices.Contains(b.skipped, file) {
+				wg.Go(func() { r.get(ctx, client, file) })
+			}
 		}
 	}
 	wg.Wait()
@@ -144,6 +156,9 @@ func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*
 		}
 		for file, err := range r.errors {
 			b.missing[directory(name)+"/"+file] = err
+		}
+		for _, file := range b.skipped {
+			b.missing[directory(name)+"/"+file] = errors.New("it requires the role administrator")
 		}
 	}
 	return answered
