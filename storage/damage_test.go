@@ -474,3 +474,38 @@ func TestCorruptErrorIncludesRemedy(t *testing.T) {
 		t.Fatal(text)
 	}
 }
+
+// Each source is intact, and has entries with the same indexes and sizes as the segment that it replaces.
+func TestG18MisplacedAndStaleSegmentsAreDetected(t *testing.T) {
+	for _, source := range []string{"another group", "another node", "an earlier segment"} {
+		t.Run(source, func(t *testing.T) {
+			fs := storagetest.New()
+			fill := func(dir string, reseed bool) (segments []string) {
+				s := open(t, storagetest.Config(t, fs, dir))
+				for _, group := range []uint32{1, 2} {
+					log := s.Log(group)
+					if reseed {
+						must(t, log.Reseed())
+					}
+					must(t, log.Append([]storage.Entry{{Index: 1, Term: 1, Data: []byte("order")}}))
+				}
+				must(t, s.Close())
+				return fs.Files(t, dir, storagetest.Segment)
+			}
+			earlier := fs.Bytes(t, fill("a", false)[0])
+			own := fill("a", true)
+			content := map[string][]byte{
+				"another group": fs.Bytes(t, own[1]), "an earlier segment": earlier,
+			}
+			fill("b", false)
+			content["another node"] = fs.Bytes(t, fill("b", true)[0])
+			fs.Replace(t, own[0], content[source])
+
+			s := open(t, storagetest.Config(t, fs, "a"))
+			defer s.Close()
+			if s.Log(1).Damage() == nil || s.Log(2).Damage() != nil {
+				t.Errorf("the groups report the damage %v and %v, want it in the first only", s.Log(1).Damage(), s.Log(2).Damage())
+			}
+		})
+	}
+}

@@ -43,7 +43,7 @@ type identityFile struct {
 
 // identityVersion is the format version of the whole data directory. A change would prevent rolling back an upgrade, so
 // new formats get a feature level instead.
-const identityVersion = 3
+const identityVersion = 4
 
 const remedyNewReplica = "move the whole data directory away and start again; " +
 	"the node rejoins as a new replica and copies the data from its peers"

@@ -132,7 +132,7 @@ func (l *Log) readRecord(g *segment, i uint64) (Entry, error) {
 	if err := errors.Join(readAt(f, b, int64(start)), f.Close()); err != nil {
 		return Entry{}, err
 	}
-	e, _, err := parseRecord(b, i)
+	e, _, err := parseRecord(b, l.place(g.number), i)
 	return e, err
 }
 
@@ -310,7 +310,7 @@ func (l *Log) startSegment(first uint64) {
 	l.s.fail("cannot write log", err)
 	tail, err := l.s.fs.OpenReadWrite(l.path(disk.Tail), vfs.WriteCategoryUnspecified)
 	l.s.fail("cannot write log", err)
-	l.writer = &segmentWriter{number: g.number, file: f, tail: tail}
+	l.writer = &segmentWriter{number: g.number, file: f, place: l.place(g.number), tail: tail, tailPlace: l.place(0)}
 	l.s.fail("cannot write log", l.writer.write([]byte(segmentMagic)))
 	l.mu.Lock()
 	removed := l.list.cut(first) // an emptied log can restart below the end of its retired segments

@@ -18,12 +18,12 @@ type tailWatermark struct {
 	index, term uint64
 }
 
-func (t tailWatermark) encode() []byte {
+func (t tailWatermark) encode(at place) []byte {
 	b := make([]byte, 0, 4*8)
 	for _, n := range []uint64{t.segment, t.index, t.term} {
 		b = binary.BigEndian.AppendUint64(b, n)
 	}
-	return seal(b)
+	return at.seal(b)
 }
 
 // raiseToTail returns m, raised to the log's tail watermark unless that is unreadable or its segment has been sealed.
@@ -34,7 +34,7 @@ func (l *Log) raiseToTail(m watermark) watermark {
 		return m
 	}
 	if err == nil {
-		b, err = unseal(b)
+		b, err = l.place(0).unseal(b)
 	}
 	r := reader{b: b}
 	t := tailWatermark{segment: r.uint64(), index: r.uint64(), term: r.uint64()}

@@ -10,6 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/posthouse/posthouse/storage/internal/disk"
+	"golang.org/x/time/rate"
 )
 
 // Open opens a data directory, and initializes it if it is empty. It verifies every Raft log, so it can take a
@@ -81,6 +82,8 @@ func newStore(cfg Config, volume int64) *Store {
 		logs:    make(map[uint32]*Log),
 		states:  make(map[uint32]*State),
 		exports: make(map[*Export]struct{}),
+
+		scrubLimiter: rate.NewLimiter(rate.Limit(cfg.ScrubRate), scrubBurst),
 
 		tableBytes: tableBytes,
 	}

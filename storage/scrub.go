@@ -40,7 +40,7 @@ func (s *Store) scrubLoop() {
 // scrub verifies the checksum of every record of every segment, and of every block of every table. It bypasses the block
 // cache and is limited to ScrubRate. Damage is fatal, as it is for a normal read. It returns the number of bytes read.
 func (s *Store) scrub() (int64, error) {
-	p := &scrubPass{s: s, ctx: s.ctx, limiter: rate.NewLimiter(rate.Limit(s.cfg.ScrubRate), scrubBurst)}
+	p := &scrubPass{s: s, ctx: s.ctx, limiter: s.scrubLimiter}
 	for _, l := range s.openLogs() {
 		if err := l.scrub(p, s.corrupt); err != nil {
 			return p.read, err
@@ -85,7 +85,7 @@ func (l *Log) scrub(p *scrubPass, damaged func(*CorruptError)) error {
 		path := l.segmentPath(g.number)
 		f, err := l.s.fs.FS.Open(path, vfs.SequentialReadsOption) // bypass the guard, as scrubTable does
 		if err == nil {
-			_, _, err = g.verify(pacedFile{File: f, p: p})
+			_, _, err = g.verify(pacedFile{File: f, p: p}, l.place(g.number))
 			err = errors.Join(err, f.Close())
 		}
 		if err != nil && !isDamage(err) && !errors.Is(err, syscall.EIO) {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"golang.org/x/time/rate"
 
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -47,6 +48,8 @@ type Store struct {
 	cancel   context.CancelFunc
 	wg       sync.WaitGroup
 	slow     chan vfs.DiskSlowInfo
+
+	scrubLimiter *rate.Limiter // of the bytes that scrubs and Export.Hash read
 
 	tableBytes int64 // the constant, except in tests
 	closeOnce  sync.Once
