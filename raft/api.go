@@ -68,7 +68,8 @@ type Report struct {
 	FeatureLevel    uint32 // the highest that the member supports
 	MaxFeatureLevel uint32 // see Config.MaxFeatureLevel
 
-	Transfer Transfer
+	Transfer   Transfer
+	Comparison ComparisonStatus
 
 	// For this node's own replica, only Group.Survey sets these.
 	CaughtUp bool   // see Group.CaughtUp
@@ -78,6 +79,9 @@ type Report struct {
 
 // Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none.
 type Transfer = membership.Transfer
+
+// ComparisonStatus is a replica's part in the latest comparison of the group's replicas.
+type ComparisonStatus = membership.ComparisonStatus
 
 // canTakeOver reports whether leadership may be transferred to the member.
 func (r Report) canTakeOver() bool { return !r.Self && r.Voter && r.Live && !r.Damaged }

@@ -20,8 +20,9 @@ import (
 //
 // Only the leader acts, and only after the preferred replica has been live, caught up and below its disk limit for
 // BalanceStable. A stalled or stranded leader (see package stall) hands over without that wait, and such a node is
-// never chosen. The same holds for a leader with a full disk. A drained or leaving node hands over at once too, and is
-// chosen only if no other voter can lead. RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks.
+// never chosen. The same holds for a leader with a full disk. A drained or leaving node, or a replica that differs, hands
+// over at once too, and is chosen only if no other voter can lead.
+// RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks.
 // A leader that is sending a snapshot waits until the follower has caught up, unless it has to hand over.
 
 // rebalanceChecks is the number of checks for which a request to rebalance lasts.
@@ -63,11 +64,15 @@ func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, e
 	return idlest(voters), true
 }
 
-// preferUndrained returns the nodes that should lead the group (see membership.ShouldLead), or all of them if there is
-// no such node.
-func (g *Group) preferUndrained(nodes []string) []string {
-	r := g.node.roster.current()
-	preferred := slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !membership.ShouldLead(r, g.id, node) })
+// shouldLead reports whether a node may lead the group although other voters could.
+func (g *Group) shouldLead(node string) bool {
+	differs := slices.ContainsFunc(g.reportsOrSurvey(), func(r Report) bool { return r.Node == node && r.Comparison.Differs })
+	return membership.ShouldLead(g.node.roster.current(), g.id, node) && !differs
+}
+
+// preferredNodes returns the nodes that should lead the group, or all of them if there is no such node.
+func (g *Group) preferredNodes(nodes []string) []string {
+	preferred := slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !g.shouldLead(node) })
 	if len(preferred) == 0 {
 		return nodes
 	}
@@ -88,7 +93,7 @@ func (g *Group) PreferredLeader() string {
 		}
 	}
 	eligible := map[string]bool{}
-	for _, node := range g.preferUndrained(fit) {
+	for _, node := range g.preferredNodes(fit) {
 		eligible[node] = true
 	}
 	node, _ := preferredLeader(g.node.roster.current(), g.id, g.node.groupIDs(), voters, eligible)
@@ -132,7 +137,7 @@ func (b *balancer) check() {
 		return
 	}
 	eligible := map[string]bool{}
-	for _, node := range g.preferUndrained(slices.Collect(maps.Keys(b.since))) {
+	for _, node := range g.preferredNodes(slices.Collect(maps.Keys(b.since))) {
 		eligible[node] = true // including nodes that are not stable yet, to avoid a detour through a third node
 	}
 	stable := g.cfg.BalanceStable
@@ -150,7 +155,7 @@ func (b *balancer) check() {
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
-	} else if g.lastHandover().Within(stall.HandoverInterval) || !membership.ShouldLead(roster, g.id, self) {
+	} else if g.lastHandover().Within(stall.HandoverInterval) || !g.shouldLead(self) {
 		// Leave a group alone after a handover. And a drained node is eligible only if all candidates are drained, so
 		// there is no point in moving.
 		return

@@ -92,6 +92,9 @@ type Config struct {
 	StallLimit time.Duration // a slower log write or Apply disconnects the replica; default 1 s
 	HangLimit  time.Duration // one without progress for longer is fatal, unless it waits for disk space; default 10 s
 
+	// CompareInterval is how often the replicas' states are compared. With zero, only RosterChange.Compare does it.
+	CompareInterval time.Duration
+
 	NoBalance       bool          // leaders stay where elections put them, even if stalled, except to resume a snapshot
 	BalanceInterval time.Duration // how often the balancer runs; default 1 s
 	BalanceStable   time.Duration // how long a replica must be live and caught up to be made leader; default 10 s

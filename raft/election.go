@@ -13,8 +13,6 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
-
-	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // checkLeaderContact makes a follower start an election if its leader has been silent for the heartbeat timeout.
@@ -83,7 +81,7 @@ func (inst *instance) Place(id string) int {
 	voters := slices.DeleteFunc(g.Members(), func(m Member) bool { return !m.Voter })
 	index := slices.IndexFunc(voters, func(m Member) bool { return m.Replica == id })
 	// A witness or a drained node would only have to hand over again.
-	isUnfit := id == inst.id && (g.isDamaged() || !membership.ShouldLead(g.node.roster.current(), g.id, g.node.Name()))
+	isUnfit := id == inst.id && (g.isDamaged() || !g.shouldLead(g.node.Name()))
 	if index < 0 || isUnfit {
 		return len(voters)
 	}

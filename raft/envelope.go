@@ -33,6 +33,7 @@ const (
 	entryCommand entryKind = 0
 	entryClock   entryKind = 1 // a timeline
 	entryRoster  entryKind = 2 // a rosterEntry
+	entryCompare entryKind = 3 // a comparison
 )
 
 var errEnvelope = errors.New("invalid command envelope")
@@ -57,7 +58,7 @@ func parseEnvelope(b []byte) (envelope, error) {
 	if len(b) != envelopeLen {
 		return envelope{}, fmt.Errorf("%w: %d bytes", errEnvelope, len(b))
 	}
-	if entryKind(b[25]) > entryRoster {
+	if entryKind(b[25]) > entryCompare {
 		return envelope{}, fmt.Errorf("%w: unknown entry kind %d", errEnvelope, b[25])
 	}
 	return envelope{

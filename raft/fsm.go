@@ -60,11 +60,12 @@ var _ hraft.BatchingFSM = (*fsm)(nil)
 // applyResult is the response that Raft passes to the proposer.
 type applyResult struct {
 	value any
+	kind  entryKind
 	void  bool
 	err   error
 }
 
-// load reads the position, timeline and Roster from the state, and then restores the state machine.
+// load reads the position, timeline, Roster and comparison from the state, and then restores the state machine.
 func (f *fsm) load() error {
 	v, err := f.state.Get(positionKey)
 	var pos position
@@ -82,6 +83,9 @@ func (f *fsm) load() error {
 	}
 	if err := f.loadJSON(rosterKey, f.setRoster); err != nil {
 		return fmt.Errorf("read member list: %w", err)
+	}
+	if err := f.loadJSON(comparisonKey, f.group.comparer.set); err != nil {
+		return fmt.Errorf("read comparison: %w", err)
 	}
 	f.group.clock.elapsed.applied(pos)
 	f.mu.Lock()
@@ -149,6 +153,9 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	if err != nil {
 		return applyResult{err: err}
 	}
+	if r.kind == entryCompare {
+		f.group.comparer.applied()
+	}
 	f.sm.Applied(l.Index)
 	f.group.cuts.check()
 	return r
@@ -183,11 +190,16 @@ func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 			f.fatal("cannot apply a member list", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 		}
 		f.batch.Set(rosterKey, l.Data)
+	case entryCompare:
+		if err := f.group.comparer.set(l.Data); err != nil {
+			f.fatal("cannot apply a comparison", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
+		}
+		f.batch.Set(comparisonKey, l.Data)
 	default: // entryCommand; parseEnvelope rejects unknown kinds
 		v = f.sm.Apply(f.batch, Entry{Index: l.Index, Term: l.Term, Time: pos.clock, Timeline: f.group.Timeline(), Data: l.Data})
 	}
 	f.batch.Set(positionKey, pos.append(nil))
-	return applyResult{value: v}, pos
+	return applyResult{value: v, kind: e.kind}, pos
 }
 
 func (f *fsm) setTimeline(data []byte) error {

@@ -49,6 +49,7 @@ type Group struct {
 	space     *spaceGuard
 	dormancy  *dormancy
 	cuts      *cutPoints
+	comparer  *comparer
 	ctx       context.Context
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
@@ -112,6 +113,7 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.dormancy = &dormancy{group: g}
 	g.space = &spaceGuard{group: g}
 	g.cuts = &cutPoints{group: g}
+	g.comparer = &comparer{group: g}
 	return g, nil
 }
 
@@ -148,6 +150,7 @@ func (g *Group) start() {
 		g.wg.Go(func() { tick.Every(g.ctx, g.cfg.BalanceInterval, newBalancer(g).check) })
 	}
 	g.wg.Go(func() { tick.Every(g.ctx, reportInterval, g.clock.check) })
+	g.wg.Go(func() { tick.Every(g.ctx, compareCheckInterval, g.comparer.check) })
 }
 
 // run waits for the cluster to form, and then keeps a Raft instance open until the group closes or fails.

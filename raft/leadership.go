@@ -338,7 +338,7 @@ func (g *Group) handOver(ctx context.Context) {
 		case !inst.trans.Responds(r.Replica):
 			// A failed node counts as live for longer than it takes to replace it as the leader. Trying it costs a timeout.
 			silent = append(silent, r)
-		case !membership.ShouldLead(roster, g.id, r.Node):
+		case !g.shouldLead(r.Node):
 			drained = append(drained, r)
 		default:
 			preferred = append(preferred, r)

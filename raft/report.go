@@ -84,6 +84,7 @@ func (g *Group) report() membership.GroupStatus {
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()
 	r.Elapsed = g.clock.elapsed.report()
+	r.Comparison = g.comparer.status()
 	return r
 }
 
@@ -159,6 +160,7 @@ func (g *Group) reportsOf(members []Member) []Report {
 			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
 			r.FeatureLevel = g.cfg.Store.FeatureLevel()
 			r.MaxFeatureLevel = g.cfg.MaxFeatureLevel
+			r.Comparison = g.comparer.status()
 		} else {
 			g.node.fillReport(g.id, &r)
 		}
@@ -188,6 +190,7 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.Size = gs.Size
 	r.CaughtUp = gs.CaughtUp
 	r.Damaged = gs.Damaged
+	r.Comparison = gs.Comparison
 	r.Problem = gs.Problem
 	r.FeatureLevel = p.Last.Features
 	r.MaxFeatureLevel = p.Last.MaxFeatures

@@ -248,7 +248,8 @@ func (rs *rosterStore) logChange(old, r Roster) {
 		logger.Info("all replicas have moved")
 	}
 	onlyMovesChanged := slices.Equal(old.Nodes, r.Nodes) && !slices.Equal(old.Moving, r.Moving)
-	if !onlyMovesChanged {
+	onlyCompares := slices.Equal(old.Nodes, r.Nodes) && r.Compare == r.Version
+	if !onlyMovesChanged && !onlyCompares {
 		logger.Info("the member list has changed", "version", r.Version, "members", membership.Names(r))
 	}
 }

@@ -82,7 +82,7 @@ func (g *Group) newerSource() (peer peerset.State, found bool) {
 		peer = p
 		newest = gs.SourceTerm
 		isHealthy := !gs.Damaged && p.Last.Level < storage.SpaceFull && !g.lastHandover().Penalizes(p.Name)
-		found = isHealthy && slices.Contains(g.preferUndrained([]string{g.node.Name(), p.Name}), p.Name)
+		found = isHealthy && slices.Contains(g.preferredNodes([]string{g.node.Name(), p.Name}), p.Name)
 	}
 	return peer, found
 }

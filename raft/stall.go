@@ -126,7 +126,7 @@ func (inst *instance) replaceStalledLeader(stalls stall.Reports, voters, candida
 		return false
 	}
 	eligible := map[string]bool{}
-	best = g.preferUndrained(best)
+	best = g.preferredNodes(best)
 	for _, node := range best {
 		// Avoid the node that stalled last time, unless it is the only choice.
 		eligible[node] = len(best) == 1 || !last.Penalizes(node)

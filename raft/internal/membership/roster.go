@@ -36,6 +36,7 @@ type Roster struct {
 
 	Groups     []uint32 `json:",omitempty"` // the groups that must have removed a Leaving node before it is dropped
 	Rebalanced uint64   `json:",omitempty"` // the version of the latest RosterChange.Rebalance
+	Compare    uint64   `json:",omitempty"` // the version of the latest RosterChange.Compare
 
 	// Replicas is the number of members that store each group other than RosterGroup, or 0 for all members.
 	Replicas int `json:",omitempty"`

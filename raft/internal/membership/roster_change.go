@@ -22,6 +22,7 @@ type RosterChange struct {
 
 	Replicas     *int   // if not nil, the new Roster.Replicas
 	Rebalance    bool   // spreads the replicas, and then the leaders without waiting for Config.BalanceStable
+	Compare      bool   // compares the replicas of every group without waiting for Config.CompareInterval
 	FeatureLevel uint32 // if not 0, raises the cluster's level
 	DryRun       bool   // only checks the change, and returns the Roster that would result
 }
@@ -80,6 +81,9 @@ func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
 	}
 	if c.Rebalance {
 		k.next.Rebalanced = k.next.Version
+	}
+	if c.Compare {
+		k.next.Compare = k.next.Version
 	}
 	if reflect.DeepEqual(k.next, r.next()) {
 		return r, nil

@@ -74,6 +74,21 @@ type GroupStatus struct {
 	Opened *DurableState `json:",omitempty"`
 	// Handover is the latest handover by a stalled leader that the replica knows of.
 	Handover stall.Handover `json:",omitzero"`
+	// Comparison is the replica's part in the latest comparison of the group's replicas.
+	Comparison ComparisonStatus `json:",omitzero"`
+}
+
+// ComparisonStatus is a replica's part in a round of comparison. See raft/compare.go.
+type ComparisonStatus struct {
+	Round   int64  // the latest that the replica has applied, or 0
+	Request uint64 `json:",omitempty"` // the Roster.Compare that the round answers
+	Hashing bool   `json:",omitempty"`
+	Read    int64  `json:",omitempty"` // bytes that it has hashed
+	Hash    string `json:",omitempty"` // empty while it is hashing, and if it was interrupted
+
+	Judged   bool  `json:",omitempty"` // the round's verdict covers this replica
+	Finished int64 `json:",omitempty"` // the time of the latest verdict of any round, in Unix milliseconds
+	Differs  bool  `json:",omitempty"` // according to that verdict
 }
 
 // Group returns the status of the replica of a group, or nil if the node has not reported one.
