@@ -15,10 +15,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// quorumAdvice follows every report of a lost quorum.
-const quorumAdvice = "start the missing members with their data directories, or restore the network between the members; " +
-	"if those directories are lost for good, see `posthouse cluster recover --help`"
-
 // DescribeCluster fills in this member's view of the cluster, except for what only the node and its router know. It
 // does not block.
 func (w *Waypoint) DescribeCluster(c *admin.Cluster) { w.DescribeClusterWithRouters(c, nil) }
@@ -37,13 +33,14 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 	describeCluster(c, w.transitions.smooth(time.Now(), roster, groups), groups, refusals)
 	c.Moves = moveViews(w.cfg.Raft.Moves(roster))
 	if roster.Version > 0 {
-		c.Warnings = append(c.Warnings, replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)
+		c.AddConditions(replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)
 	}
 	if problem := cmp.Or(w.JoinProblem(), w.removalProblem()); problem != "" {
-		c.Degraded, c.Problems = true, []string{problem} // it is the cause of all other problems
+		c.Conditions = c.Warnings() // it is the cause of all other problems
+		c.AddConditions(admin.NotAMember.Newf("%s", problem))
 	}
 	if text := w.cfg.Raft.SecondCluster(); text != "" {
-		c.Warnings = append(c.Warnings, text)
+		c.AddConditions(admin.Configuration.Newf("%s", text).WithRemedy("the node's log has the details"))
 	}
 }
 
@@ -76,14 +73,14 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 	for i, g := range groups {
 		view := groupView(g)
 		view.Placement = roster.Placement[g.ID]
+		describeComparison(&view, g.Reports, roster.Compare)
 		if i == 0 || view.FailuresTolerated < c.FailuresTolerated {
 			c.FailuresTolerated = view.FailuresTolerated
 		}
 		c.Groups = append(c.Groups, view)
-		if view.Problem != "" {
-			c.Problems = append(c.Problems, view.Problem)
-		}
 	}
+	c.AddConditions(leaderConditions(c.Groups)...)
+	c.AddConditions(comparisonConditions(c.Groups)...)
 	for _, p := range roster.Nodes {
 		m := admin.Member{Name: p.Name, Zone: p.Zone, Raft: p.Address, Router: p.Router, Drained: p.Drained}
 		for i, g := range groups {
@@ -102,59 +99,83 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 				}
 			}
 		}
-		var problems []string
+		var problems []admin.Condition
 		own := slices.DeleteFunc(slices.Clone(c.Groups), func(g admin.Group) bool { return !dependsOn(roster, g.ID, p.Name) })
 		m.State, problems = memberState(p, m.Live, refusals[p.Name], own)
-		c.Nodes, c.Problems = append(c.Nodes, m), append(c.Problems, problems...)
+		c.Nodes = append(c.Nodes, m)
+		c.AddConditions(problems...)
 		if p.Drained && !p.Leaving {
-			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s is drained; `posthouse cluster resume %[1]s` returns it to service", p.Name))
+			c.AddConditions(admin.NodeDrained.Newf("node %s is drained", p.Name).
+				WithRemedy("`posthouse cluster resume %s` returns it to service", p.Name))
 		}
 	}
-	if slices.ContainsFunc(c.Groups, lacksQuorum) {
-		c.Problems = append(c.Problems, quorumAdvice)
-	}
-	c.Degraded = len(c.Problems) > 0
 	c.Zones = zoneViews(roster, c.Groups)
-	c.Warnings = append(c.Warnings, diskWarnings(roster, groups)...)
-	c.Warnings = append(c.Warnings, zoneWarnings(roster)...)
-	c.Warnings = append(c.Warnings, surplusWarnings(roster, c.Groups)...)
+	c.AddConditions(slices.Concat(diskConditions(roster, groups), zoneWarnings(roster), surplusWarnings(roster, c.Groups))...)
 	addsCapacity := roster.Placement != nil
 	if n := len(c.Nodes); n%2 == 0 && !c.Degraded && !addsCapacity {
-		c.Warnings = append(c.Warnings, fmt.Sprintf("%d members tolerate no more failures than %d; add or remove one", n, n-1))
+		c.AddConditions(admin.Layout.Newf("%d members tolerate no more failures than %d", n, n-1).WithRemedy("add or remove one"))
 	}
 }
 
-// memberState returns a member's state and, unless that is healthy, descriptions of what is wrong. groups holds those that
-// depend on the member. refusal is its line of raft.Node.Refusals, if any.
-func memberState(p raft.Peer, live bool, refusal string, groups []admin.Group) (admin.MemberState, []string) {
-	var damage, joining, behind []string
+// leaderConditions describes the groups without a leader. Those with the same cause share a condition.
+func leaderConditions(groups []admin.Group) (conditions []admin.Condition) {
+	cause := func(g admin.Group) string { return strings.TrimPrefix(g.Problem, g.Name) }
+	byCause := map[string][]uint32{}
 	for _, g := range groups {
-		i := slices.IndexFunc(g.Replicas, func(r admin.Replica) bool { return r.Node == p.Name && r.Live })
-		switch {
-		case i >= 0 && g.Replicas[i].Problem != "":
-			damage = append(damage, fmt.Sprintf("the replica of %s on %s %s", g.Name, p.Name, g.Replicas[i].Problem))
-		case i < 0 || !g.Replicas[i].Voter:
+		byCause[cause(g)] = append(byCause[cause(g)], g.ID)
+	}
+	for _, g := range groups {
+		ids := byCause[cause(g)]
+		if g.Problem == "" || g.ID != ids[0] {
+			continue
+		}
+		message := g.Problem
+		if len(ids) > 1 {
+			message += " (the same applies to " + groupNames(ids[1:]) + ")"
+		}
+		kind := admin.NotReady // an election is under way
+		if lacksQuorum(g) {
+			kind = admin.NoQuorum
+		}
+		conditions = append(conditions, kind.Newf("%s", message))
+	}
+	return conditions
+}
+
+// memberState returns a member's state and, unless that is healthy, what is wrong. groups holds those that depend on the
+// member. refusal is its line of raft.Node.Refusals, if any.
+func memberState(p raft.Peer, live bool, refusal string, groups []admin.Group) (admin.MemberState, []admin.Condition) {
+	var damage []admin.Condition
+	var joining, behind []string
+	differs := false
+	for _, g := range groups {
+		switch r, isLive := g.LiveReplica(p.Name); {
+		case r.Problem != "":
+			damage = append(damage, admin.ReplicaDamaged.Newf("the replica of %s on %s %s", g.Name, p.Name, r.Problem))
+		case r.Differs:
+			differs = true // see comparisonConditions
+		case !isLive || !r.Voter:
 			joining = append(joining, g.Name)
-		case g.Replicas[i].CatchingUp:
+		case r.CatchingUp:
 			behind = append(behind, g.Name)
 		}
 	}
-	problem := func(text string, groups ...string) []string {
-		return []string{"node " + p.Name + " " + text + strings.Join(groups, ", ")}
+	problem := func(kind admin.ConditionKind, text string, groups ...string) []admin.Condition {
+		return []admin.Condition{kind.Newf("node %s %s%s", p.Name, text, strings.Join(groups, ", "))}
 	}
 	switch {
 	case p.Leaving:
-		return admin.MemberLeaving, problem("is being removed")
+		return admin.MemberLeaving, problem(admin.NotReady, "is being removed")
 	case !live && refusal != "":
-		return admin.MemberRefused, []string{refusal}
+		return admin.MemberRefused, []admin.Condition{admin.NodeDown.Newf("%s", refusal)}
 	case !live:
-		return admin.MemberDown, problem("is down or unreachable")
-	case len(damage) > 0:
+		return admin.MemberDown, problem(admin.NodeDown, "is down or unreachable")
+	case len(damage) > 0 || differs:
 		return admin.MemberDamaged, damage
 	case len(joining) > 0:
-		return admin.MemberJoining, problem("is not a voter yet in ", joining...)
+		return admin.MemberJoining, problem(admin.NotReady, "is not a voter yet in ", joining...)
 	case len(behind) > 0:
-		return admin.MemberBehind, problem("has not caught up yet in ", behind...)
+		return admin.MemberBehind, problem(admin.NotReady, "has not caught up yet in ", behind...)
 	case p.Drained:
 		return admin.MemberDrained, nil
 	}
@@ -196,7 +217,7 @@ func groupView(g Group) admin.Group {
 		}
 		if r.Voter {
 			out.Voters = append(out.Voters, r.Node)
-			if r.Live && r.CaughtUp && replica.Problem == "" {
+			if r.Live && r.CaughtUp && replica.Problem == "" && !r.Comparison.Differs {
 				healthy++
 			}
 		}
@@ -268,7 +289,7 @@ func (w *Waypoint) QuorumProblem() string {
 			continue
 		}
 		if view := groupView(describeGroup(g)); lacksQuorum(view) {
-			return view.Problem + "; " + quorumAdvice
+			return admin.NoQuorum.Newf("%s", view.Problem).String()
 		}
 	}
 	return ""
@@ -322,7 +343,7 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	w.DescribeCluster(&before)
 	roster, err := w.cfg.Raft.ChangeRoster(ctx, raft.RosterChange{
 		Add: raftPeers(req.Add), Move: raftPeers(req.Move), Remove: req.Remove, Drain: req.Drain, Resume: req.Resume,
-		Rebalance: req.Rebalance, Replicas: req.Replicas, DryRun: req.DryRun,
+		Rebalance: req.Rebalance, Compare: req.Compare, Replicas: req.Replicas, DryRun: req.DryRun,
 	})
 	if errors.Is(err, raft.ErrRefused) {
 		return admin.MemberChange{}, admin.Errorf(admin.ErrConflict, "%v", err)
@@ -331,7 +352,7 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	}
 	change := admin.MemberChange{
 		Version: roster.Version, ToleratedBefore: before.FailuresTolerated, Replicas: roster.Replicas,
-		Moves: moveViews(w.cfg.Raft.Moves(roster)), Warnings: zoneWarnings(roster),
+		Moves: moveViews(w.cfg.Raft.Moves(roster)), Warnings: admin.Sentences(zoneWarnings(roster)),
 	}
 	// A new member has not been polled yet. It would seem to be down, and to block the shard's later moves too.
 	unpolled := map[uint32]bool{}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"log/slog"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -61,7 +60,7 @@ func TestG12HealthReportsToleratedFailuresAndProblems(t *testing.T) {
 		{"a", "a b c d e", 2, admin.MemberVoter, ""},
 		{"a", "a b c:down", 0, admin.MemberDown, "node c is down"},
 		{"a", "a b c d:down e:down", 0, admin.MemberDown, "node d is down"},
-		{"a", "a b c:refused", 0, admin.MemberRefused, "[belongs to another cluster]"},
+		{"a", "a b c:refused", 0, admin.MemberRefused, "[belongs to another cluster;"},
 		{"a", "a b c:behind", 0, admin.MemberBehind, "has not caught up yet in shard 1"},
 		{"a", "a b c:damaged", 0, admin.MemberDamaged, "shard 1 on c is damaged: checksum mismatch"},
 		{"a", "a b c:emptied", 0, admin.MemberJoining, "is not a voter yet in shard 1"},
@@ -77,11 +76,11 @@ func TestG12HealthReportsToleratedFailuresAndProblems(t *testing.T) {
 		if got := c.Nodes[len(c.Nodes)-1].State; got != tc.lastState {
 			t.Errorf("%s: the last member is %s, want %s", tc.members, got, tc.lastState)
 		}
-		if c.Degraded != (tc.problem != "") || !strings.Contains(fmt.Sprint(c.Problems), tc.problem) {
-			t.Errorf("%s: degraded is %t with %q, want the problem %q", tc.members, c.Degraded, c.Problems, tc.problem)
+		if c.Degraded != (tc.problem != "") || !strings.Contains(fmt.Sprint(c.Problems()), tc.problem) {
+			t.Errorf("%s: degraded is %t with %q, want the problem %q", tc.members, c.Degraded, c.Problems(), tc.problem)
 		}
-		if slices.Contains(c.Problems, quorumAdvice) != strings.Contains(tc.problem, "recover") {
-			t.Errorf("%s: recovery must be suggested exactly if there is no quorum: %q", tc.members, c.Problems)
+		if (c.Health == string(admin.NoQuorum)) != strings.Contains(tc.problem, "recover") {
+			t.Errorf("%s: recovery must be suggested exactly if there is no quorum: %q", tc.members, c.Problems())
 		}
 	}
 }

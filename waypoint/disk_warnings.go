@@ -1,32 +1,31 @@
 package waypoint
 
 import (
-	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// diskWarnings describes the disks that are short of space, and what that does to the shards. They do not make the
-// cluster degraded, because enlarging the volumes may take a rolling restart.
-func diskWarnings(roster raft.Roster, groups []Group) []string {
-	warnings := slices.Concat(
-		pressureWarnings(groups, rpc.LevelFull, "stopped"),
-		pressureWarnings(groups, rpc.LevelLow, "throttled"),
+// diskConditions describes the disks that are short of space, and what that does to the shards.
+func diskConditions(roster raft.Roster, groups []Group) []admin.Condition {
+	conditions := slices.Concat(
+		pressureConditions(groups, rpc.LevelFull, admin.CannotStore, "stopped"),
+		pressureConditions(groups, rpc.LevelLow, admin.DiskLow, "throttled"),
 	)
 	for _, p := range roster.Nodes {
-		if warning := memberDiskWarning(roster, groups, p.Name); warning != "" && !p.Leaving {
-			warnings = append(warnings, warning)
+		if !p.Leaving {
+			conditions = append(conditions, memberDiskWarnings(roster, groups, p.Name)...)
 		}
 	}
-	return warnings
+	return conditions
 }
 
-// pressureWarnings names the shards whose disk pressure is at a level, and the voters that cause it.
-func pressureWarnings(groups []Group, level rpc.Level, effect string) []string {
+// pressureConditions names the shards whose disk pressure is at a level, and the voters that cause it.
+func pressureConditions(groups []Group, level rpc.Level, kind admin.ConditionKind, effect string) []admin.Condition {
 	var shards []uint32
 	var nodes []string
 	for _, g := range groups {
@@ -48,13 +47,13 @@ func pressureWarnings(groups []Group, level rpc.Level, effect string) []string {
 		return nil
 	}
 	slices.Sort(nodes)
-	return []string{fmt.Sprintf("publishes to %s are %s for lack of disk space on %s; enlarge the volumes, or consume or purge backlogs",
+	return []admin.Condition{kind.Newf("publishes to %s are %s for lack of disk space on %s",
 		groupNames(shards), effect, strings.Join(slices.Compact(nodes), ", "))}
 }
 
-// memberDiskWarning describes a member that has no room for what it has yet to copy, or whose disk is full. Otherwise it
-// returns "". A replica that is moving there does not count, because the move reports its own obstacle.
-func memberDiskWarning(roster raft.Roster, groups []Group, node string) string {
+// memberDiskWarnings describes a member that has no room for what it has yet to copy, or whose disk is short of space.
+// A replica that is moving there does not count, because the move reports its own obstacle.
+func memberDiskWarnings(roster raft.Roster, groups []Group, node string) []admin.Condition {
 	var disk raft.Report
 	var incomplete []uint32
 	var missing int64
@@ -74,12 +73,16 @@ func memberDiskWarning(roster raft.Roster, groups []Group, node string) string {
 	switch {
 	case missing > 0 && lacksRoom:
 		const mib = 1 << 20
-		return fmt.Sprintf("node %s has too little disk space to catch up in %s, and needs about %dMiB free; enlarge its volume, or run "+
-			"`posthouse cluster replace %[1]s NEW=HOST`", node, groupNames(incomplete), (needed+mib-1)/mib)
+		c := admin.DiskLow.Newf("node %s has too little disk space to catch up in %s, and needs about %dMiB free",
+			node, groupNames(incomplete), (needed+mib-1)/mib)
+		return []admin.Condition{c.WithRemedy("enlarge its volume, or run `posthouse cluster replace %s NEW=HOST`", node)}
 	case disk.DiskLevel == storage.SpaceFull:
-		return fmt.Sprintf("the disk of node %s is full, so its replicas may fall behind; free some space, or enlarge its volume", node)
+		c := admin.DiskLow.Newf("the disk of node %s is full, so its replicas may fall behind", node)
+		return []admin.Condition{c.WithRemedy("free some space, or enlarge its volume")}
+	case disk.DiskLevel > storage.SpaceOK:
+		return []admin.Condition{admin.DiskLow.Newf("the disk of node %s is running out of space", node)}
 	}
-	return ""
+	return nil
 }
 
 // bytesToCopy estimates how much a replica has to grow to catch up with the others.

@@ -1,6 +1,7 @@
 package waypoint
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -23,7 +24,8 @@ func TestG10StatusWarnsOfShortDisks(t *testing.T) {
 		},
 	}
 	for replicas, want := range map[string]string{ // of shard 1, on a, b and c
-		"ok small low":       "",
+		"ok small ok":        "",
+		"ok ok low":          "the disk of node c is running out of space",
 		"ok ok empty":        "",
 		"ok ok full":         "the disk of node c is full",
 		"ok low low":         "publishes to shard 1 are throttled for lack of disk space on b, c;",
@@ -43,7 +45,8 @@ func TestG10StatusWarnsOfShortDisks(t *testing.T) {
 		}
 		var c admin.Cluster
 		describeCluster(&c, roster, groups, nil)
-		if got := strings.Join(c.Warnings, "\n"); !strings.Contains(got, want) || (got == "") != (want == "") {
+		c.Conditions = slices.DeleteFunc(c.Conditions, func(c admin.Condition) bool { return c.Kind == admin.NotReady })
+		if got := strings.Join(admin.Sentences(c.Conditions), "\n"); !strings.Contains(got, want) || (got == "") != (want == "") {
 			t.Errorf("%s: got the warnings %q, want %q", replicas, got, want)
 		}
 	}

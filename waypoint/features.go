@@ -105,13 +105,13 @@ func describeFeatureLevel(c *admin.Cluster, roster raft.Roster, groups []Group) 
 	c.FeatureLevel = plan.current
 	c.FeatureLevelBlockers = plan.blockers
 	if plan.target > plan.current {
-		c.Warnings = append(c.Warnings, fmt.Sprintf("the feature level is about to rise from %d to %d, which rules out a rollback; "+
-			"to prevent that, restart a member with cluster.max-feature-level %[1]d now", plan.current, plan.target))
+		c.AddConditions(admin.Configuration.Newf("the feature level is about to rise from %d to %d, which rules out a rollback",
+			plan.current, plan.target).WithRemedy("to prevent that, restart a member with cluster.max-feature-level %d now", plan.current))
 	}
 	for _, node := range roster.Nodes {
 		if r, _ := memberReport(roster, node.Name, groups); r.MaxFeatureLevel != 0 && r.MaxFeatureLevel < plan.current {
-			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s has cluster.max-feature-level %d, which cannot lower the "+
-				"cluster's level %d; raise or remove the setting", node.Name, r.MaxFeatureLevel, plan.current))
+			c.AddConditions(admin.Configuration.Newf("node %s has cluster.max-feature-level %d, which cannot lower the cluster's level %d",
+				node.Name, r.MaxFeatureLevel, plan.current).WithRemedy("raise or remove the setting"))
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package waypoint
 
 import (
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -66,31 +65,32 @@ func zoneViews(roster raft.Roster, groups []admin.Group) (views []admin.Zone) {
 
 // zoneWarnings describes why the cluster would not survive the loss of a zone, even with all members healthy and all
 // moves finished. It returns nothing if no member has a zone.
-func zoneWarnings(roster raft.Roster) (warnings []string) {
+func zoneWarnings(roster raft.Roster) (warnings []admin.Condition) {
 	zones := nodesByZone(roster)
 	if unzoned := zones[""]; unzoned != nil {
 		if len(zones) == 1 {
 			return nil
 		}
-		return []string{fmt.Sprintf("the setting zone is missing on %s; set it on all members, and run `posthouse cluster rebalance`",
-			strings.Join(unzoned, ", "))}
+		c := admin.Layout.Newf("the setting zone is missing on %s", strings.Join(unzoned, ", "))
+		return []admin.Condition{c.WithRemedy("set it on all members, and run `posthouse cluster rebalance`")}
 	}
 	names := slices.Sorted(maps.Keys(zones))
 	if len(names) < 3 {
-		return []string{fmt.Sprintf("the members are in fewer than three zones (%s), so the loss of one zone can stop the cluster",
-			strings.Join(names, ", "))}
+		c := admin.Layout.Newf("the members are in fewer than three zones (%s), so the loss of one zone can stop the cluster",
+			strings.Join(names, ", "))
+		return []admin.Condition{c.WithRemedy("move a member to another zone")}
 	}
 	final := roster.Final()
 	for _, zone := range names {
 		if hasHalf(final, MetaGroup, zone) {
-			warnings = append(warnings, fmt.Sprintf("zone %s has at least half of the members, so its loss would stop the cluster; "+
-				"add a member in another zone", zone))
+			c := admin.Layout.Newf("zone %s has at least half of the members, so its loss would stop the cluster", zone)
+			warnings = append(warnings, c.WithRemedy("add a member in another zone"))
 			continue
 		}
 		shards := slices.DeleteFunc(slices.Sorted(maps.Keys(final.Placement)), func(id uint32) bool { return !hasHalf(final, id, zone) })
 		if len(shards) > 0 {
-			warnings = append(warnings, fmt.Sprintf("the loss of zone %s would stop %s; `posthouse cluster rebalance` spreads the "+
-				"replicas over the zones", zone, groupNames(shards)))
+			c := admin.Layout.Newf("the loss of zone %s would stop %s", zone, groupNames(shards))
+			warnings = append(warnings, c.WithRemedy("`posthouse cluster rebalance` spreads the replicas over the zones"))
 		}
 	}
 	return warnings
@@ -98,7 +98,7 @@ func zoneWarnings(roster raft.Roster) (warnings []string) {
 
 // surplusWarnings reports the shards that have more voters than their placement without a move. A new cluster starts
 // with every shard on every member, and then removes the surplus.
-func surplusWarnings(roster raft.Roster, groups []admin.Group) []string {
+func surplusWarnings(roster raft.Roster, groups []admin.Group) []admin.Condition {
 	var shards []uint32
 	for _, g := range groups {
 		isMoving := slices.ContainsFunc(roster.Moving, func(m raft.RosterMove) bool { return m.Group == g.ID })
@@ -109,7 +109,8 @@ func surplusWarnings(roster raft.Roster, groups []admin.Group) []string {
 	if shards == nil {
 		return nil
 	}
-	return []string{"the cluster is still removing surplus replicas of " + groupNames(shards)}
+	c := admin.Layout.Newf("the cluster is still removing surplus replicas of %s", groupNames(shards))
+	return []admin.Condition{c.WithRemedy("it finishes by itself")}
 }
 
 // hasHalf reports whether at least half of the nodes that host a group are in the zone.
@@ -144,11 +145,13 @@ func toleratedAfterMoves(roster raft.Roster, isHealthy func(raft.Peer) bool) int
 }
 
 // replicasWarnings reports a setting cluster.replicas that has no effect. configured holds the settings by node.
-func replicasWarnings(roster raft.Roster, configured map[string]int) []string {
+func replicasWarnings(roster raft.Roster, configured map[string]int) []admin.Condition {
 	for _, p := range roster.Nodes {
 		if n := configured[p.Name]; n != 0 && n != roster.Replicas {
-			return []string{fmt.Sprintf("node %s has cluster.replicas %d, which applies only to a new cluster; run "+
-				"`posthouse cluster rebalance --replicas %[2]d` to apply it, or set it to the cluster's %d", p.Name, n, roster.Replicas)}
+			c := admin.Configuration.Newf("node %s has cluster.replicas %d, which applies only to a new cluster", p.Name, n)
+			return []admin.Condition{
+				c.WithRemedy("run `posthouse cluster rebalance --replicas %d` to apply it, or set it to the cluster's %d", n, roster.Replicas),
+			}
 		}
 	}
 	return nil

@@ -47,7 +47,7 @@ func TestG12PlacedClusterReportsToleratedMembersAndZones(t *testing.T) {
 	roster := placedRoster(sixInThreeZones, "a b c", "d e f")
 	var healthy, degraded admin.Cluster
 	describeCluster(&healthy, roster, placedGroups(roster), nil)
-	if healthy.Degraded || healthy.FailuresTolerated != 1 || healthy.NeededZones() != nil || healthy.Warnings != nil {
+	if healthy.Degraded || healthy.FailuresTolerated != 1 || healthy.NeededZones() != nil || len(healthy.Conditions) > 0 {
 		t.Errorf("want a healthy cluster that tolerates one member or any zone, got %+v", healthy)
 	}
 	describeCluster(&degraded, roster, placedGroups(roster, "f"), nil)
@@ -60,8 +60,8 @@ func TestG12PlacedClusterReportsToleratedMembersAndZones(t *testing.T) {
 func TestNewClusterReportsSurplusReplicas(t *testing.T) {
 	var c admin.Cluster
 	describeCluster(&c, placedRoster("a b c d", "a b c"), placedGroups(placedRoster("a b c d", "a b c d")), nil)
-	if c.Degraded || !strings.Contains(fmt.Sprint(c.Warnings), "surplus replicas of shard 1") {
-		t.Errorf("got the problems %q and the warnings %q, want only a warning", c.Problems, c.Warnings)
+	if c.Degraded || !strings.Contains(fmt.Sprint(c.Warnings()), "surplus replicas of shard 1") {
+		t.Errorf("got the problems %q and the warnings %q, want only a warning", c.Problems(), c.Warnings())
 	}
 }
 
@@ -79,7 +79,7 @@ func TestZoneWarnings(t *testing.T) {
 		{placedRoster("a:x b:y c:z d:x", "a b c"), "zone x has at least half of the members"},
 		{placedRoster(sixInThreeZones, "a b c", "a b d"), "the loss of zone x would stop shard 2"},
 	} {
-		got := strings.Join(zoneWarnings(tc.roster), "\n")
+		got := strings.Join(admin.Sentences(zoneWarnings(tc.roster)), "\n")
 		if !strings.Contains(got, tc.want) || (got == "") != (tc.want == "") {
 			t.Errorf("got %q, want %q", got, tc.want)
 		}

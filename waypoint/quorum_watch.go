@@ -45,8 +45,6 @@ func (q *quorumWatch) sample(problem string) {
 var (
 	descTolerated = prometheus.NewDesc("posthouse_cluster_failures_tolerated",
 		"How many more members can fail before some group loses its quorum, as seen by this member.", nil, nil)
-	descDegraded = prometheus.NewDesc("posthouse_cluster_degraded",
-		"1 if a member is not a live, intact voter of its groups, or a group has no leader.", nil, nil)
 	descMembers = prometheus.NewDesc("posthouse_cluster_members", "Nodes in the member list.", nil, nil)
 	descMember  = prometheus.NewDesc("posthouse_cluster_member_info", "1 for each node in the member list.", []string{"member"}, nil)
 	descVoters  = prometheus.NewDesc("posthouse_cluster_voters",
@@ -66,7 +64,7 @@ type clusterMetrics struct{ w *Waypoint }
 // Describe implements prometheus.Collector.
 func (clusterMetrics) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
-		descTolerated, descDegraded, descMembers, descMember, descVoters,
+		descTolerated, descMembers, descMember, descVoters,
 		descHasLeader, descShards, descMoves, descZoneTolerated,
 	} {
 		ch <- d
@@ -81,7 +79,6 @@ func (m clusterMetrics) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, float64(v), labels...)
 	}
 	gauge(descTolerated, c.FailuresTolerated)
-	gauge(descDegraded, min(len(c.Problems), 1))
 	gauge(descMembers, len(c.Nodes))
 	for _, n := range c.Nodes {
 		gauge(descMember, 1, n.Name)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/storeclient"
 )
@@ -67,6 +68,38 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(causes, s.NotReady...)
 	}
 	return s
+}
+
+// Conditions returns those that concern the shards which this node leads. It may visit all their subscriptions.
+func (w *Waypoint) Conditions() (conditions []admin.Condition) {
+	var dropping []string
+	var outOfMemory []uint32
+	omitted := 0
+	for _, s := range w.shards {
+		if !s.group.Leadership().Leader {
+			continue
+		}
+		dropping = append(dropping, s.leader.Dropping()...)
+		omitted += s.leader.OmittedBacklogs()
+		if s.memory.Level() == rpc.LevelFull {
+			outOfMemory = append(outOfMemory, s.group.ID())
+		}
+	}
+	if len(outOfMemory) > 0 {
+		c := admin.CannotStore.Newf("publishes to %s are stopped for lack of memory on %s", groupNames(outOfMemory), w.cfg.Raft.Name())
+		conditions = append(conditions, c.WithRemedy("check whether the disks are slow, or raise the setting memory"))
+	}
+	if len(dropping) > 0 {
+		subject := fmt.Sprintf("the subscription %.100q has", slices.Min(dropping))
+		if len(dropping) > 1 {
+			subject = fmt.Sprintf("%d subscriptions, such as %.100q, have", len(dropping), slices.Min(dropping))
+		}
+		conditions = append(conditions, admin.Dropping.Newf("%s dropped messages at a limit within the last minute", subject))
+	}
+	if omitted > 0 {
+		conditions = append(conditions, admin.MetricsOmitted.Newf("node %s exports no metrics for %d of its backlogs", w.cfg.Raft.Name(), omitted))
+	}
+	return conditions
 }
 
 // missesLeader reports whether this node is not ready because it has no session with a shard's leader.

@@ -70,6 +70,8 @@ type Config struct {
 	// MaxSubscriptions bounds the subscriptions in the cluster. The value of meta's current leader applies. The default
 	// is 100,000.
 	MaxSubscriptions int
+	// MaxBacklogSeries bounds the non-empty backlogs of each shard that have metrics of their own. The default is 1,000.
+	MaxBacklogSeries int
 	// UndeleteWindow is how long a deleted subscription can be restored with its backlog. The value of meta's current
 	// leader applies. Zero makes deletion permanent.
 	UndeleteWindow time.Duration
@@ -383,6 +385,7 @@ func (w *Waypoint) openShard(id uint32) error {
 		Guard:          w.cfg.Guard,
 		Mover:          deadLetterPublisher{w},
 		Pressure:       s.pressure,
+		MaxSeries:      w.cfg.MaxBacklogSeries,
 		DiskSurvey:     s.disk.survey.Load,
 		DiskShare:      s.disk.share.Load,
 		UploadSpace:    s.disk.uploads.Load,

@@ -34,12 +34,19 @@ groups:
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenofailuretolerated
 
       - alert: PosthouseClusterDegraded
-        expr: max by (job) (posthouse_cluster_degraded) == 1
+        expr: max by (job) (posthouse_cluster_conditions{severity="degraded"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} is down, damaged or behind."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdegraded
+
+      - alert: PosthouseReplicasDiffer
+        expr: max by (job) (posthouse_cluster_conditions{kind="replicas-differ"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The replicas of {{ $labels.job }} have different states."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousereplicasdiffer
 
       # A cluster in a single zone is not meant to survive its loss.
       - alert: PosthouseZoneLossNotTolerated

@@ -103,7 +103,7 @@ tests:
   - name: a short restart, and then a long outage
     interval: 1m
     input_series:
-      - {series: 'posthouse_cluster_degraded{job="posthouse", instance="a"}', values: 1x5 0x30 1x40}
+      - {series: 'posthouse_cluster_conditions{job="posthouse", instance="a", kind="node-down", severity="degraded"}', values: 1x5 0x30 1x40}
     alert_rule_test:
       - {alertname: PosthouseClusterDegraded, eval_time: 36m, exp_alerts: []}
       - alertname: PosthouseClusterDegraded
@@ -113,6 +113,20 @@ tests:
             exp_annotations:
               summary: A member of posthouse is down, damaged or behind.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdegraded
+
+  - name: a comparison finds a replica that differs
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_cluster_conditions{job="posthouse", instance="a", kind="replicas-differ", severity="critical"}', values: 0x5 1x5}
+    alert_rule_test:
+      - {alertname: PosthouseReplicasDiffer, eval_time: 4m, exp_alerts: []}
+      - alertname: PosthouseReplicasDiffer
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: posthouse}
+            exp_annotations:
+              summary: The replicas of posthouse have different states.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousereplicasdiffer
 
   - name: publishers are throttled, and then rejected
     interval: 1m

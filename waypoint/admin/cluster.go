@@ -55,15 +55,15 @@ func (c *Client) Cluster(ctx context.Context) (Cluster, error) {
 	return call[Cluster](ctx, c, http.MethodGet, PathCluster, nil)
 }
 
-// ClusterDetails is like Cluster, and also queries each member for Member.Status. A member that hangs delays it by two
-// seconds.
+// ClusterDetails is like Cluster, and also queries each member for Member.Status and the rest of the conditions. A member
+// that hangs delays it by two seconds.
 func (c *Client) ClusterDetails(ctx context.Context) (Cluster, error) {
 	return call[Cluster](ctx, c, http.MethodGet, PathCluster, ClusterRequest{Details: true})
 }
 
 // ClusterRequest selects what a Cluster contains.
 type ClusterRequest struct {
-	Details bool `json:"-" query:"details" doc:"Also query each member. One that is not ready then makes the cluster degraded."`
+	Details bool `json:"-" query:"details" doc:"Also query each member, for its status and the conditions that only it knows."`
 }
 
 // Cluster is one member's view of the cluster.
@@ -79,11 +79,12 @@ type Cluster struct {
 	Moves    []ReplicaMove `json:"moves,omitempty" doc:"The replicas that have yet to move, those that are moving first."`
 	Zones    []Zone        `json:"zones,omitempty" doc:"The zones of the members, by name."`
 
-	FeatureLevel      uint32   `json:"featureLevel" doc:"The feature level at which the cluster runs."`
-	FailuresTolerated int      `json:"failuresTolerated" doc:"How many more members can fail before some group loses its quorum."`
-	Degraded          bool     `json:"degraded" doc:"A member is not a live, intact voter of its groups, or a group has no leader."`
-	Problems          []string `json:"problems,omitempty" doc:"Why the cluster is degraded."`
-	Warnings          []string `json:"warnings,omitempty" doc:"What needs attention, but does not make the cluster degraded."`
+	FeatureLevel      uint32 `json:"featureLevel" doc:"The feature level at which the cluster runs."`
+	FailuresTolerated int    `json:"failuresTolerated" doc:"How many more members can fail before some group loses its quorum."`
+
+	Health     string      `json:"health" doc:"healthy, degraded, or the kind of the first critical condition."`
+	Degraded   bool        `json:"degraded" doc:"No node should be stopped now. Warnings and cannot-store do not cause that."`
+	Conditions []Condition `json:"conditions" doc:"What an operator should know, the most urgent first. Complete only with details."`
 
 	FeatureLevelBlockers []string `json:"featureLevelBlockers,omitempty" doc:"Why the level stays below one that a member supports."`
 }
@@ -127,7 +128,7 @@ const (
 	MemberLeaving MemberState = "leaving" // it is being removed
 	MemberRefused MemberState = "refused" // it runs, but takes no part, usually because its settings, certificate or data do not fit
 	MemberDown    MemberState = "down"    // its replicas have not reported recently
-	MemberDamaged MemberState = "damaged" // one of its replicas is damaged or has stopped
+	MemberDamaged MemberState = "damaged" // one of its replicas is damaged, has stopped, or differs from the others
 	MemberJoining MemberState = "joining" // one of its replicas is not a voter yet
 	MemberBehind  MemberState = "behind"  // one of its replicas votes, but has not caught up
 	MemberDrained MemberState = "drained" // it votes, but takes no clients and avoids leading
@@ -210,6 +211,11 @@ type Replica struct {
 	Replaced   bool   `json:"replaced,omitempty" doc:"Its node now has another replica, and this one has not been removed yet."`
 	Damaged    bool   `json:"damaged,omitempty" doc:"It has lost data, and does not serve until it is copied from the others."`
 	Problem    string `json:"problem,omitempty" doc:"Describes the damage, or why the replica has stopped."`
+
+	Differs     bool      `json:"differs,omitempty" doc:"The last comparison found that its state is not that of the majority."`
+	Compared    time.Time `json:"compared,omitzero" doc:"When the group's replicas were last compared."`
+	Comparing   bool      `json:"comparing,omitempty" doc:"A comparison with this replica is requested or under way."`
+	HashedBytes int64     `json:"hashedBytes,omitempty" doc:"Bytes of its state that the latest comparison has read so far."`
 
 	CopiedBytes int64 `json:"copiedBytes,omitempty" doc:"Bytes of a snapshot that it has received so far."`
 	TotalBytes  int64 `json:"totalBytes,omitempty" doc:"Estimated size of the snapshot that it is receiving."`

@@ -21,6 +21,7 @@ type ChangeMembersRequest struct {
 	Drain     []string `json:"drain,omitempty" doc:"Members that hand over their groups and disconnect their clients. They still vote."`
 	Resume    []string `json:"resume,omitempty" doc:"Drained members that return to service."`
 	Rebalance bool     `json:"rebalance,omitempty" doc:"Spread the replicas and the leaders now. With resume, only the leaders."`
+	Compare   bool     `json:"compare,omitempty" doc:"Compare the replicas of every group now. The cluster's groups show the result."`
 	Replicas  *int     `json:"replicas,omitempty" doc:"How many members store each shard from now on: 3, 5, or 0 for all of them."`
 	DryRun    bool     `json:"-" query:"dry-run" doc:"Check the change, and change nothing."`
 }

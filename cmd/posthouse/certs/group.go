@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// expiryWarning is the remaining validity below which a Group logs a warning.
-const expiryWarning = 14 * 24 * time.Hour
+// ExpiryWarning is the remaining validity below which a certificate causes a warning.
+const ExpiryWarning = 14 * 24 * time.Hour
 
 // Group reloads the Sets of one node, and logs each change once, even if several Sets name the same file. It is safe
 // for concurrent use.
@@ -115,7 +115,7 @@ func (g *Group) logCertificate(file string, leaf *x509.Certificate, now time.Tim
 	case left < 0:
 		log(slog.LevelError, "certificate has expired, so new connections fail; replace the file, see `posthouse cert renew --help`",
 			"expired", expires)
-	case left < expiryWarning:
+	case left < ExpiryWarning:
 		log(slog.LevelWarn, "certificate expires soon; replace the file, which is reloaded without a restart",
 			"left", left.Round(time.Minute))
 	}

@@ -870,6 +870,9 @@ components:
           type:
             - array
             - "null"
+        compare:
+          description: Compare the replicas of every group now. The cluster's groups show the result.
+          type: boolean
         drain:
           description: Members that hand over their groups and disconnect their clients. They still vote.
           items:
@@ -931,8 +934,15 @@ components:
       type: object
     Cluster:
       properties:
+        conditions:
+          description: What an operator should know, the most urgent first. Complete only with details.
+          items:
+            $ref: "#/components/schemas/Condition"
+          type:
+            - array
+            - "null"
         degraded:
-          description: A member is not a live, intact voter of its groups, or a group has no leader.
+          description: No node should be stopped now. Warnings and cannot-store do not cause that.
           type: boolean
         failuresTolerated:
           description: How many more members can fail before some group loses its quorum.
@@ -957,6 +967,9 @@ components:
           type:
             - array
             - "null"
+        health:
+          description: healthy, degraded, or the kind of the first critical condition.
+          type: string
         id:
           description: Cluster ID.
           type: string
@@ -977,13 +990,6 @@ components:
           type:
             - array
             - "null"
-        problems:
-          description: Why the cluster is degraded.
-          items:
-            type: string
-          type:
-            - array
-            - "null"
         removed:
           description: Names of former members.
           items:
@@ -1000,13 +1006,6 @@ components:
           format: int64
           minimum: 0
           type: integer
-        warnings:
-          description: What needs attention, but does not make the cluster degraded.
-          items:
-            type: string
-          type:
-            - array
-            - "null"
         zones:
           description: The zones of the members, by name.
           items:
@@ -1023,7 +1022,33 @@ components:
         - replicas
         - featureLevel
         - failuresTolerated
+        - health
         - degraded
+        - conditions
+      type: object
+    Condition:
+      properties:
+        kind:
+          description: What it is about, such as no-quorum. The guide to monitoring lists the kinds.
+          type: string
+        message:
+          description: What is wrong.
+          type: string
+        remedy:
+          description: What to do.
+          type: string
+        severity:
+          description: How serious it is.
+          enum:
+            - critical
+            - degraded
+            - warning
+          type: string
+      required:
+        - kind
+        - severity
+        - message
+        - remedy
       type: object
     Connection:
       properties:
@@ -3633,6 +3658,13 @@ components:
         catchingUp:
           description: It has not caught up or become a voter yet, so its node is not ready.
           type: boolean
+        compared:
+          description: When the group's replicas were last compared.
+          format: date-time
+          type: string
+        comparing:
+          description: A comparison with this replica is requested or under way.
+          type: boolean
         copiedBytes:
           description: Bytes of a snapshot that it has received so far.
           format: int64
@@ -3640,6 +3672,13 @@ components:
         damaged:
           description: It has lost data, and does not serve until it is copied from the others.
           type: boolean
+        differs:
+          description: The last comparison found that its state is not that of the majority.
+          type: boolean
+        hashedBytes:
+          description: Bytes of its state that the latest comparison has read so far.
+          format: int64
+          type: integer
         lag:
           description: Number of log entries that it is behind the leader.
           format: int64
@@ -4777,7 +4816,7 @@ info:
     `state` `voter`, and no removed one is listed.
 
         curl -s localhost:8672/v1/cluster/members -d '{"add": [{"name": "d", "raft": "10.0.0.4:7100", "router": "10.0.0.4:7101"}]}'
-        curl -s localhost:8672/v1/cluster | jq '{version, degraded, failuresTolerated, problems}'
+        curl -s 'localhost:8672/v1/cluster?details=true' | jq '{health, failuresTolerated, conditions}'
 
     ## Protection from web pages
 
@@ -5502,12 +5541,12 @@ paths:
       description: A member returns its own view. Other nodes return the view of meta's leader.
       operationId: get-cluster
       parameters:
-        - description: Also query each member. One that is not ready then makes the cluster degraded.
+        - description: Also query each member, for its status and the conditions that only it knows.
           explode: false
           in: query
           name: details
           schema:
-            description: Also query each member. One that is not ready then makes the cluster degraded.
+            description: Also query each member, for its status and the conditions that only it knows.
             type: boolean
       responses:
         "200":

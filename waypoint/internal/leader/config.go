@@ -71,6 +71,9 @@ type Config struct {
 	// Memory, if set, accounts for the publishes that are queued at this leader.
 	Memory *Memory
 
+	// MaxSeries is metrics.Config.MaxSeries.
+	MaxSeries int
+
 	// Mover publishes dead letters.
 	Mover move.Mover
 

@@ -57,7 +57,7 @@ func TestIdleCursorIsLeftAloneUntilAMessageStallsIt(t *testing.T) {
 func TestScrapeCountsTheSubscriptionsThatItSkips(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
-		const idle = 3 * metrics.MaxSubscriptionSeries
+		const idle = 3 * metrics.IdleSeries
 		for range idle {
 			ts.subscribe("idle", model.Limits{})
 		}
@@ -65,7 +65,7 @@ func TestScrapeCountsTheSubscriptionsThatItSkips(t *testing.T) {
 		ts.subscribe("news", model.Limits{})
 		wantMetric(t, registry, "stalled_subscriptions", rpc.StallNoMatch, float64(idle+1))
 		wantMetric(t, registry, "stalled_subscriptions", rpc.StallPaused, 1)
-		wantMetric(t, registry, "omitted_subscriptions", "", float64(idle+1-metrics.MaxSubscriptionSeries))
+		wantMetric(t, registry, "omitted_subscriptions", "", 0)
 
 		ts.connect("r1", 1).publish("news", "1")
 		wantMetric(t, registry, "subscription_backlog_messages", "news", 1)

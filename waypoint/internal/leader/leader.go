@@ -35,7 +35,7 @@ func New(cfg Config) (*Leader, error) {
 	cfg.DispatchBudget.AddReplica(cfg.Machine)
 	l.metrics = metrics.New(metrics.Config{
 		Shard: cfg.Shard, Machine: cfg.Machine, Raft: cfg.Raft, Rates: &l.rates, Registerer: cfg.Registerer, Log: l.log,
-		DedupBound: newDedupGauge(&cfg),
+		DedupBound: newDedupGauge(&cfg), MaxSeries: cfg.MaxSeries,
 	})
 	l.reader = message.NewReader(cfg.Machine, message.ReaderGoroutines, cfg.TestHook)
 	l.searcher = message.NewReader(cfg.Machine, 1, cfg.TestHook)
@@ -57,6 +57,12 @@ func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 
 // Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
 func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
+
+// Dropping returns metrics.Metrics.Dropping.
+func (l *Leader) Dropping() []string { return l.metrics.Dropping() }
+
+// OmittedBacklogs returns metrics.Metrics.OmittedBacklogs.
+func (l *Leader) OmittedBacklogs() int { return l.metrics.OmittedBacklogs() }
 
 // Busy returns the age of the oldest unfinished work: an iteration of the loop, a command in flight or a read. Waiting
 // for messages, credit or memory does not count. Busy never blocks.

@@ -113,30 +113,30 @@ func TestAckSecondsMeasuresOnlyAcceptedDeliveries(t *testing.T) {
 	})
 }
 
-// The subscription that reaches max-age first gets a series, even among many whose messages only seem older until they
-// are read.
-func TestSubscriptionThatReachesMaxAgeFirstHasASeries(t *testing.T) {
+// Alerts and autoscalers need every backlog that is not empty. Beyond the bound, the fullest have series.
+func TestG18EveryBacklogHasASeriesUpToTheBound(t *testing.T) {
 	registry := prometheus.NewRegistry()
-	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
-		limits := model.Limits{MaxMessages: 1000, MaxAgeMS: 3_600_000}
-		for range 10 * metrics.TopSubscriptions {
-			ts.subscribe("late", limits)
+	configure := func(c *Config) { c.Registerer, c.MaxSeries = registry, 150 }
+	withShard(t, configure, func(t *testing.T, ts *testShard) {
+		for range metrics.IdleSeries {
+			ts.subscribe("idle", model.Limits{})
 		}
-		first := ts.subscribe("early", limits)
+		for range 150 {
+			ts.subscribe("busy", model.Limits{MaxMessages: 1000, MaxAgeMS: 3_600_000})
+		}
+		ts.subscribe("small", model.Limits{MaxMessages: 2})
 		p := ts.connect("r1", 1)
+		p.publish("busy", "1")
 		time.Sleep(10 * time.Minute)
-		p.publish("early", "1")
-		time.Sleep(30 * time.Minute)
-		p.publish("late", "1")
-		time.Sleep(10 * time.Minute)
-		left := metric(t, registry, "subscription_time_to_limit_seconds", fmt.Sprint("s", first))
-		if o := ts.stats(first).Forecast; left < 1199 || left > 1201 || o.Limit != "max-age" || o.RemainingMs/1000 != uint64(left) {
-			t.Errorf("got %v s to the limit and forecast %+v, want 1200 s", left, o)
-		}
-		const others = float64(metrics.MaxSubscriptionSeries - 1)
-		if sum := metric(t, registry, "subscription_time_to_limit_seconds", ""); sum < 1199+others*2999 || sum > 1201+others*3001 {
-			t.Errorf("unexpected sum of %v s over all series", sum)
-		}
+		wantMetric(t, registry, "subscription_backlog_messages", "busy", 150)
+		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "busy", 150*600)
+		wantMetric(t, registry, "omitted_subscriptions", "", 0)
+
+		p.publish("small", "1")
+		time.Sleep(time.Second)
+		wantMetric(t, registry, "subscription_backlog_messages", "small", 1)
+		wantMetric(t, registry, "subscription_backlog_messages", "busy", 149)
+		wantMetric(t, registry, "omitted_subscriptions", "", 1)
 	})
 }
 
@@ -144,18 +144,18 @@ func TestSubscriptionThatReachesMaxAgeFirstHasASeries(t *testing.T) {
 func TestIdleSubscriptionsHaveSeries(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
-		for range metrics.MaxSubscriptionSeries {
+		for range metrics.IdleSeries {
 			ts.subscribe("idle", model.Limits{MaxMessages: 1})
 		}
-		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(metrics.MaxSubscriptionSeries))
+		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(metrics.IdleSeries))
 		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "idle", 0)
 		wantMetric(t, registry, "omitted_subscriptions", "", 0)
 		wantMetric(t, registry, "dropped_total", "max-age", 0)
 		wantMetric(t, registry, "dead_letters_total", "rejected", 0)
 
 		ts.subscribe("idle", model.Limits{MaxMessages: 1})
-		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(metrics.MaxSubscriptionSeries))
-		wantMetric(t, registry, "omitted_subscriptions", "", 1)
+		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(metrics.IdleSeries))
+		wantMetric(t, registry, "omitted_subscriptions", "", 0)
 	})
 }
 
@@ -164,7 +164,7 @@ func TestIdleSubscriptionsHaveSeries(t *testing.T) {
 func TestOldAndLosingSubscriptionsHaveSeries(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
-		for range metrics.MaxSubscriptionSeries {
+		for range metrics.IdleSeries {
 			ts.subscribe("busy", model.Limits{MaxMessages: 5})
 		}
 		ts.subscribe("old", model.Limits{MaxMessages: 1000})

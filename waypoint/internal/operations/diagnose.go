@@ -59,8 +59,8 @@ func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 	for _, g := range cluster.Groups {
 		switch {
 		case g.ID != group || g.Leader != "":
-		case cluster.Version == 0 && len(cluster.Problems) > 0: // the node has not formed or joined a cluster
-			return cluster.Problems[0]
+		case cluster.Version == 0 && cluster.Degraded: // the node has not formed or joined a cluster
+			return cluster.Conditions[0].Message
 		default:
 			return g.Problem
 		}

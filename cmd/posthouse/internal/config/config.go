@@ -125,7 +125,10 @@ type Admin struct {
 }
 
 // Metrics configures the optional listener that serves metrics and health checks without a login.
-type Metrics struct{ Listen string }
+type Metrics struct {
+	Listen      string
+	MaxBacklogs int // of each shard, that have series of their own
+}
 
 // Cluster describes the nodes that replicate messages. If Nodes is empty, this node is a single-node cluster.
 type Cluster struct {

@@ -34,6 +34,8 @@ func (t *table) nodeSettings(c *Config) {
 	t.value("metrics.listen", "", "address for metrics and health checks", optionalAddress(hostPort, &c.Metrics.Listen)).
 		detail("For example 0.0.0.0:9672. It serves only /metrics, /healthz and /readyz, without TLS or a login.",
 			"The admin listener also serves them, to users with the role monitor.")
+	t.value("metrics.max-backlogs", "1000", "backlogs per shard with their own metrics", positive(&c.Metrics.MaxBacklogs)).
+		detail("Each non-empty backlog has about 12 series. Beyond this bound the fullest are chosen, and the cluster's status warns.")
 	t.value("admin.hosts", "", "extra DNS names of the admin API, or *", hostNames(&c.Admin.Hosts)).
 		detail("IP addresses, localhost, the machine's name and the hosts in cluster.nodes are always accepted.",
 			"Without TLS, requests for other names are refused, to keep web pages from reaching the API.")
@@ -213,6 +215,7 @@ func (t *table) resourceSettings(c *Config) {
 	t.value("disk.reserve", "64MiB", "ballast file, released when the disk is full", size(&d.Reserve)).
 		detail("It keeps acknowledgments and deletions working. Unless set, it is at most 1/16 of the volume.")
 	t.value("disk.scrub", "24h", "interval between scans for corruption", duration(&d.Scrub)).
-		detail("A scan also runs after each start. A node that finds corruption logs its location and exits. 0s turns scans off.")
+		detail("A scan also runs after each start. A node that finds corruption logs its location and exits.",
+			"The replicas are compared as often. 0s turns both off.")
 	t.value("disk.scrub-rate", "64MiB", "bytes per second read by a scan", size(&d.ScrubRate))
 }

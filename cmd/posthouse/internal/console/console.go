@@ -22,12 +22,10 @@ import (
 	"html/template"
 	"net/http"
 	"net/url"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
@@ -205,33 +203,18 @@ func parseNumber(name, text string) (uint64, error) {
 	return n, nil
 }
 
-// Leaderless reports whether a Raft group has no leader.
-func (r *request) Leaderless() bool {
-	for _, g := range r.Cluster.Groups {
-		if g.Leader == "" {
-			return true
-		}
+// Health returns the cluster's health in words.
+func (r *request) Health() badge {
+	text := capitalize(strings.ReplaceAll(r.Cluster.Health, "-", " "))
+	switch {
+	case r.ClusterError != nil:
+		return badge{"Unknown", "warn"}
+	case r.Cluster.Health == admin.Healthy:
+		return badge{text, "good"}
+	case r.Cluster.Health == admin.Degraded:
+		return badge{text, "warn"}
 	}
-	return false
-}
-
-// Problems returns the cluster's problems. It leaves out the shards that have the same problem as meta.
-func (r *request) Problems() []string {
-	problems := slices.Clone(r.Cluster.Problems)
-	if len(r.Cluster.Groups) == 0 || r.Cluster.Groups[0].Problem == "" {
-		return problems
-	}
-	meta := r.Cluster.Groups[0]
-	cause, same := strings.TrimPrefix(meta.Problem, meta.Name), 0
-	for _, g := range r.Cluster.Groups[1:] {
-		if i := slices.Index(problems, g.Name+cause); i >= 0 {
-			problems, same = slices.Delete(problems, i, i+1), same+1
-		}
-	}
-	if i := slices.Index(problems, meta.Problem); i >= 0 && same > 0 {
-		problems[i] += ". The same applies to " + human.Plural(same, "shard")
-	}
-	return problems
+	return badge{text, "bad"}
 }
 
 // errNoQuorum replaces the calls that would wait for meta's leader in vain.

@@ -23,8 +23,6 @@ type overview struct {
 
 	Placement []placementRow
 	Moves     []moveRow
-
-	BrokerProblems []string // one for each broker rule that does not move messages
 }
 
 // searchWait bounds how long the first scan of very many subscriptions delays the rest of the overview.
@@ -36,9 +34,7 @@ func loadOverview(r *request) (any, error) {
 	}
 	o := &overview{SearchError: r.checkQuorum()}
 	concurrently(
-		func() { r.Cluster, r.ClusterError = r.api.ClusterDetails(r.ctx) },
 		func() { o.Rates, o.RatesError = r.api.Rates(r.ctx) },
-		func() { o.BrokerProblems = brokerProblems(r) },
 		func() {
 			if o.SearchError == nil {
 				ctx, cancel := context.WithTimeout(r.ctx, searchWait)
@@ -47,7 +43,6 @@ func loadOverview(r *request) (any, error) {
 			}
 		},
 	)
-	discountSilent(&r.Cluster)
 	o.Placement = placementRows(r.Cluster)
 	o.Moves = moveRows(r.Cluster)
 	for _, n := range o.Rates.Nodes {
@@ -62,16 +57,6 @@ func loadOverview(r *request) (any, error) {
 	o.Published = rateChart("Messages published per second", nodes, func(n *admin.NodeRates) []float32 { return n.In })
 	o.Delivered = rateChart("Messages delivered per second", nodes, func(n *admin.NodeRates) []float32 { return n.Out })
 	return o, nil
-}
-
-func brokerProblems(r *request) (problems []string) {
-	list, _ := r.api.Brokers(r.ctx) // a node that is not a member has no list
-	for i := range list.Rules {
-		if problem := list.Rules[i].Problem(); problem != "" {
-			problems = append(problems, problem)
-		}
-	}
-	return problems
 }
 
 // latest returns the newest of a node's rates, or 0.

@@ -69,18 +69,3 @@ func moveRows(c admin.Cluster) (rows []moveRow) {
 	}
 	return rows
 }
-
-// discountSilent lowers the failures tolerated by the voters whose members have not responded. The replicas of a member
-// that has just stopped still seem live.
-func discountSilent(c *admin.Cluster) {
-	for i, g := range c.Groups {
-		spare := (len(g.Voters) - 1) / 2
-		for _, name := range g.Voters {
-			if m, _ := c.Member(name); m.Status == nil {
-				spare--
-			}
-		}
-		c.Groups[i].FailuresTolerated = min(g.FailuresTolerated, max(spare, 0))
-		c.FailuresTolerated = min(c.FailuresTolerated, max(spare, 0))
-	}
-}

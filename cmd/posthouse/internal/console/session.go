@@ -175,7 +175,7 @@ func (r *request) run(serve func(*request)) {
 		r.Error = r.readForm(limit)
 	}
 	if r.Monitor() {
-		r.Cluster, r.ClusterError = r.api.Cluster(r.ctx)
+		r.Cluster, r.ClusterError = r.api.ClusterDetails(r.ctx)
 	}
 	if r.Error != nil {
 		r.show()

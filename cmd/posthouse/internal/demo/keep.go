@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os/exec"
-	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
@@ -50,8 +49,8 @@ func (c *cluster) waitHealthy(ctx context.Context) error {
 	defer cancel()
 	for {
 		s, err := c.status(ctx)
-		if err == nil && len(s.Problems) > 0 {
-			err = fmt.Errorf("the cluster is not healthy: %s", strings.Join(s.Problems, "; "))
+		if err == nil && s.Degraded {
+			err = fmt.Errorf("the cluster is not healthy: %s", s.Conditions[0].Message)
 		}
 		if err == nil || !tick.Sleep(ctx, 100*time.Millisecond) {
 			return err

@@ -51,6 +51,8 @@ type Config struct {
 	Stopping *atomic.Bool
 	Mismatch func() string // returns admin.Node.ConfigMismatch
 	Logger   *slog.Logger
+
+	Certificates func() []admin.Condition // those that have expired, or soon will
 }
 
 // Service serves the operations. Its methods match those of admin.Client, which documents them, and return only errors
@@ -76,7 +78,7 @@ type Service struct {
 // Names of the queries between nodes.
 const (
 	opCluster       = "cluster"
-	opNode          = "node"
+	opMemberReport  = "member-report"
 	opChangeMembers = "change-members"
 	opConnections   = "connections"
 	opConnection    = "connection"
@@ -119,7 +121,7 @@ func newService(cfg Config) *Service {
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.handlers = map[string]handler{
 		opCluster:       handlerOf(s.localCluster),
-		opNode:          handlerOf(func(context.Context, none) (admin.Node, error) { return s.Node(), nil }),
+		opMemberReport:  handlerOf(s.localReport),
 		opChangeMembers: handlerOf(s.changeMembersLocally),
 		opConnections:   handlerOf(s.localConnections),
 		opConnection:    handlerOf(s.localConnection),

@@ -14,8 +14,8 @@ func TestAMemberWithMuchLessMemoryGetsAWarning(t *testing.T) {
 		{Name: "similar", Status: &admin.Node{MemoryLimit: 4000 << 20}},
 		{Name: "down"},
 	}}
-	addFindings(&c)
-	if len(c.Warnings) != 1 || !strings.HasPrefix(c.Warnings[0], "node small has a memory of 1GiB") {
-		t.Errorf("got the warnings %q, want one about node small", c.Warnings)
+	warnings := admin.Sentences(memoryWarnings(c.Nodes))
+	if len(warnings) != 1 || !strings.HasPrefix(warnings[0], "node small has a memory of 1GiB") {
+		t.Errorf("got the warnings %q, want one about node small", warnings)
 	}
 }

@@ -103,12 +103,17 @@ func (s *Service) CachedPolicy() (policy *model.Policy, staleSince *time.Time, e
 
 // Cluster returns this node's view of the cluster or, on a node without replicas, the view of meta's leader.
 func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
+	return s.ClusterView(ctx, admin.ClusterRequest{})
+}
+
+// ClusterView serves both Cluster and ClusterDetails.
+func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (admin.Cluster, error) {
 	if s.cfg.Node.Waypoint {
-		return s.localCluster(ctx, none{})
+		return s.localCluster(ctx, clusterQuery(req))
 	}
 	// Operators ask right after a node has died, so an election must not fail the request.
 	for start := time.Now(); ; {
-		c, err := s.leadersCluster(ctx)
+		c, err := s.leadersCluster(ctx, clusterQuery(req))
 		mayBeElection := time.Since(start) <= electionWait && !s.cfg.Waypoint.Status().Partitioned
 		if !errors.Is(err, admin.ErrUnavailable) || !mayBeElection {
 			return c, err
@@ -119,20 +124,30 @@ func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
 	}
 }
 
-func (s *Service) leadersCluster(ctx context.Context) (admin.Cluster, error) {
+// clusterQuery carries an admin.ClusterRequest, whose own JSON lacks Details.
+type clusterQuery struct{ Details bool }
+
+func (s *Service) leadersCluster(ctx context.Context, q clusterQuery) (admin.Cluster, error) {
 	leader, ok := s.cfg.Waypoint.MetaLeader()
 	if !ok {
 		return admin.Cluster{}, admin.Errorf(admin.ErrUnavailable, "this node has no route to the cluster's leader")
 	}
-	return call[admin.Cluster](ctx, s, leader, opCluster, none{})
+	c, err := call[admin.Cluster](ctx, s, leader, opCluster, q)
+	if err == nil && q.Details {
+		c.AddConditions(s.cfg.Certificates()...) // the members do not query this node
+	}
+	return c, err
 }
 
-func (s *Service) localCluster(context.Context, none) (admin.Cluster, error) {
+func (s *Service) localCluster(ctx context.Context, q clusterQuery) (admin.Cluster, error) {
 	c := admin.Cluster{ID: s.cfg.Node.Cluster.ID, Node: s.name}
 	connected := s.router.Connected()
 	s.cfg.Waypoint.DescribeClusterWithRouters(&c, connected)
 	for i, m := range c.Nodes {
 		c.Nodes[i].Connected = connected[m.Name] || m.Name == s.name
+	}
+	if q.Details {
+		s.addDetails(ctx, &c)
 	}
 	return c, nil
 }

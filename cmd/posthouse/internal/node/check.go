@@ -25,7 +25,11 @@ func Check(cfg *config.Config) ([]string, error) {
 	if err := checkInitialPolicy(cfg); err != nil {
 		return nil, err
 	}
-	return n.summary(), nil
+	summary := n.summary()
+	for _, c := range n.certConditions() {
+		summary = append(summary, c.Line())
+	}
+	return summary, nil
 }
 
 func checkInitialPolicy(cfg *config.Config) error {

@@ -154,7 +154,8 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 		Dir: n.cfg.Data, Guard: n.guard, FirstAdmin: n.cfg.Auth.AdminUser, FirstAdminPassword: adminPassword,
 		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg), ServiceAccountDir: n.cfg.Auth.ServiceAccountDir,
 		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, UndeleteWindow: n.cfg.Subscriptions.Undelete,
-		Events: n.events.enqueue, Memory: budgetsOf(n.cfg), Logger: n.log, Registerer: registry, Fatal: fatal, Clock: n.host.Uptime,
+		MaxBacklogSeries: n.cfg.Metrics.MaxBacklogs,
+		Events:           n.events.enqueue, Memory: budgetsOf(n.cfg), Logger: n.log, Registerer: registry, Fatal: fatal, Clock: n.host.Uptime,
 	})
 	if err != nil {
 		return WithRemedy(err)
@@ -178,12 +179,15 @@ func (n *Node) openAdmin() {
 		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clientListener.Addr().String(),
 		Admin:  n.adminListener.Addr().String(),
 		Router: n.router, Waypoint: n.waypoint, Store: n.waypoint.Store(), Stopping: &n.stopping, Logger: n.log,
-		Mismatch: n.members.mismatch, Disk: n.store,
+		Mismatch: n.members.mismatch, Disk: n.store, Certificates: n.certConditions,
 	}
 	if n.raft != nil {
 		cfg.Formed = n.raft.Formed()
 	}
 	n.inspect = inspect.New(cfg)
+	if n.cfg.Waypoint {
+		n.metrics.MustRegister(n.inspect.ConditionMetric())
+	}
 	if !n.cfg.Edge() {
 		n.router.SetQueueAdmin(waypoint.NewQueueAdmin(n.waypoint, n.inspect))
 	}
@@ -225,7 +229,7 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal,
 		MaxFeatureLevel: uint32(min(cfg.Cluster.MaxFeatureLevel, math.MaxInt32)), Authenticated: n.nodeCerts != nil,
 		VerifyName: n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Shards: uint32(cfg.Cluster.Shards), Zone: cfg.Zone,
-		HeartbeatTimeout: cfg.ElectionTimeout})
+		HeartbeatTimeout: cfg.ElectionTimeout, CompareInterval: cfg.Disk.Scrub})
 	if err != nil {
 		return fmt.Errorf("start Raft: %w", WithRemedy(err))
 	}

@@ -9,6 +9,7 @@ import (
 	"maps"
 	"net"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -17,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // certPollInterval is how often certificate files are checked for changes.
@@ -102,6 +104,27 @@ func (n *Node) certSets() map[string]*certs.Set {
 	sets := map[string]*certs.Set{"amqp": n.clientCerts, "admin": n.adminCerts, "cluster": n.nodeCerts}
 	maps.DeleteFunc(sets, func(_ string, set *certs.Set) bool { return set == nil })
 	return sets
+}
+
+// certConditions describes the certificates in use that have expired, or soon will.
+func (n *Node) certConditions() (conditions []admin.Condition) {
+	byExpiry := map[int64][]string{} // one file often serves all sections
+	for section, set := range n.certSets() {
+		byExpiry[set.Expires().Unix()] = append(byExpiry[set.Expires().Unix()], section+".tls")
+	}
+	for _, unix := range slices.Sorted(maps.Keys(byExpiry)) {
+		expiry := time.Unix(unix, 0).UTC()
+		slices.Sort(byExpiry[unix])
+		subject := fmt.Sprintf("the certificate of node %s (%s)", n.cfg.Node, strings.Join(byExpiry[unix], ", "))
+		switch left := time.Until(expiry); {
+		case left < 0:
+			conditions = append(conditions, admin.CertificateExpired.Newf("%s expired at %s, so new connections fail",
+				subject, expiry.Format(time.RFC3339)))
+		case left < certs.ExpiryWarning:
+			conditions = append(conditions, admin.CertificateExpiring.Newf("%s expires at %s", subject, expiry.Format(time.RFC3339)))
+		}
+	}
+	return conditions
 }
 
 // ReloadCertificates reads all certificate, key and CA files again and logs the result. Established connections are

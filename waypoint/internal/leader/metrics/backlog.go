@@ -1,6 +1,7 @@
 package metrics
 
 import (
+	"cmp"
 	"strconv"
 	"strings"
 
@@ -39,7 +40,7 @@ var subscriptionMetrics = [...]struct {
 	{"backlog_bytes", "Size of the backlog.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) }},
 	{"oldest_message_age_seconds", "Age of the oldest message in the backlog; 0 if the backlog is empty.", prometheus.GaugeValue,
-		func(b *backlog) (float64, bool) { return b.oldestAge.Seconds(), b.exact }},
+		func(b *backlog) (float64, bool) { return b.oldestAge.Seconds(), b.hasAge }},
 	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on, and of kept drops.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return always(b.pinned) }},
 	{"kept_bytes", "Size of the dropped messages that can be redelivered; absent if there are none.", prometheus.GaugeValue,
@@ -80,14 +81,14 @@ func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *back
 	}
 	b := &backlogCollector{
 		machine: cfg.Machine, clock: cfg.Raft, metrics: m,
-		selector: seriesSelector{machine: cfg.Machine, clock: cfg.Raft, rates: cfg.Rates},
+		selector: seriesSelector{machine: cfg.Machine, clock: cfg.Raft, rates: cfg.Rates, maxSeries: cmp.Or(cfg.MaxSeries, defaultMaxSeries)},
 		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
 		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
 		retained: desc("retained_bytes", "Total size of the messages that policies retain for replay."),
 		kept:     desc("kept_bytes", "Total size of the dropped messages that can be redelivered."),
 		stalled: desc("stalled_subscriptions",
 			"Subscriptions that get no messages, by reason. A subscription may have several reasons.", "reason"),
-		omitted:             desc("omitted_subscriptions", "Subscriptions that have no series of their own, because the shard has too many."),
+		omitted:             desc("omitted_subscriptions", "Non-empty backlogs that have no series of their own; see metrics.max-backlogs."),
 		subscriptionStalled: subscriptionDesc("stalled", "1 while this reason applies.", "reason"),
 		subscriptionDropped: subscriptionDesc("dropped_messages_total", "Messages dropped, by cause; absent while 0.", "cause"),
 		slowConsumer: subscriptionDesc("slow_consumer_seconds",
@@ -112,7 +113,6 @@ func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector. It reads the applied state.
 func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	var all []backlog
-	var caughtUp []uint64 // not in all
 	var sum, retained shard.Totals
 	var kept uint64
 	stalled := map[string]int{} // subscriptions by reason
@@ -121,11 +121,10 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			kept += u.DiskBytes
 		}
 		onlyCount := func(sub uint64, hasAcked bool) bool {
-			// No ranking would choose it, but the first subscriptions fill the remaining series.
-			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < MaxSubscriptionSeries {
+			// It gets series only if it is among the first.
+			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < IdleSeries {
 				return false
 			}
-			caughtUp = append(caughtUp, sub)
 			if hasAcked {
 				stalled[rpc.StallEmpty]++
 			} else {
@@ -157,8 +156,8 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	for _, reason := range rpc.StallReasons {
 		ch <- prometheus.MustNewConstMetric(b.stalled, prometheus.GaugeValue, float64(stalled[reason]), reason)
 	}
-	chosen := b.selector.choose(all, caughtUp)
-	ch <- prometheus.MustNewConstMetric(b.omitted, prometheus.GaugeValue, float64(len(all)+len(caughtUp)-len(chosen)))
+	chosen, omitted := b.selector.choose(all)
+	ch <- prometheus.MustNewConstMetric(b.omitted, prometheus.GaugeValue, float64(omitted))
 	for _, x := range chosen {
 		b.collectSubscription(ch, x)
 	}

@@ -25,6 +25,8 @@ import (
 type Metrics struct {
 	leading    atomic.Bool
 	stalls     atomic.Pointer[map[uint64][]*pb.Stall]
+	dropping   atomic.Pointer[[]string] // see Dropping
+	backlogs   *backlogCollector
 	linked     sync.Map // the keys are subscription IDs; see SetLinked
 	registered []prometheus.Collector
 	registerer prometheus.Registerer
@@ -63,6 +65,7 @@ type Config struct {
 	Machine    *shard.Machine
 	Raft       timing.Clock
 	Rates      *inspect.Rates
+	MaxSeries  int                   // bounds the non-empty backlogs that have series of their own; default: 1,000
 	DedupBound prometheus.Collector  // see boundgauge.New
 	Registerer prometheus.Registerer // if nil, the metrics are counted but not exported
 	Log        *slog.Logger
@@ -159,7 +162,7 @@ func New(cfg Config) *Metrics {
 	whileLeading("transactions_finishing", "Transactions that this shard has committed and other shards have yet to confirm.",
 		func() int { _, n := machine.Transactions.Usage(); return n })
 	register(m, cfg.DedupBound)
-	register(m, newBacklogCollector(cfg, m, labels))
+	m.backlogs = register(m, newBacklogCollector(cfg, m, labels))
 	return m
 }
 
@@ -188,6 +191,7 @@ func (m *Metrics) SetLeading(leading bool) {
 	m.linked.Clear()
 	m.leading.Store(leading)
 	m.stalls.Store(nil)
+	m.dropping.Store(nil)
 	for _, g := range []prometheus.Gauge{m.Pressure, m.Full, m.sessions, m.attached, m.queuedBytes, m.inFlight, m.cacheBytes} {
 		g.Set(0)
 	}
@@ -213,6 +217,28 @@ func (m *Metrics) Update(u Usage) {
 
 // SetStalls takes ownership of the stalls, by subscription, that a scrape cannot derive from the state machine.
 func (m *Metrics) SetStalls(stalls map[uint64][]*pb.Stall) { m.stalls.Store(&stalls) }
+
+// SetDropping takes ownership of the result of Dropping.
+func (m *Metrics) SetDropping(names []string) { m.dropping.Store(&names) }
+
+// Dropping returns the names of the subscriptions whose limits have dropped messages recently. They must not be modified.
+func (m *Metrics) Dropping() []string {
+	if names := m.dropping.Load(); names != nil {
+		return *names
+	}
+	return nil
+}
+
+// OmittedBacklogs returns how many non-empty backlogs a scrape would leave out now. It visits all subscriptions.
+func (m *Metrics) OmittedBacklogs() int {
+	waiting := 0
+	for cur := range m.backlogs.machine.CursorsExcept(func(uint64, bool) bool { return true }) {
+		if cur.Backlog.Messages > 0 && !cur.IsHistory() && !cur.Status.Removed {
+			waiting++
+		}
+	}
+	return max(waiting-m.backlogs.selector.maxSeries, 0)
+}
 
 // Published counts a publish by the result of its operation.
 func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {

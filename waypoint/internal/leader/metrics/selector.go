@@ -13,46 +13,32 @@ import (
 )
 
 const (
-	// TopSubscriptions is the number of subscriptions that each ranking contributes.
-	TopSubscriptions = 20
-	// MaxSubscriptionSeries is the most subscriptions of a shard that have their own series.
-	MaxSubscriptionSeries = len(rankings) * TopSubscriptions
-	// maxOldestReads is the most oldest messages that a scrape reads from storage before it ranks.
-	maxOldestReads = 1000
+	// IdleSeries is how many of a shard's subscriptions have series whatever their state. They are those created first.
+	IdleSeries = 100
+	// defaultMaxSeries is the default of Config.MaxSeries.
+	defaultMaxSeries = 1000
+	// recentLoss is how long an empty backlog keeps its series after a loss. It outlasts the window of the alert.
+	recentLoss = time.Hour
 )
 
-// rankings score how urgently a subscription needs series. A subscription with a score of 0 is not ranked.
-var rankings = [...]func(*backlog) float64{
-	fullness,
-	imminence,
-	func(b *backlog) float64 { return float64(b.pinned) },
-	func(b *backlog) float64 { return b.oldestAge.Seconds() },
-	func(b *backlog) float64 { return float64(b.lastLoss) },
-}
-
-// seriesSelector chooses the subscriptions that have their own series: the top of each ranking, and then the others in
-// the order of their creation, up to MaxSubscriptionSeries. It is safe for concurrent use.
+// seriesSelector chooses the subscriptions that have their own series: every non-empty backlog up to a bound, the fullest
+// first; those that have lost messages recently, up to the same bound; and IdleSeries. It is safe for concurrent use.
 //
-// The time of a subscription's oldest message is only on disk, but it never decreases except by a seek. So the selector
-// keeps a lower bound between scrapes, and spends its reads on the lowest bounds. It does not read again while the
-// cursor's floor stays the same.
+// The time of a subscription's oldest message is only on disk. It is not read again while the cursor's floor stays the same.
 type seriesSelector struct {
-	machine *shard.Machine
-	clock   timing.Clock
-	rates   *inspect.Rates
+	machine   *shard.Machine
+	clock     timing.Clock
+	rates     *inspect.Rates
+	maxSeries int
 
-	mu        sync.Mutex
-	previous  map[uint64]observation // by subscription, as of the last scrape
-	caughtUp  []uint64               // the other subscriptions at that time, sorted
-	scrapedAt int64                  // elapsed time
+	mu       sync.Mutex
+	previous map[uint64]observation // by subscription, as of the last scrape
 }
 
 // observation is what a scrape has learned about a subscription.
 type observation struct {
 	seeks, floor uint64 // of the cursor
-	oldest       int64  // elapsed time at which the oldest message was stored; a lower bound unless exact is set
-	exact        bool
-	empty        bool   // the backlog is empty, so oldest is the time of the scrape
+	oldest       int64  // elapsed time at which the oldest message was stored; 0 if there is none, or it was not read
 	lost         uint64 // messages dropped by limits
 	lastLoss     int64  // Unix milliseconds of the scrape that saw lost grow, or else of the first loss; 0 if none
 }
@@ -62,132 +48,90 @@ type backlog struct {
 	shard.Cursor
 	observation
 	pinned      uint64
-	oldestAge   time.Duration // an upper bound unless exact is set
+	oldestAge   time.Duration // valid if hasAge is set
+	hasAge      bool
 	approaching bool          // the backlog is approaching a limit
 	timeToLimit time.Duration // valid if approaching is set
 }
 
-// choose returns the subscriptions that get series, with all their fields set. all is sorted by subscription ID, and
-// needs only Cursor and pinned. caughtUp has the sorted IDs of the others.
-func (s *seriesSelector) choose(all []backlog, caughtUp []uint64) []*backlog {
+// choose returns the subscriptions that get series, with all their fields set, and the number of non-empty backlogs that
+// get none. all is sorted by subscription ID, and needs only Cursor and pinned.
+func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var unread []*backlog
+	var waiting, losing []*backlog
+	lossCutoff := timing.WallNow(s.clock) - recentLoss.Milliseconds()
 	for i := range all {
-		s.observe(&all[i])
-		if !all[i].exact {
-			unread = append(unread, &all[i])
+		b := &all[i]
+		s.observe(b)
+		if b.Backlog.Messages > 0 {
+			waiting = append(waiting, b)
+		}
+		if b.lastLoss > lossCutoff {
+			losing = append(losing, b)
 		}
 	}
-	slices.SortFunc(unread, func(a, b *backlog) int { return cmp.Compare(a.oldest, b.oldest) })
-	for _, b := range unread[:min(maxOldestReads, len(unread))] {
-		s.readOldest(b)
+	slices.SortStableFunc(waiting, func(a, b *backlog) int {
+		return cmp.Or(cmp.Compare(fullness(b), fullness(a)), cmp.Compare(b.Backlog.Messages, a.Backlog.Messages))
+	})
+	slices.SortStableFunc(losing, func(a, b *backlog) int { return cmp.Compare(b.lastLoss, a.lastLoss) })
+
+	isChosen := map[uint64]bool{}
+	for _, b := range slices.Concat(waiting[:min(s.maxSeries, len(waiting))], losing[:min(s.maxSeries, len(losing))]) {
+		isChosen[b.Sub] = true
 	}
-	chosen := rankTop(all)
-	// A bound is enough for ranking, but only an exact age is exported.
-	for _, b := range chosen {
-		if !b.exact {
-			s.readOldest(b)
-		}
-	}
-	s.caughtUp = caughtUp
-	s.scrapedAt = s.clock.Now()
 	s.previous = make(map[uint64]observation, len(all))
 	for i := range all {
-		s.previous[all[i].Sub] = all[i].observation
+		b := &all[i]
+		if i < IdleSeries || isChosen[b.Sub] {
+			s.readAge(b)
+			chosen = append(chosen, b)
+		} else if b.Backlog.Messages > 0 {
+			omitted++
+		}
+		s.previous[b.Sub] = b.observation
 	}
-	return chosen
+	return chosen, omitted
 }
 
-// observe sets b's fields from its cursor and the previous scrape, without reading storage.
+// observe sets b's observation from its cursor and the previous scrape, without reading storage.
 func (s *seriesSelector) observe(b *backlog) {
-	b.observation = observation{
-		seeks: b.Seeks, floor: b.Floor.Seq, oldest: s.machine.Expiries.OldestTimeBound(b.Sub),
-		lost: inspect.LostToLimits(&b.Cursor).Messages,
-	}
+	b.observation = observation{seeks: b.Seeks, floor: b.Floor.Seq, lost: inspect.LostToLimits(&b.Cursor).Messages}
 	if b.LostSince != 0 {
 		b.lastLoss = s.clock.Timeline().Wall(b.LostSince)
 	}
 	before, ok := s.previous[b.Sub]
-	if _, wasCaughtUp := slices.BinarySearch(s.caughtUp, b.Sub); wasCaughtUp {
-		before, ok = observation{oldest: s.scrapedAt, empty: true}, true
+	if !ok || before.seeks != b.seeks {
+		return // a seek may have moved the cursor to older messages, and has reset the counters
 	}
-	// A seek may have moved the cursor to older messages, which voids the previous observation.
-	if ok && before.seeks == b.seeks {
-		// While the floor stays, so does the oldest message. Otherwise the previous time is still a lower bound.
-		b.exact = before.exact && !before.empty && before.floor == b.floor
-		if b.exact || before.oldest > b.oldest {
-			b.oldest = before.oldest
-		}
-		b.lastLoss = max(b.lastLoss, before.lastLoss)
-		if b.lost > before.lost {
-			b.lastLoss = timing.WallNow(s.clock)
-		}
+	if before.floor == b.floor && b.Backlog.Messages > 0 {
+		b.oldest = before.oldest
 	}
-	if b.Backlog.Messages == 0 {
-		b.oldest = s.clock.Now()
-		b.exact = true
-		b.empty = true
+	b.lastLoss = max(b.lastLoss, before.lastLoss)
+	if b.lost > before.lost {
+		b.lastLoss = timing.WallNow(s.clock)
 	}
-	s.forecast(b)
 }
 
-// readOldest makes b's age exact. After a failed read, the age remains a bound and is not exported.
-func (s *seriesSelector) readOldest(b *backlog) {
-	old, err := message.ReadOldest(s.machine, b.Sub)
-	if err != nil {
-		return
+// readAge sets the age of b's oldest message, and the time to its next limit. After a failed read, neither is exported.
+func (s *seriesSelector) readAge(b *backlog) {
+	if b.oldest == 0 && b.Backlog.Messages > 0 {
+		old, err := message.ReadOldest(s.machine, b.Sub)
+		if err != nil {
+			return
+		}
+		if old.OK { // otherwise the subscriber has caught up during the scrape
+			b.oldest = old.Time
+		}
 	}
-	b.oldest = old.Time
-	b.exact = true
-	if !old.OK { // the subscriber has caught up during the scrape
-		b.oldest = s.clock.Now()
-		b.empty = true
-	}
-	s.forecast(b)
-}
-
-// forecast sets the age of b's oldest message, and the time to its next limit.
-func (s *seriesSelector) forecast(b *backlog) {
-	b.oldestAge = 0
-	b.approaching = false
-	b.timeToLimit = 0
-	if !b.empty {
+	b.hasAge = true
+	if b.oldest != 0 {
 		b.oldestAge = time.Duration(timing.Age(s.clock, b.oldest)) * time.Millisecond
 	}
 	if f := s.rates.Forecast(&b.Cursor, time.Now(), b.oldestAge); f != nil && f.Limit != "" {
 		b.approaching = true
 		b.timeToLimit = time.Duration(f.RemainingMs) * time.Millisecond
 	}
-}
-
-// rankTop returns the top subscriptions of each ranking, and fills the remaining slots from the start of all.
-func rankTop(all []backlog) (chosen []*backlog) {
-	isChosen := make([]bool, len(all))
-	add := func(i int) {
-		if !isChosen[i] {
-			isChosen[i] = true
-			chosen = append(chosen, &all[i])
-		}
-	}
-	var ranked []int
-	scores := make([]float64, len(all))
-	for _, score := range rankings {
-		ranked = ranked[:0]
-		for i := range all {
-			if scores[i] = score(&all[i]); scores[i] > 0 {
-				ranked = append(ranked, i)
-			}
-		}
-		slices.SortFunc(ranked, func(i, j int) int { return cmp.Or(cmp.Compare(scores[j], scores[i]), cmp.Compare(i, j)) })
-		for _, i := range ranked[:min(TopSubscriptions, len(ranked))] {
-			add(i)
-		}
-	}
-	for i := 0; i < len(all) && len(chosen) < MaxSubscriptionSeries; i++ {
-		add(i)
-	}
-	return chosen
 }
 
 // fullness returns the fraction of max-messages or max-bytes that a backlog uses, whichever is higher.
@@ -199,12 +143,4 @@ func fullness(b *backlog) float64 {
 		return float64(n) / float64(limit)
 	}
 	return max(share(b.Backlog.Messages, b.Limits.MaxMessages), share(b.Backlog.Bytes, b.SizeLimits().MaxBytes))
-}
-
-// imminence returns a score that is higher the sooner a backlog reaches a limit.
-func imminence(b *backlog) float64 {
-	if !b.approaching {
-		return 0
-	}
-	return 1 / (1 + b.timeToLimit.Seconds())
 }

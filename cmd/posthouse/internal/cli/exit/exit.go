@@ -10,6 +10,7 @@ const (
 	Usage  = 2  // the command line is invalid
 	Unsent = 3  // pub: some messages were not accepted
 	Fatal  = 4  // serve: the disk has failed or its data is damaged
+	Full   = 5  // cluster status: messages cannot be stored, but a node may be stopped
 	Newer  = 65 // serve: the data or the cluster needs a newer version; EX_DATAERR in sysexits.h
 	Config = 78 // serve: the configuration is invalid; EX_CONFIG in sysexits.h
 )

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -33,7 +34,8 @@ func newCluster(env *command.Env) *cobra.Command {
   posthouse cluster status
   posthouse cluster replace c d=10.0.0.4`}
 	cluster.AddCommand(newMemberCommands(env)...)
-	return command.Group(cluster, newClusterInit(env), newClusterStatus(env), newClusterRecover(env), newClusterExportShards(env))
+	return command.Group(cluster, newClusterInit(env), newClusterStatus(env), newClusterCompare(env),
+		newClusterRecover(env), newClusterExportShards(env))
 }
 
 func newClusterStatus(env *command.Env) *cobra.Command {
@@ -47,19 +49,23 @@ func newClusterStatus(env *command.Env) *cobra.Command {
   drained  the same, but it takes no clients and avoids leading
   joining  it is receiving the data, and does not vote in all of its groups yet
   behind   it votes, but has not caught up yet
-  damaged  one of its replicas is damaged or has stopped
+  damaged  one of its replicas is damaged, has stopped, or differs from the others
   down     it is not running, or is unreachable
   leaving  it is being removed
 
-The command exits with 1, and says why, if the cluster is degraded: a group has no leader, or a member is neither a
-voter nor drained, or is not ready. Do not stop another node then. A drained member, an even number of members and a
-cluster.nodes that differs from the member list are only warnings.
+The output ends with the cluster's conditions, each with its severity and remedy. The exit code is:
+
+  0  the cluster is healthy; there may be warnings
+  1  do not stop a node now: a member is down or not ready, a group has no leader, or another condition is critical
+  5  messages cannot be stored, usually because the disks are full; a node may be stopped, as to enlarge its volume
+
+--wait waits only until a node may be stopped, and then exits with 0.
 
 If the shards are placed on some of the members, VOTERS shows where each one is, and a further table lists the replicas
 that have yet to move. A move does not make the cluster degraded. If the members have zones, the command also says whether
 the cluster can tolerate the loss of a whole zone.`,
 		Example: `  posthouse cluster status
-  posthouse cluster status --wait 10m   # until the cluster is healthy, as between two restarts
+  posthouse cluster status --wait 10m   # until a node may be stopped, as between two restarts
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -68,13 +74,20 @@ the cluster can tolerate the loss of a whole zone.`,
 			if err != nil {
 				return err
 			}
-			if err := output.Print(env.Out, s, printCluster); err != nil || !s.Degraded {
+			if err := output.Print(env.Out, s, printCluster); err != nil {
 				return err
 			}
-			return errors.New("the cluster is degraded:\n  " + strings.Join(s.Problems, "\n  "))
+			problems := strings.Join(admin.Sentences(s.Problems()), "\n  ")
+			switch {
+			case s.Degraded:
+				return errors.New("the cluster is degraded:\n  " + problems)
+			case s.Health != admin.Healthy && wait == 0:
+				return exit.With(exit.Full, errors.New("the cluster cannot store messages:\n  "+problems))
+			}
+			return nil
 		},
 	}
-	cmd.Flags().Var((*command.Duration)(&wait), "wait", "wait up to this long for the node to respond and the cluster to be healthy")
+	cmd.Flags().Var((*command.Duration)(&wait), "wait", "wait up to this long for the node to respond and the cluster not to be degraded")
 	return cmd
 }
 
@@ -94,27 +107,28 @@ func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (a
 
 func printCluster(w io.Writer, s admin.Cluster) {
 	fmt.Fprintf(w, "cluster %s, seen from node %s\n\n", s.ID, s.Node)
-	if s.Version == 0 { // the node has not joined, and knows nothing about the members
-		return
-	}
-	printMembers(w, s)
-	fmt.Fprintln(w)
-	printGroups(w, s)
-	printMoves(w, s, s.Moves)
-	if s.Version > 0 {
-		fmt.Fprintf(w, "\nfeature level %d", s.FeatureLevel)
-		if len(s.FeatureLevelBlockers) > 0 {
-			fmt.Fprint(w, ", held back because ", human.Escape(strings.Join(s.FeatureLevelBlockers, "; ")))
-		}
+	if s.Version > 0 { // otherwise the node has not joined, and knows nothing about the members
+		printMembers(w, s)
 		fmt.Fprintln(w)
-		if s.Replicas > 0 && s.HasPlacement() {
-			fmt.Fprintf(w, "each shard is placed on %d of the %d members\n", copies(s.Replicas, len(s.Nodes)), len(s.Nodes))
-		}
-		fmt.Fprintln(w, toleranceText(s))
+		printGroups(w, s)
+		printMoves(w, s, s.Moves)
+		printSummary(w, s)
 	}
-	for _, warning := range s.Warnings {
-		fmt.Fprintln(w, "warning:", human.Escape(warning))
+	for _, c := range s.Conditions {
+		fmt.Fprintln(w, human.Escape(c.Line()))
 	}
+}
+
+func printSummary(w io.Writer, s admin.Cluster) {
+	fmt.Fprintf(w, "\nfeature level %d", s.FeatureLevel)
+	if len(s.FeatureLevelBlockers) > 0 {
+		fmt.Fprint(w, ", held back because ", human.Escape(strings.Join(s.FeatureLevelBlockers, "; ")))
+	}
+	fmt.Fprintln(w)
+	if s.Replicas > 0 && s.HasPlacement() {
+		fmt.Fprintf(w, "each shard is placed on %d of the %d members\n", copies(s.Replicas, len(s.Nodes)), len(s.Nodes))
+	}
+	fmt.Fprintln(w, toleranceText(s))
 }
 
 func printMembers(w io.Writer, s admin.Cluster) {
@@ -191,6 +205,8 @@ func replicaState(r admin.Replica) string {
 		return "damaged"
 	case r.Problem != "":
 		return "stopped"
+	case r.Differs:
+		return "differs"
 	case r.CatchingUp || !r.Voter:
 		return "catching up"
 	}

@@ -36,11 +36,13 @@ func TestClusterStatusShowsReplicasAndFailsIfDegraded(t *testing.T) {
 		admin.Replica{Node: "c", Live: true, CatchingUp: true, Lag: 7},
 		admin.Replica{Node: "d"},
 	)
-	c.Nodes[1].State, c.Warnings = admin.MemberDamaged, []string{"node a is drained"}
+	c.Nodes[1].State = admin.MemberDamaged
+	c.AddConditions(admin.NodeDrained.Newf("node a is drained"))
 	for _, degraded := range []bool{false, true} {
 		wantCode, wantErr := 0, ""
-		if c.Degraded = degraded; degraded {
-			wantCode, wantErr, c.Problems = exit.Failed, "degraded: node d is down", []string{"node d is down"}
+		if degraded {
+			wantCode, wantErr = exit.Failed, "degraded: node d is down"
+			c.AddConditions(admin.NodeDown.Newf("node d is down"))
 		}
 		url, _ := clitest.FakeAPI(t, map[string]any{getDetails: c})
 		code, out, stderr := posthouse.Run("cluster", "status", "--api", url)
@@ -187,5 +189,32 @@ func TestReplacementWaitsForAnEarlierRemoval(t *testing.T) {
 	}})
 	if err != nil || len(lines) != 1 || !strings.HasPrefix(lines[0], "a: leaving") {
 		t.Errorf("got %q, %v; want to wait for a", lines, err)
+	}
+}
+
+// Scripts stop the next node if the code is 0, or 5 with full disks.
+func TestG18StatusHasAnExitCodeForEachVerdict(t *testing.T) {
+	for _, tc := range []struct {
+		kinds          []admin.ConditionKind
+		code, withWait int
+	}{
+		{nil, 0, 0},
+		{[]admin.ConditionKind{admin.Dropping, admin.CertificateExpiring}, 0, 0},
+		{[]admin.ConditionKind{admin.CannotStore}, exit.Full, 0},
+		{[]admin.ConditionKind{admin.CannotStore, admin.NodeDown}, exit.Failed, exit.Failed},
+		{[]admin.ConditionKind{admin.ReplicasDiffer}, exit.Failed, exit.Failed},
+	} {
+		var c admin.Cluster
+		c.AddConditions()
+		for _, kind := range tc.kinds {
+			c.AddConditions(kind.Newf("something is wrong"))
+		}
+		url, _ := clitest.FakeAPI(t, map[string]any{getDetails: c})
+		if code, _, _ := posthouse.Run("cluster", "status", "--api", url); code != tc.code {
+			t.Errorf("%v: the exit code is %d, want %d", tc.kinds, code, tc.code)
+		}
+		if code, _, _ := posthouse.Run("cluster", "status", "--wait", "1ms", "--api", url); code != tc.withWait {
+			t.Errorf("%v: with --wait, the exit code is %d, want %d", tc.kinds, code, tc.withWait)
+		}
 	}
 }

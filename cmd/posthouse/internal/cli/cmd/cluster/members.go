@@ -336,7 +336,7 @@ func checkNewDisk(view admin.Cluster, name string) error {
 		}
 		advice := fmt.Sprintf("add a node in its place with `posthouse cluster replace %s NEW=HOST`", name)
 		return fmt.Errorf("do not empty the data directory of %s: without it, %s has %d of its %s, which is not a quorum\n%s",
-			name, g.Name, others, human.Plural(len(g.Voters), "voter"), cmp.Or(strings.Join(view.Problems, "\n"), advice))
+			name, g.Name, others, human.Plural(len(g.Voters), "voter"), cmp.Or(strings.Join(admin.Sentences(view.Problems()), "\n"), advice))
 	}
 	return nil
 }

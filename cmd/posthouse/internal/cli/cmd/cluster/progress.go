@@ -43,7 +43,7 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 		}
 	}
 	if leaderless(view) {
-		lines = append(lines, view.Problems...)
+		lines = append(lines, admin.Sentences(view.Problems())...)
 	}
 	return lines, nil
 }

@@ -79,7 +79,7 @@ func (t *top) refresh(ctx context.Context, part string, poll func(context.Contex
 }
 
 func (t *top) pollCluster(ctx context.Context) error {
-	seen, err := t.Admin.Cluster(ctx)
+	seen, err := t.Admin.ClusterDetails(ctx)
 	if err != nil {
 		return err
 	}

@@ -20,7 +20,7 @@ import (
 
 // topAPI serves a degraded cluster with more rows and longer names than fit. The request named by without fails.
 func topAPI(t *testing.T, without string) string {
-	cluster := admin.Cluster{ID: "0c5b1f0a-23a9-4e3c-9d41-58f0d1f6a001", Node: "post-1", Nodes: []admin.Member{
+	cluster := admin.Cluster{ID: "prod", Node: "post-1", Nodes: []admin.Member{
 		{Name: "post-1", Connected: true, Live: true, FreeDisk: 107 << 30, Disk: "ok", LeaderCount: 9},
 		{Name: "post-2.a-rather-long-domain.example.com", Connected: true, Live: true, FreeDisk: 1 << 30, Disk: "low"}, {Name: "post-3"}}}
 	for i := range 9 {
@@ -46,7 +46,8 @@ func topAPI(t *testing.T, without string) string {
 			Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Minute), Reason: "the client gives no credit"}},
 		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber,
 			Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Hour), Reason: "longer"}}}
-	answers := map[string]any{"GET /v1/cluster": cluster, "GET /v1/subscriptions": subs, "GET /v1/links": admin.Links{Links: links}}
+	cluster.AddConditions(admin.NodeDown.Newf("node post-3 is down"))
+	answers := map[string]any{"GET /v1/cluster?details=true": cluster, "GET /v1/subscriptions": subs, "GET /v1/links": admin.Links{Links: links}}
 	delete(answers, without)
 	url, _ := clitest.FakeAPI(t, answers)
 	return url
@@ -57,7 +58,7 @@ func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
 	if code != 0 {
 		t.Fatalf("exit %d: %s", code, stderr)
 	}
-	clitest.WantOrder(t, out, "seen from node post-1", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
+	clitest.WantOrder(t, out, "degraded, seen from node post-1", "degraded: node post-3 is down", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
 		"shard 0 post-1 -1,234 1 down", "shard 8 NO LEADER",
 		"SUBSCRIPTION", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m42s", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "no-credit", "billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
 	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")
@@ -77,9 +78,9 @@ func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
 // A part that is unavailable does not hide the others.
 func TestTopShowsTheOtherPartsIfOneIsUnavailable(t *testing.T) {
 	for missing, want := range map[string][]string{
-		"GET /v1/subscriptions": {"subscriptions: no subscription of that name", "post-2", "SUBSCRIPTION", "post-2/19"},
-		"GET /v1/cluster":       {"cluster: ", "billing-59", "post-2/19"},
-		"GET /v1/links":         {"links: ", "post-2", "billing-59"},
+		"GET /v1/subscriptions":        {"subscriptions: no subscription of that name", "post-2", "SUBSCRIPTION", "post-2/19"},
+		"GET /v1/cluster?details=true": {"cluster: ", "billing-59", "post-2/19"},
+		"GET /v1/links":                {"links: ", "post-2", "billing-59"},
 	} {
 		code, out, stderr := posthouse.Run("top", "--once", "--api", topAPI(t, missing))
 		if code != exit.Failed || !strings.Contains(stderr, want[0]) {

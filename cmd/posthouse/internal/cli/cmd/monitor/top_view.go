@@ -21,7 +21,9 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	defer t.mu.Unlock()
 	var out []string
 	if t.cluster != nil {
-		out = append(out, fmt.Sprintf("%s  cluster %s, seen from node %s", now.Format(time.TimeOnly), t.cluster.ID, t.cluster.Node))
+		c := t.cluster
+		out = append(out, fmt.Sprintf("%s  cluster %s: %s, seen from node %s", now.Format(time.TimeOnly), c.ID, c.Health, c.Node))
+		out = append(out, conditionLines(c.Conditions)...)
 	}
 	out = append(out, t.errorLines()...)
 	if t.cluster != nil {
@@ -36,6 +38,19 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	out = out[:min(len(out), height)]
 	for i := range out {
 		out[i] = truncate(human.Escape(out[i]), width)
+	}
+	return out
+}
+
+// maxConditionLines leaves room for the tables.
+const maxConditionLines = 4
+
+func conditionLines(conditions []admin.Condition) (out []string) {
+	for i, c := range conditions {
+		if i == maxConditionLines {
+			return append(out, fmt.Sprintf("and %d more; see `posthouse cluster status`", len(conditions)-i))
+		}
+		out = append(out, c.Line())
 	}
 	return out
 }

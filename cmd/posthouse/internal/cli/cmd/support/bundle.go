@@ -9,6 +9,8 @@ import (
 	"maps"
 	"net"
 	"net/url"
+	"path"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -176,6 +178,21 @@ func (r *responses) get(ctx context.Context, client admin.Client, file string) {
 		return
 	}
 	r.files[file] = data
+}
+
+// conditions returns the cluster's conditions as each node has seen them.
+func (b *bundle) conditions() (text []byte) {
+	for _, name := range slices.Sorted(maps.Keys(b.files)) {
+		var view admin.Cluster
+		if path.Base(name) != "cluster.json" || json.Unmarshal(b.files[name], &view) != nil {
+			continue
+		}
+		text = fmt.Appendf(text, "%s: %s\n", path.Dir(name), view.Health)
+		for _, c := range view.Conditions {
+			text = fmt.Appendf(text, "  %s\n", c.Line())
+		}
+	}
+	return text
 }
 
 // decode returns the contents of a JSON file, or the zero value if the node has not given it.

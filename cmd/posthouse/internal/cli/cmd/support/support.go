@@ -24,8 +24,9 @@ func Commands(env *command.Env) []*cobra.Command {
 		Use:   "support-bundle [FILE]",
 		Short: "Collect diagnostics for a bug report",
 		Long: `Write a zip archive with the status, settings, metrics, recent log and profiles of the members, and of any other nodes
-in --api. It needs no quorum. What fails or exceeds --timeout is printed, and listed in missing.txt. Settings, logs and
-profiles need the role administrator.
+in --api. It begins with conditions.txt, and needs no quorum.
+What fails or exceeds --timeout is printed, and listed in missing.txt. Settings, logs and profiles need
+the role administrator.
 
 The archive has no passwords, tokens, keys or message bodies. It does name users, hosts, addresses and selectors.`,
 		Example: "  posthouse support-bundle\n  posthouse support-bundle outage.zip --timeout 5s",
@@ -47,6 +48,7 @@ The archive has no passwords, tokens, keys or message bodies. It does name users
 			for _, name := range slices.Sorted(maps.Keys(b.missing)) {
 				r.Missing = append(r.Missing, fmt.Sprintf("%s: %v", name, b.missing[name]))
 			}
+			b.files["conditions.txt"] = b.conditions() // its name sorts first
 			b.files["missing.txt"] = []byte(strings.Join(r.Missing, "\n"))
 			return writeZip(w, b.files)
 		})

@@ -1,0 +1,123 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newClusterCompare(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "compare",
+		Short: "Check that all replicas have the same state",
+		Long: `Compare the replicas of each group, and show the result. Each replica hashes its state at the same entry of the log, at
+up to disk.scrub-rate. The cluster also does this by itself, after a member has started and then every disk.scrub.
+
+The command exits with 1 if a replica differs or could not be compared. A replica that differs avoids leading, but votes
+and keeps its data, because two nodes with a new bug could outvote the correct one. So report the difference, with a
+support bundle. Then:
+
+  - Normally, give the node a new copy with "posthouse cluster replace NAME". Keep its old data directory.
+  - If you suspect the majority instead, as after an upgrade of those nodes, see "posthouse cluster recover --help".`,
+		Example: "  posthouse cluster compare\n  posthouse cluster compare --last",
+		Args:    cobra.NoArgs,
+	}
+	last := cmd.Flags().Bool("last", false, "show the last result, and start no comparison")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		env.Target.Roam(env.Admin)
+		view, err := env.Admin.ClusterDetails(cmd.Context())
+		if err == nil && !*last {
+			view, err = compareReplicas(cmd.Context(), newClusterWatcher(env, view, cmd.ErrOrStderr()))
+		}
+		if err != nil {
+			return err
+		}
+		if err := output.Print(env.Out, view.Groups, printComparisons); err != nil {
+			return err
+		}
+		return comparisonError(view, !*last)
+	}
+	return cmd
+}
+
+// compareReplicas starts a comparison, and returns the view with its result.
+func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluster, error) {
+	change, err := watcher.client().ChangeMembers(ctx, admin.ChangeMembersRequest{Compare: true})
+	if err != nil {
+		return admin.Cluster{}, err
+	}
+	return watcher.watch(ctx, 0, change.Version, func(view admin.Cluster) (lines []string, _ error) {
+		for _, g := range view.Groups {
+			for _, r := range g.Replicas {
+				if r.Comparing && r.Problem == "" {
+					lines = append(lines, fmt.Sprintf("%s: comparing %s, which has read %s", g.Name, r.Node, config.FormatSize(r.HashedBytes)))
+				}
+			}
+		}
+		if view.Health == string(admin.NoQuorum) {
+			return nil, errors.New(view.Conditions[0].String())
+		}
+		return lines, nil
+	})
+}
+
+// comparisonError returns an error if a replica differs or, if needsAll is set, if one has not been compared.
+func comparisonError(view admin.Cluster, needsAll bool) error {
+	differences := slices.DeleteFunc(view.Problems(), func(c admin.Condition) bool { return c.Kind != admin.ReplicasDiffer })
+	if len(differences) > 0 {
+		return errors.New(strings.Join(admin.Sentences(differences), "\n"))
+	}
+	for _, g := range view.Groups {
+		for _, r := range g.Replicas {
+			if state := replicaState(r); needsAll && (!r.Live || r.Problem != "") {
+				return fmt.Errorf("the replica of %s on %s is %s, so it was not compared", g.Name, r.Node, state)
+			}
+		}
+	}
+	return nil
+}
+
+func printComparisons(w io.Writer, groups []admin.Group) {
+	t := output.NewTable(w, "GROUP", "COMPARED", "REPLICAS")
+	for _, g := range groups {
+		var newest time.Time
+		var results []string
+		for _, r := range g.Replicas {
+			if r.Compared.After(newest) {
+				newest = r.Compared
+			}
+			results = append(results, fmt.Sprintf("%s (%s)", r.Node, comparisonText(g, r)))
+		}
+		compared := "never"
+		if !newest.IsZero() {
+			compared = output.Ago(newest) + " ago"
+		}
+		t.Row(g.Name, compared, strings.Join(results, " "))
+	}
+	t.Flush()
+}
+
+func comparisonText(g admin.Group, r admin.Replica) string {
+	switch {
+	case replicaState(r) != "":
+		return replicaState(r)
+	case len(g.Replicas) == 1:
+		return "the only one"
+	case r.Comparing:
+		return "comparing, " + config.FormatSize(r.HashedBytes) + " read"
+	case r.Compared.IsZero():
+		return "not compared"
+	}
+	return "equal"
+}

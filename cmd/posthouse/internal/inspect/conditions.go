@@ -1,0 +1,147 @@
+package inspect
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// The cluster has one list of conditions (G18). The CLI, the console, the support bundle and the metric show it, and judge
+// nothing themselves. A member compiles it from:
+//
+//   - its own view of the Raft groups and disks (waypoint.DescribeCluster), which needs no other node;
+//   - the report of each member, with what only that member knows;
+//   - the broker rules.
+//
+// Package admin has the severity of each kind, and derives the verdict.
+
+// memberReport is a member's status, and the conditions that only it knows.
+type memberReport struct {
+	Status     admin.Node
+	Conditions []admin.Condition
+}
+
+func (s *Service) localReport(context.Context, none) (memberReport, error) {
+	r := memberReport{Status: s.Node(), Conditions: slices.Concat(s.cfg.Certificates(), s.cfg.Waypoint.Conditions())}
+	if mismatch := r.Status.ConfigMismatch; mismatch != "" {
+		r.Conditions = append(r.Conditions, admin.Configuration.Newf("node %s was started with another member list: %s", s.name, mismatch))
+	}
+	return r, nil
+}
+
+// addDetails completes this member's view of the cluster.
+func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
+	ctx, cancel := context.WithTimeout(ctx, detailsTimeout)
+	defer cancel()
+	reported := make([][]admin.Condition, len(c.Nodes))
+	var wg sync.WaitGroup
+	for i, m := range c.Nodes {
+		if !m.Connected {
+			continue
+		}
+		wg.Go(func() {
+			if r, err := call[memberReport](ctx, s, m.Name, opMemberReport, none{}); err == nil {
+				c.Nodes[i].Status = &r.Status
+				reported[i] = r.Conditions
+			}
+		})
+	}
+	rules := s.ruleWarnings(ctx)
+	wg.Wait()
+	discountSilent(c)
+	if !c.Degraded { // otherwise the members would repeat the cause
+		c.AddConditions(readinessConditions(c.Nodes)...)
+	}
+	c.AddConditions(slices.Concat(slices.Concat(reported...), rules, memoryWarnings(c.Nodes))...)
+}
+
+// readinessConditions describes the members that do not respond, or are not ready. Their status is current, whereas the
+// replicas of a member that has just stopped seem live for another second.
+func readinessConditions(members []admin.Member) (conditions []admin.Condition) {
+	for _, m := range members {
+		switch {
+		case m.Status == nil:
+			conditions = append(conditions, admin.NodeDown.Newf("node %s does not respond at its router (%s)", m.Name, m.Router))
+		case !m.Status.Ready:
+			conditions = append(conditions, admin.NotReady.Newf("node %s is not ready: %s", m.Name, strings.Join(m.Status.Reasons, "; ")))
+		}
+	}
+	return conditions
+}
+
+// discountSilent lowers the failures tolerated by the voters whose members have not responded.
+func discountSilent(c *admin.Cluster) {
+	for i, g := range c.Groups {
+		spare := (len(g.Voters) - 1) / 2
+		for _, name := range g.Voters {
+			if m, _ := c.Member(name); m.Status == nil {
+				spare--
+			}
+		}
+		c.Groups[i].FailuresTolerated = min(g.FailuresTolerated, max(spare, 0))
+		c.FailuresTolerated = min(c.FailuresTolerated, max(spare, 0))
+	}
+}
+
+// ruleWarnings describes the broker rules that do not move messages.
+func (s *Service) ruleWarnings(ctx context.Context) (warnings []admin.Condition) {
+	if len(s.cfg.Waypoint.Brokers().Rules) == 0 {
+		return nil // spare the queries
+	}
+	list, _ := s.Brokers(ctx) // it fails only on a node that is not a member
+	for i := range list.Rules {
+		if problem := list.Rules[i].Problem(); problem != "" {
+			warnings = append(warnings, admin.RuleStalled.Newf("%s", problem))
+		}
+	}
+	return warnings
+}
+
+// memoryWarnings names the members that have much less memory than the largest. A leader admits subscriptions by its own
+// budgets, and every replica has to hold them. Machines of one type differ slightly, which is harmless.
+func memoryWarnings(members []admin.Member) (warnings []admin.Condition) {
+	var largest int64
+	for _, m := range members {
+		if m.Status != nil {
+			largest = max(largest, m.Status.MemoryLimit)
+		}
+	}
+	for _, m := range members {
+		if m.Status != nil && m.Status.MemoryLimit < largest/5*4 {
+			c := admin.Configuration.Newf("node %s has a memory of %s, but must hold the subscriptions that a member with %s admits",
+				m.Name, config.FormatSize(m.Status.MemoryLimit), config.FormatSize(largest))
+			warnings = append(warnings, c.WithRemedy("set the same memory on all members"))
+		}
+	}
+	return warnings
+}
+
+var conditionsDesc = prometheus.NewDesc("posthouse_cluster_conditions",
+	"How many conditions of a kind `posthouse cluster status` shows at this member.", []string{"kind", "severity"}, nil)
+
+// ConditionMetric returns the collector of the list of conditions. Only a member may register it. Each scrape queries the
+// other members.
+func (s *Service) ConditionMetric() prometheus.Collector { return conditionMetric{s} }
+
+type conditionMetric struct{ s *Service }
+
+// Describe implements prometheus.Collector.
+func (conditionMetric) Describe(ch chan<- *prometheus.Desc) { ch <- conditionsDesc }
+
+// Collect implements prometheus.Collector.
+func (m conditionMetric) Collect(ch chan<- prometheus.Metric) {
+	c, _ := m.s.localCluster(m.s.ctx, clusterQuery{Details: true}) // it cannot fail
+	counts := map[admin.ConditionKind]float64{}
+	for _, condition := range c.Conditions {
+		counts[condition.Kind]++
+	}
+	for _, k := range admin.ConditionKinds {
+		ch <- prometheus.MustNewConstMetric(conditionsDesc, prometheus.GaugeValue, counts[k.Kind], string(k.Kind), string(k.Severity))
+	}
+}

@@ -1,0 +1,144 @@
+package admin
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+)
+
+// Condition is something about the cluster that an operator should know.
+type Condition struct {
+	Kind     ConditionKind `json:"kind" doc:"What it is about, such as no-quorum. The guide to monitoring lists the kinds."`
+	Severity Severity      `json:"severity" enum:"critical,degraded,warning" doc:"How serious it is."`
+	Message  string        `json:"message" doc:"What is wrong."`
+	Remedy   string        `json:"remedy" doc:"What to do."`
+}
+
+// String returns the message and the remedy.
+func (c Condition) String() string { return c.Message + "; " + c.Remedy }
+
+// Line returns the severity, the message and the remedy.
+func (c Condition) Line() string { return string(c.Severity) + ": " + c.String() }
+
+// WithRemedy returns c with a remedy that is more specific than that of its kind. It formats as fmt.Sprintf does.
+func (c Condition) WithRemedy(format string, args ...any) Condition {
+	c.Remedy = fmt.Sprintf(format, args...)
+	return c
+}
+
+// Severity says how serious a Condition is.
+type Severity string
+
+// The severities.
+const (
+	SeverityCritical Severity = "critical" // messages cannot be stored, or are at risk
+	SeverityDegraded Severity = "degraded" // the cluster serves, but tolerates fewer failures than it should
+	SeverityWarning  Severity = "warning"  // it needs attention, but fails no script
+)
+
+// ConditionKind classifies conditions, for programs and metrics.
+type ConditionKind string
+
+// The kinds of conditions.
+const (
+	NotAMember         ConditionKind = "not-a-member"
+	NoQuorum           ConditionKind = "no-quorum"
+	ReplicasDiffer     ConditionKind = "replicas-differ"
+	CannotStore        ConditionKind = "cannot-store"
+	CertificateExpired ConditionKind = "certificate-expired"
+
+	NodeDown       ConditionKind = "node-down"
+	ReplicaDamaged ConditionKind = "replica-damaged"
+	NotReady       ConditionKind = "not-ready"
+
+	DiskLow             ConditionKind = "disk-low"
+	CertificateExpiring ConditionKind = "certificate-expiring"
+	Dropping            ConditionKind = "dropping"
+	RuleStalled         ConditionKind = "rule-stalled"
+	MetricsOmitted      ConditionKind = "metrics-omitted"
+	NodeDrained         ConditionKind = "node-drained"
+	Layout              ConditionKind = "layout"
+	Configuration       ConditionKind = "configuration"
+)
+
+const (
+	remedyLog   = "the node's log has the details"
+	remedyDisk  = "enlarge the volumes, or consume or purge backlogs"
+	remedyRenew = "replace the file, which is reloaded without a restart; see `posthouse cert renew --help`"
+)
+
+// ConditionKinds has the severity and the usual remedy of each kind, the most urgent first. It must not be modified.
+var ConditionKinds = []Condition{
+	{Kind: NotAMember, Severity: SeverityCritical, Remedy: remedyLog},
+	{Kind: NoQuorum, Severity: SeverityCritical, Remedy: "start the missing members with their data directories, or restore the " +
+		"network between the members; if those directories are lost for good, see `posthouse cluster recover --help`"},
+	{Kind: ReplicasDiffer, Severity: SeverityCritical, Remedy: "keep all data directories, and see `posthouse cluster compare --help`"},
+	{Kind: CannotStore, Severity: SeverityCritical, Remedy: remedyDisk},
+	{Kind: CertificateExpired, Severity: SeverityCritical, Remedy: remedyRenew},
+
+	{Kind: NodeDown, Severity: SeverityDegraded, Remedy: "check the node and its network, or see `posthouse cluster replace --help`"},
+	{Kind: ReplicaDamaged, Severity: SeverityDegraded, Remedy: remedyLog},
+	{Kind: NotReady, Severity: SeverityDegraded, Remedy: "wait with `posthouse cluster status --wait 10m`; if it lasts, see the node's log"},
+
+	{Kind: DiskLow, Severity: SeverityWarning, Remedy: remedyDisk},
+	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
+	{Kind: Dropping, Severity: SeverityWarning, Remedy: "add consumers or raise the limit; `posthouse top` lists the fullest subscriptions"},
+	{Kind: RuleStalled, Severity: SeverityWarning, Remedy: "`posthouse broker ls` has the details"},
+	{Kind: MetricsOmitted, Severity: SeverityWarning, Remedy: "raise the setting metrics.max-backlogs"},
+	{Kind: NodeDrained, Severity: SeverityWarning, Remedy: "`posthouse cluster resume` returns it to service"},
+	{Kind: Layout, Severity: SeverityWarning, Remedy: "run `posthouse cluster rebalance`"},
+	{Kind: Configuration, Severity: SeverityWarning, Remedy: "correct the node's settings, and restart it"},
+}
+
+// rank returns the position of k in ConditionKinds, or -1 for a kind of a later version.
+func (k ConditionKind) rank() int {
+	return slices.IndexFunc(ConditionKinds, func(c Condition) bool { return c.Kind == k })
+}
+
+// Newf returns a condition of one of the ConditionKinds. It formats the message as fmt.Sprintf does.
+func (k ConditionKind) Newf(format string, args ...any) Condition {
+	c := ConditionKinds[k.rank()]
+	c.Message = fmt.Sprintf(format, args...)
+	return c
+}
+
+// The values of Cluster.Health that are not the kind of a critical condition.
+const (
+	Healthy  = "healthy"
+	Degraded = "degraded"
+)
+
+// AddConditions adds to c.Conditions, and derives c.Health and c.Degraded from the whole list.
+func (c *Cluster) AddConditions(more ...Condition) {
+	c.Conditions = append(append([]Condition{}, c.Conditions...), more...)
+	slices.SortStableFunc(c.Conditions, func(a, b Condition) int { return cmp.Compare(uint(a.Kind.rank()), uint(b.Kind.rank())) })
+	problems := c.Problems()
+	// Full disks must not forbid the restarts that enlarge them.
+	c.Degraded = slices.ContainsFunc(problems, func(p Condition) bool { return p.Kind != CannotStore })
+	switch {
+	case len(problems) == 0:
+		c.Health = Healthy
+	case problems[0].Severity == SeverityCritical:
+		c.Health = string(problems[0].Kind)
+	default:
+		c.Health = Degraded
+	}
+}
+
+// Problems returns the conditions that are not warnings.
+func (c Cluster) Problems() []Condition {
+	return slices.DeleteFunc(slices.Clone(c.Conditions), func(x Condition) bool { return x.Severity == SeverityWarning })
+}
+
+// Warnings returns the other conditions.
+func (c Cluster) Warnings() []Condition {
+	return slices.DeleteFunc(slices.Clone(c.Conditions), func(x Condition) bool { return x.Severity != SeverityWarning })
+}
+
+// Sentences returns the String of each condition.
+func Sentences(conditions []Condition) (sentences []string) {
+	for _, c := range conditions {
+		sentences = append(sentences, c.String())
+	}
+	return sentences
+}

@@ -1,0 +1,56 @@
+package waypoint
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// describeComparison adds the comparison of a group's replicas to its view. reports is parallel to view.Replicas, and
+// request is the Roster's Compare.
+func describeComparison(view *admin.Group, reports []raft.Report, request uint64) {
+	live := 0
+	for _, r := range reports {
+		live += oneIf(r.Live)
+	}
+	for i, r := range reports {
+		replica, status := &view.Replicas[i], r.Comparison
+		replica.Differs = status.Differs && !replica.Replaced
+		if status.Finished != 0 {
+			replica.Compared = time.UnixMilli(status.Finished).UTC()
+		}
+		if r.Live && live > 1 {
+			awaitsVerdict := status.Round != 0 && !status.Judged
+			replica.Comparing = awaitsVerdict || status.Request < request
+			replica.HashedBytes = status.Read
+		}
+	}
+}
+
+// comparisonConditions describes the replicas that differ, with one condition for each set of nodes.
+func comparisonConditions(groups []admin.Group) (conditions []admin.Condition) {
+	byNodes := map[string][]uint32{}
+	for _, g := range groups {
+		var nodes []string
+		for _, r := range g.Replicas {
+			if r.Differs {
+				nodes = append(nodes, r.Node)
+			}
+		}
+		if key := strings.Join(nodes, ", "); key != "" {
+			byNodes[key] = append(byNodes[key], g.ID)
+		}
+	}
+	for _, nodes := range slices.Sorted(maps.Keys(byNodes)) {
+		c := admin.ReplicasDiffer.Newf("in %s, the state on %s is not that of a majority of the replicas", groupNames(byNodes[nodes]), nodes)
+		if isOneNode := !strings.Contains(nodes, ","); isOneNode {
+			c = c.WithRemedy("read `posthouse cluster compare --help`, and then order a new copy with `posthouse cluster replace %s`", nodes)
+		}
+		conditions = append(conditions, c)
+	}
+	return conditions
+}
