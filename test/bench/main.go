@@ -32,6 +32,7 @@ var benchmarks = []benchmark{
 	{"selectors", 1000, "a lower bound: messages per second past 2,000 cheap selectors, or 10 of 32 KiB", selectorRates},
 	{"isolation", 2, "p99 latency beside a misbehaving client, as a multiple of p99 alone; or the cost of a busy core", isolation},
 	{"replay", 2, "a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone", replayCost},
+	{"compare", 2, "a live subscriber's p99 latency while the replicas are compared, as a multiple of p99 alone", comparisonCost},
 	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
 	{"priority", 1, "seconds in which an urgent message passes a backlog of a million", priorityLatency},
 	{"overflow", 0.8, "a lower bound: the rate beside an overflowing subscription, as a fraction of that with keep-dropped off", overflowCost},
@@ -55,6 +56,7 @@ type options struct {
 type scale struct {
 	length      time.Duration // of one measurement
 	history     int           // messages to replay; each step of growth stores half as many in each shard
+	backlog     int           // messages of 1 KiB that a comparison covers
 	waiting     int           // messages that wait in a queue, and good messages that pass them
 	routine     int           // messages that an urgent one passes
 	many        int           // subscriptions or patterns in one namespace
@@ -69,11 +71,11 @@ type scale struct {
 var (
 	full = scale{
 		length: 3 * time.Second, history: 100_000, waiting: 90_000, many: 10_000, connections: 10_000, links: 5000, failovers: 30,
-		hosts: 1000, devices: 50_000, keys: 100_000, routine: 1_000_000,
+		hosts: 1000, devices: 50_000, keys: 100_000, routine: 1_000_000, backlog: 2 << 20,
 	}
 	quick = scale{
 		length: 200 * time.Millisecond, history: 2000, waiting: 2000, many: 200, connections: 500, links: 500, failovers: 1,
-		hosts: 5, devices: 300, keys: 1000, routine: 5000,
+		hosts: 5, devices: 300, keys: 1000, routine: 5000, backlog: 2000,
 	}
 )
 

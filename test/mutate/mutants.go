@@ -1076,6 +1076,27 @@ var mutants = []mutant{
 		assertion: `was stolen`,
 	},
 	{
+		name: "checksum-ignores-the-place", guarantee: "G18",
+		edits: []edit{{"storage/smallfile.go", `crc32.Update(uint32(p), castagnoli, b)`, `crc32.Update(0, castagnoli, b)`}},
+		pkg:   "./storage", test: "TestG18MisplacedAndStaleSegmentsAreDetected",
+		assertion: `want it in the first only`,
+	},
+	{
+		name: "replica-that-differs-leads", guarantee: "G18",
+		edits: []edit{{"raft/balance.go", `g.id, node) && !differs`, `g.id, node) && (!differs || true)`}},
+		pkg:   "./test/system", test: "TestG18EachFaultRaisesItsConditionAndEachRepairClearsIt",
+		assertion: `is led by "c"`,
+	},
+	{
+		name: "system-replicas-apply-differently", guarantee: "G18",
+		edits: []edit{{
+			"raft/fsm.go", `f.batch.Set(rosterKey, l.Data)`,
+			`f.batch.Set(rosterKey, l.Data); f.batch.Set([]byte{0, 9}, []byte(f.group.node.Name()))`,
+		}},
+		pkg: systemPkg, test: systemTest,
+		assertion: `is not that of a majority`,
+	},
+	{
 		name: "system-edge-rejects-a-new-address", guarantee: "G16",
 		edits: []edit{
 			{"router/internal/forward/publisher/outage.go", `return isDisconnectedEdge && waitsForRecovery(m)`, `return isDisconnectedEdge && false`},

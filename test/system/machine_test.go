@@ -248,7 +248,7 @@ func (m *machine) copyOfDir() string {
 	return dir
 }
 
-// startDamaged flips a bit in a file of a node that is stopping, and starts the node. If that exits, it gets an empty disk,
+// startDamaged damages a file of a node that is stopping, and starts the node. If that exits, it gets an empty disk,
 // as its log then advises. It spares Pebble's tables: a compaction would call Fatal with a mutex held, and stop virtual time.
 func (m *machine) startDamaged(r random) {
 	t := m.simulation.t
@@ -258,9 +258,7 @@ func (m *machine) startDamaged(r random) {
 		func(file string) bool { return m.disk.Size(t, file) == 0 })
 	if len(files) > 0 {
 		file := pick(r, files)
-		offset := r.Int64N(m.disk.Size(t, file))
-		fmt.Fprintf(m.simulation.log, "%-6s %s %s at %d\n", m.name, damageMarker, file, offset)
-		m.disk.FlipBit(t, file, offset)
+		fmt.Fprintf(m.simulation.log, "%-6s %s %s %s\n", m.name, damageMarker, file, m.damage(r, file))
 	}
 	m.startProcess(true)
 	// The scrub at the start finds the damage.
@@ -268,6 +266,29 @@ func (m *machine) startDamaged(r random) {
 		m.replaceDisk()
 		m.start()
 	}
+}
+
+// damage changes a file, and describes how. A segment may get the intact content of another one: of another group as after
+// a misdirected write, or an older one of its own group as after a lost write.
+func (m *machine) damage(r random, file string) string {
+	t := m.simulation.t
+	segments := m.disk.Files(t, storeDir, storagetest.Segment)
+	group, _, _ := strings.Cut(file, ".")
+	isStale := r.chance(50)
+	sources := slices.DeleteFunc(slices.Clone(segments), func(other string) bool {
+		if strings.HasPrefix(other, group) {
+			return !isStale || other >= file
+		}
+		return isStale
+	})
+	if slices.Contains(segments, file) && len(sources) > 0 && r.chance(60) {
+		source := pick(r, sources)
+		m.disk.Replace(t, file, m.disk.Bytes(t, source))
+		return "with the content of " + source
+	}
+	offset := r.Int64N(m.disk.Size(t, file))
+	m.disk.FlipBit(t, file, offset)
+	return fmt.Sprint("at ", offset)
 }
 
 const scrubTime = 3 * time.Second

@@ -216,7 +216,7 @@ func (a actor) awaitHealth(has func(admin.Cluster) bool) {
 			return
 		}
 	}
-	a.history.problem("G12: the cluster has not become healthy: %v, members %+v, error %v", view.Problems, view.Nodes, err)
+	a.history.problem("G12: the cluster has not become healthy: %v, members %+v, error %v", view.Problems(), view.Nodes, err)
 }
 
 // changeMembers makes one change of the members. The cluster keeps three to five.

@@ -134,7 +134,7 @@ func (s *simulation) configuration(m *machine) string {
 	case Edge:
 		return text + connectors("edge", s.uplinks)
 	}
-	text += "disk: {reserve: 64KiB, warn: 96MiB, low: 64MiB, full: 32MiB}\n"
+	text += "disk: {reserve: 64KiB, warn: 96MiB, low: 64MiB, full: 32MiB, scrub: 5s}\n"
 	if m.name == Site {
 		return text + "cluster: {id: site, shards: 1}\n"
 	}

@@ -441,8 +441,8 @@ func TestEmptiedFounderWithTLSNeedsTheMemberListToRejoin(t *testing.T) {
 	a.Wipe()
 	a.Start()
 	o.awaitReason(a, "cluster.nodes lists only this node")
-	o.Eventually(func() bool { return strings.Contains(fmt.Sprint(o.view(b).Problems), "does not list the members") },
-		func() string { return fmt.Sprint("b reports ", o.view(b).Problems) })
+	o.Eventually(func() bool { return strings.Contains(fmt.Sprint(o.view(b).Problems()), "does not list the members") },
+		func() string { return fmt.Sprint("b reports ", o.view(b).Problems()) })
 	a.Kill()
 	o.Cluster.Configure(a, a, b, c)
 	a.Restart()

@@ -1,0 +1,189 @@
+package system
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// conditionCase is a fault, and the condition that it must cause.
+type conditionCase struct {
+	kind   admin.ConditionKind
+	health string
+	inject func(*testing.T, *simulation) (repair func())
+}
+
+var conditionCases = []conditionCase{
+	{admin.NodeDown, admin.Degraded, func(_ *testing.T, s *simulation) func() {
+		s.machine("c").kill()
+		return s.machine("c").start
+	}},
+	{admin.NoQuorum, "no-quorum", func(_ *testing.T, s *simulation) func() {
+		s.machine("b").kill()
+		s.machine("c").kill()
+		return func() {
+			s.machine("b").start()
+			s.machine("c").start()
+		}
+	}},
+	{admin.DiskLow, admin.Healthy, func(_ *testing.T, s *simulation) func() { return fillDisks(s, "c") }},
+	{admin.CannotStore, "cannot-store", func(t *testing.T, s *simulation) func() {
+		repair := fillDisks(s, s.Members()...)
+		return func() {
+			if view := awaitView(t, s, "full disks", func(admin.Cluster) bool { return true }); view.Degraded {
+				t.Errorf("full disks forbid a restart: %v", view.Conditions)
+			}
+			repair()
+		}
+	}},
+	{admin.NodeDrained, admin.Healthy, func(t *testing.T, s *simulation) func() {
+		must(t, s, (*admin.Client).ChangeMembers, admin.ChangeMembersRequest{Drain: []string{"c"}})
+		return func() { must(t, s, (*admin.Client).ChangeMembers, admin.ChangeMembersRequest{Resume: []string{"c"}}) }
+	}},
+	{admin.Dropping, admin.Healthy, func(t *testing.T, s *simulation) func() {
+		must(t, s, (*admin.Client).CreateSubscription, admin.CreateSubscriptionRequest{
+			Name: "billing", Owner: "admin", Address: "orders", Limits: model.Limits{MaxMessages: 1},
+		})
+		for range 3 {
+			must(t, s, (*admin.Client).Publish, admin.PublishRequest{Address: "orders"})
+		}
+		return func() { time.Sleep(10 * time.Second) } // it ends a minute after the last drop
+	}},
+	{admin.RuleStalled, admin.Healthy, func(t *testing.T, s *simulation) func() {
+		urls := []string{"amqp://10.0.9.9"}
+		must(t, s, (*admin.Client).CreateBroker, admin.CreateBrokerRequest{Name: "old", BrokerSettings: admin.BrokerSettings{URLs: &urls}})
+		rule := model.BrokerRule{Name: "legacy", Broker: "old", Address: "legacy", Mode: "out"}
+		must(t, s, (*admin.Client).CreateBrokerRule, admin.CreateBrokerRuleRequest{BrokerRule: rule})
+		return func() { must(t, s, (*admin.Client).DeleteBrokerRule, admin.DeleteRequest{Name: rule.Name}) }
+	}},
+	{admin.ReplicasDiffer, "replicas-differ", func(t *testing.T, s *simulation) func() {
+		c := s.machine("c")
+		changeState(t, c)
+		return func() {
+			wantOutcast(t, s)
+			c.kill()
+			c.replaceDisk()
+			c.start()
+		}
+	}},
+}
+
+func TestG18EachFaultRaisesItsConditionAndEachRepairClearsIt(t *testing.T) {
+	for _, tc := range conditionCases {
+		t.Run(string(tc.kind), func(t *testing.T) {
+			t.Parallel()
+			var log logBuffer
+			inVirtualTime(t, &log, func(t *testing.T) {
+				s := startSimulation(t, 1, &log)
+				defer s.close()
+				isClear := func(view admin.Cluster) bool { return len(view.Conditions) == 0 }
+				awaitView(t, s, "the start", isClear)
+
+				repair := tc.inject(t, s)
+				awaitView(t, s, "the fault", func(view admin.Cluster) bool {
+					return view.Health == tc.health && slices.ContainsFunc(view.Conditions, func(c admin.Condition) bool { return c.Kind == tc.kind })
+				})
+				metrics, err := s.Metrics(t.Context(), FirstMember)
+				series := fmt.Sprintf("posthouse_cluster_conditions{kind=%q,severity=%q} ", tc.kind, tc.kind.Newf("").Severity)
+				if !strings.Contains(metrics, series) || strings.Contains(metrics, series+"0") {
+					t.Errorf("the metric does not show the condition (error: %v)", err)
+				}
+
+				repair()
+				awaitView(t, s, "the repair", isClear)
+			})
+		})
+	}
+}
+
+// awaitView returns the first member's view of the cluster, once that has a property. It waits for a minute.
+func awaitView(t *testing.T, s *simulation, after string, has func(admin.Cluster) bool) admin.Cluster {
+	t.Helper()
+	for start := time.Now(); ; time.Sleep(time.Second) {
+		view, err := s.Admin(FirstMember).ClusterDetails(t.Context())
+		if err == nil && has(view) {
+			return view
+		}
+		if time.Since(start) > time.Minute {
+			t.Fatalf("a minute after %s, the cluster is %q with the conditions %v (error: %v)", after, view.Health, view.Conditions, err)
+		}
+	}
+}
+
+func must[Request, Response any](t *testing.T, s *simulation, call func(*admin.Client, context.Context, Request) (Response, error), req Request) {
+	t.Helper()
+	if _, err := call(s.Admin(FirstMember), t.Context(), req); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func fillDisks(s *simulation, nodes ...string) (repair func()) {
+	setFree := func(bytes int64) {
+		for _, node := range nodes {
+			s.machine(node).disk.SetFree(bytes)
+		}
+	}
+	setFree(20 << 20)
+	return func() { setFree(diskSize) }
+}
+
+// changeState restarts a member with one more key in each group, as a bug in Apply might write it.
+func changeState(t *testing.T, m *machine) {
+	m.terminate()
+	m.awaitExit()
+	cfg := storage.Config{
+		Dir: storeDir, FS: m.disk.Handle(), Cluster: "posthouse", Node: m.name, Reserve: 64 << 10, Logger: slog.New(slog.DiscardHandler),
+		Fatal: func(msg string, err error) { t.Error(msg, err) },
+	}
+	store, err := storage.Open(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for group := range uint32(4) {
+		state, err := store.State(group)
+		if err != nil {
+			t.Fatal(err)
+		}
+		batch := state.NewBatch()
+		batch.Set([]byte{0, 0xff}, []byte("stray"))
+		if err := errors.Join(batch.Commit(state.Applied()), state.Flush(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := store.Close(); err != nil {
+		t.Fatal(err)
+	}
+	m.start()
+}
+
+// wantOutcast checks that only the replicas on c differ, and that they neither lead nor heal, even while b is down.
+func wantOutcast(t *testing.T, s *simulation) {
+	check := func(when string) {
+		t.Helper()
+		time.Sleep(40 * time.Second)
+		view := awaitView(t, s, when, func(admin.Cluster) bool { return true })
+		for _, g := range view.Groups {
+			for _, r := range g.Replicas {
+				if r.Differs != (r.Node == "c") || g.Leader == "c" {
+					t.Errorf("%s: %s is led by %q, and has the replica %+v", when, g.Name, g.Leader, r)
+				}
+			}
+		}
+	}
+	check("the verdict")
+	s.machine("b").kill()
+	check("the loss of b")
+	s.machine("b").start()
+	s.machine("c").kill()
+	s.machine("c").start()
+	check("a restart of c")
+}
