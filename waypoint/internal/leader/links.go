@@ -284,6 +284,9 @@ func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 // refuse ends a pending link and acknowledges its outcomes without applying them. An implicit link gets no error.
 func (lm *linkManager) refuse(l *link, condition, description string) {
 	l.ignoreEarlyOutcomes()
+	if len(l.report.unacked) > 0 {
+		lm.interruptRefused(l)
+	}
 	if !l.implicit {
 		lm.closeWithError(l, condition, description)
 		return
@@ -292,6 +295,20 @@ func (lm *linkManager) refuse(l *link, condition, description string) {
 		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 	}
 	lm.close(l)
+}
+
+// interruptRefused records an attempt for the deliveries of a shared link that was refused when it came back, because their
+// outcomes will never count (G4). The next link of an exclusive cursor does that for itself; see collectDepartures.
+func (lm *linkManager) interruptRefused(l *link) {
+	cur, _ := lm.machine.Cursor(l.sub)
+	// The router may lack any permission here, so it must not affect a subscription that it has never used.
+	isHolder := slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool { return h.Router == l.session.Router })
+	if !cur.Shared || cur.Status.Removed || !isHolder {
+		return
+	}
+	if c := lm.openCursor(l.sub); c != nil && c.holders[l.session.RouterID] != nil {
+		lm.dispatcher.marks.interrupt(c, c.holders[l.session.RouterID])
+	}
 }
 
 // bindExclusive makes l, which has the cursor's generation, the cursor's link.

@@ -48,3 +48,46 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 		rogue.commit(forged, model.ReasonTransactionTimeout)
 	})
 }
+
+// A revoked permission resets the router's session, which can overtake the outcomes of the link that it ends.
+func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
+	for _, leader := range []string{"the same leader", "a new leader"} {
+		t.Run(leader, func(t *testing.T) {
+			guard := auth.NewGuard(auth.Config{Node: "a", Members: []string{"a"}})
+			grant := func(address string) {
+				state := auth.NewState()
+				state.Routers["r"] = &auth.Grant{Interior: true, Addresses: []string{address}}
+				if err := guard.Update(state.Encode(), true); err != nil {
+					t.Error(err)
+				}
+			}
+			grant("jobs")
+			withShard(t, func(c *Config) { c.Guard = guard }, func(t *testing.T, ts *testShard) {
+				sub := ts.subscribeShared("jobs", model.Limits{})
+				member, router := ts.connect("a", 1), ts.connect("r", 1)
+				member.publish("jobs", "job")
+				router.attach(sub, 1, 1)
+				router.send(&pb.ReattachDone{})
+				held := router.deliveries()
+				if len(held) != 1 {
+					t.Fatalf("the router has got %d deliveries, want 1", len(held))
+				}
+
+				grant("other")
+				if leader == "a new leader" {
+					ts.restart()
+					member = ts.reconnect(member)
+				}
+				router = ts.reconnect(router)
+				router.attach(sub, 1, 0, unackedOf(held...)...)
+				router.send(&pb.ReattachDone{})
+
+				member.attach(sub, 2, 1)
+				member.send(&pb.ReattachDone{})
+				if again := member.deliveries(); len(again) != 1 || again[0].Attempts+again[0].Interrupted == 0 {
+					t.Errorf("got the deliveries %+v, want one with a higher count", again)
+				}
+			})
+		})
+	}
+}
