@@ -199,6 +199,11 @@ func (s *Subscriber) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoin
 
 // countUnsent counts a dropped copy of d. Only an end-to-end message may still be returned to its publisher.
 func (s *Subscriber) countUnsent(d *delivery.Delivery, cause delivery.Cause) {
+	if d.Balancer() != nil {
+		// An anycast message goes to another consumer or back to its publisher, so it leaves no gap.
+		s.set.Metrics.Dropped(cause, 1)
+		return
+	}
 	s.countDropped(cause, 1)
 	if d.OnEnqueue {
 		s.gap.certain++
