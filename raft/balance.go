@@ -156,8 +156,8 @@ func (b *balancer) check() {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
 	} else if g.lastHandover().Within(stall.HandoverInterval) || !g.shouldLead(self) {
-		// Leave a group alone after a handover. And a drained node is eligible only if all candidates are drained, so
-		// there is no point in moving.
+		// Leave a group alone after a handover. And a node that should not lead is eligible only if no candidate
+		// should, so there is no point in moving.
 		return
 	}
 	to, ok := preferredLeader(roster, g.id, g.node.groupIDs(), voters, eligible)

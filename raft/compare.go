@@ -180,15 +180,22 @@ func (c *comparer) check() {
 
 	request := g.node.roster.current().Compare
 	hasSchedule := g.cfg.CompareInterval > 0
-	isScheduled := hasSchedule && age >= g.cfg.CompareInterval
 	// Like the scrub, a round also follows each start: the files may have changed while the node was down.
-	needsRepeat := (seen.interrupted || (seen.restarted && hasSchedule)) && age >= comparePatience
+	followsStart := seen.restarted && hasSchedule
+	needsRepeat := (seen.interrupted || followsStart) && age >= comparePatience
+	isScheduled := hasSchedule && age >= g.cfg.CompareInterval
+	// A round keeps obsolete files, and a full disk would interrupt it again and again.
+	isDue := (needsRepeat || isScheduled) && !seen.fullDisk
+	isRequested := request > latest.Request
+	hasNewHashes := !maps.Equal(seen.hashes, latest.Hashes)
 	switch {
 	case seen.hashing || (seen.awaitsHash && age < comparePatience):
 		// With only two of three hashes, a mismatch would also blame the correct replica.
-	case !maps.Equal(seen.hashes, latest.Hashes) && len(seen.hashes) > 1:
+	case hasNewHashes && len(seen.hashes) > 1:
+		// One hash alone proves nothing.
 		c.propose(epoch, c.judge(latest, seen.hashes, reports))
-	case seen.live > 1 && (request > latest.Request || isScheduled || needsRepeat):
+	case (isRequested || isDue) && seen.live > 1:
+		// A replica that is alone has nothing to be compared with.
 		c.propose(epoch, comparison{Round: g.Now(), Request: request, Finished: latest.Finished, Differs: latest.Differs})
 	}
 }
@@ -197,6 +204,7 @@ func (c *comparer) check() {
 type roundSurvey struct {
 	live        int
 	hashes      map[string]string // including those that are recorded
+	fullDisk    bool              // some replica has one
 	hashing     bool              // some replica is hashing
 	awaitsHash  bool              // some replica has not reported a hash
 	interrupted bool              // some replica has passed the round's entry without getting a hash
@@ -211,6 +219,7 @@ func surveyRound(round comparison, reports []Report) roundSurvey {
 			continue
 		}
 		s.live++
+		s.fullDisk = s.fullDisk || r.DiskLevel == storage.SpaceFull
 		switch status := r.Comparison; {
 		case round.Round == 0: // there has been no round
 		case status.Round != round.Round:

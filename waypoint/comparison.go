@@ -34,6 +34,7 @@ func describeComparison(view *admin.Group, reports []raft.Report, request uint64
 // comparisonConditions describes the replicas that differ, with one condition for each set of nodes.
 func comparisonConditions(groups []admin.Group) (conditions []admin.Condition) {
 	byNodes := map[string][]uint32{}
+	onlyNode := map[string]bool{}
 	for _, g := range groups {
 		var nodes []string
 		for _, r := range g.Replicas {
@@ -43,11 +44,12 @@ func comparisonConditions(groups []admin.Group) (conditions []admin.Condition) {
 		}
 		if key := strings.Join(nodes, ", "); key != "" {
 			byNodes[key] = append(byNodes[key], g.ID)
+			onlyNode[key] = len(nodes) == 1
 		}
 	}
 	for _, nodes := range slices.Sorted(maps.Keys(byNodes)) {
 		c := admin.ReplicasDiffer.Newf("in %s, the state on %s is not that of a majority of the replicas", groupNames(byNodes[nodes]), nodes)
-		if isOneNode := !strings.Contains(nodes, ","); isOneNode {
+		if onlyNode[nodes] {
 			c = c.WithRemedy("read `posthouse cluster compare --help`, and then order a new copy with `posthouse cluster replace %s`", nodes)
 		}
 		conditions = append(conditions, c)

@@ -130,7 +130,7 @@ func (c Cluster) Problems() []Condition {
 	return slices.DeleteFunc(slices.Clone(c.Conditions), func(x Condition) bool { return x.Severity == SeverityWarning })
 }
 
-// Warnings returns the other conditions.
+// Warnings returns the conditions with SeverityWarning.
 func (c Cluster) Warnings() []Condition {
 	return slices.DeleteFunc(slices.Clone(c.Conditions), func(x Condition) bool { return x.Severity != SeverityWarning })
 }

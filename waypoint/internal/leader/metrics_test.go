@@ -136,6 +136,9 @@ func TestG18EveryBacklogHasASeriesUpToTheBound(t *testing.T) {
 		time.Sleep(time.Second)
 		wantMetric(t, registry, "subscription_backlog_messages", "small", 1)
 		wantMetric(t, registry, "subscription_backlog_messages", "busy", 149)
+		if n := ts.leader.OmittedBacklogs(); n != 1 {
+			t.Errorf("the status would warn of %d backlogs, want 1", n)
+		}
 		wantMetric(t, registry, "omitted_subscriptions", "", 1)
 	})
 }

@@ -220,18 +220,8 @@ func (e *ExpiryTracker) frontMoved(c *cursor) {
 	}
 }
 
-// OldestTimeBound returns a lower bound on the elapsed time at which a subscription's oldest message was stored,
-// without reading storage. It returns 0 for a subscription without a max-age. The bound can be loose while the deadline
-// is far away.
-func (e *ExpiryTracker) OldestTimeBound(sub uint64) int64 {
-	e.m.mu.RLock()
-	defer e.m.mu.RUnlock()
-	if c := e.m.cursors[sub]; c != nil {
-		return e.oldestBound(c)
-	}
-	return 0
-}
-
+// oldestBound returns a lower bound on the elapsed time at which a cursor's oldest message was stored, without reading
+// storage. It returns 0 without a max-age. The bound can be loose while the deadline is far away.
 func (e *ExpiryTracker) oldestBound(c *cursor) int64 {
 	isParked := c.expiry.parkedIndex[ruleMaxAge] != 0
 	switch parked := &c.topic.parked[ruleMaxAge]; {

@@ -246,16 +246,16 @@ func TestOldestTightensAgeBound(t *testing.T) {
 	began := r.now
 	r.now += 1000
 	r.publish(stream, "a", 1)
-	if at := r.Expiries.OldestTimeBound(1); at > began || r.Expiries.OldestTimeBound(2) != 0 || r.Expiries.OldestTimeBound(3) != 0 {
-		t.Errorf("bounds are %d, %d and %d before any read", at, r.Expiries.OldestTimeBound(2), r.Expiries.OldestTimeBound(3))
+	if at := r.Expiries.oldestBound(r.cursors[1]); at > began || r.Expiries.oldestBound(r.cursors[2]) != 0 {
+		t.Errorf("bounds are %d and %d before any read", at, r.Expiries.oldestBound(r.cursors[2]))
 	}
 	for sub := uint64(1); sub <= 2; sub++ {
 		if _, ok, err := r.Oldest(sub); !ok || err != nil {
 			t.Fatal(ok, err)
 		}
 	}
-	if at := r.Expiries.OldestTimeBound(1); at != r.now || r.Expiries.OldestTimeBound(2) != 0 {
-		t.Errorf("bounds are %d and %d, want %d and 0", at, r.Expiries.OldestTimeBound(2), r.now)
+	if at := r.Expiries.oldestBound(r.cursors[1]); at != r.now || r.Expiries.oldestBound(r.cursors[2]) != 0 {
+		t.Errorf("bounds are %d and %d, want %d and 0", at, r.Expiries.oldestBound(r.cursors[2]), r.now)
 	}
 	r.deadline(r.now + time.Hour.Milliseconds())
 }

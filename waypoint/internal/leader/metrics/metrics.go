@@ -231,11 +231,15 @@ func (m *Metrics) Dropping() []string {
 
 // OmittedBacklogs returns how many non-empty backlogs a scrape would leave out now. It visits all subscriptions.
 func (m *Metrics) OmittedBacklogs() int {
-	waiting := 0
-	for cur := range m.backlogs.machine.CursorsExcept(func(uint64, bool) bool { return true }) {
-		if cur.Backlog.Messages > 0 && !cur.IsHistory() && !cur.Status.Removed {
+	seen, waiting := 0, 0
+	for cur := range m.backlogs.machine.CursorsExcept(func(uint64, bool) bool { return seen >= IdleSeries }) {
+		if cur.IsHistory() || cur.Status.Removed {
+			continue
+		}
+		if seen >= IdleSeries && cur.Backlog.Messages > 0 {
 			waiting++
 		}
+		seen++
 	}
 	return max(waiting-m.backlogs.selector.maxSeries, 0)
 }

@@ -21,8 +21,8 @@ const (
 	recentLoss = time.Hour
 )
 
-// seriesSelector chooses the subscriptions that have their own series: every non-empty backlog up to a bound, the fullest
-// first; those that have lost messages recently, up to the same bound; and IdleSeries. It is safe for concurrent use.
+// seriesSelector chooses the subscriptions that have their own series: the first IdleSeries; every other non-empty backlog up
+// to a bound, the fullest first; and as many that have lost messages recently. It is safe for concurrent use.
 //
 // The time of a subscription's oldest message is only on disk. It is not read again while the cursor's floor stays the same.
 type seriesSelector struct {
@@ -54,8 +54,8 @@ type backlog struct {
 	timeToLimit time.Duration // valid if approaching is set
 }
 
-// choose returns the subscriptions that get series, with all their fields set, and the number of non-empty backlogs that
-// get none. all is sorted by subscription ID, and needs only Cursor and pinned.
+// choose returns the subscriptions that get series, with all their fields set, and the number of non-empty backlogs
+// beyond the bound. all is sorted by subscription ID, and needs only Cursor and pinned.
 func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -64,7 +64,7 @@ func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) 
 	for i := range all {
 		b := &all[i]
 		s.observe(b)
-		if b.Backlog.Messages > 0 {
+		if b.Backlog.Messages > 0 && i >= IdleSeries {
 			waiting = append(waiting, b)
 		}
 		if b.lastLoss > lossCutoff {
@@ -86,12 +86,10 @@ func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) 
 		if i < IdleSeries || isChosen[b.Sub] {
 			s.readAge(b)
 			chosen = append(chosen, b)
-		} else if b.Backlog.Messages > 0 {
-			omitted++
 		}
 		s.previous[b.Sub] = b.observation
 	}
-	return chosen, omitted
+	return chosen, max(len(waiting)-s.maxSeries, 0)
 }
 
 // observe sets b's observation from its cursor and the previous scrape, without reading storage.

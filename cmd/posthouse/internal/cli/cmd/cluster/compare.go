@@ -17,6 +17,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+// compareStall is how long the command waits without progress, as for a replica whose full disk keeps it behind.
+const compareStall = time.Minute
+
 func newClusterCompare(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "compare",
@@ -57,6 +60,8 @@ func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluste
 	if err != nil {
 		return admin.Cluster{}, err
 	}
+	var progress []string
+	progressAt := time.Now()
 	return watcher.watch(ctx, 0, change.Version, func(view admin.Cluster) (lines []string, _ error) {
 		for _, g := range view.Groups {
 			for _, r := range g.Replicas {
@@ -67,6 +72,13 @@ func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluste
 		}
 		if view.Health == string(admin.NoQuorum) {
 			return nil, errors.New(view.Conditions[0].String())
+		}
+		if !slices.Equal(lines, progress) {
+			progress = lines
+			progressAt = time.Now()
+		} else if time.Since(progressAt) > compareStall && len(lines) > 0 {
+			return nil, fmt.Errorf("the comparison has made no progress for %v; see `posthouse cluster status`:\n  %s",
+				compareStall, strings.Join(lines, "\n  "))
 		}
 		return lines, nil
 	})
@@ -80,8 +92,9 @@ func comparisonError(view admin.Cluster, needsAll bool) error {
 	}
 	for _, g := range view.Groups {
 		for _, r := range g.Replicas {
-			if state := replicaState(r); needsAll && (!r.Live || r.Problem != "") {
-				return fmt.Errorf("the replica of %s on %s is %s, so it was not compared", g.Name, r.Node, state)
+			isAbsent := !r.Live || r.Problem != ""
+			if needsAll && isAbsent {
+				return fmt.Errorf("the replica of %s on %s is %s, so it was not compared", g.Name, r.Node, replicaState(r))
 			}
 		}
 	}
