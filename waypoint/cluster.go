@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -102,6 +103,9 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 		var problems []admin.Condition
 		own := slices.DeleteFunc(slices.Clone(c.Groups), func(g admin.Group) bool { return !dependsOn(roster, g.ID, p.Name) })
 		m.State, problems = memberState(p, m.Live, refusals[p.Name], own)
+		if m.State == admin.MemberBehind && m.Disk == storage.SpaceFull.String() {
+			problems[0] = problems[0].WithRemedy("its disk is full; free space or enlarge it, for which you may restart this node but no other")
+		}
 		c.Nodes = append(c.Nodes, m)
 		c.AddConditions(problems...)
 		if p.Drained && !p.Leaving {

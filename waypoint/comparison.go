@@ -34,22 +34,25 @@ func describeComparison(view *admin.Group, reports []raft.Report, request uint64
 // comparisonConditions describes the replicas that differ, with one condition for each set of nodes.
 func comparisonConditions(groups []admin.Group) (conditions []admin.Condition) {
 	byNodes := map[string][]uint32{}
-	onlyNode := map[string]bool{}
+	isInDoubt := false // advice to discard a copy needs a running majority of others
 	for _, g := range groups {
 		var nodes []string
+		agreeing := 0
 		for _, r := range g.Replicas {
 			if r.Differs {
 				nodes = append(nodes, r.Node)
+			} else if r.Live && r.Voter && r.Problem == "" && !r.CatchingUp {
+				agreeing++
 			}
 		}
 		if key := strings.Join(nodes, ", "); key != "" {
 			byNodes[key] = append(byNodes[key], g.ID)
-			onlyNode[key] = len(nodes) == 1
+			isInDoubt = isInDoubt || len(nodes) > 1 || agreeing <= len(g.Voters)/2
 		}
 	}
 	for _, nodes := range slices.Sorted(maps.Keys(byNodes)) {
 		c := admin.ReplicasDiffer.Newf("in %s, the state on %s is not that of a majority of the replicas", groupNames(byNodes[nodes]), nodes)
-		if onlyNode[nodes] {
+		if !isInDoubt {
 			c = c.WithRemedy("read `posthouse cluster compare --help`, and then order a new copy with `posthouse cluster replace %s`", nodes)
 		}
 		conditions = append(conditions, c)

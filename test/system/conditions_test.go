@@ -49,15 +49,9 @@ var conditionCases = []conditionCase{
 		must(t, s, (*admin.Client).ChangeMembers, admin.ChangeMembersRequest{Drain: []string{"c"}})
 		return func() { must(t, s, (*admin.Client).ChangeMembers, admin.ChangeMembersRequest{Resume: []string{"c"}}) }
 	}},
-	{admin.Dropping, admin.Healthy, func(t *testing.T, s *simulation) func() {
-		must(t, s, (*admin.Client).CreateSubscription, admin.CreateSubscriptionRequest{
-			Name: "billing", Owner: "admin", Address: "orders", Limits: model.Limits{MaxMessages: 1},
-		})
-		for range 3 {
-			must(t, s, (*admin.Client).Publish, admin.PublishRequest{Address: "orders"})
-		}
-		return func() { time.Sleep(10 * time.Second) } // it ends a minute after the last drop
-	}},
+	{admin.Dropping, admin.Healthy, overflow(model.OverflowDropOldest)},
+	{admin.Dropping, admin.Healthy, overflow(model.OverflowDropNewest)},
+	{admin.Dropping, admin.Healthy, overflow(model.OverflowSuspend)},
 	{admin.RuleStalled, admin.Healthy, func(t *testing.T, s *simulation) func() {
 		urls := []string{"amqp://10.0.9.9"}
 		must(t, s, (*admin.Client).CreateBroker, admin.CreateBrokerRequest{Name: "old", BrokerSettings: admin.BrokerSettings{URLs: &urls}})
@@ -123,6 +117,19 @@ func must[Request, Response any](t *testing.T, s *simulation, call func(*admin.C
 	t.Helper()
 	if _, err := call(s.Admin(FirstMember), t.Context(), req); err != nil {
 		t.Fatal(err)
+	}
+}
+
+// overflow returns a fault in which a subscription without a consumer gets more messages than it may keep.
+func overflow(mode model.Overflow) func(*testing.T, *simulation) func() {
+	return func(t *testing.T, s *simulation) func() {
+		must(t, s, (*admin.Client).CreateSubscription, admin.CreateSubscriptionRequest{
+			Name: "billing", Owner: "admin", Address: "orders", Limits: model.Limits{MaxMessages: 1, Overflow: mode},
+		})
+		for range 3 {
+			must(t, s, (*admin.Client).Publish, admin.PublishRequest{Address: "orders"})
+		}
+		return func() { time.Sleep(10 * time.Second) } // it ends a minute after the last drop
 	}
 }
 

@@ -82,7 +82,7 @@ var ConditionKinds = []Condition{
 
 	{Kind: DiskLow, Severity: SeverityWarning, Remedy: remedyDisk},
 	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
-	{Kind: Dropping, Severity: SeverityWarning, Remedy: "add consumers or raise the limit; `posthouse top` lists the fullest subscriptions"},
+	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check its consumers and limits; `posthouse top` lists the fullest subscriptions"},
 	{Kind: RuleStalled, Severity: SeverityWarning, Remedy: "`posthouse broker ls` has the details"},
 	{Kind: MetricsOmitted, Severity: SeverityWarning, Remedy: "raise the setting metrics.max-backlogs"},
 	{Kind: NodeDrained, Severity: SeverityWarning, Remedy: "`posthouse cluster resume` returns it to service"},

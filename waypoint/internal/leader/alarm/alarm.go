@@ -27,8 +27,6 @@ const (
 	Interval = time.Second
 	// dropReportInterval is how often dropped messages are reported.
 	dropReportInterval = 10 * time.Second
-	// droppingFor is how long a subscription counts as dropping after a limit has dropped a message.
-	droppingFor = time.Minute
 	// maxEvents bounds the events of one check, because one message may take thousands of subscriptions to their limits.
 	maxEvents = 200
 	// minAgeQuiet is the least time without a max-age drop after which that alarm clears.
@@ -59,15 +57,9 @@ type Alarms struct {
 
 	grown    map[uint64]struct{}               // topics with new messages since the last check
 	dropped  map[uint64]map[model.Cause]uint64 // by subscription, messages not yet reported
-	dropping map[uint64]recentDrop             // by subscription
+	dropping *droppingSet
 
 	nextCheck, nextDropReport time.Time
-}
-
-// recentDrop is the last time that a subscription's limit has dropped a message.
-type recentDrop struct {
-	name string // empty unless the subscription is Reportable
-	at   time.Time
 }
 
 // limitAlarm tracks the subscriptions that are at one kind of limit. The event is emitted first and persisted in the
@@ -93,7 +85,7 @@ func New(cfg Config) *Alarms {
 	now := cfg.Now()
 	a := &Alarms{
 		cfg: cfg, grown: map[uint64]struct{}{}, dropped: map[uint64]map[model.Cause]uint64{}, nextDropReport: now.Add(dropReportInterval),
-		nearLimit: map[uint64]struct{}{}, dropping: map[uint64]recentDrop{},
+		nearLimit: map[uint64]struct{}{},
 	}
 	// The size alarm clears at the low mark of both limits, provided that the subscription is not suspended.
 	a.size = limitAlarm{
@@ -125,6 +117,7 @@ func New(cfg Config) *Alarms {
 	}
 	a.size.restore(cfg.Machine.AtLimit(), now)
 	a.age.restore(cfg.Machine.AtMaxAge(), now)
+	a.dropping = newDroppingSet(cfg.Machine, maps.Keys(a.size.raised))
 	return a
 }
 
@@ -194,8 +187,8 @@ func (a *Alarms) CountDropped(sub uint64, cause model.Cause, n uint64) {
 		a.dropped[sub] = map[model.Cause]uint64{}
 	}
 	a.dropped[sub][cause] += n
-	if cause.IsLimit() {
-		a.noteDrop(sub)
+	if cause.IsLimit() || cause == model.CauseMaxDeliveries {
+		a.dropping.add(sub, a.cfg.Now())
 	}
 	switch cause {
 	case model.CauseMaxMessages, model.CauseMaxBytes, model.CauseDisk:
@@ -203,30 +196,6 @@ func (a *Alarms) CountDropped(sub uint64, cause model.Cause, n uint64) {
 	case model.CauseMaxAge:
 		a.age.raise(sub, a.cfg.Now())
 	}
-}
-
-func (a *Alarms) noteDrop(sub uint64) {
-	drop, known := a.dropping[sub]
-	if !known {
-		if cur, ok := a.cfg.Machine.Cursor(sub); ok && Reportable(&cur) {
-			drop.name = cur.Name
-		}
-	}
-	drop.at = a.cfg.Now()
-	a.dropping[sub] = drop
-}
-
-// publishDropping passes the subscriptions that are dropping messages to the metrics, where any goroutine can read them.
-func (a *Alarms) publishDropping(now time.Time) {
-	var names []string
-	for sub, drop := range a.dropping {
-		if now.Sub(drop.at) >= droppingFor {
-			delete(a.dropping, sub)
-		} else if drop.name != "" {
-			names = append(names, drop.name)
-		}
-	}
-	a.cfg.Metrics.SetDropping(names)
 }
 
 // Tick emits the events that are due.
@@ -257,8 +226,9 @@ func (a *Alarms) Tick() {
 	}
 	if timing.Due(&a.nextDropReport, now, dropReportInterval) {
 		a.reportDropped() // has its own budget of maxEvents
+		a.dropping.addSuspended(maps.Keys(a.size.raised), now)
 	}
-	a.publishDropping(now)
+	a.cfg.Metrics.SetDropping(a.dropping.names(now))
 	a.cfg.Metrics.Full.Set(float64(len(a.size.raised)))
 }
 

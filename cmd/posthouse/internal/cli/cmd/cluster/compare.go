@@ -62,7 +62,10 @@ func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluste
 	}
 	var progress []string
 	progressAt := time.Now()
-	return watcher.watch(ctx, 0, change.Version, func(view admin.Cluster) (lines []string, _ error) {
+	return watcher.watch(ctx, 0, 0, func(view admin.Cluster) (lines []string, _ error) {
+		if view.Version < change.Version {
+			lines = append(lines, "starting the comparison")
+		}
 		for _, g := range view.Groups {
 			for _, r := range g.Replicas {
 				if r.Comparing && r.Problem == "" {
