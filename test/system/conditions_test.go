@@ -126,10 +126,17 @@ func overflow(mode model.Overflow) func(*testing.T, *simulation) func() {
 		must(t, s, (*admin.Client).CreateSubscription, admin.CreateSubscriptionRequest{
 			Name: "billing", Owner: "admin", Address: "orders", Limits: model.Limits{MaxMessages: 1, Overflow: mode},
 		})
-		for range 3 {
-			must(t, s, (*admin.Client).Publish, admin.PublishRequest{Address: "orders"})
+		// The drops go on, because a new leader knows only its own.
+		publishing, stop := context.WithCancel(t.Context())
+		go func() {
+			for sleep(publishing, time.Second) {
+				_, _ = s.Admin(FirstMember).Publish(publishing, admin.PublishRequest{Address: "orders"})
+			}
+		}()
+		return func() {
+			stop()
+			time.Sleep(20 * time.Second) // it ends a minute after the leader has noticed the last drop
 		}
-		return func() { time.Sleep(10 * time.Second) } // it ends a minute after the last drop
 	}
 }
 
