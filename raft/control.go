@@ -210,10 +210,16 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 // pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
 func (n *Node) pollIfChanged(s *membership.NodeStatus) {
 	last := n.peers.Get(identity.NodeOf(s.Self)).Last
-	if last == nil || last.Self != s.Self || last.Membership.State != s.Membership.State ||
-		last.RosterVersion != s.RosterVersion || (len(last.Stalls) == 0 && len(s.Stalls) > 0) {
+	if last == nil || hasChanged(last, s) {
 		n.peers.PollNow(identity.NodeOf(s.Self))
 	}
+}
+
+// hasChanged reports whether two statuses of a peer differ in a way that this node must act on.
+func hasChanged(last, s *membership.NodeStatus) bool {
+	membershipChanged := last.Self != s.Self || last.Membership.State != s.Membership.State || last.RosterVersion != s.RosterVersion
+	hasStalled := len(last.Stalls) == 0 && len(s.Stalls) > 0
+	return membershipChanged || hasStalled || last.Level != s.Level
 }
 
 func (n *Node) status() *membership.NodeStatus {

@@ -398,6 +398,9 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 	c.MaxNodeLinksSet = t.byKey["amqp.max-node-links"].source != ""
 	c.Auth.readPassword(environ)
 	c.Auth.Required = c.Auth.requiredSetting == "true" || (c.Auth.requiredSetting == "auto" && c.requiresLoginByDefault())
+	if t.byKey["disk.warn"].source == "" {
+		c.Disk.Warn = 2 * c.Disk.Low
+	}
 	if invalid := c.validate(); invalid != nil {
 		return nil, t.locate(invalid)
 	}

@@ -54,6 +54,12 @@ policies:
 insecure: true
 `
 
+func TestDiskWarnFollowsALargeDiskLow(t *testing.T) {
+	if _, err := load(t, "disk: {low: 3GiB}\n", nil); err != nil {
+		t.Fatal(err)
+	}
+}
+
 func TestDefaultsDescribeASingleNodeOnLoopback(t *testing.T) {
 	c, err := load(t, "", nil)
 	if err != nil {
@@ -198,7 +204,7 @@ func TestInvalidSettingsAreLocatedAndExplained(t *testing.T) {
 			want: []string{"node.yaml:3:14: amqp.websocket.origins: ", "invalid origin", "*.example.com"}},
 		"full above low": {text: "disk: {low: 1MiB, full: 2MiB}\n",
 			want: []string{"node.yaml:1:25: disk.full: 2MiB is above disk.low", "raise disk.low"}},
-		"warned too late": {text: "disk: {low: 3GiB}\n",
+		"warned too late": {text: "disk: {low: 3GiB, warn: 2GiB}\n",
 			want: []string{"node.yaml:1:13: disk.low: 3GiB is above disk.warn (2GiB)", "raise disk.warn"}},
 		"no node at all": {text: strings.Replace(three, "node: b\n", "", 1),
 			want: []string{`node.yaml:4:3: node: "posthouse" is not in cluster.nodes`, "set node"}},

@@ -137,3 +137,12 @@ func TestLongNamesStayDistinctInANarrowColumn(t *testing.T) {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
 }
+
+func TestTopShowsTheWholeRemedy(t *testing.T) {
+	condition := admin.Condition{Severity: "warning", Message: "node a is short of disk", Remedy: "enlarge its volume, or lower the limits"}
+	got := strings.Join(conditionLines(40, []admin.Condition{condition}), "\n")
+	want := "warning: node a is short of disk;\n  enlarge its volume, or lower the\n  limits"
+	if got != want {
+		t.Errorf("got:\n%s\nwant:\n%s", got, want)
+	}
+}

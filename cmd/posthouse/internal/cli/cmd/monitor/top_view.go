@@ -23,7 +23,7 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	if t.cluster != nil {
 		c := t.cluster
 		out = append(out, fmt.Sprintf("%s  cluster %s: %s, seen from node %s", now.Format(time.TimeOnly), c.ID, c.Health, c.Node))
-		out = append(out, conditionLines(c.Conditions)...)
+		out = append(out, conditionLines(width, c.Conditions)...)
 	}
 	out = append(out, t.errorLines()...)
 	if t.cluster != nil {
@@ -42,17 +42,34 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	return out
 }
 
-// maxConditionLines leaves room for the tables.
-const maxConditionLines = 4
+// maxConditions leaves room for the tables.
+const maxConditions = 3
 
-func conditionLines(conditions []admin.Condition) (out []string) {
+// conditionLines wraps the first conditions, because the remedy is at the end of each.
+func conditionLines(width int, conditions []admin.Condition) (out []string) {
 	for i, c := range conditions {
-		if i == maxConditionLines {
+		if i == maxConditions {
 			return append(out, fmt.Sprintf("and %d more; see `posthouse cluster status`", len(conditions)-i))
 		}
-		out = append(out, c.Line())
+		out = append(out, wrapWords(c.Line(), width)...)
 	}
 	return out
+}
+
+// wrapWords breaks text into lines of at most width characters, and indents all but the first. A longer word stays whole.
+func wrapWords(text string, width int) (lines []string) {
+	for word := range strings.FieldsSeq(text) {
+		last := len(lines) - 1
+		switch {
+		case last < 0:
+			lines = append(lines, word)
+		case utf8.RuneCountInString(lines[last]+" "+word) > width:
+			lines = append(lines, "  "+word)
+		default:
+			lines[last] += " " + word
+		}
+	}
+	return lines
 }
 
 // errorLines returns one line for each part that is unavailable.
