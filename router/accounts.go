@@ -5,9 +5,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/account/boundgauge"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/account/boundgauge"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 // newLedger returns the ledger that charges this node's clients (G15).

@@ -7,8 +7,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 func TestG15OneUserLeavesRoomForAnother(t *testing.T) {

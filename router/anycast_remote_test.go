@@ -8,8 +8,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // receiveJob receives one message and leaves it unsettled.

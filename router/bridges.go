@@ -6,12 +6,12 @@ import (
 	"net"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/bridge"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // Bridges to external brokers. To the router, a bridge is an in-process client with all permissions.

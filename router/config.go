@@ -15,7 +15,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
@@ -23,7 +24,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/peering"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // Config configures a Router. Node and Clients are required. Run closes all listeners.

@@ -2,7 +2,7 @@ package router
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // doubtEvery is the number of deliveries of a message among which one is not excused by an orderly end after a success.

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // storedLink is a raw client's link on a fake subscription.

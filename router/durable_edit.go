@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 

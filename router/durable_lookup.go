@@ -2,7 +2,7 @@ package router
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // lookup is a link without a source, which finds a subscription by its name. JMS unsubscribes by closing such a link, and gives

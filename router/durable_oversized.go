@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // A stored message that exceeds a receiver's max-message-size stays stored (G1). The router checks the size, and not

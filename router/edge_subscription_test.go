@@ -10,9 +10,9 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/edge"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // A pendingSub is a durable subscribe request that the store has not answered yet.

@@ -3,7 +3,7 @@ package router
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 func TestCommittedMessageIsUnroutedUnlessItIsStored(t *testing.T) {

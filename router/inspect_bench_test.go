@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
 )
 
 // attachFrames returns the bytes of a client that opens a connection and a session and attaches the given number of

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/access"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 // connectionList holds the open client connections for inspection. They are numbered from 1 since the node started.

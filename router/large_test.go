@@ -12,10 +12,10 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // A storedPublish is a publish whose tail the store has read to the end or to an error.

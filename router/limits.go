@@ -4,12 +4,12 @@ import (
 	"context"
 	"net"
 
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/access"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 // errTooManyConnections returns the error for a connection beyond Config.MaxConnections.

@@ -11,8 +11,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
 )
 
 // A connection beyond the limit is refused with a reason, whatever its SASL mechanism, and does not affect the others.

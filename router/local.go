@@ -5,7 +5,7 @@ import (
 	"net"
 	"sync"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 

@@ -2,9 +2,9 @@ package router
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/management"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // SetQueueAdmin lets clients manage queues through /management. Without it, their requests get an error. It must be called

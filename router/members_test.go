@@ -8,7 +8,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 func advertised(c *Config) { c.ClientAddresses = map[string]string{SchemeAMQP: c.Node + ":5672"} }

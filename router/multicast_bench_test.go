@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // BenchmarkReroute measures a route change while peers subscribe to many addresses.

@@ -11,8 +11,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // placements pairs a publisher's router with a subscriber's. Edge e is connected to a, and edge f to b.

@@ -10,8 +10,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/edge"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 var errTestNoQuorum = &amqp.Error{Condition: amqp.ErrCondInternalError, Info: map[amqp.Symbol]any{"reason": "no-quorum"}}

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // How long after its start a router lets connections wait for the cluster's policy. Afterwards it serves them with the

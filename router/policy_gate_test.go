@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // startingStore is the store of a node that has not heard from its cluster, in which "jobs" is a queue.

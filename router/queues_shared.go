@@ -2,9 +2,9 @@ package router
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // Receivers of a queue. The store holds a queue's messages, and its receivers at all nodes compete for them. They are

@@ -6,7 +6,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 func TestQuorumWatchEndsAndIsRefusedWithoutAQuorum(t *testing.T) {

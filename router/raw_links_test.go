@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // dialClient connects a client that can send any attach and any payload. It is closed with the test.

@@ -7,10 +7,10 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // unchargedHeap returns the live heap of the process, less what the router has charged.

@@ -17,9 +17,9 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/content"
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // fakeStore is a store.Store that the test controls.

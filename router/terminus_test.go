@@ -10,7 +10,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // The attach response omits the terminus features that direct links do not support (2.6.3).

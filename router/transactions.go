@@ -2,9 +2,9 @@ package router
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/txn"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // This file connects a client's links to its transactions, which package txn implements.

@@ -12,10 +12,10 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/internal/txn"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // txnStore is a fakeStore whose commits the test completes. Addresses that begin with "q" are stored.

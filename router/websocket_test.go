@@ -10,8 +10,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	wslib "github.com/coder/websocket"
 
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/websocket"
 )
 

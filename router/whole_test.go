@@ -8,7 +8,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // withReadAhead sets the default sizes for large messages. No copy times out, so a publisher that waits for one fails

@@ -3,7 +3,7 @@ package waypoint
 import (
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 const (

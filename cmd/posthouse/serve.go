@@ -20,7 +20,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
-	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/common/loglimit"
 	"github.com/posthouse/posthouse/storage"
 )
 

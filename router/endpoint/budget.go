@@ -4,7 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/common/account"
 )
 
 // A Budget is a memory limit shared by many connections. It counts received payloads that are not yet released, a fixed

@@ -1,9 +1,9 @@
 package endpoint
 
 import (
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/queue"
 )
 
 // A connection charges its user's account for what the peer makes it keep (G15).

@@ -3,7 +3,7 @@ package endpoint
 import (
 	"time"
 
-	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/common/account"
 )
 
 // A busy connection uses twenty times the memory of an idle one. Reserving that for each would allow few connections, so

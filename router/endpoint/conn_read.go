@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 

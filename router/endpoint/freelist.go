@@ -1,6 +1,6 @@
 package endpoint
 
-import "github.com/posthouse/posthouse/router/account"
+import "github.com/posthouse/posthouse/router/common/account"
 
 // freeList caches objects for reuse. It shrinks to recent demand, so that an idle connection holds little memory.
 type freeList[T any] struct {

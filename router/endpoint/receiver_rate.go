@@ -3,7 +3,7 @@ package endpoint
 import (
 	"time"
 
-	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/common/account"
 )
 
 // creditMeter passes the credit that the Handler grants on to the peer no faster than a rate that many links share.

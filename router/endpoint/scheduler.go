@@ -3,7 +3,7 @@ package endpoint
 import (
 	"slices"
 
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/queue"
 )
 
 // The writer finds its work in queues guarded by Conn.mu: dirty sessions and links have control frames to send, and

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/queue"
 )
 
 // A Session is an AMQP session (2.5), begun by either side. Its methods do not block and, except for Data and SetData,

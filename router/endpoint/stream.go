@@ -4,7 +4,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/queue"
 )
 
 // A Stream is a large message that can be forwarded while it is still being received. Handler.Delivered announces it

@@ -24,18 +24,18 @@ var allowedImports = map[string][]string{
 	"router/amqp":              {},
 	"router/endpoint":          {"router/amqp"},
 	"router/websocket":         {},
-	"router/store":             {"router/amqp", "router/model"},
+	"router/common/store":      {"router/amqp", "router/common/model"},
 	"router/internal/mesh":     {"router/amqp"},
 	"router/internal/tunnel":   {"router/internal/syncutil"},
 	"router/internal/syncutil": {},
 	"router":                   {},
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
-	"router/internal/wire":               {"router/model", "router/auth", "router/amqp", "router/endpoint", "router/store"},
+	"router/internal/wire":               {"router/common/model", "router/common/auth", "router/amqp", "router/endpoint", "router/common/store"},
 	"router/internal/calls":              {"router/amqp"},
-	"router/internal/naming":             {"router/amqp", "router/model", "router/store"},
-	"router/internal/usermem":            {"router/endpoint", "router/store"},
-	"router/internal/content":            {"router/amqp", "router/endpoint", "router/store", "router/internal/wire"},
+	"router/internal/naming":             {"router/amqp", "router/common/model", "router/common/store"},
+	"router/internal/usermem":            {"router/endpoint", "router/common/store"},
+	"router/internal/content":            {"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire"},
 	"router/internal/forward/access":     forwardImports(),
 	"router/internal/forward/delivery":   forwardImports(),
 	"router/internal/forward/buffer":     forwardImports("delivery"),
@@ -48,38 +48,38 @@ var allowedImports = map[string][]string{
 	"router/internal/forward":            forwardImports(),
 
 	"router/internal/unrouted": {},
-	"router/internal/anycast":  {"router/amqp", "router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
-	"router/internal/txn":      {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
+	"router/internal/anycast":  {"router/amqp", "router/endpoint", "router/common/store", "router/internal/forward", "router/internal/syncutil"},
+	"router/internal/txn":      {"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/forward"},
 	"router/internal/management": {
-		"router/amqp", "router/auth", "router/endpoint", "router/model", "router/store", "router/internal/naming", "router/internal/wire",
+		"router/amqp", "router/common/auth", "router/endpoint", "router/common/model", "router/common/store", "router/internal/naming", "router/internal/wire",
 	},
 	"router/internal/bridge": {
-		"router/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil", "router/internal/content",
+		"router/common/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil", "router/internal/content",
 	},
 	"router/internal/peering": {
-		"router/auth",
-		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
+		"router/common/auth",
+		"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/forward",
 		"router/internal/anycast", "router/internal/mesh", "router/internal/tunnel", "router/internal/syncutil",
 	},
 	"router/internal/edge": {
-		"router/model",
-		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
-		"router/auth",
+		"router/common/model",
+		"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
+		"router/common/auth",
 		"router/internal/naming",
 	},
 	"router/internal/edgeserver": {
-		"router/auth",
-		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
+		"router/common/auth",
+		"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 		"router/internal/naming",
 	},
 
-	"storage/protocol":          {},
-	"storage/tick":              {},
-	"router/account":            {},
-	"router/account/boundgauge": {},
-	"router/loglimit":           {},
-	"router/memory":             {},
-	"router/queue":              {},
+	"storage/protocol":                 {},
+	"storage/tick":                     {},
+	"router/common/account":            {},
+	"router/common/account/boundgauge": {},
+	"router/common/loglimit":           {},
+	"router/common/memory":             {},
+	"router/common/queue":              {},
 
 	"storage": {},
 	"raft":    {"storage"},
@@ -102,11 +102,11 @@ var allowedImports = map[string][]string{
 
 	"waypoint/internal/pb": {"storage"},
 
-	"router/model": {"router/amqp"},
+	"router/common/model": {"router/amqp"},
 
-	"router/auth": {"router/model", "router/amqp"},
+	"router/common/auth": {"router/common/model", "router/amqp"},
 
-	"waypoint/admin": {"router/model"},
+	"waypoint/admin": {"router/common/model"},
 
 	// Applications import it, so it must not bring in Pebble or Raft.
 	"waypoint/client": {"router/amqp", "router/endpoint"},
@@ -115,28 +115,28 @@ var allowedImports = map[string][]string{
 
 	"waypoint/rpctest": {"waypoint/internal/rpc"},
 
-	"waypoint/internal/codec": {"router/model"},
+	"waypoint/internal/codec": {"router/common/model"},
 
-	"waypoint/internal/rpc": {"waypoint/internal/codec", "router/model", "waypoint/internal/pb", "router/amqp"},
+	"waypoint/internal/rpc": {"waypoint/internal/codec", "router/common/model", "waypoint/internal/pb", "router/amqp"},
 
 	"waypoint/internal/storeclient": {
-		"router/auth",
-		"router/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp",
+		"router/common/auth",
+		"router/common/model", "router/common/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp",
 	},
 
 	"waypoint/internal/shard": {
-		"waypoint/internal/codec", "waypoint/internal/invariants", "router/model", "waypoint/internal/pb", "raft/clustertime", "storage",
+		"waypoint/internal/codec", "waypoint/internal/invariants", "router/common/model", "waypoint/internal/pb", "raft/clustertime", "storage",
 	},
 
 	"waypoint/internal/deadletter": {"router/amqp"},
 
-	"waypoint/internal/loop": {"router/model", "waypoint/internal/rpc", "raft"},
+	"waypoint/internal/loop": {"router/common/model", "waypoint/internal/rpc", "raft"},
 
 	// Of package shard it uses only value types, such as Range.
-	"waypoint/internal/dispatch": {"router/model", "waypoint/internal/shard"},
+	"waypoint/internal/dispatch": {"router/common/model", "waypoint/internal/shard"},
 
 	"waypoint/internal/leader": {
-		"waypoint/internal/dispatch", "waypoint/internal/loop", "router/store", "router/model", "router/auth",
+		"waypoint/internal/dispatch", "waypoint/internal/loop", "router/common/store", "router/common/model", "router/common/auth",
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 	// The subpackages of leader, from the top down.
@@ -166,26 +166,26 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/leader/cond":     leaderImports(),
 
 	"waypoint/internal/meta": {
-		"router/auth", "waypoint/internal/invariants",
-		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
+		"router/common/auth", "waypoint/internal/invariants",
+		"router/common/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
-	"waypoint/internal/issuers": {"router/auth", "waypoint/internal/pb", "waypoint/internal/rpc"},
+	"waypoint/internal/issuers": {"router/common/auth", "waypoint/internal/pb", "waypoint/internal/rpc"},
 
 	// It reaches leaders only through package rpc, also those on its own node.
 	"waypoint/internal/operations": {
-		"router/amqp", "router/auth", "router/model", "router/store", "raft", "storage", "waypoint/admin", "waypoint/backup",
+		"router/amqp", "router/common/auth", "router/common/model", "router/common/store", "raft", "storage", "waypoint/admin", "waypoint/backup",
 		"waypoint/internal/deadletter", "waypoint/internal/meta", "waypoint/internal/pb", "waypoint/internal/rpc", "waypoint/internal/shard",
 		"waypoint/internal/issuers",
 	},
 
-	"waypoint": {"router/store", "router/memory", "router/model", "router/auth", "raft", "storage", "router/amqp"},
+	"waypoint": {"router/common/store", "router/common/memory", "router/common/model", "router/common/auth", "raft", "storage", "router/amqp"},
 
 	"cmd": {"router", "waypoint", "raft", "storage"},
 
 	// The console reaches the cluster only through the admin API, which checks and audits each request.
 	"cmd/posthouse/internal/console": {
-		"waypoint/admin", "router/auth", "router/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
+		"waypoint/admin", "router/common/auth", "router/common/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
 		"cmd/posthouse/internal/loss", "cmd/posthouse/internal/stored",
 		"router/amqp/selector", // only parses text
 	},
@@ -197,8 +197,8 @@ var allowedImports = map[string][]string{
 // forwardImports returns the imports of a part of the data plane: what that is built on, and the given siblings.
 func forwardImports(siblings ...string) []string {
 	imports := []string{
-		"router/auth", "router/model",
-		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
+		"router/common/auth", "router/common/model",
+		"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
 		"router/internal/calls", "router/internal/naming", "router/internal/usermem", "router/internal/content", "router/internal/unrouted",
 	}
 	for _, name := range siblings {
@@ -212,7 +212,7 @@ func leaderImports(siblings ...string) []string {
 	imports := []string{
 		"waypoint/internal/dispatch", "waypoint/internal/loop", "waypoint/internal/deadletter", "waypoint/internal/shard",
 		"waypoint/internal/rpc", "waypoint/internal/pb",
-		"router/store", "router/model", "router/auth", "router/amqp", "raft/clustertime", "storage",
+		"router/common/store", "router/common/model", "router/common/auth", "router/amqp", "raft/clustertime", "storage",
 	}
 	for _, name := range siblings {
 		imports = append(imports, "waypoint/internal/leader/"+name)
@@ -221,15 +221,15 @@ func leaderImports(siblings ...string) []string {
 }
 
 // commonImports lists the packages that any component may import.
-var commonImports = []string{"storage/protocol", "storage/tick", "router/account", "router/account/boundgauge", "router/loglimit", "router/queue"}
+var commonImports = []string{"storage/protocol", "storage/tick", "router/common/account", "router/common/account/boundgauge", "router/common/loglimit", "router/common/queue"}
 
 // libraryUsers lists the only directories that may import each library, outside of test files.
 var libraryUsers = map[string][]string{
 	"github.com/cockroachdb/pebble":  {"storage"},
 	"github.com/hashicorp/raft":      {"raft"},
 	"github.com/hashicorp/go-hclog":  {"raft"},
-	"github.com/xdg-go/scram":        {"router/endpoint", "router/auth"},
-	"github.com/go-jose/go-jose":     {"router/auth", "test"},
+	"github.com/xdg-go/scram":        {"router/endpoint", "router/common/auth"},
+	"github.com/go-jose/go-jose":     {"router/common/auth", "test"},
 	"github.com/coder/websocket":     {"router/websocket"},
 	"github.com/libp2p/go-yamux":     {"router/internal/tunnel"},
 	"github.com/Azure/go-amqp":       {"cmd", "test", "waypoint/client"},

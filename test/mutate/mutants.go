@@ -197,25 +197,25 @@ var mutants = []mutant{
 	},
 	{
 		name: "site-forwards-for-any-user", guarantee: "G13",
-		edits: []edit{{"router/auth/permissions.go", `p.Check(Forward, address)`, `p.Check(Send, address)`}},
+		edits: []edit{{"router/common/auth/permissions.go", `p.Check(Forward, address)`, `p.Check(Send, address)`}},
 		pkg:   "./test/e2e/broker", test: "TestG13HubAuthorizesEachForwardedMessage",
 		assertion: `the status of tele`,
 	},
 	{
 		name: "token-logs-in-as-any-user", guarantee: "G13",
-		edits: []edit{{"router/auth/jwt.go", `b.Issuer == t.issuerName && b.matches(t.claims)`, `b.Issuer == t.issuerName`}},
-		pkg:   "./router/auth", test: "TestG13InvalidJWTIsRefusedWithItsReason",
+		edits: []edit{{"router/common/auth/jwt.go", `b.Issuer == t.issuerName && b.matches(t.claims)`, `b.Issuer == t.issuerName`}},
+		pkg:   "./router/common/auth", test: "TestG13InvalidJWTIsRefusedWithItsReason",
 		assertion: `another subject: got <nil>`,
 	},
 	{
 		name: "revoked-certificate-stays-connected", guarantee: "G13",
-		edits: []edit{{"router/auth/login.go", `return s.checkCertificate(l.serial)`, `return nil`}},
+		edits: []edit{{"router/common/auth/login.go", `return s.checkCertificate(l.serial)`, `return nil`}},
 		pkg:   "./test/e2e/auth", test: "TestG13RevokedCertificateStaysOut",
 		assertion: `a connection outlives its credential`,
 	},
 	{
 		name: "routers-get-broker-passwords", guarantee: "G13",
-		edits: []edit{{"router/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
+		edits: []edit{{"router/common/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
 		pkg:   "./test/e2e/broker", test: "TestG13BridgeLogsInAndKeepsItsSecretsOnMembers",
 		assertion: `node relay has the password`,
 	},
@@ -703,8 +703,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "leading-wildcard-drops-dead-letters", guarantee: "G6",
-		edits: []edit{{"router/model/policy.go", ` || BeginsWithWildcard(address)`, ``}},
-		pkg:   "./router/model", test: "TestG06LeadingWildcardFindsTheDeadLetterAddressOfAnyRule",
+		edits: []edit{{"router/common/model/policy.go", ` || BeginsWithWildcard(address)`, ``}},
+		pkg:   "./router/common/model", test: "TestG06LeadingWildcardFindsTheDeadLetterAddressOfAnyRule",
 		assertion: `got the dead-letter address ""`,
 	},
 	{
@@ -947,7 +947,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "purge-reports-an-exact-gap", guarantee: "G6",
-		edits: []edit{{"router/model/gap.go", `case CauseInFlight, CauseOperator, CauseSeek:`, `case CauseInFlight, CauseSeek:`}},
+		edits: []edit{{"router/common/model/gap.go", `case CauseInFlight, CauseOperator, CauseSeek:`, `case CauseInFlight, CauseSeek:`}},
 		pkg:   "./test/e2e/client", test: "TestG06GapThatCountsADeliveryIsAnUpperBound",
 		assertion: `the gap is "5 messages lost`,
 	},
@@ -996,14 +996,14 @@ var mutants = []mutant{
 	},
 	{
 		name: "removed-member-stays-trusted", guarantee: "G13",
-		edits: []edit{{"router/auth/members.go", `case g.Removed(router):`, `case false:`}},
-		pkg:   "./router/auth", test: "TestG13TrustFollowsTheMembers",
+		edits: []edit{{"router/common/auth/members.go", `case g.Removed(router):`, `case false:`}},
+		pkg:   "./router/common/auth", test: "TestG13TrustFollowsTheMembers",
 		assertion: `wrong trust`,
 	},
 	{
 		name: "removed-member-outranks-its-removal", guarantee: "G13",
-		edits: []edit{{"router/auth/members.go", `case m.disowns(held) && `, `case false && `}},
-		pkg:   "./router/auth", test: "TestG13RemovalOutranksTheRemovedMember",
+		edits: []edit{{"router/common/auth/members.go", `case m.disowns(held) && `, `case false && `}},
+		pkg:   "./router/common/auth", test: "TestG13RemovalOutranksTheRemovedMember",
 		assertion: `wrong list`,
 	},
 	{
@@ -1026,8 +1026,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "logins-share-one-line", guarantee: "G15",
-		edits: []edit{{"router/auth/delay.go", `slots.Acquire(l.ctx, l.knownName())`, `slots.Acquire(l.ctx, "")`}},
-		pkg:   "./router/auth", test: "TestG15FailuresLockNoOneOut",
+		edits: []edit{{"router/common/auth/delay.go", `slots.Acquire(l.ctx, l.knownName())`, `slots.Acquire(l.ctx, "")`}},
+		pkg:   "./router/common/auth", test: "TestG15FailuresLockNoOneOut",
 		assertion: `alice's login`,
 	},
 	{

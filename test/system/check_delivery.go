@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // The rules of deploy/docs/concepts/delivery.md and the guides: which message a consumer gets next.

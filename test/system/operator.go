@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

@@ -6,7 +6,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // Paths of external brokers and their rules.

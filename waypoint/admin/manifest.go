@@ -4,7 +4,7 @@ import (
 	"context"
 	"net/http"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // PathManifest is the path of the cluster's manifest.

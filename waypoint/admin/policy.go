@@ -5,7 +5,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // Policy returns the policy in force, with its version.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // PolicyDocument is the cluster's policy with its version. Its JSON form has the same keys as a policy file.

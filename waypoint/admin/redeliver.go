@@ -5,7 +5,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // The wait before a request of RedeliverAll is repeated doubles between these bounds.

@@ -5,7 +5,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // PathSubscription is the path pattern of one subscription.

@@ -19,7 +19,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 // CAName is the base name of the CA's own files.

@@ -8,12 +8,12 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/queue"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
-	"github.com/posthouse/posthouse/router/queue"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // balancer is the balancer of one address. It gives each message to one consumer that can take it now, and queues the

@@ -4,11 +4,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // A job returned by a node that has since been forgotten is queued again.

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 func TestBrokerGetsOurAnnotationsAsStringsAndIntegers(t *testing.T) {

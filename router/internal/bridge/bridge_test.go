@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 

@@ -9,9 +9,9 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 // forwarder is the part of a relay that is particular to a forwarding rule; see DESIGN.md. Its state ends with the

@@ -3,7 +3,7 @@ package bridge
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // A new alias causes duplicates, so a message that was merely overtaken must not lead to one.

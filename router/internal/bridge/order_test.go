@@ -3,7 +3,7 @@ package bridge
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 func TestG03MessageFollowsTheNewestOfItsAddressThatMayBeRefused(t *testing.T) {

@@ -4,8 +4,8 @@ import (
 	"maps"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 // decision is what a relay does with a message that the target has not accepted.

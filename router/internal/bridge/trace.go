@@ -8,8 +8,8 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 // annotationTrace is the message annotation that lists the bridges that a message has crossed, separated by spaces. Its

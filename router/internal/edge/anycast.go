@@ -5,7 +5,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // localAnycast serves balanced and closest addresses among the clients of a disconnected edge. Normally the interior

@@ -1,8 +1,8 @@
 package edge
 
 import (
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // clientGaps remembers which drops the client has been told of, so that the next interior router does not report them

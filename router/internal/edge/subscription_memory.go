@@ -3,8 +3,8 @@ package edge
 import (
 	"sync/atomic"
 
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // Pausing the uplink would stop all users, and a client's credit says nothing about bytes. So the edge withdraws the

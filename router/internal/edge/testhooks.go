@@ -3,8 +3,8 @@ package edge
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.

@@ -4,8 +4,8 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // ParseSource is ParseAddress for a source address. isSubscription says that the link asks for a durable or shared subscription

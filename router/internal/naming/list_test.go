@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 func TestListSpellings(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // Applications that were written for RabbitMQ, ActiveMQ or Artemis say in the address what they expect there. Taken

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // TemporaryPrefix begins the name of a temporary address, which is created for a link with a dynamic terminus (3.5.3,

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"maps"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 

@@ -3,8 +3,8 @@ package txn
 import (
 	"slices"
 
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 

@@ -3,9 +3,9 @@ package usermem
 import (
 	"sync/atomic"
 
-	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // User is one user's view of the message memory. Without logins, all clients have the same one.

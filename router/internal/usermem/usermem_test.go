@@ -6,8 +6,8 @@ import (
 	"testing"
 	"weak"
 
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 const limit = 3200

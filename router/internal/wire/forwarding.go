@@ -2,7 +2,7 @@ package wire
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // The protocol of forwarding rules, between two clusters; see ../bridge/DESIGN.md.

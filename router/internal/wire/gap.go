@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // A client's link outlives its edge's failover, and must not get a gap report twice. An edge does not parse stored

@@ -2,7 +2,7 @@ package wire
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // PropSubscription is the link property that names a durable subscription.

@@ -7,7 +7,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/go-rod/rod/lib/proto"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )

@@ -1,7 +1,7 @@
 package failover
 
 import (
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/plainamqp"
 )
 

@@ -1,6 +1,6 @@
 package codec
 
-import "github.com/posthouse/posthouse/router/model"
+import "github.com/posthouse/posthouse/router/common/model"
 
 // AppendStamp appends a stamp with its length.
 func AppendStamp(b []byte, s *model.Stamp) []byte {

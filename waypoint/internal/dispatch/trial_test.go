@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // crashingPool is a set of workers, each of which handles eight messages at a time. A supervisor restarts them.

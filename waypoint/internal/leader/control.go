@@ -3,8 +3,8 @@ package leader
 import (
 	"errors"
 
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // warnings collects the lines of a log that report an early erasure.

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 const slowCommit = 4 * time.Millisecond

@@ -5,7 +5,7 @@ import (
 	"cmp"
 	"errors"
 
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"

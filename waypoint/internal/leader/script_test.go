@@ -14,7 +14,7 @@ import (
 
 	"github.com/cockroachdb/datadriven"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // The scripts in testdata tell stories about one shard. A block has one command per line, and after "----" what the routers

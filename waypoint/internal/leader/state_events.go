@@ -1,7 +1,7 @@
 package leader
 
 import (
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 

@@ -3,7 +3,7 @@ package meta
 import (
 	"google.golang.org/protobuf/proto"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 

@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/router/account/boundgauge"
+	"github.com/posthouse/posthouse/router/common/account/boundgauge"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/loglimit"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )

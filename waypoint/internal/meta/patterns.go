@@ -1,6 +1,6 @@
 package meta
 
-import "github.com/posthouse/posthouse/router/model"
+import "github.com/posthouse/posthouse/router/common/model"
 
 // A client can auto-create a queue at an address that a durable subscription receives through a pattern. That cannot be
 // refused, or one subscription on "jobs/#" would prevent all queues there. But it may be a mistake: no one reads the

@@ -3,7 +3,7 @@ package meta
 import (
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // policySweep brings the limits of all subscriptions in line with the policy. It runs after a policy change and when a

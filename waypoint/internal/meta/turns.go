@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/queue"
 )
 
 // turnQueue lets the users take turns on the leader's goroutine, one request at a time (G15). A flood of requests

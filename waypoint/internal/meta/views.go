@@ -5,9 +5,9 @@ import (
 	"sort"
 	"strings"
 
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp/selector"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // A shard's work for one message grows with the views that match its address: it evaluates each view's selector, and

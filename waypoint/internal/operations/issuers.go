@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/issuers"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"

@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/test/harness/issuer"
 	"github.com/posthouse/posthouse/waypoint/internal/issuers"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"

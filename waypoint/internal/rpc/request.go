@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // This file has the constants and helpers for the fields of the requests in pb/meta_rpc.proto and pb/shard_rpc.proto.

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
 )
 

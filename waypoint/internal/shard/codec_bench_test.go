@@ -3,7 +3,7 @@ package shard
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // benchmarkCommands returns commands like those of a busy leader.

@@ -1,6 +1,6 @@
 package shard
 
-import "github.com/posthouse/posthouse/router/model"
+import "github.com/posthouse/posthouse/router/common/model"
 
 // cursor is a subscription's position in a topic. Messages up to the floor and in ranges are settled, meaning
 // acknowledged or dropped. The other messages up to end() are the backlog. That is the topic's head or, for a suspended

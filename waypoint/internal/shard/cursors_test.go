@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 func TestInOrderAckWritesOneRecord(t *testing.T) {

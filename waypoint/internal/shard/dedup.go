@@ -7,8 +7,8 @@ import (
 	"math"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // DedupIndex remembers the IDs of recently stored messages, so that a message is stored once even if its producer

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // publishIDs publishes one message per ID and entry, deduplicating as the leader does. It returns how many were stored.

@@ -3,7 +3,7 @@ package shard
 import (
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // withDiskLimit returns l with max-bytes lowered to diskLimit, which is 0 if there is none.

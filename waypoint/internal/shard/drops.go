@@ -5,7 +5,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // A cursor's drop log records which messages it has dropped, when and why (G17). It is a set of disjoint runs. Apply adds

@@ -4,7 +4,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // gap numbers a cursor's drops (see model.Gap), and lists those that its subscriber has not acknowledged.

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // A history that has inherited does not reach equally far back for all of its addresses. After news.eu is widened to

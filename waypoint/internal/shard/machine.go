@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/invariants"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"

@@ -5,7 +5,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // This file has the share of the drop log (G17) in the model, the generator and the checks of

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // This file has the share of rebinds in TestReplicasAgreeWithTheModelInRandomHistories.

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // Listing cursors releases the lock between chunks, so a command can run and delete cursors that are still to come.

@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // A recovery or restore returns the shard to an earlier state. The commands that followed that state are the lost history.

@@ -1,6 +1,6 @@
 package shard
 
-import "github.com/posthouse/posthouse/router/model"
+import "github.com/posthouse/posthouse/router/common/model"
 
 // WithLastValue returns the sorted IDs of the subscriptions that have last-value. It scans all cursors.
 func (m *Machine) WithLastValue() []uint64 {

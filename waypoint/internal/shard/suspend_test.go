@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // Messages after a suspension can be trimmed and cost no cursor write. They become one range of the gap when the cursor

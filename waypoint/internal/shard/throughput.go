@@ -1,6 +1,6 @@
 package shard
 
-import "github.com/posthouse/posthouse/router/model"
+import "github.com/posthouse/posthouse/router/common/model"
 
 // Throughput holds a subscription's cumulative counters. In is what it has received. Out is what has been acknowledged,
 // rejected, dead-lettered, expired, requeued or superseded; it excludes drops by a limit or an operator. Through is the seq of the

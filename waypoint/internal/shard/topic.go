@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // topic is the in-memory state of the stored messages of one View.

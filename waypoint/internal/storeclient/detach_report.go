@@ -3,7 +3,7 @@ package storeclient
 import (
 	"sync"
 
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )

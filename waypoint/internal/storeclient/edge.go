@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // EdgeState is what an edge router needs while it is disconnected, also after a restart: the cluster's policies, its

@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // receipts records the results of publishes.

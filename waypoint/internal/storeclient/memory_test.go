@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // lender is a store.Memory that lends up to a limit.

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"time"
 
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // notify makes all pending consumer callbacks. Only the shard's goroutine calls it.

@@ -4,8 +4,8 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 func TestG15NoticesDoNotFillThePublishStream(t *testing.T) {

@@ -1,8 +1,8 @@
 package storeclient
 
 import (
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // policyView returns the newest policy that this router has received.

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 func (c *Config) addCertificate(r map[string]string) error {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 // AdminPasswordEnv is the environment variable with the first administrator's password. It has no flag, which would

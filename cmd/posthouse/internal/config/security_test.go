@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 func TestG13NodeBeyondLoopbackNeedsTLSAndALogin(t *testing.T) {

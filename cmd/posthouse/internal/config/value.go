@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // value is the type of a setting: a placeholder for the help, and a parser that stores into the configuration.

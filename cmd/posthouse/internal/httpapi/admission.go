@@ -7,8 +7,8 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

@@ -33,8 +33,8 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/console"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
-	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )

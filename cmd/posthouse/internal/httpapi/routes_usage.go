@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )

@@ -10,7 +10,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // Count formats a non-negative number with separators, as in 50,000.

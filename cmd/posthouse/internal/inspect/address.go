@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )

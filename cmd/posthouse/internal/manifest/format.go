@@ -15,7 +15,7 @@ import (
 
 	"github.com/goccy/go-yaml/ast"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

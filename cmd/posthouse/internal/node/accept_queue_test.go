@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 // overloadedQueue is an acceptQueue that has maxBusy busy sockets.

@@ -8,8 +8,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/loglimit"
 )
 
 // openGuard creates the node's auth.Guard and its audit log.

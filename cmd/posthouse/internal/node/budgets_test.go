@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
-	"github.com/posthouse/posthouse/router/memory"
+	"github.com/posthouse/posthouse/router/common/memory"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 

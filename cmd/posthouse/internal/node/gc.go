@@ -7,7 +7,7 @@ import (
 	"runtime/metrics"
 	"time"
 
-	"github.com/posthouse/posthouse/router/memory"
+	"github.com/posthouse/posthouse/router/common/memory"
 )
 
 // By default the Go runtime collects whenever the garbage is as large as the live heap. A busy node has a small live

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/router/memory"
+	"github.com/posthouse/posthouse/router/common/memory"
 )
 
 func TestGCPercent(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 // leavingInterval is how often a leaving member checks whether another one can serve its clients.

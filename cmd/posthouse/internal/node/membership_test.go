@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 // memberFlags returns the flags of member a in a cluster with the given names.

@@ -9,7 +9,7 @@ import (
 	"github.com/KimMachineGun/automemlimit/memlimit"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
-	"github.com/posthouse/posthouse/router/memory"
+	"github.com/posthouse/posthouse/router/common/memory"
 )
 
 func budgetsOf(cfg *config.Config) memory.Budgets {

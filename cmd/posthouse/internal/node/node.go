@@ -23,9 +23,9 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
-	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint"
 )

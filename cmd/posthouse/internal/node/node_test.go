@@ -21,7 +21,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )

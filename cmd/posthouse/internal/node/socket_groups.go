@@ -7,7 +7,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 // A pool that is open to anyone sorts its sockets into groups, by all that is known of their peers. When it is full, it

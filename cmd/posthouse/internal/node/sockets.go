@@ -14,7 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 // Every accepted socket belongs to exactly one pool until it is closed, and every pool has a capacity (see

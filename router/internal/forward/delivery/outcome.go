@@ -5,8 +5,8 @@ import (
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // Kind summarizes the outcomes of a message's copies. A higher value overrides a lower one.

@@ -3,9 +3,9 @@ package delivery_test
 import (
 	"testing"
 
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
-	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 

@@ -16,7 +16,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
@@ -24,7 +25,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/mesh"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // The configuration. The window applies to subscribers and to neighbors.

@@ -4,8 +4,8 @@ import (
 	"cmp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/naming"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // parseTarget returns the meaning of a relayed message's address, or an error if a client cannot publish to it.

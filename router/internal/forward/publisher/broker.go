@@ -2,9 +2,9 @@ package publisher
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // brokerOutcome adjusts an outcome other than accepted if the publisher is a bridge, or the address has a broker rule.

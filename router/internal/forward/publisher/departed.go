@@ -1,6 +1,6 @@
 package publisher
 
-import "github.com/posthouse/posthouse/router/account"
+import "github.com/posthouse/posthouse/router/common/account"
 
 // Messages that outlive their publisher (G15).
 //

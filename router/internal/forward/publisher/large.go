@@ -5,9 +5,9 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // A message larger than MaxInline goes to the store in two parts: a head with every section that the store must read,

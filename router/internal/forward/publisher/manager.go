@@ -15,7 +15,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
@@ -24,7 +25,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/unrouted"
 	"github.com/posthouse/posthouse/router/internal/usermem"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // Config configures a Manager. All fields except Registerer are required.

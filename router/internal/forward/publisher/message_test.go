@@ -3,9 +3,9 @@ package publisher
 import (
 	"testing"
 
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 func TestAdmissionDecidesWhetherAMessageGoesToAQueue(t *testing.T) {

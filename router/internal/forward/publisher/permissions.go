@@ -1,7 +1,7 @@
 package publisher
 
 import (
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"

@@ -8,11 +8,11 @@ import (
 	"unsafe"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/usermem"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // maxInlinePosting bounds the bytes that a transaction commits in one piece: its messages, without the tails of large ones.

@@ -2,8 +2,8 @@ package publisher
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 )
 
 // CheckNewQueue returns an error if an address that is not a queue has non-durable subscribers by its exact name, at any

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 )
 
 func TestG13DropsAreReportedOnlyWhereTheRuleMayForward(t *testing.T) {

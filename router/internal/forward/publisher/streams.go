@@ -4,8 +4,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 

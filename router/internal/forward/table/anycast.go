@@ -6,11 +6,11 @@ import (
 	"math/bits"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // Balancer gives each message of an anycast address to one consumer. Package anycast implements it. Callers hold no lock.

@@ -3,8 +3,8 @@ package table
 import (
 	"fmt"
 
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // Bounds on interest (G15).

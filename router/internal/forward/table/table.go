@@ -8,13 +8,13 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/naming"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 // Config configures a table. All fields are required.

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 // A pattern is an entry of the Table like any address: it has local consumers and interested routers, and is announced by

@@ -10,7 +10,7 @@ import (
 	"sort"
 	"time"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"

@@ -5,7 +5,7 @@ package capacity
 import (
 	"cmp"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 

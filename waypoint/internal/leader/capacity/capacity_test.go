@@ -3,7 +3,7 @@ package capacity
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 

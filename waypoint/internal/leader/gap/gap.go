@@ -6,7 +6,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 

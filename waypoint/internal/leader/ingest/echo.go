@@ -3,7 +3,7 @@ package ingest
 import (
 	"cmp"
 
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 )
 

@@ -1,8 +1,8 @@
 package lastvalue
 
 import (
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"

@@ -1,6 +1,6 @@
 package message
 
-import "github.com/posthouse/posthouse/router/queue"
+import "github.com/posthouse/posthouse/router/common/queue"
 
 // Cache bounds the recently stored messages of all topics together, and evicts the oldest first. It has payloads
 // only for topics with a link, so that a consumer that keeps up causes no disk reads. It has the positions for all

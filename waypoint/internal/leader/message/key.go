@@ -6,7 +6,7 @@ import (
 	"strconv"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // The application properties that hold a message's last-value key. Both are JMS identifiers.

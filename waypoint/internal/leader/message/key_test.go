@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 func TestValueKeyDependsOnAddressAndValueOnly(t *testing.T) {

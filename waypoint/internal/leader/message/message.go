@@ -9,7 +9,7 @@ package message
 
 import (
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )

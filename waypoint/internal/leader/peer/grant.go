@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 

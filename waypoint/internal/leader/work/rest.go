@@ -4,7 +4,7 @@ import (
 	"maps"
 	"time"
 
-	"github.com/posthouse/posthouse/router/queue"
+	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

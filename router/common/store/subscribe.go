@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // SubscribeRequest describes a link that attaches to a durable subscription or a queue.

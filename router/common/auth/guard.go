@@ -13,8 +13,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"golang.org/x/time/rate"
 
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/loglimit"
 )
 
 // Config configures a Guard. With the zero value, anonymous clients and all routers may do everything.

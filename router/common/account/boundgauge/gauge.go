@@ -5,7 +5,7 @@ package boundgauge
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/common/account"
 )
 
 // New returns the series of one resource. shard is empty unless each shard has its own bound.

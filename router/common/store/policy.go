@@ -1,6 +1,6 @@
 package store
 
-import "github.com/posthouse/posthouse/router/model"
+import "github.com/posthouse/posthouse/router/common/model"
 
 // PolicyView answers the router's questions about an address from a policy alone. A waypoint's store builds on it, and an
 // edge router uses it with the policy that its interior router has sent. The methods are documented in Store.

@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // QueueAdmin manages queues for AMQP clients. The caller checks the user's permissions on the address, and audits changes.

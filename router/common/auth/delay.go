@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/common/account"
 )
 
 // Failed logins lock no one out, because many clients may share the address of a NAT or a load balancer. Instead, each

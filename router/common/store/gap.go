@@ -6,7 +6,7 @@ import (
 	"sort"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // GapReport tells a subscriber about messages that its subscription has dropped. The count for model.CausePartitioned is an

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // NoStore is the Store of a router that has none. Every publish is Direct, every address has the default policy, and

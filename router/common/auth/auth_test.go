@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/common/loglimit"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 

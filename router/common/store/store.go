@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // Store stores messages for queues and durable subscriptions. Its methods are safe for concurrent use and never block.
