@@ -10,28 +10,24 @@ import (
 const cliDir = "cmd/posthouse/internal/cli"
 
 // cliSharedPackages lists the packages that the CLI's families share, from the bottom up.
-var cliSharedPackages = []string{"exit", "terminal", "output", "target", "command", "offline", "backlog", "message", "clitest"}
+var cliSharedPackages = []string{"exit", "output", "target", "command", "offline", "backlog", "message", "clitest"}
 
 // A package of the CLI imports only those below it. The families are all in one layer, so none imports another.
 func TestCLIImportsGoOneWay(t *testing.T) {
 	layerOf := func(dir string) int {
-		switch {
-		case dir == cliDir:
+		if dir == cliDir {
 			return len(cliSharedPackages) + 1
-		case under(dir, cliDir+"/cmd"):
-			return len(cliSharedPackages)
 		}
-		return slices.Index(cliSharedPackages, strings.TrimPrefix(dir, cliDir+"/"))
+		if i := slices.Index(cliSharedPackages, strings.TrimPrefix(dir, cliDir+"/")); i >= 0 {
+			return i
+		}
+		return len(cliSharedPackages) // a family
 	}
 	walk(t, func(file string, imports []string) {
 		if !under(file, cliDir) {
 			return
 		}
 		layer := layerOf(path.Dir(file))
-		if layer < 0 {
-			t.Errorf("%s is neither in a family nor in one of cliSharedPackages", file)
-			return
-		}
 		for _, imported := range imports {
 			target := strings.TrimPrefix(imported, module)
 			isTestSupport := target == cliDir+"/clitest"

@@ -258,14 +258,14 @@ var mutants = []mutant{
 	},
 	{
 		name: "fewer-replicas-without-confirmation", guarantee: "G12",
-		edits: []edit{{"cmd/posthouse/internal/cli/cmd/cluster/effect.go", `if after < before {`, `if false {`}},
-		pkg:   "./cmd/posthouse/internal/cli/cmd/cluster", test: "TestG12FewerReplicasNeedConfirmation",
+		edits: []edit{{"cmd/posthouse/internal/cli/cluster/effect.go", `if after < before {`, `if false {`}},
+		pkg:   "./cmd/posthouse/internal/cli/cluster", test: "TestG12FewerReplicasNeedConfirmation",
 		assertion: `four members: got ""`,
 	},
 	{
 		name: "new-disk-counts-its-own-vote", guarantee: "G12",
-		edits: []edit{{"cmd/posthouse/internal/cli/cmd/cluster/members.go", `r.Node != name && replicaState`, `replicaState`}},
-		pkg:   "./cmd/posthouse/internal/cli/cmd/cluster", test: "TestG12NewDiskNeedsAQuorumOfTheOthers",
+		edits: []edit{{"cmd/posthouse/internal/cli/cluster/members.go", `r.Node != name && replicaState`, `replicaState`}},
+		pkg:   "./cmd/posthouse/internal/cli/cluster", test: "TestG12NewDiskNeedsAQuorumOfTheOthers",
 		assertion: `another is down: got <nil>`,
 	},
 	{

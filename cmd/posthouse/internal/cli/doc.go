@@ -3,7 +3,7 @@
 //
 // # Packages
 //
-// Each directory under cmd is a family of commands, which exports only the function Commands:
+// Each of these directories is a family of commands, which exports only the function Commands:
 //
 //	access        whoami, user, role, token, router, cert
 //	backup        backup
@@ -24,15 +24,14 @@
 //	offline   working on a stopped node's data or on a backup file
 //	command   the global flags, Env, confirmation, and running the root
 //	target    contexts, choosing a node, connecting and logging in
-//	output    text, tables and JSON
-//	terminal  prompts, progress and the full screen
+//	output    text, tables, JSON, prompts, progress and the full screen
 //	exit      exit codes and the printing of errors
 //
 // test/imports checks both rules.
 //
 // # Adding a family
 //
-// Create a package under cmd, add its Commands to families in root.go, and run `make docs`:
+// Create a package here, add its Commands to families in root.go, and run `make docs`:
 //
 //	func Commands(env *command.Env) []*cobra.Command {
 //		return env.UseAdminAPI(&cobra.Command{

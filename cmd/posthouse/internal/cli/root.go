@@ -3,18 +3,18 @@ package cli
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/access"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/backup"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/broker"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/cluster"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/contexts"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/gitops"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/messaging"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/monitor"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/policy"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/subscription"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/support"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/access"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backup"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/broker"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cluster"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/contexts"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/gitops"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/messaging"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/monitor"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/policy"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/subscription"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/support"
 )
 
 // families lists the sources of the root's subcommands. Their order does not matter, because the help sorts by name.

@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/client"
@@ -33,7 +33,7 @@ func (d *demo) publish(ctx context.Context) error {
 	}
 	d.printf("Publishing %d messages of 64 B to 16 KiB to %s, from one publisher per node; no subscriber is attached", d.messages, address)
 	start := time.Now()
-	bar := terminal.Progress(os.Stderr, d.messages, "  publishing")
+	bar := output.Progress(os.Stderr, d.messages, "  publishing")
 	var settled atomic.Int64
 	progress := func() {
 		settled.Add(1)

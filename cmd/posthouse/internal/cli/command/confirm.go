@@ -12,7 +12,6 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -70,9 +69,9 @@ func (c *Confirmation) Proceed(getPreview func() (Preview, error)) (ok bool, err
 		return false, p.Print()
 	case len(p.Losses) == 0:
 		return true, nil
-	case terminal.File(c.cmd.InOrStdin()) == nil:
+	case output.Terminal(c.cmd.InOrStdin()) == nil:
 		return false, exit.Usagef("this command%s\nnothing was changed: not a terminal; pass --yes to confirm", ListLosses(p.Losses))
-	case !terminal.PromptYesNo(terminal.Stdin(c.cmd), c.cmd.ErrOrStderr(), "This command"+ListLosses(p.Losses)+"\nContinue?"):
+	case !output.PromptYesNo(output.Stdin(c.cmd), c.cmd.ErrOrStderr(), "This command"+ListLosses(p.Losses)+"\nContinue?"):
 		return false, errors.New("nothing was changed")
 	case p.Recount == nil:
 		return true, nil

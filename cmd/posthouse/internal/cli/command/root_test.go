@@ -8,10 +8,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/broker"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/broker"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/monitor"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/monitor"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

@@ -8,7 +8,6 @@ import (
 	"github.com/schollz/progressbar/v3"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 )
 
 // ProgressLineInterval is the time between two lines of progress that is not shown on a terminal.
@@ -26,7 +25,7 @@ type Progress struct {
 // NewProgress starts a display. total may be an estimate.
 func NewProgress(w io.Writer, label string, total int64) *Progress {
 	p := &Progress{w: w, label: label, total: max(total, 1), printed: time.Now()}
-	if terminal.File(w) != nil {
+	if output.Terminal(w) != nil {
 		p.bar = progressbar.NewOptions64(p.total, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(label),
 			progressbar.OptionShowBytes(true), progressbar.OptionUseIECUnits(true), progressbar.OptionShowCount(),
 			progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())

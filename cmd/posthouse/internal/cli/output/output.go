@@ -1,4 +1,4 @@
-// Package output prints the results of commands as text, tables or JSON.
+// Package output prints the results of commands as text, tables or JSON. It also has prompts, progress and full-screen views.
 //
 // Most results contain text that a client chose. So [Print], [Table] and the JSON functions escape the characters that
 // control a terminal. A command that writes to a stream directly must escape such text itself.

@@ -15,7 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 )
 
 // ContextsFile is the user's saved contexts.
@@ -147,12 +147,12 @@ func (s *Settings) ReadSecrets(cmd *cobra.Command, passwordStdin bool) (err erro
 	case s.User == "":
 		s.Token = cmp.Or(s.Token, env.Token)
 	case passwordStdin:
-		s.Password, err = ReadSecret("--password-stdin", terminal.Stdin(cmd))
+		s.Password, err = ReadSecret("--password-stdin", output.Stdin(cmd))
 	case s.Password != "" || env.Password != "":
 		s.Password = cmp.Or(s.Password, env.Password)
-	case terminal.File(cmd.InOrStdin()) != nil:
+	case output.Terminal(cmd.InOrStdin()) != nil:
 		var password string
-		password, err = terminal.PromptSecret(cmd, fmt.Sprintf("Password of %s (empty to be asked each time)", s.User))
+		password, err = output.PromptSecret(cmd, fmt.Sprintf("Password of %s (empty to be asked each time)", s.User))
 		s.Password = Secret(password)
 	}
 	return err

@@ -21,7 +21,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
@@ -65,10 +65,10 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 		t.passwordFile = f.PasswordFile
 	}
 	if usesPassword && t.Password == "" {
-		if terminal.File(cmd.InOrStdin()) == nil {
+		if output.Terminal(cmd.InOrStdin()) == nil {
 			return nil, exit.Usagef("no password for user %q; pass --password-file or set $POSTHOUSE_PASSWORD", t.User)
 		}
-		if t.Password, err = terminal.PromptSecret(cmd, fmt.Sprintf("Password of %s at %s", t.User, t.URL.Host)); err != nil {
+		if t.Password, err = output.PromptSecret(cmd, fmt.Sprintf("Password of %s at %s", t.User, t.URL.Host)); err != nil {
 			return nil, err
 		}
 	}

@@ -1,0 +1,213 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const (
+	watchInterval = 200 * time.Millisecond
+	// watchTimeout bounds one request for a view, so that a member that hangs does not hide the others.
+	watchTimeout = 8 * time.Second
+	// plainInterval is the least time between two progress reports that are not written to a terminal.
+	plainInterval = 2 * time.Second
+)
+
+// errUnfinished means that a watch has reached its time limit.
+var errUnfinished = errors.New("not finished")
+
+// clusterWatcher polls the cluster and shows the progress of a change. It starts with the node at --api, and turns to
+// the other members when that node does not respond.
+type clusterWatcher struct {
+	id            string      // of the cluster
+	first         string      // the member whose view the node at --api has returned
+	sources       []apiSource // the first one is in use
+	out           io.Writer
+	Env           *command.Env
+	leaving       []string // the members that must not become sources
+	sourceLeaving bool     // the node at --api is leaving, and was the only source
+
+	shown   []string // the last progress report
+	shownAt time.Time
+}
+
+// apiSource is a node that can report on the cluster.
+type apiSource struct {
+	member string // empty if the node at --api is not a member
+	client *admin.Client
+}
+
+func newClusterWatcher(env *command.Env, view admin.Cluster, out io.Writer) *clusterWatcher {
+	w := &clusterWatcher{id: view.ID, first: view.Node, out: out, Env: env, sources: []apiSource{{client: env.Admin}}}
+	w.learn(view)
+	return w
+}
+
+// learn adds the members in a view to the sources.
+func (w *clusterWatcher) learn(view admin.Cluster) {
+	env, t := w.Env, w.Env.Target
+	for _, m := range view.Nodes {
+		if slices.Contains(w.leaving, m.Name) || slices.ContainsFunc(w.sources, func(s apiSource) bool { return s.member == m.Name }) {
+			continue
+		}
+		address := adminAddress(m)
+		// As elsewhere, a login goes to another address only if the user's CA vouches for it, or on this machine.
+		if address != "" && ((t.User == "" && t.Token == "") || (t.TLS && t.CA != "") || (t.SecretContext == "" && config.IsLoopback(address))) {
+			client := *env.Admin
+			client.URL = t.URL.Scheme + "://" + address
+			w.sources = append(w.sources, apiSource{m.Name, &client})
+		}
+	}
+}
+
+// adminAddress returns the address at which this machine may reach a member's admin API, or "".
+func adminAddress(m admin.Member) string {
+	if m.Status == nil {
+		return ""
+	}
+	host, port, _ := net.SplitHostPort(m.Status.Admin)
+	if config.IsWildcard(host) {
+		host, _, _ = net.SplitHostPort(m.Raft)
+	}
+	if host == "" || (target.IsLoopback(host) && !config.IsLoopback(m.Raft)) {
+		return ""
+	}
+	return net.JoinHostPort(host, port)
+}
+
+// client returns the client of the node in use.
+func (w *clusterWatcher) client() *admin.Client { return w.sources[0].client }
+
+// avoid stops using the members that are about to be removed. It returns an error if members that stay are running, but
+// none responds. If none is running yet, the watch starts at the node at --api, and learns of the new members there.
+func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving []string) error {
+	for _, m := range view.Nodes {
+		if len(leaving) > 0 && m.State == admin.MemberLeaving { // the change may let an earlier removal finish
+			leaving = append(slices.Clip(leaving), m.Name)
+		}
+	}
+	w.leaving = leaving
+	w.sources = slices.DeleteFunc(w.sources, func(s apiSource) bool { return slices.Contains(leaving, s.member) })
+	if len(leaving) == 0 {
+		return nil
+	}
+	self, err := w.client().Node(ctx)
+	if err != nil || !slices.Contains(leaving, self.Name) {
+		return err
+	}
+	w.sourceLeaving = !slices.ContainsFunc(view.Nodes, func(m admin.Member) bool {
+		return m.Status != nil && !slices.Contains(leaving, m.Name)
+	})
+	if w.sourceLeaving {
+		return nil
+	}
+	for w.sources = w.sources[1:]; len(w.sources) > 0; w.sources = w.sources[1:] {
+		if _, err := w.view(ctx); err == nil {
+			return nil
+		}
+	}
+	return fmt.Errorf("node %s at --api stops when it is removed, and the admin API of no other member is reachable from here; "+
+		"set --api to a member that stays, or pass --no-wait", self.Name)
+}
+
+// view returns the view of the node in use.
+func (w *clusterWatcher) view(ctx context.Context) (admin.Cluster, error) {
+	ctx, cancel := context.WithTimeout(ctx, watchTimeout)
+	defer cancel()
+	s := w.sources[0]
+	view, err := s.client.ClusterDetails(ctx)
+	if err == nil && (view.ID != w.id || (s.member != "" && view.Node != s.member)) {
+		err = fmt.Errorf("found node %s of cluster %s at %s", view.Node, view.ID, s.client.URL)
+	}
+	return view, err
+}
+
+// watch polls until a view has at least the given version of the member list, and pending returns no lines for it. It
+// shows the lines meanwhile. After limit, unless that is 0, it returns errUnfinished.
+func (w *clusterWatcher) watch(ctx context.Context, limit time.Duration, version uint64,
+	pending func(admin.Cluster) ([]string, error)) (admin.Cluster, error) {
+	defer w.clear()
+	for start, responded := time.Now(), time.Now(); ; {
+		var lines []string
+		view, err := w.view(ctx)
+		if err == nil {
+			responded = time.Now()
+			w.learn(view)
+		}
+		switch {
+		case ctx.Err() != nil:
+			return view, ctx.Err()
+		case errors.Is(err, admin.ErrUnauthenticated) && w.sources[0].member == "":
+			return view, err
+		case err != nil && w.sourceLeaving && time.Since(responded) > watchTimeout:
+			return view, fmt.Errorf("node %s no longer responds, and the admin API of no other member is reachable from here; the "+
+				"change has finished if %[1]s has exited with 78. Run `posthouse cluster status` against a new member before "+
+				"you delete any data", w.first)
+		case err != nil:
+			lines = []string{"cannot get the cluster's status; retrying: " + err.Error()}
+		case view.Version < version:
+			lines = []string{fmt.Sprintf("waiting for node %s to receive the member list", view.Node)}
+		default:
+			if lines, err = pending(view); err != nil || len(lines) == 0 {
+				return view, err
+			}
+		}
+		if err != nil || view.Version < version || leaderless(view) { // the node may be partitioned from the others
+			w.sources = append(w.sources[1:], w.sources[0])
+		}
+		if limit > 0 && time.Since(start) >= limit {
+			return view, fmt.Errorf("%w after %v:\n  %s", errUnfinished, limit, strings.Join(lines, "\n  "))
+		}
+		w.show(lines)
+		if !tick.Sleep(ctx, watchInterval) {
+			return view, ctx.Err()
+		}
+	}
+}
+
+func leaderless(view admin.Cluster) bool {
+	return slices.ContainsFunc(view.Groups, func(g admin.Group) bool { return g.Leader == "" })
+}
+
+// show reports progress. On a terminal the lines replace the previous ones. Otherwise the new lines are appended.
+func (w *clusterWatcher) show(lines []string) {
+	if slices.Equal(lines, w.shown) {
+		return
+	}
+	if output.Terminal(w.out) != nil {
+		w.clear()
+		output.PrintLines(w.out, lines)
+	} else if time.Since(w.shownAt) < plainInterval {
+		return
+	} else {
+		for _, line := range lines {
+			if !slices.Contains(w.shown, line) {
+				fmt.Fprintln(w.out, line)
+			}
+		}
+	}
+	w.shown = lines
+	w.shownAt = time.Now()
+}
+
+// clear erases the progress report from a terminal.
+func (w *clusterWatcher) clear() {
+	if len(w.shown) > 0 && output.Terminal(w.out) != nil {
+		output.EraseLines(w.out, len(w.shown))
+	}
+	w.shown = nil
+	w.shownAt = time.Time{}
+}

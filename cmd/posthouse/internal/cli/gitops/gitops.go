@@ -1,0 +1,276 @@
+// Package gitops has the commands that keep a cluster's configuration in a manifest file: export, diff, apply and schema.
+package gitops
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Commands returns export, diff, apply and schema.
+func Commands(env *command.Env) []*cobra.Command {
+	diff := newDiff(env)
+	commands := env.UseAdminAPI(newExport(env), diff, newApply(env))
+	reserveExitCode(diff)
+	return append(commands, newSchema())
+}
+
+func newExport(env *command.Env) *cobra.Command {
+	return &cobra.Command{
+		Use:   "export",
+		Short: "Print the cluster's configuration as a file for apply",
+		Long: `Print the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules as a manifest, the file that
+"posthouse apply" takes. It lists the subscriptions and queues that an operator has created or given limits.
+
+No secret is printed. Each is replaced by an optional environment variable, such as USER_BILLING_PASSWORD. Set those to apply
+the file to another cluster. The command needs the role administrator.`,
+		Example:     "  posthouse export > manifest.yaml",
+		Annotations: map[string]string{command.AcceptsYAML: "yes"},
+		Args:        cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			m, err := env.Admin.Manifest(cmd.Context())
+			if err != nil {
+				return err
+			}
+			if env.Out.Format != "json" {
+				_, err = io.WriteString(cmd.OutOrStdout(), manifest.Format(&m))
+				return err
+			}
+			document, err := manifest.JSON(&m)
+			if err != nil {
+				return err
+			}
+			return output.JSON(cmd.OutOrStdout(), document)
+		},
+	}
+}
+
+func newSchema() *cobra.Command {
+	return &cobra.Command{
+		Use:   "schema",
+		Short: "Print the JSON Schema of the file for apply",
+		Long: `Print the JSON Schema of a manifest. Editors use it for completion and checks if the manifest begins with this line:
+
+  # yaml-language-server: $schema=manifest.schema.json`,
+		Example: "  posthouse schema > manifest.schema.json",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			_, err := cmd.OutOrStdout().Write(manifest.Schema())
+			return err
+		},
+	}
+}
+
+// errDiffers ends a diff that has found differences. It has no text, because the diff is the message.
+var errDiffers = errors.New("")
+
+// reserveExitCode makes cmd exit with 1 only for errDiffers, and with 2 for any other error, as diff(1) does.
+func reserveExitCode(cmd *cobra.Command) {
+	run := cmd.RunE
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		err := run(cmd, args)
+		if err != nil && !errors.Is(err, errDiffers) {
+			return exit.With(exit.Usage, err)
+		}
+		return err
+	}
+}
+
+func newDiff(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "diff -f FILE",
+		Short: "Show what apply would change",
+		Long: `Validate a manifest, and show field by field what "posthouse apply" would change, and what that would drop. A secret that
+differs is reported, but not shown. The command needs the role administrator.
+
+Exits with 0 if nothing would change, 1 if something would, and 2 on an error.`,
+		Example: "  posthouse diff -f manifest.yaml\n  posthouse diff -f manifest.yaml --prune",
+		Args:    cobra.NoArgs,
+	}
+	in := newInput(env, cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if err := in.read(cmd); err != nil {
+			return err
+		}
+		result, closed, err := in.preview(cmd.Context())
+		if err != nil {
+			return err
+		}
+		if err := report(env, cmd, &result, printDiff, closed...); err != nil {
+			return err
+		}
+		if slices.ContainsFunc(result.Changes, isChange) {
+			return errDiffers
+		}
+		return nil
+	}
+	return cmd
+}
+
+func isChange(c admin.Change) bool { return c.Action != admin.ActionUnchanged }
+
+func newApply(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "apply -f FILE",
+		Short: "Change the cluster's configuration to match a file",
+		Long: `Create and change the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules that a manifest
+describes. The whole file is validated first. Applying it again changes nothing, and disconnects no one. The command asks
+before it lowers a limit, drops messages, closes connections, or deletes something that holds messages or credentials.
+It needs the role administrator.
+
+` + example + `
+A section that the file lacks is left alone. A field that an entry lacks is unset. "policies" replaces all rules.
+
+--prune also deletes what the file's sections do not list. It never deletes a queue, a subscription that a client has
+created, the user who applies the file, the last administrator, or the revocation of a certificate.
+
+"posthouse export" prints a file to start from, and "posthouse schema" describes every field.`,
+		Example: `  posthouse apply -f manifest.yaml
+  posthouse apply -f manifest.yaml --prune --dry-run
+  posthouse export | posthouse --context staging apply -f -`,
+		Args: cobra.NoArgs,
+	}
+	in := newInput(env, cmd)
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if err := in.read(cmd); err != nil {
+			return err
+		}
+		var previewed admin.ApplyResult
+		if ok, err := confirm.Proceed(func() (_ command.Preview, err error) {
+			var closed []string
+			previewed, closed, err = in.preview(cmd.Context())
+			return command.Preview{
+				Losses: append(loss.OfManifest(&previewed), closed...),
+				Print:  func() error { return report(env, cmd, &previewed, printChanges, closed...) },
+				Drops:  loss.ManifestDrops(&previewed),
+				Recount: func() (uint64, error) {
+					now, err := in.send(cmd.Context(), admin.ApplyRequest{DryRun: true})
+					return loss.ManifestDrops(&now), err
+				},
+			}, err
+		}); !ok {
+			return err
+		}
+		// The confirmation covers only the changes of the preview.
+		result, err := in.send(cmd.Context(), admin.ApplyRequest{Plan: previewed.Plan})
+		if err != nil {
+			return err
+		}
+		if err := report(env, cmd, &result, printChanges); err != nil || result.Error == "" {
+			return err
+		}
+		return fmt.Errorf("%s\nthe file was applied only in part; it is safe to apply it again", result.Error)
+	}
+	return cmd
+}
+
+// example is the manifest in the help. A test applies it.
+const example = `  roles:
+    - name: billing
+      receive: ["orders/#"]
+  users:
+    - name: billing
+      roles: [billing]
+      password: {env: BILLING_PASSWORD}   # or {file: secrets/billing}
+  subscriptions:
+    - name: invoices
+      owner: billing
+      address: "orders/#"
+      max-messages: 50000
+`
+
+// input is the manifest of a command.
+type input struct {
+	env   *command.Env
+	path  string
+	prune bool
+	file  *manifest.File // set by read
+}
+
+// newInput adds --filename and --prune to cmd.
+func newInput(env *command.Env, cmd *cobra.Command) *input {
+	in := &input{env: env}
+	cmd.Flags().StringVarP(&in.path, "filename", "f", "", "the manifest, YAML or JSON; - reads standard input")
+	_ = cmd.MarkFlagRequired("filename") // fails only for an unknown flag
+	cmd.Flags().BoolVar(&in.prune, "prune", false, "also delete what the file's sections do not list")
+	return in
+}
+
+func (in *input) read(cmd *cobra.Command) (err error) {
+	name := in.path
+	var data []byte
+	if in.path == "-" {
+		name = "standard input"
+		data, err = io.ReadAll(output.Stdin(cmd))
+	} else {
+		data, err = os.ReadFile(in.path)
+	}
+	if err != nil {
+		return fmt.Errorf("read the manifest: %w", err)
+	}
+	in.file, err = manifest.Read(name, data, filepath.Dir(in.path))
+	return err
+}
+
+// preview returns the result of a dry run, and describes the connections that the changes would close.
+func (in *input) preview(ctx context.Context) (result admin.ApplyResult, closed []string, err error) {
+	result, err = in.send(ctx, admin.ApplyRequest{DryRun: true})
+	if err != nil {
+		return result, nil, err
+	}
+	closed, err = loss.OfLogins(ctx, in.env.Admin, loss.ManifestLogins(&result)...)
+	return result, closed, err
+}
+
+// send completes a request with the manifest, and sends it. If the file or the cluster has found problems, nothing
+// changes, and the error lists them all.
+func (in *input) send(ctx context.Context, req admin.ApplyRequest) (admin.ApplyResult, error) {
+	req.Manifest = in.file.Manifest
+	req.Prune = in.prune
+	req.DryRun = req.DryRun || !in.file.Valid()
+	result, err := in.env.Admin.Apply(ctx, req)
+	if problems := in.file.Explain(result.Problems); len(problems) > 0 {
+		return result, in.invalid(problems, in.env.Target.ExplainAPI(err))
+	}
+	if _, isRefusal := errors.AsType[*admin.Error](err); err != nil && !isRefusal && !req.DryRun {
+		// The error is not wrapped, because the root would replace its whole text.
+		return result, errors.New(in.env.Target.ExplainAPI(err).Error() +
+			"\nthe file may have been applied, in whole or in part; it is safe to apply it again")
+	}
+	return result, err
+}
+
+// invalid returns the error for a file with problems, and prints them if the output is JSON. unchecked is why the
+// cluster has not checked the file, or nil.
+func (in *input) invalid(problems []manifest.Problem, unchecked error) error {
+	var text strings.Builder
+	fmt.Fprintf(&text, "the manifest has %s; nothing was changed", human.Plural(len(problems), "problem"))
+	for _, problem := range problems {
+		text.WriteString("\n" + human.Escape(problem.String()))
+	}
+	if unchecked != nil {
+		fmt.Fprintf(&text, "\nthere may be more, because the cluster has not checked it: %v", unchecked)
+	}
+	if in.env.Out.Format == "json" {
+		if err := output.JSON(in.env.Out.Stdout, map[string]any{"problems": problems}); err != nil {
+			return err
+		}
+	}
+	return errors.New(text.String())
+}

@@ -1,0 +1,253 @@
+package messaging
+
+import (
+	"bufio"
+	"cmp"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"os"
+	"strings"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/client"
+)
+
+type pub struct {
+	connector
+	count      int
+	size       string
+	file       string
+	lines      bool
+	window     int
+	durable    bool
+	priority   int
+	ttl        time.Duration
+	delay      time.Duration
+	subject    string
+	groupID    string
+	properties []string
+	producer   string
+	from       int
+
+	dedup dedupTracker // used with --producer
+}
+
+func newPub(env *command.Env) *cobra.Command {
+	p := &pub{connector: connector{Env: env}}
+	cmd := &cobra.Command{
+		Use:   "pub ADDRESS [BODY]",
+		Short: "Publish messages",
+		Long: `Publish BODY once or --count times, or publish a file, or each line of standard input.
+
+The command waits for every outcome. "Accepted" means that each queue or durable subscription on ADDRESS has the message on a
+quorum of disks. Exits with 3 if a message was refused or its outcome is unknown. With text output and access to the admin API
+as a monitor, it warns if ADDRESS has no receiver at all.
+
+If its node fails, the command moves to another node of --url and resends the messages that have no outcome. Queues and
+durable subscriptions store each only once; other receivers can get a second copy. It stops after --timeout without an outcome.
+
+With --producer you can also rerun the command safely, at any node, within the address's deduplication window (by default
+10 minutes and 100,000 messages). Beyond the window, it tells you which --from to rerun with. Message IDs then derive from
+each message's number and content, so use another producer name to publish the same messages again.`,
+		Example: `  posthouse pub orders 'order 4711'
+  posthouse pub orders --count 100000 --size 1KiB --window 1000
+  tail -f app.log | posthouse pub logs --lines
+  posthouse pub orders --file order.json --property type=new --subject order
+  posthouse pub reminders 'call back' --delay 2h
+  posthouse pub temperatures 21.5 --property last_value_key=kitchen
+  posthouse pub orders --lines --producer import-7 < orders.txt   # safe to rerun
+  posthouse pub orders 'order 4711' --trace frames`,
+		Args: cobra.RangeArgs(1, 2),
+		RunE: func(cmd *cobra.Command, args []string) error { return p.run(cmd, args) },
+	}
+	f := cmd.Flags()
+	f.IntVarP(&p.count, "count", "n", 1, "number of times to publish the message")
+	f.StringVar(&p.size, "size", "", "publish random bytes of this size, such as 128B or 1KiB")
+	f.StringVarP(&p.file, "file", "f", "", "publish the content of this file; - reads standard input")
+	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message")
+	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
+	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
+	f.Var((*command.Duration)(&p.ttl), "ttl", "time to live of a stored message, such as 30s or 7d")
+	f.Var((*command.Duration)(&p.delay), "delay", "time before the message may be delivered, such as 30s or 12h")
+	f.IntVar(&p.priority, "priority", 4, "from 0 to 9; higher ones go first where priority-delivery is on")
+	f.StringVar(&p.subject, "subject", "", "message subject")
+	f.StringVar(&p.groupID, "group-id", "", "message group; the messages of a group go to one consumer, in order")
+	f.StringVar(&p.producer, "producer", "", "producer name, which makes it safe to rerun the command")
+	f.IntVar(&p.from, "from", 1, "with --producer, the number of the first message to publish")
+	p.frames.addFlags(f)
+	f.StringArrayVarP(&p.properties, "property", "p", nil, "application property as KEY=VALUE (repeatable)")
+	return cmd
+}
+
+func (p *pub) run(cmd *cobra.Command, args []string) error {
+	next, total, err := p.source(args, output.Stdin(cmd))
+	if err != nil {
+		return err
+	}
+	if p.ttl != 0 && (p.ttl < time.Millisecond || p.ttl.Milliseconds() > math.MaxUint32) {
+		return exit.Usagef("--ttl: must be between 1ms and 49d, the range of the AMQP header; got %s", (*command.Duration)(&p.ttl))
+	}
+	if p.delay != 0 && p.delay < time.Millisecond {
+		return exit.Usagef("--delay: must be at least 1ms; got %s", (*command.Duration)(&p.delay))
+	}
+	if p.ttl != 0 && p.ttl <= p.delay {
+		return exit.Usagef("--ttl: the message would expire before its --delay of %s ends", (*command.Duration)(&p.delay))
+	}
+	if err := command.AtLeast("window", p.window, 1); err != nil {
+		return err
+	}
+	if cmd.Flags().Changed("producer") {
+		if next, err = p.withMessageIDs(next); err != nil {
+			return err
+		}
+	} else if cmd.Flags().Changed("from") {
+		return exit.Usagef("--from requires --producer")
+	}
+	containerID := cmp.Or(p.producer, rand.Text())
+	c, err := p.connect(cmd, containerID, true)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	publisher, err := c.NewPublisher(cmd.Context(), args[0], &client.PublisherOptions{Window: p.window})
+	if err != nil {
+		return explainAttach(err)
+	}
+	if p.producer != "" {
+		p.dedup = dedupTracker{window: publisher.DedupWindow(), stderr: p.stderr}
+		if p.dedup.window == (client.DedupWindow{}) {
+			fmt.Fprintf(p.stderr, "warning: --producer has no effect, because %s is not deduplicated\n", args[0])
+		}
+	}
+	pipe := pipeline{publisher: publisher, window: p.window, bar: output.Progress(cmd.ErrOrStderr(), total, "publishing")}
+	result, err := pipe.run(cmd.Context(), next)
+	if err != nil {
+		return err
+	}
+	warning, checked := p.hints.noReceiver(cmd.Context(), args[0], containerID)
+	if err := p.print(args[0], result, p.dedup.advice(p.from, result), checked); err != nil {
+		return err
+	}
+	fmt.Fprint(p.stderr, warning)
+	if cmd.Context().Err() != nil && !p.lines {
+		return errors.New("interrupted before all messages were published")
+	}
+	return nil
+}
+
+func (p *pub) print(address string, r *pubResult, advice string, receiversChecked bool) error {
+	rate := ""
+	if n := r.Accepted + r.Refused + r.Unknown; n > 1 && r.Seconds > 0 {
+		rate = fmt.Sprintf(" in %s (%s/s)", human.Age(time.Duration(r.Seconds*float64(time.Second))),
+			human.Count(int64(float64(n)/r.Seconds)))
+	}
+	unsent := ""
+	if r.Unsent > 0 {
+		unsent = ", the remainder not sent"
+	}
+	caveat := ""
+	if r.Accepted > 0 && !receiversChecked {
+		// AMQP accepts a message to a misspelled address like any other.
+		caveat = " (on a topic, only for current subscribers, if any)"
+	}
+	err := p.Out.Printf(r, "%s: %s accepted, %s refused, %s unknown%s%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),
+		human.Count(r.Unknown), unsent, rate, caveat)
+	if err == nil && r.Refused+r.Unknown+r.Unsent > 0 {
+		return exit.With(exit.Unsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice))
+	}
+	return err
+}
+
+// source returns a function that yields the messages and then io.EOF, and their number, or -1 if it is unknown.
+func (p *pub) source(args []string, stdin io.Reader) (func() (client.Message, error), int, error) {
+	template, err := p.template()
+	if err != nil {
+		return nil, 0, err
+	}
+	given := 0
+	for _, is := range []bool{len(args) == 2, p.size != "", p.file != "", p.lines} {
+		if is {
+			given++
+		}
+	}
+	if given != 1 {
+		return nil, 0, exit.Usagef("pass exactly one of BODY, --size, --file and --lines")
+	}
+	if p.lines {
+		return p.lineSource(template, stdin), -1, nil
+	}
+	body, err := p.body(args, stdin)
+	if err != nil {
+		return nil, 0, err
+	}
+	if p.count < 1 {
+		return nil, 0, exit.Usagef("--count: must be at least 1, got %d", p.count)
+	}
+	left := p.count
+	return func() (client.Message, error) {
+		if left == 0 {
+			return client.Message{}, io.EOF
+		}
+		left--
+		return template(body), nil
+	}, p.count, nil
+}
+
+func (p *pub) body(args []string, stdin io.Reader) ([]byte, error) {
+	switch {
+	case p.size != "":
+		n, err := model.ParseSize(p.size)
+		if err != nil {
+			return nil, exit.Usagef("--size: %w", err)
+		}
+		body := make([]byte, n)
+		rand.Read(body)
+		return body, nil
+	case p.file == "-":
+		return io.ReadAll(stdin)
+	case p.file != "":
+		return os.ReadFile(p.file)
+	}
+	return []byte(args[1]), nil
+}
+
+func (p *pub) lineSource(template func([]byte) client.Message, stdin io.Reader) func() (client.Message, error) {
+	lines := bufio.NewReader(stdin)
+	return func() (client.Message, error) {
+		line, err := lines.ReadBytes('\n')
+		if len(line) == 0 && err != nil {
+			return client.Message{}, err
+		}
+		return template([]byte(strings.TrimRight(string(line), "\r\n"))), nil
+	}
+}
+
+// template returns a function that builds a message from a body and the flags.
+func (p *pub) template() (func([]byte) client.Message, error) {
+	properties := map[string]any{}
+	for _, text := range p.properties {
+		key, value, ok := strings.Cut(text, "=")
+		if !ok || key == "" {
+			return nil, exit.Usagef("--property: %q is not KEY=VALUE", text)
+		}
+		properties[key] = value
+	}
+	if p.priority < 0 || p.priority > 9 {
+		return nil, exit.Usagef("--priority: must be between 0 and 9; got %d", p.priority)
+	}
+	base := &goamqp.Message{Header: &goamqp.MessageHeader{Durable: p.durable, Priority: uint8(p.priority)}}
+	return func(body []byte) client.Message {
+		return client.Message{Body: body, Properties: properties, Subject: p.subject, Group: p.groupID, TTL: p.ttl, Delay: p.delay, Base: base}
+	}, nil
+}

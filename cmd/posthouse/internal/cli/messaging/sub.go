@@ -1,0 +1,347 @@
+package messaging
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/message"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/client"
+)
+
+type sub struct {
+	connector
+	durable     string
+	shared      bool
+	containerID string
+	limits      model.Limits
+	count       int
+	idle        time.Duration
+	credit      int32
+	unsubscribe bool
+	snippet     string
+	selector    string
+	since       string
+	confirm     *command.Confirmation
+}
+
+func newSub(env *command.Env) *cobra.Command {
+	s := &sub{connector: connector{Env: env}}
+	cmd := &cobra.Command{
+		Use:   "sub ADDRESS",
+		Short: "Subscribe and print messages",
+		Long: `Subscribe to ADDRESS, and print and acknowledge each message.
+If a part of one cannot be decoded, --output json adds the complete AMQP message in base64, as "encoded".
+
+ADDRESS may be a pattern, in which * matches one word and a final # any number. Each message is then preceded by its
+address and a tab. With --durable or --since it may also be a list, such as orders.paid,orders.refund.#.
+To list or manage subscriptions, use "posthouse subscription". Put -- before an address named like one of its commands.
+
+With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
+subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
+Limits such as --max-messages stay with the subscription, and drop what exceeds them. So the command asks before it lowers
+one. To read only some messages, use --count.
+Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.
+With --shared several commands attach to NAME at once, and each message goes to one of them. --unsubscribe then fails
+while another consumer is attached.
+
+With --since the command first prints the messages that a policy has retained (retain-age, retain-bytes), and then the new
+ones. It leaves nothing behind, unless --durable is given too; --since then applies only if NAME is new.
+
+If its node fails, the command moves to another node of --url. It can then print a message again, if the acknowledgement
+was lost. --idle counts only while the command is attached. It waits out an outage of any length, except that with --idle
+it fails after --timeout.`,
+		Example: `  posthouse sub orders
+  posthouse sub orders --durable billing --max-messages 100000 --max-age 3d
+  posthouse sub orders --durable billing --count 10 --output json
+  posthouse sub orders --durable workers --shared
+  posthouse sub orders --selector "priority = 'high'"
+  posthouse sub 'orders.#'
+  posthouse sub orders --since 1h --idle 1s             # print the last hour, and exit
+  posthouse sub orders --count 1 --trace frames
+  posthouse sub orders --durable billing --print jms   # print a Qpid JMS program`,
+		Args: cobra.MatchAll(refuseSubcommand, cobra.ExactArgs(1)),
+	}
+	f := cmd.Flags()
+	f.StringVar(&s.durable, "durable", "", "name of the durable subscription to create or resume")
+	f.BoolVar(&s.shared, "shared", false, "share the durable subscription with other consumers")
+	f.StringVar(&s.containerID, "container-id", "", "container-id of the connection (default: random)")
+	readLimits := backlog.LimitFlags(f, &s.limits)
+	f.IntVarP(&s.count, "count", "n", 0, "exit after this many messages")
+	f.Var((*command.Duration)(&s.idle), "idle", "exit after this long without a message")
+	f.Int32Var(&s.credit, "credit", 100, "link credit: how many messages to prefetch")
+	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription on exit")
+	f.StringVar(&s.selector, "selector", "", backlog.SelectorUsage)
+	cmd.PreRun = backlog.WarnOfSelector
+	f.StringVar(&s.since, "since", "", "start with retained messages: earliest, a duration ago (1h), a time, or a sequence number")
+	s.frames.addFlags(f)
+	s.confirm = command.NewConfirmationWithoutDryRun(cmd)
+	f.StringVar(&s.snippet, "print", "", "print an equivalent program instead of subscribing: go, jms, python or rhea")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := readLimits(); err != nil {
+			return err
+		}
+		if cmd.Flags().Changed("since") {
+			var err error
+			if s.since, err = backlog.ParsePosition("since", s.since); err != nil {
+				return err
+			}
+		}
+		if s.since != "" && s.snippet != "" {
+			return exit.Usagef("--print does not support --since; add the link property posthouse:start to the program")
+		}
+		if s.durable == "" && s.since == "" && s.limits != (model.Limits{}) {
+			return exit.Usagef("%s; limits such as --max-messages bound what a subscription stores, and require --durable NAME", countHint)
+		}
+		if s.shared && (s.durable == "" || s.snippet != "") {
+			return exit.Usagef("--shared requires --durable NAME, and does not work with --print")
+		}
+		if cmd.Flags().Changed("selector") && s.selector == "" {
+			return exit.Usagef("--selector: the value is empty; give one, or omit the flag")
+		}
+		if s.unsubscribe && s.durable == "" {
+			return exit.Usagef("--unsubscribe requires --durable NAME")
+		}
+		if err := cmp.Or(command.AtLeast("count", s.count, 0), command.AtLeast("credit", s.credit, 1)); err != nil {
+			return err
+		}
+		if s.snippet != "" {
+			t, err := s.Server.Resolve(target.AMQP)
+			if err != nil {
+				return err
+			}
+			return printSnippet(cmd.OutOrStdout(), s.snippet, t, args[0], s.durable, s.selector, s.limits)
+		}
+		return s.run(cmd, args[0])
+	}
+	return cmd
+}
+
+// refuseSubcommand catches `sub ls` and the like, where sub is meant as short for subscription.
+func refuseSubcommand(cmd *cobra.Command, args []string) error {
+	if len(args) == 0 || cmd.ArgsLenAtDash() == 0 {
+		return nil
+	}
+	if _, rest, err := cmd.Root().Find([]string{"subscription", args[0]}); err == nil && len(rest) == 0 {
+		return fmt.Errorf("did you mean `posthouse subscription %s`? For the address %q, write `posthouse sub -- %[2]s`",
+			strings.Join(args, " "), args[0])
+	}
+	return nil
+}
+
+func (s *sub) run(cmd *cobra.Command, address string) error {
+	ctx := cmd.Context()
+	c, err := s.connect(cmd, s.containerID, s.durable != "")
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	consumer, err := s.subscribe(ctx, c, address)
+	if err != nil {
+		return explainAttach(err)
+	}
+	fmt.Fprint(s.stderr, s.hints.sameName(ctx, s.durable))
+	backlog.WarnIgnoredLimits(s.stderr, s.limits, modelLimits(consumer.Limits()), "an operator or the policy overrides it")
+	if notice := consumer.StartNotice(); notice != "" {
+		fmt.Fprintf(s.stderr, "warning: --since: %s\n", notice)
+	}
+	received, err := s.printAll(ctx, consumer, cmd.OutOrStdout())
+	if s.unsubscribe {
+		err = cmp.Or(err, consumer.Unsubscribe(context.WithoutCancel(ctx)))
+	} else {
+		err = cmp.Or(err, consumer.Close())
+	}
+	if s.Out.Format == "text" {
+		fmt.Fprintln(s.stderr, human.Plural(received, "message"))
+	}
+	return err
+}
+
+// countHint is for those who know --max-messages from Kafka's console consumer.
+const countHint = "to read only N messages, use --count N"
+
+// subscribe attaches the consumer, and asks first if that lowers a limit. The node compares the limits as part of the
+// attach, because the user may have no access to the admin API.
+func (s *sub) subscribe(ctx context.Context, c *client.Client, address string) (*client.Consumer, error) {
+	subscription := client.Subscription{
+		Address: address, Durable: s.durable, Shared: s.shared, Selector: s.selector,
+		Limits: clientLimits(s.limits), Start: startPosition(s.since), Prefetch: int(s.credit), StopAfter: s.count,
+		RefuseLowerLimits: !s.confirm.Yes,
+	}
+	consumer, err := c.Subscribe(ctx, subscription)
+	refusal, isRefused := errors.AsType[*client.Error](err)
+	if !isRefused || refusal.Info["lowers"] == nil {
+		return consumer, err
+	}
+	text := loss.OfLowering(s.durable, fmt.Sprint(refusal.Info["lowers"])) + ", which lasts and can drop its backlog"
+	if s.limits.MaxMessages != 0 {
+		text += "; " + countHint
+	}
+	if ok, err := s.confirm.Proceed(func() (command.Preview, error) { return s.PreviewLosses(text), nil }); !ok {
+		return nil, err
+	}
+	subscription.RefuseLowerLimits = false
+	return c.Subscribe(ctx, subscription)
+}
+
+// startPosition converts a result of backlog.ParsePosition, or "" for none.
+func startPosition(text string) client.Position {
+	switch start, _ := model.ParseStart(text); {
+	case text == "latest":
+		return client.Latest()
+	case start.Earliest:
+		return client.Earliest()
+	case start.Seq != 0:
+		return client.AtSequence(start.Seq)
+	case start.Ago != 0:
+		return client.Ago(start.Ago)
+	case !start.Time.IsZero():
+		return client.AtTime(start.Time)
+	}
+	return client.Position{}
+}
+
+// printAll prints and acknowledges messages until an interrupt, --count or --idle. It returns their number.
+func (s *sub) printAll(ctx context.Context, consumer *client.Consumer, out io.Writer) (int, error) {
+	for received := 0; ; received++ {
+		d, err := s.receive(ctx, consumer)
+		if err != nil {
+			if ctx.Err() != nil || errors.Is(err, client.ErrStopped) || errors.Is(err, errIdle) {
+				return received, nil
+			}
+			return received, err
+		}
+		if err := s.printMessage(viewOf(d, s.stderr), out, s.stderr); err != nil {
+			return received, err
+		}
+		_ = d.Ack() // it fails only if the link has ended, which the client reports
+	}
+}
+
+// viewOf returns the view of a delivery, and warns if a part of it cannot be decoded.
+func viewOf(d *client.Delivery, stderr io.Writer) message.View {
+	view := message.NewView(d.Raw)
+	if d.DecodeError != nil {
+		fmt.Fprintf(stderr, "warning: only part of the next message can be shown; --output json has all of it in \"encoded\": %.200s\n",
+			human.Escape(d.DecodeError.Error()))
+		described, _ := message.Decode(d.Encoded)
+		view = message.NewView(described)
+		view.Encoded = d.Encoded // after the acknowledgement, the output may be the only copy
+	}
+	view.Gap = d.Gap                 // unlike the annotation, it allows for failovers
+	view.Redelivered = d.Redelivered // the header of a direct message is the publisher's
+	return view
+}
+
+var errIdle = errors.New("--idle has passed")
+
+// receive returns the next delivery. It returns errIdle if there was none while one link was attached for all of --idle.
+func (s *sub) receive(ctx context.Context, consumer *client.Consumer) (*client.Delivery, error) {
+	if s.idle <= 0 {
+		return consumer.Receive(ctx)
+	}
+	const checkInterval = 100 * time.Millisecond
+	start := time.Now()
+	lastAttached := start
+	for {
+		waitCtx, cancel := context.WithTimeout(ctx, min(s.idle, checkInterval))
+		d, err := consumer.Receive(waitCtx)
+		cancel()
+		if !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
+			return d, err
+		}
+		attached := consumer.AttachedSince()
+		switch {
+		case attached.IsZero() && time.Since(lastAttached) >= s.Timeout:
+			return nil, fmt.Errorf("not attached for %v (--timeout), so messages may be waiting; see `posthouse cluster status`", s.Timeout)
+		case attached.IsZero():
+			// Silence during an outage says nothing about the backlog.
+		case min(time.Since(start), time.Since(attached)) >= s.idle:
+			return nil, errIdle
+		default:
+			lastAttached = time.Now()
+		}
+	}
+}
+
+func (s *sub) printMessage(view message.View, out, stderr io.Writer) error {
+	if s.Out.Format == "json" {
+		return output.JSONLine(out, view.ForJSON())
+	}
+	if view.Gap != nil {
+		printGap(stderr, view.Gap)
+	}
+	if output.Terminal(out) != nil { // a pipe or file gets the exact bytes
+		view.Body = human.EscapeLines(view.Body)
+	}
+	if view.Address != "" {
+		view.Body = human.Escape(view.Address) + "\t" + view.Body
+	}
+	_, err := fmt.Fprintln(out, view.Body)
+	return err
+}
+
+// printGap reports the messages lost before a delivery. The loss at partitioned nodes is an upper bound, and may still
+// be unknown.
+func printGap(w io.Writer, g *client.Gap) {
+	partitioned := g.Causes[client.CausePartitioned]
+	if known := g.Messages - min(g.Messages, partitioned); known > 0 {
+		limits := client.Gap{Causes: maps.Clone(g.Causes)}
+		delete(limits.Causes, client.CausePartitioned)
+		fmt.Fprintf(w, "-- %s dropped before this one: %s\n", human.Plural(known, "message"), limits.Reasons())
+		printGapRanges(w, g.Ranges)
+	}
+	if partitioned > 0 {
+		fmt.Fprintf(w, "-- at most %s bypassed the subscription at nodes that were partitioned when it was created\n",
+			human.Plural(partitioned, "message"))
+	}
+	if g.PartitionedUnknown > 0 {
+		fmt.Fprintf(w, "-- an unknown number of messages may have bypassed the subscription at %s (crashed or still partitioned)\n",
+			human.Plural(g.PartitionedUnknown, "node"))
+	}
+	switch g.UnknownCause {
+	case "":
+	case client.CauseDisconnected:
+		fmt.Fprintln(w, "-- messages that were published while reconnecting are missing; --durable NAME would keep them")
+	case client.CauseRemoved:
+		fmt.Fprintln(w, "-- the subscription was removed or expired while reconnecting, so its backlog is missing")
+	default:
+		fmt.Fprintf(w, "-- %s\n", backlog.UnknownGapText(human.Escape(string(g.UnknownCause))))
+	}
+}
+
+// printGapRanges prints a line for each run of adjacent ranges with the same cause. A steady overflow is thus one line.
+func printGapRanges(w io.Writer, ranges []client.GapRange) {
+	var runs []client.GapRange
+	for _, r := range ranges {
+		last := len(runs) - 1
+		continuesRun := last >= 0 && runs[last].Cause == r.Cause && runs[last].Through+1 == r.From
+		switch {
+		case r.Cause == client.CauseUpstream, r.Cause == client.CauseFarUpstream, r.Cause == client.CauseReplaced:
+			// Another cluster or subscription has dropped these messages, so they have no sequence numbers here.
+		case continuesRun:
+			runs[last].Through = r.Through
+			runs[last].Messages += r.Messages
+		default:
+			runs = append(runs, r)
+		}
+	}
+	for _, r := range runs {
+		fmt.Fprintf(w, "--   sequence %d to %d: %s (%s)\n", r.From, r.Through, human.Plural(r.Messages, "message"), human.Escape(string(r.Cause)))
+	}
+}

@@ -1,0 +1,215 @@
+package monitor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newTop(env *command.Env) *cobra.Command {
+	once, interval := false, 2*time.Second
+	cmd := &cobra.Command{
+		Use:   "top",
+		Short: "Watch nodes, shards, links and the subscriptions nearest to their limits",
+		Long: `Watch nodes, shards, the subscriptions nearest to their limits, and the stalled and busiest links. Press q or Ctrl-C to quit.
+--once measures the rates for a second, prints one report, and exits with 1 if a part of it is unavailable.`,
+		Example: "  posthouse top\n  posthouse top --once\n  posthouse top --once --output json | jq '.subscriptions[0].name'",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if interval <= 0 {
+				return exit.Usagef("--interval: must be positive, got %v", interval)
+			}
+			env.Target.Roam(env.Admin)
+			t := &top{Env: env, interval: interval, changed: make(chan struct{}, 1), errors: map[string]string{}}
+			if once {
+				return t.once(cmd)
+			}
+			if env.Out.Format != "text" || output.Terminal(env.Out.Stdout) == nil {
+				return exit.Usagef("top needs a terminal and text output; pass --once to print one report")
+			}
+			return output.WithScreen(cmd, t.watch)
+		},
+	}
+	cmd.Flags().BoolVar(&once, "once", false, "print one report and exit")
+	cmd.Flags().DurationVar(&interval, "interval", interval, "refresh interval")
+	return cmd
+}
+
+// top holds the latest data of each part of the view. The parts are polled independently, so that one that hangs for
+// lack of a leader does not hide the cause.
+type top struct {
+	*command.Env
+	interval time.Duration
+	changed  chan struct{}
+
+	mu            sync.Mutex
+	cluster       *admin.Cluster
+	subscriptions []admin.Subscription // nearest to a limit first
+	links         []ratedLink
+	linksAt       time.Time
+	errors        map[string]string // by part: why it is missing or stale
+}
+
+func (t *top) parts() map[string]func(context.Context) error {
+	return map[string]func(context.Context) error{"cluster": t.pollCluster, "subscriptions": t.pollSubscriptions, "links": t.pollLinks}
+}
+
+func (t *top) refresh(ctx context.Context, part string, poll func(context.Context) error) {
+	err := poll(ctx)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.errors, part)
+	if err != nil {
+		t.errors[part] = err.Error()
+	}
+	tick.Wake(t.changed)
+}
+
+func (t *top) pollCluster(ctx context.Context) error {
+	seen, err := t.Admin.ClusterDetails(ctx)
+	if err != nil {
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.cluster = &seen
+	return nil
+}
+
+func (t *top) pollSubscriptions(ctx context.Context) error {
+	all, err := t.Admin.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
+	if err != nil {
+		return err
+	}
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return compareRisk(&a, &b) })
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.subscriptions = all
+	return nil
+}
+
+// compareRisk orders subscriptions by their time to a limit, and then by how much of a limit they use.
+func compareRisk(a, b *admin.Subscription) int {
+	switch x, y := backlog.IsAtRisk(a), backlog.IsAtRisk(b); {
+	case x && y:
+		return cmp.Or(cmp.Compare(backlog.LimitIn(a), backlog.LimitIn(b)), cmp.Compare(b.Used(), a.Used()))
+	case x:
+		return -1
+	case y:
+		return 1
+	}
+	return cmp.Compare(b.Used(), a.Used())
+}
+
+func (t *top) pollLinks(ctx context.Context) error {
+	at := time.Now()
+	found, err := (&listing{Env: t.Env}).links(ctx)
+	if err != nil {
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	previous := make(map[linkKey]ratedLink, len(t.links))
+	for _, l := range t.links {
+		previous[l.key()] = l
+	}
+	for i, l := range found.rows {
+		if before, ok := previous[l.key()]; ok {
+			found.rows[i] = l.withRate(before, at.Sub(t.linksAt).Seconds())
+		}
+	}
+	t.links = found.rows
+	t.linksAt = at
+	slices.SortStableFunc(t.links, func(a, b ratedLink) int { return compareLinks(&a, &b) })
+	return missingNodes(found.missing)
+}
+
+// compareLinks orders stalled links first, longest stall first, and then the others by rate.
+func compareLinks(a, b *ratedLink) int {
+	switch {
+	case a.Stalled != nil && b.Stalled != nil:
+		return a.Stalled.Since.Compare(b.Stalled.Since)
+	case a.Stalled != nil:
+		return -1
+	case b.Stalled != nil:
+		return 1
+	}
+	return cmp.Or(cmp.Compare(linkRate(b), linkRate(a)), cmp.Compare(b.Deliveries, a.Deliveries))
+}
+
+func linkRate(l *ratedLink) float64 {
+	if l.Rate == nil {
+		return 0
+	}
+	return *l.Rate
+}
+
+func (t *top) once(cmd *cobra.Command) error {
+	var wg sync.WaitGroup
+	for part, poll := range t.parts() {
+		wg.Go(func() { t.refresh(cmd.Context(), part, poll) })
+	}
+	wg.Wait()
+	// A rate needs two samples.
+	if len(t.links) > 0 && tick.Sleep(cmd.Context(), min(t.interval, time.Second)) {
+		t.refresh(cmd.Context(), "links", t.pollLinks)
+	}
+	report := struct {
+		Cluster       *admin.Cluster       `json:"cluster"`
+		Subscriptions []admin.Subscription `json:"subscriptions"` // nearest to a limit first
+		Links         []ratedLink          `json:"links"`
+		Errors        map[string]string    `json:"errors,omitempty"`
+	}{t.cluster, t.subscriptions, t.links, t.errors}
+	err := t.Out.Printf(report, "%s\n", strings.Join(t.lines(output.StandardWidth, output.StandardHeight, time.Now()), "\n"))
+	if err == nil && len(t.errors) > 0 {
+		err = errors.New(strings.Join(t.errorLines(), "; "))
+	}
+	return err
+}
+
+// watch redraws the screen whenever a part changes, until the user quits.
+func (t *top) watch(ctx context.Context, s output.Screen) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer cancel()
+	for part, poll := range t.parts() {
+		wg.Go(func() { t.pollLoop(ctx, part, poll) })
+	}
+	ticker := time.NewTicker(time.Second)
+	defer ticker.Stop()
+	for {
+		width, height := s.Size()
+		if err := s.Draw(t.lines(width, height, time.Now())); err != nil {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-t.changed:
+		case <-ticker.C:
+		}
+	}
+}
+
+// pollLoop refreshes a part until ctx is canceled. It backs off when requests are slow, to spare the cluster.
+func (t *top) pollLoop(ctx context.Context, part string, poll func(context.Context) error) {
+	for ctx.Err() == nil {
+		began := time.Now()
+		t.refresh(ctx, part, poll)
+		tick.Sleep(ctx, max(t.interval, 4*time.Since(began)))
+	}
+}

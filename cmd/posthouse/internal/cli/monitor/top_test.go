@@ -1,0 +1,148 @@
+package monitor
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+	"unicode/utf8"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// topAPI serves a degraded cluster with more rows and longer names than fit. The request named by without fails.
+func topAPI(t *testing.T, without string) string {
+	cluster := admin.Cluster{ID: "prod", Node: "post-1", Nodes: []admin.Member{
+		{Name: "post-1", Connected: true, Live: true, FreeDisk: 107 << 30, Disk: "ok", LeaderCount: 9},
+		{Name: "post-2.a-rather-long-domain.example.com", Connected: true, Live: true, FreeDisk: 1 << 30, Disk: "low"}, {Name: "post-3"}}}
+	for i := range 9 {
+		cluster.Groups = append(cluster.Groups,
+			admin.Group{Name: fmt.Sprint("shard ", i), Leader: "post-1",
+				Replicas: []admin.Replica{{Live: true}, {Live: true, Lag: 1234}, {}}})
+	}
+	cluster.Groups[8].Leader = ""
+	var subs []admin.Subscription
+	for i := range 60 {
+		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders",
+			Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
+			Limits: model.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "no-credit"}, {Reason: "rejecting"}}})
+	}
+	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", LimitIn: "13m42s"}
+	subs[8].Forecast = &admin.Forecast{Limit: "max-messages", LimitIn: "0s"}
+	subs[9].Forecast = &admin.Forecast{}
+	subs = append(subs, admin.Subscription{Name: "old", Limits: model.Limits{MaxMessages: 60_000, MaxAgeMS: 172_800_000},
+		Messages: 1, OldestAge: "47h45m0s"},
+		admin.Subscription{Name: "big\x1b[2J", Limits: model.Limits{MaxMessages: 60_000, MaxBytes: 1000}, Messages: 1, Bytes: 1000})
+	links := []admin.Link{{Connection: "post-1/17", Role: admin.Subscriber, Address: "orders", Deliveries: 1_000_000, Credit: 10},
+		{Connection: "post-2/18", User: "alice", Role: admin.Publisher, Address: "orders/with/a/long/address",
+			Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Minute), Reason: "the client gives no credit"}},
+		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber,
+			Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Hour), Reason: "longer"}}}
+	cluster.AddConditions(admin.NodeDown.Newf("node post-3 is down"))
+	answers := map[string]any{"GET /v1/cluster?details=true": cluster, "GET /v1/subscriptions": subs, "GET /v1/links": admin.Links{Links: links}}
+	delete(answers, without)
+	url, _ := clitest.FakeAPI(t, answers)
+	return url
+}
+
+func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
+	code, out, stderr := posthouse.Run("top", "--once", "--api", topAPI(t, ""))
+	if code != 0 {
+		t.Fatalf("exit %d: %s", code, stderr)
+	}
+	clitest.WantOrder(t, out, "degraded, seen from node post-1", "degraded: node post-3 is down", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
+		"shard 0 post-1 -1,234 1 down", "shard 8 NO LEADER",
+		"SUBSCRIPTION", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m42s", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "no-credit", "billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
+	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")
+	for _, line := range lines {
+		if n := utf8.RuneCountInString(line); n > 80 {
+			t.Errorf("a line has %d columns: %s", n, line)
+		}
+	}
+	if len(lines) > output.StandardHeight {
+		t.Errorf("%d lines", len(lines))
+	}
+	if t.Failed() {
+		t.Log(out)
+	}
+}
+
+// A part that is unavailable does not hide the others.
+func TestTopShowsTheOtherPartsIfOneIsUnavailable(t *testing.T) {
+	for missing, want := range map[string][]string{
+		"GET /v1/subscriptions":        {"subscriptions: no subscription of that name", "post-2", "SUBSCRIPTION", "post-2/19"},
+		"GET /v1/cluster?details=true": {"cluster: ", "billing-59", "post-2/19"},
+		"GET /v1/links":                {"links: ", "post-2", "billing-59"},
+	} {
+		code, out, stderr := posthouse.Run("top", "--once", "--api", topAPI(t, missing))
+		if code != exit.Failed || !strings.Contains(stderr, want[0]) {
+			t.Errorf("without %s: exit %d: %s", missing, code, stderr)
+		}
+		clitest.WantOrder(t, out, want...)
+	}
+}
+
+func TestTopOncePrintsEveryPartAsJSON(t *testing.T) {
+	code, out, stderr := posthouse.Run("top", "--once", "--output", "json", "--api", topAPI(t, ""))
+	var all struct {
+		Cluster       admin.Cluster
+		Subscriptions []admin.Subscription
+		Links         []admin.Link
+	}
+	if err := json.Unmarshal([]byte(out), &all); code != 0 || err != nil || len(all.Cluster.Nodes) != 3 ||
+		len(all.Subscriptions) != 62 || all.Subscriptions[3].Name != "old" || len(all.Links) != 3 {
+		t.Errorf("exit %d, %v: %s%s", code, err, stderr, out)
+	}
+	if code, _, stderr := posthouse.Run("top", "--api", topAPI(t, "")); code != exit.Usage || !strings.Contains(stderr, "--once") {
+		t.Errorf("without a terminal: exit %d: %s", code, stderr)
+	}
+	if code, _, stderr := posthouse.Run("top", "--once", "--interval", "0s"); code != exit.Usage || !strings.Contains(stderr, "--interval") {
+		t.Errorf("exit %d: %s", code, stderr)
+	}
+}
+
+func TestTopOnceMeasuresRates(t *testing.T) {
+	var deliveries atomic.Uint64
+	api := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+		switch r.URL.Path {
+		case admin.PathLinks:
+			link := admin.Link{Connection: "a/1", Role: admin.Publisher, Deliveries: deliveries.Add(100)}
+			json.NewEncoder(w).Encode(admin.Links{Links: []admin.Link{link}})
+		default:
+			io.WriteString(w, "null")
+		}
+	})
+	_, out, _ := posthouse.Run("top", "--once", "--interval", "10ms", "-o", "json", "--api", api)
+	var report struct{ Links []ratedLink }
+	if err := json.Unmarshal([]byte(out), &report); err != nil || len(report.Links) != 1 || linkRate(&report.Links[0]) == 0 {
+		t.Errorf("the link has no rate: %v\n%s", err, out)
+	}
+}
+
+func TestLongNamesStayDistinctInANarrowColumn(t *testing.T) {
+	lines := fittedTable{{name: "NAME", minWidth: 12}}.lines(14, [][]string{
+		{"notifications.eu.compute-host-01"}, {"notifications.eu.compute-host-02"}, {"notifications.us.compute-host-01"},
+		{"billing-service-invoices"}, {"billing-service-refunds"}, {"audit-of-everything"},
+	})
+	want := "NAME …eu.co…host-01 …eu.co…host-02 …us.co…host-01 billi…invoices billin…refunds audit-of-ever…"
+	if got := strings.Join(lines, " "); got != want {
+		t.Errorf("got  %s\nwant %s", got, want)
+	}
+}
+
+func TestTopShowsTheWholeRemedy(t *testing.T) {
+	condition := admin.Condition{Severity: "warning", Message: "node a is short of disk", Remedy: "enlarge its volume, or lower the limits"}
+	got := strings.Join(conditionLines(40, []admin.Condition{condition}), "\n")
+	want := "warning: node a is short of disk;\n  enlarge its volume, or lower the\n  limits"
+	if got != want {
+		t.Errorf("got:\n%s\nwant:\n%s", got, want)
+	}
+}

@@ -1,0 +1,30 @@
+package output
+
+import (
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/schollz/progressbar/v3"
+)
+
+// Progress returns a progress bar. It is silent unless w is a terminal and total is large or unknown (-1).
+func Progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
+	if (total < 1000 && total >= 0) || Terminal(w) == nil {
+		return progressbar.DefaultSilent(int64(total))
+	}
+	return progressbar.NewOptions(total, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(label),
+		progressbar.OptionShowCount(), progressbar.OptionShowIts(), progressbar.OptionThrottle(100*time.Millisecond),
+		progressbar.OptionClearOnFinish())
+}
+
+// PrintLines prints lines on a terminal without wrapping them, so that each takes one row and EraseLines can remove it.
+func PrintLines(w io.Writer, lines []string) {
+	fmt.Fprint(w, wrapOff+strings.Join(lines, "\n")+"\n"+wrapOn)
+}
+
+// EraseLines removes the last n lines from a terminal.
+func EraseLines(w io.Writer, n int) {
+	fmt.Fprintf(w, "\r"+linesUp+clearRest, n)
+}

@@ -1,0 +1,272 @@
+package subscription
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newDeadLetters(env *command.Env) *cobra.Command {
+	return command.Group(&cobra.Command{
+		Use:     "dlq",
+		Aliases: []string{"dead-letters"},
+		Short:   "List, show, requeue and purge dead letters",
+		Long: `A dead letter is a message that a subscriber rejected, that reached max-deliveries, or that expired (with
+dead-letter-expired). It moves to the policy's dead-letter-address, with an annotation that records its origin.
+
+That address is an ordinary queue: any client can consume it, and the policy sets its limits.
+You can omit ADDRESS if there is only one dead-letter queue.`,
+		Example: "  posthouse dlq ls\n  posthouse dlq show --count 3\n  posthouse dlq requeue --subscription billing",
+	}, newDeadLettersList(env), newDeadLettersShow(env), newDeadLettersRequeue(env), newDeadLettersPurge(env))
+}
+
+// deadLetterAddress returns the dead-letter queue that args select, or the only one. If the queue has not been created
+// yet, it says so, or prints emptyResult as JSON, and returns no address. With anyQueue it also accepts a queue that the
+// policy no longer names.
+func deadLetterAddress(env *command.Env, cmd *cobra.Command, args []string, anyQueue bool,
+	emptyResult func(address string) any) (address string, err error) {
+	all, err := env.Admin.DeadLetterQueues(cmd.Context())
+	if err != nil {
+		return "", err
+	}
+	var names []string
+	for _, d := range all {
+		names = append(names, d.Address)
+	}
+	switch {
+	case len(args) > 0 && slices.Contains(names, model.CanonicalQueue(args[0])):
+		address = model.CanonicalQueue(args[0])
+	case len(args) > 0 && anyQueue && isQueue(cmd.Context(), env, args[0]):
+		return args[0], nil
+	case len(all) == 0:
+		return "", fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy apply --help`")
+	case len(args) > 0:
+		return "", fmt.Errorf("%s is not a dead-letter address; the policy names %s", human.Escape(args[0]),
+			human.Escape(strings.Join(names, ", ")))
+	case len(all) > 1:
+		return "", exit.Usagef("there are several dead-letter queues; name one of %s", strings.Join(names, ", "))
+	default:
+		address = all[0].Address
+	}
+	if all[slices.Index(names, address)].Subscription == nil {
+		return "", env.Out.Printf(emptyResult(address), "%s has not received any dead letters\n", human.Escape(address))
+	}
+	return address, nil
+}
+
+func isQueue(ctx context.Context, env *command.Env, address string) bool {
+	_, err := env.Admin.Subscription(ctx, subscriptionRef(address, admin.QueueOwner))
+	return err == nil
+}
+
+func newDeadLettersList(env *command.Env) *cobra.Command {
+	return &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List dead-letter queues and their sizes",
+		Example: "  posthouse dlq ls",
+		Args:    cobra.NoArgs,
+		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.DeadLetterQueue, error) {
+			return env.Admin.DeadLetterQueues(ctx)
+		}, func(w io.Writer, all []admin.DeadLetterQueue) {
+			t := output.NewTable(w, "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
+			for _, d := range all {
+				if s := d.Subscription; s != nil {
+					t.Row(d.Address, ifKnown(s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
+						ifKnown(s, config.FormatSize(int64(s.Bytes))), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge,
+						ifKnown(s, deadLetterLossText(*s)), ifKnown(s, s.Consumers))
+				} else {
+					t.Row(d.Address, 0, "", "0B", "", "", "", 0)
+				}
+			}
+			t.Flush()
+		}),
+	}
+}
+
+// deadLetterLossText is like lossText, but leaves out requeued messages, which are not lost.
+func deadLetterLossText(s admin.Subscription) string {
+	s.Dropped -= s.Causes[model.CauseRequeued.String()]
+	return lossText(&s)
+}
+
+func newDeadLettersShow(env *command.Env) *cobra.Command {
+	p := &peek{env: env, noun: "dead letters", heading: deadLetterHeading}
+	cmd := &cobra.Command{
+		Use:     "show [ADDRESS]",
+		Short:   "Show dead letters with their origin and reason",
+		Example: "  posthouse dlq show\n  posthouse dlq show failed.orders --at 4711 --count 1 --output json",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := command.AtLeast("count", p.count, 1); err != nil {
+				return err
+			}
+			address, err := deadLetterAddress(env, cmd, args, true, func(string) any { return []admin.Message{} })
+			if address == "" {
+				return err
+			}
+			return p.run(cmd, subscriptionRef(address, admin.QueueOwner))
+		},
+	}
+	p.addFlags(cmd)
+	return cmd
+}
+
+func deadLetterHeading(m admin.Message) string {
+	line := fmt.Sprintf("%d  %s", m.Seq, timeText(&m.Stored))
+	if d := m.DeadLetter; d != nil {
+		line = fmt.Sprintf("%d  %s  %s, subscription %s, address %s", m.Seq, timeText(&d.Time), deadLetterReason(d),
+			human.Escape(d.Subscription), human.Escape(d.Address))
+	}
+	if m.State != "waiting" {
+		line += "  (" + strings.ReplaceAll(m.State, "-", " ") + ")"
+	}
+	return line
+}
+
+func deadLetterReason(d *admin.DeadLetter) string {
+	reason := d.Reason
+	if reason == "max-deliveries" {
+		reason = "failed " + human.Plural(d.Deliveries, "time")
+	}
+	if d.Error != "" {
+		return fmt.Sprintf("%s (%s)", reason, human.Escape(d.Error))
+	}
+	return reason
+}
+
+func newDeadLettersRequeue(env *command.Env) *cobra.Command {
+	request, position := admin.RequeueRequest{}, uint64(0)
+	cmd := &cobra.Command{
+		Use:   "requeue [ADDRESS]",
+		Short: "Send dead letters back to their subscriptions",
+		Long: `Send each dead letter back to the subscription that dropped it, and to no other. It joins the end of the backlog as
+it was published. The command covers the dead letters that exist when it starts, except those in flight to a consumer.
+No failure during the command loses or duplicates a message. The subscription's limits apply: if it is full and its
+overflow is drop-oldest, each requeued message drops its oldest one. The command asks before that.
+
+A dead letter whose subscription no longer exists stays in the queue. --to publishes dead letters to an address
+instead, as new messages for all its subscribers.`,
+		Example: `  posthouse dlq requeue
+  posthouse dlq requeue --subscription billing
+  posthouse dlq requeue --at 4711
+  posthouse dlq requeue failed.orders --to orders.retry`,
+		Args: cobra.MaximumNArgs(1),
+	}
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if cmd.Flags().Changed("at") && position == 0 {
+			return exit.Usagef("--at: must be at least 1, got 0")
+		}
+		address, err := deadLetterAddress(env, cmd, args, true, func(string) any { return admin.RequeueResult{} })
+		if address == "" {
+			return err
+		}
+		request.SubscriptionRef = subscriptionRef(address, admin.QueueOwner)
+		s, err := env.Admin.Subscription(cmd.Context(), request.SubscriptionRef)
+		if err != nil {
+			return err
+		}
+		request.At = position
+		request.Through = cmp.Or(position, s.Head)
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			losses, all, err := loss.OfRequeue(cmd.Context(), env.Admin, &s, request)
+			return command.Preview{Losses: losses, Print: env.PreviewLosses(all...).Print}, err
+		}); !ok {
+			return err
+		}
+		all, err := requeue(env, cmd, &s, request)
+		if err != nil {
+			return err
+		}
+		return printRequeued(env, address, requeueFilter(position, request.Subscription), all)
+	}
+	cmd.Flags().Uint64Var(&position, "at", 0, "only the dead letter at this position, as listed by \"dlq show\"")
+	cmd.Flags().StringVar(&request.Subscription, "subscription", "", "only the dead letters of this subscription")
+	cmd.Flags().StringVar(&request.To, "to", "", "publish to this address instead")
+	return cmd
+}
+
+// requeue requeues page by page, with a progress bar, and returns the totals.
+func requeue(env *command.Env, cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
+	all := &admin.RequeueResult{}
+	if s.Head == 0 {
+		return all, nil
+	}
+	bar := output.Progress(cmd.ErrOrStderr(), int(s.Messages), "requeuing")
+	defer func() { _ = bar.Finish() }()
+	for {
+		part, err := env.Admin.Requeue(cmd.Context(), request)
+		if err != nil {
+			return nil, fmt.Errorf("failed after requeuing %s: %w", human.Plural(all.Requeued, "dead letter"), err)
+		}
+		all.Requeued += part.Requeued
+		all.Busy += part.Busy
+		all.Failed = append(all.Failed, part.Failed...)
+		_ = bar.Add(int(part.Requeued))
+		if request.At = part.Next; request.At == 0 {
+			return all, nil
+		}
+	}
+}
+
+// requeueFilter describes the flags that select dead letters, with a leading space, or returns "" if there are none.
+func requeueFilter(position uint64, subscription string) (text string) {
+	if subscription != "" {
+		text = fmt.Sprintf(" of subscription %q", subscription)
+	}
+	if position != 0 {
+		text += fmt.Sprintf(" at position %d", position)
+	}
+	return text
+}
+
+// printRequeued prints the result. It returns an error if a dead letter could not be moved, or if a filter matched none.
+func printRequeued(env *command.Env, address, filter string, all *admin.RequeueResult) error {
+	var failed error
+	if len(all.Failed) > 0 {
+		failed = fmt.Errorf("could not requeue %s from %s; the first is at position %d: %s", human.Plural(len(all.Failed), "dead letter"),
+			address, all.Failed[0].Seq, all.Failed[0].Error)
+	}
+	if filter != "" && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
+		return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", human.Escape(address), filter)
+	}
+	text := fmt.Sprintf("requeued %s from %s", human.Plural(all.Requeued, "dead letter"), human.Escape(address))
+	if all.Busy > 0 {
+		text += fmt.Sprintf("; skipped %s in flight", human.Count(all.Busy))
+	}
+	return cmp.Or(env.Out.Printf(all, "%s\n", text), failed)
+}
+
+func newDeadLettersPurge(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "purge [ADDRESS]",
+		Short:   "Drop all dead letters in a queue",
+		Long:    "Drop all messages in a dead-letter queue. For other queues and subscriptions, use \"posthouse subscription purge\".",
+		Example: "  posthouse dlq purge --dry-run\n  posthouse dlq purge failed.orders --yes",
+		Args:    cobra.MaximumNArgs(1),
+	}
+	purge := newPurge(env, cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		address, err := deadLetterAddress(env, cmd, args, false, func(address string) any { return admin.DropResult{Name: address} })
+		if address == "" {
+			return err
+		}
+		return purge(queueRef(address))
+	}
+	return cmd
+}

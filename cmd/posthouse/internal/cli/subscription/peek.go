@@ -1,0 +1,150 @@
+package subscription
+
+import (
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newSubscriptionPeek(env *command.Env, sel *selection) *cobra.Command {
+	p := &peek{env: env, noun: "messages", heading: messageHeading}
+	cmd := &cobra.Command{
+		Use:   "peek NAME",
+		Short: "List or search the messages in a backlog without consuming them",
+		Long: `Show the oldest messages in a backlog, those from a given position, or those that match a selector. Each has its position,
+storage time, size, state, failed deliveries and the start of its content. Deliveries are not affected.
+
+"posthouse subscription message" shows one whole message.`,
+		Example: `  posthouse subscription peek billing
+  posthouse subscription peek billing --selector "customer = 'acme'"
+  posthouse subscription peek billing --message-id order-7
+  posthouse subscription peek billing --dropped --since 2h
+  posthouse subscription peek billing --at 4711 --count 1 --output json`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := command.AtLeast("count", p.count, 1); err != nil {
+				return err
+			}
+			return p.run(cmd, sel.ref(args[0]))
+		},
+	}
+	p.addFlags(cmd)
+	cmd.Flags().BoolVar(&p.dropped, "dropped", false, droppedUsage)
+	addDropFilter(cmd, &p.filter)
+	return cmd
+}
+
+// peek lists messages of a backlog. In text, each has a heading and its content.
+type peek struct {
+	env     *command.Env
+	noun    string // names the messages
+	heading func(admin.Message) string
+
+	at        uint64
+	count     int
+	selector  string
+	messageID string
+	dropped   bool
+	filter    admin.DropFilter
+}
+
+func (p *peek) addFlags(cmd *cobra.Command) {
+	cmd.Flags().Uint64Var(&p.at, "at", 0, "position to start at (default: the oldest message)")
+	cmd.Flags().IntVar(&p.count, "count", 10, "maximum number of messages")
+	cmd.Flags().StringVar(&p.selector, "selector", "", backlog.SelectorUsage)
+	cmd.PreRun = backlog.WarnOfSelector
+	cmd.Flags().StringVar(&p.messageID, "message-id", "", "only the messages with this `ID`, as this command prints it")
+}
+
+func (p *peek) isSearch() bool { return p.selector != "" || p.messageID != "" }
+
+func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
+	found, err := p.read(cmd, ref)
+	if err != nil {
+		return err
+	}
+	source, flag := "backlog", ""
+	if p.dropped {
+		source, flag = "recoverable drops", " --dropped"
+	}
+	return output.Print(p.env.Out, found.Messages, func(w io.Writer, all []admin.Message) {
+		if len(all) == 0 {
+			fmt.Fprintf(w, "no %s found in %s\n", p.noun, human.Escape(ref.Name))
+		}
+		truncated := false
+		for _, m := range all {
+			fmt.Fprintf(w, "%s\n    %s\n", p.heading(m), human.Escape(m.Text))
+			truncated = truncated || strings.Contains(m.Text, truncationMark)
+		}
+		switch searched := human.Plural(found.Searched, "message"); {
+		case !p.isSearch():
+		case found.Next == 0:
+			fmt.Fprintf(w, "searched %s, to the end of the %s\n", searched, source)
+		default:
+			fmt.Fprintf(w, "searched %s; continue with --at %d\n", searched, found.Next)
+		}
+		if truncated {
+			fmt.Fprintf(w, "`posthouse subscription message NAME POSITION%s` shows a whole message\n", flag)
+		}
+	})
+}
+
+// truncationMark follows the start of a long value in admin.Message.Text.
+const truncationMark = "...("
+
+// read joins pages until it has enough messages, or the backlog ends.
+func (p *peek) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messages, error) {
+	total := 0 // only a search takes long enough for a progress bar
+	if p.isSearch() {
+		total = -1
+	}
+	progress := output.Progress(cmd.ErrOrStderr(), total, "searching")
+	defer progress.Close()
+	found := admin.Messages{Messages: []admin.Message{}, Next: p.at}
+	for {
+		missing := uint64(p.count - len(found.Messages))
+		page, err := p.env.Admin.Peek(cmd.Context(), admin.PeekRequest{
+			SubscriptionRef: ref, At: found.Next, Count: missing, Selector: p.selector, MessageID: p.messageID,
+			Dropped: p.dropped, DropFilter: p.filter,
+		})
+		if err != nil {
+			return found, err
+		}
+		found.Append(page)
+		_ = progress.Set64(int64(found.Searched))
+		if found.Next == 0 || len(found.Messages) >= p.count {
+			return found, nil
+		}
+	}
+}
+
+func messageHeading(m admin.Message) string {
+	line := fmt.Sprintf("%d  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)))
+	if m.Dropped == nil {
+		line += "  " + strings.ReplaceAll(m.State, "-", " ")
+		if m.Since != nil {
+			line += " for " + output.Ago(*m.Since)
+		}
+	}
+	line += dropInfoText(m.DropInfo)
+	if m.Address != "" {
+		line += "  to " + human.Escape(m.Address)
+	}
+	if m.Failures > 0 {
+		line += "  failed " + human.Plural(m.Failures, "time")
+	}
+	if m.Expires != nil {
+		line += "  expires " + m.Expires.Local().Format(time.DateTime)
+	}
+	return line
+}

@@ -1,0 +1,85 @@
+package subscription
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// newRedeliver returns the command for a group, which is subscription or queue.
+func newRedeliver(env *command.Env, sel *selection, group string) *cobra.Command {
+	var req admin.RedeliverRequest
+	var seq uint64
+	cmd := &cobra.Command{
+		Use:   "redeliver NAME",
+		Short: "Put dropped messages back into their backlog",
+		Long: `Append copies of the recoverable drops to the backlog, in their original order. No other subscription gets them, and no
+waiting message is evicted. Each drop is redelivered once, so the command is safe to repeat.
+
+At a full backlog the command stops and fails. With --follow it waits for the consumer instead, and fills the backlog only to
+half of its limits, which leaves room for new messages.`,
+		Example: fmt.Sprintf("  posthouse %s redeliver billing --since 2h --dry-run\n  posthouse %[1]s redeliver billing --follow", group),
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req.SubscriptionRef = sel.ref(args[0])
+			if cmd.Flags().Changed("selector") && req.Selector == "" {
+				return exit.Usagef("--selector: the value is empty; give one, or omit the flag")
+			}
+			if seq != 0 {
+				req.From, req.Through = seq, seq
+			}
+			return redeliver(env, cmd, req)
+		},
+	}
+	flags := cmd.Flags()
+	positionFlag := func(name, usage string, to *uint64) {
+		flags.Func(name, usage, func(text string) (err error) {
+			*to, err = parseSeq(text) // it refuses 0, which would select everything
+			return err
+		})
+	}
+	positionFlag("from", "only messages from this `POSITION` on", &req.From)
+	positionFlag("through", "only messages up to this `POSITION`", &req.Through)
+	positionFlag("seq", "only the message at this `POSITION`", &seq)
+	cmd.MarkFlagsMutuallyExclusive("seq", "from")
+	cmd.MarkFlagsMutuallyExclusive("seq", "through")
+	addDropFilter(cmd, &req.DropFilter)
+	flags.StringVar(&req.Selector, "selector", "", backlog.SelectorUsage)
+	cmd.PreRun = backlog.WarnOfSelector
+	flags.BoolVar(&req.LeaveRoom, "follow", false, "continue as the consumer makes room")
+	flags.BoolVar(&req.DryRun, "dry-run", false, "show what would be redelivered, and change nothing")
+	return cmd
+}
+
+func redeliver(env *command.Env, cmd *cobra.Command, req admin.RedeliverRequest) error {
+	env.Target.Roam(env.Admin)
+	bar := output.Progress(cmd.ErrOrStderr(), -1, "counting")
+	done, err := env.Admin.RedeliverAll(cmd.Context(), req, func(p admin.Redelivery) {
+		label := "redelivering " + human.Plural(p.Selected.Messages, "message")
+		if p.Full != "" {
+			label += ", waiting for room (" + p.Full + ")"
+		}
+		bar.Describe(label)
+		_ = bar.Set64(int64(p.Redelivered))
+	})
+	_ = bar.Close()
+	if err != nil && done.Redelivered == 0 {
+		return err
+	}
+	verb := "redelivered"
+	if req.DryRun {
+		verb = "would redeliver"
+	}
+	selected := human.Plural(done.Selected.Messages, "message")
+	printErr := env.Out.Printf(done, "%s %s of %s to %s\n", verb, human.Count(done.Redelivered), selected, req.Name)
+	return cmp.Or(err, loss.OfRedelivery(done), printErr)
+}
