@@ -65,8 +65,7 @@ type Report struct {
 	LastIndex uint64 // last index in the member's log
 	Damaged   bool   // see Status.Damaged
 
-	FeatureLevel    uint32 // the highest that the member supports
-	MaxFeatureLevel uint32 // see Config.MaxFeatureLevel
+	FeatureLevel uint32 // the highest that the member supports
 
 	Transfer   Transfer
 	Comparison ComparisonStatus

@@ -57,10 +57,6 @@ type Config struct {
 	// Dial connects to the node with the given Name and Address, which need not be a member. The default uses TCP.
 	Dial func(ctx context.Context, to Peer) (net.Conn, error)
 
-	// MaxFeatureLevel is the highest feature level that the operator allows, or 0. The node advertises it, and a new
-	// cluster starts at the highest level that all its founders support and allow.
-	MaxFeatureLevel uint32
-
 	// Clock returns this node's wall-clock time. The default is time.Now. Timeouts do not use it.
 	Clock func() time.Time
 	// ClockJumpDelay is how long a jump of the quorum's wall clock must last to take effect. Default: 5 minutes.

@@ -82,12 +82,12 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 	if !m.Member() {
 		return Roster{}, true
 	}
-	// Find the newest Roster of the formation, and the highest feature level that all nodes allow.
+	// Find the newest Roster of the formation, and the highest feature level that all nodes support.
 	var newest Roster
-	level := allowedLevel(n.cfg.Store.FeatureLevel(), n.cfg.MaxFeatureLevel)
+	level := n.cfg.Store.FeatureLevel()
 	for _, p := range n.peers.Members() {
 		if s := p.Last; s != nil {
-			level = min(level, allowedLevel(s.Features, s.MaxFeatures))
+			level = min(level, s.Features)
 			if s.Membership.Formation == m.Formation && s.Roster != nil && s.Roster.Version > newest.Version {
 				newest = *s.Roster
 			}

@@ -159,7 +159,6 @@ func (g *Group) reportsOf(members []Member) []Report {
 			r.Applied, _, _ = g.fsm.current()
 			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
 			r.FeatureLevel = g.cfg.Store.FeatureLevel()
-			r.MaxFeatureLevel = g.cfg.MaxFeatureLevel
 			r.Comparison = g.comparer.status()
 		} else {
 			g.node.fillReport(g.id, &r)
@@ -193,5 +192,4 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.Comparison = gs.Comparison
 	r.Problem = gs.Problem
 	r.FeatureLevel = p.Last.Features
-	r.MaxFeatureLevel = p.Last.MaxFeatures
 }

@@ -1,7 +1,6 @@
 package raft
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -191,10 +190,6 @@ func (rs *rosterStore) publish() {
 	members := slices.DeleteFunc(slices.Clone(r.Nodes), func(p Peer) bool { return p.Name == n.Name() })
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
-	if limit := n.cfg.MaxFeatureLevel; limit != 0 && limit < r.FeatureLevel && r.FeatureLevel != rs.view.FeatureLevel {
-		n.logger.Warn("cluster.max-feature-level is below the cluster's level, which cannot be lowered; raise or remove the setting",
-			"configured", limit, "level", r.FeatureLevel)
-	}
 	n.peers.Update(members, membership.Contacts(r, n.cfg.Peers))
 	rs.view = r
 	close(rs.replaced)
@@ -352,6 +347,3 @@ func (n *Node) requireFeatureLevel(r Roster) error {
 	}
 	return err
 }
-
-// allowedLevel returns the highest feature level that a node supports and that its limit, unless 0, allows.
-func allowedLevel(supported, limit uint32) uint32 { return min(supported, cmp.Or(limit, supported)) }

@@ -92,9 +92,6 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 				m.ShardCount++
 			}
 			for _, r := range g.Reports {
-				if r.Node == m.Name {
-					m.MaxFeatureLevel = max(m.MaxFeatureLevel, r.MaxFeatureLevel)
-				}
 				if r.Node == m.Name && r.Live && !m.Live {
 					m.Live, m.FreeDisk, m.Disk, m.FeatureLevel = true, r.DiskFree, r.DiskLevel.String(), r.FeatureLevel
 				}
@@ -345,9 +342,12 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	}
 	var before admin.Cluster
 	w.DescribeCluster(&before)
+	if err := checkFeatureLevel(&before, req.FeatureLevel); err != nil {
+		return admin.MemberChange{}, err
+	}
 	roster, err := w.cfg.Raft.ChangeRoster(ctx, raft.RosterChange{
 		Add: raftPeers(req.Add), Move: raftPeers(req.Move), Remove: req.Remove, Drain: req.Drain, Resume: req.Resume,
-		Rebalance: req.Rebalance, Compare: req.Compare, Replicas: req.Replicas, DryRun: req.DryRun,
+		Rebalance: req.Rebalance, Compare: req.Compare, Replicas: req.Replicas, FeatureLevel: req.FeatureLevel, DryRun: req.DryRun,
 	})
 	if errors.Is(err, raft.ErrRefused) {
 		return admin.MemberChange{}, admin.Errorf(admin.ErrConflict, "%v", err)

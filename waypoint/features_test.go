@@ -1,11 +1,12 @@
 package waypoint
 
 import (
+	"errors"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestG12FeatureLevelWaitsForEveryMember(t *testing.T) {
@@ -19,11 +20,7 @@ func TestG12FeatureLevelWaitsForEveryMember(t *testing.T) {
 		"new cluster":     {0, func(*raft.Report, int) {}, 3, ""},
 		"nothing to gain": {3, func(c *raft.Report, _ int) { c.Live = false }, 3, ""},
 		"lowest wins":     {1, func(c *raft.Report, _ int) { c.FeatureLevel = 2 }, 2, ""},
-		"limit above":     {1, func(c *raft.Report, _ int) { c.MaxFeatureLevel = 9 }, 3, ""},
-		"limit between":   {1, func(c *raft.Report, _ int) { c.MaxFeatureLevel = 2 }, 2, ""},
 		"old":             {1, func(c *raft.Report, _ int) { c.FeatureLevel = 1 }, 1, "node c supports only level 1"},
-		"held":            {1, func(c *raft.Report, _ int) { c.MaxFeatureLevel = 1 }, 1, "node c has cluster.max-feature-level 1"},
-		"limit below":     {2, func(c *raft.Report, _ int) { c.MaxFeatureLevel = 1 }, 2, "node c has cluster.max-feature-level 1"},
 		"down":            {1, func(c *raft.Report, _ int) { c.Live = false }, 1, "node c is down"},
 		"behind":          {1, func(c *raft.Report, g int) { c.CaughtUp = g != 0 }, 1, "node c has not caught up"},
 		"not a voter":     {1, func(c *raft.Report, g int) { c.Voter = g != 1 }, 1, "node c has not caught up"},
@@ -44,21 +41,12 @@ func TestG12FeatureLevelWaitsForEveryMember(t *testing.T) {
 	}
 }
 
-func TestFeatureLevelSettles(t *testing.T) {
-	s := featureSettler{delay: time.Minute}
-	for _, step := range []struct {
-		second           int64
-		target           uint32
-		started, settled bool
-	}{
-		{0, 2, true, false}, {59, 2, false, false},
-		{60, 1, false, false}, // a member has failed
-		{61, 2, true, false}, {120, 2, false, false},
-		{121, 3, true, false}, {181, 3, false, true},
-	} {
-		started, settled := s.observe(featurePlan{current: 1, target: step.target}, time.Unix(step.second, 0))
-		if started != step.started || settled != step.settled {
-			t.Errorf("%+v: got started %v and settled %v", step, started, settled)
-		}
+func TestG12UpgradeIsNotFinishedWhileAMemberIsBehind(t *testing.T) {
+	c := &admin.Cluster{FeatureLevel: 1, FeatureLevelBlockers: []string{"node c has not caught up"}}
+	if err := checkFeatureLevel(c, 2); !errors.Is(err, admin.ErrConflict) || !strings.Contains(err.Error(), "node c") {
+		t.Errorf("got %v, want a conflict that names node c", err)
+	}
+	if err := checkFeatureLevel(c, 1); err != nil {
+		t.Errorf("a repeated request fails with %v", err)
 	}
 }

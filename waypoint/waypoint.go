@@ -130,7 +130,6 @@ type Waypoint struct {
 	clientReady chan struct{}       // closed once client is set
 
 	stopMonitor    func() // nil on a node without replicas
-	stopFeatures   func() // likewise
 	stopSurvey     func() // likewise
 	stopFirstAdmin func() // nil without Config.FirstAdminPassword
 	stopKeyReports func() // nil without a hub
@@ -249,7 +248,6 @@ func (w *Waypoint) open() (err error) {
 	if w.meta != nil {
 		w.stopMonitor = w.startMonitor()
 		w.stopSurvey = runUntilStopped(func(ctx context.Context) { w.disk.run(ctx, w) })
-		w.stopFeatures = runUntilStopped(w.raiseFeatureLevel)
 		if cfg.Registerer != nil {
 			if err := cfg.Registerer.Register(clusterMetrics{w}); err != nil {
 				return fmt.Errorf("register the cluster's metrics: %w", err)
@@ -466,7 +464,6 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 	}
 	if w.stopMonitor != nil {
 		w.stopMonitor()
-		w.stopFeatures()
 		w.stopSurvey()
 	}
 	if w.client != nil {

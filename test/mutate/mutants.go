@@ -238,10 +238,10 @@ var mutants = []mutant{
 		assertion: `want only a`,
 	},
 	{
-		name: "feature-level-ignores-limit", guarantee: "G12",
-		edits: []edit{{"waypoint/features.go", `if report.MaxFeatureLevel != 0 {`, `if false {`}},
+		name: "feature-level-ignores-a-lagging-member", guarantee: "G12",
+		edits: []edit{{"waypoint/features.go", `case !ready:`, `case !ready && false:`}},
 		pkg:   "./waypoint", test: "TestG12FeatureLevelWaitsForEveryMember",
-		assertion: `held: got level 3`,
+		assertion: `behind: got level 3`,
 	},
 	{
 		name: "feature-level-not-recorded", guarantee: "G12",

@@ -15,19 +15,13 @@ import (
 
 const nextLevel = storage.FeatureLevel + 1
 
-// levelOptions makes every node support nextLevel, unless older contains its name. Node b holds the level back, which
-// package raft considers only when the cluster forms.
+// levelOptions makes every node support nextLevel, unless older contains its name.
 func levelOptions(older map[string]bool) Options {
 	return Options{
 		Groups: rosterGroups,
 		Store: func(node string, c *storage.Config) {
 			if !older[node] {
 				c.FeatureLevel = nextLevel
-			}
-		},
-		Tune: func(node string, c *raft.Config) {
-			if node == "b" {
-				c.MaxFeatureLevel = storage.FeatureLevel
 			}
 		},
 	}
@@ -72,16 +66,10 @@ func TestG12FeatureLevelIsRecordedOnEveryNode(t *testing.T) {
 	})
 }
 
-func TestNewClusterStartsAtTheAllowedLevel(t *testing.T) {
-	for want, limited := range map[uint32]bool{storage.FeatureLevel: true, nextLevel: false} {
+func TestNewClusterStartsAtTheLevelThatItsMembersShare(t *testing.T) {
+	for want, older := range map[uint32]map[string]bool{storage.FeatureLevel: {"b": true}, nextLevel: nil} {
 		t.Run(fmt.Sprint("level ", want), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				o := levelOptions(nil)
-				if !limited {
-					o.Tune = nil
-				}
-				Start(t, o).awaitLevel(want)
-			})
+			bubble(t, func(t *testing.T) { Start(t, levelOptions(older)).awaitLevel(want) })
 		})
 	}
 }
@@ -90,11 +78,16 @@ func TestNewClusterStartsAtTheAllowedLevel(t *testing.T) {
 // because Fatal blocks goroutines forever.
 func TestG12NodeThatMissedTheNewLevelStops(t *testing.T) {
 	testenv.SoakOnly(t)
-	older, fatal := map[string]bool{}, make(chan error, 16)
+	older, fatal := map[string]bool{"b": true}, make(chan error, 16)
 	o := levelOptions(older)
 	o.Fatal = func(_, _ string, err error) { fatal <- err }
 	c := Start(t, o)
 	c.awaitMembers("abc")
+	c.awaitLevel(storage.FeatureLevel)
+	c.Down("b")
+	older["b"] = false
+	c.Up("b")
+	c.Await("the level may rise", func() bool { return c.tryChange(raft.RosterChange{FeatureLevel: nextLevel, DryRun: true}) == nil })
 	victim := c.Names()[0]
 	if c.Leader(0) == victim {
 		victim = c.Names()[1]

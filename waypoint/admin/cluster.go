@@ -87,6 +87,7 @@ type Cluster struct {
 	Conditions []Condition `json:"conditions" doc:"What an operator should know, the most urgent first. Complete only with details."`
 
 	FeatureLevelBlockers []string `json:"featureLevelBlockers,omitempty" doc:"Why the level stays below one that a member supports."`
+	NextFeatureLevel     uint32   `json:"nextFeatureLevel,omitempty" doc:"The higher level that all members are ready for, if any."`
 }
 
 // Member returns the member with the given name.
@@ -153,9 +154,8 @@ type Member struct {
 	LeaderCount int         `json:"leaderCount" doc:"Number of groups that it leads."`
 	ShardCount  int         `json:"shardCount" doc:"Number of shards in which it votes."`
 
-	FeatureLevel    uint32 `json:"featureLevel,omitempty" doc:"The highest feature level that it supports. Absent unless live."`
-	MaxFeatureLevel uint32 `json:"maxFeatureLevel,omitempty" doc:"Its cluster.max-feature-level, as last reported."`
-	Status          *Node  `json:"status,omitempty" doc:"Its own status. Present if details were requested and it has responded."`
+	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"The highest feature level that it supports. Absent unless live."`
+	Status       *Node  `json:"status,omitempty" doc:"Its own status. Present if details were requested and it has responded."`
 }
 
 // Group is a Raft group: meta or a shard.

@@ -57,6 +57,7 @@ const (
 	RuleStalled         ConditionKind = "rule-stalled"
 	MetricsOmitted      ConditionKind = "metrics-omitted"
 	NodeDrained         ConditionKind = "node-drained"
+	UpgradeUnfinished   ConditionKind = "upgrade-unfinished"
 	Layout              ConditionKind = "layout"
 	Configuration       ConditionKind = "configuration"
 )
@@ -86,6 +87,7 @@ var ConditionKinds = []Condition{
 	{Kind: RuleStalled, Severity: SeverityWarning, Remedy: "`posthouse broker ls` has the details"},
 	{Kind: MetricsOmitted, Severity: SeverityWarning, Remedy: "raise the setting metrics.max-backlogs"},
 	{Kind: NodeDrained, Severity: SeverityWarning, Remedy: "`posthouse cluster resume` returns it to service"},
+	{Kind: UpgradeUnfinished, Severity: SeverityWarning, Remedy: "once you no longer want to roll back, run `posthouse cluster finish-upgrade`"},
 	{Kind: Layout, Severity: SeverityWarning, Remedy: "run `posthouse cluster rebalance`"},
 	{Kind: Configuration, Severity: SeverityWarning, Remedy: "correct the node's settings, and restart it"},
 }

@@ -24,6 +24,8 @@ type ChangeMembersRequest struct {
 	Compare   bool     `json:"compare,omitempty" doc:"Compare the replicas of every group now. The cluster's groups show the result."`
 	Replicas  *int     `json:"replicas,omitempty" doc:"How many members store each shard from now on: 3, 5, or 0 for all of them."`
 	DryRun    bool     `json:"-" query:"dry-run" doc:"Check the change, and change nothing."`
+
+	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"Finish an upgrade by raising the feature level to this one. There is no way back."`
 }
 
 // Peer is the name and the addresses of a member, as in the setting cluster.nodes.

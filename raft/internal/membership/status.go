@@ -26,7 +26,6 @@ type NodeStatus struct {
 	Replicas    int           `json:",omitempty"` // see Config.Replicas
 	Shards      uint32        `json:",omitempty"` // see Config.Shards
 	Features    uint32        // the highest feature level that the node supports
-	MaxFeatures uint32        `json:",omitempty"` // see Config.MaxFeatureLevel
 	Groups      []GroupStatus
 	Stalls      []stall.Stall `json:",omitempty"` // see Node.ReportStalls
 	Refused     string        `json:",omitempty"` // in a response: why the requester is refused

@@ -124,36 +124,42 @@ func (u *upgrade) end() {
 	u.End()
 }
 
-// An upgrade can be rolled back until the feature level rises. Afterwards the older build is refused without harm.
-func TestG12UpgradeCanBeRolledBackUntilTheLevelRises(t *testing.T) {
+// An upgrade can be rolled back until the operator finishes it. Afterwards the older build is refused without harm.
+func TestG12UpgradeCanBeRolledBackUntilItIsFinished(t *testing.T) {
 	u := beginUpgrade(t)
 	a, b, c := u.Cluster.Nodes[0], u.Cluster.Nodes[1], u.Cluster.Nodes[2]
 
 	u.Step("upgrade two nodes, let them lead every group, and roll back")
 	u.roll(u.newer, a, b)
 	u.awaitLevel(oldLevel, fmt.Sprint("node c supports only level ", oldLevel))
+	if _, err := a.Command("cluster", "finish-upgrade", "--yes"); !strings.Contains(fmt.Sprint(err), "node c supports only") {
+		t.Errorf("finish-upgrade with an older member: got %v", err)
+	}
 	u.stop(c)
 	u.Subscribe("mixed", a, actor.Subscription{Address: u.Name("other")}).Leave() // a command of meta
 	u.start(c, u.older)
 	u.roll(u.older, b, a)
 
-	u.Step("upgrade all nodes with the level held, and roll back")
-	b.Setenv(t, "POSTHOUSE_CLUSTER_MAX_FEATURE_LEVEL", fmt.Sprint(oldLevel))
+	u.Step("upgrade all nodes, and roll back")
 	u.roll(u.newer, a, b, c)
-	held := fmt.Sprint("node b has cluster.max-feature-level ", oldLevel)
-	u.awaitLevel(oldLevel, held)
-	if out, _ := a.Command("cluster", "status"); !strings.Contains(out, held) {
-		t.Errorf("cluster status lacks %q:\n%s", held, out)
+	u.awaitLevel(oldLevel)
+	if out, err := a.Command("cluster", "status", "--wait", "1m"); err != nil || !strings.Contains(out, "cluster finish-upgrade") {
+		t.Errorf("cluster status does not remind of the upgrade: got %v and\n%s", err, out)
+	}
+	if _, err := a.Command("cluster", "finish-upgrade"); !strings.Contains(fmt.Sprint(err), "rules out a rollback") {
+		t.Errorf("finish-upgrade without a confirmation: got %v", err)
 	}
 	u.roll(u.older, c, b, a)
-	if log := a.Log() + b.Log() + c.Log(); strings.Contains(log, "all members support") {
-		t.Fatal("a leader prepared to raise the level")
-	}
 
-	u.Step("upgrade all nodes, and let the level rise")
-	b.Setenv(t, "POSTHOUSE_CLUSTER_MAX_FEATURE_LEVEL", "none")
+	u.Step("upgrade all nodes, and finish")
 	u.roll(u.newer, a, b, c)
-	u.awaitLevel(newLevel)
+	u.awaitLevel(oldLevel)
+	for _, want := range []string{"finished the upgrade", "no upgrade to finish"} {
+		if out, err := a.Command("cluster", "finish-upgrade", "--yes"); err != nil || !strings.Contains(out, want) {
+			t.Errorf("finish-upgrade: got %v and\n%s\nwant %q", err, out, want)
+		}
+		u.awaitLevel(newLevel)
+	}
 	for _, metric := range []string{"posthouse_cluster_feature_level ", "posthouse_node_feature_level "} {
 		if got, _ := c.Metric(metric); got != newLevel {
 			t.Errorf("%sis %v, want %d", metric, got, newLevel)
@@ -181,16 +187,6 @@ func TestG12UpgradeCanBeRolledBackUntilTheLevelRises(t *testing.T) {
 	a.Wipe()
 	u.refuse(a)
 	u.start(a, u.newer)
-
-	u.Step("a limit below the cluster's level is reported")
-	b.Setenv(t, "POSTHOUSE_CLUSTER_MAX_FEATURE_LEVEL", fmt.Sprint(oldLevel))
-	u.roll(u.newer, b)
-	u.awaitLevel(newLevel)
-	const tooLate = "cluster.max-feature-level is below"
-	u.Eventually(func() bool { return strings.Contains(b.Log(), tooLate) }, func() string { return "node b does not log: " + tooLate })
-	if out, _ := a.Command("cluster", "status"); !strings.Contains(out, "cannot lower") {
-		t.Errorf("cluster status does not report the limit of node b:\n%s", out)
-	}
 	u.end()
 }
 

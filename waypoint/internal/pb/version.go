@@ -16,7 +16,7 @@ import (
 // levels are involved:
 //
 //   - The build's level is this constant.
-//   - The cluster's level (raft.Roster.FeatureLevel) rises once every member supports more. A leader reads it from
+//   - The cluster's level (raft.Roster.FeatureLevel) rises when an operator finishes an upgrade. A leader reads it from
 //     Config.FeatureLevel, uses only the operations and encodings of that level, and writes it as the min_version of
 //     each command.
 //   - A state machine's level is the highest min_version of the commands that it has applied. It is the min_version of

@@ -138,8 +138,6 @@ type Cluster struct {
 	Nodes  []Node
 	// Replicas is the number of members that store each shard of a new cluster. Zero means all.
 	Replicas int
-	// MaxFeatureLevel keeps the cluster from raising its feature level above this one. Zero means no limit.
-	MaxFeatureLevel int
 	// Members are the names of the members, on a node that is not one. A final * matches any suffix.
 	Members []string
 	TLS     TLS // mutual TLS between nodes

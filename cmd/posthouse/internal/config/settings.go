@@ -132,8 +132,6 @@ func (t *table) clusterSettings(c *Config) {
 	t.value("cluster.replicas", "0", "members that store each shard; 0 for all", replicas(&cl.Replicas)).
 		detail("It must be the same on all nodes of a new cluster, and is cluster state once that has formed.",
 			"Afterwards `posthouse cluster rebalance --replicas` changes it. Meta is always on every member.")
-	t.value("cluster.max-feature-level", "none", "keep the cluster at or below this feature level", positiveOrNone(&cl.MaxFeatureLevel)).
-		detail("Set it on any member before an upgrade, to be able to roll back afterwards. It cannot lower the level.")
 	t.list("listeners", []string{"address", "role", "cost"}, "extra listener", func() { c.Listeners = nil }, c.addListener).
 		detail("role is inter-router (the default; accepts routers and edges), edge (only edges) or normal (clients).",
 			"cost (default 1) is the minimum cost of an inter-router connection accepted here.")

@@ -167,16 +167,6 @@ func positive(to *int) value {
 	}}
 }
 
-// positiveOrNone is positive, but also accepts "none", which it stores as 0.
-func positiveOrNone(to *int) value {
-	return value{"N|none", func(s string) error {
-		if *to = 0; s != "none" && positive(to).set(s) != nil {
-			return fmt.Errorf("%q is neither a positive integer nor none", s)
-		}
-		return nil
-	}}
-}
-
 func boolean(to *bool) value {
 	return value{"true|false", func(s string) error {
 		if s != "true" && s != "false" {

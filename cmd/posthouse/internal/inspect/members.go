@@ -69,8 +69,11 @@ func (s *Service) changeMembersLocally(ctx context.Context, c memberChange) (adm
 // checkChange checks the form of a request. The leader checks it against the member list.
 func checkChange(req admin.ChangeMembersRequest) error {
 	peers := slices.Concat(req.Add, req.Move)
-	if len(peers)+len(req.Remove)+len(req.Drain)+len(req.Resume) == 0 && !req.Rebalance && !req.Compare && req.Replicas == nil {
-		return admin.Errorf(admin.ErrInvalid, "the change is empty; set add, move, remove, drain, resume, rebalance, compare or replicas")
+	namesMembers := len(peers)+len(req.Remove)+len(req.Drain)+len(req.Resume) > 0
+	concernsAll := req.Rebalance || req.Compare || req.Replicas != nil || req.FeatureLevel != 0
+	if !namesMembers && !concernsAll {
+		return admin.Errorf(admin.ErrInvalid,
+			"the change is empty; set add, move, remove, drain, resume, rebalance, compare, replicas or featureLevel")
 	}
 	for _, p := range peers {
 		if err := config.CheckName(p.Name); err != nil {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math"
 	"net"
 	"net/http"
 	"sync"
@@ -227,8 +226,8 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	}
 	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: Peers(cfg), Listener: n.raftListener, Dial: n.dialRaft, Clock: n.host.Now,
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal,
-		MaxFeatureLevel: uint32(min(cfg.Cluster.MaxFeatureLevel, math.MaxInt32)), Authenticated: n.nodeCerts != nil,
-		VerifyName: n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Shards: uint32(cfg.Cluster.Shards), Zone: cfg.Zone,
+		Authenticated: n.nodeCerts != nil,
+		VerifyName:    n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Shards: uint32(cfg.Cluster.Shards), Zone: cfg.Zone,
 		HeartbeatTimeout: cfg.ElectionTimeout, CompareInterval: cfg.Disk.Scrub})
 	if err != nil {
 		return fmt.Errorf("start Raft: %w", WithRemedy(err))

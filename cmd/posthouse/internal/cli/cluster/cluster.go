@@ -35,7 +35,7 @@ func newCluster(env *command.Env) *cobra.Command {
   posthouse cluster replace c d=10.0.0.4`}
 	cluster.AddCommand(newMemberCommands(env)...)
 	return command.Group(cluster, newClusterInit(env), newClusterStatus(env), newClusterCompare(env),
-		newClusterRecover(env), newClusterExportShards(env))
+		newClusterFinishUpgrade(env), newClusterRecover(env), newClusterExportShards(env))
 }
 
 func newClusterStatus(env *command.Env) *cobra.Command {

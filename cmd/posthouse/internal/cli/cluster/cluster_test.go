@@ -172,8 +172,7 @@ func TestG12UnfinishedRemovalKeepsTheData(t *testing.T) {
 func TestChangeWarnings(t *testing.T) {
 	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Remove: []string{"a"}}}
 	for want, nodes := range map[string][]admin.Member{
-		"":                     {{Name: "a", MaxFeatureLevel: 1}, {Name: "b", MaxFeatureLevel: 1}},
-		"rules out a rollback": {{Name: "a", MaxFeatureLevel: 1}, {Name: "b"}},
+		"":                     {{Name: "a"}, {Name: "b"}},
 		"b is already leaving": {{Name: "a"}, {Name: "b", State: admin.MemberLeaving}},
 	} {
 		if got := strings.Join(change.warnings(admin.Cluster{Nodes: nodes}), ""); !strings.Contains(got, want) || (want == "" && got != "") {

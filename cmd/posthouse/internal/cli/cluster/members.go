@@ -291,27 +291,17 @@ func nodeList(members []admin.Peer) (list string) {
 
 // warnings returns the side effects of the change on the cluster in a view.
 func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
-	var limiting []string // the members that have cluster.max-feature-level
-	limitStays := false
 	for _, member := range view.Nodes {
 		removed, leaving := slices.Contains(m.Remove, member.Name), member.State == admin.MemberLeaving
 		if leaving && !removed && len(m.Remove) > 0 {
 			warnings = append(warnings, fmt.Sprintf("%s is already leaving, and goes too; this change does not bring it back", member.Name))
 		}
-		if member.MaxFeatureLevel != 0 && removed {
-			limiting = append(limiting, member.Name)
-		}
-		limitStays = limitStays || (member.MaxFeatureLevel != 0 && !removed && !leaving)
 	}
 	for _, g := range view.Groups {
 		isAffected := slices.ContainsFunc(m.Drain, g.PlacedOn)
 		if isAffected && !m.canHandOver(view, g) {
 			warnings = append(warnings, fmt.Sprintf("the other members that store %s are drained or down, so a drained one leads it", g.Name))
 		}
-	}
-	if len(limiting) > 0 && !limitStays {
-		warnings = append(warnings, fmt.Sprintf("no member other than %s has cluster.max-feature-level, so the feature level may "+
-			"rise, which rules out a rollback; set it on a member that stays first", strings.Join(limiting, ", ")))
 	}
 	return warnings
 }

@@ -1,0 +1,67 @@
+package cluster
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// upgradeResult is the JSON output of finish-upgrade.
+type upgradeResult struct {
+	Before uint32 `json:"featureLevelBefore"`
+	After  uint32 `json:"featureLevelAfter"`
+}
+
+func newClusterFinishUpgrade(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "finish-upgrade",
+		Short: "Turn on the new version's features, and give up rolling back",
+		Long: `Raise the cluster's feature level to the highest one that all members support. Until then the cluster writes only
+what the previous version can read, so you can roll back. Afterwards older versions refuse to start.
+
+Upgrade all members first, and make sure that they are running. A version without a new feature level needs no finishing.`,
+		Example: "  posthouse cluster finish-upgrade --dry-run\n  posthouse cluster finish-upgrade",
+		Args:    cobra.NoArgs,
+	}
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		env.Target.Roam(env.Admin)
+		view, err := env.Admin.ClusterDetails(cmd.Context())
+		if err != nil {
+			return err
+		}
+		if err := checkUpgraded(view); err != nil {
+			return err
+		}
+		result := upgradeResult{Before: view.FeatureLevel, After: max(view.FeatureLevel, view.NextFeatureLevel)}
+		if result.After == result.Before {
+			return env.Out.Printf(result, "there is no upgrade to finish: no member supports more than feature level %d\n", result.Before)
+		}
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			return env.PreviewLosses(fmt.Sprintf("raises the feature level from %d to %d, which rules out a rollback", result.Before, result.After)), nil
+		}); !ok {
+			return err
+		}
+		if _, err := env.Admin.ChangeMembers(cmd.Context(), admin.ChangeMembersRequest{FeatureLevel: result.After}); err != nil {
+			return err
+		}
+		return env.Out.Printf(result, "finished the upgrade: the cluster is at feature level %d\n", result.After)
+	}
+	return cmd
+}
+
+// checkUpgraded returns an error unless the view shows the level that all members support.
+func checkUpgraded(view admin.Cluster) error {
+	switch {
+	case len(view.FeatureLevelBlockers) > 0:
+		return fmt.Errorf("cannot finish the upgrade, because %s; upgrade and start every member first",
+			strings.Join(view.FeatureLevelBlockers, "; "))
+	case view.FeatureLevel == 0:
+		return fmt.Errorf("node %s is not a member, and does not know the feature level; use --api with a member", view.Node)
+	}
+	return nil
+}
