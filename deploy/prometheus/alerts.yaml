@@ -253,7 +253,7 @@ groups:
           and on (job, id)
             max by (job, id) (max_over_time(posthouse_leader_subscription_acknowledged_messages_total[10m]))
             == min by (job, id) (min_over_time(posthouse_leader_subscription_acknowledged_messages_total[10m]))
-          unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason=~"no-link|paused"}[2m])
+          unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason=~"no-consumer|paused"}[2m])
           unless on (job, id) (
             last_over_time(posthouse_leader_subscription_stalled{reason="delayed"}[2m])
             unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason!="delayed"}[2m])

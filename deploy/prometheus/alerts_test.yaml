@@ -489,7 +489,7 @@ tests:
       - series: posthouse_leader_subscription_stalled{job="p",instance="b",id="1",owner="bob",subscription="jobs",reason="rejecting"}
         values: _x4 1x5
       - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="2",reason="rejecting"}', values: 1 stale}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-link"}', values: 1x9}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-consumer"}', values: 1x9}
     alert_rule_test:
       - {alertname: PosthouseSubscriptionRejecting, eval_time: 4m, exp_alerts: []}
       - alertname: PosthouseSubscriptionRejecting
@@ -515,7 +515,7 @@ tests:
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="2"}', values: 0+1x25}
       - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="3"}', values: 0+60x25}
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="3"}', values: 0x25}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-link"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-consumer"}', values: 1x25}
       - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="4"}', values: 0x25}
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="4"}', values: 7x25}
       - {series: 'posthouse_leader_subscription_stalled{job="p",id="1",reason="delayed"}', values: 1x25}

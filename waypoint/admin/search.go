@@ -50,7 +50,7 @@ type SubscriptionSummary struct {
 	Dropped       uint64  `json:"dropped" doc:"Messages ever dropped."`
 	Consumers     uint64  `json:"consumers" doc:"Number of attached consumers."`
 	Blocked       string  `json:"blocked,omitempty" doc:"The name of its most important blocked reason."`
-	Unmatched     uint64  `json:"unmatched,omitempty" doc:"With the reason no-match, how many messages the selector has recently rejected."`
+	Unmatched     uint64  `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector has recently rejected."`
 	Error         string  `json:"error,omitempty" doc:"Why the shard's statistics are missing. The numbers are then zero."`
 }
 

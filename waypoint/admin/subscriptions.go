@@ -322,13 +322,13 @@ type Diagnosis struct {
 
 // BlockedReason is one reason why no messages flow to a subscriber, or why its publishers are rejected.
 type BlockedReason struct {
-	Reason string     `json:"reason" doc:"A name such as paused or no-credit. The why operation lists them all."`
+	Reason string     `json:"reason" doc:"A name such as paused or consumer-busy. The why operation lists them all."`
 	Text   string     `json:"text" doc:"The reason in words."`
 	Seq    uint64     `json:"seq,omitempty" doc:"Position of the message concerned."`
 	Since  *time.Time `json:"since,omitempty" doc:"Since when the reason applies."`
 	Until  *time.Time `json:"until,omitempty" doc:"End of a pause. Absent if it lasts until resumed."`
 
-	Unmatched uint64 `json:"unmatched,omitempty" doc:"With the reason no-match, how many messages the selector has recently rejected."`
+	Unmatched uint64 `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector has recently rejected."`
 	Command   string `json:"command,omitempty" doc:"A command that helps."`
 }
 

@@ -153,7 +153,7 @@ func TestOperatorCanLimitPausePurgeAndSeek(t *testing.T) {
 	b.click("^Pause$")
 	b.see("h1", "paused")
 	b.click("Resume")
-	b.see("h1", "no-link")
+	b.see("h1", "no-consumer")
 
 	b.click("Peek")
 	b.see(".message", "Message 16")

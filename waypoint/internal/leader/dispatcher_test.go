@@ -282,7 +282,7 @@ func TestReattachInANewSessionResendsOnlyWhatWasLost(t *testing.T) {
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.accept(sub, 1, d[0])
 		c.disconnect()
-		if s := ts.stats(sub); s.Router != "" || s.InFlight != 4 || stalledBy(s) != rpc.StallNoLink || ts.leader.Status().Attached != 0 {
+		if s := ts.stats(sub); s.Router != "" || s.InFlight != 4 || stalledBy(s) != rpc.StallNoConsumer || ts.leader.Status().Attached != 0 {
 			t.Fatalf("unexpected stats %+v or status %+v", s, ts.leader.Status())
 		}
 		c = ts.reconnect(c)

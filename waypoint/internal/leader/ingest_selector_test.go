@@ -43,7 +43,7 @@ func TestSubscriptionStoresExactlyWhatItsSelectorMatches(t *testing.T) {
 			}
 		}
 		check()
-		if s := ts.stats(green).Stalls; len(s) != 1 || s[0].Reason != rpc.StallNoMatch || s[0].Count != 6 {
+		if s := ts.stats(green).Stalls; len(s) != 1 || s[0].Reason != rpc.StallNoMessagesYet || s[0].Count != 6 {
 			t.Errorf("got stalls %+v for green, want no match in 6 messages", s)
 		}
 		ts.restart()

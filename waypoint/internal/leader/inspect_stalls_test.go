@@ -51,18 +51,18 @@ func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 				}
 			}
 		}
-		want("no-match #0 0/0")
+		want("no-messages-yet #0 0/0")
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publish("news", "1", "2")
-		want("no-link #0 0/0")
+		want("no-consumer #0 0/0")
 		ts.pause(sub, rpc.UntilResumed)
-		want("paused #0 0/0, no-link #0 0/0")
+		want("paused #0 0/0, no-consumer #0 0/0")
 		ts.pause(sub, 0)
 		c.attach(sub, 1, 0)
-		want("no-credit #0 0/0")
+		want("consumer-busy #0 0/0")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
 		d := c.deliveries()
-		want("no-credit #1 1/0")
+		want("consumer-busy #1 1/0")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		d = append(d, c.deliveries()...)
 		since := ts.stats(sub).Stalls[0].Since
@@ -157,12 +157,12 @@ func TestSharedSubscriptionReportsWhyItIsStalled(t *testing.T) {
 			}
 		}
 		p.publishN("jobs", 3, 10)
-		want("no-link #0 0/0")
+		want("no-consumer #0 0/0")
 		a.attachAll(sub, 2, 0)
-		want("no-credit #0 0/0")
+		want("consumer-busy #0 0/0")
 		b.attachAll(sub, 1, 2)
 		got := b.deliveries()
-		want("no-credit #1 2/0")
+		want("consumer-busy #1 2/0")
 		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		got = append(got, b.deliveries()...)
 		want("unacknowledged #1 3/0")

@@ -128,7 +128,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		// The absent router may hold old messages, or the groups that the present consumers wait for.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	case x.Obstacle == dispatch.NoCredit:
-		s := x.unacked(rpc.StallNoCredit)
+		s := x.unacked(rpc.StallConsumerBusy)
 		if c.hasLinkOnProbation() {
 			s.Detail = rpc.DetailOverdue
 		}

@@ -35,7 +35,7 @@ func TestQueueInALeaderlessShardIsStillAQueue(t *testing.T) {
 
 func TestDiagnosisWarnsAboutWildcards(t *testing.T) {
 	for address, want := range map[string]bool{"orders#": true, "orders/eu*": true, "orders/#": false, "orders/eu": false} {
-		text := stallText(&pb.SubscriptionInfo{Address: address}, &pb.Stall{Reason: rpc.StallNoMatch})
+		text := stallText(&pb.SubscriptionInfo{Address: address}, &pb.Stall{Reason: rpc.StallNoMessagesYet})
 		if strings.Contains(text, "whole segments") != want {
 			t.Errorf("%s: got %q, want a warning: %t", address, text, want)
 		}

@@ -393,7 +393,7 @@ func holdsUp(rule *model.BrokerRule, s *admin.Subscription) bool {
 	return rule.IsFedBy(s.Owner, s.Name) || (s.Messages == 0 && rule.Fills(s.Address))
 }
 
-// explain adds the rules that hold up s to its blocked reasons. They come first, because reasons such as no-link and empty
+// explain adds the rules that hold up s to its blocked reasons. They come first, because reasons such as no-consumer and empty
 // are only their symptoms.
 func (problems brokerProblems) explain(s *admin.Subscription) {
 	for i := range problems {

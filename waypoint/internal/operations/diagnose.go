@@ -111,7 +111,7 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	for _, s := range i.Stats.Stalls {
 		r := admin.BlockedReason{Reason: s.Reason, Text: stallText(i, s), Seq: s.Seq, Since: optionalTime(s.Since)}
 		r.Command = stallCommand(s)
-		if s.Reason == rpc.StallNoMatch {
+		if s.Reason == rpc.StallNoMessagesYet {
 			r.Unmatched = s.Count
 		}
 		if s.Until != rpc.UntilResumed {
@@ -169,7 +169,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return fmt.Sprintf("message %d has failed %d times: fix the consumer, or skip the message", s.Seq, s.Count)
 	case rpc.StallEmpty:
 		return "there is nothing to deliver"
-	case rpc.StallNoMatch:
+	case rpc.StallNoMessagesYet:
 		// The subscription has never had a message. Count is how many its selector has rejected recently.
 		if s.Count > 0 {
 			return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s", count, i.Address, i.Selector)
@@ -185,9 +185,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 			text += " (* and # are wildcards only as whole segments)"
 		}
 		return text
-	case rpc.StallNoLink:
+	case rpc.StallNoConsumer:
 		return "no subscriber is attached"
-	case rpc.StallNoCredit:
+	case rpc.StallConsumerBusy:
 		if s.Detail == rpc.DetailOverdue {
 			return "a consumer has exceeded the ack-timeout, and gets at most one message at a time until it acknowledges one in time"
 		}

@@ -6,9 +6,9 @@ const (
 	StallSuspended      = "suspended"       // a limit has suspended the subscription, which has dropped Count messages since
 	StallPoison         = "poison"          // message Seq has failed Count times
 	StallEmpty          = "empty"           // there is nothing to deliver
-	StallNoMatch        = "no-match"        // no message has ever matched; the selector has recently rejected Count
-	StallNoLink         = "no-link"         // no consumer is attached
-	StallNoCredit       = "no-credit"       // the consumer grants no credit; Count messages are unacknowledged, the oldest is Seq
+	StallNoMessagesYet  = "no-messages-yet" // no message has ever matched; the selector has recently rejected Count
+	StallNoConsumer     = "no-consumer"     // no consumer is attached
+	StallConsumerBusy   = "consumer-busy"   // the consumer grants no credit; Count messages are unacknowledged, the oldest is Seq
 	StallUnacked        = "unacknowledged"  // Count messages are in flight, the oldest is Seq; that is all, or max-in-flight (Limit)
 	StallHeld           = "held"            // Count messages wait behind failing ones, in Limit groups (0: in order); the first, Seq, since Since
 	StallMemory         = "memory"          // the subscription has its share, Size bytes, of the dispatch budget; Count messages are passed over
@@ -37,13 +37,13 @@ const (
 	DetailPartial  = "partial"  // StallUnacked: other messages are delayed or parked
 	DetailSuspects = "suspects" // StallUnacked: the messages of lost links go out one at a time
 	DetailHandover = "handover" // StallUnacked: the active consumer waits for the deliveries of its predecessor
-	DetailOverdue  = "overdue"  // StallNoCredit: the router withholds credit after an ack-timeout
+	DetailOverdue  = "overdue"  // StallConsumerBusy: the router withholds credit after an ack-timeout
 	DetailClock    = "clock"    // StallDelayed: a clock jump is pending, so Count includes the messages that it would expire
 )
 
 // StallReasons lists the reasons that a shard leader can report.
 var StallReasons = []string{
-	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallHeld, StallMemory,
+	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMessagesYet, StallNoConsumer, StallConsumerBusy, StallUnacked, StallHeld, StallMemory,
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 	StallTransaction,
 	StallUnselected, StallReserved, StallSlowConsumer,

@@ -130,7 +130,7 @@ func TestCommandsThatReadWarnOfAStringInDoubleQuotes(t *testing.T) {
 }
 
 func TestAnEmptyQueueIsNotListedAsBlocked(t *testing.T) {
-	for reason, isListed := range map[string]bool{"empty": false, "no-match": false, "paused": true} {
+	for reason, isListed := range map[string]bool{"empty": false, "no-messages-yet": false, "paused": true} {
 		queue := admin.Subscription{Name: "jobs", Owner: admin.QueueOwner, Queue: true, BlockedReasons: []admin.BlockedReason{{Reason: reason}}}
 		api, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{queue}})
 		if out := posthouse.Step(t, "subscription ls --api "+api, 0, "jobs"); strings.Contains(out, reason) != isListed {
@@ -140,7 +140,7 @@ func TestAnEmptyQueueIsNotListedAsBlocked(t *testing.T) {
 }
 
 func TestASelectorThatRejectsEverythingIsListedAsBlocked(t *testing.T) {
-	s := admin.Subscription{Name: "billing", BlockedReasons: []admin.BlockedReason{{Reason: "no-match", Unmatched: 3}}}
+	s := admin.Subscription{Name: "billing", BlockedReasons: []admin.BlockedReason{{Reason: "no-messages-yet", Unmatched: 3}}}
 	api, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{s}})
-	posthouse.Step(t, "subscription ls --api "+api, 0, "no-match")
+	posthouse.Step(t, "subscription ls --api "+api, 0, "no-messages-yet")
 }

@@ -137,13 +137,13 @@ func statusOfSubscription(s admin.SubscriptionSummary) badge {
 	switch {
 	case s.Error != "":
 		return badge{"unavailable", "bad"}
-	case s.Blocked == "", s.Consumers > 0 && s.Out > 0 && slices.Contains([]string{"empty", "unacknowledged", "no-credit"}, s.Blocked):
+	case s.Blocked == "", s.Consumers > 0 && s.Out > 0 && slices.Contains([]string{"empty", "unacknowledged", "consumer-busy"}, s.Blocked):
 		// A working consumer passes through these reasons all the time.
 		if s.Limit != "" && s.Out < s.In {
 			return badge{"slow", "warn"}
 		}
 		return badge{"flowing", "good"}
-	case s.Blocked == "empty", s.Blocked == "no-match", s.Blocked == "delayed":
+	case s.Blocked == "empty", s.Blocked == "no-messages-yet", s.Blocked == "delayed":
 		return badge{s.Blocked, "quiet"}
 	case s.Blocked == "suspended", s.Blocked == "rejecting", s.Blocked == "poison", s.Blocked == "not-a-queue",
 		s.Blocked == admin.ReasonBroker:

@@ -66,11 +66,11 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 		return append(view, skip)
 	case "rejecting", "disk":
 		return []remedy{limits, action("Purge…", "purge")}
-	case "no-credit", "unacknowledged", "reserved", "slow-reader", "slow-consumer", "parked":
+	case "consumer-busy", "unacknowledged", "reserved", "slow-reader", "slow-consumer", "parked":
 		return append(view, clients)
 	case "not-a-queue":
 		return []remedy{open("Open the policy", pageURL("policy")), action("Delete…", "delete")}
-	case "no-match":
+	case "no-messages-yet":
 		return []remedy{open("Show the addresses in use", pageURL("addresses"))}
 	case admin.ReasonBroker:
 		return []remedy{open("Show the broker rules", pageURL("brokers"))}

@@ -57,8 +57,8 @@ func TestDiagnosisReportsAnOrphanedQueue(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, test := range []struct{ policy, reasons string }{
-		{`{"policies": []}`, "not-a-queue no-link"},
-		{`{"policies": [{"pattern": "jobs", "type": "queue"}]}`, "no-link"},
+		{`{"policies": []}`, "not-a-queue no-consumer"},
+		{`{"policies": [{"pattern": "jobs", "type": "queue"}]}`, "no-consumer"},
 	} {
 		if code := n.call("PUT", admin.PathPolicy, test.policy, nil); code != 200 {
 			t.Fatal(code)

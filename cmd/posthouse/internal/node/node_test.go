@@ -234,7 +234,7 @@ func TestDiagnosisFollowsTheStateOfTheSubscription(t *testing.T) {
 			t.Errorf("%s: the subscription lists %+v, want %s", when, s.BlockedReasons, want)
 		}
 	}
-	wantReason("at first", "no-match", `nothing has been published to "orders" since`)
+	wantReason("at first", "no-messages-yet", `nothing has been published to "orders" since`)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	session := n.dial(ctx, "billing-1")
@@ -261,11 +261,11 @@ func TestDiagnosisFollowsTheStateOfTheSubscription(t *testing.T) {
 			}
 		}
 	}
-	wantReason("attached", "no-match")
+	wantReason("attached", "no-messages-yet")
 	publish(3)
-	wantReason("without credit", "no-credit", "the client grants no credit; the client is billing-1, user anonymous, at 127.0.0.1:")
+	wantReason("without credit", "consumer-busy", "the client grants no credit; the client is billing-1, user anonymous, at 127.0.0.1:")
 	credit(1)
-	wantReason("after one delivery", "no-credit", "and has 1 message unacknowledged, the oldest (", " at node ")
+	wantReason("after one delivery", "consumer-busy", "and has 1 message unacknowledged, the oldest (", " at node ")
 	credit(5)
 	wantReason("with two deliveries in flight", "unacknowledged", "max-in-flight is reached, with 2 messages unacknowledged, the oldest (")
 	for range 3 {

@@ -14,7 +14,7 @@ func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock timing.Clock, unm
 	if cur.Backlog.Messages == 0 {
 		return append(stalls, emptyStall(cur, unmatched))
 	}
-	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoLink})
+	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoConsumer})
 }
 
 // AttachedStalls returns those stalls of a subscription with a link that follow from the state machine.
@@ -53,7 +53,7 @@ func poisonStalls(m *shard.Machine, cur *shard.Cursor) []*pb.Stall {
 // address or selector may be wrong. unmatched is how many messages its selector has rejected lately.
 func emptyStall(cur *shard.Cursor, unmatched uint64) *pb.Stall {
 	if cur.Acked.Messages == 0 && cur.Dropped.Messages == 0 {
-		return &pb.Stall{Reason: rpc.StallNoMatch, Count: unmatched}
+		return &pb.Stall{Reason: rpc.StallNoMessagesYet, Count: unmatched}
 	}
 	return &pb.Stall{Reason: rpc.StallEmpty}
 }

@@ -128,7 +128,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			if hasAcked {
 				stalled[rpc.StallEmpty]++
 			} else {
-				stalled[rpc.StallNoMatch]++
+				stalled[rpc.StallNoMessagesYet]++
 			}
 			return true
 		}

@@ -21,7 +21,7 @@ func AttachmentText(s *admin.Subscription) string {
 // IsIdle reports whether a blocked reason only says that there is nothing to deliver.
 // unmatched counts the messages that the selector has rejected; one that has rejected them all is probably wrong.
 func IsIdle(reason string, unmatched uint64) bool {
-	return reason == "empty" || (reason == "no-match" && unmatched == 0)
+	return reason == "empty" || (reason == "no-messages-yet" && unmatched == 0)
 }
 
 // ReasonsText joins the names of the reasons that hold up messages.

@@ -33,7 +33,7 @@ func topAPI(t *testing.T, without string) string {
 	for i := range 60 {
 		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders",
 			Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
-			Limits: model.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "no-credit"}, {Reason: "rejecting"}}})
+			Limits: model.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "consumer-busy"}, {Reason: "rejecting"}}})
 	}
 	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", LimitIn: "13m42s"}
 	subs[8].Forecast = &admin.Forecast{Limit: "max-messages", LimitIn: "0s"}
@@ -60,7 +60,8 @@ func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
 	}
 	clitest.WantOrder(t, out, "degraded, seen from node post-1", "degraded: node post-3 is down", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
 		"shard 0 post-1 -1,234 1 down", "shard 8 NO LEADER",
-		"SUBSCRIPTION", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m42s", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "no-credit", "billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
+		"SUBSCRIPTION", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m42s", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "consumer-busy",
+		"billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
 	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")
 	for _, line := range lines {
 		if n := utf8.RuneCountInString(line); n > 80 {

@@ -22,7 +22,7 @@ func TestSubscriptionOperations(t *testing.T) {
 	s := admin.Subscription{Name: "billing", Messages: 1234, Bytes: 3 << 20, InFlight: 5, Head: 99}
 	full := admin.Subscription{Messages: 5, Limits: model.Limits{MaxMessages: 5, Overflow: model.OverflowSuspend}}
 	paused := s
-	paused.BlockedReasons = []admin.BlockedReason{{Reason: "paused", Text: "paused by an operator"}, {Reason: "no-link", Text: "nobody"}}
+	paused.BlockedReasons = []admin.BlockedReason{{Reason: "paused", Text: "paused by an operator"}, {Reason: "no-consumer", Text: "nobody"}}
 	until := time.Date(2026, 2, 3, 4, 15, 6, 0, time.Local)
 	removed := admin.Subscription{ID: 77, Name: "billing", Address: "orders", Messages: 5, Deleted: &stored, DeletedUntil: &until,
 		Reason: "unsubscribed"}

@@ -16,7 +16,7 @@ func TestSubscriptionCommands(t *testing.T) {
 		Bytes:    3 << 20,
 		Enqueued: 200000, Acknowledged: 76000, Dropped: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: model.Limits{MaxMessages: 200000, MaxAgeMS: 604_800_000}}
 	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"},
-		{Reason: "no-link", Text: "no subscriber is attached"}}
+		{Reason: "no-consumer", Text: "no subscriber is attached"}}
 	passed, open := s, s
 	passed.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, Unreported: 200}
 	open.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, PendingNodes: 1}
@@ -41,7 +41,7 @@ func TestSubscriptionCommands(t *testing.T) {
 	})
 	for name, test := range map[string]clitest.Invocation{
 		"ls": {Args: []string{"ls"}, Want: []string{"NAME     OWNER      ADDRESS", "billing  anonymous  orders", "123,456", "3MiB",
-			"544  ", "544 + at most 1,200  ", "544 + unknown  ", "poison,no-link\n"}},
+			"544  ", "544 + at most 1,200  ", "544 + unknown  ", "poison,no-consumer\n"}},
 		"show": {Args: []string{"show", "a/b", "--owner", "bob"},
 			Want: []string{"200,000 = acknowledged 76,000 + dropped 544 + backlog 123,456", "max-messages: 544",
 				"blocked         message 7 has failed 9 times\n", "no subscriber is attached\n"}},
