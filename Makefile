@@ -28,6 +28,7 @@ bench-scale: ## rates and memory as backlog, subscriptions and message size grow
 	go -C test/compare run . scale $(ARGS)
 docs: ## regenerate the reference pages in deploy/docs
 	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./cmd/... ./test/docs
+	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./test/compat # it reads those pages
 site: ## the documentation site, in ./dist/site; needs mkdocs and mkdocs-material
 	mkdocs build
 

@@ -86,3 +86,8 @@ func commandNames(page string) (names []string) {
 	}
 	return names
 }
+
+// The file makes every new or removed name show in a diff.
+func TestNamesReference(t *testing.T) {
+	testenv.Golden(t, "test/compat/names.txt", strings.Join(releaseNames(t), "\n")+"\n")
+}
