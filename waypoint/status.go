@@ -72,14 +72,16 @@ func (w *Waypoint) Status() (s Status) {
 
 // Conditions returns those that concern the shards which this node leads. It may visit all their subscriptions.
 func (w *Waypoint) Conditions() (conditions []admin.Condition) {
-	var dropping []string
+	var dropping, suspended []string
 	var outOfMemory []uint32
 	omitted := 0
 	for _, s := range w.shards {
 		if !s.group.Leadership().Leader {
 			continue
 		}
-		dropping = append(dropping, s.leader.Dropping()...)
+		droppingHere, suspendedHere := s.leader.Dropping(time.Minute)
+		dropping = append(dropping, droppingHere...)
+		suspended = append(suspended, suspendedHere...)
 		omitted += s.leader.OmittedBacklogs()
 		if s.memory.Level() == rpc.LevelFull {
 			outOfMemory = append(outOfMemory, s.group.ID())
@@ -90,16 +92,25 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 		conditions = append(conditions, c.WithRemedy("check whether the disks are slow, or raise the setting memory"))
 	}
 	if len(dropping) > 0 {
-		subject := fmt.Sprintf("the subscription %.100q has", slices.Min(dropping))
-		if len(dropping) > 1 {
-			subject = fmt.Sprintf("%d subscriptions, such as %.100q, have", len(dropping), slices.Min(dropping))
-		}
-		conditions = append(conditions, admin.Dropping.Newf("%s dropped messages at a limit within the last minute", subject))
+		conditions = append(conditions, admin.Dropping.Newf("%s dropped messages at a limit within the last minute", subscriptionsHave(dropping)))
+	}
+	if len(suspended) > 0 {
+		c := admin.Dropping.Newf("%s reached a limit, and new messages are dropped", subscriptionsHave(suspended))
+		conditions = append(conditions, c.WithRemedy("consume the backlog or raise the limits; "+
+			"with the overflow suspend, then run `posthouse subscription resume NAME`"))
 	}
 	if omitted > 0 {
 		conditions = append(conditions, admin.MetricsOmitted.Newf("node %s exports no metrics for %d of its backlogs", w.cfg.Raft.Name(), omitted))
 	}
 	return conditions
+}
+
+// subscriptionsHave returns the beginning of a sentence about one or more subscriptions.
+func subscriptionsHave(names []string) string {
+	if len(names) == 1 {
+		return fmt.Sprintf("the subscription %.100q has", names[0])
+	}
+	return fmt.Sprintf("%d subscriptions, such as %.100q, have", len(names), slices.Min(names))
 }
 
 // missesLeader reports whether this node is not ready because it has no session with a shard's leader.

@@ -126,16 +126,23 @@ func overflow(mode model.Overflow) func(*testing.T, *simulation) func() {
 		must(t, s, (*admin.Client).CreateSubscription, admin.CreateSubscriptionRequest{
 			Name: "billing", Owner: "admin", Address: "orders", Limits: model.Limits{MaxMessages: 1, Overflow: mode},
 		})
-		// The drops go on, because a new leader knows only its own.
-		publishing, stop := context.WithCancel(t.Context())
-		go func() {
-			for sleep(publishing, time.Second) {
-				_, _ = s.Admin(FirstMember).Publish(publishing, admin.PublishRequest{Address: "orders"})
-			}
-		}()
+		for range 3 {
+			must(t, s, (*admin.Client).Publish, admin.PublishRequest{Address: "orders"})
+		}
+		// The next leader, whichever it is, has to find the drops in its data.
+		for _, name := range s.Members() {
+			s.machine(name).kill()
+		}
+		for _, name := range s.Members() {
+			s.machine(name).start()
+		}
 		return func() {
-			stop()
-			time.Sleep(20 * time.Second) // it ends a minute after the leader has noticed the last drop
+			billing := admin.SubscriptionRef{Name: "billing", Owner: "admin"}
+			must(t, s, (*admin.Client).SetLimits, admin.SetLimitsRequest{SubscriptionRef: billing, Limits: model.Limits{MaxMessages: 100}})
+			if mode == model.OverflowSuspend {
+				must(t, s, (*admin.Client).Resume, billing)
+			}
+			time.Sleep(10 * time.Second) // the last drop counts for a minute
 		}
 	}
 }

@@ -96,7 +96,7 @@ func TestPausedSubscriberGetsNothingUntilResumed(t *testing.T) {
 		t.Errorf("the paused subscriber got %d messages", n-100)
 	}
 	s.Step("resume the subscription")
-	command(t, others[0], "not paused", "subscription", "resume", sub.Name())
+	command(t, others[0], "resumed", "subscription", "resume", sub.Name())
 	paused(false)
 	sub.CatchUp()
 	s.End()

@@ -7,9 +7,11 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
@@ -58,8 +60,25 @@ func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 // Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
 func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 
-// Dropping returns metrics.Metrics.Dropping.
-func (l *Leader) Dropping() []string { return l.metrics.Dropping() }
+// Dropping returns the names of the subscriptions that have dropped messages at a limit within a period, and of those that
+// are suspended instead. It reads the state machine, so it includes the drops under earlier leaders.
+func (l *Leader) Dropping(period time.Duration) (recent, suspended []string) {
+	for _, drop := range l.cfg.Machine.LimitDrops() {
+		isRecent := timing.Age(l.cfg.Raft, drop.At) < period.Milliseconds()
+		if !isRecent && !drop.Suspended {
+			continue
+		}
+		cur, exists := l.cfg.Machine.Cursor(drop.Sub)
+		switch {
+		case !exists || !alarm.Reportable(&cur):
+		case drop.Suspended:
+			suspended = append(suspended, cur.Name)
+		default:
+			recent = append(recent, cur.Name)
+		}
+	}
+	return recent, suspended
+}
 
 // OmittedBacklogs returns metrics.Metrics.OmittedBacklogs.
 func (l *Leader) OmittedBacklogs() int { return l.metrics.OmittedBacklogs() }

@@ -72,6 +72,7 @@ func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
 		return
 	}
 	ac.dropsOf(c).add(c.newRun(r, cause, ac.m.time))
+	c.noteDrop(cause, ac.m.time)
 }
 
 // logMissed records what a suspended cursor has missed up to a position. It does nothing for other cursors.

@@ -30,6 +30,7 @@ type cursor struct {
 	annotationBytes uint64 // the sum over failed
 	gap             gap
 	drops           *DropLog // nil until its first drop or suspension
+	limitDropAt     int64    // see LimitDrop.At; derived from drops, and not stored
 	unknownGap      unknownGap
 	status          SubscriptionStatus
 

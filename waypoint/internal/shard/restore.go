@@ -264,11 +264,16 @@ func (r *restorer) dropRun(c *cursor, from uint64, value []byte) error {
 	run := DropRun{Range: Range{From: from}}
 	err := run.decode(value)
 	r.m.ensureDropLog(c).insert(run)
+	c.noteDrop(run.Cause, run.Last)
 	return err
 }
 
 func (r *restorer) dropSums(c *cursor, _ uint64, value []byte) error {
-	return r.m.ensureDropLog(c).decodeSums(value)
+	err := r.m.ensureDropLog(c).decodeSums(value)
+	for _, folded := range c.drops.Folded {
+		c.noteDrop(folded.Cause, folded.Last)
+	}
+	return err
 }
 
 func (r *restorer) stream(id, _ uint64, value []byte) error {

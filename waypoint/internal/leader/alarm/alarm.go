@@ -55,9 +55,8 @@ type Alarms struct {
 
 	nearLimit map[uint64]struct{} // the queues for which this leader has emitted rpc.EventLimitNear
 
-	grown    map[uint64]struct{}               // topics with new messages since the last check
-	dropped  map[uint64]map[model.Cause]uint64 // by subscription, messages not yet reported
-	dropping *droppingSet
+	grown   map[uint64]struct{}               // topics with new messages since the last check
+	dropped map[uint64]map[model.Cause]uint64 // by subscription, messages not yet reported
 
 	nextCheck, nextDropReport time.Time
 }
@@ -117,7 +116,6 @@ func New(cfg Config) *Alarms {
 	}
 	a.size.restore(cfg.Machine.AtLimit(), now)
 	a.age.restore(cfg.Machine.AtMaxAge(), now)
-	a.dropping = newDroppingSet(cfg.Machine, maps.Keys(a.size.raised))
 	return a
 }
 
@@ -187,9 +185,6 @@ func (a *Alarms) CountDropped(sub uint64, cause model.Cause, n uint64) {
 		a.dropped[sub] = map[model.Cause]uint64{}
 	}
 	a.dropped[sub][cause] += n
-	if cause.IsLimit() || cause == model.CauseMaxDeliveries {
-		a.dropping.add(sub, a.cfg.Now())
-	}
 	switch cause {
 	case model.CauseMaxMessages, model.CauseMaxBytes, model.CauseDisk:
 		a.LimitReached(sub)
@@ -226,9 +221,7 @@ func (a *Alarms) Tick() {
 	}
 	if timing.Due(&a.nextDropReport, now, dropReportInterval) {
 		a.reportDropped() // has its own budget of maxEvents
-		a.dropping.addSuspended(maps.Keys(a.size.raised), now)
 	}
-	a.cfg.Metrics.SetDropping(a.dropping.names(now))
 	a.cfg.Metrics.Full.Set(float64(len(a.size.raised)))
 }
 

@@ -25,7 +25,6 @@ import (
 type Metrics struct {
 	leading    atomic.Bool
 	stalls     atomic.Pointer[map[uint64][]*pb.Stall]
-	dropping   atomic.Pointer[[]string] // see Dropping
 	backlogs   *backlogCollector
 	linked     sync.Map // the keys are subscription IDs; see SetLinked
 	registered []prometheus.Collector
@@ -191,7 +190,6 @@ func (m *Metrics) SetLeading(leading bool) {
 	m.linked.Clear()
 	m.leading.Store(leading)
 	m.stalls.Store(nil)
-	m.dropping.Store(nil)
 	for _, g := range []prometheus.Gauge{m.Pressure, m.Full, m.sessions, m.attached, m.queuedBytes, m.inFlight, m.cacheBytes} {
 		g.Set(0)
 	}
@@ -217,17 +215,6 @@ func (m *Metrics) Update(u Usage) {
 
 // SetStalls takes ownership of the stalls, by subscription, that a scrape cannot derive from the state machine.
 func (m *Metrics) SetStalls(stalls map[uint64][]*pb.Stall) { m.stalls.Store(&stalls) }
-
-// SetDropping takes ownership of the result of Dropping.
-func (m *Metrics) SetDropping(names []string) { m.dropping.Store(&names) }
-
-// Dropping returns the names of the subscriptions whose limits have dropped messages recently. They must not be modified.
-func (m *Metrics) Dropping() []string {
-	if names := m.dropping.Load(); names != nil {
-		return *names
-	}
-	return nil
-}
 
 // OmittedBacklogs returns how many non-empty backlogs a scrape would leave out now. It visits all subscriptions.
 func (m *Metrics) OmittedBacklogs() int {

@@ -85,7 +85,7 @@ func TestSubscriptionOperations(t *testing.T) {
 		"pause":           {Args: []string{"pause", "billing"}, Want: []string{"billing: paused by an operator\n"}},
 		"pause a while":   {Args: []string{"pause", "billing", "--until", "30m"}, Want: []string{"billing: paused by an operator\n"}},
 		"pause how":       {Args: []string{"pause", "billing", "--until", "soon"}, Code: exit.Usage, Want: []string{`"soon" is neither a time`}},
-		"resume":          {Args: []string{"resume", "billing"}, Want: []string{"billing: not paused\n"}},
+		"resume":          {Args: []string{"resume", "billing"}, Want: []string{"billing: resumed\n"}},
 		"resume full":     {Args: []string{"resume", "full"}, Want: []string{"still at its limit"}},
 		"ls deleted": {Args: []string{"ls", "--deleted"},
 			Want: []string{"billing  77", "2026-02-03 04:05:06  2026-02-03 04:15:06  unsubscribed\n"}},

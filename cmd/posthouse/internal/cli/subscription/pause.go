@@ -34,7 +34,7 @@ acknowledge the messages it has. The backlog grows, and its limits apply.`,
 			}
 			request.SubscriptionRef = sel.ref(args[0])
 			return env.Admin.Pause(ctx, *request)
-		}, printPauseState),
+		}, printPauseState("not paused")),
 	}
 	cmd.Flags().StringVar(&until, "until", "",
 		"resume automatically at this time (2026-03-01 06:00, or RFC 3339) or after this duration (30m, 2d)")
@@ -49,7 +49,7 @@ func newSubscriptionResume(env *command.Env, sel *selection) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
 			return env.Admin.Resume(ctx, sel.ref(args[0]))
-		}, printPauseState),
+		}, printPauseState("resumed")),
 	}
 }
 
@@ -69,15 +69,18 @@ func pauseRequest(until string) (*admin.PauseRequest, error) {
 	return nil, exit.Usagef("--until: %q is neither a time (2026-03-01 06:00) nor a duration (30m)", until)
 }
 
-func printPauseState(w io.Writer, s admin.Subscription) {
-	text := "not paused"
-	for _, w := range s.BlockedReasons {
-		if w.Reason == "paused" {
-			text = w.String()
+// printPauseState returns a function that prints a subscription's pause, or else the text otherwise.
+func printPauseState(otherwise string) func(io.Writer, admin.Subscription) {
+	return func(w io.Writer, s admin.Subscription) {
+		text := otherwise
+		for _, reason := range s.BlockedReasons {
+			if reason.Reason == "paused" {
+				text = reason.String()
+			}
 		}
-	}
-	fmt.Fprintf(w, "%s: %s\n", human.Escape(s.Name), human.Escape(text))
-	if warning := loss.OfResuming(&s); warning != "" {
-		fmt.Fprintln(w, "warning:", warning)
+		fmt.Fprintf(w, "%s: %s\n", human.Escape(s.Name), human.Escape(text))
+		if warning := loss.OfResuming(&s); warning != "" {
+			fmt.Fprintln(w, "warning:", warning)
+		}
 	}
 }
