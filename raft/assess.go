@@ -11,8 +11,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/inventory"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
@@ -55,7 +53,7 @@ type ReplicaAssessment struct {
 	Holders []string // the members that stored the group
 	Unheard []string // the members without an import that may have a better copy
 
-	own inventory.Copy // in this directory
+	own membership.Copy // in this directory
 }
 
 // MemberAssessment describes the response of another member.
@@ -114,7 +112,7 @@ func Assess(ctx context.Context, cfg Config, groups []uint32, imports []Inventor
 }
 
 // mergeObjection returns why the survivors' copies must not be merged now, or "".
-func mergeObjection(survivors inventory.Survivors, responses []*membership.NodeStatus) string {
+func mergeObjection(survivors membership.Inventories, responses []*membership.NodeStatus) string {
 	own := survivors[0]
 	listed, wasListed := own.Roster.Node(own.Node())
 	if wasListed && (membership.Survivor{Directory: own.Directory, Since: listed.Since}).RemovedIn(survivors.Roster()) {
@@ -126,7 +124,7 @@ func mergeObjection(survivors inventory.Survivors, responses []*membership.NodeS
 	for _, s := range responses {
 		hasEntries := slices.ContainsFunc(s.Groups, func(gs membership.GroupStatus) bool { return max(gs.Last, gs.Applied) > 0 })
 		if hasEntries && s.Membership.Formation == own.Formation && !s.Excluded {
-			running = append(running, identity.NodeOf(s.Self))
+			running = append(running, membership.NodeOf(s.Self))
 		}
 	}
 	if len(running) > 0 {
@@ -151,8 +149,8 @@ func probeMembers(ctx context.Context, n *Node, roster Roster) (members []Member
 				defer c.Close()
 				responses[i], err = n.exchange(c, &membership.NodeStatus{Self: n.self, Probe: true})
 			}
-			if err == nil && identity.NodeOf(responses[i].Self) != p.Name {
-				responses[i], err = nil, fmt.Errorf("found node %s at its address", identity.NodeOf(responses[i].Self))
+			if err == nil && membership.NodeOf(responses[i].Self) != p.Name {
+				responses[i], err = nil, fmt.Errorf("found node %s at its address", membership.NodeOf(responses[i].Self))
 			}
 			members[i] = MemberAssessment{Name: p.Name, Err: err}
 		})
@@ -161,10 +159,10 @@ func probeMembers(ctx context.Context, n *Node, roster Roster) (members []Member
 	return members, slices.DeleteFunc(responses, func(s *membership.NodeStatus) bool { return s == nil })
 }
 
-func assessReplica(survivors inventory.Survivors, id uint32) ReplicaAssessment {
+func assessReplica(survivors membership.Inventories, id uint32) ReplicaAssessment {
 	c := survivors.Choose(id)
 	r := ReplicaAssessment{
-		Group: id, Node: identity.NodeOf(c.Replica), Source: c.Source, LastIndex: c.Index, LastWrite: c.LastWrite,
+		Group: id, Node: membership.NodeOf(c.Replica), Source: c.Source, LastIndex: c.Index, LastWrite: c.LastWrite,
 		Committed: c.Commit.Index, CommittedBy: c.Commit.Node, Voter: c.Complete, Confirmed: c.Confirmed, Stale: c.Stale,
 		Holders: c.Holders, Unheard: c.Unheard, own: survivors[0].Held(id),
 	}
@@ -181,7 +179,7 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 	var same []*membership.NodeStatus
 	var withData, leaders, removedBy, original []string
 	for _, s := range responses {
-		name := identity.NodeOf(s.Self)
+		name := membership.NodeOf(s.Self)
 		m := &a.Members[slices.IndexFunc(a.Members, func(m MemberAssessment) bool { return m.Name == name })]
 		switch theirs := s.Membership; {
 		case !theirs.Member() || s.Excluded:

@@ -10,7 +10,6 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/placement"
-	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -19,7 +18,7 @@ import (
 // the same voters, the counts differ by at most one.
 //
 // Only the leader acts, and only after the preferred replica has been live, caught up and below its disk limit for
-// BalanceStable. A stalled or stranded leader (see package stall) hands over without that wait, and such a node is
+// BalanceStable. A stalled or stranded leader (see membership/stall.go) hands over without that wait, and such a node is
 // never chosen. The same holds for a leader with a full disk. A drained or leaving node, or a replica that differs, hands
 // over at once too, and is chosen only if no other voter can lead.
 // RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks.
@@ -155,7 +154,7 @@ func (b *balancer) check() {
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
-	} else if g.lastHandover().Within(stall.HandoverInterval) || !g.shouldLead(self) {
+	} else if g.lastHandover().Within(membership.HandoverInterval) || !g.shouldLead(self) {
 		// Leave a group alone after a handover. And a node that should not lead is eligible only if no candidate
 		// should, so there is no point in moving.
 		return
@@ -171,7 +170,7 @@ func (b *balancer) check() {
 	b.tried = time.Now()
 	if serves {
 		const message = "moving leaders to their preferred nodes"
-		if _, ok := g.node.logLimiter.Allow(message, b.tried); ok {
+		if _, ok := g.node.logLimiter.allow(message, b.tried); ok {
 			g.node.logger.Info(message)
 		}
 		g.logger.Debug("transferring leadership", "to", to)
@@ -190,7 +189,7 @@ func (b *balancer) check() {
 // survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, intact,
 // caught up and with free disk space. It also updates since, which leaves out followers that have more stalls or lost members
 // than this leader or that stalled recently, and this leader if its disk is full and another voter is fit.
-func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []string) {
+func (b *balancer) survey(inst *instance, stalls membership.StallReports) (voters, fit []string) {
 	minIndex := inst.caughtUpIndex()
 	lost := b.group.reach().Lost
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
@@ -199,7 +198,7 @@ func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []s
 	}
 	// A node's score is the number of senders that have a stall with it, so lower is better.
 	senders := b.group.senders(voters)
-	own := stalls.Score(b.group.node.Name(), senders, stall.Suspected)
+	own := stalls.Score(b.group.node.Name(), senders, membership.Suspected)
 	last := b.group.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
@@ -210,7 +209,7 @@ func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []s
 		}
 		fit = append(fit, r.Node)
 		ack, answers := inst.trans.RecentAck(r.Replica)
-		worse := stalls.Score(r.Node, senders, stall.Suspected) > own || (answers && ack.Reach.Lost > lost)
+		worse := stalls.Score(r.Node, senders, membership.Suspected) > own || (answers && ack.Reach.Lost > lost)
 		// The penalty applies to the node that last handed this group over because it had stalled as the leader.
 		penalized := b.urgent == 0 && last.Penalizes(r.Node)
 		if r.Self || (!worse && !penalized) {

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -274,7 +273,7 @@ func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool)
 // peerClock estimates a live member's wall clock from its last status. own is this node's. Both are in Unix milliseconds.
 func (n *Node) peerClock(m Member, own int64) (int64, bool) {
 	p := n.peers.Get(m.Node)
-	if p.Last == nil || p.Last.Self != identity.DirectoryOf(m.Replica) {
+	if p.Last == nil || p.Last.Self != membership.DirectoryOf(m.Replica) {
 		return 0, false
 	}
 	// The peer read its clock at some point of the round trip, and rounded it down. Take the possible value that is closest
@@ -312,7 +311,7 @@ func (g *Group) awaitClocks(ctx context.Context) {
 func (g *Group) logJump(level slog.Level, msg string, jump int64, args ...any) {
 	if jump > 0 && millis(jump) < 10*time.Second {
 		level = slog.LevelDebug
-	} else if _, ok := g.node.logLimiter.Allow(fmt.Sprint(msg, jump > 0), time.Now()); !ok {
+	} else if _, ok := g.node.logLimiter.allow(fmt.Sprint(msg, jump > 0), time.Now()); !ok {
 		level = slog.LevelDebug
 	}
 	g.logger.Log(context.Background(), level, msg, append([]any{"jump", millis(jump)}, args...)...)

@@ -11,7 +11,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -152,7 +151,7 @@ func (c Config) Validate() error {
 	check(!membership.ValidReplicas(c.Replicas), "Replicas is %d; use 0, 3 or 5", c.Replicas)
 	seen := map[string]bool{}
 	for _, p := range c.Peers {
-		check(!identity.ValidName(p.Name), "Peers: invalid node name %q; use letters, digits, '-', '_' and '.'", p.Name)
+		check(!membership.ValidName(p.Name), "Peers: invalid node name %q; use letters, digits, '-', '_' and '.'", p.Name)
 		check(seen[p.Name], "Peers: duplicate name %q", p.Name)
 		check(p.Address == "", "Peers: %q has no address", p.Name)
 		seen[p.Name] = true

@@ -10,7 +10,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/raft/internal/stream"
@@ -170,7 +169,7 @@ func (n *Node) serveControl(c net.Conn, from string) {
 // respond returns the response to a status request.
 func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	s := n.status()
-	from := identity.NodeOf(request.Self)
+	from := membership.NodeOf(request.Self)
 	self, _ := Roster{Nodes: n.cfg.Peers}.Node(n.Name())
 	s.Address = self.Address
 	s.Router = self.Router
@@ -209,9 +208,9 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 
 // pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
 func (n *Node) pollIfChanged(s *membership.NodeStatus) {
-	last := n.peers.Get(identity.NodeOf(s.Self)).Last
+	last := n.peers.Get(membership.NodeOf(s.Self)).Last
 	if last == nil || hasChanged(last, s) {
-		n.peers.PollNow(identity.NodeOf(s.Self))
+		n.peers.PollNow(membership.NodeOf(s.Self))
 	}
 }
 
@@ -242,8 +241,8 @@ func (n *Node) status() *membership.NodeStatus {
 
 // handleStatus validates and records a peer's response to a request sent at requested.
 func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.Time) error {
-	if identity.NodeOf(s.Self) != p.Name {
-		return fmt.Errorf("found node %s at the address of %s", identity.NodeOf(s.Self), p.Name)
+	if membership.NodeOf(s.Self) != p.Name {
+		return fmt.Errorf("found node %s at the address of %s", membership.NodeOf(s.Self), p.Name)
 	}
 	// If the peer belongs to another formation, meet may exclude this node or move it to that formation.
 	if err := (lineage{n}).meet(s); err != nil {
@@ -409,7 +408,7 @@ func (n *Node) handshake(c net.Conn, p stream.Preamble) error {
 		if err != nil {
 			return err
 		}
-		if err := n.verifyIncarnation(identity.DirectoryOf(p.To), o, nil); err != nil {
+		if err := n.verifyIncarnation(membership.DirectoryOf(p.To), o, nil); err != nil {
 			return err
 		}
 	}
@@ -429,12 +428,12 @@ func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 		}
 		return func(c net.Conn) { n.serveControl(c, p.From) }, stream.Response{Text: n.incarnation.String()}
 	}
-	from := n.peers.Member(identity.NodeOf(p.From))
+	from := n.peers.Member(membership.NodeOf(p.From))
 	if from == nil {
-		return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From)))
+		return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("%q is not in this node's member list", membership.NodeOf(p.From)))
 	}
 	// A peer that has restarted is refused until its status has shown that its directory was not rolled back.
-	if err := n.verifyIncarnation(identity.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
+	if err := n.verifyIncarnation(membership.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
 		return nil, stream.Refuse(stream.StatusRefused, err.Error())
 	}
 	if m := n.record().Membership; !m.Member() || p.Formation != m.Formation {

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
@@ -155,7 +155,7 @@ func (c *groupCut) connect(ctx context.Context) error {
 		formation := g.node.record().Membership.Formation
 		preamble := stream.Preamble{Kind: stream.KindCut, Group: g.id, Formation: formation, From: self, To: leader}
 		var err error
-		if conn, err = g.node.dial(ctx, identity.NodeOf(leader), preamble); err != nil {
+		if conn, err = g.node.dial(ctx, membership.NodeOf(leader), preamble); err != nil {
 			return err
 		}
 	}
@@ -164,7 +164,7 @@ func (c *groupCut) connect(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c.leader = &cutClient{conn: st, node: identity.NodeOf(leader), timeout: maxHold + g.DiskAllowance() + g.cfg.RPCTimeout}
+	c.leader = &cutClient{conn: st, node: membership.NodeOf(leader), timeout: maxHold + g.DiskAllowance() + g.cfg.RPCTimeout}
 	return nil
 }
 

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
@@ -77,7 +76,7 @@ func (g *Group) canReseed() bool {
 			leader = gs
 		}
 		// Voters is empty unless the peer's Raft is running, so a damaged peer that passes this test is a witness.
-		if len(gs.Voters) > 0 && (!gs.Damaged || identity.NodeOf(s.Self) > g.node.Name()) {
+		if len(gs.Voters) > 0 && (!gs.Damaged || membership.NodeOf(s.Self) > g.node.Name()) {
 			running = append(running, gs.Replica)
 		}
 	}
@@ -117,7 +116,7 @@ func (g *Group) startGeneration(discard func() error) bool {
 		return false
 	}
 	g.snapshots.SetLast(0, 0) // open reads the record again if the state was kept
-	id := identity.ServerID(g.node.self, g.log.Generation())
+	id := membership.ServerID(g.node.self, g.log.Generation())
 	g.mu.Lock()
 	g.replica = id
 	g.damaged = nil

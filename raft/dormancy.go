@@ -5,7 +5,6 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -43,7 +42,7 @@ func (g *Group) KnownLeader() (node string, term uint64) {
 		return l.LeaderNode, l.Term
 	}
 	if s, leader := membership.GroupLeader(g.id, g.node.peers.Statuses()); s != nil {
-		return identity.NodeOf(s.Self), leader.Term
+		return membership.NodeOf(s.Self), leader.Term
 	}
 	return "", l.Term
 }

@@ -3,14 +3,15 @@ package raft
 import (
 	"errors"
 
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
 // Errors of this package; match them with errors.Is. ErrNotLeader, ErrOverloaded and ErrVoid mean that a command was
 // not applied and never will be. After any other error it may still be applied.
 var (
 	// ErrNotLeader means that this replica does not lead, or that the given epoch has ended.
-	ErrNotLeader = rafterr.ErrNotLeader
+	ErrNotLeader = stream.ErrNotLeader
 
 	// ErrOverloaded means that the proposal queue is full. The epoch continues.
 	ErrOverloaded = errors.New("too many pending proposals")
@@ -25,7 +26,7 @@ var (
 
 	// ErrClosed means that the group or node was closed. For a command that was in flight, the error also matches
 	// ErrUnknown.
-	ErrClosed = rafterr.ErrClosed
+	ErrClosed = stream.ErrClosed
 
 	// ErrNoAddress means that the data directory belongs to a cluster of several nodes, but Config has no Listener.
 	ErrNoAddress = errors.New("this node has no address")
@@ -42,5 +43,5 @@ var (
 	ErrRecoveryInterrupted = errors.New("the recovery of this data directory was interrupted; repeat `posthouse cluster recover`")
 
 	// ErrInconsistent means that the log, state and journal on disk disagree, so the replica must not start.
-	ErrInconsistent = rafterr.ErrInconsistent
+	ErrInconsistent = raftstore.ErrInconsistent
 )

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
@@ -70,7 +69,7 @@ func (n *Node) checkFounders() error {
 	for _, s := range n.peers.Statuses() {
 		if s.Replicas != n.cfg.Replicas {
 			return fmt.Errorf("cluster.replicas is %d on this node, but %d on %s; set it identically on all nodes",
-				n.cfg.Replicas, s.Replicas, identity.NodeOf(s.Self))
+				n.cfg.Replicas, s.Replicas, membership.NodeOf(s.Self))
 		}
 	}
 	return nil

@@ -16,7 +16,6 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/raft/internal/snapshot"
-	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -29,7 +28,7 @@ type fsm struct {
 	state *storage.State
 	sm    StateMachine
 	batch *storage.Batch
-	op    *watchdog.Operation
+	op    *raftstore.Operation
 	fatal func(msg string, err error) // does not return
 
 	roster atomic.Pointer[rosterEntry] // the latest one applied, or nil

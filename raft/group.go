@@ -17,12 +17,10 @@ import (
 	hraft "github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/raft/internal/snapshot"
-	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/raft/internal/stream"
-	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -54,18 +52,18 @@ type Group struct {
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
 
-	logOp, applyOp watchdog.Operation
-	handoverOp     watchdog.Operation // a stalled leader is handing over
-	caughtUp       atomic.Bool        // see CaughtUp
-	promotionIndex atomic.Uint64      // the latest result of instance.caughtUpIndex
-	snapshotting   atomic.Bool        // Raft may be recording a snapshot
-	suspended      atomic.Bool        // the watchdog has disconnected the streams
-	fenced         atomic.Bool        // Raft's view of the log is wrong; no voting until the instance is reopened
-	reopening      chan string        // capacity 1; carries the reason to end the instance
-	epochChanged   chan struct{}      // capacity 1; signals that a leadership epoch has ended, or may be announced
-	transferring   chan struct{}      // capacity 1; full during a leadership transfer
-	leaderGap      atomic.Int64       // see LeaderGap
-	allowance      atomic.Int64       // see DiskAllowance
+	logOp, applyOp raftstore.Operation
+	handoverOp     raftstore.Operation // a stalled leader is handing over
+	caughtUp       atomic.Bool         // see CaughtUp
+	promotionIndex atomic.Uint64       // the latest result of instance.caughtUpIndex
+	snapshotting   atomic.Bool         // Raft may be recording a snapshot
+	suspended      atomic.Bool         // the watchdog has disconnected the streams
+	fenced         atomic.Bool         // Raft's view of the log is wrong; no voting until the instance is reopened
+	reopening      chan string         // capacity 1; carries the reason to end the instance
+	epochChanged   chan struct{}       // capacity 1; signals that a leadership epoch has ended, or may be announced
+	transferring   chan struct{}       // capacity 1; full during a leadership transfer
+	leaderGap      atomic.Int64        // see LeaderGap
+	allowance      atomic.Int64        // see DiskAllowance
 	counts         groupCounters
 	applyTime      prometheus.Observer
 
@@ -79,7 +77,7 @@ type Group struct {
 	err        error // why the replica is not running
 	damaged    error // why the replica must be reseeded; see damage.go
 
-	handover    stall.Handover
+	handover    membership.Handover
 	handoverAt  time.Time
 	suspendedAt [2]time.Time // the last two suspensions, newest first
 }
@@ -98,7 +96,7 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		reopening:    make(chan string, 1),
 		epochChanged: make(chan struct{}, 1),
 		transferring: make(chan struct{}, 1),
-		replica:      identity.ServerID(n.self, log.Generation()),
+		replica:      membership.ServerID(n.self, log.Generation()),
 		watchers:     map[*watcher]struct{}{},
 		applyTime:    n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
 	}
@@ -293,7 +291,7 @@ func (g *Group) Members() []Member {
 	ms := make([]Member, len(servers))
 	for i, s := range servers {
 		id := string(s.ID)
-		ms[i] = Member{Replica: id, Node: identity.NodeOf(id), Voter: s.Suffrage == hraft.Voter, Self: id == self}
+		ms[i] = Member{Replica: id, Node: membership.NodeOf(id), Voter: s.Suffrage == hraft.Voter, Self: id == self}
 	}
 	return ms
 }
@@ -309,7 +307,7 @@ func (g *Group) CommittedVoters() (nodes []string) {
 	}
 	for _, id := range newest.Members {
 		if !slices.Contains(newest.Nonvoters, id) {
-			nodes = append(nodes, identity.NodeOf(id))
+			nodes = append(nodes, membership.NodeOf(id))
 		}
 	}
 	slices.Sort(nodes)
@@ -328,7 +326,7 @@ func (g *Group) dial(ctx context.Context, k stream.Kind, from, to string) (net.C
 	if err := g.streams.Err(); err != nil {
 		return nil, err
 	}
-	c, err := g.node.dial(ctx, identity.NodeOf(to), stream.Preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
+	c, err := g.node.dial(ctx, membership.NodeOf(to), stream.Preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
 		From: from, To: to})
 	if err != nil {
 		return nil, err

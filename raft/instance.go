@@ -10,8 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/logging"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/raft/internal/transport"
 	"github.com/posthouse/posthouse/storage"
@@ -150,7 +149,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.ShutdownOnRemove = true
 	c.NoSnapshotRestoreOnStart = true
 	c.NoLegacyTelemetry = true
-	c.Logger = logging.ForLibrary(g.logger)
+	c.Logger = newLibLogger(g.logger)
 	return c
 }
 
@@ -177,7 +176,7 @@ func (g *Group) bootstrap() error {
 	}
 	var c hraft.Configuration
 	for _, self := range m.Initial {
-		id := identity.ServerID(self, 0)
+		id := membership.ServerID(self, 0)
 		c.Servers = append(c.Servers, hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)})
 	}
 	if err := g.log.SetTerm(max(g.log.Term(), 1)); err != nil {

@@ -7,10 +7,10 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
 // A log and a state that do not belong together are refused before Raft sees them. What a crash, an installed snapshot
@@ -45,7 +45,7 @@ func TestLogAndStateThatDoNotBelongTogetherAreRefused(t *testing.T) {
 			refused: "the state is at index 9"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			store := fixture.OpenStore(t)
+			store := storagetest.OpenStore(t)
 			log := store.Log(1)
 			for i := tc.first; i != none && i <= tc.last; i++ {
 				if err := log.Append([]storage.Entry{{Index: i, Term: 1}}); err != nil {
@@ -53,7 +53,7 @@ func TestLogAndStateThatDoNotBelongTogetherAreRefused(t *testing.T) {
 				}
 			}
 			// Use another group's record, because storage never lets a state fall behind its own.
-			recorded, state := fixture.StateOf(t, store, 2), fixture.StateOf(t, store, 1)
+			recorded, state := storagetest.StateOf(t, store, 2), storagetest.StateOf(t, store, 1)
 			if tc.record != none {
 				r := snapshot.MakeRecord(&hraft.SnapshotMeta{Index: tc.record, Term: 1})
 				if err := recorded.PutSnapshotRecord(t.Context(), r); err != nil {

@@ -10,9 +10,8 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/inventory"
 	"github.com/posthouse/posthouse/raft/internal/journal"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/storage"
@@ -20,15 +19,15 @@ import (
 
 // Inventory describes the replicas in a stopped node's data directory, so that a recovery elsewhere can compare them with
 // its own. PrepareExport returns it. It can be stored as JSON.
-type Inventory = inventory.Inventory
+type Inventory = membership.Inventory
 
 // survivors returns the inventory of this directory, followed by imports. The node must not have started.
-func (n *Node) survivors(imports []Inventory) (inventory.Survivors, error) {
+func (n *Node) survivors(imports []Inventory) (membership.Inventories, error) {
 	own, err := n.inventory()
 	if err != nil {
 		return nil, err
 	}
-	s := append(inventory.Survivors{own}, imports...)
+	s := append(membership.Inventories{own}, imports...)
 	return s, s.Check()
 }
 
@@ -45,7 +44,7 @@ func (n *Node) inventory() (Inventory, error) {
 		Cluster: store.Identity().Cluster, Formation: rec.Membership.Formation, Directory: n.self, Roster: rec.Roster,
 		// A dry run does not store its incarnation number, so the next start has the same one.
 		NextRun: n.incarnation.Number,
-		Seen:    map[string]uint64{}, Copies: map[uint32]inventory.Copy{}, Commits: map[uint32]inventory.Commit{},
+		Seen:    map[string]uint64{}, Copies: map[uint32]membership.Copy{}, Commits: map[uint32]membership.Commit{},
 	}
 	for directory, incarnation := range rec.Seen {
 		v.Seen[directory] = incarnation.Number
@@ -53,7 +52,7 @@ func (n *Node) inventory() (Inventory, error) {
 	for directory, observations := range rec.Observed {
 		for id, o := range observations {
 			if o.Commit > v.Commits[id].Index {
-				v.Commits[id] = inventory.Commit{Index: o.Commit, Node: identity.NodeOf(directory)}
+				v.Commits[id] = membership.Commit{Index: o.Commit, Node: membership.NodeOf(directory)}
 			}
 		}
 	}
@@ -89,11 +88,11 @@ func withEntry[K comparable, V any](m map[K]V, key K, value V) map[K]V {
 	return next
 }
 
-func (n *Node) describeCopy(id uint32) (inventory.Copy, error) {
+func (n *Node) describeCopy(id uint32) (membership.Copy, error) {
 	log := n.cfg.Store.Log(id)
 	state, err := n.cfg.Store.State(id)
 	if err != nil {
-		return inventory.Copy{}, err
+		return membership.Copy{}, err
 	}
 	c, err := lastEntry(log, state)
 	if err != nil {
@@ -102,9 +101,9 @@ func (n *Node) describeCopy(id uint32) (inventory.Copy, error) {
 	if damage := replicaDamage(id, log, state); damage != nil {
 		c.Damage = damage.Error()
 	} else if c.Index == 0 {
-		return inventory.Copy{}, nil
+		return membership.Copy{}, nil
 	}
-	c.Replica = identity.ServerID(n.self, log.Generation())
+	c.Replica = membership.ServerID(n.self, log.Generation())
 	if c.LastWrite, err = lastWrite(log, state); err != nil {
 		return c, err
 	}
@@ -119,12 +118,12 @@ func (n *Node) describeCopy(id uint32) (inventory.Copy, error) {
 
 // lastEntry returns a Copy with the term and index of a replica's last entry. After a snapshot transfer, the state can
 // be ahead of the snapshot record, and that ahead of the log.
-func lastEntry(log *storage.Log, state *storage.State) (inventory.Copy, error) {
+func lastEntry(log *storage.Log, state *storage.State) (membership.Copy, error) {
 	pos, err := storedPosition(state)
 	if err != nil {
-		return inventory.Copy{}, err
+		return membership.Copy{}, err
 	}
-	last := inventory.Copy{Term: pos.term, Index: state.Applied()}
+	last := membership.Copy{Term: pos.term, Index: state.Applied()}
 	record, err := snapshot.ReadRecord(state)
 	if err != nil {
 		return last, err
@@ -141,7 +140,7 @@ func lastEntry(log *storage.Log, state *storage.State) (inventory.Copy, error) {
 	}
 	// A longer log with an older term conflicts with an installed snapshot, and is discarded before it is used.
 	if e.Term >= last.Term {
-		last = inventory.Copy{Term: e.Term, Index: log.Last()}
+		last = membership.Copy{Term: e.Term, Index: log.Last()}
 	}
 	return last, nil
 }

@@ -11,9 +11,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
-	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -92,8 +90,8 @@ func (w *leadershipWatch) poll() {
 		g.counts.elected.Add(1)
 	}
 	_, leader := r.LeaderWithID()
-	w.measureGap(identity.NodeOf(string(leader)))
-	epoch := g.announce(term, identity.NodeOf(string(leader)))
+	w.measureGap(membership.NodeOf(string(leader)))
+	epoch := g.announce(term, membership.NodeOf(string(leader)))
 	needsEpoch := leads && epoch == 0
 	// A fenced replica has a wrong view of its log, and waits for its Raft instance to be reopened.
 	if needsEpoch && !w.preparing && !w.backingOff && !g.fenced.Load() {
@@ -330,7 +328,7 @@ func (g *Group) handOver(ctx context.Context) {
 	roster := g.node.roster.current()
 	stalls, voters := g.stallReports(), membership.Names(roster)
 	slices.SortStableFunc(eligible, func(a, b Report) int {
-		return cmp.Compare(stalls.Score(a.Node, voters, stall.Suspected), stalls.Score(b.Node, voters, stall.Suspected))
+		return cmp.Compare(stalls.Score(a.Node, voters, membership.Suspected), stalls.Score(b.Node, voters, membership.Suspected))
 	})
 	var preferred, drained, silent []Report
 	for _, r := range eligible {

@@ -8,7 +8,6 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/peerset"
@@ -78,7 +77,7 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 		// Disowns is the peer's result of disowns for this node: this node's formation was recovered from a member that
 		// the original cluster had removed or replaced. And the original has a leader.
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
-			"and the original cluster is still serving (reported by node %s); %s", identity.NodeOf(s.Self), fenceRemedy))
+			"and the original cluster is still serving (reported by node %s); %s", membership.NodeOf(s.Self), fenceRemedy))
 	case s.Serving && own.Pending && own.Succeeds(theirs):
 		// The original cluster has a leader, which may have accepted messages that this directory lacks.
 		l.abandon(s)
@@ -138,7 +137,7 @@ func (l lineage) abandon(s *membership.NodeStatus) {
 		n.logger.Error("cannot persist that a member of the original cluster has run", "error", err)
 	}
 	n.exclude(fmt.Sprintf("this data directory was recovered, but the original cluster still has a quorum and is serving "+
-		"(reported by node %s), so the recovery is abandoned; %s", identity.NodeOf(s.Self), abandonRemedy))
+		"(reported by node %s), so the recovery is abandoned; %s", membership.NodeOf(s.Self), abandonRemedy))
 }
 
 // One group with a leader is enough to abandon a recovery, because it may have accepted messages. The directory can
@@ -170,7 +169,7 @@ func (l lineage) contacted(request *membership.NodeStatus) {
 	}
 	// If the sender claims to supersede this node, a response from its address settles that without delay.
 	if !request.Excluded && n.excluded.Err() == nil && request.Membership.Supersedes(n.record().Membership, false) {
-		n.peers.PollNow(identity.NodeOf(request.Self))
+		n.peers.PollNow(membership.NodeOf(request.Self))
 	}
 }
 
@@ -193,7 +192,7 @@ func fenceReason(own membership.Membership, s *membership.NodeStatus) string {
 	default:
 		event = "another cluster has taken the place of the one that this data directory belongs to"
 	}
-	return fmt.Sprintf("%s (reported by node %s); %s", event, identity.NodeOf(s.Self), fenceRemedy)
+	return fmt.Sprintf("%s (reported by node %s); %s", event, membership.NodeOf(s.Self), fenceRemedy)
 }
 
 const fenceRemedy = "the directory is unchanged, and may hold messages that the cluster lacks; " +

@@ -9,7 +9,6 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
@@ -30,7 +29,7 @@ func (inst *instance) manageMembers() {
 		v := g.view(l.Term, minIndex, g.node.peers.Statuses())
 		c, ok := v.NextStep()
 		// Removing a replica that seems to be live could cost the quorum, so decide that step again.
-		if ok && c.Kind == membership.RemoveServer && v.Candidates[identity.NodeOf(c.Server)].Server == c.Server {
+		if ok && c.Kind == membership.RemoveServer && v.Candidates[membership.NodeOf(c.Server)].Server == c.Server {
 			// The voters that remain must be up now, and a node still counts as live for a moment after it has failed.
 			c, ok = g.view(l.Term, minIndex, g.node.peers.Refresh(inst.ctx)).NextStep()
 		}
@@ -96,10 +95,10 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 			r := cmp.Or(s.Group(other.id), &membership.GroupStatus{})
 			isBehind := r.Last < max(other.promotionIndex.Load(), 1)
 			votes := slices.Contains(r.Members, r.Replica) && !slices.Contains(r.Nonvoters, r.Replica)
-			c.Copying = c.Copying || (isBehind && rec.Roster.Hosts(other.id, identity.NodeOf(s.Self)))
+			c.Copying = c.Copying || (isBehind && rec.Roster.Hosts(other.id, membership.NodeOf(s.Self)))
 			c.Joining = c.Joining || (!votes && !membership.Placed(rec.Roster, other.id))
 		}
-		v.Candidates[identity.NodeOf(s.Self)] = c
+		v.Candidates[membership.NodeOf(s.Self)] = c
 	}
 	return v
 }
@@ -111,7 +110,7 @@ func (g *Group) memberAt() uint64 {
 	switch t := rec.Member[g.id]; {
 	case t.Replica == self:
 		at = t.Index
-	case rec.Membership.Founder(g.node.self) && self == identity.ServerID(g.node.self, 0):
+	case rec.Membership.Founder(g.node.self) && self == membership.ServerID(g.node.self, 0):
 		// A founder's first replica is in the configuration that bootstrap writes at index 1.
 		at = 1
 	}
@@ -125,7 +124,7 @@ func (g *Group) memberAt() uint64 {
 // node's name. This node must then stop altogether, because its router would compete with the member's for the name.
 func (g *Group) superseded(at uint64) bool {
 	successor := func(replica string) bool {
-		return identity.NodeOf(replica) == g.node.Name() && identity.DirectoryOf(replica) != g.node.self
+		return membership.NodeOf(replica) == g.node.Name() && membership.DirectoryOf(replica) != g.node.self
 	}
 	for _, gs := range g.peerReplicas() {
 		if gs.Config > at && slices.ContainsFunc(gs.Members, successor) {
@@ -167,7 +166,7 @@ func (n *Node) checkMember(g *Group) {
 	}
 	for s, gs := range g.peerReplicas() {
 		if gs.Config > max(at, removedAt) && !slices.Contains(gs.Members, self) {
-			removedAt, reporter = gs.Config, identity.NodeOf(s.Self)
+			removedAt, reporter = gs.Config, membership.NodeOf(s.Self)
 		}
 	}
 	if removedAt == 0 || g.Replica() != self { // the leader removes the previous generation after a reseed

@@ -15,9 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
-	"github.com/posthouse/posthouse/raft/internal/logging"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/raft/internal/stream"
@@ -29,10 +27,10 @@ import (
 type Node struct {
 	cfg         Config
 	self        string // name/directory id
-	incarnation identity.Incarnation
+	incarnation membership.Incarnation
 	names       []string // all configured nodes including this one, sorted
 	logger      *slog.Logger
-	logLimiter  logging.Limiter // for messages that all groups would log at once
+	logLimiter  logLimiter // for messages that all groups would log at once
 	metrics     *metrics
 	ctx         context.Context
 	cancel      context.CancelFunc
@@ -93,7 +91,7 @@ func newNode(cfg Config) (*Node, error) {
 	n := &Node{
 		cfg:         cfg,
 		self:        id.Node + "/" + id.Replica,
-		incarnation: identity.Incarnation{Number: id.Epoch, Nonce: rand.Text()},
+		incarnation: membership.Incarnation{Number: id.Epoch, Nonce: rand.Text()},
 		logger:      cfg.Logger,
 		control:     stream.NewSet(),
 		formed:      make(chan struct{}),
@@ -149,7 +147,7 @@ func (n *Node) start() {
 // Admit is called only for the connections of members.
 func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
-		if err := n.cfg.VerifyName(c, identity.NodeOf(p.From)); err != nil {
+		if err := n.cfg.VerifyName(c, membership.NodeOf(p.From)); err != nil {
 			// A stranger (see stranger.go) that is refused here never reaches respond, so notice its poll now.
 			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
 			if errors.Is(err, ErrUnlisted) && pollsThisNode {
@@ -159,7 +157,7 @@ func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), str
 		}
 	}
 	handler, a := n.route(p)
-	if handler == nil || n.cfg.Admit == nil || n.peers.Member(identity.NodeOf(p.From)) == nil {
+	if handler == nil || n.cfg.Admit == nil || n.peers.Member(membership.NodeOf(p.From)) == nil {
 		return handler, a
 	}
 	return func(c net.Conn) {
@@ -204,7 +202,7 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 }
 
 // Name returns this node's name.
-func (n *Node) Name() string { return identity.NodeOf(n.self) }
+func (n *Node) Name() string { return membership.NodeOf(n.self) }
 
 // Formed returns a channel that is closed once this node has formed or joined a cluster.
 func (n *Node) Formed() <-chan struct{} { return n.formed }

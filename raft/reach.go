@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The rules of package stall need the control stream, but a fault can stop that too and still let heartbeats through. A
+// The rules in membership/stall.go need the control stream, but a fault can stop that too and still let heartbeats through. A
 // wrong MTU does: a heartbeat fits in a small packet, and a status does not. The leader then keeps its lease, receives
 // no publishes, and learns of no stall.
 //

@@ -13,8 +13,6 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/inventory"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
@@ -139,7 +137,7 @@ type recovery struct {
 	groups []*Group // sorted by ID
 	term   uint64   // the first term of the new formation
 
-	survivors inventory.Survivors // this directory and the imports; nil for a restore
+	survivors membership.Inventories // this directory and the imports; nil for a restore
 }
 
 func openRecovery(cfg RecoveryConfig) (*recovery, error) {
@@ -319,7 +317,7 @@ func (r *recovery) skipAhead(ctx context.Context) error {
 // seal empties a group's log, and records a snapshot at index with this replica as the only voter. The order matters:
 // raftstore.ReconcileLog deletes a log that ends before the record, together with its payloads.
 func (r *recovery) seal(ctx context.Context, g *Group, index uint64) error {
-	id := identity.ServerID(r.node.self, g.log.Generation())
+	id := membership.ServerID(r.node.self, g.log.Generation())
 	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}
 	record := snapshot.MakeRecord(&hraft.SnapshotMeta{Index: index, Term: r.term, ConfigurationIndex: index,
 		Configuration: hraft.Configuration{Servers: []hraft.Server{voter}}})

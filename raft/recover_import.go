@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/posthouse/posthouse/raft/internal/inventory"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
@@ -36,7 +35,7 @@ func PrepareExport(ctx context.Context, cfg RecoveryConfig) (v Inventory, groups
 	if v, err = r.node.inventory(); err != nil {
 		return v, nil, err
 	}
-	if err := r.checkMachines(inventory.Survivors{v}); err != nil {
+	if err := r.checkMachines(membership.Inventories{v}); err != nil {
 		return v, nil, err
 	}
 	for _, g := range r.groups {
@@ -48,7 +47,7 @@ func PrepareExport(ctx context.Context, cfg RecoveryConfig) (v Inventory, groups
 }
 
 // checkMachines returns an error if a directory has a group that the recovery would leave out.
-func (r *recovery) checkMachines(survivors inventory.Survivors) error {
+func (r *recovery) checkMachines(survivors membership.Inventories) error {
 	for _, v := range survivors {
 		for id := range v.Copies {
 			if r.cfg.Machines[id] == nil {

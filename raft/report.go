@@ -7,7 +7,6 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
@@ -115,7 +114,7 @@ func (g *Group) Survey() []Report {
 		if !slices.Contains(own.Voters, own.Replica) && len(gs.Voters) > 0 && gs.Last > last {
 			members, last = nil, gs.Last
 			for _, id := range gs.Voters {
-				members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Voter: true, Self: id == own.Replica})
+				members = append(members, Member{Replica: id, Node: membership.NodeOf(id), Voter: true, Self: id == own.Replica})
 			}
 		}
 	}
@@ -127,9 +126,9 @@ func (g *Group) Survey() []Report {
 	}
 	for _, id := range replicas {
 		isMember := slices.ContainsFunc(members, func(m Member) bool { return m.Replica == id })
-		awaitsDiscard := membership.Placed(roster, g.id) && !roster.Hosts(g.id, identity.NodeOf(id))
+		awaitsDiscard := membership.Placed(roster, g.id) && !roster.Hosts(g.id, membership.NodeOf(id))
 		if !isMember && !awaitsDiscard {
-			members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Self: id == own.Replica})
+			members = append(members, Member{Replica: id, Node: membership.NodeOf(id), Self: id == own.Replica})
 		}
 	}
 	slices.SortStableFunc(members, func(a, b Member) int { return cmp.Compare(a.Node, b.Node) })

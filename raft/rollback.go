@@ -3,7 +3,6 @@ package raft
 import (
 	"maps"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/peerset"
@@ -14,7 +13,7 @@ import (
 // verifyIncarnation persists a directory's incarnation, or returns membership.ErrRolledBack. reported is the
 // directory's status, or nil on a group's stream. A new incarnation of an observed directory must first be verified by
 // its status; until then the result is membership.ErrUnverified.
-func (n *Node) verifyIncarnation(directory string, o identity.Incarnation, reported *membership.NodeStatus) error {
+func (n *Node) verifyIncarnation(directory string, o membership.Incarnation, reported *membership.NodeStatus) error {
 	seen, ok := n.record().Seen[directory]
 	switch {
 	case ok && seen == o:
@@ -28,7 +27,7 @@ func (n *Node) verifyIncarnation(directory string, o identity.Incarnation, repor
 	if err := n.observationsOf(directory).Check(reported, n.cfg.Shards); err != nil {
 		// A poll helps only if the status is missing. Otherwise it would return the same status, and cause the next poll.
 		if reported == nil {
-			n.peers.PollNow(identity.NodeOf(directory))
+			n.peers.PollNow(membership.NodeOf(directory))
 		}
 		return err
 	}

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/placement"
@@ -112,7 +111,7 @@ func (n *Node) Moves(r Roster) []Move {
 func (n *Node) ConfiguredReplicas() map[string]int {
 	replicas := map[string]int{n.Name(): n.cfg.Replicas}
 	for _, s := range n.peers.Statuses() {
-		replicas[identity.NodeOf(s.Self)] = s.Replicas
+		replicas[membership.NodeOf(s.Self)] = s.Replicas
 	}
 	return replicas
 }
@@ -216,10 +215,10 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 		return err
 	}
 	// Rollback detection forgets the directories of the nodes that this Roster removes.
-	gone := func(directory string) bool { return !membership.Retains(r, rec.Roster, identity.NodeOf(directory)) }
+	gone := func(directory string) bool { return !membership.Retains(r, rec.Roster, membership.NodeOf(directory)) }
 	err := n.updateRecord(func(rec *journal.Record) {
 		rec.Roster = r
-		maps.DeleteFunc(rec.Seen, func(directory string, _ identity.Incarnation) bool { return gone(directory) })
+		maps.DeleteFunc(rec.Seen, func(directory string, _ membership.Incarnation) bool { return gone(directory) })
 		maps.DeleteFunc(rec.Observed, func(directory string, _ membership.Observations) bool { return gone(directory) })
 	})
 	if err != nil {

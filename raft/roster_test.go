@@ -4,15 +4,14 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/posthouse/posthouse/raft/internal/fixture"
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
 // A node takes only newer Rosters of its own formation, and forgets the directories of removed nodes.
 func TestNodeAdoptsOnlyNewerRostersOfItsOwnFormation(t *testing.T) {
-	n, err := newNode(Config{Store: fixture.OpenStore(t)}.withDefaults())
+	n, err := newNode(Config{Store: storagetest.OpenStore(t)}.withDefaults())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -24,7 +23,7 @@ func TestNodeAdoptsOnlyNewerRostersOfItsOwnFormation(t *testing.T) {
 	err = n.updateRecord(func(r *journal.Record) {
 		r.Membership, r.Roster = membership.Membership{State: membership.StateFormed, Formation: "f"}, roster(2, x, y, z)
 		for _, directory := range []string{"x/1", "y/1", "z/1"} {
-			r.Seen[directory], r.Observed[directory] = identity.Incarnation{}, membership.Observations{}
+			r.Seen[directory], r.Observed[directory] = membership.Incarnation{}, membership.Observations{}
 		}
 	})
 	y.Since = 4 // removed and added again

@@ -6,9 +6,9 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/raft/internal/snapshot"
+	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
 // adaptAppend drops entries that the snapshot covers, and lowers the commit index to what the request proves.
@@ -78,7 +78,7 @@ func TestUnreadableConfigurationIsRefused(t *testing.T) {
 			t.Errorf("%T was admitted", command)
 			continue
 		}
-		if a := fixture.Await(t, "the response", responses); !errors.Is(a.Error, raftstore.ErrConfiguration) {
+		if a := storagetest.Await(t, "the response", responses); !errors.Is(a.Error, raftstore.ErrConfiguration) {
 			t.Errorf("%T: %v", command, a.Error)
 		}
 	}

@@ -11,7 +11,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
@@ -40,7 +40,7 @@ func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 	start := time.Now()
 	for inTerm() {
 		peer, found := g.newerSource()
-		if !found || peer.Name == identity.NodeOf(follower) {
+		if !found || peer.Name == membership.NodeOf(follower) {
 			return nil // a source that needs a snapshot cannot lead
 		}
 		// The wait is short, because the group may be unable to commit without the follower.

@@ -7,20 +7,19 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/membership"
-	"github.com/posthouse/posthouse/raft/internal/stall"
 )
 
-// No election replaces a leader that sends heartbeats but does not serve, so it has to hand over. Package stall decides
+// No election replaces a leader that sends heartbeats but does not serve, so it has to hand over. Package membership decides
 // when, and to whom.
 //
 // Each node measures how long the work that it sent has been waiting, and passes the result to ReportStalls. The
 // reports travel on the control stream, which shares nothing with the data path. reach.go handles a fault of that stream.
 
 // Stall describes work that the reporting node sent to a node, and that is making no progress.
-type Stall = stall.Stall
+type Stall = membership.Stall
 
 // StallTimeout is how long work may make no progress before its leader counts as stalled.
-const StallTimeout = stall.Timeout
+const StallTimeout = membership.StallTimeout
 
 // handoverNotice is how long Group.Stalled keeps reporting a handover, so that a periodic health check sees it.
 const handoverNotice = 10 * time.Second
@@ -47,14 +46,14 @@ func (n *Node) ownStalls() []Stall {
 // stallReports collects the reports of this node and its live peers. Time during which either end was down does not
 // count: a dead node is a matter for elections, and a restarted one needs a moment to connect. Nor does the
 // allowance for slow disks, if the work may be waiting for a commit.
-func (g *Group) stallReports() stall.Reports {
+func (g *Group) stallReports() membership.StallReports {
 	n := g.node
-	all := stall.Reports{n.Name(): n.ownStalls()}
+	all := membership.StallReports{n.Name(): n.ownStalls()}
 	uptime := map[string]time.Duration{n.Name(): 1<<63 - 1}
 	for _, p := range n.peers.Live() {
 		all[p.Name], uptime[p.Name] = p.Last.Stalls, time.Since(p.Since)
 	}
-	reports := stall.Reports{}
+	reports := membership.StallReports{}
 	for from, stalls := range all {
 		for _, s := range stalls {
 			if s.Group == g.id {
@@ -85,7 +84,7 @@ func (g *Group) senders(voters []string) []string {
 	return senders
 }
 
-func (g *Group) lastHandover() stall.Handover {
+func (g *Group) lastHandover() membership.Handover {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	h := g.handover
@@ -96,13 +95,13 @@ func (g *Group) lastHandover() stall.Handover {
 }
 
 // recordHandover adopts h unless a later handover is known. An attempt that failed may be repeated in the same term.
-func (g *Group) recordHandover(h stall.Handover) {
+func (g *Group) recordHandover(h membership.Handover) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	at := time.Now().Add(-h.Age)
 	// Copies of one record differ a little in their time, because Age omits the transit. Within a term, only a much
 	// later time means a new attempt.
-	if h.Term > g.handover.Term || (h.Term == g.handover.Term && at.Sub(g.handoverAt) > stall.HandoverInterval/2) {
+	if h.Term > g.handover.Term || (h.Term == g.handover.Term && at.Sub(g.handoverAt) > membership.HandoverInterval/2) {
 		g.handover = h
 		g.handoverAt = at
 	}
@@ -110,7 +109,7 @@ func (g *Group) recordHandover(h stall.Handover) {
 
 // replaceStalledLeader hands the leadership to one of candidates if this leader is stalled, and reports whether it
 // tried.
-func (inst *instance) replaceStalledLeader(stalls stall.Reports, voters, candidates []string) bool {
+func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voters, candidates []string) bool {
 	g := inst.group
 	term := inst.raft.CurrentTerm()
 	self := g.node.Name()
@@ -120,9 +119,9 @@ func (inst *instance) replaceStalledLeader(stalls stall.Reports, voters, candida
 	if len(best) == 0 {
 		senders := g.senders(voters)
 		best = stalls.Replacements(self, senders, candidates)
-		stalledWith = stalls.Partners(self, senders, stall.Stalled)
+		stalledWith = stalls.Partners(self, senders, membership.Stalled)
 	}
-	if len(best) == 0 || last.Within(stall.HandoverInterval) {
+	if len(best) == 0 || last.Within(membership.HandoverInterval) {
 		return false
 	}
 	eligible := map[string]bool{}
@@ -159,7 +158,7 @@ func (g *Group) Stalled() string {
 	leader := g.Leadership().LeaderNode
 	stalls := g.stallReports()
 	for _, s := range stalls[self] {
-		if stall.Stalled(s) && (s.Node == leader || (s.Node == self && s.Group == g.id)) {
+		if membership.Stalled(s) && (s.Node == leader || (s.Node == self && s.Group == g.id)) {
 			return fmt.Sprintf("work at node %s has made no progress for %v", s.Node, s.For.Truncate(time.Second))
 		}
 	}
@@ -183,7 +182,7 @@ func (g *Group) Stalled() string {
 	// Replacements is empty unless the leader is stalled and a live voter would do better.
 	senders := g.senders(voters)
 	if leader == self && len(stalls.Replacements(self, senders, live)) > 0 {
-		return fmt.Sprintf("this node leads and makes no progress with %v", stalls.Partners(self, senders, stall.Stalled))
+		return fmt.Sprintf("this node leads and makes no progress with %v", stalls.Partners(self, senders, membership.Stalled))
 	}
 	return ""
 }

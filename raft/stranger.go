@@ -7,7 +7,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
@@ -49,12 +48,12 @@ type strangerWatch struct {
 // stops all replicas.
 func (w *strangerWatch) notice(from, formation string) string {
 	n := w.node
-	name := identity.NodeOf(from)
+	name := membership.NodeOf(from)
 	rec := n.record()
 	own := rec.Membership
 	removed := slices.Contains(rec.Roster.Removed, name)
 	switch {
-	case formation == "" || !identity.ValidName(name) || name == n.Name() || n.peers.Member(name) != nil:
+	case formation == "" || !membership.ValidName(name) || name == n.Name() || n.peers.Member(name) != nil:
 		// The caller is not a stranger: it belongs to no cluster, has no usable name of its own, or is a listed member.
 		return ""
 	case formation == own.Formation:

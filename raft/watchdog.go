@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/watchdog"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -24,36 +24,76 @@ func (n *Node) watchdog() {
 	last := time.Now()
 	tick.Poll(n.ctx, interval, idleInterval, func() (idle bool) {
 		now := time.Now()
-		excused := watchdog.ExcusedTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
+		excused := excusedTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
 		completed, _ := n.cfg.Store.SyncTimes()
-		excused = max(excused, watchdog.SlowTime(now.Sub(last), n.cfg.HangLimit, n.cfg.allowanceFor(completed)))
+		excused = max(excused, slowTime(now.Sub(last), n.cfg.HangLimit, n.cfg.allowanceFor(completed)))
 		last = now
 		n.updateAllowances()
 		idle = true
 		for _, g := range n.allGroups() {
 			g.handoverOp.Advance() // a handover has its own timeout, and never ends the process
-			ops := []*watchdog.Operation{&g.logOp, &g.applyOp, &g.handoverOp}
+			ops := []*raftstore.Operation{&g.logOp, &g.applyOp, &g.handoverOp}
 			for _, o := range ops {
 				o.Excuse(excused)
 				idle = idle && o.Idle()
 			}
-			n.handleHealth(g, watchdog.Assess(ops, g.stallLimit(), n.cfg.HangLimit))
+			n.handleHealth(g, assessHealth(ops, g.stallLimit(), n.cfg.HangLimit))
 		}
 		return idle
 	})
 }
 
-func (n *Node) handleHealth(g *Group, j watchdog.Health) {
+// excusedTime returns how much of the time since the watchdog's last tick is not the disk's fault. That is all of it if
+// writers are waiting for space, or if the tick is so late that the process must have been paused.
+func excusedTime(passed, stall time.Duration, waiting bool) time.Duration {
+	if waiting || passed >= stall {
+		return passed
+	}
+	return 0
+}
+
+// slowTime returns how much of the time passed to excuse, so that the limit hang is reached later by allowance. A raised
+// limit would instead end the process if the disk became fast again during a long operation.
+func slowTime(passed, hang, allowance time.Duration) time.Duration {
+	return time.Duration(float64(passed) * float64(allowance) / float64(hang+allowance))
+}
+
+// health is the watchdog's assessment of a group's operations.
+type health int
+
+// The assessments, from best to worst.
+const (
+	healthy health = iota
+	stalled        // disconnect the replica, so that the others elect a leader
+	hung           // end the process
+)
+
+// assessHealth returns the worst health among ops. The limit stall applies to the total time, and hang to the counted time.
+func assessHealth(ops []*raftstore.Operation, stall, hang time.Duration) health {
+	worst := healthy
+	for _, o := range ops {
+		total, counted := o.Running()
+		switch {
+		case counted > hang:
+			return hung
+		case total > stall:
+			worst = stalled
+		}
+	}
+	return worst
+}
+
+func (n *Node) handleHealth(g *Group, j health) {
 	switch j {
-	case watchdog.Hung:
+	case hung:
 		op := "an Apply"
 		if _, counted := g.logOp.Running(); counted > n.cfg.HangLimit {
 			op = "a log write"
 		}
 		n.fatal("the disk is not responding", fmt.Errorf("group %d: %s has made no progress for %v", g.id, op, n.cfg.HangLimit))
-	case watchdog.Stalled:
+	case stalled:
 		g.suspend()
-	case watchdog.OK:
+	case healthy:
 		g.unsuspend()
 	}
 }

@@ -85,20 +85,14 @@ var allowedImports = map[string][]string{
 	"raft":    {"storage"},
 
 	// The parts of raft, from the bottom up. None of them imports raft.
-	"raft/internal/fixture":    {"storage"},
-	"raft/internal/rafterr":    {},
-	"raft/internal/watchdog":   {},
-	"raft/internal/logging":    {"storage", "raft/internal/rafterr"},
-	"raft/internal/stream":     {"raft/internal/identity"},
-	"raft/internal/raftstore":  {"storage", "raft/internal/watchdog"},
-	"raft/internal/stall":      {},
 	"raft/internal/placement":  {},
-	"raft/internal/membership": {"storage", "raft/internal/identity", "raft/internal/placement", "raft/internal/stall"},
-	"raft/internal/inventory":  {"raft/internal/identity", "raft/internal/membership"},
-	"raft/internal/journal":    {"storage", "raft/internal/rafterr", "raft/internal/identity", "raft/internal/membership", "raft/internal/inventory"},
+	"raft/internal/membership": {"storage", "raft/internal/placement"},
+	"raft/internal/stream":     {"raft/internal/membership"},
+	"raft/internal/raftstore":  {"storage"},
+	"raft/internal/journal":    {"storage", "raft/internal/membership", "raft/internal/raftstore"},
 	"raft/internal/peerset":    {"raft/internal/membership"},
-	"raft/internal/transport":  {"raft/internal/rafterr", "raft/internal/stream"},
-	"raft/internal/snapshot":   {"storage", "raft/internal/rafterr", "raft/internal/raftstore", "raft/internal/stream"},
+	"raft/internal/transport":  {"raft/internal/stream"},
+	"raft/internal/snapshot":   {"storage", "raft/internal/raftstore", "raft/internal/stream"},
 
 	"waypoint/internal/pb": {"storage"},
 

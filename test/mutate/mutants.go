@@ -282,14 +282,14 @@ var mutants = []mutant{
 	},
 	{
 		name: "merge-prefers-its-own-copy", guarantee: "G1",
-		edits: []edit{{"raft/internal/inventory/choose.go", `better := !c.Usable() || held.Newer(c.Copy)`, `better := !c.Usable()`}},
+		edits: []edit{{"raft/internal/membership/inventory_choice.go", `better := !c.Usable() || held.Newer(c.Copy)`, `better := !c.Usable()`}},
 		pkg:   "./test/sim", test: "TestG01RecoveryNoticesMembersThatRanAfterTheirExport",
 		assertion: `lost|missing`,
 	},
 	{
 		name: "merge-ignores-terms", guarantee: "G1",
-		edits: []edit{{"raft/internal/inventory/inventory.go", `cmp.Compare(c.Term, other.Term), `, ``}},
-		pkg:   "./raft/internal/inventory", test: "TestChoose",
+		edits: []edit{{"raft/internal/membership/inventory.go", `cmp.Compare(c.Term, other.Term), `, ``}},
+		pkg:   "./raft/internal/membership", test: "TestChoose",
 		assertion: `longer log: chose`,
 	},
 	{

@@ -7,10 +7,8 @@ import (
 	"fmt"
 	"maps"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/inventory"
 	"github.com/posthouse/posthouse/raft/internal/membership"
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -29,7 +27,7 @@ type Record struct {
 	// Excluded is the reason why this directory may never serve again, or ""; see raft.Node.Excluded.
 	Excluded string `json:",omitempty"`
 	// Seen is the latest incarnation of each peer directory; see package membership.
-	Seen map[string]identity.Incarnation `json:",omitempty"`
+	Seen map[string]membership.Incarnation `json:",omitempty"`
 	// Observed holds the observations of each peer directory at the time contact was lost; see package membership.
 	Observed map[string]membership.Observations `json:",omitempty"`
 	// Member holds, by group, the latest committed configuration that included this replica. A directory that comes
@@ -46,7 +44,7 @@ type Record struct {
 	Survivor membership.Survivor `json:",omitzero"`
 	// Inventory describes the replicas in terms of the old formation, whose indexes a recovery overwrites. It is set
 	// together with Recovering, and remains until the recovered node first serves. Replace it instead of modifying it.
-	Inventory *inventory.Inventory `json:",omitempty"`
+	Inventory *membership.Inventory `json:",omitempty"`
 }
 
 // Version is the only Record.Version that this binary reads and writes.
@@ -67,7 +65,7 @@ type Journal struct {
 }
 
 // Open reads the record from the log of Group. An empty log gives an empty record. The error is a
-// *storage.CorruptError if the log is damaged, and wraps rafterr.ErrInconsistent if the record cannot be decoded.
+// *storage.CorruptError if the log is damaged, and wraps raftstore.ErrInconsistent if the record cannot be decoded.
 func Open(log *storage.Log) (*Journal, error) {
 	j := &Journal{log: log, rec: Record{Version: Version}}
 	if err := log.Damage(); err != nil {
@@ -82,10 +80,10 @@ func Open(log *storage.Log) (*Journal, error) {
 		return nil, fmt.Errorf("read journal: %w", err)
 	}
 	if err := json.Unmarshal(e.Data, &j.rec); err != nil {
-		return nil, fmt.Errorf("%w: journal: %w", rafterr.ErrInconsistent, err)
+		return nil, fmt.Errorf("%w: journal: %w", raftstore.ErrInconsistent, err)
 	}
 	if j.rec.Version != Version {
-		return nil, fmt.Errorf("%w: the journal has version %d, but this binary supports %d", rafterr.ErrInconsistent, j.rec.Version,
+		return nil, fmt.Errorf("%w: the journal has version %d, but this binary supports %d", raftstore.ErrInconsistent, j.rec.Version,
 			Version)
 	}
 	return j, nil

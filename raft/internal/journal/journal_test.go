@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
@@ -28,7 +28,7 @@ func TestDamagedJournalNamesThePathAndTheRemedy(t *testing.T) {
 	withJournal(func(log *storage.Log) {
 		j, err := Open(log)
 		if err == nil {
-			err = j.Update(func(r *Record) { r.Seen = map[string]identity.Incarnation{"b/1": {Number: 7}} })
+			err = j.Update(func(r *Record) { r.Seen = map[string]membership.Incarnation{"b/1": {Number: 7}} })
 		}
 		if err != nil {
 			t.Fatal(err)

@@ -9,8 +9,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-
-	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // A cluster forms once, by itself, from empty directories that start in any order:
@@ -103,7 +101,7 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 	}
 	initial := []string{self}
 	for _, name := range names {
-		if name == identity.NodeOf(self) {
+		if name == NodeOf(self) {
 			continue
 		}
 		p, ok := peers[name]

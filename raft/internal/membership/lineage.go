@@ -5,8 +5,6 @@ import (
 	"slices"
 
 	hraft "github.com/hashicorp/raft"
-
-	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // Recovery and restore create new formations at the addresses of old ones, whose members may return. Replicas of two
@@ -40,20 +38,20 @@ type Survivor struct {
 
 // RemovedIn reports whether the survivor's node was removed in r, even if its name has been added again.
 func (s Survivor) RemovedIn(r Roster) bool {
-	if p, ok := r.Node(identity.NodeOf(s.Directory)); ok {
+	if p, ok := r.Node(NodeOf(s.Directory)); ok {
 		// The name is listed. A higher Since means that it was removed and then added again.
 		return p.Since > s.Since
 	}
 	// A Roster from before the survivor was added may record the removal of an earlier node with that name.
-	return r.Version > s.Since && slices.Contains(r.Removed, identity.NodeOf(s.Directory))
+	return r.Version > s.Since && slices.Contains(r.Removed, NodeOf(s.Directory))
 }
 
 // ReplacedIn reports whether the configuration at index is newer than the survivor's, and has another directory in its
 // place.
 func (s Survivor) ReplacedIn(c hraft.Configuration, index uint64) bool {
 	return index > s.Config && slices.ContainsFunc(c.Servers, func(server hraft.Server) bool {
-		directory := identity.DirectoryOf(string(server.ID))
-		return directory != s.Directory && identity.NodeOf(directory) == identity.NodeOf(s.Directory)
+		directory := DirectoryOf(string(server.ID))
+		return directory != s.Directory && NodeOf(directory) == NodeOf(s.Directory)
 	})
 }
 

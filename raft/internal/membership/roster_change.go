@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -97,7 +96,7 @@ func checkNames(c RosterChange) error {
 	names := slices.Concat(Names(Roster{Nodes: c.Add}), Names(Roster{Nodes: c.Move}), c.Remove)
 	for _, names := range [][]string{names, slices.Concat(c.Drain, c.Resume)} {
 		for i, name := range names {
-			if !identity.ValidName(name) {
+			if !ValidName(name) {
 				return refuse("invalid node name %q; use letters, digits, '-', '_' and '.'", name)
 			}
 			if slices.Contains(names[:i], name) {
@@ -362,7 +361,7 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	case len(running) <= len(leader.Voters)/2:
 		return fmt.Sprintf("%s has no quorum, with %d of %d voters running; start the nodes that are down", name, len(running),
 			len(leader.Voters))
-	case !slices.ContainsFunc(running, func(id string) bool { return Departing(k.next, identity.NodeOf(id)) }):
+	case !slices.ContainsFunc(running, func(id string) bool { return Departing(k.next, NodeOf(id)) }):
 		return "" // the quorum does not depend on the nodes that leave
 	case healthy <= len(problems):
 		// The healthy nodes would not be a majority of the voters that remain.

@@ -4,8 +4,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -13,7 +11,7 @@ import (
 // must not be modified.
 type NodeStatus struct {
 	Self        string // "name/directory ID"
-	Incarnation identity.Incarnation
+	Incarnation Incarnation
 	Names       []string // the configured nodes
 	Membership  Membership
 	Clock       int64 // Unix milliseconds
@@ -27,12 +25,12 @@ type NodeStatus struct {
 	Shards      uint32        `json:",omitempty"` // see Config.Shards
 	Features    uint32        // the highest feature level that the node supports
 	Groups      []GroupStatus
-	Stalls      []stall.Stall `json:",omitempty"` // see Node.ReportStalls
-	Refused     string        `json:",omitempty"` // in a response: why the requester is refused
-	Excluded    bool          `json:",omitempty"` // see Node.Excluded
-	Serving     bool          `json:",omitempty"` // one of the node's groups has a leader
-	Disowns     bool          `json:",omitempty"` // in a response: the responder disowns the requester's formation; see lineage.go
-	Probe       bool          `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
+	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
+	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
+	Excluded    bool    `json:",omitempty"` // see Node.Excluded
+	Serving     bool    `json:",omitempty"` // one of the node's groups has a leader
+	Disowns     bool    `json:",omitempty"` // in a response: the responder disowns the requester's formation; see lineage.go
+	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
 
 	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
 
@@ -72,7 +70,7 @@ type GroupStatus struct {
 	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
 	Opened *DurableState `json:",omitempty"`
 	// Handover is the latest handover by a stalled leader that the replica knows of.
-	Handover stall.Handover `json:",omitzero"`
+	Handover Handover `json:",omitzero"`
 	// Comparison is the replica's part in the latest comparison of the group's replicas.
 	Comparison ComparisonStatus `json:",omitzero"`
 }
@@ -181,7 +179,7 @@ func runningVoters(of *GroupStatus, nodes []*NodeStatus) (running []string) {
 // statusOf returns the status of the named node, or nil.
 func statusOf(name string, nodes []*NodeStatus) *NodeStatus {
 	for _, s := range nodes {
-		if identity.NodeOf(s.Self) == name {
+		if NodeOf(s.Self) == name {
 			return s
 		}
 	}

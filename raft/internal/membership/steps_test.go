@@ -3,8 +3,6 @@ package membership
 import (
 	"strings"
 	"testing"
-
-	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // testRoster parses members such as "a b- c~ x!", where - is leaving, ~ is drained and ! is removed.
@@ -24,7 +22,7 @@ func TestNextStep(t *testing.T) {
 	states := map[string]func(*Candidate){
 		"behind":   func(c *Candidate) { c.Last = 400 },
 		"empty":    func(c *Candidate) { c.Last, c.Running = 0, false },
-		"new":      func(c *Candidate) { c.Server = identity.NodeOf(c.Server) + "/2.0" },
+		"new":      func(c *Candidate) { c.Server = NodeOf(c.Server) + "/2.0" },
 		"removed":  func(c *Candidate) { c.MemberAt = 7 },
 		"ahead":    func(c *Candidate) { c.MemberAt = 60 },
 		"witness":  func(c *Candidate) { c.Intact = false },
@@ -90,7 +88,7 @@ func TestNextStep(t *testing.T) {
 		}
 		got := ""
 		if c, ok := v.NextStep(); ok {
-			got = string(c.Kind) + " " + identity.NodeOf(c.Server)
+			got = string(c.Kind) + " " + NodeOf(c.Server)
 		}
 		if got != tc.want {
 			t.Errorf("%s: got %q, want %q", tc.name, got, tc.want)

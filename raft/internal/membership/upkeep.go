@@ -6,7 +6,6 @@ import (
 	"reflect"
 	"slices"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/placement"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -246,5 +245,5 @@ func DescribeMoves(r Roster, nodes []*NodeStatus) (moves []MoveStatus) {
 
 // includesNode reports whether one of the replicas is on the named node.
 func includesNode(replicas []string, name string) bool {
-	return slices.ContainsFunc(replicas, func(id string) bool { return identity.NodeOf(id) == name })
+	return slices.ContainsFunc(replicas, func(id string) bool { return NodeOf(id) == name })
 }

@@ -5,5 +5,7 @@
 //   - A vote and its term are synced as one record.
 //   - "Not found" is returned exactly as the library compares it.
 //
+// An Operation times each write for the watchdog of package raft.
+//
 // The library's third store, for snapshots, is snapshot.Store.
 package raftstore

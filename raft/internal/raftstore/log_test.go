@@ -7,14 +7,13 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/fixture"
-	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
 // A log error is fatal, unless the storage was closed.
 func TestLogErrorsAreFatal(t *testing.T) {
-	store := fixture.OpenStore(t)
+	store := storagetest.OpenStore(t)
 	var fatal error
 	logs := &Log{log: store.Log(1), writes: followerWrites(), fatal: func(_ string, err error) {
 		fatal = err
@@ -30,7 +29,7 @@ func TestLogErrorsAreFatal(t *testing.T) {
 		_ = logs.StoreLog(&hraft.Log{Index: 3, Term: 1})
 		returned = true
 	}()
-	fixture.Await(t, "the append", done)
+	storagetest.Await(t, "the append", done)
 	if returned || !errors.Is(fatal, storage.ErrGap) {
 		t.Errorf("returned: %v, fatal error: %v", returned, fatal)
 	}
@@ -46,7 +45,7 @@ func TestLogErrorsAreFatal(t *testing.T) {
 // hashicorp/raft compares "not found" errors with == for the log, and by text for the stable store. With any other
 // error it fails to start, or never sends a snapshot.
 func TestNotFoundErrorsMatchRaft(t *testing.T) {
-	store := fixture.OpenStore(t)
+	store := storagetest.OpenStore(t)
 	log := store.Log(1)
 	logs := &Log{log: log, writes: followerWrites()}
 	stable := &Stable{log: log, writes: followerWrites()}
@@ -97,5 +96,5 @@ func TestNotFoundErrorsMatchRaft(t *testing.T) {
 func second[T any](_ T, err error) error { return err }
 
 func followerWrites() *Writes {
-	return NewWrites(new(watchdog.Operation), func() bool { return false })
+	return NewWrites(new(Operation), func() bool { return false })
 }

@@ -17,13 +17,11 @@ package raftstore
 import (
 	"math"
 	"sync/atomic"
-
-	"github.com/posthouse/posthouse/raft/internal/watchdog"
 )
 
 // Writes orders and times the writes of Raft's main goroutine. The latest may still be syncing in the background.
 type Writes struct {
-	op       *watchdog.Operation
+	op       *Operation
 	mayDefer func() bool
 	deferred atomic.Pointer[deferredSync] // the latest, or nil; all earlier ones are done
 }
@@ -35,7 +33,7 @@ type deferredSync struct {
 
 // NewWrites returns the Writes of one Raft instance. op times them. mayDefer is called on Raft's main goroutine, and
 // reports whether the replica is a leader that cannot commit without another voter.
-func NewWrites(op *watchdog.Operation, mayDefer func() bool) *Writes {
+func NewWrites(op *Operation, mayDefer func() bool) *Writes {
 	return &Writes{op: op, mayDefer: mayDefer}
 }
 

@@ -11,7 +11,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -106,7 +106,7 @@ func (in *Receiver) receive(t *transferStream) error {
 		err = fmt.Errorf("the offered state is at index %d, before its snapshot at %d", o.Header.Index, o.Index)
 	}
 	if err == nil && !in.follower.AcceptsTerm(o.Term) {
-		err = fmt.Errorf("%w: the sender's term %d has ended", rafterr.ErrNotLeader, o.Term)
+		err = fmt.Errorf("%w: the sender's term %d has ended", stream.ErrNotLeader, o.Term)
 	}
 	if err != nil {
 		_ = t.send(messageRefused, []byte(err.Error()))
@@ -188,7 +188,7 @@ func (in *Receiver) stage(t *transferStream, o offer, others int64) (err error) 
 	}
 	in.mu.Unlock()
 	if !keep {
-		return rafterr.ErrClosed
+		return stream.ErrClosed
 	}
 	return t.send(messageStaged, nil)
 }

@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -95,7 +95,7 @@ func (o *Sender) Deliver(ctx context.Context, req Request) error {
 	case s.attempt <- struct{}{}:
 		defer func() { <-s.attempt }()
 	case <-ctx.Done():
-		return rafterr.ErrClosed
+		return stream.ErrClosed
 	}
 	o.cfg.Counters.Attempts.Add(1)
 	if err := o.send(ctx, s, req); err != nil {
@@ -300,7 +300,7 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 			return fmt.Errorf("unexpected message of kind %d", k)
 		}
 		if !inTerm() {
-			return rafterr.ErrNotLeader // the transfer resumes if this replica leads again
+			return stream.ErrNotLeader // the transfer resumes if this replica leads again
 		}
 		if o.cfg.Record.Last().Index > offered.Header.Index {
 			// A truncation had begun before this transfer pinned the log, so the follower could not continue from the export.

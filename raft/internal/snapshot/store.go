@@ -13,7 +13,6 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -76,7 +75,7 @@ func (s *Store) List() ([]*hraft.SnapshotMeta, error) {
 	return []*hraft.SnapshotMeta{m}, nil
 }
 
-// ReadRecord returns the durable record of a state, or nil if there is none. The error wraps rafterr.ErrInconsistent if
+// ReadRecord returns the durable record of a state, or nil if there is none. The error wraps raftstore.ErrInconsistent if
 // the record cannot be decoded.
 func ReadRecord(state *storage.State) (*hraft.SnapshotMeta, error) {
 	r, err := state.SnapshotRecord()
@@ -197,11 +196,11 @@ func MakeRecord(m *hraft.SnapshotMeta) storage.SnapshotRecord {
 func parseRecord(r storage.SnapshotRecord) (*hraft.SnapshotMeta, error) {
 	if r.Version != recordVersion || len(r.Configuration) < 8 {
 		return nil, fmt.Errorf("%w: the snapshot record at %d has version %d and %d bytes; this binary supports version %d",
-			rafterr.ErrInconsistent, r.Index, r.Version, len(r.Configuration), recordVersion)
+			raftstore.ErrInconsistent, r.Index, r.Version, len(r.Configuration), recordVersion)
 	}
 	c, err := raftstore.DecodeConfiguration(r.Configuration[8:])
 	if err != nil {
-		return nil, fmt.Errorf("%w: snapshot record at %d: %w", rafterr.ErrInconsistent, r.Index, err)
+		return nil, fmt.Errorf("%w: snapshot record at %d: %w", raftstore.ErrInconsistent, r.Index, err)
 	}
 	return &hraft.SnapshotMeta{
 		Version: 1, ID: snapshotID, Index: r.Index, Term: r.Term,

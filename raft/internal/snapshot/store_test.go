@@ -6,7 +6,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -27,7 +27,7 @@ func FuzzConfiguration(f *testing.F) {
 		r := storage.SnapshotRecord{Index: 9, Term: 2, Version: recordVersion, Configuration: append(make([]byte, 8), b...)}
 		m, err := parseRecord(r)
 		if err != nil {
-			if !errors.Is(err, rafterr.ErrInconsistent) {
+			if !errors.Is(err, raftstore.ErrInconsistent) {
 				t.Fatal(err)
 			}
 			return

@@ -8,7 +8,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage/protocol"
 )
 
@@ -50,7 +50,7 @@ type Preamble struct {
 	Cluster     string
 	Formation   string // see membership.Membership
 	From, To    string // server IDs; on control streams "name/directory ID" and the node name
-	Incarnation identity.Incarnation
+	Incarnation membership.Incarnation
 }
 
 var errPreamble = errors.New("invalid Raft handshake")
@@ -161,14 +161,14 @@ func readResponse(r io.Reader) (string, error) {
 	return string(text), nil
 }
 
-// ParseIncarnation is the inverse of identity.Incarnation.String.
-func ParseIncarnation(s string) (identity.Incarnation, error) {
+// ParseIncarnation is the inverse of membership.Incarnation.String.
+func ParseIncarnation(s string) (membership.Incarnation, error) {
 	number, nonce, ok := strings.Cut(s, "/")
 	e, err := strconv.ParseUint(number, 10, 64)
 	if !ok || err != nil {
-		return identity.Incarnation{}, fmt.Errorf("%w: incarnation %q", errPreamble, s)
+		return membership.Incarnation{}, fmt.Errorf("%w: incarnation %q", errPreamble, s)
 	}
-	return identity.Incarnation{Number: e, Nonce: nonce}, nil
+	return membership.Incarnation{Number: e, Nonce: nonce}, nil
 }
 
 // Handshake performs the dialer's side of the handshake, and returns the text of the response. If the peer refuses the

@@ -7,14 +7,14 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage/protocol"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 var testPreamble = Preamble{
 	Versions: protocol.Supported(), Kind: KindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0",
-	Incarnation: identity.Incarnation{Number: 3, Nonce: "boot"},
+	Incarnation: membership.Incarnation{Number: 3, Nonce: "boot"},
 }
 
 func TestPreambleIsReadExactlyAndRejectedIfMalformed(t *testing.T) {

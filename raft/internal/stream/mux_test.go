@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/raft/rafttest"
 	"github.com/posthouse/posthouse/storage/protocol"
+	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -50,7 +50,7 @@ func TestSilentConnectionDelaysNoOtherAndTimesOut(t *testing.T) {
 		if _, err := readResponse(c); err != nil {
 			t.Fatal(err)
 		}
-		served := fixture.Await(t, "the connection", accepted)
+		served := storagetest.Await(t, "the connection", accepted)
 		if took := time.Since(start); took != 0 {
 			t.Errorf("it took %v while a silent connection is open", took)
 		}

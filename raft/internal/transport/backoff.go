@@ -6,7 +6,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
 // heartbeatAcks records the last successful heartbeat to each follower.
@@ -68,7 +68,7 @@ func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 		return err
 	}
 	if t.pacer.wait(t.ctx, id, args) && !t.replica.Leads(id, args.Term) {
-		return rafterr.ErrNotLeader // the request would postpone the next election
+		return stream.ErrNotLeader // the request would postpone the next election
 	}
 	sent := time.Now()
 	r, err := t.replicate(target, args)

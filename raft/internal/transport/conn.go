@@ -49,9 +49,9 @@ type rpcResponse struct {
 
 // Reach describes a node's contact with the other members on the control streams. The transport only carries it.
 type Reach struct {
-	// Lost counts the members that have not responded for stall.Timeout.
+	// Lost counts the members that have not responded for membership.StallTimeout.
 	Lost int
-	// Unsteady counts the members that have not responded throughout the last stall.Timeout. A fault begins and ends at
+	// Unsteady counts the members that have not responded throughout the last membership.StallTimeout. A fault begins and ends at
 	// slightly different times on each stream, so a prospective leader is judged by this higher number.
 	Unsteady int
 	// CanLead means that the replica has caught up and has disk space.

@@ -1,14 +1,9 @@
-// Package inventory describes the replicas in stopped data directories, and chooses the copy of each group that a
-// recovery uses. It has only values.
-package inventory
+package membership
 
 import (
 	"cmp"
 	"slices"
 	"time"
-
-	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // Inventory describes a data directory that no node is using. It is stored as JSON.
@@ -20,7 +15,7 @@ type Inventory struct {
 	// of each other directory.
 	NextRun uint64
 	Seen    map[string]uint64 `json:",omitempty"`
-	Roster  membership.Roster
+	Roster  Roster
 	// Copies holds the replicas that the node had when it stopped, by group. Replaced holds what a recovery has put in
 	// their place since.
 	Copies   map[uint32]Copy
@@ -36,7 +31,7 @@ type Commit struct {
 }
 
 // Node returns the name of the directory's node.
-func (v Inventory) Node() string { return identity.NodeOf(v.Directory) }
+func (v Inventory) Node() string { return NodeOf(v.Directory) }
 
 // Held returns the copy of a group that the directory holds now.
 func (v Inventory) Held(group uint32) Copy {

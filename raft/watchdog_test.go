@@ -1,48 +1,49 @@
-package watchdog
+package raft
 
 import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestOperationWithoutProgressIsStalledAndThenHung(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
-		var idle, busy Operation
-		ops := []*Operation{&idle, &busy}
-		want := func(j Health) {
+		var idle, busy raftstore.Operation
+		ops := []*raftstore.Operation{&idle, &busy}
+		want := func(j health) {
 			t.Helper()
-			if got := Assess(ops, time.Second, 10*time.Second); got != j {
+			if got := assessHealth(ops, time.Second, 10*time.Second); got != j {
 				t.Errorf("got health %d, want %d", got, j)
 			}
 		}
 		time.Sleep(time.Hour)
-		want(OK)
+		want(healthy)
 		busy.Begin()
 		time.Sleep(time.Second)
-		want(OK)
+		want(healthy)
 		time.Sleep(time.Millisecond)
-		want(Stalled)
+		want(stalled)
 		busy.Excuse(time.Second) // excused time still counts as a stall
 		time.Sleep(9500 * time.Millisecond)
-		want(Stalled)
+		want(stalled)
 		time.Sleep(time.Second)
-		want(Hung)
+		want(hung)
 		busy.End()
-		want(OK)
+		want(healthy)
 		busy.Excuse(time.Hour) // no effect while idle
 		busy.Begin()
 		for range 10 { // slow, but advancing
 			time.Sleep(9 * time.Second)
-			want(Stalled)
+			want(stalled)
 			busy.Advance()
 		}
 		time.Sleep(11 * time.Second)
-		want(Hung)
+		want(hung)
 		busy.Begin()
 		time.Sleep(11 * time.Second)
-		want(Hung)
+		want(hung)
 	})
 }
 
@@ -60,7 +61,7 @@ func TestExcusedTime(t *testing.T) {
 		{"no space", 100 * time.Millisecond, true, 100 * time.Millisecond},
 		{"process was paused", time.Minute, false, time.Minute},
 	} {
-		if got := ExcusedTime(tc.passed, stall, tc.waiting); got != tc.want {
+		if got := excusedTime(tc.passed, stall, tc.waiting); got != tc.want {
 			t.Errorf("%s: %v, want %v", tc.name, got, tc.want)
 		}
 	}

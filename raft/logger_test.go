@@ -1,4 +1,4 @@
-package logging
+package raft
 
 import (
 	"errors"
@@ -6,16 +6,14 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
-
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
 )
 
 func TestLibLoggerWarnsOnlyOfFaults(t *testing.T) {
 	var log strings.Builder
-	l := ForLibrary(slog.New(slog.NewTextHandler(&log, nil)))
+	l := newLibLogger(slog.New(slog.NewTextHandler(&log, nil)))
 	l.Warn("heartbeat timeout reached, starting election")
 	l.Error("failed to heartbeat to", "error", errors.New("EOF"))
-	l.Error("failed to install snapshot", "error", fmt.Errorf("send snapshot: %w", rafterr.ErrNotLeader))
+	l.Error("failed to install snapshot", "error", fmt.Errorf("send snapshot: %w", ErrNotLeader))
 	for range 2 {
 		l.Error("failed to install snapshot", "error", errors.New("checksum mismatch"))
 	}

@@ -1,20 +1,17 @@
-package inventory
+package membership
 
 import (
 	"fmt"
 	"slices"
-
-	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
-// Survivors holds the inventories that a recovery can choose from. The first is the directory that is being recovered.
-type Survivors []Inventory
+// Inventories describes the directories that a recovery can choose from. The first is the one that is being recovered.
+type Inventories []Inventory
 
 // Choice is the best copy of a group, and what is known about it.
 type Choice struct {
 	Copy       // that of the first directory if none is usable
-	Source int // the index of its directory in Survivors
+	Source int // the index of its directory in Inventories
 
 	// Complete means that the copy is at least as new as one that had caught up with its leader.
 	Complete bool
@@ -31,7 +28,7 @@ type Choice struct {
 
 // Check returns an error unless all directories share the history of the first. Otherwise their indexes, and the IDs
 // in their states, are unrelated.
-func (s Survivors) Check() error {
+func (s Inventories) Check() error {
 	own := s[0]
 	for _, v := range s[1:] {
 		if v.Cluster != own.Cluster {
@@ -46,7 +43,7 @@ func (s Survivors) Check() error {
 }
 
 // Roster returns the newest Roster that a directory knows.
-func (s Survivors) Roster() membership.Roster {
+func (s Inventories) Roster() Roster {
 	newest := s[0].Roster
 	for _, v := range s[1:] {
 		if v.Roster.Version > newest.Version {
@@ -57,7 +54,7 @@ func (s Survivors) Roster() membership.Roster {
 }
 
 // Outdated returns the nodes that are known to have run again after their latest inventory.
-func (s Survivors) Outdated() (nodes []string) {
+func (s Inventories) Outdated() (nodes []string) {
 	for _, v := range s[1:] {
 		supersedes := func(other Inventory) bool { return other.Directory == v.Directory && other.NextRun > v.NextRun }
 		if s.ranAgain(v) && !slices.ContainsFunc(s, supersedes) {
@@ -67,7 +64,7 @@ func (s Survivors) Outdated() (nodes []string) {
 	return nodes
 }
 
-func (s Survivors) ranAgain(v Inventory) bool {
+func (s Inventories) ranAgain(v Inventory) bool {
 	return slices.ContainsFunc(s, func(other Inventory) bool {
 		run, ok := other.Seen[v.Directory]
 		return ok && run >= v.NextRun
@@ -75,7 +72,7 @@ func (s Survivors) ranAgain(v Inventory) bool {
 }
 
 // Choose returns the newest usable copy of a group. The first directory wins a tie, which saves an import.
-func (s Survivors) Choose(group uint32) Choice {
+func (s Inventories) Choose(group uint32) Choice {
 	c := Choice{Copy: s[0].Held(group)}
 	roster := s.Roster()
 	placed := holders(roster, group)
@@ -96,15 +93,15 @@ func (s Survivors) Choose(group uint32) Choice {
 		for _, other := range []Copy{v.Copies[group], v.Held(group)} {
 			if c.covers(other) && other.complete() {
 				c.Complete = true
-				completeOnHolder = completeOnHolder || slices.Contains(placed, identity.NodeOf(other.Replica))
+				completeOnHolder = completeOnHolder || slices.Contains(placed, NodeOf(other.Replica))
 			}
 		}
 	}
 	c.Confirmed = s.confirm(group, c)
 	// Just after a formation or a recovery, a group's voters are not yet where the Roster wants them. They confirm it.
-	c.Stale = membership.Placed(roster, group) && c.Complete && !completeOnHolder && !c.Confirmed
+	c.Stale = Placed(roster, group) && c.Complete && !completeOnHolder && !c.Confirmed
 	c.Holders = placed
-	for _, name := range membership.Names(roster) {
+	for _, name := range Names(roster) {
 		heard := slices.ContainsFunc(s, func(v Inventory) bool { return v.Node() == name })
 		if !heard && c.mayBeBetterOn(name) {
 			c.Unheard = append(c.Unheard, name)
@@ -122,7 +119,7 @@ func (c Choice) mayBeBetterOn(name string) bool {
 		// Even a copy that a move has left behind could be better.
 		return true
 	}
-	votes := slices.ContainsFunc(c.Voters, func(id string) bool { return identity.NodeOf(id) == name })
+	votes := slices.ContainsFunc(c.Voters, func(id string) bool { return NodeOf(id) == name })
 	return votes || slices.Contains(c.Holders, name)
 }
 
@@ -130,7 +127,7 @@ func (c Choice) mayBeBetterOn(name string) bool {
 func (c Choice) covers(other Copy) bool { return c.Usable() && other.Usable() && !other.Newer(c.Copy) }
 
 // confirm reports whether a majority of the chosen copy's voters would elect it.
-func (s Survivors) confirm(group uint32, c Choice) bool {
+func (s Inventories) confirm(group uint32, c Choice) bool {
 	votes := map[string]bool{}
 	for _, v := range s {
 		// A node that has run again may have acknowledged more than its inventory shows.
@@ -142,9 +139,9 @@ func (s Survivors) confirm(group uint32, c Choice) bool {
 }
 
 // holders returns the members that may have a current replica of the group, sorted.
-func holders(r membership.Roster, group uint32) (names []string) {
+func holders(r Roster, group uint32) (names []string) {
 	for _, p := range r.Nodes {
-		holds := !membership.Placed(r, group) || r.Hosts(group, p.Name)
+		holds := !Placed(r, group) || r.Hosts(group, p.Name)
 		for _, m := range r.Moving {
 			// The old replica votes until the move has finished.
 			holds = holds || (m.Group == group && m.From == p.Name)

@@ -1,4 +1,4 @@
-package logging
+package raft
 
 import (
 	"context"
@@ -11,7 +11,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -35,18 +34,18 @@ type libLogger struct {
 	hclog.Logger // discards Trace and Debug, and supplies the methods that the library does not use
 	out          *slog.Logger
 	args         []any
-	limiter      *Limiter
+	limiter      *logLimiter
 }
 
-// ForLibrary returns the logger for one instance of the Raft library.
-func ForLibrary(out *slog.Logger) hclog.Logger {
-	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &Limiter{}}
+// newLibLogger returns the logger for one instance of the Raft library.
+func newLibLogger(out *slog.Logger) hclog.Logger {
+	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &logLimiter{}}
 }
 
 // isInterruption reports whether a log argument is an error that a shutdown or a change of leader causes.
 func isInterruption(arg any) bool {
 	err, _ := arg.(error)
-	return errors.Is(err, rafterr.ErrNotLeader) || errors.Is(err, rafterr.ErrClosed) || errors.Is(err, storage.ErrClosed) ||
+	return errors.Is(err, ErrNotLeader) || errors.Is(err, ErrClosed) || errors.Is(err, storage.ErrClosed) ||
 		errors.Is(err, hraft.ErrRaftShutdown) || errors.Is(err, context.Canceled)
 }
 
@@ -59,7 +58,7 @@ func (l *libLogger) emit(msg string, args []any) {
 	if !l.out.Enabled(ctx, level) {
 		return
 	}
-	suppressed, ok := l.limiter.Allow(msg, time.Now())
+	suppressed, ok := l.limiter.allow(msg, time.Now())
 	if !ok {
 		return
 	}

@@ -1,4 +1,18 @@
-package stall
+package membership
+
+// The rules in this file decide from the nodes' reports whether a leader that does not serve should hand over,
+// and to whom.
+//
+// A report does not say which end is at fault, so it counts against both. A node's score is the number of voters,
+// itself included, with which it has a stall. A leader hands over only to a follower with a lower score.
+// With leader a and followers b and c:
+//
+//	fault                      stalls           scores of a, b, c   result
+//	a's loop or router         a-a, a-b, a-c    3, 1, 1             b or c leads
+//	the path between a and b   a-b              1, 1, 0             c leads
+//	b's router                 a-b, b-c         1, 2, 1             a stays
+//
+// Requiring a quorum of reports would be simpler, but would miss the second case.
 
 import (
 	"slices"
@@ -6,11 +20,11 @@ import (
 )
 
 const (
-	// Timeout is how long work may make no progress before its leader counts as stalled.
-	Timeout = 5 * time.Second
+	// StallTimeout is how long work may make no progress before its leader counts as stalled.
+	StallTimeout = 5 * time.Second
 	// suspectTimeout is the lower threshold that applies to a prospective leader. The stalls caused by one fault
-	// begin at slightly different times, and the first to reach Timeout must not decide alone.
-	suspectTimeout = Timeout / 2
+	// begin at slightly different times, and the first to reach StallTimeout must not decide alone.
+	suspectTimeout = StallTimeout / 2
 )
 
 // Stall describes work that the reporting node sent to Node and that is making no progress.
@@ -25,7 +39,7 @@ type Stall struct {
 }
 
 // Stalled reports whether s has lasted for long enough to count against a leader.
-func Stalled(s Stall) bool { return s.For >= Timeout }
+func Stalled(s Stall) bool { return s.For >= StallTimeout }
 
 // Suspected reports whether s has lasted for long enough to count against a prospective leader.
 func Suspected(s Stall) bool { return s.For >= suspectTimeout }
@@ -33,34 +47,34 @@ func Suspected(s Stall) bool { return s.For >= suspectTimeout }
 func recent(s Stall) bool  { return Suspected(s) || s.Recovered }
 func noRoute(s Stall) bool { return s.NoRoute }
 
-// Reports holds the stalls of one group, by reporting node.
-type Reports map[string][]Stall
+// StallReports holds the stalls of one group, by reporting node.
+type StallReports map[string][]Stall
 
 // has reports whether node from has a matching stall at node to.
-func (r Reports) has(from, to string, match func(Stall) bool) bool {
+func (r StallReports) has(from, to string, match func(Stall) bool) bool {
 	return slices.ContainsFunc(r[from], func(s Stall) bool { return s.Node == to && match(s) })
 }
 
 // Partners returns the senders that have a matching stall with node, in either direction.
-func (r Reports) Partners(node string, senders []string, match func(Stall) bool) []string {
+func (r StallReports) Partners(node string, senders []string, match func(Stall) bool) []string {
 	return slices.DeleteFunc(slices.Clone(senders), func(v string) bool {
 		return !r.has(v, node, match) && !r.has(node, v, match)
 	})
 }
 
 // Score returns the number of senders that have a matching stall with node.
-func (r Reports) Score(node string, senders []string, match func(Stall) bool) int {
+func (r StallReports) Score(node string, senders []string, match func(Stall) bool) int {
 	return len(r.Partners(node, senders, match))
 }
 
 // Stranded reports whether node has no route to a quorum. That is certain, so there is no need to wait for a timeout.
-func (r Reports) Stranded(node string, voters []string) bool {
+func (r StallReports) Stranded(node string, voters []string) bool {
 	return len(voters)-r.Score(node, voters, noRoute) <= len(voters)/2
 }
 
 // Replacements returns the best successors of a stalled leader among candidates. It returns none if the leader is not
 // stalled, or if no candidate would do better.
-func (r Reports) Replacements(leader string, senders, candidates []string) (best []string) {
+func (r StallReports) Replacements(leader string, senders, candidates []string) (best []string) {
 	own := r.Score(leader, senders, Stalled)
 	// The leader is a suspect if a sender's work is stuck at it, or if it has stalls with a majority of the senders.
 	reported := slices.ContainsFunc(senders, func(v string) bool { return r.has(v, leader, Stalled) })

@@ -1,4 +1,4 @@
-package stall
+package membership
 
 import (
 	"strings"
@@ -8,10 +8,10 @@ import (
 
 // parseStalls reads pairs such as "ab", meaning that a reports a stall at b. A trailing "?" marks a stall that has
 // reached only suspectTimeout.
-func parseStalls(pairs string) Reports {
-	r := Reports{}
+func parseStalls(pairs string) StallReports {
+	r := StallReports{}
 	for _, p := range strings.Fields(pairs) {
-		s := Stall{Node: p[1:2], For: Timeout, NoRoute: true}
+		s := Stall{Node: p[1:2], For: StallTimeout, NoRoute: true}
 		if strings.HasSuffix(p, "?") {
 			s.For = suspectTimeout
 		}

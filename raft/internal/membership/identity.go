@@ -1,9 +1,10 @@
-// Package identity defines the names by which nodes refer to each other. Each name extends the one before:
+package membership
+
+// Nodes refer to each other by three names. Each extends the one before:
 //
 //	node       a          chosen by the operator; a later machine may use it again
 //	directory  a/3f9c     the node and the random ID of its data directory
 //	server ID  a/3f9c.0   the directory and the generation of one group's log; it names a replica, and is never reused
-package identity
 
 import (
 	"fmt"
