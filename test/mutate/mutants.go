@@ -917,7 +917,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "old-message-pins-the-disk", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/leader/trim/trim.go", `Through: through}, kept`, `Through: min(through, topic.Floor.Seq)}, kept`}},
+		edits: []edit{{"waypoint/internal/leader/disk/trim.go", `Through: through}, remaining`, `Through: min(through, topic.Floor.Seq)}, remaining`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG14StoredBytesFollowTheBacklog",
 		assertion: `messages are stored for a backlog of`,
 	},

@@ -68,6 +68,8 @@
 // Cursor has the rules that span several parts: the transitions of an entry (filing.go), who may take a message
 // (maytake.go), the roles of consumers (roles.go), suspects (trial.go), priorities (priority.go), and what to do next (step.go).
 //
+// Beside each Cursor the leader has a [GapReports], which decides which delivery reports which drop.
+//
 // # Invariants
 //
 //   - Each unsettled message up to next has an entry. A message after next has an entry only if an earlier

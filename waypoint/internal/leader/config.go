@@ -10,13 +10,13 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -25,7 +25,7 @@ import (
 // Proposer is the part of the replica's raft.Group that a Leader uses. The methods are documented there.
 type Proposer interface {
 	loop.Proposer
-	timing.Clock
+	clustertime.Clock
 	VerifyLeader(ctx context.Context) error
 }
 

@@ -3,10 +3,10 @@ package leader
 import (
 	"errors"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
@@ -56,7 +56,7 @@ type operation struct {
 }
 
 func errNoCursor(sub uint64) error {
-	return rpc.Errorf(cond.NotFound, "the shard has no cursor for subscription %d", sub)
+	return rpc.Errorf(amqp.ErrCondNotFound, "the shard has no cursor for subscription %d", sub)
 }
 
 // updateCursors handles pb.UpdateCursorsRequest.

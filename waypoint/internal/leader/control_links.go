@@ -4,8 +4,8 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -44,7 +44,7 @@ func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 			respond: func(*shard.Cursor) { done() },
 			fail: func(err error) {
 				// A subscription without a cursor has no link, so that is no failure.
-				if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != cond.NotFound {
+				if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != string(amqp.ErrCondNotFound) {
 					failure = err
 				}
 				done()

@@ -7,7 +7,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/gap"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -62,7 +61,7 @@ type cursor struct {
 	expiryChecked   bool            // the oldest message was checked for expiry, and nothing was delivered since
 	warnedOversized bool
 
-	gaps     gap.Reports
+	gaps     dispatch.GapReports
 	wakeAt   int64          // owned by wakeTimers; 0 if no timer is set
 	mark     cursorMark     // owned by markKeeper
 	charge   budget.Charge  // owned by DispatchBudget

@@ -3,7 +3,6 @@ package leader
 import (
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -21,7 +20,7 @@ func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
 	c.core = dispatch.New(dispatch.Config{
-		Backlog: &c.backlog, Pool: &d.pool, Exclusive: !cur.Shared, Limits: capacity.Effective(cur.Limits), Start: d.start(c, cur),
+		Backlog: &c.backlog, Pool: &d.pool, Exclusive: !cur.Shared, Limits: shard.EffectiveLimits(cur.Limits), Start: d.start(c, cur),
 	})
 	d.cursors[c.sub] = c
 	return c
@@ -236,7 +235,7 @@ func (d *dispatcher) removeRanges(c *cursor, ranges []shard.Range, moveDropped f
 func (d *dispatcher) limitsChanged(cur *shard.Cursor) {
 	if c := d.cursors[cur.Sub]; c != nil {
 		c.limits = cur.Limits
-		d.coreOf(c).SetLimits(capacity.Effective(cur.Limits))
+		d.coreOf(c).SetLimits(shard.EffectiveLimits(cur.Limits))
 		d.changed(c)
 	}
 }

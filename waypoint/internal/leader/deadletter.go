@@ -6,13 +6,13 @@ import (
 
 	"github.com/tidwall/btree"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -358,7 +358,7 @@ func (d *deadLetters) newJob(s *moveState) *move.Job {
 	if !ok {
 		return nil
 	}
-	job := &move.Job{Machine: d.machine, Shard: d.cfg.Shard, Cursor: cur, Seeks: c.seeks, Now: timing.WallNow(d.cfg.Raft)}
+	job := &move.Job{Machine: d.machine, Shard: d.cfg.Shard, Cursor: cur, Seeks: c.seeks, Now: clustertime.WallNow(d.cfg.Raft)}
 	s.toMove.Scan(func(seq uint64, pending pendingMove) bool {
 		m := move.Item{Seq: seq, Cause: pending.cause}
 		if pending.request != nil {

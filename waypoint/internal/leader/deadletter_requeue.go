@@ -5,10 +5,10 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -83,7 +83,7 @@ func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 	r.reply = func(_ proto.Message, err error) {
 		// A failed move does not matter if the message has left the backlog in another way.
 		if failed := r.response.Failed; err == nil && len(failed) > 0 && !d.machine.IsSettled(c.sub, m.Seq) {
-			err = rpc.Errorf(cond.Precondition, "message %d stays, because its dead-letter address has not accepted it: %s",
+			err = rpc.Errorf(amqp.ErrCondPreconditionFailed, "message %d stays, because its dead-letter address has not accepted it: %s",
 				m.Seq, failed[0].Error)
 		}
 		done(err)

@@ -6,9 +6,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -78,7 +78,7 @@ func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
 func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	c.core.Set(dispatch.Conditions{
 		Now: d.cfg.Raft.Now(), Applied: d.appliedTime, Mark: c.sendLimit(c.highWaterMark),
-		Paused: timing.PauseEnd(d.cfg.Raft, c.status) != 0, MayGrow: c.charge.MayGrow, MayOvertake: c.charge.MayOvertake,
+		Paused: inspect.PauseEnd(d.cfg.Raft, c.status) != 0, MayGrow: c.charge.MayGrow, MayOvertake: c.charge.MayOvertake,
 	})
 	return c.core
 }
@@ -128,7 +128,7 @@ func (d *dispatcher) retryLater(c *cursor) { d.retry[c] = struct{}{} }
 // tick wakes the cursors whose pause has ended, and those that retry.
 func (d *dispatcher) tick() {
 	for c := range d.paused {
-		if timing.PauseEnd(d.cfg.Raft, c.status) == 0 || !d.isLive(c) {
+		if inspect.PauseEnd(d.cfg.Raft, c.status) == 0 || !d.isLive(c) {
 			delete(d.paused, c)
 			d.changed(c)
 		}

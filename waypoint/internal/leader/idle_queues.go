@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -35,7 +35,7 @@ const idleScanInterval = 5 * time.Second
 
 func (iq *idleQueues) tick() {
 	now := iq.epoch.Now()
-	if iq.cfg.Meta == nil || !timing.Due(&iq.nextScan, now, idleScanInterval) {
+	if iq.cfg.Meta == nil || !loop.Due(&iq.nextScan, now, idleScanInterval) {
 		return
 	}
 	iq.scanChanged(now)

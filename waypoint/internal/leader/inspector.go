@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -44,14 +44,14 @@ const stallInterval = 2 * time.Second
 
 func (in *inspector) tick() {
 	now := in.epoch.Now()
-	if in.cfg.Registerer != nil && timing.Due(&in.nextDiagnosis, now, stallInterval) {
+	if in.cfg.Registerer != nil && loop.Due(&in.nextDiagnosis, now, stallInterval) {
 		in.publishStalls()
 	}
-	if timing.Due(&in.nextSample, now, inspect.SampleInterval) {
+	if loop.Due(&in.nextSample, now, inspect.SampleInterval) {
 		changed := in.machine.Changed(&in.sampled)
 		in.epoch.Go(func() { in.rates.Sample(in.machine, changed, now) })
 	}
-	if timing.Due(&in.nextHistory, now, inspect.HistoryInterval) {
+	if loop.Due(&in.nextHistory, now, inspect.HistoryInterval) {
 		changed := in.machine.Changed(&in.charted)
 		each := func(visit func(uint64, shard.Totals)) { in.machine.EachBacklog(in.history.Candidates(changed), visit) }
 		in.epoch.Go(func() { in.history.Sample(each, now) })
@@ -185,7 +185,7 @@ func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage)
 	}
 }
 
-// dryRunLimits handles pb.DryRunLimitsRequest: it reports what the proposed limits would drop. It stops after timing.MaxScan, and
+// dryRunLimits handles pb.DryRunLimitsRequest: it reports what the proposed limits would drop. It stops after loop.MaxScan, and
 // the caller asks again for the remaining subscriptions.
 func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) {
 	response := new(pb.DryRunLimitsResponse)

@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
@@ -64,7 +64,7 @@ func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 // are suspended instead. It reads the state machine, so it includes the drops under earlier leaders.
 func (l *Leader) Dropping(period time.Duration) (recent, suspended []string) {
 	for _, drop := range l.cfg.Machine.LimitDrops() {
-		isRecent := timing.Age(l.cfg.Raft, drop.At) < period.Milliseconds()
+		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < period.Milliseconds()
 		if !isRecent && !drop.Suspended {
 			continue
 		}

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -375,7 +375,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 			}
 		}
 		if !published {
-			time.Sleep(timing.TickInterval) // returned messages count again by the next tick
+			time.Sleep(loop.TickInterval) // returned messages count again by the next tick
 		}
 		ts.wait()
 		take()

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -136,7 +136,7 @@ func TestG14StoredBytesFollowTheBacklog(t *testing.T) {
 					for sub, list := range acked {
 						c.accept(sub, 1, list...)
 					}
-					time.Sleep(timing.TickInterval)
+					time.Sleep(loop.TickInterval)
 					ts.wait()
 					limit := 2 * len(kept)
 					if tc.history {

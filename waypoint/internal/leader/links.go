@@ -3,10 +3,10 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -110,7 +110,7 @@ func (l *link) ignoreEarlyOutcomes() {
 	}
 }
 
-// Descriptions for cond.Stolen, cond.Forced and cond.Deleted.
+// Descriptions for amqp.ErrCondStolen, amqp.ErrCondDetachForced and amqp.ErrCondResourceDeleted.
 const (
 	textStolen  = "a newer link of the subscription has taken over"
 	textFenced  = "the subscription was taken for unused; attach again"
@@ -174,7 +174,7 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 	if m.Selector != "" {
 		var err error
 		if l.selector, err = selector.Parse(m.Selector); err != nil { // the router has a newer syntax
-			lm.refuse(l, "amqp:invalid-field", err.Error())
+			lm.refuse(l, amqp.ErrCondInvalidField, err.Error())
 		}
 	}
 }
@@ -227,7 +227,7 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 			continue // it has ended since it was queued
 		}
 		if err := l.session.CheckAttach(l.sub); err != nil {
-			lm.refuse(l, cond.Unauthorized, err.Error())
+			lm.refuse(l, amqp.ErrCondUnauthorizedAccess, err.Error())
 			continue
 		}
 		s := l.session
@@ -236,14 +236,14 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
 		case isFenced && !l.implicit:
-			lm.refuse(l, cond.Forced, textFenced)
+			lm.refuse(l, amqp.ErrCondDetachForced, textFenced)
 		case c != nil && c.shared:
 			lm.admitShared(b, c, l)
 		case c.exclusiveLink() != nil && c.exclusiveLink().state == linkLoading && l.gen > c.gen:
 			postponed = append(postponed, l) // the previous link's outcomes are valid and are about to be processed
 		case c == nil || (c.status.Removed && !l.implicit):
 			// An implicit link gets no deliveries, so it may still commit its outcomes on a removed subscription.
-			lm.refuse(l, cond.Deleted, textDeleted)
+			lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 		case l.gen == c.gen && c.holder.Router == s.Router && c.holder.Incarnation == s.Incarnation:
 			// The committed link is back after a leader change or a lost session. That needs no command.
 			lm.bindExclusive(c, l)
@@ -258,7 +258,7 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 			lm.proposedAttaches = append(lm.proposedAttaches, l)
 		default:
 			// The link is not the committed one, and cannot replace it.
-			lm.refuse(l, cond.Stolen, textStolen)
+			lm.refuse(l, amqp.ErrCondStolen, textStolen)
 		}
 	}
 	lm.pending = postponed
@@ -272,7 +272,7 @@ func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 		// The link has ended, and has no report of its deliveries. holderTracker has them redelivered.
 		lm.refuse(l, "", "")
 	case c.status.Removed:
-		lm.refuse(l, cond.Deleted, textDeleted)
+		lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 	case lm.holders.beginLoading(b, c, l):
 		lm.bind(c, l, l.loadingFor)
 	default:
@@ -282,7 +282,7 @@ func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 }
 
 // refuse ends a pending link and acknowledges its outcomes without applying them. An implicit link gets no error.
-func (lm *linkManager) refuse(l *link, condition, description string) {
+func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string) {
 	l.ignoreEarlyOutcomes()
 	if len(l.report.unacked) > 0 {
 		lm.interruptRefused(l)
@@ -450,7 +450,7 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	c := lm.dispatcher.find(l.sub)
 	cur, ok := lm.machine.Cursor(l.sub)
 	if c == nil || !ok {
-		lm.refuse(l, cond.Deleted, textDeleted)
+		lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 		return
 	}
 	if !accepted && c.gen == cur.Gen {
@@ -460,7 +460,7 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	}
 	if old := c.exclusiveLink(); old != nil {
 		old.ignoreEarlyOutcomes()
-		lm.closeWithError(old, cond.Stolen, textStolen)
+		lm.closeWithError(old, amqp.ErrCondStolen, textStolen)
 	}
 	lm.endGeneration(c, &cur)
 	c.core.Reconciled() // a new generation holds nothing
@@ -494,7 +494,7 @@ func (lm *linkManager) joinApplied(l *link) {
 	c := lm.dispatcher.find(l.sub)
 	cur, ok := lm.machine.Cursor(l.sub)
 	if c == nil || !ok {
-		lm.refuse(l, cond.Deleted, textDeleted)
+		lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 		return
 	}
 	lm.holders.joinApplied(c, l.session.RouterID)
@@ -503,7 +503,7 @@ func (lm *linkManager) joinApplied(l *link) {
 	case l.state == linkClosed:
 		// The link has ended while the command was in flight.
 	case cur.Status.Removed:
-		lm.refuse(l, cond.Deleted, textDeleted)
+		lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 	default:
 		lm.bind(c, l, l.loadingFor)
 	}
@@ -535,11 +535,11 @@ func (lm *linkManager) close(l *link) {
 	lm.holders.endLoading(l)
 }
 
-func (lm *linkManager) closeWithError(l *link, condition, description string) {
+func (lm *linkManager) closeWithError(l *link, condition amqp.Symbol, description string) {
 	if l.state == linkClosed {
 		return
 	}
-	l.session.Send(&pb.LinkEnded{Sub: l.sub, Gen: l.gen, Condition: condition, Description: description})
+	l.session.Send(&pb.LinkEnded{Sub: l.sub, Gen: l.gen, Condition: string(condition), Description: description})
 	lm.close(l)
 }
 
@@ -547,7 +547,7 @@ func (lm *linkManager) closeWithError(l *link, condition, description string) {
 func (lm *linkManager) closeAll(c *cursor) {
 	for _, m := range c.members {
 		if m.link != nil {
-			lm.closeWithError(m.link, cond.Deleted, textDeleted)
+			lm.closeWithError(m.link, amqp.ErrCondResourceDeleted, textDeleted)
 		}
 	}
 }

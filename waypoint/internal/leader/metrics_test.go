@@ -8,9 +8,10 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -62,7 +63,7 @@ func TestMetricsFollowTheLeaderAndAreUnregisteredOnClose(t *testing.T) {
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.accept(sub, 1, d[0])
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
-		time.Sleep(2 * timing.TickInterval)
+		time.Sleep(2 * loop.TickInterval)
 		for _, x := range []struct {
 			name, value string
 			want        float64
@@ -184,7 +185,7 @@ func TestOldAndLosingSubscriptionsHaveSeries(t *testing.T) {
 		time.Sleep(time.Minute)
 		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "old", 180)
 		wantMetric(t, registry, "subscription_dropped_messages_total", "max-age", 2)
-		noticed := float64(timing.WallNow(ts.raft)) / 1000
+		noticed := float64(clustertime.WallNow(ts.raft)) / 1000
 		wantMetric(t, registry, "subscription_last_loss_timestamp_seconds", "losing", noticed)
 		time.Sleep(time.Minute)
 		wantMetric(t, registry, "subscription_last_loss_timestamp_seconds", "losing", noticed)

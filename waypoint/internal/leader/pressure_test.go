@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -118,6 +118,6 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 // waitForTick lets the leader run its periodic work.
 func waitForTick(t *testing.T, ts *testShard) {
 	t.Helper()
-	time.Sleep(2 * timing.TickInterval)
+	time.Sleep(2 * loop.TickInterval)
 	ts.wait()
 }

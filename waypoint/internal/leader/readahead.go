@@ -8,7 +8,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -367,7 +366,7 @@ func (r *readAhead) mayOverflow(c *cursor) bool {
 	}
 	backlog, limits, _ := r.machine.Usage(c.sub)
 	doubled := backlog.Add(backlog)
-	return capacity.Excess(limits, doubled) != shard.Totals{}
+	return shard.Excess(limits, doubled) != shard.Totals{}
 }
 
 // awaitsTurn reports whether the pacer delays a cursor's next read. If so, the cursor is woken in its turn.

@@ -1,8 +1,8 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -55,7 +55,7 @@ func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 	case job.Version <= cur.BindingVersion:
 		return true, nil
 	case job.Address == "" || cur.IsHistory() || cur.IsQueue():
-		return true, rpc.Errorf(cond.Precondition, "%q is not a subscription, or its new address is empty", cur.Name)
+		return true, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a subscription, or its new address is empty", cur.Name)
 	}
 	// A record is smaller than its publish, so with half of each command the fork gains on any traffic.
 	fork, size, err := r.machine.ReadFork(job.Sub, r.cfg.CommandBytes/2)

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -110,7 +109,7 @@ func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, publis
 		p.publishN("news", 3, 100) // only two fit
 		reached := fmt.Sprintf("s%d %[2]d/%[2]d", sub, limit(i))
 		p.want(fmt.Sprintf("ack through %[1]d refused %[1]d(limit %[2]s)", p.n, reached), fmt.Sprintf("topics refusing news(%s)", reached))
-		acked := limit(i) - capacity.LowMark(limit(i))
+		acked := limit(i) - shard.LowMark(limit(i))
 		c.attach(sub, 1, acked)
 		d := c.deliveries()
 		c.accept(sub, 1, d[:acked-1]...)
@@ -120,7 +119,7 @@ func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, publis
 	}
 	for i := range n {
 		cur := ts.cursor(from + i + 1)
-		if want := limit(n-1) - (limit(i) - capacity.LowMark(limit(i))); cur.Dropped.Messages != 0 || cur.Backlog.Messages != want {
+		if want := limit(n-1) - (limit(i) - shard.LowMark(limit(i))); cur.Dropped.Messages != 0 || cur.Backlog.Messages != want {
 			t.Fatalf("subscription %d has backlog %v, want %d; drops %v, limits %+v", cur.Sub, cur.Backlog, want, cur.Dropped, cur.Limits)
 		}
 	}

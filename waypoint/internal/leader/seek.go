@@ -4,12 +4,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -54,7 +54,7 @@ func (s *seeker) seek(req *pb.SeekRequest, reply replyFunc) {
 		return
 	}
 	if start.Ago != 0 {
-		start = model.Start{Time: time.UnixMilli(timing.WallNow(s.cfg.Raft)).Add(-start.Ago)}
+		start = model.Start{Time: time.UnixMilli(clustertime.WallNow(s.cfg.Raft)).Add(-start.Ago)}
 	}
 	s.pending = append(s.pending, &seekJob{SeekRequest: req, start: start, deadline: s.epoch.Now().Add(seekTimeout), reply: reply})
 }
@@ -97,7 +97,8 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 		return nil
 	case cur.Seeks != job.Seeks:
 		// The request carries the number of seeks that its caller saw, as a compare-and-set.
-		return rpc.Errorf(cond.Precondition, "another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
+		return rpc.Errorf(amqp.ErrCondPreconditionFailed,
+			"another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
 	}
 	target := replay.NewTarget(s.machine, s.cfg.Raft, s.log, &cur, job.Adjust)
 	after, err := target.Resolve(job.start)

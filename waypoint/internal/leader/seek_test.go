@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -174,7 +174,7 @@ func TestHistoryInheritsFromNestedOnes(t *testing.T) {
 		for _, sub := range old {
 			ts.unsubscribe(sub)
 		}
-		ts.sleep(2 * trim.Delay)
+		ts.sleep(2 * disk.TrimDelay)
 		ts.restart()
 
 		reader := ts.subscribe("news.#", model.Limits{MaxInFlight: 10_000})
@@ -210,12 +210,12 @@ func TestHistoryDoesNotInheritAcrossAHole(t *testing.T) {
 		p.publishN("news.eu", 3, 1)
 		deliveries := p.deliveries()
 		p.accept(sub, 1, deliveries[1])
-		ts.sleep(2 * trim.Delay)
+		ts.sleep(2 * disk.TrimDelay)
 
 		wide := ts.retain("news.#", model.Limits{})
 		ts.seekFails(wide, "earliest", "out of order")
 		p.accept(sub, 1, deliveries[0])
-		ts.sleep(2 * trim.Delay)
+		ts.sleep(2 * disk.TrimDelay)
 		ts.seek(wide, "earliest", 3, 3, 0)
 	})
 }
@@ -229,7 +229,7 @@ func TestHistoryThatWaitsForAHoleStopsNoReader(t *testing.T) {
 		p.attach(sub, 1, 10)
 		p.publishN("news.eu", 3, 1)
 		p.accept(sub, 1, p.deliveries()[1])
-		ts.sleep(2 * trim.Delay)
+		ts.sleep(2 * disk.TrimDelay)
 		ts.retain("news.us", model.Limits{}) // begins after the hole
 		p.publishN("news.us", 2, 1)
 

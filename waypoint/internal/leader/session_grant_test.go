@@ -4,9 +4,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -32,7 +32,7 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 			rogue.attach(sub, 1000, 10)
 			got := rogue.receive()
 			if strings.Contains(got, "secret") != x.allowed ||
-				(!x.allowed && (!strings.Contains(got, cond.Unauthorized) || ts.cursor(sub).Gen != 0)) {
+				(!x.allowed && (!strings.Contains(got, string(amqp.ErrCondUnauthorizedAccess)) || ts.cursor(sub).Gen != 0)) {
 				t.Errorf("%+v: the router received %q", x, got)
 			}
 		}

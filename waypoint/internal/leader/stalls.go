@@ -3,13 +3,14 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // This file translates the state of dispatch for operators.
@@ -94,7 +95,7 @@ func (c *cursor) hasDiagnosis() bool { return c != nil && (c.hasSubscriber() || 
 // diagnosis is the state of one cursor's dispatch at one moment.
 type diagnosis struct {
 	dispatch.Explanation
-	clock   timing.Clock
+	clock   clustertime.Clock
 	cursor  *cursor
 	backlog uint64 // messages
 }
@@ -119,7 +120,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 	isBriefly := isReading || c.waitsFor == dispatch.WaitCommit || c.waitsFor == dispatch.WaitMark
 	waitsForOrder := x.Ordered || c.core.HasGroups()
 	switch {
-	case c.isAttaching() || timing.PauseEnd(d.cfg.Raft, c.status) != 0:
+	case c.isAttaching() || inspect.PauseEnd(d.cfg.Raft, c.status) != 0:
 		// The cursor is not expected to send, so its lack of credit is no stall.
 	case x.Obstacle == dispatch.Stalled:
 		// A consumer has credit and room, but its router has no memory for more deliveries.
@@ -135,7 +136,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		stalls = append(stalls, s)
 	case x.Obstacle == dispatch.WindowFull:
 		s := x.unacked(rpc.StallUnacked)
-		s.Limit = uint64(capacity.MaxInFlight(c.limits))
+		s.Limit = uint64(shard.MaxInFlight(c.limits))
 		stalls = append(stalls, s)
 	case x.Obstacle == dispatch.OnTrial:
 		s := x.unacked(rpc.StallUnacked)

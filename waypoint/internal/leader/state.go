@@ -17,8 +17,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -43,7 +41,7 @@ type leaderState struct {
 	stallAlarms  *alarm.Stalls
 	backpressure *pressure.Backpressure
 	diskLimits   *disk.Limits
-	trimmer      *trim.Trimmer
+	trimmer      *disk.Trimmer
 	limiter      *limiter.Limiter
 	lastValues   *lastvalue.Table
 	transactions *ingest.Transactions
@@ -116,10 +114,10 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 	s.backpressure = pressure.New(pressure.Config{
 		Machine: s.machine, Pressure: cfg.Pressure, Broadcast: s.sessions.Broadcast, Log: s.log, Level: s.metrics.Pressure,
 	}, s.alarms)
-	s.diskLimits = disk.NewLimits(disk.Config{
+	s.diskLimits = disk.NewLimits(disk.LimitsConfig{
 		Machine: s.machine, Survey: cfg.DiskSurvey, Volume: cfg.Volume, OnChanged: s.diskLimitChanged, Now: s.epoch.Now, Log: s.log,
 	})
-	s.trimmer = trim.New(trim.Config{
+	s.trimmer = disk.NewTrimmer(disk.TrimConfig{
 		Machine: s.machine, CommandBytes: cfg.CommandBytes, TrimBytes: cfg.TrimBytes, HasDiskLimit: s.diskLimits.Affects,
 		Now: s.epoch.Now, Log: s.log, Trimmed: s.metrics.Trimmed,
 	})
@@ -213,7 +211,7 @@ func (s *leaderState) Step() time.Duration {
 	}
 	s.ingest.ReportMemory()
 	now := s.epoch.Now()
-	if timing.Due(&s.nextTick, now, timing.TickInterval) {
+	if loop.Due(&s.nextTick, now, loop.TickInterval) {
 		s.tick()
 	}
 	if s.ingest.QueuedBytes() >= int64(s.cfg.CommandBytes) {
@@ -381,7 +379,7 @@ func (s *leaderState) tick() {
 	s.cfg.DispatchBudget.Refresh()
 	s.dispatcher.tick()
 	s.alarms.Tick()
-	if timing.Due(&s.nextScan, s.epoch.Now(), max(timing.TickInterval, time.Duration(len(s.dispatcher.active))*scanIntervalPerCursor)) {
+	if loop.Due(&s.nextScan, s.epoch.Now(), max(loop.TickInterval, time.Duration(len(s.dispatcher.active))*scanIntervalPerCursor)) {
 		s.metrics.Update(metrics.Usage{
 			Sessions: s.sessions.Len(), Links: s.links.bound, InFlight: s.dispatcher.unacked(),
 			QueuedBytes: s.ingest.QueuedBytes(), CacheBytes: s.topics.cache.Size(),

@@ -7,9 +7,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -70,8 +70,8 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 	if backlogDiffers || last.GapVersion != c.gaps.Latest {
 		return true
 	}
-	limitsDiffer := !bytes.Equal(last.Limits, capacity.Effective(c.limits).Encode())
-	if limitsDiffer || last.PausedUntil != uint64(timing.PauseEnd(n.cfg.Raft, c.status)) {
+	limitsDiffer := !bytes.Equal(last.Limits, shard.EffectiveLimits(c.limits).Encode())
+	if limitsDiffer || last.PausedUntil != uint64(inspect.PauseEnd(n.cfg.Raft, c.status)) {
 		return true
 	}
 	if last.StoredAddresses != "" {
@@ -172,7 +172,7 @@ func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionS
 	status := &pb.SubscriptionStatus{
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
-		Limits: capacity.Effective(cur.Limits).Encode(), PausedUntil: uint64(timing.PauseEnd(n.cfg.Raft, c.status)),
+		Limits: shard.EffectiveLimits(cur.Limits).Encode(), PausedUntil: uint64(inspect.PauseEnd(n.cfg.Raft, c.status)),
 		UnknownGap: uint32(cur.Gap.UnknownCause), GapAcknowledged: cur.Gap.Total - cur.Gap.Messages,
 		StartAdjusted: cur.SeekAdjusted, Shared: cur.Shared && !cur.IsQueue(),
 	}
@@ -185,7 +185,7 @@ func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionS
 		status.Notice = notice.Append(nil)
 	}
 	if old.OK {
-		status.OldestMs = uint64(timing.Age(n.cfg.Raft, old.Time))
+		status.OldestMs = uint64(clustertime.Age(n.cfg.Raft, old.Time))
 	}
 	return status
 }

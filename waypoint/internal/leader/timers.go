@@ -4,12 +4,12 @@ import (
 	"math"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/raft/clustertime"
 )
 
 // wakeTimers wakes cursors at given times on the Raft group's clock.
 type wakeTimers struct {
-	clock timing.Clock
+	clock clustertime.Clock
 	wake  func(*cursor)
 
 	waiting map[*cursor]struct{} // those with cursor.wakeAt set

@@ -12,7 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/internal/invariants"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -162,7 +161,7 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 		r.outcomes = append(r.outcomes, a.applyOp(o))
 	}
 	a.write(w)
-	if invariants.Enabled {
+	if checksInvariants {
 		if err := m.checkInvariantsLocked(); err != nil {
 			m.fatal("a command of meta has broken an invariant", err)
 		}

@@ -4,6 +4,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -89,6 +90,12 @@ const MovedFor = "$moved-for:"
 
 // IsMoved reports whether a publish with the given user is a dead letter or a requeued message.
 func IsMoved(user string) bool { return strings.HasPrefix(user, MovedFor) }
+
+// OverLimit is the Condition of most refusals. Their Reason says which limit was reached.
+const OverLimit = string(amqp.ErrCondResourceLimitExceeded)
+
+// RetryAfterMs is the delay that a leader suggests to a refused publisher.
+const RetryAfterMs = 1000
 
 // LimitDiskShare is the LimitName of a refusal that keeps the last of the disk for other users.
 const LimitDiskShare = "disk share"

@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/internal/invariants"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -149,7 +148,7 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	m.last.level = max(m.last.level, m.decoder.header.MinVersion)
 	m.applyCtx.run(&m.command)
 	m.applyCtx.end()
-	if invariants.Enabled {
+	if checksInvariants {
 		if err := m.check(); err != nil {
 			m.config.Fatal("a shard's command has broken an invariant", err)
 		}

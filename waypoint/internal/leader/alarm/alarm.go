@@ -12,12 +12,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/loglimit"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -37,7 +37,7 @@ const (
 type Config struct {
 	Shard         uint32
 	Machine       *shard.Machine
-	Raft          timing.Clock
+	Raft          clustertime.Clock
 	Now           func() time.Time // the loop's time
 	Events        func(rpc.Event)  // must not block
 	Log           *slog.Logger
@@ -91,12 +91,12 @@ func New(cfg Config) *Alarms {
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
 		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
 			// Thousands of abandoned subscriptions may be full, and copying their cursors in every tick would be slow.
-			if capacity.AboveLowMark(limits, backlog) && !cfg.HasSubscriber(sub) {
+			if shard.AboveLowMark(limits, backlog) && !cfg.HasSubscriber(sub) {
 				return false
 			}
 			cur, _ := cfg.Machine.Cursor(sub)
 			counted, _ := cfg.Counted(&cur)
-			return cur.SuspendCause == 0 && !capacity.AboveLowMark(cur.SizeLimits(), counted)
+			return cur.SuspendCause == 0 && !shard.AboveLowMark(cur.SizeLimits(), counted)
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
 			name, limit, used := a.nearestLimit(cur)
@@ -148,7 +148,7 @@ func (a *Alarms) LimitReached(sub uint64) {
 // RaiseIfFull calls LimitReached if a subscription of t is suspended or has no room for another message.
 func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Topic) {
 	counted, isExact := a.cfg.Counted(cur)
-	over := capacity.Excess(cur.SizeLimits(), counted.Add(capacity.AverageMessage(t)))
+	over := shard.Excess(cur.SizeLimits(), counted.Add(t.AverageMessage()))
 	isFull := over.Bytes > 0 || (over.Messages > 0 && isExact)
 	if isFull || cur.SuspendCause != 0 {
 		a.LimitReached(cur.Sub)
@@ -196,7 +196,7 @@ func (a *Alarms) CountDropped(sub uint64, cause model.Cause, n uint64) {
 // Tick emits the events that are due.
 func (a *Alarms) Tick() {
 	now := a.cfg.Now()
-	if !timing.Due(&a.nextCheck, now, Interval) {
+	if !loop.Due(&a.nextCheck, now, Interval) {
 		return
 	}
 	budget := maxEvents
@@ -207,7 +207,7 @@ func (a *Alarms) Tick() {
 			if budget > 0 && a.warnNearLimit(&t) {
 				budget--
 			}
-			for _, sub := range capacity.FullSubscriptions(a.cfg.Machine, &t) {
+			for _, sub := range a.cfg.Machine.FullSubscriptions(&t) {
 				if cur, ok := a.cfg.Machine.Cursor(sub); ok {
 					a.RaiseIfFull(&cur, &t)
 				}
@@ -219,7 +219,7 @@ func (a *Alarms) Tick() {
 		budget = a.reportRaised(la, budget)
 		budget = a.reportCleared(la, budget)
 	}
-	if timing.Due(&a.nextDropReport, now, dropReportInterval) {
+	if loop.Due(&a.nextDropReport, now, dropReportInterval) {
 		a.reportDropped() // has its own budget of maxEvents
 	}
 	a.cfg.Metrics.Full.Set(float64(len(a.size.raised)))
@@ -329,7 +329,7 @@ func (a *Alarms) Collect(b *batch.Batch) {
 
 func (c *Config) newEvent(kind rpc.EventKind, cur *shard.Cursor) rpc.Event {
 	return rpc.Event{
-		Time: timing.WallNow(c.Raft), Kind: kind, Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Address: cur.Address, Shard: c.Shard,
+		Time: clustertime.WallNow(c.Raft), Kind: kind, Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Address: cur.Address, Shard: c.Shard,
 	}
 }
 

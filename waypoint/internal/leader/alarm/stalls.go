@@ -4,8 +4,9 @@ import (
 	"iter"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -48,7 +49,7 @@ func NewStalls(cfg Config) *Stalls { return &Stalls{cfg: cfg} }
 
 // Tick emits the events that are due. It iterates over cursors only when a check is due.
 func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
-	if !timing.Due(&a.nextCheck, a.cfg.Now(), stallAlarmInterval) {
+	if !loop.Due(&a.nextCheck, a.cfg.Now(), stallAlarmInterval) {
 		return
 	}
 	// lasting replaces a.raised, so an alarm that is not raised again ends. One that finds no room among the events is
@@ -67,7 +68,7 @@ func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
 		lasting[alarm] = struct{}{}
 	}
 	for c := range cursors {
-		if h := c.Hold; h.Waiting > 0 && timing.Age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
+		if h := c.Hold; h.Waiting > 0 && clustertime.Age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
 			raise(stallAlarm{c.Sub, h.Seq}, func(cur *shard.Cursor) { a.reportHold(cur, h) })
 		}
 		// WaitsForMemory turns false whenever the consumers run out of credit, although the shortage lasts.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -177,7 +177,7 @@ func CompareRanges(a, b shard.Range) int { return cmp.Compare(a.From, b.From) }
 // SortRanges sorts ranges by their first seq.
 func SortRanges(ranges []shard.Range) { slices.SortFunc(ranges, CompareRanges) }
 
-// ScanBudget limits a scan over many subscriptions to timing.MaxScan and an eighth of the command. Each kind of scan has
+// ScanBudget limits a scan over many subscriptions to loop.MaxScan and an eighth of the command. Each kind of scan has
 // its own budget, so that none starves another.
 type ScanBudget struct {
 	stopwatch func() time.Time
@@ -206,5 +206,5 @@ func (s *ScanBudget) Charge(bytes int) { s.bytes += bytes }
 
 // Exhausted reports whether the scan has to leave the remainder to a later batch.
 func (s *ScanBudget) Exhausted() bool {
-	return s.bytes > s.maxBytes || s.stopwatch().Sub(s.start) > timing.MaxScan
+	return s.bytes > s.maxBytes || s.stopwatch().Sub(s.start) > loop.MaxScan
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -58,7 +58,7 @@ func TestScanBudgetEndsByTimeOrSize(t *testing.T) {
 	if slow.Exhausted() {
 		t.Error("a new budget is exhausted")
 	}
-	now = now.Add(timing.MaxScan + 1)
+	now = now.Add(loop.MaxScan + 1)
 	if !slow.Exhausted() {
 		t.Error("the scan may continue after its time")
 	}

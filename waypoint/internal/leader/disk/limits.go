@@ -1,7 +1,8 @@
-// Package disk keeps backlogs, single users and uploads from filling the disks (G15).
+// Package disk deletes the messages that no subscription needs (G14), and keeps backlogs, single users and uploads from
+// filling the disks (G15).
 //
 // The node surveys all of its shards, and publishes the results as immutable values: Survey, Share and UploadSpace. Each
-// leader enforces them in its shard, with Limits and UploadLimiter, which belong to its loop.
+// leader enforces them in its shard, with Limits and UploadLimiter. These and the Trimmer belong to its loop.
 package disk
 
 import (
@@ -28,8 +29,8 @@ const (
 	volumeWarningInterval = 10 * time.Second
 )
 
-// Config is what the disk limits of one epoch need. All fields are required.
-type Config struct {
+// LimitsConfig is what the disk limits of one epoch need. All fields are required.
+type LimitsConfig struct {
 	Machine   *shard.Machine
 	Survey    func() *Survey      // the latest one, or nil to leave the limits as they are
 	Volume    func() uint64       // the size of the members' volumes in bytes, or 0 if it is unknown
@@ -45,7 +46,7 @@ type Config struct {
 //   - It is part of the subscription's status, so a new leader enforces it before it has a survey.
 //   - It stays when other backlogs become larger. Otherwise two backlogs could take turns to grow.
 type Limits struct {
-	cfg Config
+	cfg LimitsConfig
 
 	limited  map[uint64]uint64 // the topic of each subscription that has a disk limit
 	topics   map[uint64]int    // the number of such subscriptions, by topic
@@ -57,7 +58,7 @@ type Limits struct {
 }
 
 // NewLimits starts with the limits that earlier leaders have set.
-func NewLimits(cfg Config) *Limits {
+func NewLimits(cfg LimitsConfig) *Limits {
 	d := &Limits{cfg: cfg, limited: map[uint64]uint64{}, topics: map[uint64]int{}}
 	for _, sub := range cfg.Machine.DiskLimited() {
 		topic, _ := cfg.Machine.TopicOf(sub)

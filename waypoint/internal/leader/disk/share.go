@@ -2,7 +2,6 @@ package disk
 
 import (
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -20,7 +19,7 @@ type Share struct {
 // Refusal returns the refusal for a publish that exceeds the share.
 func (s *Share) Refusal() *pb.Refusal {
 	return &pb.Refusal{
-		Condition: cond.Limit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitDiskShare, Limit: s.BacklogBytes,
-		RetryAfterMs: cond.RetryAfterMs,
+		Condition: rpc.OverLimit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitDiskShare, Limit: s.BacklogBytes,
+		RetryAfterMs: rpc.RetryAfterMs,
 	}
 }

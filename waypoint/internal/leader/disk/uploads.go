@@ -3,7 +3,6 @@ package disk
 import (
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -62,8 +61,8 @@ func (l *UploadLimiter) Admit(id shard.UploadID, user string, size int) *pb.Refu
 	isShort := l.space != nil && l.space.Used > l.space.Free
 	if isShort && uint64(l.held.Held(user))+uint64(size) > l.smallPart() {
 		return &pb.Refusal{
-			Condition: cond.Limit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitUploadSpace,
-			Used: l.space.Used, Limit: l.space.Free, RetryAfterMs: cond.RetryAfterMs,
+			Condition: rpc.OverLimit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitUploadSpace,
+			Used: l.space.Used, Limit: l.space.Free, RetryAfterMs: rpc.RetryAfterMs,
 		}
 	}
 	if l.users == nil {

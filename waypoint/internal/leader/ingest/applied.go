@@ -3,7 +3,6 @@ package ingest
 import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -55,7 +54,7 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			}
 		case shard.StatusDuplicate, shard.StatusTransaction, shard.StatusNotice: // acknowledged as stored
 		case shard.StatusRefused:
-			refusal := &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
+			refusal := &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
 			// The operation has none if the router canceled the publish, or if the state machine refused it.
 			if op.Refusal != nil {
 				refusal = op.Refusal

@@ -4,10 +4,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -86,7 +85,7 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 		op.Key = nil
 		return nil
 	}
-	return &pb.Refusal{Condition: cond.NotFound, Reason: uint32(model.ReasonUnwanted), Subscription: removed}
+	return &pb.Refusal{Condition: string(amqp.ErrCondNotFound), Reason: uint32(model.ReasonUnwanted), Subscription: removed}
 }
 
 // hasLastingOrHistory reports whether the address of t has a history or a lasting subscription, with any selector.
@@ -119,7 +118,7 @@ func (in *Ingest) hasRoom(b *batch.Batch, t *batchTopic, cur *shard.Cursor, p *p
 		return false
 	}
 	before := b.Remaining(cur.Sub, cur.Backlog).Add(in.transactions.reserved[t.ID])
-	fits := capacity.Excess(cur.SizeLimits(), before.Add(t.Added).Add(p.sizeIn(t))) == shard.Totals{}
+	fits := shard.Excess(cur.SizeLimits(), before.Add(t.Added).Add(p.sizeIn(t))) == shard.Totals{}
 	if fits || cur.Limits.LastValue != model.On {
 		return fits
 	}

@@ -6,7 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -51,7 +51,7 @@ func (c *churnPacer) charge(b *batch.Batch, topics []*batchTopic) {
 	// Topics may share payloads, but each has its own records.
 	c.used += min(bytes, uint64(b.Size)+records)
 	rate := min(max(c.volume()/16, minChurnRate), maxChurnRate)
-	c.exhausted = c.used >= rate/uint64(time.Second/timing.TickInterval)
+	c.exhausted = c.used >= rate/uint64(time.Second/loop.TickInterval)
 }
 
 // waitsForChurn reports whether a stream's next item has to wait for the next tick.

@@ -4,13 +4,13 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -24,7 +24,7 @@ type Config struct {
 	ShardCount uint32
 	Shards     rpc.Caller
 	Machine    *shard.Machine
-	Raft       timing.Clock
+	Raft       clustertime.Clock
 	Epoch      *loop.Epoch     // whose goroutine calls all methods
 	Reader     *message.Reader // reads the publishes of prepared parts
 	Log        *slog.Logger

@@ -4,10 +4,9 @@ import (
 	"math"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
@@ -73,13 +72,13 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		// The transaction has committed, so the message is stored whatever the limits are now.
 	case op.Key != nil && in.superseded(p.into, op.Key):
 		// A later message of the producer is stored, so this one would be out of order.
-		refusal = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonOutOfOrder)}
+		refusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonOutOfOrder)}
 	case refusal != nil:
 		// The refusal from resolveTarget, checkMovedSize or checkOrigin stands. It comes this late so that a repeated move
 		// is still recognized as a duplicate.
 	case !p.complete:
 		in.cfg.Log.Error("a publish refers to an incomplete upload", "router", p.stream.Router, "address", op.Address, "upload", op.Upload)
-		refusal = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
+		refusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
 	case p.exceedsShare(in.diskShare):
 		refusal = in.diskShare.Refusal()
 	case op.Upload != 0 && p.stream != nil:
@@ -214,7 +213,7 @@ func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 
 // checkFit returns a refusal if a message would take backlog above cur's limits, and otherwise nil.
 func checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
-	switch over := capacity.Excess(cur.SizeLimits(), backlog.Add(size)); {
+	switch over := shard.Excess(cur.SizeLimits(), backlog.Add(size)); {
 	case over.Messages > 0:
 		return pressure.LimitRefusal(cur, cur.Limits.MaxMessages, backlog.Messages)
 	case over.Bytes > 0:
@@ -247,13 +246,13 @@ func (in *Ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 
 // removedRefusal refuses a message whose queue or last subscription has gone since its router admitted it.
 func removedRefusal() *pb.Refusal {
-	return &pb.Refusal{Condition: cond.Internal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: cond.RetryAfterMs}
+	return &pb.Refusal{Condition: string(amqp.ErrCondInternalError), Reason: uint32(model.ReasonRemoved), RetryAfterMs: rpc.RetryAfterMs}
 }
 
 // sizeRefusal refuses a message of size bytes, which alone exceeds the max-bytes of a subscription.
 func sizeRefusal(cur *shard.Cursor, size uint64) *pb.Refusal {
 	return &pb.Refusal{
-		Condition: cond.Limit, Reason: uint32(model.ReasonSize), Subscription: cur.Name, Limit: cur.Limits.MaxBytes, Used: size,
+		Condition: rpc.OverLimit, Reason: uint32(model.ReasonSize), Subscription: cur.Name, Limit: cur.Limits.MaxBytes, Used: size,
 	}
 }
 
@@ -270,11 +269,11 @@ func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal
 		cur, ok = in.cfg.Machine.Cursor(in.queueOn(p.topic))
 	}
 	if !ok || cur.Status.Removed {
-		return 0, &pb.Refusal{Condition: cond.NotFound, Reason: uint32(model.ReasonRemoved)}
+		return 0, &pb.Refusal{Condition: string(amqp.ErrCondNotFound), Reason: uint32(model.ReasonRemoved)}
 	}
 	t := p.topic.find(cur.Topic)
 	p.into = []*batchTopic{t} // whether or not its selector matches
-	if !capacity.SuspendsAtLimit(cur.Limits) {
+	if !shard.SuspendsAtLimit(cur.Limits) {
 		return cur.Sub, nil
 	}
 	// A full subscription would skip the message, which would then be lost at both ends.
@@ -286,5 +285,5 @@ func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal
 }
 
 func unauthorizedRefusal() *pb.Refusal {
-	return &pb.Refusal{Condition: cond.Unauthorized, Reason: uint32(model.ReasonUnauthorized)}
+	return &pb.Refusal{Condition: string(amqp.ErrCondUnauthorizedAccess), Reason: uint32(model.ReasonUnauthorized)}
 }

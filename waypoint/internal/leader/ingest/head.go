@@ -1,10 +1,10 @@
 package ingest
 
 import (
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -46,14 +46,14 @@ func (in *Ingest) parseValueKey(p *publish) model.Digest {
 // that would store it. One subscription that keeps it is enough, because the limits of the others must not cost it
 // anything (G6).
 func (in *Ingest) checkDelay(p *publish, d shard.Delay) *pb.Refusal {
-	delay := max(d.Millis, d.Until-timing.WallNow(in.cfg.Raft))
+	delay := max(d.Millis, d.Until-clustertime.WallNow(in.cfg.Raft))
 	limit := in.ageLimitFor(p)
 	if limit.Sub == 0 || delay < limit.Millis {
 		return nil
 	}
 	cur, _ := in.cfg.Machine.Cursor(limit.Sub)
 	return &pb.Refusal{
-		Condition: cond.Precondition, Reason: uint32(model.ReasonDelay), Subscription: cur.Name,
+		Condition: string(amqp.ErrCondPreconditionFailed), Reason: uint32(model.ReasonDelay), Subscription: cur.Name,
 		Limit: uint64(limit.Millis), Used: uint64(delay),
 	}
 }

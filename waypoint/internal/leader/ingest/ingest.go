@@ -24,8 +24,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -231,14 +231,14 @@ func (in *Ingest) AckRefusals(s *Stream, through uint64) {
 // pageScanInterval is how often obsolete deduplication pages are deleted.
 const pageScanInterval = time.Second
 
-// Tick schedules the periodic work for the next batch. Call it every timing.TickInterval.
+// Tick schedules the periodic work for the next batch. Call it every loop.TickInterval.
 func (in *Ingest) Tick() {
 	in.churn.tick()
 	now := in.cfg.Epoch.Now()
-	if timing.Due(&in.nextStreamScan, now, min(10*time.Second, in.cfg.StreamIdleTimeout/4)) {
+	if loop.Due(&in.nextStreamScan, now, min(10*time.Second, in.cfg.StreamIdleTimeout/4)) {
 		in.streamsDue = true
 	}
-	if timing.Due(&in.nextPageScan, now, pageScanInterval) {
+	if loop.Due(&in.nextPageScan, now, pageScanInterval) {
 		in.pagesDue = true
 	}
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -98,7 +97,7 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 	default:
 		return false, nil
 	}
-	return false, &pb.Refusal{Condition: cond.Limit, Reason: uint32(reason)}
+	return false, &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(reason)}
 }
 
 // admitForwarded returns a refusal if the rule of a message has to wait. Deferring the message instead would let the
@@ -121,7 +120,7 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 				t.withRoom = &cur
 				return nil
 			case in.isWorking(&cur) && !in.overflows.isOverflowing(&cur, in.cfg.Raft.Now()):
-				flooded = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonLimit), Subscription: cur.Name}
+				flooded = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonLimit), Subscription: cur.Name}
 			}
 		}
 	}
@@ -183,7 +182,7 @@ func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refu
 	case nodeRefusal != nil:
 		p.refuse(&op, nodeRefusal)
 	case !table.Reserve(p.payer, &in.sources.growth, &known, in.cfg.SourceBytes):
-		p.refuse(&op, &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonOriginsFull)})
+		p.refuse(&op, &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonOriginsFull)})
 	default:
 		op.Decision = shard.DecisionNotice
 		op.Origin = &shard.Origin{Origin: *p.item.Origin, User: p.payer}

@@ -10,8 +10,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
@@ -343,8 +341,8 @@ func (p *projections) oversized(publishes []publish) *pb.Refusal {
 	for _, t := range p.topics {
 		size := sizes[t]
 		for _, q := range t.quotas {
-			r := &pb.Refusal{Condition: cond.Limit, Subscription: q.cur.Name, Reason: uint32(model.ReasonTransactionSize)}
-			switch over := capacity.Excess(q.cur.Limits, size); {
+			r := &pb.Refusal{Condition: rpc.OverLimit, Subscription: q.cur.Name, Reason: uint32(model.ReasonTransactionSize)}
+			switch over := shard.Excess(q.cur.Limits, size); {
 			case over.Messages > 0:
 				r.LimitName = "max-messages"
 				r.Limit = q.cur.Limits.MaxMessages
@@ -433,5 +431,5 @@ func (in *Ingest) partApplied(
 
 // tooWideRefusal refuses a transaction of which only the first fit messages are within work.MaxTransaction.
 func tooWideRefusal(fit, messages int) *pb.Refusal {
-	return &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonTransactionSize), Limit: uint64(fit), Used: uint64(messages)}
+	return &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonTransactionSize), Limit: uint64(fit), Used: uint64(messages)}
 }

@@ -2,8 +2,8 @@ package ingest
 
 import (
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // A subscription whose pattern matches a dead-letter queue gets copies of the dead letters, and may also produce some. Those
@@ -32,7 +32,7 @@ func (in *Ingest) recipients(p *publish, t *batchTopic, targetSub uint64) limite
 		if !target.IsFor(q.cur.Sub) || !in.cfg.IsStuck(q.cur.Sub) {
 			continue
 		}
-		switch over := capacity.Excess(q.cur.SizeLimits(), q.backlog.Add(p.sizeIn(t))); {
+		switch over := shard.Excess(q.cur.SizeLimits(), q.backlog.Add(p.sizeIn(t))); {
 		case over.Messages > 0:
 			target.NoRoom[q.cur.Sub] = model.CauseMaxMessages
 		case over.Bytes > 0:

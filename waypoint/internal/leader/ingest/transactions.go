@@ -6,14 +6,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -176,7 +175,7 @@ func (t *Transactions) reserve(x *shard.Transaction, payloadBytes int) *pb.Refus
 }
 
 func noRoomRefusal() *pb.Refusal {
-	return &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonMemory), RetryAfterMs: cond.RetryAfterMs}
+	return &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonMemory), RetryAfterMs: rpc.RetryAfterMs}
 }
 
 // decided schedules the participants of a transaction that this shard has committed to be driven.
@@ -363,7 +362,7 @@ func (t *Transactions) Stall(sub uint64) (*pb.Stall, bool) {
 	s := &pb.Stall{Reason: rpc.StallTransaction}
 	for _, p := range t.prepared {
 		for _, x := range p.Transaction.Settlements {
-			if x.Sub != sub || timing.Age(t.cfg.Raft, p.Time) < OrphanTimeout.Milliseconds() {
+			if x.Sub != sub || clustertime.Age(t.cfg.Raft, p.Time) < OrphanTimeout.Milliseconds() {
 				continue
 			}
 			s.Count++

@@ -6,7 +6,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -164,7 +163,7 @@ func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) b
 	}
 	if _, ended := in.endedUploads[u.key()]; ended {
 		// The part was on its way when an earlier one was refused. It leaves a gap, but that is no fault of the router.
-		s.Send(&pb.UploadAck{Upload: u.number, Refusal: &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}})
+		s.Send(&pb.UploadAck{Upload: u.number, Refusal: &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}})
 		u.discard()
 		return false
 	}
@@ -202,7 +201,7 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 		return nil
 	case part.Offset != 0:
 		// The earlier parts were refused or aborted.
-		return &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
+		return &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
 	case !s.MayPublish(part.Address, nil):
 		return unauthorizedRefusal()
 	}

@@ -1,15 +1,14 @@
 package inspect
 
 import (
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // DetachedStalls returns the stalls of a subscription without a link. It is safe to call off the loop.
-func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock timing.Clock, unmatched uint64) []*pb.Stall {
+func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
 	stalls := operatorStalls(cur, clock)
 	if cur.Backlog.Messages == 0 {
 		return append(stalls, emptyStall(cur, unmatched))
@@ -18,7 +17,7 @@ func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock timing.Clock, unm
 }
 
 // AttachedStalls returns those stalls of a subscription with a link that follow from the state machine.
-func AttachedStalls(m *shard.Machine, cur *shard.Cursor, clock timing.Clock, unmatched uint64) []*pb.Stall {
+func AttachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
 	stalls := append(operatorStalls(cur, clock), poisonStalls(m, cur)...)
 	if cur.Backlog.Messages == 0 {
 		stalls = append(stalls, emptyStall(cur, unmatched))
@@ -27,11 +26,11 @@ func AttachedStalls(m *shard.Machine, cur *shard.Cursor, clock timing.Clock, unm
 }
 
 // operatorStalls returns the stalls that hold with or without a link: a pause and a suspension.
-func operatorStalls(cur *shard.Cursor, clock timing.Clock) (stalls []*pb.Stall) {
-	if until := timing.PauseEnd(clock, cur.Status); until != 0 {
+func operatorStalls(cur *shard.Cursor, clock clustertime.Clock) (stalls []*pb.Stall) {
+	if until := PauseEnd(clock, cur.Status); until != 0 {
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallPaused, Until: until})
 	}
-	if capacity.AwaitsResume(cur) {
+	if cur.AwaitsResume() {
 		since := clock.Timeline().Wall(cur.SuspendedAt)
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
 	}
@@ -56,4 +55,15 @@ func emptyStall(cur *shard.Cursor, unmatched uint64) *pb.Stall {
 		return &pb.Stall{Reason: rpc.StallNoMessagesYet, Count: unmatched}
 	}
 	return &pb.Stall{Reason: rpc.StallEmpty}
+}
+
+// PauseEnd returns the end of a subscription's pause in Unix milliseconds, rpc.UntilResumed, or 0 if it is not paused.
+func PauseEnd(clock clustertime.Clock, s shard.SubscriptionStatus) int64 {
+	switch {
+	case s.Paused == 0 || s.Paused == rpc.UntilResumed:
+		return s.Paused
+	case clustertime.Age(clock, s.PausedAt) >= s.Paused:
+		return 0
+	}
+	return clock.Timeline().Wall(s.PausedAt) + s.Paused
 }

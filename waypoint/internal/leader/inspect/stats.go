@@ -7,9 +7,9 @@ package inspect
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -17,12 +17,12 @@ import (
 // Reader answers requests from the state machine. Its methods read from disk, and are safe for concurrent use.
 type Reader struct {
 	machine *shard.Machine
-	clock   timing.Clock
+	clock   clustertime.Clock
 	rates   *Rates
 }
 
 // NewReader returns a reader of m, whose forecasts come from rates.
-func NewReader(m *shard.Machine, clock timing.Clock, rates *Rates) *Reader {
+func NewReader(m *shard.Machine, clock clustertime.Clock, rates *Rates) *Reader {
 	return &Reader{machine: m, clock: clock, rates: rates}
 }
 
@@ -69,7 +69,7 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	}
 	old, err := message.ReadOldest(r.machine, cur.Sub)
 	if old.OK {
-		s.OldestMs = uint64(timing.Age(clock, old.Time))
+		s.OldestMs = uint64(clustertime.Age(clock, old.Time))
 	}
 	s.LostSince = clock.Timeline().Wall(cur.LostSince)
 	lost := LostToLimits(cur)

@@ -7,9 +7,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -67,7 +66,7 @@ func (k *Keeper) Tick() {
 	checksAge := k.rounds%roundsPerAgeCheck == 0
 	k.rounds++
 	k.diskBytes = 0
-	if timing.Due(&k.nextWarnings, now, warningInterval) {
+	if loop.Due(&k.nextWarnings, now, warningInterval) {
 		clear(k.warned)
 	}
 
@@ -262,9 +261,9 @@ func (k *Keeper) Shortage(cur *shard.Cursor) string {
 	switch quota := k.cfg.Quota(cur.Payer); {
 	case !cur.Limits.KeepsDropped():
 		return ""
-	case quota < cur.Limits.KeepDroppedBytes && cur.Kept.Bytes >= capacity.LowMark(quota):
+	case quota < cur.Limits.KeepDroppedBytes && cur.Kept.Bytes >= shard.LowMark(quota):
 		return "quota"
-	case k.diskBytes >= capacity.LowMark(k.cfg.allowance().Bytes):
+	case k.diskBytes >= shard.LowMark(k.cfg.allowance().Bytes):
 		return "disk"
 	}
 	return ""

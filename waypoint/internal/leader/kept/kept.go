@@ -19,12 +19,12 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -33,7 +33,7 @@ import (
 // Config is what the components of one epoch need. All fields are required.
 type Config struct {
 	Machine      *shard.Machine
-	Raft         timing.Clock
+	Raft         clustertime.Clock
 	Epoch        *loop.Epoch
 	Clock        func() time.Time // measures the time budget of scans
 	CommandBytes int              // the usual bound on the size of a command
@@ -46,7 +46,7 @@ type Config struct {
 	// ReadVerified runs read off the loop once a quorum has confirmed the leadership, and passes any error to reply.
 	ReadVerified func(reply func(proto.Message, error), read func() error)
 
-	Trimmer  *trim.Trimmer
+	Trimmer  *disk.Trimmer
 	Limiter  *limiter.Limiter
 	Dispatch ingest.Dispatch
 }

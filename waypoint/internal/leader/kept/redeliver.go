@@ -7,10 +7,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
@@ -80,7 +79,7 @@ func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Messa
 func (r *Redeliverer) cursorOf(p *page) (shard.Cursor, bool) {
 	cur, ok := r.cfg.Machine.Cursor(p.req.Sub)
 	if !ok || cur.Status.Removed {
-		p.reply(nil, rpc.Errorf(cond.NotFound, "subscription %d has been removed", p.req.Sub))
+		p.reply(nil, rpc.Errorf(amqp.ErrCondNotFound, "subscription %d has been removed", p.req.Sub))
 		return cur, false
 	}
 	return cur, true
@@ -145,11 +144,11 @@ func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 		filled = filled.Add(filled)
 	case cur.Limits.Overflow == model.OverflowReject, cur.Limits.Overflow == model.OverflowSuspend:
 		// Copies stop at the low mark. Otherwise the next publish would be refused, or would suspend the subscription.
-		limits.MaxMessages = cmp.Or(capacity.LowMark(limits.MaxMessages), limits.MaxMessages)
-		limits.MaxBytes = capacity.LowMark(limits.MaxBytes)
+		limits.MaxMessages = cmp.Or(shard.LowMark(limits.MaxMessages), limits.MaxMessages)
+		limits.MaxBytes = shard.LowMark(limits.MaxBytes)
 	}
 	var cause model.Cause
-	switch over := capacity.Excess(limits, filled); {
+	switch over := shard.Excess(limits, filled); {
 	case cur.SuspendCause != 0:
 		cause = cur.SuspendCause
 	case over.Messages > 0:

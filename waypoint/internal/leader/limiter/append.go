@@ -7,7 +7,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -49,7 +48,7 @@ func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor, exempt uin
 		backlogWith = func(i int) shard.Totals { return withoutExempt(peaks[i], exempt) }
 	}
 	// backlogWith never decreases, so a binary search finds how many of them fit.
-	fit := sort.Search(len(a.Messages), func(i int) bool { return capacity.Excess(l, backlogWith(i)) != shard.Totals{} })
+	fit := sort.Search(len(a.Messages), func(i int) bool { return shard.Excess(l, backlogWith(i)) != shard.Totals{} })
 	if fit == len(a.Messages) {
 		return
 	}
@@ -58,7 +57,7 @@ func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor, exempt uin
 		at = shard.Position{Seq: a.Messages[fit-1].Seq, Totals: a.Messages[fit-1].After}
 	}
 	cause := cur.BytesCause()
-	if capacity.Excess(l, backlogWith(fit)).Messages > 0 {
+	if shard.Excess(l, backlogWith(fit)).Messages > 0 {
 		cause = model.CauseMaxMessages
 	}
 	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {

@@ -3,7 +3,6 @@ package limiter
 import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -27,7 +26,7 @@ func (v *View) exempt(l model.Limits) uint64 {
 	if v.Core == nil {
 		return 0
 	}
-	return uint64(v.Core.Unacked()) + v.Core.UsableCredit(capacity.MaxInFlight(l))
+	return uint64(v.Core.Unacked()) + v.Core.UsableCredit(shard.MaxInFlight(l))
 }
 
 // grantExemption returns how many messages are exempt in a backlog as the batch leaves it. It has the backlog checked again
@@ -41,7 +40,7 @@ func (r *Limiter) grantExemption(b *batch.Batch, cur *shard.Cursor) uint64 {
 	if r.expectsReports(view.InDoubt) {
 		// Presume that the routers hold all that they may, and that each has a consumer with a window of credit.
 		exempt += r.newEviction(b, cur, cur.End, nil).spareInDoubt()
-		exempt += uint64(len(cur.Holders) * capacity.MaxInFlight(cur.Limits))
+		exempt += uint64(len(cur.Holders) * shard.MaxInFlight(cur.Limits))
 	}
 	if exempt > 0 {
 		r.exempted[cur.Sub] = struct{}{}

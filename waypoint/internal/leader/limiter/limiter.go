@@ -14,17 +14,16 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -32,7 +31,7 @@ import (
 // Config is what the limiter of one epoch needs. All fields are required.
 type Config struct {
 	Machine      *shard.Machine
-	Raft         timing.Clock
+	Raft         clustertime.Clock
 	Clock        func() time.Time // measures the time budget of scans
 	Now          func() time.Time // the loop's time
 	Started      time.Time        // when the epoch began, by the loop's time
@@ -43,7 +42,7 @@ type Config struct {
 	DeadLetters  DeadLetters
 	Alarms       *alarm.Alarms
 	Backpressure *pressure.Backpressure
-	Trimmer      *trim.Trimmer
+	Trimmer      *disk.Trimmer
 	LastValues   *lastvalue.Table
 }
 
@@ -200,7 +199,7 @@ func (r *Limiter) FindNearLimit(topic uint64, head shard.Totals) (near Near) {
 		case cur.Limits.Overflow == model.OverflowReject:
 			near.Reject = append(near.Reject, cur)
 		case r.cfg.LastValues.IsLoading(sub):
-		case capacity.SuspendsAtLimit(cur.Limits):
+		case shard.SuspendsAtLimit(cur.Limits):
 			near.Suspend = append(near.Suspend, cur)
 		default:
 			near.DropOldest = append(near.DropOldest, cur)
@@ -214,9 +213,9 @@ func (r *Limiter) FindNearLimit(topic uint64, head shard.Totals) (near Near) {
 func (r *Limiter) shrink(
 	b *batch.Batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message.Message,
 ) (drops []shard.Drop) {
-	need := capacity.Excess(cur.SizeLimits(), withoutExempt(backlog, r.grantExemption(b, cur)))
+	need := shard.Excess(cur.SizeLimits(), withoutExempt(backlog, r.grantExemption(b, cur)))
 	drop := (*eviction).dropOldest
-	if capacity.SuspendsAtLimit(cur.Limits) {
+	if shard.SuspendsAtLimit(cur.Limits) {
 		// A publish would have suspended it in time, so its limits were lowered or an exemption has ended. These modes keep
 		// the oldest messages.
 		drop = (*eviction).dropNewest
@@ -258,7 +257,7 @@ func (r *Limiter) recheckExempted(b *batch.Batch) {
 		if !ok || cur.Limits.Overflow == model.OverflowReject {
 			continue
 		}
-		if capacity.Excess(cur.Limits, cur.Backlog).Messages > 0 {
+		if shard.Excess(cur.Limits, cur.Backlog).Messages > 0 {
 			r.restoreLimits(b, &cur, head)
 		}
 	}
@@ -301,7 +300,7 @@ func (r *Limiter) recheckTopic(b *batch.Batch, id uint64, suspended []uint64) {
 		return
 	}
 	slices.Sort(suspended)
-	for _, sub := range append(capacity.FullSubscriptions(r.cfg.Machine, &topic), suspended...) {
+	for _, sub := range append(r.cfg.Machine.FullSubscriptions(&topic), suspended...) {
 		cur, ok := r.cfg.Machine.Cursor(sub)
 		if !ok {
 			continue
@@ -331,7 +330,7 @@ func (r *Limiter) canResume(cur *shard.Cursor) bool {
 	if cur.Limits.Overflow == model.OverflowDropNewest {
 		// If it resumed just below the limit, the next few messages would suspend it again.
 		counted, _ := r.Counted(cur)
-		return !capacity.AboveLowMark(cur.SizeLimits(), counted)
+		return !shard.AboveLowMark(cur.SizeLimits(), counted)
 	}
 	return cur.Limits.Overflow != model.OverflowSuspend // only an operator resumes that
 }
@@ -398,7 +397,7 @@ func (r *Limiter) Applied(b *batch.Batch) {
 func (r *Limiter) resumeApplied(x *shard.Cursor) {
 	delete(r.suspended, x.Sub)
 	r.cfg.Alarms.CountDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
-	if capacity.AwaitsResume(x) {
+	if x.AwaitsResume() {
 		r.cfg.Log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
 	}
 	r.cfg.Cursors.Resumed(x.Sub)
@@ -412,7 +411,7 @@ func (r *Limiter) suspendApplied(sub uint64) {
 	r.suspended[sub] = cur.Topic
 	r.cfg.Alarms.LimitReached(sub)
 	r.cfg.Cursors.Suspended(sub, cur.End.Seq)
-	if capacity.AwaitsResume(&cur) {
+	if cur.AwaitsResume() {
 		r.cfg.Log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
 			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
 	}

@@ -5,7 +5,6 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -24,7 +23,7 @@ type Drops struct {
 }
 
 // NewDrops returns the present drop log of a cursor. filter may be nil.
-func NewDrops(m *shard.Machine, clock timing.Clock, cur *shard.Cursor, filter *pb.DropFilter) *Drops {
+func NewDrops(m *shard.Machine, clock clustertime.Clock, cur *shard.Cursor, filter *pb.DropFilter) *Drops {
 	timeline := clock.Timeline()
 	return &Drops{
 		DropLog: m.DropLog(cur.Sub), machine: m, cur: cur, filter: filter,

@@ -6,7 +6,8 @@ import (
 	"sort"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -183,7 +184,7 @@ const MaxExpiryScan = 4096
 
 // ExpiredPrefix finds the expired messages at the start of x, which must be applied. Each message has its own TTL, so
 // unlike First it cannot bisect. now is by clock, and stopwatch measures the time that the search takes.
-func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock timing.Clock, stopwatch func() time.Time) (prefix ExpiredPrefix) {
+func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock clustertime.Clock, stopwatch func() time.Time) (prefix ExpiredPrefix) {
 	key := search{topic: f.Topic, from: x.From, through: x.Through}
 	if cached, ok := f.Cache.prefixes[key]; ok {
 		return cached
@@ -199,7 +200,7 @@ func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock timing.Clock, sto
 			prefix = ExpiredPrefix{last, shard.Never}
 		case deadline > now:
 			prefix = ExpiredPrefix{last, deadline}
-		case steps > MaxExpiryScan || (steps%16 == 0 && stopwatch().Sub(start) > timing.MaxScan):
+		case steps > MaxExpiryScan || (steps%16 == 0 && stopwatch().Sub(start) > loop.MaxScan):
 			// m has expired too, but the search has used up its budget. The next check is due at once.
 			prefix = ExpiredPrefix{last, now}
 		default:

@@ -5,9 +5,9 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -31,7 +31,7 @@ type Head struct {
 }
 
 // ParseHead extracts the Head of an encoded message that is published to address. It ignores values that are malformed.
-func ParseHead(address string, payload []byte, clock timing.Clock) Head {
+func ParseHead(address string, payload []byte, clock clustertime.Clock) Head {
 	var s amqp.Sections
 	if _, err := s.ScanHead(payload); err != nil {
 		return Head{}
@@ -62,9 +62,9 @@ func expiryOf(s *amqp.Sections, h amqp.Header) (expiry shard.Expiry) {
 }
 
 // delayOf returns a message's delivery delay. A delivery time that has passed is no delay.
-func delayOf(s *amqp.Sections, clock timing.Clock) shard.Delay {
+func delayOf(s *amqp.Sections, clock clustertime.Clock) shard.Delay {
 	d, _ := s.Delay() // the router has rejected an invalid one
-	if d.Until != 0 && d.Until > timing.WallNow(clock) {
+	if d.Until != 0 && d.Until > clustertime.WallNow(clock) {
 		return shard.Delay{Until: min(d.Until, maxDeliveryTime)}
 	}
 	return shard.Delay{Millis: min(d.Millis, maxDelay)}

@@ -10,7 +10,6 @@ package message
 import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -48,11 +47,11 @@ func (m *Message) Due(timeline *clustertime.Timeline) int64 { return m.Delay.Due
 
 // DeliveredAge returns the milliseconds that a router subtracts from the TTL in the payload. It is 0 only for a message
 // without an expiry.
-func (m *Message) DeliveredAge(clock timing.Clock) uint64 {
+func (m *Message) DeliveredAge(clock clustertime.Clock) uint64 {
 	if m.Expiry == (shard.Expiry{}) {
 		return 0
 	}
-	age := uint64(max(timing.Age(clock, m.Time), 1))
+	age := uint64(max(clustertime.Age(clock, m.Time), 1))
 	if m.Copy != nil {
 		age += m.Copy.Age // it has the payload of the original
 	}

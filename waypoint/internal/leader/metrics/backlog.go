@@ -7,9 +7,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -19,7 +19,7 @@ import (
 // chooses, while this replica is the leader. Each scrape visits all cursors once, but only counts those that are caught up.
 type backlogCollector struct {
 	machine  *shard.Machine
-	clock    timing.Clock
+	clock    clustertime.Clock
 	metrics  *Metrics
 	selector seriesSelector
 
@@ -182,7 +182,7 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 	for _, stall := range b.stallsOf(&x.Cursor) {
 		ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
 		if stall.Reason == rpc.StallSlowConsumer {
-			seconds := float64(timing.WallNow(b.clock)-stall.Since) / 1000
+			seconds := float64(clustertime.WallNow(b.clock)-stall.Since) / 1000
 			ch <- prometheus.MustNewConstMetric(b.slowConsumer, prometheus.GaugeValue, seconds, labels...)
 		}
 	}

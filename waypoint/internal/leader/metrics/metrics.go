@@ -13,9 +13,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -62,7 +62,7 @@ const metricPrefix = "posthouse_leader_"
 type Config struct {
 	Shard      uint32
 	Machine    *shard.Machine
-	Raft       timing.Clock
+	Raft       clustertime.Clock
 	Rates      *inspect.Rates
 	MaxSeries  int                   // bounds the non-empty backlogs that have series of their own; default: 1,000
 	DedupBound prometheus.Collector  // see boundgauge.New

@@ -6,9 +6,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -27,7 +27,7 @@ const (
 // The time of a subscription's oldest message is only on disk. It is not read again while the cursor's floor stays the same.
 type seriesSelector struct {
 	machine   *shard.Machine
-	clock     timing.Clock
+	clock     clustertime.Clock
 	rates     *inspect.Rates
 	maxSeries int
 
@@ -60,7 +60,7 @@ func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var waiting, losing []*backlog
-	lossCutoff := timing.WallNow(s.clock) - recentLoss.Milliseconds()
+	lossCutoff := clustertime.WallNow(s.clock) - recentLoss.Milliseconds()
 	for i := range all {
 		b := &all[i]
 		s.observe(b)
@@ -107,7 +107,7 @@ func (s *seriesSelector) observe(b *backlog) {
 	}
 	b.lastLoss = max(b.lastLoss, before.lastLoss)
 	if b.lost > before.lost {
-		b.lastLoss = timing.WallNow(s.clock)
+		b.lastLoss = clustertime.WallNow(s.clock)
 	}
 }
 
@@ -124,7 +124,7 @@ func (s *seriesSelector) readAge(b *backlog) {
 	}
 	b.hasAge = true
 	if b.oldest != 0 {
-		b.oldestAge = time.Duration(timing.Age(s.clock, b.oldest)) * time.Millisecond
+		b.oldestAge = time.Duration(clustertime.Age(s.clock, b.oldest)) * time.Millisecond
 	}
 	if f := s.rates.Forecast(&b.Cursor, time.Now(), b.oldestAge); f != nil && f.Limit != "" {
 		b.approaching = true

@@ -14,8 +14,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -78,7 +76,7 @@ func (p *Backpressure) Poll() {
 	if current.Level == rpc.LevelOK {
 		current = rpc.Pressure{}
 	} else if current.RetryAfterMS == 0 {
-		current.RetryAfterMS = cond.RetryAfterMs
+		current.RetryAfterMS = rpc.RetryAfterMs
 	}
 	previous := p.pressure
 	if current == previous {
@@ -99,7 +97,7 @@ func (p *Backpressure) NodeRefusal() *pb.Refusal {
 		return nil
 	}
 	r := p.pressure.Refusal()
-	r.Condition = cond.Limit
+	r.Condition = rpc.OverLimit
 	return r
 }
 
@@ -128,8 +126,8 @@ func (p *Backpressure) TopicRefusal(topic uint64) *pb.Refusal {
 // LimitRefusal returns a refusal on behalf of a subscription that uses so much of a limit.
 func LimitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	return &pb.Refusal{
-		Condition: cond.Limit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
-		Limit: limit, Used: used, RetryAfterMs: cond.RetryAfterMs,
+		Condition: rpc.OverLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
+		Limit: limit, Used: used, RetryAfterMs: rpc.RetryAfterMs,
 	}
 }
 
@@ -147,9 +145,9 @@ func (p *Backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
 	cur, ok := p.cfg.Machine.Cursor(sub)
 	switch l, backlog := cur.SizeLimits(), cur.Backlog; {
 	case !ok || l.Overflow != model.OverflowReject:
-	case l.MaxMessages > 0 && backlog.Messages > capacity.LowMark(l.MaxMessages):
+	case l.MaxMessages > 0 && backlog.Messages > shard.LowMark(l.MaxMessages):
 		return LimitRefusal(&cur, l.MaxMessages, backlog.Messages)
-	case l.MaxBytes > 0 && backlog.Bytes > capacity.LowMark(l.MaxBytes):
+	case l.MaxBytes > 0 && backlog.Bytes > shard.LowMark(l.MaxBytes):
 		return BytesRefusal(&cur, backlog.Bytes)
 	}
 	return nil
@@ -208,7 +206,7 @@ func (p *Backpressure) Update() {
 				continue
 			}
 			delete(t.refusals, sub)
-			if backlog, limits, ok := p.cfg.Machine.Usage(sub); ok && !capacity.AboveLowMark(limits, backlog) {
+			if backlog, limits, ok := p.cfg.Machine.Usage(sub); ok && !shard.AboveLowMark(limits, backlog) {
 				p.alarms.FellBelowLimit(sub) // otherwise the next leader could refuse what this one accepts
 			}
 		}

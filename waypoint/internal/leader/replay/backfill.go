@@ -4,10 +4,10 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -162,7 +162,7 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n i
 	// A new topic's totals start at the size of all histories to leave room for this (shard/history.go), so the chunk
 	// should fit. If it does not, the state machine would not apply it.
 	if !topic.Trimmed.Totals.Covers(size) {
-		return nil, rpc.Errorf(cond.Precondition, "the messages up to sequence %d cannot be replayed to this subscription; "+
+		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)
 	}
 	return chunk, nil

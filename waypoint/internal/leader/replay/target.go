@@ -12,12 +12,11 @@ import (
 	"sort"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -28,7 +27,7 @@ import (
 // time.
 type Target struct {
 	machine *shard.Machine
-	clock   timing.Clock
+	clock   clustertime.Clock
 	log     *slog.Logger
 
 	cursor   *shard.Cursor
@@ -45,7 +44,7 @@ type Target struct {
 }
 
 // NewTarget prepares a seek of cur. mayAdjust is pb.SeekRequest.Adjust.
-func NewTarget(m *shard.Machine, clock timing.Clock, log *slog.Logger, cur *shard.Cursor, mayAdjust bool) *Target {
+func NewTarget(m *shard.Machine, clock clustertime.Clock, log *slog.Logger, cur *shard.Cursor, mayAdjust bool) *Target {
 	topic, _ := m.Topic(cur.Topic)
 	t := &Target{machine: m, clock: clock, log: log, cursor: cur, topic: &topic, mayAdjust: mayAdjust}
 	if !t.isNoLocal() {
@@ -84,7 +83,7 @@ func (t *Target) completeAfter() uint64 {
 func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 	switch last := t.machine.LastSeq(); {
 	case start.Earliest && !t.retained:
-		return 0, rpc.Errorf(cond.Precondition, "cannot start at earliest: %s", t.remedy())
+		return 0, rpc.Errorf(amqp.ErrCondPreconditionFailed, "cannot start at earliest: %s", t.remedy())
 	case t.history.Growing && !t.cursor.IsHistory() && start != model.Start{}:
 		// The start of the history is not final yet. Only a seek to latest, and the history's own seek, can do without
 		// it.
@@ -98,7 +97,8 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 	case start.Earliest:
 		return t.earliest(), nil
 	case start.Seq > last+1:
-		return 0, rpc.Errorf(cond.Precondition, "sequence %d does not exist yet; the next one is %d (latest)", start.Seq, last+1)
+		return 0, rpc.Errorf(amqp.ErrCondPreconditionFailed,
+			"sequence %d does not exist yet; the next one is %d (latest)", start.Seq, last+1)
 	case start.Seq != 0 && start.Seq <= t.completeAfter():
 		// Some messages from that seq on may be missing.
 		if !t.isAdjustable() {
@@ -124,7 +124,8 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 	timeline := t.clock.Timeline()
 	now := t.clock.Now()
 	if wall := time.UnixMilli(timeline.Wall(now)); at.After(wall.Add(maxClockSkew)) {
-		return 0, rpc.Errorf(cond.Precondition, "%s is in the future; the cluster's time is %s", formatTime(at), formatTime(wall))
+		return 0, rpc.Errorf(amqp.ErrCondPreconditionFailed,
+			"%s is in the future; the cluster's time is %s", formatTime(at), formatTime(wall))
 	}
 	// The messages stored after the elapsed time cutoff are wanted.
 	cutoff := int64(sort.Search(int(now), func(i int) bool { return timeline.Wall(int64(i)+1) >= at.UnixMilli() }))
@@ -211,7 +212,7 @@ func (t *Target) errTooOld(target, earliest string) error {
 	} else if t.isCutByRebind() {
 		what = "the subscription's last edit"
 	}
-	return rpc.Errorf(cond.Precondition, "%s is older than %s; the earliest is %s: %s", target, what, earliest, t.remedy())
+	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%s is older than %s; the earliest is %s: %s", target, what, earliest, t.remedy())
 }
 
 // isCutByRebind reports whether the history has messages from before the cursor got its present view.
@@ -271,10 +272,10 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	skipped, ok := t.machine.Skipped(cur.Sub, to)
 	switch {
 	case !ok:
-		return to, nil, rpc.Errorf(cond.Precondition, "subscription %q cannot move to sequence %d", cur.Name, after+1)
+		return to, nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q cannot move to sequence %d", cur.Name, after+1)
 	case start.Earliest && skipped.Messages > 0:
 		// A request for earliest asks for more messages, so it must not drop any by moving the cursor forward.
-		return to, nil, rpc.Errorf(cond.Precondition, "%d messages in the backlog of %q are older than its retained history; "+
+		return to, nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d messages in the backlog of %q are older than its retained history; "+
 			"let the consumer finish them, or seek to %d to drop them", skipped.Messages, cur.Name, after+1)
 	}
 	backlog := t.machine.BacklogAfter(cur.Sub, to)
@@ -299,15 +300,18 @@ func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 	const format = "the backlog would have %s%d %s, but %s is %s; raise that limit, or choose a later position"
 	l := t.cursor.Limits
 	// The number of keys is unknown until they are loaded. The limiter then drops any excess, which must not be the newest messages.
-	isCountedLater := l.LastValue == model.On && l.Overflow != model.OverflowReject && !capacity.SuspendsAtLimit(l)
-	switch over := capacity.Excess(l, backlog); {
+	isCountedLater := l.LastValue == model.On && l.Overflow != model.OverflowReject && !shard.SuspendsAtLimit(l)
+	switch over := shard.Excess(l, backlog); {
 	case over.Messages > 0 && !isCountedLater:
-		return rpc.Errorf(cond.Limit, format, qualifier, backlog.Messages, "messages", "max-messages", model.Count.Format(l.MaxMessages))
+		return rpc.Errorf(amqp.ErrCondResourceLimitExceeded, format,
+			qualifier, backlog.Messages, "messages", "max-messages", model.Count.Format(l.MaxMessages))
 	case over.Bytes > 0:
-		return rpc.Errorf(cond.Limit, format, qualifier, backlog.Bytes, "bytes", "max-bytes", model.Bytes.Format(l.MaxBytes))
-	case capacity.Excess(t.cursor.SizeLimits(), backlog).Bytes > 0:
-		return rpc.Errorf(cond.Limit, "the backlog would have %s%d bytes, but the disks are short, which limits it to %d; "+
-			"free disk space, or choose a later position", qualifier, backlog.Bytes, t.cursor.Status.DiskLimit)
+		return rpc.Errorf(amqp.ErrCondResourceLimitExceeded, format,
+			qualifier, backlog.Bytes, "bytes", "max-bytes", model.Bytes.Format(l.MaxBytes))
+	case shard.Excess(t.cursor.SizeLimits(), backlog).Bytes > 0:
+		return rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"the backlog would have %s%d bytes, but the disks are short, which limits it to %d; "+
+				"free disk space, or choose a later position", qualifier, backlog.Bytes, t.cursor.Status.DiskLimit)
 	}
 	return nil
 }
@@ -316,11 +320,12 @@ func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 // history of the same age drops its messages.
 func (t *Target) checkAge(stored int64) error {
 	limit := t.cursor.Limits.MaxAge()
-	oldest := time.Duration(timing.Age(t.clock, stored)) * time.Millisecond
+	oldest := time.Duration(clustertime.Age(t.clock, stored)) * time.Millisecond
 	if limit == 0 || oldest <= limit+time.Second {
 		return nil
 	}
-	return rpc.Errorf(cond.Limit, "the oldest message would be %s old, but max-age is %s; raise that limit, or choose a later position",
+	return rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
+		"the oldest message would be %s old, but max-age is %s; raise that limit, or choose a later position",
 		model.FormatDuration(oldest.Round(time.Second)), model.FormatDuration(limit))
 }
 

@@ -1,6 +1,4 @@
-// Package trim deletes the messages that no subscription needs. It finds only what it is asked to watch, so each change that
-// may free messages must be followed by Trimmer.Watch. All methods belong to the loop.
-package trim
+package disk
 
 import (
 	"log/slog"
@@ -15,8 +13,8 @@ import (
 )
 
 const (
-	// Delay is the usual time between two sweeps of a topic. Waiting makes the ranges longer and fewer.
-	Delay = 2 * time.Second
+	// TrimDelay is the usual time between two sweeps of a topic. Waiting makes the ranges longer and fewer.
+	TrimDelay = 2 * time.Second
 	// The delay is longer if a shard has many topics to sweep, or if a sweep takes many steps. That limits the timed
 	// sweeps to 5,000 per second, and those of one topic to a few percent of the loop's time.
 	trimDelayPerTopic = 200 * time.Microsecond
@@ -30,8 +28,8 @@ const (
 	sweepTurn = 1024
 )
 
-// Config is what the trimmer of one epoch needs. All fields are required.
-type Config struct {
+// TrimConfig is what the trimmer of one epoch needs. All fields are required.
+type TrimConfig struct {
 	Machine      *shard.Machine
 	CommandBytes int                     // the usual bound on the size of a command
 	TrimBytes    int64                   // how much a topic must grow to be swept before the usual delay
@@ -44,18 +42,20 @@ type Config struct {
 // Trimmer deletes the messages that no subscription needs, wherever they are in a topic (G14). After the start of a
 // topic's history it deletes only redelivered copies, so that a cursor can seek back to there.
 //
+// It finds only what it is asked to watch, so each change that may free messages must be followed by Watch.
+//
 // It sweeps a topic from the front, over as many batches as that takes, and trims every unneeded range that it finds. A
 // sweep starts if messages may have become unneeded since the previous one started, and
 //
-//   - Delay has passed, or
-//   - the topic has grown by Config.TrimBytes and by a quarter, and more than half of it may be unneeded, so that fast
+//   - TrimDelay has passed, or
+//   - the topic has grown by TrimConfig.TrimBytes and by a quarter, and more than half of it may be unneeded, so that fast
 //     traffic cannot pile up meanwhile, or
 //   - the topic has a disk limit. Its backlog has stopped growing, but what it drops or skips would still fill the disk.
 //
 // A sweep takes a few steps for each hole. A queue of newly settled ranges would avoid that, but sweeps would still be
 // needed: a new leader, a deleted or suspended cursor and a history that moves on all free messages that nobody settles.
 type Trimmer struct {
-	cfg Config
+	cfg TrimConfig
 
 	watched  map[uint64]*trimState // by topic; those that may have something to delete
 	sweeping []*trimState          // in the order of their turns
@@ -67,15 +67,15 @@ type trimState struct {
 	sweeping bool // in Trimmer.sweeping
 
 	// Of the current or the last sweep.
-	sweep   shard.Sweep
-	steps   int
-	kept    uint64    // the stored bytes at its start, minus those that it has trimmed
-	ended   time.Time // before the first sweep, when the topic was first watched
-	history uint64    // the topic of the history that it stopped at; 0 if none
+	sweep     shard.Sweep
+	steps     int
+	remaining uint64    // the stored bytes at its start, minus those that it has trimmed
+	ended     time.Time // before the first sweep, when the topic was first watched
+	history   uint64    // the topic of the history that it stopped at; 0 if none
 }
 
-// New returns a trimmer that watches all topics, because the previous leader may have left unneeded messages.
-func New(cfg Config) *Trimmer {
+// NewTrimmer returns a trimmer that watches all topics, because the previous leader may have left unneeded messages.
+func NewTrimmer(cfg TrimConfig) *Trimmer {
 	t := &Trimmer{cfg: cfg, watched: map[uint64]*trimState{}}
 	for _, topic := range cfg.Machine.Topics() {
 		t.Watch(topic.ID)
@@ -96,7 +96,7 @@ func (t *Trimmer) Watch(topic uint64) {
 // Tick starts the sweeps that are due, and forgets the topics that have nothing left to delete.
 func (t *Trimmer) Tick() {
 	now := t.cfg.Now()
-	delay := max(Delay, time.Duration(len(t.watched))*trimDelayPerTopic)
+	delay := max(TrimDelay, time.Duration(len(t.watched))*trimDelayPerTopic)
 	for id, state := range t.watched {
 		if state.sweeping {
 			continue
@@ -115,7 +115,7 @@ func (t *Trimmer) isPilingUp(id uint64, state *trimState) bool {
 		return false
 	}
 	topic, _ := t.cfg.Machine.Topic(id)
-	hasGrown := topic.Stored.Bytes >= state.kept+max(uint64(t.cfg.TrimBytes), state.kept/4)
+	hasGrown := topic.Stored.Bytes >= state.remaining+max(uint64(t.cfg.TrimBytes), state.remaining/4)
 	// G14 allows twice the backlog. Below that, an early sweep would only slow the consumers that work on the backlog.
 	return hasGrown && topic.Stored.Bytes > 2*t.cfg.Machine.Needed(id).Bytes
 }
@@ -145,7 +145,9 @@ func (t *Trimmer) startSweep(id uint64, state *trimState) {
 		state.ended = t.cfg.Now()
 		return
 	}
-	*state = trimState{sweeping: true, sweep: shard.Sweep{Topic: id, Through: through}, kept: topic.Stored.Bytes, history: state.history}
+	*state = trimState{
+		sweeping: true, sweep: shard.Sweep{Topic: id, Through: through}, remaining: topic.Stored.Bytes, history: state.history,
+	}
 	t.sweeping = append(t.sweeping, state)
 }
 
@@ -209,7 +211,7 @@ func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 		if size := x.Totals(); size.Messages > 0 {
 			b.Cmd.Trim = append(b.Cmd.Trim, shard.Trim{Topic: id, Range: x})
 			b.Size += batch.RangesBytes(1)
-			state.kept -= min(state.kept, size.Bytes)
+			state.remaining -= min(state.remaining, size.Bytes)
 		}
 	}
 	return steps

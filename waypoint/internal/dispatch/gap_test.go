@@ -1,4 +1,4 @@
-package gap
+package dispatch
 
 import (
 	"fmt"
@@ -12,7 +12,7 @@ import (
 type gapFixture struct {
 	*testing.T
 	cursor shard.Cursor
-	Reports
+	GapReports
 }
 
 func (f *gapFixture) drop(n uint64, cause model.Cause) {

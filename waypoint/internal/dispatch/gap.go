@@ -1,6 +1,4 @@
-// Package gap distributes the reports of a subscription's dropped messages over its deliveries (G6). No two outstanding
-// deliveries report the same drop, and a drop is acknowledged only when a delivery that reported it is accepted.
-package gap
+package dispatch
 
 import (
 	"cmp"
@@ -10,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Reports decides which of a cursor's drops each delivery reports, and how far the gap may be acknowledged.
+// GapReports decides which of a cursor's drops each delivery reports, and how far the gap may be acknowledged (G6). No two
+// outstanding deliveries report the same drop, and a drop is acknowledged only when a delivery that reported it is accepted.
 //
 // A report covers a span of gap versions (see model.Gap). Spans do not overlap, so no two links count the same drop. When
 // a delivery ends in any way but being accepted, its span is free again, and goes with the next delivery. If that is on the
@@ -21,36 +20,36 @@ import (
 //
 // A delivery remembers its report as one number, the ticket. 0 means no report, and every method accepts it.
 // The zero value is ready for use. The number of spans is at most about twice the number of outstanding deliveries.
-type Reports struct {
-	Latest    uint64 // the version of the shard's gap; 0 if there is none
-	committed uint64 // the versions through this one are acknowledged in the shard, or in a proposed command
-	spans     []span // the versions above committed that are taken; ordered, and no two accepted ones touch
+type GapReports struct {
+	Latest    uint64    // the version of the shard's gap; 0 if there is none
+	committed uint64    // the versions through this one are acknowledged in the shard, or in a proposed command
+	spans     []gapSpan // the versions above committed that are taken; ordered, and no two accepted ones touch
 
 	// frontier is the end of the last report that included the newest drop, and frontierTotals is Cursor.GapTotals then.
 	frontier       uint64
 	frontierTotals [model.NumCauses]uint64
 }
 
-// span is the versions above after, through through. While it is not accepted, through is its ticket.
-type span struct {
+// gapSpan is the versions above after, through through. While it is not accepted, through is its ticket.
+type gapSpan struct {
 	after, through uint64
 	accepted       bool
 }
 
 // Update must be called when the cursor is opened, and after each drop or seek.
-func (g *Reports) Update(gap *model.Gap) {
+func (g *GapReports) Update(gap *model.Gap) {
 	g.Latest = gap.Version
 	if gap.After <= g.committed {
 		return
 	}
 	// Nothing is left to report up to there: it was acknowledged under an earlier leader, or undone by a seek.
 	g.committed = gap.After
-	g.spans = slices.DeleteFunc(g.spans, func(s span) bool { return s.through <= g.committed })
+	g.spans = slices.DeleteFunc(g.spans, func(s gapSpan) bool { return s.through <= g.committed })
 }
 
 // firstFree returns the first versions that no report covers, and the index for their span. It is empty if there are none.
-func (g *Reports) firstFree() (index int, free span) {
-	free = span{after: g.committed, through: g.Latest}
+func (g *GapReports) firstFree() (index int, free gapSpan) {
+	free = gapSpan{after: g.committed, through: g.Latest}
 	for i, s := range g.spans {
 		if s.after > free.after {
 			free.through = min(s.after, g.Latest)
@@ -62,7 +61,7 @@ func (g *Reports) firstFree() (index int, free span) {
 }
 
 // Send returns the report for a delivery that is about to be sent, and its ticket. It calls cursor only if a report is due.
-func (g *Reports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap, ticket uint64) {
+func (g *GapReports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap, ticket uint64) {
 	if _, free := g.firstFree(); free.through <= free.after {
 		return nil, 0
 	}
@@ -74,15 +73,15 @@ func (g *Reports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap, t
 		return nil, 0
 	}
 	g.spans = slices.Insert(g.spans, index, free)
-	report = clip(cur.Gap, free)
+	report = clipGap(cur.Gap, free)
 	if free.through == g.Latest {
 		g.correctCauses(report, &cur.GapTotals)
 	}
 	return report, free.through
 }
 
-// clip returns the part of a gap that lies in s.
-func clip(gap model.Gap, s span) *model.Gap {
+// clipGap returns the part of a gap that lies in s.
+func clipGap(gap model.Gap, s gapSpan) *model.Gap {
 	// The running total must leave out the drops that came after the span.
 	for _, r := range gap.Ranges {
 		gap.Total -= min(r.Messages, r.Version-min(r.Version, s.through))
@@ -101,7 +100,7 @@ func clip(gap model.Gap, s span) *model.Gap {
 }
 
 // correctCauses makes the causes exact in a report of the newest drops, which has often been cut out of a merged range.
-func (g *Reports) correctCauses(report *model.Gap, totals *[model.NumCauses]uint64) {
+func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]uint64) {
 	var causes [model.NumCauses]uint64
 	var messages uint64
 	for cause := range causes {
@@ -118,26 +117,26 @@ func (g *Reports) correctCauses(report *model.Gap, totals *[model.NumCauses]uint
 
 // Adopt records the report of a delivery that a reattaching link still has, and returns its ticket. That is 0 if the drops
 // have been reported again or acknowledged meanwhile.
-func (g *Reports) Adopt(after, through uint64) (ticket uint64) {
+func (g *GapReports) Adopt(after, through uint64) (ticket uint64) {
 	after = max(after, g.committed)
 	index, _ := g.search(after + 1)
 	overlaps := index < len(g.spans) && g.spans[index].after < through
 	if through <= after || through > g.Latest || overlaps {
 		return 0
 	}
-	g.spans = slices.Insert(g.spans, index, span{after: after, through: through})
+	g.spans = slices.Insert(g.spans, index, gapSpan{after: after, through: through})
 	return through
 }
 
 // search returns the index of the first span that ends at or after version, and whether version is its ticket.
-func (g *Reports) search(version uint64) (index int, isTicket bool) {
-	index, found := slices.BinarySearchFunc(g.spans, version, func(s span, v uint64) int { return cmp.Compare(s.through, v) })
+func (g *GapReports) search(version uint64) (index int, isTicket bool) {
+	index, found := slices.BinarySearchFunc(g.spans, version, func(s gapSpan, v uint64) int { return cmp.Compare(s.through, v) })
 	return index, found && !g.spans[index].accepted
 }
 
 // Returned frees the report of a delivery that was not accepted: it was released, rejected, lost, dropped, or undone by
 // a seek. It clears the ticket, which a later report may get.
-func (g *Reports) Returned(ticket *uint64) {
+func (g *GapReports) Returned(ticket *uint64) {
 	if i, ok := g.search(*ticket); ok {
 		g.spans = slices.Delete(g.spans, i, i+1)
 	}
@@ -145,7 +144,7 @@ func (g *Reports) Returned(ticket *uint64) {
 }
 
 // Accepted records that the acceptance of a delivery is being committed, and clears the ticket.
-func (g *Reports) Accepted(ticket *uint64) {
+func (g *GapReports) Accepted(ticket *uint64) {
 	i, ok := g.search(*ticket)
 	*ticket = 0
 	if !ok {
@@ -157,7 +156,7 @@ func (g *Reports) Accepted(ticket *uint64) {
 	g.joinWithNext(i - 1)
 }
 
-func (g *Reports) joinWithNext(i int) {
+func (g *GapReports) joinWithNext(i int) {
 	if i < 0 || i+1 >= len(g.spans) {
 		return
 	}
@@ -169,12 +168,12 @@ func (g *Reports) joinWithNext(i int) {
 }
 
 // HasAck reports whether the gap can be acknowledged further.
-func (g *Reports) HasAck() bool {
+func (g *GapReports) HasAck() bool {
 	return len(g.spans) > 0 && g.spans[0].accepted && g.spans[0].after <= g.committed
 }
 
 // TakeAck returns the version for a shard.AckGap, which the caller must propose. It requires HasAck.
-func (g *Reports) TakeAck() (version uint64) {
+func (g *GapReports) TakeAck() (version uint64) {
 	g.committed = g.spans[0].through
 	g.spans = slices.Delete(g.spans, 0, 1)
 	return g.committed

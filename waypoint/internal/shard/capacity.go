@@ -1,12 +1,12 @@
-// Package capacity compares backlogs with their limits. It has no state. Admission, eviction, alarms and seeks all use it,
-// so that they agree on when a backlog is full, and on when it no longer is.
-package capacity
+package shard
+
+// This file compares backlogs with their limits. The leader's admission, eviction, alarms and seeks all use it, so that
+// they agree on when a backlog is full, and on when it no longer is.
 
 import (
 	"cmp"
 
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // defaultMaxInFlight applies if a subscription sets no max-in-flight.
@@ -19,18 +19,18 @@ func MaxInFlight(l model.Limits) int { return int(cmp.Or(l.MaxInFlight, defaultM
 func LowMark(limit uint64) uint64 { return limit/10*9 + limit%10*9/10 }
 
 // AboveLowMark reports whether a backlog is above the low mark of max-messages or max-bytes.
-func AboveLowMark(l model.Limits, b shard.Totals) bool {
+func AboveLowMark(l model.Limits, b Totals) bool {
 	return (l.MaxMessages > 0 && b.Messages > LowMark(l.MaxMessages)) || (l.MaxBytes > 0 && b.Bytes > LowMark(l.MaxBytes))
 }
 
-// Effective returns the limits with the max-in-flight that applies.
-func Effective(l model.Limits) model.Limits {
+// EffectiveLimits returns the limits with the max-in-flight that applies.
+func EffectiveLimits(l model.Limits) model.Limits {
 	l.MaxInFlight = uint64(MaxInFlight(l))
 	return l
 }
 
 // Excess returns by how much a backlog exceeds max-messages and max-bytes.
-func Excess(l model.Limits, backlog shard.Totals) (over shard.Totals) {
+func Excess(l model.Limits, backlog Totals) (over Totals) {
 	if l.MaxMessages > 0 && backlog.Messages > l.MaxMessages {
 		over.Messages = backlog.Messages - l.MaxMessages
 	}
@@ -46,17 +46,17 @@ func SuspendsAtLimit(l model.Limits) bool {
 }
 
 // AwaitsResume reports whether overflow suspend has suspended a subscription.
-func AwaitsResume(cur *shard.Cursor) bool {
-	byDiskLimit := cur.SuspendCause == model.CauseDisk && cur.Limits.Overflow == model.OverflowSuspend
-	return cur.SuspendCause == model.CauseSuspended || byDiskLimit
+func (c *Cursor) AwaitsResume() bool {
+	byDiskLimit := c.SuspendCause == model.CauseDisk && c.Limits.Overflow == model.OverflowSuspend
+	return c.SuspendCause == model.CauseSuspended || byDiskLimit
 }
 
 // AverageMessage returns the average size of a topic's messages. A backlog is full if it has no room for that.
-func AverageMessage(t *shard.Topic) shard.Totals {
-	return shard.Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
+func (t *Topic) AverageMessage() Totals {
+	return Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
 }
 
 // FullSubscriptions returns the subscriptions of a topic that are full if all of their messages count.
-func FullSubscriptions(m *shard.Machine, t *shard.Topic) []uint64 {
-	return m.Overflowing(t.ID, t.Head.Totals.Add(AverageMessage(t)))
+func (m *Machine) FullSubscriptions(t *Topic) []uint64 {
+	return m.Overflowing(t.ID, t.Head.Totals.Add(t.AverageMessage()))
 }

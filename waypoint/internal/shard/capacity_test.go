@@ -1,10 +1,9 @@
-package capacity
+package shard
 
 import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 func TestLowMarkIsNinetyPercentOfAnyLimit(t *testing.T) {
@@ -16,8 +15,8 @@ func TestLowMarkIsNinetyPercentOfAnyLimit(t *testing.T) {
 }
 
 func TestOnlyTheLimitsThatAreSetCanBeExceeded(t *testing.T) {
-	backlog := shard.Totals{Messages: 12, Bytes: 500}
-	for limits, want := range map[model.Limits]shard.Totals{
+	backlog := Totals{Messages: 12, Bytes: 500}
+	for limits, want := range map[model.Limits]Totals{
 		{}:                               {},
 		{MaxMessages: 12, MaxBytes: 500}: {},
 		{MaxMessages: 10}:                {Messages: 2},

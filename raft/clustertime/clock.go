@@ -1,0 +1,13 @@
+package clustertime
+
+// Clock is the time of a raft.Group, in milliseconds. It means the same under every leader.
+type Clock interface {
+	Now() int64
+	Timeline() *Timeline
+}
+
+// Age returns the milliseconds since the elapsed time start.
+func Age(c Clock, start int64) int64 { return c.Timeline().Age(start, c.Now()) }
+
+// WallNow returns the quorum's wall-clock time in Unix milliseconds.
+func WallNow(c Clock) int64 { return c.Timeline().Wall(c.Now()) }

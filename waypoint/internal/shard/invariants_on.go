@@ -1,0 +1,5 @@
+//go:build posthouse_invariants
+
+package shard
+
+const checksInvariants = true
