@@ -46,14 +46,14 @@ type diskSurveyor struct {
 	latest atomic.Pointer[comparison] // nil while no shard of this node is short, or one of them is behind
 
 	// The other fields belong to run.
-	w         *Waypoint
-	low, warn int64 // disk.low and disk.warn
-	full      int64 // the free bytes below which publishes are refused
-	measured  time.Time
-	topics    int // at that time
-	backlogs  reclaimWatch
-	kept      reclaimWatch // of dropped messages
-	drops     dropAllotter
+	w           *Waypoint
+	low, warn   int64 // disk.low and disk.warn
+	full        int64 // the free bytes below which publishes are refused
+	measured    time.Time
+	topics      int // at that time
+	backlogs    reclaimWatch
+	recoverable reclaimWatch // of dropped messages
+	drops       dropAllotter
 }
 
 // comparison is the result of comparing the backlogs on one member's volume. It is immutable.
@@ -89,7 +89,7 @@ func (d *diskSurveyor) run(ctx context.Context, w *Waypoint) {
 	tick.Every(ctx, surveyInterval, func() {
 		shards := d.selectShards()
 		d.drops.allot(shards, time.Now())
-		d.watchKept(shards, time.Now())
+		d.watchRecoverable(shards, time.Now())
 		d.latest.Store(d.compare(shards, time.Now()))
 		var uploaded uint64
 		for _, s := range shards {
@@ -257,7 +257,7 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	// A share drops nothing, so it need not wait for reclaimed space.
 	c := &comparison{share: d.shareOf(majorityUser(topics), shards)}
 	// No backlog must pay for one that is gone, or for kept messages whose space has not returned yet (G17).
-	if !reclaiming && !d.keptMayEndShortage(shards) {
+	if !reclaiming && !d.erasingMayEndShortage(shards) {
 		c.survey = &leader.DiskSurvey{Threshold: threshold}
 	}
 	return c
@@ -342,9 +342,9 @@ func largestBacklogs(topics []shard.TopicSize, occupied, volume uint64) (thresho
 	return 0
 }
 
-// watchKept follows the size of the dropped messages that are kept.
-func (d *diskSurveyor) watchKept(shards []surveyedShard, now time.Time) {
-	bytes := d.drops.keptBytes
+// watchRecoverable follows the size of the dropped messages that are kept.
+func (d *diskSurveyor) watchRecoverable(shards []surveyedShard, now time.Time) {
+	bytes := d.drops.recoverableBytes
 	for _, s := range shards {
 		if s.space != spaceShort {
 			continue
@@ -356,16 +356,16 @@ func (d *diskSurveyor) watchKept(shards []surveyedShard, now time.Time) {
 		}
 		bytes = 0 // they count as erased, or a shard that cannot erase them would delay the disk limits forever
 	}
-	d.kept.observe(bytes, 0, now)
+	d.recoverable.observe(bytes, 0, now)
 }
 
-// keptMayEndShortage reports whether the messages that were kept until recently take all the space that the short shards
+// erasingMayEndShortage reports whether the messages that were kept until recently take all the space that the short shards
 // lack. That can happen when another program fills the disks at once.
-func (d *diskSurveyor) keptMayEndShortage(shards []surveyedShard) bool {
+func (d *diskSurveyor) erasingMayEndShortage(shards []surveyedShard) bool {
 	staysShort := func(s surveyedShard) bool {
-		return s.space == spaceShort && quorumFree(s.disks)+int64(d.kept.peak) < d.warn
+		return s.space == spaceShort && quorumFree(s.disks)+int64(d.recoverable.peak) < d.warn
 	}
-	return d.kept.peak > 0 && !slices.ContainsFunc(shards, staysShort)
+	return d.recoverable.peak > 0 && !slices.ContainsFunc(shards, staysShort)
 }
 
 // reclaimWatch recognizes the time between the deletion of many messages and the return of their disk space.

@@ -11,10 +11,10 @@ import (
 // dropAllotter divides a node's disk and memory for dropped messages among its shards (G17). A shard may take what the
 // others leave, and at least an equal part. It belongs to diskSurveyor.run.
 type dropAllotter struct {
-	warn      int64     // disk.warn
-	runs      uint64    // the bound on all drop logs together
-	next      time.Time // of the next allotment
-	keptBytes uint64    // on disk, at the last one
+	warn             int64     // disk.warn
+	runs             uint64    // the bound on all drop logs together
+	next             time.Time // of the next allotment
+	recoverableBytes uint64    // on disk, at the last one
 }
 
 // allot measures the drop logs, and gives each shard its allowance.
@@ -28,29 +28,29 @@ func (a *dropAllotter) allot(shards []surveyedShard, now time.Time) {
 	for i, s := range shards {
 		for _, u := range s.machine.DropUsages() {
 			used[i].Bytes += u.DiskBytes
-			used[i].KeptRuns += u.KeptRuns
+			used[i].RecoverableRuns += u.RecoverableRuns
 			used[i].ClosedRuns += u.ClosedRuns
 			a.next = a.next.Add(surveyTimePerTopic)
 		}
 		sum.Bytes += used[i].Bytes
-		sum.KeptRuns += used[i].KeptRuns
+		sum.RecoverableRuns += used[i].RecoverableRuns
 		sum.ClosedRuns += used[i].ClosedRuns
 	}
-	a.keptBytes = sum.Bytes
+	a.recoverableBytes = sum.Bytes
 	// Folding a closed run loses no message, so those get a reserve and what the kept ones leave. Redeliveries stop short of
 	// the bound by as much again, because these measurements lag.
 	reserve := a.runs / 8
-	keptRuns := a.runs - reserve
-	closedRuns := a.runs - min(sum.KeptRuns, keptRuns)
-	spareRuns := keptRuns - min(sum.KeptRuns+reserve, keptRuns)
+	recoverableRuns := a.runs - reserve
+	closedRuns := a.runs - min(sum.RecoverableRuns, recoverableRuns)
+	spareRuns := recoverableRuns - min(sum.RecoverableRuns+reserve, recoverableRuns)
 	part := func(whole, others uint64) uint64 { return max(whole-min(others, whole), whole/uint64(len(shards))) }
 	for i, s := range shards {
 		s.disk.drops.Store(&leader.DropAllowance{
-			Bytes:       part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes),
-			KeptRuns:    part(keptRuns, sum.KeptRuns-used[i].KeptRuns),
-			ClosedRuns:  part(closedRuns, sum.ClosedRuns-used[i].ClosedRuns),
-			SpareRuns:   spareRuns,
-			DiskIsTight: a.isTight(s.disks),
+			Bytes:           part(a.diskSpace(s.disks), sum.Bytes-used[i].Bytes),
+			RecoverableRuns: part(recoverableRuns, sum.RecoverableRuns-used[i].RecoverableRuns),
+			ClosedRuns:      part(closedRuns, sum.ClosedRuns-used[i].ClosedRuns),
+			SpareRuns:       spareRuns,
+			DiskIsTight:     a.isTight(s.disks),
 		})
 	}
 }

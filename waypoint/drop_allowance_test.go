@@ -52,17 +52,17 @@ func TestG17KeptMessagesFollowTheQuorumsDisk(t *testing.T) {
 
 func TestG17BacklogsAreLimitedOnlyIfKeptMessagesFreeTooLittle(t *testing.T) {
 	short := []surveyedShard{{disks: voterDisks(150, 150, 150), space: spaceShort}}
-	for kept, want := range map[uint64]bool{0: false, 40: false, 60: true} {
-		d := diskSurveyor{warn: 200, drops: dropAllotter{keptBytes: kept}}
+	for recoverable, want := range map[uint64]bool{0: false, 40: false, 60: true} {
+		d := diskSurveyor{warn: 200, drops: dropAllotter{recoverableBytes: recoverable}}
 		now := time.Now()
-		d.watchKept(nil, now)
-		d.watchKept(short, now)
-		if got := d.keptMayEndShortage(short); got != want {
-			t.Errorf("%d kept bytes may end a shortage of 50: got %t, want %t", kept, got, want)
+		d.watchRecoverable(nil, now)
+		d.watchRecoverable(short, now)
+		if got := d.erasingMayEndShortage(short); got != want {
+			t.Errorf("%d kept bytes may end a shortage of 50: got %t, want %t", recoverable, got, want)
 		}
-		d.watchKept(short, now.Add(reclaimTime))
-		if d.keptMayEndShortage(short) {
-			t.Errorf("%d kept bytes that are never erased still delay the limits", kept)
+		d.watchRecoverable(short, now.Add(reclaimTime))
+		if d.erasingMayEndShortage(short) {
+			t.Errorf("%d kept bytes that are never erased still delay the limits", recoverable)
 		}
 	}
 }

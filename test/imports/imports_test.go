@@ -134,7 +134,7 @@ var allowedImports = map[string][]string{
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 	// The subpackages of leader, from the top down.
-	"waypoint/internal/leader/kept":      leaderImports("batch", "ingest", "limiter", "message", "disk"),
+	"waypoint/internal/leader/droplog":   leaderImports("batch", "ingest", "limiter", "message", "disk"),
 	"waypoint/internal/leader/lastvalue": leaderImports("batch", "budget", "message"),
 	"waypoint/internal/leader/ingest": leaderImports(
 		"alarm", "batch", "disk", "lastvalue", "limiter", "message", "metrics", "peer", "pressure", "work",

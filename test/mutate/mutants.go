@@ -393,13 +393,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "kept-messages-are-trimmed", guarantee: "G17",
-		edits: []edit{{"waypoint/internal/shard/sweep.go", `r, lookups = t.beforeKept(r)`, `lookups = 0`}},
+		edits: []edit{{"waypoint/internal/shard/sweep.go", `r, lookups = t.beforeRecoverable(r)`, `lookups = 0`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG17Scripts",
 		assertion: scriptDiffers("g17_redeliver"),
 	},
 	{
 		name: "redelivery-ignores-limits", guarantee: "G17",
-		edits: []edit{{"waypoint/internal/leader/kept/redeliver.go", `filled := backlog.Add(size)`, `filled := size`}},
+		edits: []edit{{"waypoint/internal/leader/droplog/redeliver.go", `filled := backlog.Add(size)`, `filled := size`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG17Scripts",
 		assertion: scriptDiffers("g17_redeliver"),
 	},

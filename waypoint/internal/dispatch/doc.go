@@ -28,7 +28,7 @@
 //	  │                                 │                            │
 //	  ├──W──W────S────W──S──S───W───S───┼─────── not scanned ────────┤
 //
-//	  S: out. It is with a consumer, or its fate is being decided.
+//	  S: out. It is with a consumer, or the leader is deciding whether to drop it.
 //	  W: waiting. It was passed over, or has come back.
 //
 // Usually the scan hands each message straight to a consumer, and nothing waits. That path touches no tree and allocates

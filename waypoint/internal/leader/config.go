@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/droplog"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
@@ -153,7 +153,7 @@ type (
 	DiskSurvey     = disk.Survey
 	DiskShare      = disk.Share
 	UploadSpace    = disk.UploadSpace
-	DropAllowance  = kept.Allowance
+	DropAllowance  = droplog.Allowance
 	DispatchBudget = budget.Budget
 	Memory         = pressure.Memory
 	MovedMessage   = move.Message

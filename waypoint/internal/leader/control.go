@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/droplog"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -81,7 +81,7 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 				// The move replies when it has ended, and a later batch drops the message.
 				return false
 			}
-			if erased, readErr = kept.Erase(c.machine, b, cur, req); readErr != nil {
+			if erased, readErr = droplog.Erase(c.machine, b, cur, req); readErr != nil {
 				return false
 			}
 			var drops []shard.Drop
@@ -230,7 +230,7 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 			}
 		}
 	}
-	isEmpty := func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 && cur.Kept.Messages == 0 }
+	isEmpty := func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 && cur.Recoverable.Messages == 0 }
 	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 })
 	deleteIf(req.EndEmpty, isEmpty)
 	for _, update := range req.Limits {

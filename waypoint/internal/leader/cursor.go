@@ -63,7 +63,7 @@ type cursor struct {
 
 	gaps     dispatch.GapReports
 	wakeAt   int64          // owned by wakeTimers; 0 if no timer is set
-	mark     cursorMark     // owned by markKeeper
+	mark     cursorMark     // owned by markWriter
 	charge   budget.Charge  // owned by DispatchBudget
 	reads    cursorReads    // owned by readAhead
 	outcomes cursorOutcomes // owned by outcomeQueue

@@ -25,7 +25,7 @@ type dispatcher struct {
 	*env
 	reads    *readAhead
 	notifier *statusNotifier
-	marks    *markKeeper
+	marks    *markWriter
 	timers   wakeTimers
 
 	maybeResume func(sub uint64) // see limiter.Limiter.MaybeResume
@@ -63,7 +63,7 @@ func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
 	d.reads = &readAhead{
 		env: e, wake: d.wake, retryLater: d.retryLater, pacer: replay.NewPacer(e.epoch, e.reader), buffered: map[*cursor]struct{}{},
 	}
-	d.marks = &markKeeper{env: e, wake: d.wake}
+	d.marks = &markWriter{env: e, wake: d.wake}
 	d.timers = wakeTimers{clock: e.cfg.Raft, wake: d.wake, waiting: map[*cursor]struct{}{}}
 	return d
 }

@@ -28,7 +28,7 @@ func (ts *testShard) wantFindings(req *pb.FindRequest, want ...string) (pages in
 		ts.request(req, page)
 		for _, f := range page.Findings {
 			m := f.Message
-			text := strings.TrimSpace(fmt.Sprintln(m.Seq, f.Name, m.State, m.Cause, f.Fate, string(m.Payload)))
+			text := strings.TrimSpace(fmt.Sprintln(m.Seq, f.Name, m.State, m.Cause, f.DropState, string(m.Payload)))
 			if f.Conditional {
 				text += "?"
 			}

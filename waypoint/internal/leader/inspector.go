@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/droplog"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
@@ -30,7 +30,7 @@ type inspector struct {
 	limiter      *limiter.Limiter
 	transactions *ingest.Transactions
 	ingest       *ingest.Ingest
-	keeper       *kept.Keeper
+	pruner       *droplog.Pruner
 
 	stored  *inspect.Reader
 	history inspect.History
@@ -107,7 +107,7 @@ func (in *inspector) listDrops(req *pb.ListDropsRequest, reply replyFunc) {
 		reply(nil, errNoCursor(req.Sub))
 		return
 	}
-	shortage := in.keeper.Shortage(&cur)
+	shortage := in.pruner.Shortage(&cur)
 	in.readVerified(reply, func() error {
 		response := in.stored.ListDrops(&cur, req.Filter)
 		response.Shortage = shortage
@@ -218,7 +218,7 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	b := new(batch.Batch)
 	_, missing := in.limiter.DropRequested(b, &cur, req)
 	change := b.Change(req.Sub)
-	erased, err := kept.Erase(in.machine, b, &cur, req)
+	erased, err := droplog.Erase(in.machine, b, &cur, req)
 	if err != nil {
 		reply(nil, &rpc.UnavailableError{Text: err.Error()})
 		return

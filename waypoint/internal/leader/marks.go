@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// markKeeper commits what a new leader has to know about the deliveries of this one (G4).
+// markWriter commits what a new leader has to know about the deliveries of this one (G4).
 //
 // A cursor's high-water mark is committed before any message up to it is sent, so a new leader knows which messages may
 // have been seen. It is reserved ahead, so that it rarely needs a command of its own. The reserve is bounded because after
@@ -24,7 +24,7 @@ import (
 // interruption is not a failure and does not count toward max-deliveries.
 //
 // A leader change alone interrupts nothing: a router that survives reports the deliveries that it holds.
-type markKeeper struct {
+type markWriter struct {
 	*env
 	wake func(*cursor)
 
@@ -35,11 +35,11 @@ type markKeeper struct {
 	proposedFences []*cursor
 }
 
-// cursorMark is a cursor's state in the markKeeper.
+// cursorMark is a cursor's state in the markWriter.
 type cursorMark struct {
 	wanted  uint64 // the high-water mark to propose; 0 if none
 	reserve uint64 // how far ahead the next one is set
-	queued  bool   // in markKeeper.wanted
+	queued  bool   // in markWriter.wanted
 
 	byPriority       shard.PriorityMarks // a copy of the applied state
 	wantedByPriority shard.PriorityMarks // requested or proposed; nil if none is
@@ -73,16 +73,16 @@ const (
 )
 
 // initial returns the high-water mark for a new link. It covers all of a small backlog, or the start of a large one.
-func (k *markKeeper) initial(c *cursor) uint64 {
-	if backlog, ok := k.machine.Backlog(c.sub); ok && backlog.Messages <= minMarkReserve {
+func (w *markWriter) initial(c *cursor) uint64 {
+	if backlog, ok := w.machine.Backlog(c.sub); ok && backlog.Messages <= minMarkReserve {
 		return max(c.highWaterMark, c.topic.head+minMarkReserve)
 	}
-	cur, _ := k.machine.Cursor(c.sub)
+	cur, _ := w.machine.Cursor(c.sub)
 	return max(c.highWaterMark, cur.Floor.Seq+2*minMarkReserve)
 }
 
 // request asks the next batch for a high-water mark of at least seq for messages of a priority.
-func (k *markKeeper) request(c *cursor, p shard.Priority, seq uint64) {
+func (w *markWriter) request(c *cursor, p shard.Priority, seq uint64) {
 	m := &c.mark
 	if m.wantedFor(p) >= seq {
 		return
@@ -95,40 +95,40 @@ func (k *markKeeper) request(c *cursor, p shard.Priority, seq uint64) {
 	m.reserve = min(2*m.reserve, maxMarkReserve) // a replay needs ever fewer commands
 	if !m.queued {
 		m.queued = true
-		k.wanted = append(k.wanted, c)
+		w.wanted = append(w.wanted, c)
 	}
 }
 
 // sent requests the next mark early, so that dispatch does not have to stop for it.
-func (k *markKeeper) sent(c *cursor, e *dispatch.Entry) {
+func (w *markWriter) sent(c *cursor, e *dispatch.Entry) {
 	mark := c.markOf(e.Priority)
 	soon := e.Seq + c.mark.reserve/2
 	isRequested := c.mark.wantedFor(e.Priority) > mark
 	// If no stored message lies above the mark, collectAtHead raises it together with the next publish.
 	if soon > mark && c.topic.head > mark && !isRequested {
-		k.request(c, e.Priority, soon)
+		w.request(c, e.Priority, soon)
 	}
 }
 
 // collect adds the requested high-water marks to the batch.
-func (k *markKeeper) collect(b *batch.Batch) {
-	for _, c := range k.wanted {
+func (w *markWriter) collect(b *batch.Batch) {
+	for _, c := range w.wanted {
 		c.mark.queued = false
 		isWanted := c.mark.wanted > c.highWaterMark || c.mark.wantedByPriority != nil
 		if c.links > 0 && isWanted {
-			k.add(b, c)
+			w.add(b, c)
 		} else {
 			// The mark is high enough, or no link needs it. Raising it would only flag more redeliveries.
 			c.mark.wanted = 0
 			c.mark.wantedByPriority = nil
 		}
 	}
-	k.wanted = queue.Emptied(k.wanted)
+	w.wanted = queue.Emptied(w.wanted)
 }
 
 // collectAtHead raises the high-water marks of the cursors that wait at the head of t, to which the batch appends
 // messages up to last. Those messages can then be dispatched as soon as they are stored.
-func (k *markKeeper) collectAtHead(b *batch.Batch, t *topic, last uint64) {
+func (w *markWriter) collectAtHead(b *batch.Batch, t *topic, last uint64) {
 	td := &t.dispatch
 	// minMark spares most publishes a visit to each waiter.
 	if len(td.waiters) == 0 || last <= td.minMark {
@@ -138,45 +138,45 @@ func (k *markKeeper) collectAtHead(b *batch.Batch, t *topic, last uint64) {
 	for _, c := range td.waiters {
 		if c.highWaterMark < last && c.links > 0 {
 			c.mark.wanted = max(c.mark.wanted, last+headMarkReserve)
-			k.add(b, c)
+			w.add(b, c)
 		}
 		td.minMark = min(td.minMark, max(c.highWaterMark, c.mark.wanted))
 	}
 }
 
-func (k *markKeeper) add(b *batch.Batch, c *cursor) {
+func (w *markWriter) add(b *batch.Batch, c *cursor) {
 	b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{
 		Sub: c.sub, HighWaterMark: c.mark.wanted, PriorityMarks: slices.Clone(c.mark.wantedByPriority),
 	})
-	k.proposedMarks = append(k.proposedMarks, c)
+	w.proposedMarks = append(w.proposedMarks, c)
 }
 
 // interrupt schedules the interruption of the deliveries of a shared cursor's dead router.
-func (k *markKeeper) interrupt(c *cursor, h *holder) {
+func (w *markWriter) interrupt(c *cursor, h *holder) {
 	through := c.maybeHeld(h)
 	// A cursor is in the list while its interruptThrough is set. Several dead routers share one interruption.
 	if c.interruptThrough == 0 && through > 0 {
-		k.interrupted = append(k.interrupted, c)
+		w.interrupted = append(w.interrupted, c)
 	}
 	c.interruptThrough = max(c.interruptThrough, through)
 }
 
 // interruptAll adds the interruption of all of a cursor's deliveries to the batch. There are no more until that is applied.
-func (k *markKeeper) interruptAll(b *batch.Batch, c *cursor) {
+func (w *markWriter) interruptAll(b *batch.Batch, c *cursor) {
 	through := c.maybeHeld(nil)
 	for _, h := range c.holders {
 		through = max(through, c.maybeHeld(h))
 	}
-	k.fence(b, c, through)
+	w.fence(b, c, through)
 }
 
 // collectInterrupts adds the scheduled interruptions to the batch.
-func (k *markKeeper) collectInterrupts(b *batch.Batch) {
-	for _, c := range k.interrupted {
-		k.fence(b, c, c.interruptThrough)
+func (w *markWriter) collectInterrupts(b *batch.Batch) {
+	for _, c := range w.interrupted {
+		w.fence(b, c, c.interruptThrough)
 		c.interruptThrough = 0
 	}
-	k.interrupted = queue.Emptied(k.interrupted)
+	w.interrupted = queue.Emptied(w.interrupted)
 }
 
 // maybeHeld returns the highest seq that a lost router may have held, or 0. h is nil for an exclusive cursor.
@@ -198,35 +198,35 @@ func (c *cursor) maybeHeld(h *holder) (through uint64) {
 }
 
 // fence stops dispatch from c until the batch is applied, and adds an interruption unless through is 0.
-func (k *markKeeper) fence(b *batch.Batch, c *cursor, through uint64) {
+func (w *markWriter) fence(b *batch.Batch, c *cursor, through uint64) {
 	c.fenced = true
-	k.proposedFences = append(k.proposedFences, c)
+	w.proposedFences = append(w.proposedFences, c)
 	if through > 0 {
 		b.Cmd.Interrupt = append(b.Cmd.Interrupt, &shard.Interrupt{Sub: c.sub, Through: through})
 	}
 }
 
 // applied wakes the cursors that waited for the batch's high-water marks and interruptions.
-func (k *markKeeper) applied(b *batch.Batch) {
-	for i, c := range k.proposedMarks {
+func (w *markWriter) applied(b *batch.Batch) {
+	for i, c := range w.proposedMarks {
 		c.highWaterMark = max(c.highWaterMark, b.Cmd.RaiseHighWaterMark[i].HighWaterMark)
 		// A higher mark may have been requested while the command was in flight. That request stays.
 		if c.mark.wanted <= c.highWaterMark {
 			c.mark.wanted = 0
 		}
 		if len(b.Cmd.RaiseHighWaterMark[i].PriorityMarks) > 0 {
-			cur, _ := k.machine.Cursor(c.sub)
+			cur, _ := w.machine.Cursor(c.sub)
 			c.mark.byPriority = cur.PriorityMarks
 		}
 		if !c.mark.queued {
 			c.mark.wantedByPriority = nil
 		}
-		k.wake(c)
+		w.wake(c)
 	}
-	for _, c := range k.proposedFences {
+	for _, c := range w.proposedFences {
 		c.fenced = false
-		k.wake(c)
+		w.wake(c)
 	}
-	k.proposedMarks = queue.Emptied(k.proposedMarks)
-	k.proposedFences = queue.Emptied(k.proposedFences)
+	w.proposedMarks = queue.Emptied(w.proposedMarks)
+	w.proposedFences = queue.Emptied(w.proposedFences)
 }

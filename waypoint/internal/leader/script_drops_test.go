@@ -20,7 +20,7 @@ import (
 //	retain [LIMIT=VALUE...] | seek [sub=NAME] to=POSITION | resume [sub=NAME]
 var dropCommands = map[string]func(*script, *command){
 	"drops":     (*script).listDrops,
-	"kept":      (*script).listKept,
+	"kept":      (*script).listRecoverable,
 	"on-disk":   (*script).listOnDisk,
 	"redeliver": (*script).redeliver,
 	"discard": func(s *script, c *command) {
@@ -31,7 +31,7 @@ var dropCommands = map[string]func(*script, *command){
 	},
 	"allow": func(s *script, c *command) {
 		s.allowance.Store(&DropAllowance{
-			Bytes: c.number("bytes", math.MaxUint64), KeptRuns: c.number("runs", math.MaxUint64),
+			Bytes: c.number("bytes", math.MaxUint64), RecoverableRuns: c.number("runs", math.MaxUint64),
 			ClosedRuns: c.number("closed", math.MaxUint64), SpareRuns: c.number("spare", math.MaxUint64), DiskIsTight: c.flag("tight"),
 		})
 		s.quota.Store(c.number("quota", 0))
@@ -63,7 +63,7 @@ func (s *script) listDrops(c *command) {
 	s.ts.request(&pb.ListDropsRequest{Sub: s.sub(c), Filter: s.dropFilter(c)}, response)
 	for _, g := range response.Groups {
 		s.printf("%s: %d within %d-%d%s%s%s%s", g.Cause, g.Messages, g.From, g.Through,
-			remark("kept", g.Kept), remark("redelivered", g.Redelivered), remark("moved", g.Moved), remark("folded", g.Folded))
+			remark("kept", g.Recoverable), remark("redelivered", g.Redelivered), remark("moved", g.Moved), remark("folded", g.Folded))
 	}
 	s.printf("%d drops%s", response.Total.Messages, remark("short of", response.Shortage))
 }
@@ -77,7 +77,7 @@ func remark[T comparable](name string, value T) string {
 	return fmt.Sprintf(", %s %v", name, value)
 }
 
-func (s *script) listKept(c *command) {
+func (s *script) listRecoverable(c *command) {
 	response := new(pb.PeekResponse)
 	s.ts.request(&pb.PeekRequest{Sub: s.sub(c), Count: 100, Dropped: s.dropFilter(c)}, response)
 	var list []uint64

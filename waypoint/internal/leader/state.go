@@ -8,9 +8,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/droplog"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/kept"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
@@ -50,8 +50,8 @@ type leaderState struct {
 	idleQueues   *idleQueues
 	seeker       *seeker
 	rebinder     *rebinder
-	keeper       *kept.Keeper
-	redeliverer  *kept.Redeliverer
+	pruner       *droplog.Pruner
+	redeliverer  *droplog.Redeliverer
 	inspector    *inspector
 
 	batch       batch.Batch           // being built or in flight; reused
@@ -151,13 +151,13 @@ func (s *leaderState) wireIngest(cursors *cursorPort) {
 // wireDrops creates the components for dropped messages.
 func (s *leaderState) wireDrops(cursors *cursorPort) {
 	cfg := s.cfg
-	drops := &kept.Config{
+	drops := &droplog.Config{
 		Machine: s.machine, Raft: cfg.Raft, Epoch: s.epoch, Clock: cfg.Clock, CommandBytes: cfg.CommandBytes, Log: s.log,
 		Allowance: cfg.DropAllowance, Quota: cfg.DropQuota, Trimmer: s.trimmer, Limiter: s.limiter, Dispatch: cursors,
 		Reserved: s.transactions.Reserved, ReadVerified: s.readVerified,
 	}
-	s.keeper = kept.NewKeeper(drops)
-	s.redeliverer = kept.NewRedeliverer(drops)
+	s.pruner = droplog.NewPruner(drops)
+	s.redeliverer = droplog.NewRedeliverer(drops)
 }
 
 // wireRequests creates the components that serve meta and the operators.
@@ -175,7 +175,7 @@ func (s *leaderState) wireRequests() {
 	s.rebinder = &rebinder{env: e, onRebound: s.cursorRebound}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
-		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest, keeper: s.keeper,
+		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest, pruner: s.pruner,
 		stored: inspect.NewReader(e.machine, e.cfg.Raft, e.rates),
 	}
 }
@@ -276,7 +276,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	}
 	s.seeker.collect(b, s.ingest.HasPublishes())
 	s.diskLimits.Collect(b)
-	s.keeper.Collect(b)
+	s.pruner.Collect(b)
 	s.trimmer.Collect(b)
 
 	// Publishes must see which uploads and deduplication pages the command deletes. They stay out of a command that
@@ -310,7 +310,7 @@ func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.dispatcher.gapsGrew(res.UpstreamGaps)
 	s.ingest.Applied(b, res)
 	s.redeliverer.Applied(res)
-	s.keeper.Applied(b)
+	s.pruner.Applied(b)
 	s.transactions.Applied()
 	s.links.applied(b, res)
 	s.deadLetters.applied()
@@ -392,7 +392,7 @@ func (s *leaderState) tick() {
 	s.holders.tick()
 	s.limiter.Tick()
 	s.lastValues.Tick()
-	s.keeper.Tick()
+	s.pruner.Tick()
 	s.trimmer.Tick()
 	s.transactions.Tick()
 	s.ingest.Tick()

@@ -43,7 +43,7 @@ func (a *Admin) Drops(ctx context.Context, caller *auth.Permissions, req admin.D
 func dropGroupView(g *pb.DropGroup) admin.DropGroup {
 	return admin.DropGroup{
 		Cause: g.Cause, First: optionalTime(g.First), Last: optionalTime(g.Last), From: g.From, Through: g.Through,
-		Amount: admin.Amount{Messages: g.Messages, Bytes: g.Bytes}, Kept: admin.Amount{Messages: g.Kept, Bytes: g.KeptBytes},
+		Amount: admin.Amount{Messages: g.Messages, Bytes: g.Bytes}, Kept: admin.Amount{Messages: g.Recoverable, Bytes: g.RecoverableBytes},
 		Redelivered: g.Redelivered, Moved: g.Moved, Folded: g.Folded,
 	}
 }

@@ -198,7 +198,7 @@ func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(us
 		if err := caller.Check(auth.Receive, removed); err != nil {
 			return admin.Errorf(admin.ErrForbidden, "address: removing one requires the permission to read its backlog: %v", err)
 		}
-		hasMessages := e.from.Stats.GetMessages() > 0 || e.from.Stats.GetKept().GetMessages() > 0
+		hasMessages := e.from.Stats.GetMessages() > 0 || e.from.Stats.GetRecoverable().GetMessages() > 0
 		if err := mayReceive(e.from.Owner, removed); err != nil && hasMessages {
 			return admin.Errorf(admin.ErrConflict, "address: the owner of %q could not attach while it has stored messages: %v; "+
 				"grant the permission until they are consumed, or replace the subscription", e.from.Name, err)

@@ -55,7 +55,7 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 	for _, f := range resp.Findings {
 		page.Findings = append(page.Findings, admin.Finding{
 			Seq: f.Message.Seq, ID: f.Sub, Name: f.Name, Owner: f.Owner,
-			State: f.Message.State, Conditional: f.Conditional, Fate: f.Fate, DropInfo: dropInfo(f.Message),
+			State: f.Message.State, Conditional: f.Conditional, DropState: f.DropState, DropInfo: dropInfo(f.Message),
 		})
 	}
 	return page, nil

@@ -368,7 +368,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Dropped = x.Dropped
 	s.Superseded = x.Superseded
 	s.Causes = x.Causes
-	s.Kept = admin.Amount{Messages: x.Kept.GetMessages(), Bytes: x.Kept.GetBytes()}
+	s.Kept = admin.Amount{Messages: x.Recoverable.GetMessages(), Bytes: x.Recoverable.GetBytes()}
 	s.Redelivered = x.Redelivered
 	s.DroppedFrom = x.DroppedFrom
 	s.DroppedThrough = x.DroppedThrough

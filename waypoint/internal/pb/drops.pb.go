@@ -225,11 +225,11 @@ type DropGroup struct {
 	Through  uint64 `protobuf:"varint,5,opt,name=through,proto3" json:"through,omitempty"`
 	Messages uint64 `protobuf:"varint,6,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// These are disjoint parts of messages. kept can be recovered, and moved went to or from a dead-letter queue.
-	Kept        uint64 `protobuf:"varint,8,opt,name=kept,proto3" json:"kept,omitempty"`
-	Redelivered uint64 `protobuf:"varint,9,opt,name=redelivered,proto3" json:"redelivered,omitempty"`
-	Moved       uint64 `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
-	KeptBytes   uint64 `protobuf:"varint,11,opt,name=kept_bytes,json=keptBytes,proto3" json:"kept_bytes,omitempty"`
+	// These are disjoint parts of messages. recoverable can be redelivered, and moved went to or from a dead-letter queue.
+	Recoverable      uint64 `protobuf:"varint,8,opt,name=recoverable,proto3" json:"recoverable,omitempty"`
+	Redelivered      uint64 `protobuf:"varint,9,opt,name=redelivered,proto3" json:"redelivered,omitempty"`
+	Moved            uint64 `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
+	RecoverableBytes uint64 `protobuf:"varint,11,opt,name=recoverable_bytes,json=recoverableBytes,proto3" json:"recoverable_bytes,omitempty"`
 	// folded means that the log has only these sums left, and no longer knows the single messages.
 	Folded        bool `protobuf:"varint,12,opt,name=folded,proto3" json:"folded,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -315,9 +315,9 @@ func (x *DropGroup) GetBytes() uint64 {
 	return 0
 }
 
-func (x *DropGroup) GetKept() uint64 {
+func (x *DropGroup) GetRecoverable() uint64 {
 	if x != nil {
-		return x.Kept
+		return x.Recoverable
 	}
 	return 0
 }
@@ -336,9 +336,9 @@ func (x *DropGroup) GetMoved() uint64 {
 	return 0
 }
 
-func (x *DropGroup) GetKeptBytes() uint64 {
+func (x *DropGroup) GetRecoverableBytes() uint64 {
 	if x != nil {
-		return x.KeptBytes
+		return x.RecoverableBytes
 	}
 	return 0
 }
@@ -581,7 +581,7 @@ const file_drops_proto_rawDesc = "" +
 	"\x06groups\x18\x01 \x03(\v2\x14.posthouse.DropGroupR\x06groups\x12\x18\n" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\x12*\n" +
 	"\x05total\x18\x03 \x01(\v2\x14.posthouse.DropGroupR\x05total\x12\x1a\n" +
-	"\bshortage\x18\x04 \x01(\tR\bshortage\"\xae\x02\n" +
+	"\bshortage\x18\x04 \x01(\tR\bshortage\"\xca\x02\n" +
 	"\tDropGroup\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x03R\x05first\x12\x12\n" +
@@ -589,13 +589,12 @@ const file_drops_proto_rawDesc = "" +
 	"\x04from\x18\x04 \x01(\x04R\x04from\x12\x18\n" +
 	"\athrough\x18\x05 \x01(\x04R\athrough\x12\x1a\n" +
 	"\bmessages\x18\x06 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04kept\x18\b \x01(\x04R\x04kept\x12 \n" +
+	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12 \n" +
+	"\vrecoverable\x18\b \x01(\x04R\vrecoverable\x12 \n" +
 	"\vredelivered\x18\t \x01(\x04R\vredelivered\x12\x14\n" +
 	"\x05moved\x18\n" +
-	" \x01(\x04R\x05moved\x12\x1d\n" +
-	"\n" +
-	"kept_bytes\x18\v \x01(\x04R\tkeptBytes\x12\x16\n" +
+	" \x01(\x04R\x05moved\x12+\n" +
+	"\x11recoverable_bytes\x18\v \x01(\x04R\x10recoverableBytes\x12\x16\n" +
 	"\x06folded\x18\f \x01(\bR\x06folded\"\xa5\x02\n" +
 	"\x10RedeliverRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +

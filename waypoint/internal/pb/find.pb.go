@@ -181,7 +181,7 @@ type Finding struct {
 	Owner string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
 	// message never has a payload.
 	Message       *PeekedMessage `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	Fate          string         `protobuf:"bytes,5,opt,name=fate,proto3" json:"fate,omitempty"`
+	DropState     string         `protobuf:"bytes,5,opt,name=drop_state,json=dropState,proto3" json:"drop_state,omitempty"`
 	Conditional   bool           `protobuf:"varint,6,opt,name=conditional,proto3" json:"conditional,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -245,9 +245,9 @@ func (x *Finding) GetMessage() *PeekedMessage {
 	return nil
 }
 
-func (x *Finding) GetFate() string {
+func (x *Finding) GetDropState() string {
 	if x != nil {
-		return x.Fate
+		return x.DropState
 	}
 	return ""
 }
@@ -276,13 +276,14 @@ const file_find_proto_rawDesc = "" +
 	"\bfindings\x18\x01 \x03(\v2\x12.posthouse.FindingR\bfindings\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\x12$\n" +
 	"\x0enext_after_sub\x18\x03 \x01(\x04R\fnextAfterSub\x12\x1a\n" +
-	"\bsearched\x18\x04 \x01(\x04R\bsearched\"\xaf\x01\n" +
+	"\bsearched\x18\x04 \x01(\x04R\bsearched\"\xba\x01\n" +
 	"\aFinding\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x122\n" +
-	"\amessage\x18\x04 \x01(\v2\x18.posthouse.PeekedMessageR\amessage\x12\x12\n" +
-	"\x04fate\x18\x05 \x01(\tR\x04fate\x12 \n" +
+	"\amessage\x18\x04 \x01(\v2\x18.posthouse.PeekedMessageR\amessage\x12\x1d\n" +
+	"\n" +
+	"drop_state\x18\x05 \x01(\tR\tdropState\x12 \n" +
 	"\vconditional\x18\x06 \x01(\bR\vconditionalB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 
 var (

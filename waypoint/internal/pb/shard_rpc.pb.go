@@ -883,8 +883,8 @@ type CursorStats struct {
 	Volume uint64 `protobuf:"varint,41,opt,name=volume,proto3" json:"volume,omitempty"`
 	// stored_addresses is set while messages from before an edit may be readable. It covers their addresses.
 	StoredAddresses string `protobuf:"bytes,52,opt,name=stored_addresses,json=storedAddresses,proto3" json:"stored_addresses,omitempty"`
-	// kept measures the dropped messages that can be recovered, and redelivered counts those that ever were.
-	Kept        *Amount `protobuf:"bytes,42,opt,name=kept,proto3" json:"kept,omitempty"`
+	// recoverable measures the dropped messages that can be redelivered, and redelivered counts those that ever were.
+	Recoverable *Amount `protobuf:"bytes,42,opt,name=recoverable,proto3" json:"recoverable,omitempty"`
 	Redelivered uint64  `protobuf:"varint,43,opt,name=redelivered,proto3" json:"redelivered,omitempty"`
 	// dropped_from and dropped_through bound the seqs in the drop log. They are 0 if it is empty.
 	DroppedFrom    uint64 `protobuf:"varint,44,opt,name=dropped_from,json=droppedFrom,proto3" json:"dropped_from,omitempty"`
@@ -1142,9 +1142,9 @@ func (x *CursorStats) GetStoredAddresses() string {
 	return ""
 }
 
-func (x *CursorStats) GetKept() *Amount {
+func (x *CursorStats) GetRecoverable() *Amount {
 	if x != nil {
-		return x.Kept
+		return x.Recoverable
 	}
 	return nil
 }
@@ -3177,7 +3177,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\rBacklogSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xa2\t\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xb0\t\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -3217,8 +3217,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\n" +
 	"disk_limit\x18( \x01(\x04R\tdiskLimit\x12\x16\n" +
 	"\x06volume\x18) \x01(\x04R\x06volume\x12)\n" +
-	"\x10stored_addresses\x184 \x01(\tR\x0fstoredAddresses\x12%\n" +
-	"\x04kept\x18* \x01(\v2\x11.posthouse.AmountR\x04kept\x12 \n" +
+	"\x10stored_addresses\x184 \x01(\tR\x0fstoredAddresses\x123\n" +
+	"\vrecoverable\x18* \x01(\v2\x11.posthouse.AmountR\vrecoverable\x12 \n" +
 	"\vredelivered\x18+ \x01(\x04R\vredelivered\x12!\n" +
 	"\fdropped_from\x18, \x01(\x04R\vdroppedFrom\x12'\n" +
 	"\x0fdropped_through\x18- \x01(\x04R\x0edroppedThrough\x12\x1c\n" +
@@ -3449,7 +3449,7 @@ var file_shard_rpc_proto_depIdxs = []int32{
 	15, // 9: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
 	14, // 10: posthouse.CursorStats.lost:type_name -> posthouse.Amount
 	16, // 11: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
-	14, // 12: posthouse.CursorStats.kept:type_name -> posthouse.Amount
+	14, // 12: posthouse.CursorStats.recoverable:type_name -> posthouse.Amount
 	17, // 13: posthouse.Forecast.in:type_name -> posthouse.Rate
 	17, // 14: posthouse.Forecast.out:type_name -> posthouse.Rate
 	2,  // 15: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits

@@ -122,18 +122,18 @@ func (w dropWriter) add(run DropRun) {
 	// Every full subscription extends a run with every batch of publishes, so this overwrites it without a deletion.
 	merged := mergeRuns(previous, run)
 	tier.set(merged.From, merged)
-	if run.Fate == FateKept {
-		w.Kept = w.Kept.Add(run.Totals())
+	if run.State == DropRecoverable {
+		w.Recoverable = w.Recoverable.Add(run.Totals())
 	}
 	w.write(merged)
 }
 
 // canMerge reports whether b continues a, and their drops lie within a period.
 func (w dropWriter) canMerge(a, b DropRun, period time.Duration) bool {
-	if a.After != b.Before || a.Cause != b.Cause || a.Fate != b.Fate {
+	if a.After != b.Before || a.Cause != b.Cause || a.State != b.State {
 		return false
 	}
-	if a.Fate == FateKept {
+	if a.State == DropRecoverable {
 		// keep-dropped counts from the last drop of a run, so merging keeps the earlier ones for longer.
 		period = min(period, w.c.limits.KeepDropped()/10)
 	}
@@ -165,10 +165,10 @@ func (w dropWriter) cut(run DropRun, r Range) (DropRun, bool) {
 	return inside, true
 }
 
-// setFate changes the fate of the kept messages in r. It returns false if r's totals are inconsistent with the log.
-func (w dropWriter) setFate(r Range, fate Fate) bool {
-	next := w.NextKept
-	if fate == FateMoved {
+// setState changes the state of the kept messages in r. It returns false if r's totals are inconsistent with the log.
+func (w dropWriter) setState(r Range, state DropState) bool {
+	next := w.NextRecoverable
+	if state == DropMoved {
 		// An expired message can be a dead letter, although it is never kept.
 		next = w.Next
 	}
@@ -178,7 +178,7 @@ func (w dropWriter) setFate(r Range, fate Fate) bool {
 			return false
 		}
 		if part.After != part.Before {
-			part.Fate = fate
+			part.State = state
 			w.add(part)
 		}
 		if run.Through >= r.Through {
@@ -252,10 +252,10 @@ func (w dropWriter) fold(run DropRun) {
 	f.First = min(f.First, run.First)
 	f.Last = max(f.Last, run.Last)
 	f.Totals = f.Totals.Add(run.Totals())
-	switch run.Fate {
-	case FateRedelivered:
+	switch run.State {
+	case DropRedelivered:
 		f.Redelivered += run.Totals().Messages
-	case FateMoved:
+	case DropMoved:
 		f.Moved += run.Totals().Messages
 	}
 }
@@ -266,12 +266,12 @@ func (ac *applyContext) editDrops(item int, x *EditDrops) {
 		return
 	}
 	ac.logMissed(c, c.topic.head)
-	fate := FateErased
+	state := DropErased
 	if x.Moved {
-		fate = FateMoved
+		state = DropMoved
 	}
 	for _, r := range x.Ranges {
-		if !ac.dropsOf(c).setFate(r, fate) {
+		if !ac.dropsOf(c).setState(r, state) {
 			ac.fault("EditDrops", item, x.Sub, "range totals are inconsistent with the drop log")
 		}
 	}
@@ -288,8 +288,8 @@ func (ac *applyContext) redeliver(item int, x *Redeliver) {
 		return
 	}
 	isOneMessage := x.Original.From == x.Original.Through && x.Original.Totals().Messages == 1
-	isKept := isOneMessage && c.drops != nil && c.drops.IsKept(x.Original.From)
-	if !isKept || !ac.dropsOf(c).setFate(x.Original, FateRedelivered) {
+	isRecoverable := isOneMessage && c.drops != nil && c.drops.IsRecoverable(x.Original.From)
+	if !isRecoverable || !ac.dropsOf(c).setState(x.Original, DropRedelivered) {
 		ac.fault("Redeliver", item, c.sub, "the original is not a kept message")
 		return
 	}

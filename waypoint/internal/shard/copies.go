@@ -61,16 +61,16 @@ func (c *cursor) settledCopies(after Position) (list []Range, ok bool) {
 // appendUnkept appends the parts of r that are in none of c's kept runs to buf, in order.
 func (c *cursor) appendUnkept(r Range, buf []Range) []Range {
 	for c.drops != nil {
-		run, ok := c.nextKept(r.From)
+		run, ok := c.nextRecoverable(r.From)
 		if !ok || run.From > r.Through {
 			break
 		}
-		kept := run.intersect(r)
-		buf = appendPiece(buf, between(r.begin(), kept.begin()))
-		if kept.Through == r.Through {
+		recoverable := run.intersect(r)
+		buf = appendPiece(buf, between(r.begin(), recoverable.begin()))
+		if recoverable.Through == r.Through {
 			return buf
 		}
-		r = between(kept.end(), r.end())
+		r = between(recoverable.end(), r.end())
 	}
 	return appendPiece(buf, r)
 }

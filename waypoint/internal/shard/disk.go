@@ -86,8 +86,8 @@ func (t *topic) size() (s TopicSize) {
 	// Backlogs overlap, so their sum may be many times what is stored.
 	stored := t.stored().Bytes
 	s.Needed = min(s.Needed, stored)
-	_, kept := t.keptBytes()
-	s.Removed = min(s.Removed+kept, stored-s.Needed)
+	_, recoverable := t.recoverableBytes()
+	s.Removed = min(s.Removed+recoverable, stored-s.Needed)
 	// Each subscription has its own annotations.
 	s.Needed += annotations.Needed
 	s.Removed += annotations.Removed

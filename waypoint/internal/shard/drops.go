@@ -9,13 +9,13 @@ import (
 )
 
 // A cursor's drop log records which messages it has dropped, when and why (G17). It is a set of disjoint runs. Apply adds
-// a run with each drop, and the leader changes its fate:
+// a run with each drop, and the leader changes its state:
 //
-//	drop ──> kept ──┬── Redeliver ──> redelivered
-//	  │             └── EditDrops ──> erased or moved
+//	drop ──> recoverable ──┬── Redeliver ──> redelivered
+//	  │                    └── EditDrops ──> erased or moved
 //	  └────> erased
 //
-// A sweep passes over kept runs, so their messages stay on disk without being copied. Nothing else treats them as
+// A sweep passes over recoverable runs, so their messages stay on disk without being copied. Nothing else treats them as
 // needed: floors, limits and dispatch know only that they are settled.
 //
 // The log is bounded by folding runs into one sum for each cause. The leader decides when, because the bound is the
@@ -25,25 +25,25 @@ import (
 // A publish does not visit suspended cursors. What such a cursor has missed since its log last changed is therefore an
 // implied run, which ends at the head of the topic.
 
-// Fate is what has become of a dropped message.
-type Fate uint8
+// DropState says whether a dropped message can still be redelivered, and if not, why.
+type DropState uint8
 
 // The values are part of the storage format.
 const (
-	FateErased      Fate = iota // it cannot be recovered
-	FateKept                    // it can be read and redelivered
-	FateRedelivered             // a copy has joined the backlog
-	FateMoved                   // it went to a dead-letter queue, or back from one
+	DropErased      DropState = iota // it cannot be recovered
+	DropRecoverable                  // it can be read and redelivered
+	DropRedelivered                  // a copy has joined the backlog
+	DropMoved                        // it went to a dead-letter queue, or back from one
 
-	numFates
+	numDropStates
 )
 
-// DropRun is consecutive messages of a topic that a cursor has dropped for one cause, and that share a fate.
+// DropRun is consecutive messages of a topic that a cursor has dropped for one cause, and that share a state.
 type DropRun struct {
 	Range
 	First, Last int64 // the times of the drops, in elapsed milliseconds
 	Cause       model.Cause
-	Fate        Fate
+	State       DropState
 }
 
 // FoldedDrops is the sum of the runs of one cause that have left a drop log. None of their messages is kept.
@@ -52,20 +52,20 @@ type FoldedDrops struct {
 	First, Last        int64  // as in DropRun
 	Cause              model.Cause
 	Totals             Totals
-	Redelivered, Moved uint64 // the messages that had these fates
+	Redelivered, Moved uint64 // the messages that had these states
 }
 
 // A drop log sorts its runs into tiers. When it must give some up, it starts with the lowest tier.
 const (
-	tierClosed   = iota // not kept
-	tierOverflow        // kept
-	tierFailed          // kept, and its consumer has failed at it
+	tierClosed   = iota // not recoverable
+	tierOverflow        // recoverable
+	tierFailed          // recoverable, and its consumer has failed at it
 	numTiers
 )
 
 func (r *DropRun) tier() int {
 	switch {
-	case r.Fate != FateKept:
+	case r.State != DropRecoverable:
 		return tierClosed
 	case r.Cause == model.CauseRejected, r.Cause == model.CauseMaxDeliveries:
 		return tierFailed
@@ -76,7 +76,7 @@ func (r *DropRun) tier() int {
 // DropLog is the drop log of one cursor.
 type DropLog struct {
 	Folded      []FoldedDrops
-	Kept        Totals // the sum over the kept runs
+	Recoverable Totals // the sum over the recoverable runs
 	Redelivered uint64 // all messages that were ever redelivered
 
 	tiers [numTiers]seqMap[DropRun] // by From
@@ -90,7 +90,7 @@ func (m *Machine) DropLog(sub uint64) *DropLog {
 	if c == nil || c.drops == nil {
 		return new(DropLog)
 	}
-	l := &DropLog{Folded: slices.Clone(c.drops.Folded), Kept: c.drops.Kept, Redelivered: c.drops.Redelivered}
+	l := &DropLog{Folded: slices.Clone(c.drops.Folded), Recoverable: c.drops.Recoverable, Redelivered: c.drops.Redelivered}
 	for i := range l.tiers {
 		l.tiers[i] = c.drops.tiers[i].snapshot()
 	}
@@ -102,15 +102,15 @@ func (m *Machine) DropLog(sub uint64) *DropLog {
 
 func (l *DropLog) insert(run DropRun) {
 	l.tiers[run.tier()].set(run.From, run)
-	if run.Fate == FateKept {
-		l.Kept = l.Kept.Add(run.Totals())
+	if run.State == DropRecoverable {
+		l.Recoverable = l.Recoverable.Add(run.Totals())
 	}
 }
 
 func (l *DropLog) remove(run DropRun) {
 	l.tiers[run.tier()].delete(run.From)
-	if run.Fate == FateKept {
-		l.Kept = l.Kept.Sub(run.Totals())
+	if run.State == DropRecoverable {
+		l.Recoverable = l.Recoverable.Sub(run.Totals())
 	}
 }
 
@@ -128,12 +128,12 @@ func (l *DropLog) len() (n int) {
 // Next returns the first run that ends at or after seq.
 func (l *DropLog) Next(seq uint64) (DropRun, bool) { return l.next(tierClosed, seq) }
 
-// NextKept is like Next for the kept runs.
-func (l *DropLog) NextKept(seq uint64) (DropRun, bool) { return l.next(tierOverflow, seq) }
+// NextRecoverable is like Next for the recoverable runs.
+func (l *DropLog) NextRecoverable(seq uint64) (DropRun, bool) { return l.next(tierOverflow, seq) }
 
-// IsKept reports whether the message at seq, which must be one of the cursor's topic, is in a kept run.
-func (l *DropLog) IsKept(seq uint64) bool {
-	run, ok := l.NextKept(seq)
+// IsRecoverable reports whether the message at seq, which must be one of the cursor's topic, is in a recoverable run.
+func (l *DropLog) IsRecoverable(seq uint64) bool {
+	run, ok := l.NextRecoverable(seq)
 	return ok && run.From <= seq
 }
 
@@ -160,8 +160,8 @@ func (l *DropLog) Runs(yield func(DropRun) bool) {
 	}
 }
 
-// KeptTiers returns the kept runs in two sequences that are ordered by seq: first overflow, and then failed messages.
-func (l *DropLog) KeptTiers() []iter.Seq[DropRun] {
+// RecoverableTiers returns the recoverable runs in two sequences that are ordered by seq: first overflow, and then failed messages.
+func (l *DropLog) RecoverableTiers() []iter.Seq[DropRun] {
 	return []iter.Seq[DropRun]{l.tiers[tierOverflow].from(0), l.tiers[tierFailed].from(0)}
 }
 
@@ -188,7 +188,7 @@ func (l *DropLog) extent(lowestTier int) (all Range) {
 func (c *cursor) newRun(r Range, cause model.Cause, time int64) DropRun {
 	run := DropRun{Range: r, First: time, Last: time, Cause: cause}
 	if cause.IsRecoverable() && c.limits.KeepsDropped() {
-		run.Fate = FateKept
+		run.State = DropRecoverable
 	}
 	return run
 }
@@ -202,52 +202,52 @@ func (c *cursor) impliedRun(time int64) (DropRun, bool) {
 	return c.newRun(between(s.logged, c.topic.head), s.cause, time), true
 }
 
-// impliedKept returns the range of the implied run if that is kept, and otherwise the zero Range.
-func (c *cursor) impliedKept() Range {
-	if run, _ := c.impliedRun(0); run.Fate == FateKept {
+// impliedRecoverable returns the range of the implied run if that is recoverable, and otherwise the zero Range.
+func (c *cursor) impliedRecoverable() Range {
+	if run, _ := c.impliedRun(0); run.State == DropRecoverable {
 		return run.Range
 	}
 	return Range{}
 }
 
-// kept returns the totals of the dropped messages that c keeps.
-func (c *cursor) kept() Totals {
+// recoverable returns the totals of the dropped messages that c keeps.
+func (c *cursor) recoverable() Totals {
 	if c.drops == nil {
 		return Totals{}
 	}
-	return c.drops.Kept.Add(c.impliedKept().Totals())
+	return c.drops.Recoverable.Add(c.impliedRecoverable().Totals())
 }
 
-// nextKept returns the first kept range that ends at or after seq. c must have a drop log.
-func (c *cursor) nextKept(seq uint64) (Range, bool) {
-	if run, ok := c.drops.NextKept(seq); ok {
+// nextRecoverable returns the first recoverable range that ends at or after seq. c must have a drop log.
+func (c *cursor) nextRecoverable(seq uint64) (Range, bool) {
+	if run, ok := c.drops.NextRecoverable(seq); ok {
 		return run.Range, true
 	}
-	implied := c.impliedKept()
+	implied := c.impliedRecoverable()
 	return implied, implied.Through >= seq
 }
 
-// keptBytes returns the sum of what the topic's cursors keep, and an upper bound on what that takes on disk. The two
+// recoverableBytes returns the sum of what the topic's cursors keep, and an upper bound on what that takes on disk. The two
 // differ by far if many cursors have dropped the same messages.
-func (t *topic) keptBytes() (sum, onDisk uint64) {
+func (t *topic) recoverableBytes() (sum, onDisk uint64) {
 	var all Range
 	for _, c := range t.dropping {
-		sum += c.kept().Bytes
-		all = all.cover(c.drops.extent(tierOverflow)).cover(c.impliedKept())
+		sum += c.recoverable().Bytes
+		all = all.cover(c.drops.extent(tierOverflow)).cover(c.impliedRecoverable())
 	}
 	return sum, min(sum, all.Totals().Bytes, t.stored().Bytes)
 }
 
 // DropUsage is what one drop log takes.
 type DropUsage struct {
-	Sub        uint64
-	Payer      string
-	KeptRuns   uint64
-	ClosedRuns uint64 // those that are not kept
-	KeptBytes  uint64
-	DiskBytes  uint64 // KeptBytes, with the messages that several cursors keep divided among them
-	LimitBytes uint64 // keep-dropped-bytes, or 0 if the subscription is to keep nothing
-	Unlogged   bool   // it has an implied run, which any EditDrops records
+	Sub              uint64
+	Payer            string
+	RecoverableRuns  uint64
+	ClosedRuns       uint64 // those that are not recoverable
+	RecoverableBytes uint64
+	DiskBytes        uint64 // RecoverableBytes, with the messages that several cursors keep divided among them
+	LimitBytes       uint64 // keep-dropped-bytes, or 0 if the subscription is to keep nothing
+	Unlogged         bool   // it has an implied run, which any EditDrops records
 }
 
 // DropUsages returns the usage of every drop log. Like Topics, it is not a consistent snapshot.
@@ -256,13 +256,13 @@ func (m *Machine) DropUsages() (list []DropUsage) {
 	topics := slices.Collect(m.droppingTopics.from(0))
 	m.mu.RUnlock()
 	inChunks(m, topics, func(t *topic) {
-		sum, onDisk := t.keptBytes()
+		sum, onDisk := t.recoverableBytes()
 		diskFraction := float64(onDisk) / float64(max(sum, 1))
 		for _, c := range t.dropping {
-			u := DropUsage{Sub: c.sub, Payer: c.payer, KeptBytes: c.kept().Bytes}
+			u := DropUsage{Sub: c.sub, Payer: c.payer, RecoverableBytes: c.recoverable().Bytes}
 			u.ClosedRuns = uint64(c.drops.tiers[tierClosed].len())
-			u.KeptRuns = uint64(c.drops.len()) - u.ClosedRuns
-			u.DiskBytes = uint64(math.Ceil(float64(u.KeptBytes) * diskFraction))
+			u.RecoverableRuns = uint64(c.drops.len()) - u.ClosedRuns
+			u.DiskBytes = uint64(math.Ceil(float64(u.RecoverableBytes) * diskFraction))
 			if c.limits.KeepsDropped() {
 				u.LimitBytes = c.limits.KeepDroppedBytes
 			}

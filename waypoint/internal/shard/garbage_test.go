@@ -47,17 +47,17 @@ func (r *replica) checkDropLogs() {
 	for c := range r.Cursors() {
 		log := r.DropLog(c.Sub)
 		runs := slices.SortedFunc(log.Runs, func(a, b DropRun) int { return cmp.Compare(a.From, b.From) })
-		var kept Totals
+		var recoverable Totals
 		for i, run := range runs {
 			if i > 0 && run.From <= runs[i-1].Through {
 				r.t.Fatalf("subscription %d: run %+v overlaps %+v", c.Sub, run, runs[i-1])
 			}
-			if run.Fate == FateKept {
-				kept = kept.Add(run.Totals())
+			if run.State == DropRecoverable {
+				recoverable = recoverable.Add(run.Totals())
 			}
 		}
-		if kept != c.Kept {
-			r.t.Fatalf("subscription %d keeps %v, but has the runs %+v", c.Sub, c.Kept, runs)
+		if recoverable != c.Recoverable {
+			r.t.Fatalf("subscription %d keeps %v, but has the runs %+v", c.Sub, c.Recoverable, runs)
 		}
 	}
 }
@@ -144,7 +144,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		},
 		func() {
 			x := Redeliver{Original: span(), Copy: Copy{Sub: max(sub(), 1)}, Payload: make([]byte, rng.IntN(10)/9)}
-			if run, ok := a.DropLog(x.Copy.Sub).NextKept(num()); ok {
+			if run, ok := a.DropLog(x.Copy.Sub).NextRecoverable(num()); ok {
 				seq := run.From + rng.Uint64N(3)
 				x.Original = Range{From: seq, Through: seq, Before: amount(seq - 1), After: amount(seq)}
 			}

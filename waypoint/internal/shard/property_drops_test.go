@@ -23,14 +23,14 @@ type loggedDrop struct {
 	size   Totals
 	time   int64
 	cause  model.Cause
-	fate   Fate
+	state  DropState
 	missed bool // during a suspension, so the log may have a later time
 }
 
 // worth orders the drops for folding, which takes the lowest first.
 func (d loggedDrop) worth() int {
 	switch {
-	case d.fate != FateKept:
+	case d.state != DropRecoverable:
 		return 0
 	case d.cause != model.CauseRejected && d.cause != model.CauseMaxDeliveries:
 		return 1
@@ -38,7 +38,7 @@ func (d loggedDrop) worth() int {
 	return 2
 }
 
-func (k *modelCursor) keeps(seq uint64) bool { return k.log.entries[seq].fate == FateKept }
+func (k *modelCursor) keeps(seq uint64) bool { return k.log.entries[seq].state == DropRecoverable }
 
 // logDrop records a settled or missed message, if it is a loss.
 func (m *reference) logDrop(k *modelCursor, x modelMessage, cause model.Cause) {
@@ -47,7 +47,7 @@ func (m *reference) logDrop(k *modelCursor, x modelMessage, cause model.Cause) {
 	}
 	drop := loggedDrop{seq: x.seq, size: Size(x.size), time: m.now, cause: cause, missed: k.misses(x.seq)}
 	if cause.IsRecoverable() && k.limits.KeepsDropped() {
-		drop.fate = FateKept
+		drop.state = DropRecoverable
 	}
 	k.log.entries[x.seq] = drop
 }
@@ -73,9 +73,9 @@ func (m *reference) editDrops(x EditDrops) {
 		named := slices.ContainsFunc(x.Ranges, func(r Range) bool { return r.From <= seq && seq <= r.Through })
 		switch {
 		case named && x.Moved:
-			drop.fate = FateMoved
-		case named && drop.fate == FateKept:
-			drop.fate = FateErased
+			drop.state = DropMoved
+		case named && drop.state == DropRecoverable:
+			drop.state = DropErased
 		}
 		k.log.entries[seq] = drop
 	}
@@ -84,7 +84,7 @@ func (m *reference) editDrops(x EditDrops) {
 func (m *reference) redeliver(x Redeliver) {
 	k := m.cursors[x.Copy.Sub]
 	drop := k.log.entries[x.Original.From]
-	drop.fate = FateRedelivered
+	drop.state = DropRedelivered
 	k.log.entries[drop.seq] = drop
 	k.log.redelivered++
 
@@ -172,26 +172,26 @@ func (h *history) shrink() {
 	}
 }
 
-// compareDropLog checks that the log names exactly the dropped messages, each with its cause, fate and time.
+// compareDropLog checks that the log names exactly the dropped messages, each with its cause, state and time.
 func (h *history) compareDropLog(k *modelCursor, c Cursor) {
 	log := h.a.DropLog(k.sub)
 	sizes := map[DropRun]Totals{}
-	var kept, all Totals
+	var recoverable, all Totals
 	for _, x := range k.topic.messages {
 		want, isDropped := k.log.entries[x.seq]
 		run, ok := log.Next(x.seq)
-		if isNamed := ok && run.From <= x.seq; isNamed != isDropped || log.IsKept(x.seq) != k.keeps(x.seq) {
+		if isNamed := ok && run.From <= x.seq; isNamed != isDropped || log.IsRecoverable(x.seq) != k.keeps(x.seq) {
 			h.t.Fatalf("subscription %d: the next run at message %d is %+v, want %+v", k.sub, x.seq, run, want)
 		}
 		if !isDropped {
 			continue
 		}
-		if run.Cause != want.cause || run.Fate != want.fate || !want.isBetween(run.First, run.Last) {
+		if run.Cause != want.cause || run.State != want.state || !want.isBetween(run.First, run.Last) {
 			h.t.Fatalf("subscription %d: message %d is in run %+v, want %+v", k.sub, x.seq, run, want)
 		}
 		sizes[run] = sizes[run].Add(want.size)
-		if want.fate == FateKept {
-			kept = kept.Add(want.size)
+		if want.state == DropRecoverable {
+			recoverable = recoverable.Add(want.size)
 		}
 	}
 	for run := range log.Runs {
@@ -200,9 +200,9 @@ func (h *history) compareDropLog(k *modelCursor, c Cursor) {
 		}
 		all = all.Add(run.Totals())
 	}
-	if log.Kept != kept || c.Kept != kept || log.Redelivered != k.log.redelivered {
+	if log.Recoverable != recoverable || c.Recoverable != recoverable || log.Redelivered != k.log.redelivered {
 		h.t.Fatalf("subscription %d: the log keeps %v, the cursor %v, and %d are redelivered; want %v and %d",
-			k.sub, log.Kept, c.Kept, log.Redelivered, kept, k.log.redelivered)
+			k.sub, log.Recoverable, c.Recoverable, log.Redelivered, recoverable, k.log.redelivered)
 	}
 	all = all.Add(h.compareFolded(k, log.Folded))
 	// A seek restarts the counters, but not the log.
@@ -219,15 +219,15 @@ func (d loggedDrop) isBetween(first, last int64) bool {
 func (h *history) compareFolded(k *modelCursor, folded []FoldedDrops) (all Totals) {
 	for _, f := range folded {
 		var size Totals
-		var fates [numFates]uint64
+		var states [numDropStates]uint64
 		for _, drop := range k.log.folded {
 			if drop.cause == f.Cause && f.From <= drop.seq && drop.seq <= f.Through && drop.isBetween(f.First, f.Last) {
 				size = size.Add(drop.size)
-				fates[drop.fate]++
+				states[drop.state]++
 			}
 		}
-		if f.Totals != size || f.Redelivered != fates[FateRedelivered] || f.Moved != fates[FateMoved] {
-			h.t.Fatalf("subscription %d: folded %+v, want %v with fates %v", k.sub, f, size, fates)
+		if f.Totals != size || f.Redelivered != states[DropRedelivered] || f.Moved != states[DropMoved] {
+			h.t.Fatalf("subscription %d: folded %+v, want %v with states %v", k.sub, f, size, states)
 		}
 		all = all.Add(size)
 	}

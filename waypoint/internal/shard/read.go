@@ -191,7 +191,7 @@ func (c *cursor) describe() Cursor {
 		SeekAdjusted: c.seeks.adjusted, BindingVersion: c.bindingVersion}
 	d.ReadableAddresses = c.readableAddresses()
 	d.DiskBytes = c.diskBytes()
-	d.Kept = c.kept()
+	d.Recoverable = c.recoverable()
 	d.Forwarded = c.forwarder.id != 0
 	// The cursor counts the missed messages only when it resumes, but they are lost already.
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
@@ -209,7 +209,7 @@ func (c *cursor) describe() Cursor {
 // head. fn runs with the lock held and must not call the Machine.
 func (m *Machine) EmptyQueues(subs []uint64, fn func(c Cursor, head uint64)) {
 	m.eachCursor(subs, func(c *cursor) {
-		if c.isQueue() && c.backlog().Messages == 0 && c.kept().Messages == 0 {
+		if c.isQueue() && c.backlog().Messages == 0 && c.recoverable().Messages == 0 {
 			fn(c.describe(), c.topic.head.Seq)
 		}
 	})

@@ -46,8 +46,8 @@ func (c *cursor) canRebind() bool {
 func (c *cursor) firstNeeded() Position {
 	first := c.floor
 	if c.drops != nil {
-		if kept, ok := c.nextKept(1); ok && kept.From <= first.Seq {
-			first = kept.begin()
+		if recoverable, ok := c.nextRecoverable(1); ok && recoverable.From <= first.Seq {
+			first = recoverable.begin()
 		}
 	}
 	if first.Seq <= c.topic.trimmed.Seq {
@@ -207,7 +207,7 @@ func (c *cursor) nextView(x *Rebind, since uint64) View {
 }
 
 // hasMessages reports whether c has a backlog or keeps dropped messages.
-func (c *cursor) hasMessages() bool { return c.backlog().Messages > 0 || c.kept().Messages > 0 }
+func (c *cursor) hasMessages() bool { return c.backlog().Messages > 0 || c.recoverable().Messages > 0 }
 
 // readableAddresses returns Cursor.ReadableAddresses.
 func (c *cursor) readableAddresses() string {

@@ -252,7 +252,7 @@ func (g *gap) decode(b []byte) error {
 
 // append encodes the run. Its From is in the key.
 func (r *DropRun) append(b []byte) []byte {
-	b = append(b, pb.BaseVersion, byte(r.Cause), byte(r.Fate))
+	b = append(b, pb.BaseVersion, byte(r.Cause), byte(r.State))
 	b = codec.AppendUints(b, uint64(r.First), uint64(r.Last), r.Through)
 	return appendTotals(appendTotals(b, r.Before), r.After)
 }
@@ -260,13 +260,13 @@ func (r *DropRun) append(b []byte) []byte {
 func (r *DropRun) decode(b []byte) error {
 	f := openRecord(b)
 	r.Cause = f.cause()
-	r.Fate = Fate(f.Byte())
+	r.State = DropState(f.Byte())
 	r.First = int64(f.Uint())
 	r.Last = int64(f.Uint())
 	r.Through = f.Uint()
 	r.Before = f.totals()
 	r.After = f.totals()
-	f.Require(r.Fate < numFates && r.end().follows(r.begin()))
+	f.Require(r.State < numDropStates && r.end().follows(r.begin()))
 	return recordError(f.Finish())
 }
 

@@ -44,7 +44,7 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 		}
 		r, lookups := t.firstUnneeded(stored)
 		steps += lookups
-		r, lookups = t.beforeKept(r)
+		r, lookups = t.beforeRecoverable(r)
 		steps += lookups
 		s.at = r.end()
 		if r.After != r.Before {
@@ -87,21 +87,21 @@ func (t *topic) firstUnneeded(r Range) (_ Range, lookups int) {
 	return r, lookups
 }
 
-// beforeKept narrows r to the part before its first kept message. If r starts with one, the result is an empty range at the
+// beforeRecoverable narrows r to the part before its first kept message. If r starts with one, the result is an empty range at the
 // end of that message's run.
-func (t *topic) beforeKept(r Range) (_ Range, lookups int) {
+func (t *topic) beforeRecoverable(r Range) (_ Range, lookups int) {
 	if r.After == r.Before {
 		return r, 0
 	}
 	for _, c := range t.dropping {
 		lookups++
-		switch kept, ok := c.nextKept(r.From); {
-		case !ok || kept.Before.Messages >= r.After.Messages:
+		switch recoverable, ok := c.nextRecoverable(r.From); {
+		case !ok || recoverable.Before.Messages >= r.After.Messages:
 			// The cursor keeps nothing of r.
-		case kept.From <= r.From, kept.Before.Messages <= r.Before.Messages:
-			return between(kept.end(), kept.end()), lookups
+		case recoverable.From <= r.From, recoverable.Before.Messages <= r.Before.Messages:
+			return between(recoverable.end(), recoverable.end()), lookups
 		default:
-			r = between(r.begin(), kept.begin())
+			r = between(r.begin(), recoverable.begin())
 		}
 	}
 	return r, lookups

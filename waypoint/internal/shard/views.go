@@ -73,15 +73,15 @@ type Cursor struct {
 	// ReadableAddresses is AllAddresses while messages from before that Rebind are in the backlog or kept, and otherwise empty.
 	ReadableAddresses string
 
-	Start   Position
-	Floor   Position // every message up to here is settled
-	Ranges  int      // number of settled ranges above the floor
-	Backlog Totals
-	Acked   Totals
-	Dropped Totals                  // sum of ByCause
-	Kept    Totals                  // the dropped messages that can be redelivered, from any generation
-	ByCause [model.NumCauses]Totals // dropped messages, for the causes with IsLoss
-	Gap     model.Gap
+	Start       Position
+	Floor       Position // every message up to here is settled
+	Ranges      int      // number of settled ranges above the floor
+	Backlog     Totals
+	Acked       Totals
+	Dropped     Totals                  // sum of ByCause
+	Recoverable Totals                  // the dropped messages that can be redelivered, from any generation
+	ByCause     [model.NumCauses]Totals // dropped messages, for the causes with IsLoss
+	Gap         model.Gap
 	// GapTotals is Gap.Total by cause.
 	GapTotals [model.NumCauses]uint64
 	Status    SubscriptionStatus

@@ -55,11 +55,11 @@ func groupRuns(drops *message.Drops) (groups []*pb.DropGroup) {
 		part := pb.DropGroup{First: run.First, Last: run.Last, From: run.From, Through: run.Through, Messages: size.Messages, Bytes: size.Bytes}
 		switch {
 		case drops.Keeps(&run):
-			part.Kept = size.Messages
-			part.KeptBytes = size.Bytes
-		case run.Fate == shard.FateRedelivered:
+			part.Recoverable = size.Messages
+			part.RecoverableBytes = size.Bytes
+		case run.State == shard.DropRedelivered:
 			part.Redelivered = size.Messages
-		case run.Fate == shard.FateMoved:
+		case run.State == shard.DropMoved:
 			part.Moved = size.Messages
 		}
 		k := key{run.Cause, run.First / groupPeriod.Milliseconds()}
@@ -83,8 +83,8 @@ func addGroup(sum, part *pb.DropGroup) {
 	sum.Through = max(sum.Through, part.Through)
 	sum.Messages += part.Messages
 	sum.Bytes += part.Bytes
-	sum.Kept += part.Kept
-	sum.KeptBytes += part.KeptBytes
+	sum.Recoverable += part.Recoverable
+	sum.RecoverableBytes += part.RecoverableBytes
 	sum.Redelivered += part.Redelivered
 	sum.Moved += part.Moved
 }

@@ -181,7 +181,7 @@ func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error
 	run, ok := drops.Next(m.Seq)
 	isDropped := ok && run.From <= m.Seq
 	isFolded := slices.ContainsFunc(drops.Folded, func(f shard.FoldedDrops) bool { return f.From <= m.Seq && m.Seq <= f.Through })
-	wouldBeStored := !isSettled || m.Seq > topic.LastHole || drops.IsKept(m.Seq)
+	wouldBeStored := !isSettled || m.Seq > topic.LastHole || drops.IsRecoverable(m.Seq)
 
 	f := &pb.Finding{Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Message: r.peeked(cur, m, nil)}
 	switch {
@@ -196,7 +196,7 @@ func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error
 		f.Message.State = rpc.MessageDropped
 		f.Message.Cause = run.Cause.String()
 		f.Message.Since = r.clock.Timeline().Wall(run.Last)
-		f.Fate = fate(drops, &run, m)
+		f.DropState = dropState(drops, &run, m)
 		f.Conditional = !inTopic
 	case isSettled && isFolded:
 		f.Message.State = rpc.MessageUnknown
@@ -220,14 +220,14 @@ func isUnselected(cur *shard.Cursor, m *shard.Message) bool {
 	return err == nil && !parsed.Match(&head)
 }
 
-// fate returns the value of admin.Finding.Fate for a message of a run.
-func fate(drops *message.Drops, run *shard.DropRun, m *shard.Message) string {
+// dropState returns the value of admin.Finding.DropState for a message of a run.
+func dropState(drops *message.Drops, run *shard.DropRun, m *shard.Message) string {
 	switch {
 	case run.Cause == model.CauseRequeued:
 		return "requeued"
-	case run.Fate == shard.FateMoved:
+	case run.State == shard.DropMoved:
 		return "dead-lettered"
-	case run.Fate == shard.FateRedelivered:
+	case run.State == shard.DropRedelivered:
 		return "redelivered"
 	case drops.Keeps(run) && drops.IsReadable(m):
 		return "recoverable"

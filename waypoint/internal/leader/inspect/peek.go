@@ -21,7 +21,7 @@ func (r *Reader) Peek(cur *shard.Cursor, req *pb.PeekRequest) (*pb.PeekResponse,
 	p := &peekPage{reader: r, cur: cur, req: req, search: search, room: rpc.WholePeekBytes}
 	var next uint64
 	if req.Dropped != nil {
-		next, err = message.NewDrops(r.machine, r.clock, cur, req.Dropped).ScanKept(req.From, p.add)
+		next, err = message.NewDrops(r.machine, r.clock, cur, req.Dropped).ScanRecoverable(req.From, p.add)
 	} else {
 		_, err = message.ScanBacklog(r.machine, req.Sub, req.From, func(m *shard.Message) bool {
 			if !p.add(m, nil) {

@@ -51,7 +51,7 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	s.Floor = cur.Floor.Seq
 	s.Seeks = cur.Seeks
 	drops := r.machine.DropLog(cur.Sub)
-	s.Kept = &pb.Amount{Messages: cur.Kept.Messages, Bytes: cur.Kept.Bytes}
+	s.Recoverable = &pb.Amount{Messages: cur.Recoverable.Messages, Bytes: cur.Recoverable.Bytes}
 	s.Redelivered = drops.Redelivered
 	s.DroppedFrom, s.DroppedThrough = drops.Bounds()
 	for cause, dropped := range cur.ByCause {
@@ -93,5 +93,5 @@ func PinnedBytes(t shard.Topic, cur shard.Cursor) uint64 {
 	if !t.Head.Totals.Covers(cur.Floor.Totals) {
 		return 0
 	}
-	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes+cur.Kept.Bytes, t.Stored.Bytes)
+	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes+cur.Recoverable.Bytes, t.Stored.Bytes)
 }

@@ -46,7 +46,7 @@ func (d *Drops) Selects(cause model.Cause, first, last int64) bool {
 // Keeps reports whether a run is kept, and within keep-dropped.
 func (d *Drops) Keeps(run *shard.DropRun) bool {
 	l := &d.cur.Limits
-	return run.Fate == shard.FateKept && l.KeepsDropped() && d.timeline.Age(run.Last, d.now) < l.KeepDropped().Milliseconds()
+	return run.State == shard.DropRecoverable && l.KeepsDropped() && d.timeline.Age(run.Last, d.now) < l.KeepDropped().Milliseconds()
 }
 
 // IsReadable reports whether a message of a kept run is within its TTL and max-age.
@@ -58,16 +58,16 @@ func (d *Drops) IsReadable(m *shard.Message) bool {
 	return !hasExpired && !isOverAge
 }
 
-// ScanKept calls fn for each selected message that can be recovered, from a seq on and without its payload. It stops when
+// ScanRecoverable calls fn for each selected message that can be recovered, from a seq on and without its payload. It stops when
 // fn returns false, or after a page's worth of records. next is the seq of the message at which it stopped, or 0 at the end.
-func (d *Drops) ScanKept(from uint64, fn func(*shard.Message, *shard.DropRun) bool) (next uint64, err error) {
+func (d *Drops) ScanRecoverable(from uint64, fn func(*shard.Message, *shard.DropRun) bool) (next uint64, err error) {
 	it, err := d.machine.Messages(d.cur.Topic, from)
 	if err != nil {
 		return 0, err
 	}
 	var m shard.Message
 	read := 0
-	for run, ok := d.NextKept(from); ok; run, ok = d.NextKept(run.Through + 1) {
+	for run, ok := d.NextRecoverable(from); ok; run, ok = d.NextRecoverable(run.Through + 1) {
 		if !d.Keeps(&run) || !d.Selects(run.Cause, run.First, run.Last) {
 			continue
 		}

@@ -44,7 +44,7 @@ var subscriptionMetrics = [...]struct {
 	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on, and of kept drops.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return always(b.pinned) }},
 	{"kept_bytes", "Size of the dropped messages that can be redelivered; absent if there are none.", prometheus.GaugeValue,
-		func(b *backlog) (float64, bool) { return ifSet(float64(b.Kept.Bytes)) }},
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Recoverable.Bytes)) }},
 	{"enqueued_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) }},
 	{"acknowledged_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue,

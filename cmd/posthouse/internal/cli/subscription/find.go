@@ -60,7 +60,7 @@ func printFindings(w io.Writer, found admin.Findings) {
 		}
 		state := strings.ReplaceAll(f.State, "-", " ")
 		if f.Dropped != nil {
-			state += fmt.Sprintf(" %s (%s), %s", timeText(f.Dropped), f.Cause, f.Fate)
+			state += fmt.Sprintf(" %s (%s), %s", timeText(f.Dropped), f.Cause, f.DropState)
 		}
 		if f.Conditional {
 			state += ", if it was for this subscription"

@@ -12,7 +12,7 @@ func TestFindPrintsWhatIsKnownAndWhatIsNot(t *testing.T) {
 	drop := admin.DropInfo{Cause: "rejected", Dropped: new(time.Now())}
 	for want, findings := range map[string][]admin.Finding{
 		"proves nothing":            nil,
-		"(rejected), dead-lettered": {{State: "dropped", DropInfo: drop, Fate: "dead-lettered"}},
+		"(rejected), dead-lettered": {{State: "dropped", DropInfo: drop, DropState: "dead-lettered"}},
 		"9 (copy of 7)":             {{Seq: 9, DropInfo: admin.DropInfo{CopyOf: 7}}},
 		"acknowledged, if it was":   {{State: "acknowledged", Conditional: true}},
 	} {

@@ -31,7 +31,9 @@ func TestG17EarlyErasureIsLoggedOnce(t *testing.T) {
 		logged := make(warnings, 100)
 		configure := func(cfg *Config) {
 			cfg.Logger = slog.New(slog.NewTextHandler(logged, nil))
-			cfg.DropAllowance = func() *DropAllowance { return &DropAllowance{Bytes: c.disk, KeptRuns: c.runs, ClosedRuns: ample} }
+			cfg.DropAllowance = func() *DropAllowance {
+				return &DropAllowance{Bytes: c.disk, RecoverableRuns: c.runs, ClosedRuns: ample}
+			}
 			cfg.DropQuota = func(string) uint64 { return c.quota }
 		}
 		withShard(t, configure, func(t *testing.T, ts *testShard) {

@@ -1,14 +1,14 @@
-// Package kept bounds the dropped messages that subscriptions keep, and redelivers them (G17).
+// Package droplog bounds the dropped messages that subscriptions keep, and redelivers them (G17).
 //
 // The state machine logs every drop, and keeps its messages unless the cause or the limits rule that out; see
 // shard/drops.go. A message stops being kept in one of three ways:
 //
-//   - The Keeper erases it, because it is too old or takes too much space.
+//   - The Pruner erases it, because it is too old or takes too much space.
 //   - The Redeliverer appends a copy to the backlog.
 //   - An operator purges it; see Erase.
 //
 // The trimmer then deletes it. All methods belong to the loop.
-package kept
+package droplog
 
 import (
 	"cmp"
@@ -53,13 +53,13 @@ type Config struct {
 
 // Allowance is what all drop logs of a shard may take. It is immutable.
 type Allowance struct {
-	Bytes                uint64 // of kept messages on disk
-	KeptRuns, ClosedRuns uint64 // in memory; see shard.DropUsage
-	SpareRuns            uint64 // how many kept runs can be added before any log of the node has to fold one
-	DiskIsTight          bool   // copies could make a quorum short of disk, which would limit the backlogs of others
+	Bytes                       uint64 // of kept messages on disk
+	RecoverableRuns, ClosedRuns uint64 // in memory; see shard.DropUsage
+	SpareRuns                   uint64 // how many recoverable runs can be added before any log of the node has to fold one
+	DiskIsTight                 bool   // copies could make a quorum short of disk, which would limit the backlogs of others
 }
 
-var unbounded = &Allowance{Bytes: math.MaxUint64, KeptRuns: math.MaxUint64, ClosedRuns: math.MaxUint64, SpareRuns: math.MaxUint64}
+var unbounded = &Allowance{Bytes: math.MaxUint64, RecoverableRuns: math.MaxUint64, ClosedRuns: math.MaxUint64, SpareRuns: math.MaxUint64}
 
 func (c *Config) allowance() *Allowance { return cmp.Or(c.Allowance(), unbounded) }
 
@@ -78,7 +78,7 @@ func Erase(m *shard.Machine, b *batch.Batch, cur *shard.Cursor, req *pb.DropMess
 	}
 	b.EditDrops(shard.EditDrops{Sub: cur.Sub, Ranges: []shard.Range{x}})
 	drops := m.DropLog(cur.Sub)
-	for run, ok := drops.NextKept(x.From); ok && run.From <= x.Through; run, ok = drops.NextKept(run.Through + 1) {
+	for run, ok := drops.NextRecoverable(x.From); ok && run.From <= x.Through; run, ok = drops.NextRecoverable(run.Through + 1) {
 		earlier += min(run.After.Messages, x.After.Messages) - max(run.Before.Messages, x.Before.Messages)
 	}
 	return earlier, nil

@@ -1,4 +1,4 @@
-package kept
+package droplog
 
 import (
 	"maps"
@@ -21,12 +21,12 @@ const (
 	warningInterval = time.Minute
 )
 
-// Keeper holds the drop logs within their bounds. It works in rounds: Tick measures all logs and lists those that need a
+// Pruner holds the drop logs within their bounds. It works in rounds: Tick measures all logs and lists those that need a
 // change, and Collect adds the changes to as many batches as that takes.
 //
 // A subscription keeps the least of three sizes: its keep-dropped-bytes, its user's quota, and its share of the shard's
 // Allowance. It gives up its oldest overflow first, and failed messages last.
-type Keeper struct {
+type Pruner struct {
 	cfg *Config
 
 	pending   []task
@@ -52,65 +52,65 @@ type task struct {
 	unlogged  bool   // see shard.DropUsage
 }
 
-// NewKeeper returns a keeper whose first round is due at once.
-func NewKeeper(cfg *Config) *Keeper { return &Keeper{cfg: cfg, warned: map[earlyErasure]bool{}} }
+// NewPruner returns a pruner whose first round is due at once.
+func NewPruner(cfg *Config) *Pruner { return &Pruner{cfg: cfg, warned: map[earlyErasure]bool{}} }
 
 // Tick starts a round if one is due.
-func (k *Keeper) Tick() {
-	now := k.cfg.Epoch.Now()
-	if len(k.pending) > 0 || now.Before(k.nextRound) {
+func (p *Pruner) Tick() {
+	now := p.cfg.Epoch.Now()
+	if len(p.pending) > 0 || now.Before(p.nextRound) {
 		return
 	}
-	logs := k.cfg.Machine.DropUsages()
-	k.nextRound = now.Add(time.Duration(len(logs)) * roundTimePerLog)
-	checksAge := k.rounds%roundsPerAgeCheck == 0
-	k.rounds++
-	k.diskBytes = 0
-	if loop.Due(&k.nextWarnings, now, warningInterval) {
-		clear(k.warned)
+	logs := p.cfg.Machine.DropUsages()
+	p.nextRound = now.Add(time.Duration(len(logs)) * roundTimePerLog)
+	checksAge := p.rounds%roundsPerAgeCheck == 0
+	p.rounds++
+	p.diskBytes = 0
+	if loop.Due(&p.nextWarnings, now, warningInterval) {
+		clear(p.warned)
 	}
 
-	allowance := k.cfg.allowance()
+	allowance := p.cfg.allowance()
 	maxBytes := fairShares(logs, allowance.Bytes, func(u *shard.DropUsage) uint64 { return u.DiskBytes })
-	maxKept := fairShares(logs, allowance.KeptRuns, func(u *shard.DropUsage) uint64 { return u.KeptRuns })
+	maxRecoverable := fairShares(logs, allowance.RecoverableRuns, func(u *shard.DropUsage) uint64 { return u.RecoverableRuns })
 	maxClosed := fairShares(logs, allowance.ClosedRuns, func(u *shard.DropUsage) uint64 { return u.ClosedRuns })
 	for _, u := range logs {
-		k.diskBytes += u.DiskBytes
-		quota := k.cfg.Quota(u.Payer)
+		p.diskBytes += u.DiskBytes
+		quota := p.cfg.Quota(u.Payer)
 		t := task{sub: u.Sub, keepBytes: min(u.LimitBytes, quota), unlogged: checksAge && u.Unlogged}
 		if share := maxBytes[u.Payer]; u.DiskBytes > share {
 			fraction := float64(share) / float64(u.DiskBytes)
-			t.keepBytes = min(t.keepBytes, uint64(fraction*float64(u.KeptBytes)))
+			t.keepBytes = min(t.keepBytes, uint64(fraction*float64(u.RecoverableBytes)))
 		}
 		t.shrink = excessRuns(u.ClosedRuns, maxClosed[u.Payer])
-		if excess := excessRuns(u.KeptRuns, maxKept[u.Payer]); excess > 0 {
+		if excess := excessRuns(u.RecoverableRuns, maxRecoverable[u.Payer]); excess > 0 {
 			t.shrink = u.ClosedRuns + excess // a log folds all of its closed runs first
-			k.warn(&u, "memory")
+			p.warn(&u, "memory")
 		}
-		switch erasesEarly := u.KeptBytes > t.keepBytes && t.keepBytes < u.LimitBytes; {
+		switch erasesEarly := u.RecoverableBytes > t.keepBytes && t.keepBytes < u.LimitBytes; {
 		case erasesEarly && t.keepBytes == quota:
-			k.warn(&u, "quota")
+			p.warn(&u, "quota")
 		case erasesEarly:
-			k.warn(&u, "disk")
+			p.warn(&u, "disk")
 		}
-		mayBeTooOld := checksAge && u.KeptBytes > 0
-		if u.KeptBytes > t.keepBytes || t.shrink > 0 || t.unlogged || mayBeTooOld {
-			k.pending = append(k.pending, t)
+		mayBeTooOld := checksAge && u.RecoverableBytes > 0
+		if u.RecoverableBytes > t.keepBytes || t.shrink > 0 || t.unlogged || mayBeTooOld {
+			p.pending = append(p.pending, t)
 		}
 	}
 }
 
 // warn logs that a shortage erases kept messages, unless it has just done so.
-func (k *Keeper) warn(u *shard.DropUsage, shortage string) {
+func (p *Pruner) warn(u *shard.DropUsage, shortage string) {
 	erasure := earlyErasure{u.Sub, shortage}
-	if k.warned[erasure] {
+	if p.warned[erasure] {
 		return
 	}
-	k.warned[erasure] = true
-	if cur, ok := k.cfg.Machine.Cursor(u.Sub); ok {
-		k.cfg.Log.Warn("kept messages are erased early, and cannot be redelivered; see `posthouse subscription drops`",
+	p.warned[erasure] = true
+	if cur, ok := p.cfg.Machine.Cursor(u.Sub); ok {
+		p.cfg.Log.Warn("kept messages are erased early, and cannot be redelivered; see `posthouse subscription drops`",
 			"subscription", cur.Name, "id", u.Sub, "owner", cur.Owner, "address", cur.Address,
-			"short-of", shortage, "kept", cur.Kept.Messages)
+			"short-of", shortage, "kept", cur.Recoverable.Messages)
 	}
 }
 
@@ -156,19 +156,19 @@ func ceiling(sizes []uint64, total uint64) uint64 {
 }
 
 // Collect continues the round.
-func (k *Keeper) Collect(b *batch.Batch) {
-	if len(k.pending) == 0 {
+func (p *Pruner) Collect(b *batch.Batch) {
+	if len(p.pending) == 0 {
 		return
 	}
-	budget := batch.NewScanBudget(k.cfg.Clock, k.cfg.CommandBytes)
-	for len(k.pending) > 0 {
-		t := k.pending[0]
-		k.pending = k.pending[1:]
-		cur, ok := k.cfg.Machine.Cursor(t.sub)
+	budget := batch.NewScanBudget(p.cfg.Clock, p.cfg.CommandBytes)
+	for len(p.pending) > 0 {
+		t := p.pending[0]
+		p.pending = p.pending[1:]
+		cur, ok := p.cfg.Machine.Cursor(t.sub)
 		if !ok {
 			continue
 		}
-		ranges := k.findErasable(b, &budget, &cur, t.keepBytes)
+		ranges := p.findErasable(b, &budget, &cur, t.keepBytes)
 		if len(ranges) > 0 || t.shrink > 0 || t.unlogged {
 			b.EditDrops(shard.EditDrops{Sub: t.sub, Ranges: ranges, Shrink: t.shrink})
 			budget.Charge(batch.RangesBytes(int(t.shrink))) // applying it takes as long as that many ranges
@@ -176,7 +176,7 @@ func (k *Keeper) Collect(b *batch.Batch) {
 		if budget.Exhausted() {
 			if len(ranges) > 0 {
 				// The subscription may have more to erase.
-				k.pending = append(k.pending, task{sub: t.sub, keepBytes: t.keepBytes})
+				p.pending = append(p.pending, task{sub: t.sub, keepBytes: t.keepBytes})
 			}
 			return
 		}
@@ -184,11 +184,11 @@ func (k *Keeper) Collect(b *batch.Batch) {
 }
 
 // findErasable returns the kept messages that exceed keepBytes or are too old, as far as the budget lasts.
-func (k *Keeper) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *shard.Cursor, keepBytes uint64) (ranges []shard.Range) {
-	drops := message.NewDrops(k.cfg.Machine, k.cfg.Raft, cur, nil)
-	finder := &message.Finder{Machine: k.cfg.Machine, Log: k.cfg.Log, Cache: &b.Searches, Topic: cur.Topic, Applied: math.MaxUint64}
-	excess := drops.Kept.Bytes - min(drops.Kept.Bytes, keepBytes)
-	for _, tier := range drops.KeptTiers() {
+func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *shard.Cursor, keepBytes uint64) (ranges []shard.Range) {
+	drops := message.NewDrops(p.cfg.Machine, p.cfg.Raft, cur, nil)
+	finder := &message.Finder{Machine: p.cfg.Machine, Log: p.cfg.Log, Cache: &b.Searches, Topic: cur.Topic, Applied: math.MaxUint64}
+	excess := drops.Recoverable.Bytes - min(drops.Recoverable.Bytes, keepBytes)
+	for _, tier := range drops.RecoverableTiers() {
 		for run := range tier {
 			x := run.Range
 			switch {
@@ -198,7 +198,7 @@ func (k *Keeper) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 				last, _ := finder.First(x, message.Target{Bytes: x.Before.Bytes + excess})
 				x = prefixThrough(x, &last)
 			default:
-				x = k.outdatedPrefix(finder, cur, x)
+				x = p.outdatedPrefix(finder, cur, x)
 			}
 			if finder.Failed || x.After == x.Before {
 				break
@@ -218,10 +218,10 @@ func (k *Keeper) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 }
 
 // outdatedPrefix returns messages at the start of x that exceed max-age or have expired. The result may be empty.
-func (k *Keeper) outdatedPrefix(finder *message.Finder, cur *shard.Cursor, x shard.Range) shard.Range {
-	now := k.cfg.Raft.Now()
+func (p *Pruner) outdatedPrefix(finder *message.Finder, cur *shard.Cursor, x shard.Range) shard.Range {
+	now := p.cfg.Raft.Now()
 	if maxAge := cur.Limits.MaxAge().Milliseconds(); maxAge > 0 {
-		young, found := finder.First(x, message.Target{StoredAfter: k.cfg.Raft.Timeline().Cutoff(now, maxAge)})
+		young, found := finder.First(x, message.Target{StoredAfter: p.cfg.Raft.Timeline().Cutoff(now, maxAge)})
 		if !found {
 			return x
 		}
@@ -229,12 +229,12 @@ func (k *Keeper) outdatedPrefix(finder *message.Finder, cur *shard.Cursor, x sha
 			return shard.Range{From: x.From, Through: young.Seq - 1, Before: x.Before, After: young.Before}
 		}
 	}
-	expired := finder.ExpiredPrefix(x, now, k.cfg.Raft, k.cfg.Clock)
+	expired := finder.ExpiredPrefix(x, now, p.cfg.Raft, p.cfg.Clock)
 	if expired.Next == 0 {
 		return x
 	}
 	if expired.Next == now {
-		k.rounds = 0 // the search has stopped early, so the next round continues it
+		p.rounds = 0 // the search has stopped early, so the next round continues it
 	}
 	return prefixThrough(x, &expired.Last)
 }
@@ -248,22 +248,22 @@ func prefixThrough(x shard.Range, last *message.Message) shard.Range {
 }
 
 // Applied has the messages trimmed that any component of the batch has stopped keeping.
-func (k *Keeper) Applied(b *batch.Batch) {
+func (p *Pruner) Applied(b *batch.Batch) {
 	for i := range b.Cmd.EditDrops {
-		if topic, ok := k.cfg.Machine.TopicOf(b.Cmd.EditDrops[i].Sub); ok {
-			k.cfg.Trimmer.Watch(topic)
+		if topic, ok := p.cfg.Machine.TopicOf(b.Cmd.EditDrops[i].Sub); ok {
+			p.cfg.Trimmer.Watch(topic)
 		}
 	}
 }
 
 // Shortage returns the bound, other than its own limits, that a subscription's kept messages have reached: "quota", "disk" or "".
-func (k *Keeper) Shortage(cur *shard.Cursor) string {
-	switch quota := k.cfg.Quota(cur.Payer); {
+func (p *Pruner) Shortage(cur *shard.Cursor) string {
+	switch quota := p.cfg.Quota(cur.Payer); {
 	case !cur.Limits.KeepsDropped():
 		return ""
-	case quota < cur.Limits.KeepDroppedBytes && cur.Kept.Bytes >= shard.LowMark(quota):
+	case quota < cur.Limits.KeepDroppedBytes && cur.Recoverable.Bytes >= shard.LowMark(quota):
 		return "quota"
-	case k.diskBytes >= shard.LowMark(k.cfg.allowance().Bytes):
+	case p.diskBytes >= shard.LowMark(p.cfg.allowance().Bytes):
 		return "disk"
 	}
 	return ""

@@ -1,4 +1,4 @@
-package kept
+package droplog
 
 import (
 	"cmp"
@@ -96,7 +96,7 @@ func (r *Redeliverer) read(p *page, cur *shard.Cursor) error {
 	size := 0
 	needsPayload := !p.req.DryRun || p.req.Selector != ""
 	drops := message.NewDrops(r.cfg.Machine, r.cfg.Raft, cur, p.req.Filter)
-	next, err := drops.ScanKept(p.req.From, func(m *shard.Message, _ *shard.DropRun) bool {
+	next, err := drops.ScanRecoverable(p.req.From, func(m *shard.Message, _ *shard.DropRun) bool {
 		totals := m.Range().Totals()
 		switch {
 		case m.Seq > p.req.Through, size >= r.cfg.CommandBytes, search.Exhausted():
@@ -199,9 +199,9 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 		size := original.Range().Totals()
 		// The log and the backlog may have changed since the page was read.
 		isErased := slices.ContainsFunc(erased, func(x shard.Range) bool { return x.From <= original.Seq && original.Seq <= x.Through })
-		run, found := drops.NextKept(original.Seq)
-		isKept := found && run.From <= original.Seq
-		if isErased || !isKept || !drops.IsReadable(original) {
+		run, found := drops.NextRecoverable(original.Seq)
+		isRecoverable := found && run.From <= original.Seq
+		if isErased || !isRecoverable || !drops.IsReadable(original) {
 			continue
 		}
 		if !p.fits(cur, backlog.Add(a.Added), size) {
