@@ -20,11 +20,11 @@ import (
 )
 
 // deadLetterPublisher publishes dead letters and requeued messages for the shard leaders on this node. It uses the
-// node's waypoint client, so the target's policy, limits and pressure apply as they do to any publisher.
+// node's store client, so the target's policy, limits and pressure apply as they do to any publisher.
 type deadLetterPublisher struct{ w *Waypoint }
 
 // DeadLetterAddress returns the dead-letter address for address, or "" if it has none. It consults the local replica of meta,
-// which is available as soon as a shard is. That replica may lag, so it also consults the policy that the waypoint
+// which is available as soon as a shard is. That replica may lag, so it also consults the policy that the store
 // client has acknowledged.
 func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause) string {
 	expired := isExpiry(cause)
@@ -168,7 +168,7 @@ type receipt struct {
 
 func (r receipt) Done(result store.Result) { r.results <- publishResult{r.index, resultError(result)} }
 
-// tailReader reports a read error as the result of its publish, because the waypoint client reports none for an aborted
+// tailReader reports a read error as the result of its publish, because the store client reports none for an aborted
 // message. Reading fails if the source message is dropped meanwhile.
 type tailReader struct {
 	store.Tail

@@ -15,7 +15,7 @@ func (f fakeTail) Read(b []byte) (int, error) { return copy(b, "some"), f.err }
 func (f fakeTail) OnReadable(func())          {}
 func (f fakeTail) Close()                     {}
 
-// The waypoint client reports no result for a publish whose tail fails, so tailReader must.
+// The store client reports no result for a publish whose tail fails, so tailReader must.
 func TestTailErrorCompletesPublish(t *testing.T) {
 	for _, err := range []error{nil, io.EOF, storage.ErrNotFound} {
 		results := make(chan publishResult, 1)

@@ -20,7 +20,7 @@ const sampleInterval = 500 * time.Millisecond
 // monitor measures progress on the data path and reports it to the watchdog (raft/stall.go), which decides whether a
 // leader hands over. It has three sources, and none of them can excuse a stall that another one sees:
 //
-//   - The requests that this node's waypoint client has sent to each leader.
+//   - The requests that this node's store client has sent to each leader.
 //   - The traffic between this node and each member. A consumer that waits for deliveries has no request outstanding,
 //     and a node that leads nothing receives none, but a stuck path or router must show in both cases.
 //   - The steps that this node's leaders are executing. A sender cannot tell a stuck read from an empty backlog.
@@ -47,7 +47,7 @@ type groupMonitor struct {
 
 	step time.Duration // the previous result of busy, without pauses of the process
 	term uint64
-	// waited is how long the waypoint client has waited for each leader since its last progress. Earlier leaders stay
+	// waited is how long the store client has waited for each leader since its last progress. Earlier leaders stay
 	// in it: a sender that stalls at every leader is itself at fault, and must not move the group again.
 	waited map[string]time.Duration
 }

@@ -151,7 +151,7 @@ func replicaProblem(damaged bool, problem string) string {
 	return ""
 }
 
-// ClientStatus describes the lease and the publish streams of this node's waypoint client.
+// ClientStatus describes the lease and the publish streams of this node's store client.
 func (w *Waypoint) ClientStatus() storeclient.Status { return w.client.Status() }
 
 // raftGroups returns this node's replicas, meta first.

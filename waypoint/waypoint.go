@@ -242,7 +242,7 @@ func (w *Waypoint) open() (err error) {
 		Registerer:        cfg.Registerer,
 	})
 	if err != nil {
-		return fmt.Errorf("start the waypoint client: %w", err)
+		return fmt.Errorf("start the store client: %w", err)
 	}
 	close(w.clientReady)
 	if w.meta != nil {

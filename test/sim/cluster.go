@@ -23,7 +23,7 @@ import (
 type Options struct {
 	Nodes  []string // default: a, b, c
 	Groups []uint32 // default: 1
-	// Waypoint runs a full waypoint on each node instead of Groups: meta, three shards and a waypoint client.
+	// Waypoint runs a full waypoint on each node instead of Groups: meta, three shards and a store client.
 	Waypoint bool
 	// Replicas and Zones set raft.Config.Replicas and each node's Zone. Placement needs group 0 in Groups.
 	Replicas int

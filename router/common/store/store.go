@@ -5,7 +5,7 @@
 // queue or durable subscription it calls Store.Subscribe, and then exchanges deliveries and outcomes through a Consumer
 // and a Subscription.
 //
-// The waypoint's client implements Store with a replicated cluster. An edge router implements it with links to its
+// The store client implements Store with a replicated cluster. An edge router implements it with links to its
 // interior router. NoStore is for a router without either.
 package store
 

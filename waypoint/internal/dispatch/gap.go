@@ -13,7 +13,7 @@ import (
 //
 // A report covers a span of gap versions (see model.Gap). Spans do not overlap, so no two links count the same drop. When
 // a delivery ends in any way but being accepted, its span is free again, and goes with the next delivery. If that is on the
-// same link, the router's client removes the repeated report, and accepting the delivery still acknowledges it.
+// same link, the store client removes the repeated report, and accepting the delivery still acknowledges it.
 //
 // The shard acknowledges a gap only from its start. So an accepted report waits here until all earlier ones are accepted.
 // Acknowledging those along with it was rejected: they may be with another link, which may never see them.

@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// session is a session with one router's waypoint client, and the state of its publishes and links.
+// session is a session with one router's store client, and the state of its publishes and links.
 type session struct {
 	*peer.Session
 	stream *ingest.Stream

@@ -1,4 +1,4 @@
-// Messages of a session between a node's waypoint client and the leader of a shard or of meta.
+// Messages of a session between a node's store client and the leader of a shard or of meta.
 //
 // "sub" is a subscription's ID and "gen" the generation of a link to it. Meta assigns a higher generation to every
 // attach, and a shard accepts only the highest one that it has seen.

@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Client is implemented by the waypoint client to maintain a session with the leader of a group. Its methods are called
+// Client is implemented by the store client to maintain a session with the leader of a group. Its methods are called
 // under the same rules as those of Server.
 type Client interface {
 	// Hello returns a new message for each attempt to open a session. The Dialer fills in Term.

@@ -1,4 +1,4 @@
-// Package rpc is the transport between waypoints. It provides ordered sessions from a node's waypoint client to the
+// Package rpc is the transport between waypoints. It provides ordered sessions from a node's store client to the
 // leaders of the shards and of meta, and calls with one request and one response.
 //
 // The package does not interpret the messages, which are defined in package pb and in messages.go. It sends packets

@@ -41,7 +41,7 @@ func (h *Hub) scaled(d time.Duration) time.Duration {
 	return d / time.Duration(max(h.cfg.TimeScale, 1))
 }
 
-// Hub is a node's endpoint for all sessions and calls. The node's waypoint client and its leaders share one Hub.
+// Hub is a node's endpoint for all sessions and calls. The node's store client and its leaders share one Hub.
 //
 // Packets arrive on the network's goroutines. The hub's own goroutine handles timeouts, dials, and reports ended sessions
 // to their owners, so that an owner is never called back from inside its own call to a Session.

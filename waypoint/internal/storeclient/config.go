@@ -110,17 +110,17 @@ func (c Config) Validate() error {
 	c.setDefaults()
 	switch {
 	case c.Hub == nil:
-		return errors.New("waypoint client: Config.Hub is nil")
+		return errors.New("store client: Config.Hub is nil")
 	case c.Logger == nil:
-		return errors.New("waypoint client: Config.Logger is nil")
+		return errors.New("store client: Config.Logger is nil")
 	case c.Shards < 1 || c.Shards > rpc.Slots:
-		return errors.New("waypoint client: Config.Shards must be 1 to 256")
+		return errors.New("store client: Config.Shards must be 1 to 256")
 	case c.StreamMessages < 1 || c.StreamBytes < rpc.MaxInlineBytes || c.UploadBytes < 2*rpc.MaxPartBytes ||
 		c.DeliveryWindow < 1 || c.PayloadCacheBytes < 1 ||
 		c.LinkDeliveryBytes < 1 || c.DeliveryBytes < c.LinkDeliveryBytes:
-		return errors.New("waypoint client: a buffer size is too small")
+		return errors.New("store client: a buffer size is too small")
 	case c.LeaderTimeout < 0 || c.OpenTimeout < 0:
-		return errors.New("waypoint client: a timeout is negative")
+		return errors.New("store client: a timeout is negative")
 	}
 	return nil
 }

@@ -1,4 +1,4 @@
-// Package storeclient implements store.Store for a node's router on top of the waypoint cluster. It sends durable publishes
+// Package storeclient is the store client: it implements store.Store for a node's router. It sends durable publishes
 // to the shard leaders, attaches subscriber links to their subscriptions, and holds the lease that tells the router
 // which addresses are durable. To the client, a message is an address and opaque bytes.
 //

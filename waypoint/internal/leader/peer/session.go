@@ -31,7 +31,7 @@ type RouterID struct {
 	Incarnation uint64
 }
 
-// Session is a session with one router's waypoint client.
+// Session is a session with one router's store client.
 type Session struct {
 	RouterID
 	Welcomed   bool // SendWelcome has been called; read-only
