@@ -191,7 +191,7 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	seq := r.cfg.Machine.LastSeq()
 	backlog := cur.Backlog.Add(r.cfg.Reserved(topic.ID))
 	erased := erasedBy(b, cur.Sub)
-	var taken shard.Totals // the topic's totals after the previous original
+	var previous shard.Range // the last original that was copied
 	a := &p.copies
 	*a = limiter.TopicAppend{ID: topic.ID, Head: topic.Head}
 	for i := range p.originals {
@@ -208,14 +208,17 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 			p.response.Next = original.Seq
 			break
 		}
-		splitsRun := original.Before != run.Before && original.Before != taken && original.After != run.After
-		// The first copy is always allowed, so that a single message or range can be recovered from a full log.
-		if splitsRun && !r.takeSpareRun() && len(a.Messages) > 0 {
-			p.response.Full = "memory"
-			p.response.Next = original.Seq
-			break
+		if splitsRun(original.Range(), run.Range, previous) {
+			hasSpareRun := r.takeSpareRun()
+			// The first copy is always allowed, so that a single message or range can be recovered from a full log.
+			isFirstCopy := len(a.Messages) == 0
+			if !hasSpareRun && !isFirstCopy {
+				p.response.Full = "memory"
+				p.response.Next = original.Seq
+				break
+			}
 		}
-		taken = original.After
+		previous = original.Range()
 		op := r.copyOf(original, cur.Sub)
 		b.Cmd.Redeliver = append(b.Cmd.Redeliver, op)
 		b.Size += batch.RangesBytes(1) + len(op.Address) + len(op.Payload)
@@ -238,6 +241,23 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	r.cfg.Limiter.Enforce(b, a, new(limiter.Near)) // the copies take no subscription over a limit
 	p.topic = r.cfg.Dispatch.Appending(b, topic.ID, seq)
 	r.proposed = p
+}
+
+// splitsRun reports whether redelivering a message leaves recoverable messages on both sides of it in its run. The drop
+// log then needs memory for one more recoverable run. previous is the last message that the same command redelivers, if any.
+//
+//	run         1 2 3 4 5
+//	original    1           shortens the run, as does 5
+//	original        3       splits it into 1-2 and 4-5
+//	then              4     only shortens 4-5
+//
+// It compares totals, because neighbors in a topic need not have consecutive seqs.
+func splitsRun(original, run, previous shard.Range) bool {
+	isFirst := original.Before == run.Before
+	isLast := original.After == run.After
+	// The log does not show this command yet. Once it does, what is left of the run starts after previous.
+	becomesFirst := original.Before == previous.After
+	return !isFirst && !isLast && !becomesFirst
 }
 
 // takeSpareRun counts a run that is split, and reports whether that is possible without folding kept messages anywhere.

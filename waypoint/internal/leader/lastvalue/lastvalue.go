@@ -155,33 +155,15 @@ func (t *Table) Append(b *batch.Batch, topic uint64, messages []message.Message,
 	}
 }
 
-// supersede drops or flags the messages that are still in the backlog. ops is the list of the command that takes the drop.
-func (t *Table) supersede(b *batch.Batch, x *index, messages []entry, ops *[]shard.Drop) {
-	if len(messages) == 0 {
+// supersede makes the batch get rid of messages whose keys have newer values. It drops those that are free, and flags the
+// others. ops is the list of the command that takes the drop.
+func (t *Table) supersede(b *batch.Batch, x *index, outdated []entry, ops *[]shard.Drop) {
+	if len(outdated) == 0 {
 		return
 	}
-	cur, _ := t.cfg.Machine.Cursor(x.sub)
-	lastStored := t.cfg.Machine.LastSeq()
-	var free, drops []shard.Range
-	var flags []uint64
-	for _, m := range messages {
-		// A consumer that was away catches up with one message for each key.
-		awaitsConsumer := x.maySend(m) && len(cur.Holders) > 0
-		switch isInBatch := m.From > lastStored; {
-		case !isInBatch && t.isGone(b, x, m.From):
-			delete(x.flagged, m.From)
-		case isInBatch, !awaitsConsumer && t.cfg.IsFree(&cur, m.From, m.priority):
-			free = append(free, m.Range)
-		case !x.isFlagged(m.From):
-			x.flagged[m.From] = m
-			flags = append(flags, m.From)
-		}
-	}
-	batch.SortRanges(free) // so that adjacent ones merge
-	for _, r := range free {
-		drops = shard.AppendRange(drops, r)
-	}
-	if len(drops)+len(flags) == 0 {
+	free, flags := t.dropOrFlag(b, x, outdated)
+	drops := mergeRanges(free)
+	if len(drops) == 0 && len(flags) == 0 {
 		return
 	}
 	// Dispatch waits for the command. If that were lost, a message that was sent meanwhile would have overtaken these (G3).
@@ -198,6 +180,43 @@ func (t *Table) supersede(b *batch.Batch, x *index, messages []entry, ops *[]sha
 		b.Cmd.FlagSuperseded = append(b.Cmd.FlagSuperseded, &shard.FlagSuperseded{Sub: x.sub, Seqs: flags})
 		t.withFlags[x] = struct{}{}
 	}
+}
+
+// dropOrFlag decides about each outdated message, and updates the index's flags. It returns the messages to drop, and the
+// seqs of those that it has newly flagged.
+func (t *Table) dropOrFlag(b *batch.Batch, x *index, outdated []entry) (drops []shard.Range, flags []uint64) {
+	cur, _ := t.cfg.Machine.Cursor(x.sub)
+	lastStored := t.cfg.Machine.LastSeq()
+	hasConsumer := len(cur.Holders) > 0
+	for _, m := range outdated {
+		seq := m.From
+		// A spared message stays only for a consumer that is attached. One that was away catches up with one message for each key.
+		keepsItsTurn := x.maySend(m) && hasConsumer
+		switch {
+		case seq > lastStored:
+			// The same batch stores it, so no consumer can have it.
+			drops = append(drops, m.Range)
+		case t.isGone(b, x, seq):
+			// Nothing is left to drop, and it cannot return.
+			delete(x.flagged, seq)
+		case !keepsItsTurn && t.cfg.IsFree(&cur, seq, m.priority):
+			drops = append(drops, m.Range)
+		case !x.isFlagged(seq):
+			// A consumer may be working on it, or is still to get it. It is dropped if it returns.
+			x.flagged[seq] = m
+			flags = append(flags, seq)
+		}
+	}
+	return drops, flags
+}
+
+// mergeRanges sorts ranges in place, and returns a list in which adjacent ones are joined.
+func mergeRanges(ranges []shard.Range) (merged []shard.Range) {
+	batch.SortRanges(ranges)
+	for _, r := range ranges {
+		merged = shard.AppendRange(merged, r)
+	}
+	return merged
 }
 
 // isGone reports whether a stored message has left the backlog, or the batch drops it already.
