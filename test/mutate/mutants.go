@@ -966,7 +966,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "old-outcomes-survive-a-restore", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/storeclient/send.go", `return s.recovery == id`, `return true`}},
+		edits: []edit{{"waypoint/internal/storeclient/open.go", `return a.recovery == id`, `return true`}},
 		pkg:   "./test/sim", test: "TestG01RouterOutlivesRestore",
 		assertion: `the end of a link`,
 	},

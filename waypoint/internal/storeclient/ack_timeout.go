@@ -287,7 +287,7 @@ func timeoutFlags(d *delivery, o *rpc.OutcomeItem) (flags uint8) {
 func (s *subscription) checkAckTimeout() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.phase != attached || s.detached {
+	if s.phase != attached || s.ending.detached {
 		return
 	}
 	verdict, overdue := s.ackTimeout.check()
@@ -318,11 +318,11 @@ func (s *subscription) returnHeld() {
 
 // returnWaiting returns the deliveries that the consumer has not got yet. They use none of its credit.
 func (s *subscription) returnWaiting() {
-	for _, d := range s.waiting {
+	for _, d := range s.deliveries.waiting {
 		s.releaseUndelivered(d)
 	}
-	s.received -= uint64(len(s.waiting))
-	s.waiting = nil
+	s.credit.received -= uint64(len(s.deliveries.waiting))
+	s.deliveries.waiting = nil
 }
 
 // LateOutcome implements store.Subscription.
@@ -338,12 +338,12 @@ func (s *subscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
 	switch state.(type) {
 	case amqp.Accepted:
 		o.State = rpc.Accepted
-		s.unsentLate = append(s.unsentLate, o)
+		s.leader.unsentLate = append(s.leader.unsentLate, o)
 	case amqp.Rejected:
 		hasFailed = true
 		o.State = rpc.Rejected
 		o.Encoded = encodeOutcome(state, s.outcomeLimit())
-		s.unsentLate = append(s.unsentLate, o)
+		s.leader.unsentLate = append(s.leader.unsentLate, o)
 	case amqp.Modified, amqp.Released, amqp.TransactionalState: // a transaction with a late outcome rolls back
 		hasFailed = true
 	}
@@ -361,7 +361,7 @@ func (s *subscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
 func (s *subscription) Extend(h store.Handle) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if d := s.unsettled(h); d != nil {
+	if d := s.deliveries.unsettled(h); d != nil {
 		s.ackTimeout.extend(d)
 	} else {
 		s.ackTimeout.noteLateOutcome() // the consumer is at work on a stale copy

@@ -112,7 +112,7 @@ func TestProbationReturnsDeliveriesInTransit(t *testing.T) {
 		s, c := startTimedLink(t, w)
 		advance(10 * time.Second)
 		c.take()
-		s.handleDeliver(s.session, &rpc.Deliver{Seq: 4})
+		s.handleDeliver(s.leader.session, &rpc.Deliver{Seq: 4})
 		want(t, c.take())
 		sent := w.shard.messages("Outcome")
 		if o := sent[len(sent)-1].(*rpc.Outcome).Items[0]; o.Seq != 4 || o.State != rpc.Released || o.Flags != 0 {
@@ -268,8 +268,8 @@ func TestAckTimeoutForgetsSettledDeliveries(t *testing.T) {
 		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if len(s.unacked) != 1 || len(s.ackTimeout.timed) > 300 {
-			t.Errorf("got %d unacknowledged and %d timed deliveries", len(s.unacked), len(s.ackTimeout.timed))
+		if len(s.deliveries.unacked) != 1 || len(s.ackTimeout.timed) > 300 {
+			t.Errorf("got %d unacknowledged and %d timed deliveries", len(s.deliveries.unacked), len(s.ackTimeout.timed))
 		}
 	})
 }

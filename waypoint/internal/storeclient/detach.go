@@ -19,6 +19,21 @@ import (
 //     its shard until a leader confirms the detach or ends the link, so the outcomes survive a leader change.
 //   - The completion function is called at most once, and never under s.mu.
 
+// detachState is how a link ends for its consumer. It is guarded by subscription.mu.
+type detachState struct {
+	detached    bool // the consumer must not be called again
+	info        store.DetachInfo
+	keepOnClose bool              // see subscription.unsubscribes
+	done        func(*amqp.Error) // the completion function; nil once it has been taken
+}
+
+// takeDone returns the completion function, or nil. The caller must call it after it has released the lock.
+func (e *detachState) takeDone() func(*amqp.Error) {
+	done := e.done
+	e.done = nil
+	return done
+}
+
 // Detach implements store.Subscription. unsubscribes decides whether it deletes the subscription. done may be nil, and
 // may be called before Detach returns.
 func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
@@ -26,22 +41,22 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 		done = func(*amqp.Error) {}
 	}
 	s.mu.Lock()
-	if s.done != nil || s.detached || s.phase >= detaching {
+	if s.ending.done != nil || s.ending.detached || s.phase >= detaching {
 		// The link is already ending, because of an earlier call or because the server has ended it.
 		s.mu.Unlock()
 		done(nil)
 		return
 	}
-	s.detached = true
-	s.detachInfo = e
-	s.done = done
+	s.ending.detached = true
+	s.ending.info = e
+	s.ending.done = done
 	if s.isShared() && s.phase != opening && s.removesShared(e) {
 		// Meta removes a shared subscription only when it is unused, so this link must leave the shard first.
-		s.done = s.thenRemoveShared(done)
+		s.ending.done = s.thenRemoveShared(done)
 	}
 	deletes := s.deletesOnDetach()
 	switch {
-	case s.withdrawOpen != nil && s.withdrawOpen():
+	case s.attach.withdrawOpen != nil && s.attach.withdrawOpen():
 		// The open request was still queued behind this user's other requests, and is now withdrawn. Keeping it would
 		// let a client pile up requests without holding links.
 		s.phase = finished
@@ -55,8 +70,8 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	case s.phase == opening:
 		// When meta responds, the subscription is deleted or the detach is reported. Only a deletion is worth making
 		// the peer wait for.
-		if !deletes && s.cancelOpen != nil && s.client.lease.currentMode() == partitioned {
-			s.cancelOpen() // the request would keep one of its user's workers for the whole timeout
+		if !deletes && s.attach.cancelOpen != nil && s.client.lease.currentMode() == partitioned {
+			s.attach.cancelOpen() // the request would keep one of its user's workers for the whole timeout
 		}
 		s.mu.Unlock()
 		if !deletes {
@@ -87,7 +102,7 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 // ParentEnded implements store.Subscription. The event may start the terminus's expiry timeout.
 func (s *subscription) ParentEnded(e store.EndEvent) {
 	s.mu.Lock()
-	gone := s.detached && s.shard != nil && s.expires
+	gone := s.ending.detached && s.shard != nil && s.expires
 	s.mu.Unlock()
 	if gone {
 		s.reportDetach(e)
@@ -97,7 +112,7 @@ func (s *subscription) ParentEnded(e store.EndEvent) {
 // deletesOnDetach reports whether the way the link ended deletes a subscription that has no other links. For a shared one,
 // see removesShared.
 func (s *subscription) deletesOnDetach() bool {
-	return !s.req.Queue && !s.isShared() && s.unsubscribes(s.detachInfo)
+	return !s.req.Queue && !s.isShared() && s.unsubscribes(s.ending.info)
 }
 
 // unsubscribes reports whether a link that ends in this way asks for the removal of its subscription. The caller holds s.mu.
@@ -114,7 +129,7 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 		return false
 	case s.req.Lookup:
 		return true // JMS attaches with a null source only to unsubscribe
-	case s.keepOnClose:
+	case s.ending.keepOnClose:
 		return false
 	}
 	return true // the rule of JMS, and of AMQP 2.6.6
@@ -124,16 +139,16 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 // acknowledge or reject a message only because the server ended the link.
 func (s *subscription) settleAll(next phase) {
 	// The consumer has not got these, so they are released and keep their delivery-count.
-	for _, d := range s.waiting {
+	for _, d := range s.deliveries.waiting {
 		if d != nil && d.outcome == nil {
 			s.releaseUndelivered(d)
 		}
 	}
-	s.waiting = nil
+	s.deliveries.waiting = nil
 	s.returnHeld()
 	// The phase changes first, so that settle also frees the payloads that the consumer holds.
 	s.phase = next
-	for _, d := range s.unacked {
+	for _, d := range s.deliveries.unacked {
 		if d.outcome == nil {
 			s.settleUncounted(d, maybeSeen)
 		}
@@ -146,10 +161,10 @@ func (s *subscription) settleAll(next phase) {
 // it in any case.
 func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
 	s.mu.Lock()
-	if done := s.done; done != nil && deleteErr != nil {
-		s.done = func(*amqp.Error) { done(deleteErr) }
+	if done := s.ending.done; done != nil && deleteErr != nil {
+		s.ending.done = func(*amqp.Error) { done(deleteErr) }
 	}
-	if !s.attachSent { // no leader knows this link
+	if !s.attach.sent { // no leader knows this link
 		s.endLocked()
 	}
 	if s.phase == finished {
@@ -169,8 +184,7 @@ func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
 // finish calls the detach's completion function, at most once.
 func (s *subscription) finish(err *amqp.Error) {
 	s.mu.Lock()
-	done := s.done
-	s.done = nil
+	done := s.ending.takeDone()
 	s.stopTimerLocked()
 	s.mu.Unlock()
 	if done != nil {
@@ -181,7 +195,7 @@ func (s *subscription) finish(err *amqp.Error) {
 // handleDetached processes the leader's report that all outcomes before the detach are committed.
 func (s *subscription) handleDetached() {
 	s.mu.Lock()
-	ours := s.phase == detaching && s.detachSent
+	ours := s.phase == detaching && s.leader.detachSent
 	if ours {
 		s.endLocked()
 	}
@@ -224,7 +238,7 @@ func (s *subscription) handleEnded(condition, text string) {
 // endLocked releases all deliveries and moves the link to its final phase.
 func (s *subscription) endLocked() {
 	s.phase = finished
-	for _, d := range s.unacked {
+	for _, d := range s.deliveries.unacked {
 		// The swap keeps a later delivery.Release from releasing the bytes again.
 		if n := d.size.Swap(0); n != 0 {
 			s.memory.release(n)
@@ -234,15 +248,11 @@ func (s *subscription) endLocked() {
 			d.tail.end()
 		}
 	}
-	s.bytes = 0
-	s.tails = nil
+	s.usage.bytes = 0
 	s.ackTimeout.stop()
-	s.parked.clear()
-	clear(s.unacked)
-	s.superseded = nil
+	s.deliveries.clear()
 	s.countRecords()
-	s.waiting = nil
-	s.unsent = nil
+	s.leader.unsent = nil
 }
 
 // terminate ends the link on behalf of meta or of the router itself. The shard may not know yet and still accepts
@@ -272,7 +282,7 @@ func (s *subscription) terminate(condition, text string) {
 // never expires a subscription that it believes to be attached.
 func (s *subscription) delete() {
 	if err := s.requestRemoval(s.link.sub, s.link.gen); err != nil {
-		s.reportDetach(s.detachInfo.Event)
+		s.reportDetach(s.ending.info.Event)
 		s.awaitCommit(err)
 		return
 	}
@@ -319,7 +329,7 @@ func (s *subscription) detachUnjoined() {
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(s.link.sub, s.link.gen)
 			if err != nil && s.link.gen != 0 {
-				s.reportDetach(s.detachInfo.Event)
+				s.reportDetach(s.ending.info.Event)
 			}
 			s.finish(err)
 		})
@@ -329,7 +339,7 @@ func (s *subscription) detachUnjoined() {
 		return
 	}
 	if s.link.gen != 0 {
-		s.reportDetach(s.detachInfo.Event)
+		s.reportDetach(s.ending.info.Event)
 	}
 	s.finish(nil)
 }

@@ -7,7 +7,8 @@
 //   - lease, the session with meta, which maintains the addressTable (lease.go, table.go, persist.go);
 //   - shard, the session with one shard's leader, which owns a publishStream and the uploads of large messages
 //     (shard.go, stream.go, upload.go);
-//   - subscription, the router's end of one subscriber link (subscription.go);
+//   - subscription, the router's end of one subscriber link (subscription.go), whose state is in parts such as
+//     consumerCredit, leaderSession and linkDeliveries;
 //   - transaction, one commit of a local transaction (transaction.go).
 //
 // # Invariants

@@ -128,7 +128,7 @@ func (d *delivery) carriesLoss() bool { return d.gap != nil && d.gap.loss != rpc
 func (s *subscription) Unseen(h store.Handle) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if d := s.unsettled(h); d != nil {
+	if d := s.deliveries.unsettled(h); d != nil {
 		s.gaps.unseen(d)
 	}
 }

@@ -74,6 +74,32 @@ func (h *deliveryMemory) account(lender store.Memory) *deliveryAccount {
 	})
 }
 
+// initialAvgSize is the assumed payload size before the first delivery, and minAvgSize the lowest that is ever assumed.
+const (
+	initialAvgSize = 16 << 10
+	minAvgSize     = 64
+)
+
+// linkUsage is the memory that one link holds. It is guarded by subscription.mu.
+type linkUsage struct {
+	bytes      int64  // unreleased payload bytes
+	avgSize    int64  // moving average of the payload size
+	records    int    // see subscription.countRecords
+	freed      uint64 // number of releases, which shows progress
+	lastSample memorySample
+}
+
+// add counts the payload of a new delivery.
+func (u *linkUsage) add(size int64) {
+	u.bytes += size
+	u.avgSize += (size - u.avgSize) / 8
+}
+
+func (u *linkUsage) free(size int64) {
+	u.bytes -= size
+	u.freed++
+}
+
 // restraint says how a link's credit is reduced because of what all of its user's links hold.
 type restraint struct {
 	withheld       bool // see deliveryMemory
@@ -149,8 +175,8 @@ func (s *shard) markRestrained() {
 	s.memoryChanges = changes
 	for _, generations := range s.links {
 		for _, sub := range generations {
-			if sub.currentRestraint() != sub.restraint && !sub.isDirty {
-				sub.isDirty = true
+			if sub.currentRestraint() != sub.restraint && !sub.marks.isDirty {
+				sub.marks.isDirty = true
 				s.dirty = append(s.dirty, sub)
 			}
 		}
@@ -224,18 +250,19 @@ func (s *subscription) stuckRounds(round uint64) int {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	before := s.lastSample
-	s.lastSample = memorySample{}
-	if s.bytes == 0 || slices.ContainsFunc(s.tails, (*deliveryTail).starved) { // a link that waits for others' memory is not at fault
+	before := s.usage.lastSample
+	s.usage.lastSample = memorySample{}
+	// A link that waits for others' memory is not at fault.
+	if s.usage.bytes == 0 || slices.ContainsFunc(s.deliveries.tails, (*deliveryTail).starved) {
 		return 0
 	}
 	// Both counters only grow, so the sum is unchanged only if neither has moved.
-	sample.progress += s.freed
+	sample.progress += s.usage.freed
 	// Rounds are skipped while no user waits. A sample from before such a break says nothing about now.
 	consecutive := before.round != 0 && before.round == round-1
 	if consecutive && before.progress == sample.progress {
 		sample.stuck = before.stuck + 1
 	}
-	s.lastSample = sample
+	s.usage.lastSample = sample
 	return sample.stuck
 }

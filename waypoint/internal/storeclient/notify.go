@@ -18,13 +18,13 @@ func (s *subscription) notifyNext() bool {
 	s.mu.Lock()
 	o := &s.pending
 	switch {
-	case s.detached:
+	case s.ending.detached:
 		s.mu.Unlock()
 		return false
 	case o.attached:
 		// The attach response precedes everything else, even the end of the link.
 		o.attached = false
-		s.attachAnswered = true
+		s.attach.answered = true
 		s.stopTimerLocked()
 		info := s.info
 		s.mu.Unlock()
@@ -32,27 +32,25 @@ func (s *subscription) notifyNext() bool {
 	case o.ended != nil:
 		// The remaining callbacks are dropped. A link whose attach is unanswered is refused instead of ended.
 		err := o.ended
-		s.detached = true // this is the last callback
-		answered := s.attachAnswered
+		s.ending.detached = true // this is the last callback
+		answered := s.attach.answered
 		s.mu.Unlock()
 		if !answered {
 			s.consumer.Refused(err)
 		} else {
 			s.consumer.Ended(err)
 		}
-	case s.phase != attached || !s.attachAnswered:
+	case s.phase != attached || !s.attach.answered:
 		// The callbacks below are only for a link that the consumer knows to be attached.
 		s.mu.Unlock()
 		return false
-	case len(s.waiting) > 0 && s.delivered < s.limit && !o.rebound:
+	case len(s.deliveries.waiting) > 0 && s.credit.mayDeliver() && !o.rebound:
 		// The limit is checked here too, because the consumer may have lowered its credit after the leader sent these.
-		d := s.waiting[0]
-		s.waiting[0] = nil
-		s.waiting = s.waiting[1:]
-		d.ordinal = s.delivered
-		s.delivered++
+		d := s.deliveries.takeWaiting()
+		d.ordinal = s.credit.delivered
+		s.credit.delivered++
 		d.delivered = true
-		s.ackTimeout.add(d, len(s.unacked))
+		s.ackTimeout.add(d, len(s.deliveries.unacked))
 		stored := s.toDelivery(d)
 		s.mu.Unlock()
 		s.consumer.Deliver(stored)
@@ -90,7 +88,7 @@ func (s *subscription) notifyNext() bool {
 	case o.drained:
 		// This comes last, because the deliveries must use their credit before the drain consumes the rest.
 		o.drained = false
-		limit := s.requested
+		limit := s.credit.requested
 		s.mu.Unlock()
 		s.consumer.Drained(limit)
 	default:

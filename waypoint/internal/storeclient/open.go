@@ -17,6 +17,27 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
+// attachState is the progress of a link's attach. It is guarded by subscription.mu.
+type attachState struct {
+	withdrawOpen func() bool // see userWorkers.add; set by Subscribe
+	cancelOpen   func()      // ends the request to meta; nil until that begins
+	reopens      uint8       // see subscription.reopenLocked
+
+	sent     bool   // an attach has been sent to some leader
+	recovery uint64 // the ID of the shard's last recovery when the link first attached
+	answered bool   // Consumer.Attached has been called
+}
+
+// checkRecovery reports whether the link may attach to a shard whose last recovery has the given ID. A delivery from before
+// a recovery may share its seq with another message, so its outcome must never reach the shard. A link that was attached
+// before must therefore end.
+func (a *attachState) checkRecovery(id uint64) bool {
+	if !a.sent {
+		a.recovery = id
+	}
+	return a.recovery == id
+}
+
 // Subscribe implements store.Store.
 func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
 	var source amqp.Source // a copy, and empty for a lookup
@@ -27,7 +48,9 @@ func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) 
 	if req.Browse {
 		return c.browse(req, consumer)
 	}
-	s := &subscription{client: c, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
+	s := &subscription{client: c, req: req, consumer: consumer}
+	s.usage.avgSize = initialAvgSize
+	s.deliveries.unacked = map[uint64]*delivery{}
 	s.gaps.reported = req.ReportedGaps
 	s.ackTimeout.onTimer = s.checkAckTimeout
 	s.memory = c.memory.account(req.Memory)
@@ -35,7 +58,7 @@ func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var started bool
-	s.withdrawOpen, started = c.linkWorkers.add(req.Owner, func() { s.open(deadline) })
+	s.attach.withdrawOpen, started = c.linkWorkers.add(req.Owner, func() { s.open(deadline) })
 	if !started {
 		s.phase = finished // the client is closed, so the consumer is never called
 	}
@@ -47,7 +70,7 @@ func (s *subscription) open(deadline time.Time) {
 	ctx, cancel := context.WithDeadline(s.client.ctx, deadline)
 	defer cancel()
 	s.mu.Lock()
-	s.cancelOpen = cancel
+	s.attach.cancelOpen = cancel
 	s.mu.Unlock()
 	var err error
 	if s.options, err = parseProperties(s.req.Properties); err != nil {
@@ -78,7 +101,7 @@ const maxStartRetries = 10
 // mayBeBackfilling reports whether opening may have timed out only because the shard is still indexing a long history.
 func (s *subscription) mayBeBackfilling(err error) bool {
 	s.mu.Lock()
-	detached := s.detached
+	detached := s.ending.detached
 	s.mu.Unlock()
 	return s.options.start != "" && s.options.start != "latest" && errors.As(err, new(timeoutError)) && !detached &&
 		s.client.ctx.Err() == nil && s.client.lease.currentMode() != partitioned
@@ -135,7 +158,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
 	s.mu.Lock() // Detach may be deciding whether the link unsubscribes
-	s.keepOnClose = r.KeepOnClose
+	s.ending.keepOnClose = r.KeepOnClose
 	s.mu.Unlock()
 	s.join(s.client.shardOf(r.Shards[0]))
 	return nil
@@ -173,7 +196,7 @@ func (s *subscription) requestOpen(ctx context.Context, req *pb.OpenRequest) (*p
 // clientHasLeft reports whether the link has ended, or is about to because its client has closed the connection.
 func (s *subscription) clientHasLeft() bool {
 	s.mu.Lock()
-	detached := s.detached
+	detached := s.ending.detached
 	s.mu.Unlock()
 	return detached || s.req.ClientHasLeft()
 }
@@ -192,7 +215,7 @@ func (s *subscription) checkAddress(address string) error {
 func (s *subscription) join(sh *shard) {
 	s.mu.Lock()
 	s.shard = sh
-	detached := s.detached
+	detached := s.ending.detached
 	if !detached {
 		s.phase = joining
 		s.stopTimerLocked()
@@ -222,7 +245,7 @@ func (s *subscription) join(sh *shard) {
 func (s *subscription) attachTimedOut() {
 	s.mu.Lock()
 	live := s.phase == joining || s.phase == attached
-	answered := s.attachAnswered || s.pending.attached
+	answered := s.attach.answered || s.pending.attached
 	if !live || answered {
 		s.mu.Unlock()
 		return
@@ -260,7 +283,7 @@ func (s *subscription) lookup(ctx context.Context) error {
 	s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.AckedLoss)
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(s.req.Source, r.Address, r.Selector, r.Terminus),
 		Properties: attachProperties(r.Name, s.currentState())}
-	detached := s.detached
+	detached := s.ending.detached
 	if !detached {
 		s.phase = attached
 	}
@@ -278,10 +301,9 @@ func (s *subscription) lookup(ctx context.Context) error {
 func (s *subscription) refuse(err error) {
 	s.mu.Lock()
 	s.phase = finished
-	detached := s.detached
-	s.detached = true
-	done := s.done
-	s.done = nil
+	detached := s.ending.detached
+	s.ending.detached = true
+	done := s.ending.takeDone()
 	s.mu.Unlock()
 	e := toAMQP(err)
 	if !detached {

@@ -21,11 +21,11 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	d := s.unsettled(h)
+	d := s.deliveries.unsettled(h)
 	if d == nil {
 		// The leader no longer wants the outcome of a superseded delivery, but the consumer waits for an answer.
-		if _, ok := s.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
-			delete(s.superseded, h)
+		if _, ok := s.deliveries.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
+			delete(s.deliveries.superseded, h)
 			s.ackTimeout.noteLateOutcome()
 			s.recordsFreed()
 			s.reportUnconfirmed(h)
@@ -49,7 +49,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if d := s.unsettled(h); d != nil {
+	if d := s.deliveries.unsettled(h); d != nil {
 		s.gaps.unseen(d)
 		s.settle(d, amqp.Modified{UndeliverableHere: true})
 		d.outcome.Flags |= rpc.FlagOversized
@@ -59,14 +59,6 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 	}
 }
 
-// unsettled returns the delivery that h names, or nil unless it waits for the consumer's outcome.
-func (s *subscription) unsettled(h store.Handle) *delivery {
-	if d := s.unacked[h.Seq]; d != nil && d.attempts == h.Count && d.outcome == nil && d.delivered {
-		return d
-	}
-	return nil
-}
-
 // supersede ends a delivery whose message the leader has sent again without waiting for its outcome, as it does after a seek.
 // The outcome no longer matters, so it is reported as unconfirmed as soon as the consumer has given it.
 func (s *subscription) supersede(d *delivery) {
@@ -74,19 +66,17 @@ func (s *subscription) supersede(d *delivery) {
 	case !d.delivered:
 		s.returnHeld() // d may be one of them
 		// The consumer never learns of it, so its credit is free for the new copy.
-		if i := slices.Index(s.waiting, d); i >= 0 {
-			s.waiting = slices.Delete(s.waiting, i, i+1)
-			s.received--
+		if i := slices.Index(s.deliveries.waiting, d); i >= 0 {
+			s.deliveries.waiting = slices.Delete(s.deliveries.waiting, i, i+1)
+			s.credit.received--
 			s.shard.markDirty(s)
 		}
 	case d.outcome != nil:
 		// The consumer has settled it, and the leader's acknowledgment would no longer match any delivery.
 		s.reportUnconfirmed(s.handle(d))
-	case s.superseded == nil:
-		// In this case and the next, the consumer still has it. Outcome answers when the consumer settles it.
-		s.superseded = map[store.Handle]struct{}{s.handle(d): {}}
 	default:
-		s.superseded[s.handle(d)] = struct{}{}
+		// The consumer still has it. Outcome answers when the consumer settles it.
+		s.deliveries.addSuperseded(s.handle(d))
 	}
 	if d.outcome == nil {
 		s.releaseUndelivered(d) // frees its memory; the leader ignores the outcome
@@ -144,7 +134,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	}
 	d.outcomeBuf = o
 	d.outcome = &d.outcomeBuf
-	s.unsent = append(s.unsent, d)
+	s.leader.unsent = append(s.leader.unsent, d)
 	s.ackTimeout.advance()
 	// Free the payload if the consumer never got it, or the link is ending. Otherwise delivery.Release frees it: a
 	// client can settle a message of which it has read only the start, and the router then still holds the payload.

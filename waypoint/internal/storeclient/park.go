@@ -62,9 +62,9 @@ func undeliverable(d *delivery) bool {
 
 // parkedPositions returns the sorted positions that a new leader must not send to this link.
 func (s *subscription) parkedPositions() []uint64 {
-	list := slices.Collect(maps.Keys(s.parked.recent))
-	list = slices.AppendSeq(list, maps.Keys(s.parked.earlier))
-	for _, d := range s.unsent {
+	list := slices.Collect(maps.Keys(s.deliveries.parked.recent))
+	list = slices.AppendSeq(list, maps.Keys(s.deliveries.parked.earlier))
+	for _, d := range s.leader.unsent {
 		if undeliverable(d) {
 			list = append(list, d.seq)
 		}

@@ -82,7 +82,7 @@ func (s *shard) waiting() bool {
 func (s *subscription) hasUncommittedOutcome() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, d := range s.unacked {
+	for _, d := range s.deliveries.unacked {
 		if d.outcome != nil {
 			return true
 		}

@@ -288,13 +288,13 @@ const maxReopens = 3
 // the link had reached the shard. It returns false if the link cannot be reopened.
 func (s *subscription) reopenLocked() bool {
 	// Only a joining link can start over unnoticed. After that, the consumer gets its attach response.
-	if s.phase != joining || s.reopens == maxReopens || s.detached {
+	if s.phase != joining || s.attach.reopens == maxReopens || s.ending.detached {
 		return false
 	}
-	s.reopens++
+	s.attach.reopens++
 	s.phase = opening
-	s.attachSent = false
-	s.session = nil
+	s.attach.sent = false
+	s.leader.session = nil
 	r := &s.client.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -35,7 +35,7 @@ func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 		s.dirty = s.linkList()
 		s.reattaching = true
 		for _, sub := range s.dirty {
-			sub.isDirty = true
+			sub.marks.isDirty = true
 		}
 		// An earlier generation must send its outcomes before a later one attaches.
 		slices.SortFunc(s.dirty, func(a, b *subscription) int { return a.link.compare(b.link) })

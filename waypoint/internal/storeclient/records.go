@@ -70,20 +70,20 @@ func (a *recordAccount) balance(recheck bool) {
 
 // countRecords charges the user for the link's present records. The caller holds s.mu.
 func (s *subscription) countRecords() {
-	records := len(s.unacked) + len(s.superseded)
-	s.memory.records.add(int64(records - s.records))
-	if s.req.UnsettledBound.Add(int64(records - s.records)) {
+	records := s.deliveries.records()
+	s.memory.records.add(int64(records - s.usage.records))
+	if s.req.UnsettledBound.Add(int64(records - s.usage.records)) {
 		s.client.memory.restraintChanged()
 	}
-	s.records = records
-	s.parked.charge(&s.memory.records)
+	s.usage.records = records
+	s.deliveries.parked.charge(&s.memory.records)
 }
 
 // recordsFreed is countRecords after records have ended. It passes on the credit that they have held back.
 func (s *subscription) recordsFreed() {
 	s.countRecords()
 	oneAtATime := s.restraint.shortOfRecords || s.ackTimeout.probation
-	if oneAtATime && len(s.unacked) == len(s.ackTimeout.held) {
+	if oneAtATime && len(s.deliveries.unacked) == len(s.ackTimeout.held) {
 		s.refill()
 	}
 }

@@ -243,10 +243,10 @@ func (s *shard) takeMarked() (dirty, ready []*subscription) {
 	s.dirty = nil
 	s.ready = nil
 	for _, sub := range dirty {
-		sub.isDirty = false
+		sub.marks.isDirty = false
 	}
 	for _, sub := range ready {
-		sub.isReady = false
+		sub.marks.isReady = false
 	}
 	return dirty, ready
 }
@@ -387,11 +387,17 @@ func (s *shard) reject(p *store.Publish, reason model.Reason, retry time.Duratio
 	p.Receipt.Done(a.result)
 }
 
+// shardMarks says which of its shard's lists a link is in. It is guarded by shard.mu.
+type shardMarks struct {
+	isDirty bool // in shard.dirty
+	isReady bool // in shard.ready
+}
+
 // markDirty schedules sub.send. Like markReady, it may be called with sub.mu held.
 func (s *shard) markDirty(sub *subscription) {
 	s.mu.Lock()
-	if !sub.isDirty {
-		sub.isDirty = true
+	if !sub.marks.isDirty {
+		sub.marks.isDirty = true
 		s.dirty = append(s.dirty, sub)
 	}
 	s.mu.Unlock()
@@ -401,8 +407,8 @@ func (s *shard) markDirty(sub *subscription) {
 // markReady schedules sub.notify.
 func (s *shard) markReady(sub *subscription) {
 	s.mu.Lock()
-	if !sub.isReady {
-		sub.isReady = true
+	if !sub.marks.isReady {
+		sub.marks.isReady = true
 		s.ready = append(s.ready, sub)
 	}
 	s.mu.Unlock()

@@ -199,7 +199,7 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 				s.Outcome(d.Handle, amqp.Accepted{})
 			}
 			w.shard.lead("b", term+1) // a leader that acknowledges all its commits
-			w.wait("all settled", func() bool { s.mu.Lock(); defer s.mu.Unlock(); return len(s.unacked) == 0 })
+			w.wait("all settled", func() bool { s.mu.Lock(); defer s.mu.Unlock(); return len(s.deliveries.unacked) == 0 })
 			for i, d := range c.got {
 				if d.Handle.Seq != uint64(i+1) {
 					t.Fatalf("delivery %d is message %d", i+1, d.Handle.Seq)
@@ -303,15 +303,15 @@ func TestG07ParkedPositionsAreBoundedAndCharged(t *testing.T) {
 	var s subscription
 	var account recordAccount
 	for seq := range uint64(maxParked + 32) {
-		s.parked.add(seq)
+		s.deliveries.parked.add(seq)
 	}
-	s.parked.charge(&account)
+	s.deliveries.parked.charge(&account)
 	list := s.parkedPositions()
 	if len(list) != maxParked/2+32 || list[0] != maxParked/2 || account.count.Load() != int64(len(list)/parkedPerRecord) {
 		t.Errorf("got %d positions from %d on, charged as %d records", len(list), list[0], account.count.Load())
 	}
-	s.parked.clear()
-	s.parked.charge(&account)
+	s.deliveries.parked.clear()
+	s.deliveries.parked.charge(&account)
 	if n := account.count.Load(); n != 0 {
 		t.Errorf("%d records stay charged", n)
 	}
@@ -328,7 +328,7 @@ func TestLargeReattachIsSplit(t *testing.T) {
 		const parked = 2*rpc.MaxUnackedPerMessage + 7
 		s.mu.Lock()
 		for seq := range uint64(parked) {
-			s.parked.add(1000 + seq)
+			s.deliveries.parked.add(1000 + seq)
 		}
 		s.mu.Unlock()
 		w.shard.lead("c", 2)

@@ -131,8 +131,8 @@ func (f *deliveryTail) nextFetchSize() uint64 {
 
 // fetchTails requests the next chunk of each tail that is being read. The caller holds s.mu.
 func (s *subscription) fetchTails(session *rpc.Session) {
-	left := s.tails[:0]
-	for _, f := range s.tails {
+	left := s.deliveries.tails[:0]
+	for _, f := range s.deliveries.tails {
 		if f.closed || f.received == f.size {
 			continue
 		}
@@ -149,13 +149,13 @@ func (s *subscription) fetchTails(session *rpc.Session) {
 			session.Send(&pb.FetchTail{Sub: s.link.sub, Gen: s.link.gen, Seq: f.delivery.seq, Offset: f.received, Bytes: n})
 		}
 	}
-	clear(s.tails[len(left):])
-	s.tails = left
+	clear(s.deliveries.tails[len(left):])
+	s.deliveries.tails = left
 }
 
-// cancelFetches forgets the outstanding fetches, so that a new session repeats them. The caller holds s.mu.
-func (s *subscription) cancelFetches() {
-	for _, f := range s.tails {
+// cancelFetches forgets the outstanding fetches, so that a new session repeats them.
+func (l *linkDeliveries) cancelFetches() {
+	for _, f := range l.tails {
 		f.cancelFetch()
 	}
 }
@@ -164,11 +164,11 @@ func (s *subscription) cancelFetches() {
 func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.session != session {
+	if s.leader.session != session {
 		// The new session repeats the fetch; see cancelFetches.
 		return
 	}
-	for _, f := range s.tails {
+	for _, f := range s.deliveries.tails {
 		if f.delivery.seq != m.Seq || f.closed || f.requested <= f.received {
 			continue
 		}
@@ -185,7 +185,7 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 			f.chunks = append(f.chunks, m.Payload)
 			f.received += n
 			// The user was charged when the chunk was requested. Only the link's own count changes now.
-			s.bytes += int64(n)
+			s.usage.bytes += int64(n)
 			f.wakeReader()
 			s.shard.markDirty(s)
 		}
@@ -207,8 +207,8 @@ func (s *shard) wakeStarved() {
 			continue
 		}
 		delete(s.starved, sub)
-		if !sub.isDirty {
-			sub.isDirty = true
+		if !sub.marks.isDirty {
+			sub.marks.isDirty = true
 			s.dirty = append(s.dirty, sub)
 		}
 	}

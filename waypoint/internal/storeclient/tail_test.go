@@ -83,8 +83,8 @@ func TestTailIsFetchedAheadOfTheReaderAcrossLeaderChanges(t *testing.T) {
 		d.Tail.Close()
 		accept(s, list...)
 		synctest.Wait()
-		if n := w.client.memory.bytes.Load(); n != 0 || s.bytes != 0 || len(w.shard.cursor(100).acked) != 2 {
-			t.Errorf("got %d bytes in memory, %d for the link, %d acknowledged", n, s.bytes, len(w.shard.cursor(100).acked))
+		if n := w.client.memory.bytes.Load(); n != 0 || s.usage.bytes != 0 || len(w.shard.cursor(100).acked) != 2 {
+			t.Errorf("got %d bytes in memory, %d for the link, %d acknowledged", n, s.usage.bytes, len(w.shard.cursor(100).acked))
 		}
 	})
 }

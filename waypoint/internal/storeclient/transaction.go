@@ -233,7 +233,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 func (s *subscription) transactionOutcome(h store.Handle) *pb.TransactionOutcome {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	d := s.unsettled(h)
+	d := s.deliveries.unsettled(h)
 	if d == nil {
 		return nil
 	}
