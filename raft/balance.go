@@ -154,7 +154,7 @@ func (b *balancer) check() {
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
-	} else if g.lastHandover().Within(membership.HandoverInterval) || !g.shouldLead(self) {
+	} else if g.status.lastHandover().Within(membership.HandoverInterval) || !g.shouldLead(self) {
 		// Leave a group alone after a handover. And a node that should not lead is eligible only if no candidate
 		// should, so there is no point in moving.
 		return
@@ -199,7 +199,7 @@ func (b *balancer) survey(inst *instance, stalls membership.StallReports) (voter
 	// A node's score is the number of senders that have a stall with it, so lower is better.
 	senders := b.group.senders(voters)
 	own := stalls.Score(b.group.node.Name(), senders, membership.Suspected)
-	last := b.group.lastHandover()
+	last := b.group.status.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
 		eligible := r.Self || (r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull)

@@ -207,7 +207,7 @@ func (c *groupClock) write(timeline *clustertime.Timeline, done chan<- struct{})
 	finish := func(any, error) {
 		c.writing.Store(false)
 		if c.opening.Swap(false) {
-			tick.Wake(c.group.epochChanged)
+			tick.Wake(c.group.leading.epochChanged)
 		}
 		if done != nil {
 			close(done)

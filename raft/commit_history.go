@@ -3,6 +3,7 @@ package raft
 import (
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -52,6 +53,12 @@ func (inst *instance) caughtUpIndex() uint64 {
 	return inst.commits.minIndex(time.Now(), inst.raft.CommitIndex())
 }
 
+// catchUpState is how far a replica has caught up with its leader. Its fields are atomic and independent of each other.
+type catchUpState struct {
+	reached        atomic.Bool   // see Group.CaughtUp
+	promotionIndex atomic.Uint64 // the latest result of instance.caughtUpIndex; written by instance.manageMembers
+}
+
 // CaughtUp reports whether this replica can stand in for any other, so that a rolling restart or replacement may proceed
 // to the next node (G12). That requires an intact, running replica that has been a voter (see isKnownVoter) at its
 // leader's commit index since it was opened or last fell behind. A replica falls behind when it refuses entries for
@@ -60,7 +67,7 @@ func (g *Group) CaughtUp() bool {
 	if g.Err() != nil || g.isDamaged() {
 		return false
 	}
-	if g.caughtUp.Load() {
+	if g.catchUp.reached.Load() {
 		return true
 	}
 	inst := g.instance()
@@ -75,7 +82,7 @@ func (g *Group) CaughtUp() bool {
 		}
 	}
 	if reached {
-		g.caughtUp.Store(true)
+		g.catchUp.reached.Store(true)
 	}
 	return reached
 }

@@ -276,7 +276,7 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 	n.observe(s)
 	for _, gs := range s.Groups {
 		if g := n.group(gs.ID); g != nil && gs.Handover.From != "" {
-			g.recordHandover(gs.Handover)
+			g.status.recordHandover(gs.Handover)
 		}
 	}
 	n.adoptElapsed(s)

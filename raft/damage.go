@@ -98,7 +98,7 @@ func (g *Group) reseed(event string) {
 // startGeneration calls discard, which is Reseed or Discard of the log, and gives the replica a new ID. After an error it
 // fails the group and returns false. No instance may be open.
 func (g *Group) startGeneration(discard func() error) bool {
-	g.caughtUp.Store(false)
+	g.catchUp.reached.Store(false)
 	g.sender.Close() // transfers left from when this replica led
 	g.receiver.DropStaged()
 	// A state that is kept will be ahead of the empty log, and checkConsistency accepts that only up to the recorded
@@ -116,17 +116,9 @@ func (g *Group) startGeneration(discard func() error) bool {
 		return false
 	}
 	g.snapshots.SetLast(0, 0) // open reads the record again if the state was kept
-	id := membership.ServerID(g.node.self, g.log.Generation())
-	g.mu.Lock()
-	g.replica = id
-	g.damaged = nil
-	g.mu.Unlock()
+	g.status.reseeded(membership.ServerID(g.node.self, g.log.Generation()))
 	return true
 }
 
 // isDamaged reports whether this replica was damaged when it was opened, and has not been reseeded since.
-func (g *Group) isDamaged() bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.damaged != nil
-}
+func (g *Group) isDamaged() bool { return g.status.isDamaged() }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
@@ -31,7 +32,10 @@ type fsm struct {
 	op    *raftstore.Operation
 	fatal func(msg string, err error) // does not return
 
-	roster atomic.Pointer[rosterEntry] // the latest one applied, or nil
+	applyTime prometheus.Observer
+
+	roster       atomic.Pointer[rosterEntry] // the latest one applied, or nil
+	snapshotting atomic.Bool                 // Raft may be recording a snapshot
 
 	mu      sync.Mutex
 	applied uint64
@@ -139,7 +143,7 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	defer f.op.End() // Applied is timed too
 	r, pos := f.run(l, pos)
 	err := f.batch.Commit(l.Index)
-	f.group.applyTime.Observe(time.Since(start).Seconds())
+	f.applyTime.Observe(time.Since(start).Seconds())
 	f.mu.Lock()
 	if err != nil {
 		err = fmt.Errorf("commit entry %d: %w", l.Index, err)
@@ -270,7 +274,7 @@ func (f *fsm) install(meta *hraft.SnapshotMeta) error {
 	if err != nil {
 		return err
 	}
-	if past || g.snapshotting.Load() {
+	if past || g.fsm.snapshotting.Load() {
 		// Raft's cached last entry or last snapshot is now wrong, and could win it an election. The replica must not
 		// vote until it is reopened.
 		g.reopen("the log extended past the installed snapshot")

@@ -6,19 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net"
 	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	hraft "github.com/hashicorp/raft"
-	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/internal/membership"
-	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
@@ -31,12 +27,19 @@ var errDisconnected = errors.New("the replica is disconnected")
 //
 // A Group can outlive its hashicorp/raft instance, which is reopened when a snapshot is installed over a longer log.
 type Group struct {
-	node      *Node
-	cfg       *Config
-	id        uint32
-	logger    *slog.Logger
-	log       *storage.Log
-	state     *storage.State
+	// No field changes once the group has started. What changes is in the parts, each of which has its own lock or owner.
+	node   *Node
+	cfg    *Config
+	id     uint32
+	logger *slog.Logger
+	log    *storage.Log
+	state  *storage.State
+	opened *membership.DurableState // nil if the replica was too damaged to vote
+
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+
 	fsm       *fsm
 	snapshots *snapshot.Store
 	streams   *stream.Set
@@ -48,38 +51,19 @@ type Group struct {
 	dormancy  *dormancy
 	cuts      *cutPoints
 	comparer  *comparer
-	ctx       context.Context
-	cancel    context.CancelFunc
-	wg        sync.WaitGroup
 
-	logOp, applyOp raftstore.Operation
-	handoverOp     raftstore.Operation // a stalled leader is handing over
-	caughtUp       atomic.Bool         // see CaughtUp
-	promotionIndex atomic.Uint64       // the latest result of instance.caughtUpIndex
-	snapshotting   atomic.Bool         // Raft may be recording a snapshot
-	suspended      atomic.Bool         // the watchdog has disconnected the streams
-	fenced         atomic.Bool         // Raft's view of the log is wrong; no voting until the instance is reopened
-	reopening      chan string         // capacity 1; carries the reason to end the instance
-	epochChanged   chan struct{}       // capacity 1; signals that a leadership epoch has ended, or may be announced
-	transferring   chan struct{}       // capacity 1; full during a leadership transfer
-	leaderGap      atomic.Int64        // see LeaderGap
-	allowance      atomic.Int64        // see DiskAllowance
-	counts         groupCounters
-	applyTime      prometheus.Observer
+	status    replicaStatus
+	reopening reopenSignals
+	leading   leaderSignals
+	watchdog  watchdogState
+	catchUp   catchUpState
+	counts    groupCounters
+}
 
-	opened *membership.DurableState // nil if the replica was too damaged to vote
-
-	mu         sync.Mutex
-	inst       *instance
-	replica    string // server ID
-	leadership Leadership
-	watchers   map[*watcher]struct{}
-	err        error // why the replica is not running
-	damaged    error // why the replica must be reseeded; see damage.go
-
-	handover    membership.Handover
-	handoverAt  time.Time
-	suspendedAt [2]time.Time // the last two suspensions, newest first
+// reopenSignals asks the goroutine of Group.run to end the Raft instance. Any goroutine may signal, and only that one resets.
+type reopenSignals struct {
+	requests chan string // capacity 1; carries the reason
+	fenced   atomic.Bool // Raft's view of the log is wrong; no voting until the instance is reopened
 }
 
 // newIdleGroup returns a replica that has neither checked nor loaded its data.
@@ -91,19 +75,17 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	}
 	g := &Group{
 		node: n, cfg: &n.cfg, id: id, log: log, state: state,
-		logger:       n.logger.With("group", id),
-		streams:      stream.NewSet(),
-		reopening:    make(chan string, 1),
-		epochChanged: make(chan struct{}, 1),
-		transferring: make(chan struct{}, 1),
-		replica:      membership.ServerID(n.self, log.Generation()),
-		watchers:     map[*watcher]struct{}{},
-		applyTime:    n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
+		logger:    n.logger.With("group", id),
+		streams:   stream.NewSet(),
+		status:    replicaStatus{replica: membership.ServerID(n.self, log.Generation()), watchers: map[*watcher]struct{}{}},
+		reopening: reopenSignals{requests: make(chan string, 1)},
+		leading:   leaderSignals{epochChanged: make(chan struct{}, 1), transferring: make(chan struct{}, 1)},
 	}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	g.snapshots = snapshot.NewStore(g.ctx, state)
-	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.applyOp, fatal: n.fatal}
-	g.fsm.batch.OnProgress(g.applyOp.Advance)
+	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.watchdog.applyOp, fatal: n.fatal}
+	g.fsm.applyTime = n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10))
+	g.fsm.batch.OnProgress(g.watchdog.applyOp.Advance)
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}
 	g.sender = snapshot.NewSender(g.snapshotConfig(), snapshotHost{g})
@@ -120,10 +102,10 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	if err != nil {
 		return nil, err
 	}
-	g.damaged = g.findDamage()
+	g.status.damaged = g.findDamage()
 	if reason := cmp.Or(n.record().Excluded, n.record().Removed[id]); reason != "" {
-		g.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
-	} else if g.damaged == nil || g.canWitness(g.damaged) { // any other log is discarded before it is used
+		g.status.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
+	} else if g.status.damaged == nil || g.canWitness(g.status.damaged) { // any other log is discarded before it is used
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
@@ -137,8 +119,8 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 }
 
 func (g *Group) start() {
-	if g.err != nil {
-		g.logger.Error("replica is not running", "error", g.err)
+	if g.status.err != nil {
+		g.logger.Error("replica is not running", "error", g.status.err)
 	}
 	g.wg.Go(g.run)
 	g.wg.Go(g.proposer.submit)
@@ -162,8 +144,8 @@ func (g *Group) run() {
 		g.fail(err)
 	}
 	// repair returns when the replica is reseeded, or when the group has closed or failed.
-	if g.damaged != nil && g.Err() == nil { // only this goroutine changes damaged
-		g.repair(g.damaged)
+	if g.status.damaged != nil && g.Err() == nil { // only this goroutine changes it
+		g.repair(g.status.damaged)
 	}
 	g.runInstances(g.ctx)
 }
@@ -182,7 +164,7 @@ func (g *Group) runInstances(ctx context.Context) {
 		}
 		select {
 		case <-ctx.Done():
-		case reason := <-g.reopening:
+		case reason := <-g.reopening.requests:
 			g.logger.Info("reopening the replica", "reason", reason)
 		}
 		inst.close()
@@ -193,14 +175,10 @@ func (g *Group) runInstances(ctx context.Context) {
 
 // fail stops this replica permanently. The node's other groups keep running.
 func (g *Group) fail(err error) {
-	g.mu.Lock()
-	if g.err == nil {
-		g.err = err
-	}
-	g.mu.Unlock()
+	g.status.fail(err)
 	g.streams.Disconnect(err)
 	g.logger.Error("replica stopped", "error", err)
-	trySend(g.reopening, "the replica failed") // ends the instance; run then sees the error
+	trySend(g.reopening.requests, "the replica failed") // ends the instance; run then sees the error
 }
 
 // remove stops this replica because it is no longer a member.
@@ -212,9 +190,9 @@ func (g *Group) remove(reason string) {
 
 // reopen replaces the Raft instance. The replica does not vote until that is done.
 func (g *Group) reopen(reason string) {
-	g.fenced.Store(true)
+	g.reopening.fenced.Store(true)
 	g.streams.Disconnect(fmt.Errorf("%w: %s", errDisconnected, reason))
-	trySend(g.reopening, reason)
+	trySend(g.reopening.requests, reason)
 }
 
 // close completes all proposals and stops the replica.
@@ -227,12 +205,7 @@ func (g *Group) close() {
 	g.sender.Close()
 	g.receiver.Close()
 	g.fsm.batch.Close()
-	g.mu.Lock()
-	if g.err == nil {
-		g.err = ErrClosed
-	}
-	watchers := slices.Collect(maps.Keys(g.watchers))
-	g.mu.Unlock()
+	watchers := g.status.close()
 	g.announce(0, "")
 	for _, w := range watchers {
 		w.stop()
@@ -244,18 +217,10 @@ func (g *Group) ID() uint32 { return g.id }
 
 // Err returns nil while the replica can run. Otherwise it returns an error that wraps ErrRemoved or ErrClosed, or the
 // reason why the replica could not be opened.
-func (g *Group) Err() error {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.err
-}
+func (g *Group) Err() error { return g.status.failure() }
 
 // instance returns the open Raft instance, or nil.
-func (g *Group) instance() *instance {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.inst
-}
+func (g *Group) instance() *instance { return g.status.instance() }
 
 // Barrier waits until all earlier proposals are applied on this replica. It returns ErrNotLeader on a follower.
 func (g *Group) Barrier(ctx context.Context) error {
@@ -315,11 +280,7 @@ func (g *Group) CommittedVoters() (nodes []string) {
 }
 
 // Replica returns this replica's server ID.
-func (g *Group) Replica() string {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.replica
-}
+func (g *Group) Replica() string { return g.status.serverID() }
 
 // dial opens a stream to another replica of this group.
 func (g *Group) dial(ctx context.Context, k stream.Kind, from, to string) (net.Conn, error) {

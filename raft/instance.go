@@ -92,25 +92,25 @@ func (g *Group) open() (*instance, error) {
 	if err := g.checkConsistency(); err != nil {
 		return nil, err
 	}
-	g.logOp.Begin()
+	g.watchdog.logOp.Begin()
 	err := g.bootstrap()
 	if err == nil {
-		g.logOp.Advance()
+		g.watchdog.logOp.Advance()
 		// A replica with an unwritable log must not become a candidate. It would keep winning elections and failing on
 		// its first entry (hashicorp/raft#614).
 		err = g.log.Probe()
 	}
-	g.logOp.End()
+	g.watchdog.logOp.End()
 	if err != nil {
 		return nil, err
 	}
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
-	inst.writes = raftstore.NewWrites(&g.logOp, inst.leadsOtherVoters)
+	inst.writes = raftstore.NewWrites(&g.watchdog.logOp, inst.leadsOtherVoters)
 	inst.trans = inst.newTransport()
 	logs := raftstore.NewLog(g.log, inst.writes, g.sender.FirstNeeded, g.node.fatal)
 	inst.logs = inst.trans.PaceLog(logs)
-	g.fenced.Store(false)
+	g.reopening.fenced.Store(false)
 	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, raftstore.NewStable(g.log, inst.writes), g.snapshots, inst.trans)
 	if err != nil {
 		inst.cancel()
@@ -118,10 +118,7 @@ func (g *Group) open() (*instance, error) {
 		return nil, fmt.Errorf("start raft: %w", err)
 	}
 	inst.raft = r
-	g.mu.Lock()
-	g.inst = inst
-	stopped := g.err != nil
-	g.mu.Unlock()
+	stopped := g.status.setInstance(inst)
 	// If the group has failed while Raft started, its streams must stay disconnected.
 	if !stopped {
 		g.streams.Resume()
@@ -236,9 +233,7 @@ func (inst *instance) close() {
 	g.streams.Wait()
 	// Raft has stopped, so it will not complete the proposals that are still in flight.
 	g.proposer.abandon()
-	g.mu.Lock()
-	g.inst = nil
-	g.mu.Unlock()
+	g.status.setInstance(nil)
 	g.announce(0, "")
 }
 

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -14,6 +15,14 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage/tick"
 )
+
+// leaderSignals connects the goroutine of watchLeadership, and the callers of TransferLeadership, with the rest of a group.
+// It outlives a Raft instance, and needs no lock.
+type leaderSignals struct {
+	epochChanged chan struct{} // capacity 1; tells watchLeadership that an epoch has ended, or may be announced
+	transferring chan struct{} // capacity 1; full during a leadership transfer
+	gap          atomic.Int64  // written by watchLeadership; see Group.LeaderGap
+}
 
 // watchLeadership keeps the group's Leadership in step with the Raft instance.
 //
@@ -44,7 +53,7 @@ func (inst *instance) watchLeadership() {
 			w.backingOff = r.err != nil
 		case <-inst.raft.LeaderCh():
 		case <-leaderChanges:
-		case <-g.epochChanged:
+		case <-g.leading.epochChanged:
 		case <-time.After(wait):
 			w.backingOff = false
 		}
@@ -94,7 +103,7 @@ func (w *leadershipWatch) poll() {
 	epoch := g.announce(term, membership.NodeOf(string(leader)))
 	needsEpoch := leads && epoch == 0
 	// A fenced replica has a wrong view of its log, and waits for its Raft instance to be reopened.
-	if needsEpoch && !w.preparing && !w.backingOff && !g.fenced.Load() {
+	if needsEpoch && !w.preparing && !w.backingOff && !g.reopening.fenced.Load() {
 		w.preparing = true
 		w.wg.Go(func() { w.prepare(term) })
 	}
@@ -114,13 +123,13 @@ func (w *leadershipWatch) measureGap(leader string) {
 		}
 	}
 	if w.leader = leader; leader != "" && !w.lostAt.IsZero() {
-		g.leaderGap.Store(int64(time.Since(w.lostAt)))
+		g.leading.gap.Store(int64(time.Since(w.lostAt)))
 	}
 }
 
 // LeaderGap returns how long this replica had no contact with a leader before it learned of the current one. It is 0
 // until the replica has lost a leader.
-func (g *Group) LeaderGap() time.Duration { return time.Duration(g.leaderGap.Load()) }
+func (g *Group) LeaderGap() time.Duration { return time.Duration(g.leading.gap.Load()) }
 
 // prepare waits for the preconditions of an epoch: all earlier commands have completed, a barrier of this term is
 // applied, and a quorum's wall clocks are known. The wait for clocks is bounded. A witness hands over instead.
@@ -170,21 +179,17 @@ func (p *proposer) currentEpoch() uint64 {
 func (g *Group) notifyEpochEnded() {
 	l := g.Leadership()
 	g.announce(l.Term, l.LeaderNode)
-	tick.Wake(g.epochChanged)
+	tick.Wake(g.leading.epochChanged)
 }
 
 // Leadership returns this replica's current view of the leader.
-func (g *Group) Leadership() Leadership {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.leadership
-}
+func (g *Group) Leadership() Leadership { return g.status.currentLeadership() }
 
 // announce updates the Leadership, wakes the watchers if it changed, and returns the current epoch. It reads the epoch
-// under g.mu, so that an epoch is never announced after it has ended.
+// under g.status.mu, so that an epoch is never announced after it has ended.
 func (g *Group) announce(term uint64, leader string) (epoch uint64) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
+	g.status.mu.Lock()
+	defer g.status.mu.Unlock()
 	epoch = g.proposer.currentEpoch()
 	l := Leadership{Leader: epoch != 0, Term: term, Epoch: epoch, LeaderNode: leader}
 	if g.clock.opening.Load() {
@@ -192,13 +197,7 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 		l.Leader = false
 		l.Epoch = 0
 	}
-	if g.leadership == l {
-		return epoch
-	}
-	g.leadership = l
-	for w := range g.watchers {
-		tick.Wake(w.changed)
-	}
+	g.status.setLeadershipLocked(l)
 	return epoch
 }
 
@@ -207,15 +206,11 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 // group also stops the watch, after a final call without a leader.
 func (g *Group) Watch(fn func(Leadership)) (stop func()) {
 	w := &watcher{changed: make(chan struct{}, 1), stopped: make(chan struct{}), done: make(chan struct{})}
-	g.mu.Lock()
-	g.watchers[w] = struct{}{}
-	g.mu.Unlock()
+	g.status.addWatcher(w)
 	tick.Wake(w.changed)
 	go w.run(g, fn)
 	return func() {
-		g.mu.Lock()
-		delete(g.watchers, w)
-		g.mu.Unlock()
+		g.status.removeWatcher(w)
 		w.stop()
 	}
 }
@@ -263,8 +258,8 @@ func (w *watcher) stop() {
 // a time.
 func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	select {
-	case g.transferring <- struct{}{}:
-		defer func() { <-g.transferring }()
+	case g.leading.transferring <- struct{}{}:
+		defer func() { <-g.leading.transferring }()
 	case <-ctx.Done():
 		return fmt.Errorf("transfer leadership of group %d: %w: %w", g.id, ErrTimeout, ctx.Err())
 	}

@@ -24,7 +24,7 @@ const configTimeout = 10 * time.Second
 func (inst *instance) manageMembers() {
 	g := inst.group
 	minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
-	g.promotionIndex.Store(minIndex)
+	g.catchUp.promotionIndex.Store(minIndex)
 	for l := g.Leadership(); l.Leader; {
 		v := g.view(l.Term, minIndex, g.node.peers.Statuses())
 		c, ok := v.NextStep()
@@ -93,7 +93,7 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 		for _, other := range g.node.allGroups() {
 			// A group that the peer has not opened counts as empty, and so as both copying and joining.
 			r := cmp.Or(s.Group(other.id), &membership.GroupStatus{})
-			isBehind := r.Last < max(other.promotionIndex.Load(), 1)
+			isBehind := r.Last < max(other.catchUp.promotionIndex.Load(), 1)
 			votes := slices.Contains(r.Members, r.Replica) && !slices.Contains(r.Nonvoters, r.Replica)
 			c.Copying = c.Copying || (isBehind && rec.Roster.Hosts(other.id, membership.NodeOf(s.Self)))
 			c.Joining = c.Joining || (!votes && !membership.Placed(rec.Roster, other.id))

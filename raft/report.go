@@ -12,10 +12,10 @@ import (
 
 // Status returns the state of this replica. It does not block.
 func (g *Group) Status() Status {
-	g.mu.Lock()
-	s := Status{Leadership: g.leadership, Replica: g.replica, Suspended: g.suspended.Load(), State: "waiting"}
-	inst, err, damage := g.inst, g.err, g.damaged
-	g.mu.Unlock()
+	g.status.mu.Lock()
+	s := Status{Leadership: g.status.leadership, Replica: g.status.replica, Suspended: g.watchdog.suspended.Load(), State: "waiting"}
+	inst, err, damage := g.status.inst, g.status.err, g.status.damaged
+	g.status.mu.Unlock()
 	if problem := cmp.Or(err, damage); problem != nil {
 		s.Damaged = damage != nil
 		s.Problem = problem.Error()
@@ -81,7 +81,7 @@ func (g *Group) report() membership.GroupStatus {
 	r.SourceTerm = g.sourceTerm()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
-	r.Handover = g.lastHandover()
+	r.Handover = g.status.lastHandover()
 	r.Elapsed = g.clock.elapsed.report()
 	r.Comparison = g.comparer.status()
 	return r

@@ -41,7 +41,7 @@ func (inst *instance) Dial(ctx context.Context, to string) (net.Conn, error) {
 // no space, and would then block on its first entry. A witness needs a voter to hand over to.
 func (inst *instance) CanCampaign() error {
 	switch g := inst.group; {
-	case g.fenced.Load():
+	case g.reopening.fenced.Load():
 		return errFenced
 	case g.node.space().Waiting:
 		return errDiskFull
@@ -63,7 +63,7 @@ func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
 // WritesFor reports whether this replica is writing to its log as a follower of leader in term.
 func (inst *instance) WritesFor(leader hraft.ServerID, term uint64) bool {
 	// Raft forgets its leader before it writes a later term, so the write must be checked first.
-	if inst.group.logOp.Idle() {
+	if inst.group.watchdog.logOp.Idle() {
 		return false
 	}
 	_, current := inst.raft.LeaderWithID()

@@ -19,7 +19,7 @@ var (
 // Admit checks and adjusts an RPC before Raft's main goroutine sees it. It returns false if it has already responded.
 func (inst *instance) Admit(rpc hraft.RPC) bool {
 	g := inst.group
-	if g.fenced.Load() {
+	if g.reopening.fenced.Load() {
 		rpc.Respond(nil, errFenced)
 		return false
 	}
@@ -32,7 +32,7 @@ func (inst *instance) Admit(rpc hraft.RPC) bool {
 		if len(req.Entries) > 0 && g.space.refusesEntries() {
 			// Requests without entries still pass, so the replica keeps its leader while it falls behind; see
 			// spaceGuard.
-			g.caughtUp.Store(false)
+			g.catchUp.reached.Store(false)
 			rpc.Respond(nil, errDiskFull)
 			return false
 		}

@@ -58,6 +58,6 @@ func instanceWith(t *testing.T, term uint64, log []*hraft.Log) *instance {
 	}
 	t.Cleanup(func() { _ = r.Shutdown().Error() })
 	g := new(Group)
-	g.inst = &instance{group: g, raft: r, logs: store}
-	return g.inst
+	g.status.inst = &instance{group: g, raft: r, logs: store}
+	return g.status.inst
 }

@@ -49,7 +49,7 @@ func (n *Node) updateAllowances() {
 		if anySlow { // the reports are too much work for an idle node
 			allowance = quorumAllowance(g.reportsOrSurvey(), byNode, n.Name())
 		}
-		g.allowance.Store(int64(allowance))
+		g.watchdog.allowance.Store(int64(allowance))
 	}
 }
 
@@ -72,7 +72,7 @@ func quorumAllowance(reports []Report, byNode map[string]time.Duration, self str
 
 // DiskAllowance returns the time to add to a timeout that spans syncs. It is 0 while a quorum's disks are fast. It does
 // not block.
-func (g *Group) DiskAllowance() time.Duration { return time.Duration(g.allowance.Load()) }
+func (g *Group) DiskAllowance() time.Duration { return time.Duration(g.watchdog.allowance.Load()) }
 
 // stallLimit returns how long a log write or Apply may take before the watchdog disconnects the replica.
 func (g *Group) stallLimit() time.Duration { return g.cfg.StallLimit + g.DiskAllowance() }

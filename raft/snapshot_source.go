@@ -22,9 +22,7 @@ const relapseWindow = time.Minute
 
 // sourceTerm returns GroupStatus.SourceTerm. It is 0 if the leadership must not come back to this replica.
 func (g *Group) sourceTerm() uint64 {
-	g.mu.Lock()
-	isDegraded := time.Since(g.suspendedAt[1]) < relapseWindow
-	g.mu.Unlock()
+	isDegraded := g.status.wasSuspendedTwiceWithin(relapseWindow)
 	g.node.mu.Lock()
 	defer g.node.mu.Unlock()
 	if isDegraded || g.node.closed {
@@ -81,7 +79,7 @@ func (g *Group) newerSource() (peer peerset.State, found bool) {
 		}
 		peer = p
 		newest = gs.SourceTerm
-		isHealthy := !gs.Damaged && p.Last.Level < storage.SpaceFull && !g.lastHandover().Penalizes(p.Name)
+		isHealthy := !gs.Damaged && p.Last.Level < storage.SpaceFull && !g.status.lastHandover().Penalizes(p.Name)
 		found = isHealthy && slices.Contains(g.preferredNodes([]string{g.node.Name(), p.Name}), p.Name)
 	}
 	return peer, found

@@ -84,36 +84,13 @@ func (g *Group) senders(voters []string) []string {
 	return senders
 }
 
-func (g *Group) lastHandover() membership.Handover {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	h := g.handover
-	if h.From != "" {
-		h.Age = time.Since(g.handoverAt)
-	}
-	return h
-}
-
-// recordHandover adopts h unless a later handover is known. An attempt that failed may be repeated in the same term.
-func (g *Group) recordHandover(h membership.Handover) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	at := time.Now().Add(-h.Age)
-	// Copies of one record differ a little in their time, because Age omits the transit. Within a term, only a much
-	// later time means a new attempt.
-	if h.Term > g.handover.Term || (h.Term == g.handover.Term && at.Sub(g.handoverAt) > membership.HandoverInterval/2) {
-		g.handover = h
-		g.handoverAt = at
-	}
-}
-
 // replaceStalledLeader hands the leadership to one of candidates if this leader is stalled, and reports whether it
 // tried.
 func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voters, candidates []string) bool {
 	g := inst.group
 	term := inst.raft.CurrentTerm()
 	self := g.node.Name()
-	last := g.lastHandover()
+	last := g.status.lastHandover()
 	// A fault of the control streams comes first, because it also hides the peers' stall reports.
 	best, stalledWith := inst.betterConnected()
 	if len(best) == 0 {
@@ -132,7 +109,7 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	}
 	to, _ := preferredLeader(g.node.roster.current(), g.id, g.node.groupIDs(), voters, eligible)
 	g.logger.Warn("the leader is stalled; transferring leadership", "to", to, "stalled_with", stalledWith)
-	g.recordHandover(last.Next(self, term))
+	g.status.recordHandover(last.Next(self, term))
 	g.counts.handovers.Add(1)
 
 	// A transfer needs the proposer and Raft's main goroutine, and either may be stuck. If it has not succeeded within
@@ -140,8 +117,8 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	// is not enough: if this replica rejoined before that election was decided, it could win it.
 	ctx, cancel := context.WithTimeout(g.ctx, g.stallLimit()+10*g.cfg.HeartbeatTimeout+g.DiskAllowance())
 	defer cancel()
-	g.handoverOp.Begin()
-	defer g.handoverOp.End()
+	g.watchdog.handoverOp.Begin()
+	defer g.watchdog.handoverOp.End()
 	if err := g.TransferLeadership(ctx, to); err != nil {
 		g.node.peers.Await(ctx, func() bool { return g.peerLeads(term + 1) })
 	}
@@ -163,7 +140,7 @@ func (g *Group) Stalled() string {
 		}
 	}
 	// A handover is recorded before the transfer, so a failed attempt counts too.
-	if h := g.lastHandover(); h.From == self && h.Within(handoverNotice) {
+	if h := g.status.lastHandover(); h.From == self && h.Within(handoverNotice) {
 		return fmt.Sprintf("this node made no progress as leader and handed over %v ago", h.Age.Truncate(time.Second))
 	}
 	var voters, live []string

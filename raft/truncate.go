@@ -96,8 +96,8 @@ func (g *Group) snapshot(inst *instance) {
 		g.logger.Error("cannot set the number of trailing entries", "error", err)
 		return
 	}
-	g.snapshotting.Store(true)
-	defer g.snapshotting.Store(false)
+	g.fsm.snapshotting.Store(true)
+	defer g.fsm.snapshotting.Store(false)
 	err := inst.await(g.ctx, func() hraft.Future { return inst.raft.Snapshot() })
 	switch {
 	case err == nil:

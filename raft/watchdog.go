@@ -2,11 +2,25 @@ package raft
 
 import (
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage/tick"
 )
+
+// watchdogState is a group's part of the watchdog. The goroutine that makes a call begins and ends its Operation. Only the
+// goroutine of Node.watchdog writes the other fields. All are atomic, so there is no lock.
+type watchdogState struct {
+	logOp, applyOp raftstore.Operation
+	handoverOp     raftstore.Operation // a stalled leader is handing over
+	suspended      atomic.Bool         // the watchdog has disconnected the streams
+	allowance      atomic.Int64        // see Group.DiskAllowance
+}
+
+func (w *watchdogState) operations() []*raftstore.Operation {
+	return []*raftstore.Operation{&w.logOp, &w.applyOp, &w.handoverOp}
+}
 
 // watchdog times the groups' log writes and Apply calls. After StallLimit it disconnects the replica, so that the
 // others elect a leader. After HangLimit it ends the process. Time spent waiting for disk space or while the process
@@ -31,8 +45,8 @@ func (n *Node) watchdog() {
 		n.updateAllowances()
 		idle = true
 		for _, g := range n.allGroups() {
-			g.handoverOp.Advance() // a handover has its own timeout, and never ends the process
-			ops := []*raftstore.Operation{&g.logOp, &g.applyOp, &g.handoverOp}
+			g.watchdog.handoverOp.Advance() // a handover has its own timeout, and never ends the process
+			ops := g.watchdog.operations()
 			for _, o := range ops {
 				o.Excuse(excused)
 				idle = idle && o.Idle()
@@ -87,7 +101,7 @@ func (n *Node) handleHealth(g *Group, j health) {
 	switch j {
 	case hung:
 		op := "an Apply"
-		if _, counted := g.logOp.Running(); counted > n.cfg.HangLimit {
+		if _, counted := g.watchdog.logOp.Running(); counted > n.cfg.HangLimit {
 			op = "a log write"
 		}
 		n.fatal("the disk is not responding", fmt.Errorf("group %d: %s has made no progress for %v", g.id, op, n.cfg.HangLimit))
@@ -100,20 +114,18 @@ func (n *Node) handleHealth(g *Group, j health) {
 
 // suspend disconnects the replica, unless it is already suspended.
 func (g *Group) suspend() {
-	if g.suspended.Swap(true) {
+	if g.watchdog.suspended.Swap(true) {
 		return
 	}
 	g.counts.suspensions.Add(1)
-	g.mu.Lock()
-	g.suspendedAt = [2]time.Time{time.Now(), g.suspendedAt[0]}
-	g.mu.Unlock()
+	g.status.recordSuspension()
 	g.logger.Warn("a log write, Apply or handover is too slow; disconnecting the replica", "limit", g.stallLimit())
 	g.streams.Suspend()
 }
 
 // unsuspend undoes suspend. A disconnection for any other reason stays in effect.
 func (g *Group) unsuspend() {
-	if g.suspended.Swap(false) {
+	if g.watchdog.suspended.Swap(false) {
 		g.logger.Info("the stall has ended; reconnecting the replica")
 		g.streams.Unsuspend()
 	}

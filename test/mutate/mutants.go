@@ -589,7 +589,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "group-not-reopened", guarantee: "G1",
-		edits: []edit{{"raft/fsm.go", `if past || g.snapshotting.Load() {`, `if past && g.snapshotting.Load() {`}},
+		edits: []edit{{"raft/fsm.go", `if past || g.fsm.snapshotting.Load() {`, `if past && g.fsm.snapshotting.Load() {`}},
 		pkg:   "./test/sim", test: "TestDivergentFollowerGetsSnapshot",
 		assertion: `not within a minute: all logs have the same last index`,
 	},
