@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -115,7 +115,7 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	} else if h.bridge != nil {
 		h.permissions = guard.Router(h.router.cfg.Node) // an administrator has added its rule
 	} else {
-		h.permissions, revoked = guard.User(access.Owner(c)), h.login.Revoked()
+		h.permissions, revoked = guard.User(naming.UserOf(c)), h.login.Revoked()
 	}
 	var links []endpoint.Link
 	if !reflect.DeepEqual(before, h.permissions) {
@@ -187,7 +187,7 @@ func (h *clientConn) authorize(l endpoint.Link, req attachRequest) error {
 		}
 		return nil
 	case !receives:
-		return access.CheckSend(p, req.address)
+		return publisher.CheckSend(p, req.address)
 	case p.UsesMessaging() && h.router.fwd.Temporaries.CreatedBy(req.address, p.User):
 		return nil
 	}
@@ -210,7 +210,7 @@ func (h *clientConn) actor(c *endpoint.Conn) auth.Actor {
 		actor = h.login.Actor() // names the holder of a token
 	}
 	actor.Via = auth.ViaAMQP
-	actor.User = access.Owner(c)
+	actor.User = naming.UserOf(c)
 	actor.Remote = remote
 	return actor
 }

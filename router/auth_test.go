@@ -6,14 +6,14 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/common/auth"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
 func TestG13OnlyANodeWithoutLoginsAcceptsAnyPassword(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		open := start(t, plain)[0]
 		loggedInSession(t, open, "guest")
-		if user := access.Owner(open.connections.from(0)[0].conn); user != auth.Anonymous {
+		if user := naming.UserOf(open.connections.from(0)[0].conn); user != auth.Anonymous {
 			t.Errorf("the client is %q, want anonymous", user)
 		}
 

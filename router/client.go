@@ -13,7 +13,6 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
@@ -89,7 +88,7 @@ func isQpidJMS(open *amqp.Open) bool { return open.Properties["product"] == "Qpi
 // memoryUser returns who is charged for the connection's messages. An edge counts as one user.
 func (h *clientConn) memoryUser(c *endpoint.Conn) string {
 	if h.edge != nil {
-		return access.EdgeUserPrefix + h.edge.Name()
+		return naming.EdgeUserPrefix + h.edge.Name()
 	}
 	return c.Identity()
 }

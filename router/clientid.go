@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/peering"
 )
 
@@ -50,7 +50,7 @@ func (r *Router) claimClientID(c *endpoint.Conn, open *amqp.Open) (*soleConnecti
 		inForce[propEnforcementPolicy] = closeExisting // without the property, the client must assume refuse-connection
 	}
 	c.ExtendOpen(inForce, capabilitySoleConnection)
-	s := &soleConnection{conn: c, ids: r.peers.ClientIDs, id: peering.NewClientID(access.Owner(c), open.ContainerID),
+	s := &soleConnection{conn: c, ids: r.peers.ClientIDs, id: peering.NewClientID(naming.UserOf(c), open.ContainerID),
 		timeout: r.cfg.PeerIdleTimeout}
 	switch policy {
 	case closeExisting:

@@ -8,7 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/storage/tick"
@@ -58,7 +58,7 @@ const (
 type connWork struct {
 	isEdge       bool
 	transactions *txn.Conn
-	calls        calls.Counter
+	calls        delivery.CallCounter
 
 	conn    atomic.Pointer[endpoint.Conn] // nil until the connection has opened
 	stage   atomic.Uint32                 // a drainStage

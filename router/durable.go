@@ -13,10 +13,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -63,7 +63,7 @@ type durableLink struct {
 
 func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durableLink {
 	d := &durableLink{router: h.router, link: l, edge: h.edge, txns: &h.transactions, work: &h.work, request: store.SubscribeRequest{
-		Owner: access.Owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
+		Owner: naming.UserOf(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
 		MaxMessageSize: l.MaxMessageSize(), Memory: h.router.fwd.Budget, Progress: l.FramesWritten, HasLeft: l.Conn().PeerHasClosed,
 	}}
@@ -258,7 +258,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		d.returnOversizedLocked(m, size)
 		return returned
 	}
-	part := calls.PartOfPayload(m.Payload)
+	part := delivery.CallPartOfPayload(m.Payload)
 	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
 	out.Message = message
 	if d.edge != nil && m.Gap != nil {

@@ -8,7 +8,6 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/naming"
-	"github.com/posthouse/posthouse/router/internal/unrouted"
 )
 
 // ListedAddress returns the name under which an address appears in listings. All temporary addresses of a node share one.
@@ -67,7 +66,7 @@ func (h *clientConn) listedAddresses(l *endpoint.LinkInfo) []string {
 }
 
 // UnroutedEntry counts the messages of one user to one address that had no receiver.
-type UnroutedEntry = unrouted.Entry
+type UnroutedEntry = publisher.UnroutedEntry
 
 // Unrouted returns what this node remembers of its clients' messages that had no receiver, in no particular order.
 func (r *Router) Unrouted() []UnroutedEntry { return r.fwd.Publishers.Unrouted.Entries() }

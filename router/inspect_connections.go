@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
 // connectionList holds the open client connections for inspection. They are numbered from 1 since the node started.
@@ -94,7 +94,7 @@ type ConnectionInfo struct {
 
 func (e *connectionEntry) info() ConnectionInfo {
 	c := e.conn
-	i := ConnectionInfo{Number: e.number, User: access.Owner(c), Remote: c.NetConn().RemoteAddr().String(),
+	i := ConnectionInfo{Number: e.number, User: naming.UserOf(c), Remote: c.NetConn().RemoteAddr().String(),
 		TLS: e.tls, Mechanism: c.Mechanism(), Since: e.since,
 		IdleTimeout: max(c.IdleTimeout(), 0), Stats: c.Stats()}
 	if login := e.client.login; login != nil {
@@ -144,7 +144,7 @@ func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
 // next page, or 0 after the last.
 func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range r.connections.from(from) {
-		if (filter.User != "" && access.Owner(x.conn) != filter.User) || (filter != (Filter{User: filter.User}) && !x.hasLink(&filter)) {
+		if (filter.User != "" && naming.UserOf(x.conn) != filter.User) || (filter != (Filter{User: filter.User}) && !x.hasLink(&filter)) {
 			continue
 		}
 		if len(infos) == limit {

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -53,7 +53,7 @@ func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int)
 		if conn != 0 && x.number != conn {
 			break
 		}
-		if filter.User != "" && access.Owner(x.conn) != filter.User {
+		if filter.User != "" && naming.UserOf(x.conn) != filter.User {
 			continue
 		}
 		role := endpoint.LinkPosition{}
@@ -93,7 +93,7 @@ func (h *clientConn) addressOf(l *endpoint.LinkInfo) string {
 }
 
 func describe(x *connectionEntry, l *endpoint.LinkInfo) LinkInfo {
-	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: access.Owner(x.conn), Address: x.client.addressOf(l)}
+	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: naming.UserOf(x.conn), Address: x.client.addressOf(l)}
 	i.ContainerID = x.conn.Remote().ContainerID
 	switch data := l.Data.(type) {
 	case *publisher.Publisher:

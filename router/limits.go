@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
 // errTooManyConnections returns the error for a connection beyond Config.MaxConnections.
@@ -35,7 +35,7 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 		h.account.Charge(account.Connections, 1) // for its socket to the broker
 		return nil
 	}
-	h.account = r.ledger.Account(access.Owner(c))
+	h.account = r.ledger.Account(naming.UserOf(c))
 	if err := h.account.Take(account.Connections, 1); err != nil {
 		return r.overLimit(refusedConnections, err)
 	}

@@ -5,7 +5,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/naming"
@@ -52,7 +51,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
 			return publisher.ErrNotTopic(req.address)
 		case !queue && !create && req.expects == store.QueueType && req.address != "":
-			return h.deny(l, access.ErrNoCreate(req.address))
+			return h.deny(l, publisher.ErrNoCreate(req.address))
 		case !queue && req.hasComma:
 			return naming.ErrComma(req.address)
 		case clientReceives:

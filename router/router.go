@@ -20,9 +20,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/management"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/txn"
@@ -346,7 +346,7 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	case endpoint.IsUnresponsive(err):
 		r.cfg.Logger.Warn("closed the connection of a client that was silent or did not read; its unacknowledged messages return. "+
 			"If a long job blocked it, run jobs outside the connection's thread, or raise amqp.idle-timeout",
-			"user", access.Owner(conn), "container", conn.Remote().ContainerID, "remote", nc.RemoteAddr().String(), "error", err)
+			"user", naming.UserOf(conn), "container", conn.Remote().ContainerID, "remote", nc.RemoteAddr().String(), "error", err)
 	case err != nil:
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)
 	}

@@ -32,24 +32,20 @@ var allowedImports = map[string][]string{
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
 	"router/internal/wire":               {"router/common/model", "router/common/auth", "router/amqp", "router/endpoint", "router/common/store"},
-	"router/internal/calls":              {"router/amqp"},
-	"router/internal/naming":             {"router/amqp", "router/common/model", "router/common/store"},
-	"router/internal/usermem":            {"router/endpoint", "router/common/store"},
+	"router/internal/naming":             {"router/amqp", "router/endpoint", "router/common/auth", "router/common/model", "router/common/store"},
 	"router/internal/content":            {"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire"},
-	"router/internal/forward/access":     forwardImports(),
 	"router/internal/forward/delivery":   forwardImports(),
 	"router/internal/forward/buffer":     forwardImports("delivery"),
 	"router/internal/forward/subscriber": forwardImports("buffer", "delivery"),
 	"router/internal/forward/neighbor":   forwardImports("buffer", "delivery"),
 	"router/internal/forward/multicast":  forwardImports("buffer", "delivery", "neighbor"),
 	"router/internal/forward/table":      forwardImports("delivery", "multicast", "neighbor", "subscriber"),
-	"router/internal/forward/temporary":  forwardImports("access", "buffer", "delivery", "subscriber", "table"),
-	"router/internal/forward/publisher":  forwardImports("access", "buffer", "delivery", "neighbor", "table", "temporary"),
+	"router/internal/forward/temporary":  forwardImports("buffer", "delivery", "subscriber", "table"),
+	"router/internal/forward/publisher":  forwardImports("buffer", "delivery", "neighbor", "table", "temporary"),
 	"router/internal/forward":            forwardImports(),
 
-	"router/internal/unrouted": {},
-	"router/internal/anycast":  {"router/amqp", "router/endpoint", "router/common/store", "router/internal/forward", "router/internal/syncutil"},
-	"router/internal/txn":      {"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/forward"},
+	"router/internal/anycast": {"router/amqp", "router/endpoint", "router/common/store", "router/internal/forward", "router/internal/syncutil"},
+	"router/internal/txn":     {"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/forward"},
 	"router/internal/management": {
 		"router/amqp", "router/common/auth", "router/endpoint", "router/common/model", "router/common/store", "router/internal/naming", "router/internal/wire",
 	},
@@ -188,7 +184,7 @@ func forwardImports(siblings ...string) []string {
 	imports := []string{
 		"router/common/auth", "router/common/model",
 		"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
-		"router/internal/calls", "router/internal/naming", "router/internal/usermem", "router/internal/content", "router/internal/unrouted",
+		"router/internal/naming", "router/internal/content",
 	}
 	for _, name := range siblings {
 		imports = append(imports, "router/internal/forward/"+name)

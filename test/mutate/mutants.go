@@ -356,8 +356,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "client-id-shared-by-users", guarantee: "G13",
-		edits: []edit{{"router/clientid.go", `peering.NewClientID(access.Owner(c), open.ContainerID)`,
-			`peering.NewClientID(access.Owner(c)[:0], open.ContainerID)`}},
+		edits: []edit{{"router/clientid.go", `peering.NewClientID(naming.UserOf(c), open.ContainerID)`,
+			`peering.NewClientID(naming.UserOf(c)[:0], open.ContainerID)`}},
 		pkg: "./router", test: "TestG13ClientIDsBelongToTheirUser",
 		assertion: `client ID "app" of user "bob" was refused`,
 	},
@@ -837,7 +837,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "connections-have-no-user", guarantee: "G15",
-		edits: []edit{{"router/limits.go", `r.ledger.Account(access.Owner(c))`, `r.ledger.Account(access.Owner(c)[:0])`}},
+		edits: []edit{{"router/limits.go", `r.ledger.Account(naming.UserOf(c))`, `r.ledger.Account(naming.UserOf(c)[:0])`}},
 		pkg:   "./router", test: "TestG15OneUserLeavesRoomForAnother",
 		assertion: `bob got only 0 links`,
 	},

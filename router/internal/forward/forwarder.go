@@ -20,7 +20,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/forward/temporary"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // Config configures a forwarder. All fields except Registerer are required.
@@ -80,7 +79,7 @@ type Forwarder struct {
 func New(cfg Config) *Forwarder {
 	f := &Forwarder{Budget: endpoint.NewBudget(cfg.Memory), guard: cfg.Guard}
 	metrics := delivery.NewMetrics(cfg.Registerer)
-	memory := usermem.NewMonitor(f.Budget, func() { f.Publishers.PressureChanged() })
+	memory := buffer.NewMemoryMonitor(f.Budget, func() { f.Publishers.PressureChanged() })
 	unowned := memory.Of(f.Budget)
 
 	f.Subscribers = &subscriber.Set{Window: cfg.SubscriberWindow, ActiveTicks: cfg.ActiveTicks, Memory: memory, Metrics: metrics}

@@ -6,8 +6,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -23,7 +23,7 @@ type Inbound struct {
 
 	// Owned by the connection's reader goroutine.
 	label   wire.Label // the last one, since consecutive copies mostly have the same strings
-	denials access.DenialLog
+	denials publisher.DenialLog
 }
 
 // NewInbound returns the state of a link on which the router named from sends copies. from is empty if the sender is this edge's
@@ -92,10 +92,10 @@ func (in *Inbound) authorize(d *delivery.Delivery) error {
 		return nil
 	}
 	permissions := in.guard.Router(in.from)
-	if err := access.CheckSend(permissions, d.Address); err != nil {
+	if err := publisher.CheckSend(permissions, d.Address); err != nil {
 		return err
 	}
-	return access.CheckUserID(permissions, &d.Content, nil)
+	return publisher.CheckUserID(permissions, &d.Content, nil)
 }
 
 // Settle implements delivery.Origin.

@@ -1,5 +1,6 @@
 // Package naming says what the name of an address means: how clients may spell it, which names are reserved, and which
 // router owns a temporary address. It has no state, so all routers agree on a name without asking each other.
+// It also names the user of a connection.
 //
 // A client's spelling goes through [ParseAddress] or [ParseSource] exactly once. Other functions take the canonical name.
 package naming

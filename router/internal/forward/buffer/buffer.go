@@ -1,4 +1,5 @@
-// Package buffer holds the copies of direct messages that wait for a receiver, within bounds.
+// Package buffer holds the copies of direct messages that wait for a receiver, within bounds. It also divides the router's
+// message memory among the users (memory.go).
 //
 // A copy is either paced or counted. A paced copy holds its publisher's credit, which bounds such copies (see package delivery).
 // Any other counts against the buffer's Window, and is dropped if it does not fit.
@@ -14,7 +15,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // Window bounds the copies that may wait for one receiver: their number, their total size, and how long each waits.
@@ -43,7 +43,7 @@ type Copy struct {
 type Config struct {
 	Window Window
 	// Memory is charged for the copies. If it has no user, the payloads stay charged to their publishers.
-	Memory *usermem.User
+	Memory *UserMemory
 	// ForRouter exempts the buffer from the bounds that keep clients from taking the last memory.
 	ForRouter bool
 	// Dropped is called for each copy that the buffer drops.

@@ -8,7 +8,6 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -25,7 +24,7 @@ type fixture struct {
 func newFixture() *fixture {
 	q := &fixture{pool: endpoint.NewBudget(1 << 20)}
 	q.Config = Config{
-		Window: window, Memory: usermem.NewMonitor(q.pool, func() {}).Of(q.pool.For("receiver")),
+		Window: window, Memory: NewMemoryMonitor(q.pool, func() {}).Of(q.pool.For("receiver")),
 		Dropped: func(_ *delivery.Delivery, cause delivery.Cause, _ *endpoint.Batch) { q.drops = append(q.drops, cause) },
 	}
 	return q
@@ -123,7 +122,7 @@ func TestG15RoomForLargeMessagesDependsOnlyOnTheUsersOwnMemory(t *testing.T) {
 	for holder, want := range map[string]int{"another user": minCopies, "receiver": 2} {
 		q := newFixture()
 		q.pool = endpoint.NewBudget(1 << 30)
-		q.Memory = usermem.NewMonitor(q.pool, func() {}).Of(q.pool.For("receiver"))
+		q.Memory = NewMemoryMonitor(q.pool, func() {}).Of(q.pool.For("receiver"))
 		q.Window.Bytes = 4 << 20
 		q.pool.For(holder).Charge(400 << 20)
 		for range minCopies {

@@ -1,5 +1,5 @@
 // Package delivery tracks one message on its way through a router: who still needs its bytes, what its outcome is, and whether it
-// holds its publisher's credit. It does not decide where the message goes.
+// holds its publisher's credit. It does not decide where the message goes. It also counts the requests that await a reply (calls.go).
 //
 // No method blocks, other than on a mutex. A *endpoint.Batch may always be nil.
 package delivery
@@ -12,7 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -53,7 +52,7 @@ type Envelope struct {
 	Conn      uint64 // the publisher's connection to this router, for no-local; 0 for a copy from another router
 	Publisher uint32 // see wire.Label.Publisher
 	Priority  endpoint.Priority
-	CallPart  calls.Part
+	CallPart  CallPart
 
 	Presettled bool // the publisher sent it settled, whatever the last hop did
 	OnEnqueue  bool // it is accepted when a copy is enqueued, and receivers' outcomes do not count (pacing.go)
@@ -170,7 +169,7 @@ func (d *Delivery) Scan(s *amqp.Sections) error {
 	if err := d.Content.Scan(s); err != nil {
 		return err
 	}
-	part := calls.PartOf(s)
+	part := CallPartOf(s)
 	if err := d.Content.StripAnnotations(s); err != nil {
 		return err
 	}

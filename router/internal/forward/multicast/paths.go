@@ -23,7 +23,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/mesh"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -44,7 +43,7 @@ type Config struct {
 	FlushTimeout time.Duration
 	// Window bounds the copies that wait for one path to change. Its Timeout does not apply.
 	Window  buffer.Window
-	Memory  *usermem.User // without a user
+	Memory  *buffer.UserMemory // without a user
 	Guard   *auth.Guard
 	Metrics *delivery.Metrics
 }

@@ -18,15 +18,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // Set is what the links of one router share. The exported fields are required, and must not change.
 type Set struct {
-	Node    string        // this router
-	Window  buffer.Window // of each lane
-	Memory  *usermem.User // without a user
+	Node    string             // this router
+	Window  buffer.Window      // of each lane
+	Memory  *buffer.UserMemory // without a user
 	Metrics *delivery.Metrics
 
 	watched syncutil.Set[*Link] // those with buffered copies or busy bulk lanes; its lock is taken after a link's

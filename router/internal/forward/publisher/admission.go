@@ -6,9 +6,9 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // admissionQueue decides whose messages go next when the store has room again.
@@ -70,7 +70,7 @@ func (q *admissionQueue) retry() (again bool) {
 	slices.SortFunc(routes, func(a, b *route) int { return cmp.Compare(a.turnEnd, b.turnEnd) })
 	// Group the routes by user. Each user's routes stay in the order of their turns.
 	var users [][]*route
-	index := map[*usermem.User]int{}
+	index := map[*buffer.UserMemory]int{}
 	for _, r := range routes {
 		i, known := index[r.p.memory]
 		if !known {

@@ -4,8 +4,8 @@ import (
 	"unsafe"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // Messages that wait for the consumers of an anycast address (G15).
@@ -15,7 +15,7 @@ import (
 // users. A message from an edge is charged to its own user while it waits, so that the edge's other users do not pay.
 
 // payer returns who is charged while the message waits.
-func (m *message) payer() *usermem.User {
+func (m *message) payer() *buffer.UserMemory {
 	p := m.publisher
 	if p.edge == nil {
 		return p.memory

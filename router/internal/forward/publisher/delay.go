@@ -10,11 +10,11 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // A message with a delivery delay is admitted and stored at once, and the store delays its deliveries. The copies for
@@ -78,7 +78,7 @@ type delayedMessages struct {
 
 type delayedMessage struct {
 	delivery  *delivery.Delivery
-	publisher *usermem.User
+	publisher *buffer.UserMemory
 	address   *table.Address
 	due       int64  // in Unix milliseconds
 	number    uint64 // orders messages with the same due time
@@ -107,7 +107,7 @@ func delayedSize(d *delivery.Delivery) int64 {
 const maxDelay = 100 * 365 * 24 * time.Hour
 
 // add keeps a presettled twin of m until its delay ends, and counts that as an accepted copy of m.
-func (q *delayedMessages) add(m *message, address string, publisher *usermem.User) {
+func (q *delayedMessages) add(m *message, address string, publisher *buffer.UserMemory) {
 	twin := delivery.NewLocal(nil, m.Envelope, m.Content.Share())
 	twin.OnEnqueue = true
 	twin.RetainBuffered(publisher.Budget)
@@ -158,7 +158,7 @@ func (q *delayedMessages) run(ctx context.Context) {
 }
 
 // dropUser frees the messages of one publisher, or of all if publisher is nil.
-func (q *delayedMessages) dropUser(publisher *usermem.User) {
+func (q *delayedMessages) dropUser(publisher *buffer.UserMemory) {
 	var waiting, kept delayedHeap
 	q.mu.Lock()
 	for _, x := range q.heap {
@@ -189,7 +189,7 @@ func (mgr *Manager) UsersChanged() {
 		return
 	}
 	for _, user := range mgr.cfg.Memory.Users() {
-		isLogin := user.User() != "" && !strings.HasPrefix(user.User(), access.EdgeUserPrefix)
+		isLogin := user.User() != "" && !strings.HasPrefix(user.User(), naming.EdgeUserPrefix)
 		if isLogin && state.Users[user.User()] == nil && user.Delayed.Held() > 0 {
 			mgr.delayed.dropUser(user)
 		}

@@ -23,8 +23,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/forward/temporary"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
-	"github.com/posthouse/posthouse/router/internal/unrouted"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // Config configures a Manager. All fields except Registerer are required.
@@ -38,7 +36,7 @@ type Config struct {
 	Table       *table.Table
 	Temporaries *temporary.Registry
 	Budget      *endpoint.Budget
-	Memory      *usermem.Monitor // of Budget
+	Memory      *buffer.MemoryMonitor // of Budget
 	Copies      *delivery.Metrics
 	Guard       *auth.Guard
 	Logger      *slog.Logger
@@ -66,7 +64,7 @@ type Uplink interface {
 // Manager is what the publishers of one router share. Call SetStore before anything else.
 type Manager struct {
 	// Unrouted remembers where the messages without a receiver were sent.
-	Unrouted unrouted.Log
+	Unrouted UnroutedLog
 
 	cfg     Config
 	store   store.Store

@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
 // An outage is back-pressure (G16).
@@ -194,7 +194,7 @@ func (p *Publisher) closeConnection(cause *amqp.Error) {
 // CloseForOutage closes a client's connection with amqp:connection:forced, because its requests can wait no longer.
 func (mgr *Manager) CloseForOutage(c *endpoint.Conn, cause *amqp.Error) {
 	mgr.cfg.Logger.Warn("closing a connection that cannot wait for the end of an outage",
-		"user", access.Owner(c), "remote", c.NetConn().RemoteAddr().String(), "cause", cause.Description)
+		"user", naming.UserOf(c), "remote", c.NetConn().RemoteAddr().String(), "cause", cause.Description)
 	err := amqp.Errorf(amqp.ErrCondConnectionForced, "%s; connect again, and resend the unsettled messages", cause.Description)
 	err.Info = cause.Info
 	c.Close(err)

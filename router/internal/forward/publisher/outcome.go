@@ -7,7 +7,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -204,5 +203,5 @@ func (p *Publisher) endUnknown(address string) {
 func (r *route) countUnrouted() {
 	r.p.manager.metrics.unrouted.Inc()
 	address, _ := model.CutWaypointOutput(r.address.Name)
-	r.p.manager.Unrouted.Add(access.Owner(r.p.link.Conn()), naming.Listed(address), r.p.containerID, time.Now())
+	r.p.manager.Unrouted.Add(naming.UserOf(r.p.link.Conn()), naming.Listed(address), r.p.containerID, time.Now())
 }

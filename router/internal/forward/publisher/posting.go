@@ -10,21 +10,21 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // maxInlinePosting bounds the bytes that a transaction commits in one piece: its messages, without the tails of large ones.
 const maxInlinePosting = 8 << 20
 
-// connectionShare divides the memory for transactions (usermem.PostingDivisor), so that one connection cannot make the
+// connectionShare divides the memory for transactions (buffer.PostingDivisor), so that one connection cannot make the
 // transactions of the others fail.
 const connectionShare = 4
 
 // MaxPostingBytes returns the bound on the messages of one transaction, and of all open transactions of one connection.
 func (mgr *Manager) MaxPostingBytes() int64 {
-	return max(mgr.cfg.Budget.Limit()/usermem.PostingDivisor/connectionShare, maxInlinePosting)
+	return max(mgr.cfg.Budget.Limit()/buffer.PostingDivisor/connectionShare, maxInlinePosting)
 }
 
 // PostingAccount is the memory that the postings of one connection use. The zero value is ready to use.
@@ -40,7 +40,7 @@ type PostingAccount struct{ charged atomic.Int64 }
 // A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
 type Posting struct {
 	manager     *Manager
-	memory      *usermem.User
+	memory      *buffer.UserMemory
 	account     *PostingAccount
 	id          []byte
 	messages    []posted
@@ -113,7 +113,7 @@ func (t *Posting) charge(n int64) {
 // the whole transaction, and discards its earlier messages.
 func (t *Posting) check(m *message) *amqp.Error {
 	size := m.receivedSize()
-	total := t.manager.cfg.Budget.Limit() / usermem.PostingDivisor
+	total := t.manager.cfg.Budget.Limit() / buffer.PostingDivisor
 	share := t.manager.MaxPostingBytes()
 	switch used := t.account.charged.Load(); {
 	case t.err != nil:
@@ -257,7 +257,7 @@ type commitAdmission struct {
 	mu       sync.Mutex
 	next     int // the first message that is not admitted yet
 	stored   []*posted
-	reserved int64 // see usermem.User.ReserveCommit
+	reserved int64 // see buffer.UserMemory.ReserveCommit
 	ended    bool
 	err      *amqp.Error
 }

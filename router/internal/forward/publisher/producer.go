@@ -7,7 +7,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -58,7 +57,7 @@ func (mgr *Manager) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 // producerDigest scopes a producer's name to its user. The user's secret ID keeps other routers from forging the result, with
 // which they could make the user's next messages look like duplicates.
 func (mgr *Manager) producerDigest(c *endpoint.Conn, kind, name string) *[16]byte {
-	return new([16]byte(wire.DigestOf(kind, access.Owner(c), mgr.cfg.Guard.UserID(access.Owner(c)), name)))
+	return new([16]byte(wire.DigestOf(kind, naming.UserOf(c), mgr.cfg.Guard.UserID(naming.UserOf(c)), name)))
 }
 
 func errNoContainer(address string) *amqp.Error {

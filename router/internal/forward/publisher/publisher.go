@@ -10,11 +10,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/content"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
-	"github.com/posthouse/posthouse/router/internal/usermem"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -29,7 +28,7 @@ type Publisher struct {
 	edge       *edgePublisher    // nil for a client's link
 	rule       *RuleLink         // nil unless the link is a forwarding rule's
 
-	memory  *usermem.User
+	memory  *buffer.UserMemory
 	expects store.AddressType // from the target's capabilities
 	bridge  bool              // see Options.Bridge
 
@@ -40,11 +39,11 @@ type Publisher struct {
 
 	discardsUnmatched bool // see Options.DiscardUnmatched
 	access            publisherAccess
-	calls             *calls.Counter      // of the link's connection; may be nil
-	orphaned          func(endpoint.Link) // see Options.Orphaned
-	conn              uint64              // see Options.Conn
-	client            selector.ClientHash // an edge sends its own with each message
-	containerID       string              // of the link's connection, which would have to be locked to read it
+	calls             *delivery.CallCounter // of the link's connection; may be nil
+	orphaned          func(endpoint.Link)   // see Options.Orphaned
+	conn              uint64                // see Options.Conn
+	client            selector.ClientHash   // an edge sends its own with each message
+	containerID       string                // of the link's connection, which would have to be locked to read it
 
 	producer  *[16]byte // from the link property (producer.go); may be nil
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
@@ -94,7 +93,7 @@ type Options struct {
 	// Conn is the number of the link's connection at this router, for subscriber.Options.NoLocal.
 	Conn uint64
 	// Calls counts the requests and replies of the link's connection. It may be nil.
-	Calls *calls.Counter
+	Calls *delivery.CallCounter
 	// Orphaned is called on the reader goroutine when the link's temporary address is deleted. If it is nil, the link ends.
 	Orphaned func(endpoint.Link)
 }
@@ -118,7 +117,7 @@ func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 	p.calls = opts.Calls
 	p.orphaned = opts.Orphaned
 	p.containerID = link.Conn().Remote().ContainerID
-	p.client = selector.HashClient(access.Owner(link.Conn()), p.containerID)
+	p.client = selector.HashClient(naming.UserOf(link.Conn()), p.containerID)
 	if opts.Edge != nil {
 		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
 	} else {
@@ -268,7 +267,7 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoi
 			p.manager.incoming.add(in.Stream, m.user)
 		}
 	}
-	if err := access.CheckUserID(p.access.permissions, &m.Content, &s); err != nil {
+	if err := CheckUserID(p.access.permissions, &m.Content, &s); err != nil {
 		p.deny(m, err, b)
 		return
 	}

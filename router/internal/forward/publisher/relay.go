@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
@@ -45,7 +44,7 @@ func (p *Publisher) relayMessage(m *message, s *amqp.Sections, b *endpoint.Batch
 		return
 	}
 	if permissions := p.access.permissions; !permissions.Unlimited() {
-		if err := access.CheckSend(permissions, address); err != nil {
+		if err := CheckSend(permissions, address); err != nil {
 			p.deny(m, err, b)
 			return
 		}

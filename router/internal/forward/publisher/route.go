@@ -9,7 +9,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -21,7 +20,7 @@ type route struct {
 	p       *Publisher
 	address *table.Address
 
-	atUplink          atomic.Int32 // messages that count in usermem.User.AtUplink
+	atUplink          atomic.Int32 // messages that count in buffer.UserMemory.AtUplink
 	uncopied          atomic.Int32 // messages whose copies await the store (rule.go)
 	nextTurn, turnEnd uint64       // see admissionQueue.clock
 
@@ -61,7 +60,7 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	needsExistingQueue := m.noCreate && m.toQueue()
 	if needsExistingQueue && r.isSurelyNoQueue() {
-		r.p.deny(m, access.ErrNoCreate(r.address.Name), b)
+		r.p.deny(m, ErrNoCreate(r.address.Name), b)
 		return
 	}
 	if m.Content.Format() == wire.FormatAMQP {

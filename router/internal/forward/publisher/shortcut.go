@@ -3,7 +3,6 @@ package publisher
 import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -41,5 +40,5 @@ func (p *Publisher) isPlain(s *amqp.Sections, payload []byte) bool {
 	isDue := err == nil && delay == amqp.Delay{}
 	isUnchanged := !s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(s) == nil
 	isAuthorized := p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(s) == nil
-	return isDue && isUnchanged && isAuthorized && calls.PartOf(s) == calls.None
+	return isDue && isUnchanged && isAuthorized && delivery.CallPartOf(s) == delivery.NoCall
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
-	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // TickInterval is how often Set.Tick must be called.
@@ -22,7 +21,7 @@ const ActiveTicks = 3
 type Set struct {
 	Window      buffer.Window // of each subscriber
 	ActiveTicks int64
-	Memory      *usermem.Monitor
+	Memory      *buffer.MemoryMonitor
 	Metrics     *delivery.Metrics
 
 	ticks   atomic.Int64              // a coarse clock: counts calls of Tick
@@ -68,6 +67,6 @@ func (set *Set) TooManyUnsettled(client *endpoint.Conn, n int) bool {
 	return tooManyUnsettled(set.Memory.Of(client.Budget()), n)
 }
 
-func tooManyUnsettled(u *usermem.User, n int) bool {
+func tooManyUnsettled(u *buffer.UserMemory, n int) bool {
 	return n >= maxUnsettled || (n >= maxUnsettledLowMemory && u.IsLow())
 }

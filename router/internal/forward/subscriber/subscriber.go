@@ -15,7 +15,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
@@ -31,7 +30,7 @@ type Options struct {
 	// UnsettledBound is shared by the receivers of an edge's client. It may be nil.
 	UnsettledBound *store.UnsettledBound
 	// Calls counts the requests and replies of the client's connection. It may be nil.
-	Calls *calls.Counter
+	Calls *delivery.CallCounter
 }
 
 // Subscriber is the link to one non-durable receiver, and the copies that wait for it. Its methods are safe for concurrent use.

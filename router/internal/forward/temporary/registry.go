@@ -10,7 +10,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward/access"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 	"github.com/posthouse/posthouse/router/internal/naming"
@@ -185,7 +184,7 @@ func (r *Registry) CreatedBy(name, user string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	x := r.all[name]
-	return x != nil && x.creator != nil && access.Owner(x.creator.Conn()) == user
+	return x != nil && x.creator != nil && naming.UserOf(x.creator.Conn()) == user
 }
 
 // Attach registers a link to an address, and reports whether the address exists. If another router's address does not,

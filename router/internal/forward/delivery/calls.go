@@ -1,9 +1,4 @@
-// Package calls counts the requests of a client connection that have no reply yet, so that a drain can wait for them.
-// Outcomes do not show that, because a server may acknowledge a request before it runs it.
-//
-// Replies are not matched with their requests, which would take memory for each call. A count that is too high delays a
-// drain until its deadline. One that is too low closes the connection early, and the client sends its reply elsewhere.
-package calls
+package delivery
 
 import (
 	"sync"
@@ -13,98 +8,104 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Part is the part that a message plays in a request and its reply.
-type Part uint8
+// The requests of a client connection that have no reply yet are counted, so that a drain can wait for them.
+// Outcomes do not show that, because a server may acknowledge a request before it runs it.
+//
+// Replies are not matched with their requests, which would take memory for each call. A count that is too high delays a
+// drain until its deadline. One that is too low closes the connection early, and the client sends its reply elsewhere.
+
+// CallPart is the part that a message plays in a request and its reply.
+type CallPart uint8
 
 // The parts of a call.
 const (
-	None    Part = iota
-	Request      // it has a reply-to
-	Reply        // it has a correlation-id, but no reply-to
+	NoCall      CallPart = iota
+	CallRequest          // it has a reply-to
+	CallReply            // it has a correlation-id, but no reply-to
 )
 
-// PartOfPayload classifies an encoded message, of which it needs only the sections before the body.
-func PartOfPayload(payload []byte) Part {
+// CallPartOfPayload classifies an encoded message, of which it needs only the sections before the body.
+func CallPartOfPayload(payload []byte) CallPart {
 	var s amqp.Sections
 	if _, err := s.ScanHead(payload); err != nil {
-		return None
+		return NoCall
 	}
-	return PartOf(&s)
+	return CallPartOf(&s)
 }
 
-// PartOf classifies a scanned message.
-func PartOf(s *amqp.Sections) Part {
+// CallPartOf classifies a scanned message.
+func CallPartOf(s *amqp.Sections) CallPart {
 	if !s.Has(amqp.SectionProperties) {
-		return None
+		return NoCall
 	}
 	if replyTo, _ := s.Property(amqp.PropertyReplyTo); replyTo != nil {
-		return Request
+		return CallRequest
 	}
 	if id, _ := s.Property(amqp.PropertyCorrelationID); id != nil {
-		return Reply
+		return CallReply
 	}
-	return None
+	return NoCall
 }
 
-// Counter counts the open calls of one client connection, in both directions. The zero value is ready to use.
+// CallCounter counts the open calls of one client connection, in both directions. The zero value is ready to use.
 //
-// The methods are safe for concurrent use. Those that count do nothing on a nil *Counter.
-type Counter struct {
+// The methods are safe for concurrent use. Those that count do nothing on a nil *CallCounter.
+type CallCounter struct {
 	owed    openCalls // requests that the client has received
 	awaited openCalls // requests that the client has sent
 	refused atomic.Bool
 }
 
 // Received counts a message that the client has been sent.
-func (c *Counter) Received(part Part) {
+func (c *CallCounter) Received(part CallPart) {
 	switch {
 	case c == nil:
-	case part == Request:
+	case part == CallRequest:
 		c.owed.begin()
-	case part == Reply:
+	case part == CallReply:
 		c.awaited.end()
 	}
 }
 
 // Published counts a message from the client.
-func (c *Counter) Published(part Part) {
+func (c *CallCounter) Published(part CallPart) {
 	switch {
 	case c == nil:
-	case part == Request:
+	case part == CallRequest:
 		c.awaited.begin()
-	case part == Reply:
+	case part == CallReply:
 		c.owed.end()
 	}
 }
 
 // Failed counts a message from the client that was not accepted. Such a request gets no reply.
-func (c *Counter) Failed(part Part) {
-	if c != nil && part == Request {
+func (c *CallCounter) Failed(part CallPart) {
+	if c != nil && part == CallRequest {
 		c.awaited.end()
 	}
 }
 
 // OwesReplies reports whether the client has not answered all requests that it has received.
-func (c *Counter) OwesReplies() bool { return c.owed.any() }
+func (c *CallCounter) OwesReplies() bool { return c.owed.any() }
 
 // AwaitsReplies reports whether the client has sent requests that are not answered.
-func (c *Counter) AwaitsReplies() bool { return c.awaited.any() }
+func (c *CallCounter) AwaitsReplies() bool { return c.awaited.any() }
 
 // Refuse stops or resumes giving the client jobs from balanced and closest addresses. Replies are not jobs.
-func (c *Counter) Refuse(refused bool) { c.refused.Store(refused) }
+func (c *CallCounter) Refuse(refused bool) { c.refused.Store(refused) }
 
 // Refuses reports whether the client must not get a message of a balanced or closest address.
-func (c *Counter) Refuses(part Part) bool {
+func (c *CallCounter) Refuses(part CallPart) bool {
 	if c == nil || !c.refused.Load() {
 		return false
 	}
 	// A job may have a correlation-id too, for tracing. It is no reply if the client has never sent a request.
-	mayBeReply := part == Reply && c.awaited.wasUsed()
+	mayBeReply := part == CallReply && c.awaited.wasUsed()
 	return !mayBeReply
 }
 
 // RefusesAll is like Refuses for any message. A client that has ever sent a request may need its credit for replies.
-func (c *Counter) RefusesAll() bool { return c != nil && c.refused.Load() && !c.awaited.wasUsed() }
+func (c *CallCounter) RefusesAll() bool { return c != nil && c.refused.Load() && !c.awaited.wasUsed() }
 
 const (
 	// callPeriod is how long an unanswered request is counted as open at least. It is in doubt after twice that.

@@ -1,4 +1,4 @@
-package calls
+package delivery
 
 import (
 	"testing"
@@ -9,14 +9,14 @@ import (
 
 func TestLostReplyIsForgottenUnderTraffic(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
-		var c Counter
+		var c CallCounter
 		callFor := func(d time.Duration) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Second) {
-				c.Published(Request)
-				c.Received(Reply)
+				c.Published(CallRequest)
+				c.Received(CallReply)
 			}
 		}
-		c.Published(Request)
+		c.Published(CallRequest)
 		callFor(callPeriod)
 		if !c.AwaitsReplies() {
 			t.Error("a request was forgotten within one period")
@@ -31,21 +31,21 @@ func TestLostReplyIsForgottenUnderTraffic(t *testing.T) {
 func TestCallsThatAlwaysOverlapAreAwaited(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		const inProgress, interval = 10, 3 * time.Second
-		var c Counter
+		var c CallCounter
 		for range inProgress {
-			c.Published(Request)
+			c.Published(CallRequest)
 		}
 		for range 5 * callPeriod / interval {
 			time.Sleep(interval)
-			c.Received(Reply)
-			c.Published(Request)
+			c.Received(CallReply)
+			c.Published(CallRequest)
 		}
 		for left := inProgress; left > 0; left-- {
 			time.Sleep(interval)
 			if !c.AwaitsReplies() {
 				t.Fatalf("%d calls are in progress, but none is awaited", left)
 			}
-			c.Received(Reply)
+			c.Received(CallReply)
 		}
 		if c.AwaitsReplies() {
 			t.Error("a call is awaited after the last reply")
@@ -54,13 +54,13 @@ func TestCallsThatAlwaysOverlapAreAwaited(t *testing.T) {
 }
 
 func TestJobWithCorrelationIDIsRefusedUnlessTheClientMakesCalls(t *testing.T) {
-	var c Counter
+	var c CallCounter
 	c.Refuse(true)
-	if !c.Refuses(Reply) {
+	if !c.Refuses(CallReply) {
 		t.Error("a client that has sent no request gets the message")
 	}
-	c.Published(Request)
-	if c.Refuses(Reply) {
+	c.Published(CallRequest)
+	if c.Refuses(CallReply) {
 		t.Error("a caller does not get its reply")
 	}
 }

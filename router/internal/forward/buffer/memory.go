@@ -1,15 +1,4 @@
-// Package usermem divides a router's message memory among its users (G15).
-//
-// An [endpoint.Budget] counts the bytes, and bounds them by no longer reading from connections. This package acts before
-// that, so that only the user who causes a shortage is slowed down:
-//
-//   - A [Monitor] derives a pressure level from the total. It applies only to a [User] who holds more than half of the
-//     memory. Without logins all clients are one user, who holds everything.
-//   - Each use of memory whose duration clients decide has a portion of its own, of which each user holds a [Share].
-//
-// All methods are safe for concurrent use. Checking a share and adding to it are separate steps, so concurrent callers
-// can exceed a portion by one message each.
-package usermem
+package buffer
 
 import (
 	"sync/atomic"
@@ -18,6 +7,18 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
+
+// A router's message memory is divided among its users (G15).
+//
+// An [endpoint.Budget] counts the bytes, and bounds them by no longer reading from connections. The types here act before
+// that, so that only the user who causes a shortage is slowed down:
+//
+//   - A [MemoryMonitor] derives a pressure level from the total. It applies only to a user who holds more than half of the
+//     memory ([UserMemory]). Without logins all clients are one user, who holds everything.
+//   - Each use of memory whose duration clients decide has a portion of its own, of which each user holds a [Share].
+//
+// Their methods are safe for concurrent use. Checking a share and adding to it are separate steps, so concurrent callers
+// can exceed a portion by one message each.
 
 // Divisors of the memory budget.
 const (
@@ -33,22 +34,22 @@ const (
 	commitDivisor = 32
 )
 
-// Monitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low
+// MemoryMonitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low
 // and full, their credit is reduced. With logins, the level applies only to a user who holds more than half of the
 // memory. Credit cannot be taken back, so it is the budget that bounds the memory: it stops reading from connections.
-type Monitor struct {
+type MemoryMonitor struct {
 	budget                 *endpoint.Budget
 	warn, low, full        int64
 	level                  atomic.Uint32
 	slots, posted, delayed portion
-	users                  account.Registry[*endpoint.Budget, User]
+	users                  account.Registry[*endpoint.Budget, UserMemory]
 	changed                func()
 }
 
-// NewMonitor returns the monitor of a budget. Poll calls changed when the level, or a user to whom it applies, has changed.
-func NewMonitor(b *endpoint.Budget, changed func()) *Monitor {
+// NewMemoryMonitor returns the monitor of a budget. Poll calls changed when the level, or a user to whom it applies, has changed.
+func NewMemoryMonitor(b *endpoint.Budget, changed func()) *MemoryMonitor {
 	limit := b.Limit()
-	return &Monitor{
+	return &MemoryMonitor{
 		budget: b, warn: limit / 8 * 5, low: limit / 4 * 3, full: limit / 8 * 7, changed: changed,
 		slots:   portion{limit: limit / slotDivisor},
 		posted:  portion{limit: limit / PostingDivisor},
@@ -57,10 +58,10 @@ func NewMonitor(b *endpoint.Budget, changed func()) *Monitor {
 }
 
 // Of returns the view of the user that budget charges. A caller that adds to its counts must keep the result.
-func (m *Monitor) Of(budget *endpoint.Budget) *User {
-	return m.users.Get(budget, func() *User {
+func (m *MemoryMonitor) Of(budget *endpoint.Budget) *UserMemory {
+	return m.users.Get(budget, func() *UserMemory {
 		user := budget.User()
-		return &User{
+		return &UserMemory{
 			Budget: budget, monitor: m,
 			slots:   Share{of: &m.slots, user: user},
 			Posted:  Share{of: &m.posted, user: user},
@@ -70,13 +71,13 @@ func (m *Monitor) Of(budget *endpoint.Budget) *User {
 }
 
 // Users returns the results of Of that are still in use.
-func (m *Monitor) Users() []*User { return m.users.All() }
+func (m *MemoryMonitor) Users() []*UserMemory { return m.users.All() }
 
 // Level returns the pressure level at the last Poll.
-func (m *Monitor) Level() store.PressureLevel { return store.PressureLevel(m.level.Load()) }
+func (m *MemoryMonitor) Level() store.PressureLevel { return store.PressureLevel(m.level.Load()) }
 
 // Poll recomputes the level, and the users to whom it applies.
-func (m *Monitor) Poll() {
+func (m *MemoryMonitor) Poll() {
 	level := m.update(m.budget.Used())
 	for _, user := range m.Users() {
 		pressed := level != store.PressureNone && user.holdsMajority()
@@ -87,7 +88,7 @@ func (m *Monitor) Poll() {
 }
 
 // update recomputes the level, with a hysteresis of an eighth of the limit.
-func (m *Monitor) update(used int64) store.PressureLevel {
+func (m *MemoryMonitor) update(used int64) store.PressureLevel {
 	before := m.Level()
 	warn, low, full := m.warn, m.low, m.full
 	if before >= store.PressureWarn {

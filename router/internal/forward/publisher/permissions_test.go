@@ -1,4 +1,4 @@
-package access
+package publisher
 
 import (
 	"log/slog"

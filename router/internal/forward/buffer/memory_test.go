@@ -1,4 +1,4 @@
-package usermem
+package buffer
 
 import (
 	"runtime"
@@ -14,7 +14,7 @@ const limit = 3200
 
 func TestLevelFallsAnEighthBelowWhereItRose(t *testing.T) {
 	budget, changes := endpoint.NewBudget(limit), 0
-	m := NewMonitor(budget, func() { changes++ })
+	m := NewMemoryMonitor(budget, func() { changes++ })
 	for _, step := range []struct {
 		used int64
 		want store.PressureLevel
@@ -35,7 +35,7 @@ func TestLevelFallsAnEighthBelowWhereItRose(t *testing.T) {
 
 func TestG15PressureAppliesOnlyToTheUserWhoHoldsMost(t *testing.T) {
 	budget := endpoint.NewBudget(limit)
-	m := NewMonitor(budget, func() {})
+	m := NewMemoryMonitor(budget, func() {})
 	alice, bob := m.Of(budget.For("alice")), m.Of(budget.For("bob"))
 	alice.Charge(2700)
 	bob.Charge(100)
@@ -50,7 +50,7 @@ func TestG15PressureAppliesOnlyToTheUserWhoHoldsMost(t *testing.T) {
 
 func TestG15UserCannotTakeTheLastTenthOfAPortion(t *testing.T) {
 	budget := endpoint.NewBudget(limit)
-	m := NewMonitor(budget, func() {})
+	m := NewMemoryMonitor(budget, func() {})
 	alice, bob := m.Of(budget.For("alice")), m.Of(budget.For("bob"))
 	const tenth = limit / delayDivisor / 10
 	alice.Delayed.Add(9 * tenth)
@@ -67,7 +67,7 @@ func TestG15UserCannotTakeTheLastTenthOfAPortion(t *testing.T) {
 
 func TestIdleSubscribersStopAtHalfOfTheSlots(t *testing.T) {
 	budget := endpoint.NewBudget(limit)
-	u := NewMonitor(budget, func() {}).Of(budget)
+	u := NewMemoryMonitor(budget, func() {}).Of(budget)
 	const active, idle, half = true, false, limit / slotDivisor / 2
 	u.ChargeSlots(half)
 	if !u.SlotsExhausted(idle) || u.SlotsExhausted(active) {
@@ -81,7 +81,7 @@ func TestIdleSubscribersStopAtHalfOfTheSlots(t *testing.T) {
 
 func TestCommitLargerThanTheWindowRunsAlone(t *testing.T) {
 	budget := endpoint.NewBudget(limit)
-	u := NewMonitor(budget, func() {}).Of(budget)
+	u := NewMemoryMonitor(budget, func() {}).Of(budget)
 	const window = limit / commitDivisor
 	if !u.ReserveCommit(2*window) || u.ReserveCommit(1) {
 		t.Fatal("a large commit does not run alone")
@@ -94,7 +94,7 @@ func TestCommitLargerThanTheWindowRunsAlone(t *testing.T) {
 
 func TestG07UsersThatHaveLeftUseNoMemory(t *testing.T) {
 	budget := endpoint.NewBudget(limit)
-	m := NewMonitor(budget, func() {})
+	m := NewMemoryMonitor(budget, func() {})
 	staying := m.Of(budget.For("staying"))
 	var left []weak.Pointer[endpoint.Budget]
 	for i := range 100 {

@@ -1,4 +1,4 @@
-package usermem
+package buffer
 
 import (
 	"sync/atomic"
@@ -8,10 +8,10 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// User is one user's view of the message memory. Without logins, all clients have the same one.
-type User struct {
+// UserMemory is one user's view of the message memory. Without logins, all clients have the same one.
+type UserMemory struct {
 	*endpoint.Budget
-	monitor *Monitor
+	monitor *MemoryMonitor
 	pressed atomic.Bool // the monitor's level applied to the user at the last poll
 
 	Posted  Share // the messages of open transactions
@@ -23,10 +23,10 @@ type User struct {
 	committing atomic.Int64 // bytes of the transactions that the store is committing
 }
 
-func (u *User) holdsMajority() bool { return u.Held() > u.Limit()/2 }
+func (u *UserMemory) holdsMajority() bool { return u.Held() > u.Limit()/2 }
 
 // Level returns the memory pressure on the user.
-func (u *User) Level() store.PressureLevel {
+func (u *UserMemory) Level() store.PressureLevel {
 	if !u.pressed.Load() {
 		return store.PressureNone
 	}
@@ -34,22 +34,22 @@ func (u *User) Level() store.PressureLevel {
 }
 
 // IsLow reports whether the user's publishers get less credit.
-func (u *User) IsLow() bool { return u.Level() >= store.PressureLow }
+func (u *UserMemory) IsLow() bool { return u.Level() >= store.PressureLow }
 
 // IsFull reports whether the user's messages that cannot be held back at their connection must be rejected.
-func (u *User) IsFull() bool {
+func (u *UserMemory) IsFull() bool {
 	return u.Used() >= u.monitor.full && (u.holdsMajority() || u.Exhausted())
 }
 
 // ChargeSlots charges n bytes of buffer slots. A negative n releases them.
-func (u *User) ChargeSlots(n int64) {
+func (u *UserMemory) ChargeSlots(n int64) {
 	u.slots.Add(n)
 	u.Charge(n)
 }
 
 // SlotsExhausted reports whether a subscriber may buffer only paced copies. A user's idle subscribers stop at half of the
 // slots, which leaves the rest to active ones.
-func (u *User) SlotsExhausted(active bool) bool {
+func (u *UserMemory) SlotsExhausted(active bool) bool {
 	if !active && u.slots.held.Load() >= u.slots.of.limit/2 {
 		return true
 	}
@@ -57,7 +57,7 @@ func (u *User) SlotsExhausted(active bool) bool {
 }
 
 // ReserveCommit takes n bytes of the user's window for commits, and reports whether there was room.
-func (u *User) ReserveCommit(n int64) bool {
+func (u *UserMemory) ReserveCommit(n int64) bool {
 	for {
 		others := u.committing.Load()
 		// A transaction that is larger than the window may commit alone.
@@ -71,7 +71,7 @@ func (u *User) ReserveCommit(n int64) bool {
 }
 
 // ReleaseCommit undoes ReserveCommit.
-func (u *User) ReleaseCommit(n int64) { u.committing.Add(-n) }
+func (u *UserMemory) ReleaseCommit(n int64) { u.committing.Add(-n) }
 
 // portion bounds one use of the message memory whose duration clients decide.
 type portion struct {
