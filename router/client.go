@@ -157,7 +157,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	if err != nil {
 		return err
 	}
-	rule, err := h.router.fwd.Publishers.RuleLinkOf(l, target)
+	sender, err := h.router.fwd.Publishers.SenderOf(l, target)
 	if err != nil {
 		return err
 	}
@@ -175,19 +175,18 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		}
 	}
 	opts := publisher.Options{
-		Address: target.Address, Expects: remote.expects, Producer: producer,
+		Address: target.Address, Expects: remote.expects, Producer: producer, Sender: sender,
 		Actor: h.actor(l.Conn()), Conn: h.entry.number, Calls: &h.work.calls, WaitsInOutage: h.waits,
 		CreditIsRevocable: isQpidJMS(l.Conn().Remote()),
 	}
 	if h.edge != nil {
-		opts.Edge = h.edge
+		opts.Sender = publisher.EdgeSender(h.edge)
 	} else {
-		opts.RuleLink = rule
 		opts.Orphaned = h.orphan
 	}
 	if h.bridge != nil && !h.bridge.Rule.Forward {
-		opts.Bridge, opts.Address = true, bridgeTarget(h.bridge)
-		opts.DiscardUnmatched = h.bridge.Rule.DiscardUnmatched
+		opts.Sender = publisher.BridgeSender(&h.bridge.Rule)
+		opts.Address = bridgeTarget(h.bridge)
 	}
 	p := h.router.fwd.Publishers.New(l, opts)
 	p.SetPermissions(h.permissionsOf(l))

@@ -868,7 +868,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "message-not-validated", guarantee: "G11",
-		edits: []edit{{"router/internal/forward/publisher/publisher.go", `} else if !checkedByEdge {`, `} else if checkedByEdge {`}},
+		edits: []edit{{"router/internal/forward/publisher/publisher.go", `} else if !checkedBySender {`, `} else if checkedBySender {`}},
 		pkg:   "./router", test: "TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen",
 		assertion: `truncated body: got {Error:<nil>}`,
 	},

@@ -81,11 +81,11 @@ type publisherHandler struct {
 
 func (h *publisherHandler) Attached(l endpoint.Link) {
 	h.link = l.(*endpoint.Receiver)
-	rule, err := h.router.Publishers.RuleLinkOf(h.link, l.Remote().Target)
+	sender, err := h.router.Publishers.SenderOf(h.link, l.Remote().Target)
 	if err != nil {
 		h.router.t.Error(err)
 	}
-	h.publisher = h.router.Publishers.New(h.link, publisher.Options{Address: l.Remote().Target.Address, RuleLink: rule})
+	h.publisher = h.router.Publishers.New(h.link, publisher.Options{Address: l.Remote().Target.Address, Sender: sender})
 	h.publisher.SetPermissions(h.permissions)
 	h.publisher.Start()
 	h.link.Accept(l.AttachResponse(), uint32(h.router.Config.LinkCredit))

@@ -17,7 +17,7 @@ import (
 // payer returns who is charged while the message waits.
 func (m *message) payer() *buffer.UserMemory {
 	p := m.publisher
-	if p.edge == nil {
+	if !p.sender.sharesLink {
 		return p.memory
 	}
 	return p.manager.cfg.Memory.Of(p.manager.cfg.Budget.For(m.user))
@@ -27,7 +27,7 @@ func (m *message) payer() *buffer.UserMemory {
 func (m *message) CheckBacklog() *amqp.Error {
 	p, payer := m.publisher, m.payer()
 	// Each link of an edge has messages on their way when it is held back. Stopping those would stop all its users.
-	sharesConnection := p.edge != nil && payer.User() != ""
+	sharesConnection := p.sender.sharesLink && payer.User() != ""
 	if sharesConnection && (payer.IsFull() || p.memory.IsFull()) {
 		return errNoMemory
 	}

@@ -16,7 +16,7 @@ func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState)
 		return original, kind
 	}
 	switch {
-	case kind == delivery.Rejected && r.p.bridge && !result.Decided:
+	case kind == delivery.Rejected && r.p.sender.needsReceiver && !result.Decided:
 		// A rejection by the store or this router is final, so this one is a subscriber's.
 		return markBySubscriber(state), kind
 	case kind == delivery.Rejected:
@@ -24,11 +24,11 @@ func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState)
 	case r.p.manager.store.Brokered(r.address.Name) != "":
 		// Some clients, such as go-amqp, report released and modified as success.
 		return amqp.Rejected{Error: errNoBroker(r.address.Name, kind == delivery.Modified)}, delivery.Rejected
-	case kind == delivery.NoReceiver && r.p.bridge && result.Unselected:
+	case kind == delivery.NoReceiver && r.p.sender.needsReceiver && result.Unselected:
 		// The bridge holds a rejected message and retries. A released one would circle, and use up the broker's
 		// delivery limit.
 		return amqp.Rejected{Error: errUnselected}, delivery.Rejected
-	case kind == delivery.NoReceiver && r.p.bridge:
+	case kind == delivery.NoReceiver && r.p.sender.needsReceiver:
 		// The broker must keep the message, even if the policy accepts unrouted ones.
 		return amqp.Released{}, kind
 	}

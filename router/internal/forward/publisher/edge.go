@@ -18,9 +18,9 @@ import (
 // most as many messages as its links may have outstanding.
 var edgeDedupWindow = store.DedupWindow{Millis: 120_000, Messages: 20_000}
 
-// edgePublisher is the additional state of a publisher that is an edge router's link. Package wire describes the
+// edgeLink is the additional state of a publisher that is an edge router's link. Package wire describes the
 // protocol.
-type edgePublisher struct {
+type edgeLink struct {
 	conn       EdgeConn
 	producer   [16]byte
 	resentUpTo uint64
@@ -46,10 +46,12 @@ type EdgeConn interface {
 	ReportAdmission(address string, a store.Admission)
 }
 
-func newEdgePublisher(conn EdgeConn, link *endpoint.Receiver, address string) *edgePublisher {
-	e, properties := &edgePublisher{conn: conn, reported: new(atomic.Uint32)}, link.Remote().Properties
+// attached reads the properties of the edge's link, and registers the link with its connection.
+func (e *edgeLink) attached(link *endpoint.Receiver, address string) {
+	properties := link.Remote().Properties
+	e.reported = new(atomic.Uint32)
 	if address != "" {
-		e.reported = conn.AddPublisher(address)
+		e.reported = e.conn.AddPublisher(address)
 	}
 	e.reported.Store(uint32(store.Wait)) // the edge may be waiting for a status
 	producer, _ := properties[wire.PropEdgeProducer].([]byte)
@@ -60,11 +62,11 @@ func newEdgePublisher(conn EdgeConn, link *endpoint.Receiver, address string) *e
 		e.large = true
 		link.SetStreamHead(head)
 	}
-	return e
 }
 
-// read applies the edge's delivery tag and annotations to a scanned message.
-func (e *edgePublisher) read(m *message, s *amqp.Sections, tag []byte) error {
+// readTag applies an edge's delivery tag and annotations to a scanned message.
+func (p *Publisher) readTag(m *message, s *amqp.Sections, tag []byte) error {
+	e := p.sender.edge
 	t, ok := wire.ParsePublishTag(tag)
 	if !ok {
 		return amqp.Errorf(amqp.ErrCondInvalidField, "delivery tag %x is not that of an edge's publish", tag)
@@ -148,12 +150,8 @@ func markBySubscriber(state amqp.DeliveryState) amqp.DeliveryState {
 	return amqp.Rejected{Error: &rejection}
 }
 
-// reportAdmission sends the store's admission for an address to the edge if it may have changed. e is nil for a
-// client's link. Publisher.mu must be held.
-func (e *edgePublisher) reportAdmission(address string, a store.Admission) {
-	if e == nil {
-		return
-	}
+// reportAdmission sends the store's admission for an address to the edge if it may have changed. Publisher.mu must be held.
+func (e *edgeLink) reportAdmission(address string, a store.Admission) {
 	if a.MissingQueue {
 		a.Kind = store.Durable // only a message creates the queue, and the edge may send none until it has a status
 	}

@@ -54,7 +54,7 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 		result.Kind = delivery.Rejected
 		result.Err = m.noQuorum
 	}
-	if r.p.edge != nil {
+	if r.p.sender.mergesOutcomes {
 		// The edge may have receivers of its own, so it decides whether the message is unrouted.
 		r.p.sendOutcome(m, outcomeForEdge(m, result), result.Kind, r.releaseSlot(), b)
 		return
@@ -80,8 +80,8 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 		// This changes the outcome only for a bridge, or for an address that an external broker serves.
 		state, kind = r.brokerOutcome(result, state)
 	}
-	if _, isAccepted := state.(amqp.Accepted); isAccepted && kind == delivery.NoReceiver && r.p.rule != nil {
-		state = wire.StateDiscarded // the rule reports it, because its publishers cannot
+	if _, isAccepted := state.(amqp.Accepted); isAccepted && kind == delivery.NoReceiver && r.p.sender.reportsDiscards {
+		state = wire.StateDiscarded
 	}
 	r.p.sendOutcome(m, state, kind, r.releaseSlot(), b)
 }
@@ -102,7 +102,7 @@ func (m *message) abandon(how delivery.Abandonment, b *endpoint.Batch) {
 	p, r := m.publisher, m.route
 	// A client that settles an older message has timed out, which cancels it. There are two exceptions.
 	// A stream may be settled by its last transfer, long after it began. An edge has classified it already.
-	if !m.IsStream() && p.edge == nil && !m.isRecent() {
+	if !m.IsStream() && !p.sender.mergesOutcomes && !m.isRecent() {
 		how = delivery.Canceled
 	}
 	m.Abandon(how, b)
@@ -140,7 +140,7 @@ func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind deliv
 		p.link.Settle(m.ref, sent, b)
 	}
 	// An edge's link serves all its clients, so one message must not end it.
-	if kind == delivery.Rejected && p.edge == nil {
+	if kind == delivery.Rejected && !p.sender.sharesLink {
 		p.reportRoutingError(m, state)
 	}
 	if refund {

@@ -29,19 +29,14 @@ type publisherAccess struct {
 func (p *Publisher) SetPermissions(permissions *auth.Permissions) {
 	p.access.permissions = permissions
 	p.access.userID = delivery.IDOf(permissions.User)
-	if p.rule != nil {
-		p.rule.setPermissions(permissions)
-		p.mu.Lock()
-		p.rule.watchSubscriptions(p.manager.store)
-		p.mu.Unlock()
-	}
+	p.sender.permissionsChanged(p)
 	p.access.noCreate = p.route != nil && permissions.Check(auth.CreateQueue, p.route.address.Name) != nil
 }
 
 // deny rejects a message. A presettled one has no outcome that could carry the error, so its link is ended instead.
 func (p *Publisher) deny(m *message, reason error, b *endpoint.Batch) {
 	err := p.access.denials.Deny(p.manager.cfg.Guard, p.access.actor, reason)
-	if m.IsSettled() && p.relay == nil && p.edge == nil { // for an anonymous link, see reportRoutingError
+	if m.IsSettled() && p.relay == nil && !p.sender.sharesLink { // for an anonymous link, see reportRoutingError
 		defer p.link.Detach(true, err)
 	}
 	m.Refuse(delivery.Rejected, err, b)

@@ -87,11 +87,8 @@ func (p *Publisher) ProducerProperties() map[amqp.Symbol]any {
 // assignKey sets the deduplication key of a message, if it needs one. It runs on the connection's reader goroutine.
 func (r *route) assignKey(m *message, s *amqp.Sections) *amqp.Error {
 	p := r.p
-	if p.edge != nil {
-		return nil // the edge has assigned it
-	}
-	if p.rule != nil {
-		return nil // its origin identifies it, whatever its message-id
+	if p.sender.identifiesMessages() {
+		return nil
 	}
 	if (p.producer == nil && !r.dedup.All) || !r.mayBeStored() {
 		return nil

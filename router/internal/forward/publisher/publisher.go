@@ -17,7 +17,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Publisher is a link on which a client or an edge publishes: to one address, or, on an anonymous link, to the address
+// Publisher is a link on which a [Sender] publishes: to one address, or, on an anonymous link, to the address
 // in each message. It has a window of Config.LinkCredit messages, and regains a credit with each outcome.
 type Publisher struct {
 	manager    *Manager
@@ -25,25 +25,22 @@ type Publisher struct {
 	route      *route            // nil for an anonymous link
 	relay      map[string]*route // set for an anonymous link; its entries are guarded by mu
 	paidRoutes int               // idle routes that relay may keep besides the first; guarded by mu
-	edge       *edgePublisher    // nil for a client's link
-	rule       *RuleLink         // nil unless the link is a forwarding rule's
+	sender     Sender
 
 	memory  *buffer.UserMemory
 	expects store.AddressType // from the target's capabilities
-	bridge  bool              // see Options.Bridge
 
 	// withdrawn is closed when the link is gone, if its messages that wait in the store must not be stored any more. It is nil
-	// unless the link is a bridge's or names a producer. See withdrawsWaitingMessages.
+	// unless the sender redelivers or names a producer. See withdrawsWaitingMessages.
 	withdrawn chan struct{}
 	outage    linkOutage
 
-	discardsUnmatched bool // see Options.DiscardUnmatched
-	access            publisherAccess
-	calls             *delivery.CallCounter // of the link's connection; may be nil
-	orphaned          func(endpoint.Link)   // see Options.Orphaned
-	conn              uint64                // see Options.Conn
-	client            selector.ClientHash   // an edge sends its own with each message
-	containerID       string                // of the link's connection, which would have to be locked to read it
+	access      publisherAccess
+	calls       *delivery.CallCounter // of the link's connection; may be nil
+	orphaned    func(endpoint.Link)   // see Options.Orphaned
+	conn        uint64                // see Options.Conn
+	client      selector.ClientHash   // an edge sends its own with each message
+	containerID string                // of the link's connection, which would have to be locked to read it
 
 	producer  *[16]byte // from the link property (producer.go); may be nil
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
@@ -75,15 +72,8 @@ type Options struct {
 	Expects store.AddressType
 	// Producer is the result of Manager.ProducerID.
 	Producer *[16]byte
-	// Edge is the connection of the edge router that the link belongs to; nil for a client's link.
-	Edge EdgeConn
-	// RuleLink is the result of Manager.RuleLinkOf.
-	RuleLink *RuleLink
-	// Bridge marks the link of a bridge from an external broker. Whatever the policy says, its messages are accepted only
-	// by the store or a subscriber, and a subscriber's rejection has wire.InfoBySubscriber.
-	Bridge bool
-	// DiscardUnmatched is the model.BrokerRule.DiscardUnmatched of a bridge.
-	DiscardUnmatched bool
+	// Sender is the kind of sender. The default is an ordinary client.
+	Sender Sender
 	// WaitsInOutage makes the link's messages wait during an outage, unless the policy says otherwise (outage.go).
 	WaitsInOutage bool
 	// CreditIsRevocable is set for a client that is known to tolerate the withdrawal of credit.
@@ -101,32 +91,28 @@ type Options struct {
 // New returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
 // and Close when the link is gone.
 func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
-	p := &Publisher{manager: mgr, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, bridge: opts.Bridge}
+	p := &Publisher{manager: mgr, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, sender: opts.Sender}
 	p.memory = mgr.cfg.Memory.Of(link.Conn().Budget())
 	link.Pin() // until depart
-	if opts.Bridge {
-		p.discardsUnmatched = opts.DiscardUnmatched
-	}
-	if opts.Bridge || opts.Producer != nil {
+	if p.sender.redelivers || opts.Producer != nil {
 		p.withdrawn = make(chan struct{})
 	}
 	p.access.actor = opts.Actor
-	p.rule = opts.RuleLink
-	p.outage.waits = opts.WaitsInOutage && p.rule == nil // a rule has its own retries
+	p.outage.waits = opts.WaitsInOutage && !p.sender.retries
 	p.outage.creditIsRevocable = opts.CreditIsRevocable
 	p.calls = opts.Calls
 	p.orphaned = opts.Orphaned
 	p.containerID = link.Conn().Remote().ContainerID
 	p.client = selector.HashClient(naming.UserOf(link.Conn()), p.containerID)
-	if opts.Edge != nil {
-		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
-	} else {
+	p.sender.attached(link, opts.Address)
+	if !p.sender.validates {
 		link.CheckStreams() // an edge does this for its own clients, and may then wrap the message; see wire.Unwrap
 	}
 	link.JoinStreams()
-	p.pacer = delivery.Pacer{Link: link, Limit: min(mgr.cfg.SubscriberWindow.Bytes, mgr.cfg.Budget.Limit()/32), MayThrottle: p.edge == nil}
-	if p.edge != nil && p.edge.large {
-		// The link carries a single message, so only a late outcome can pace the edge's client.
+	pacedBytes := min(mgr.cfg.SubscriberWindow.Bytes, mgr.cfg.Budget.Limit()/32)
+	p.pacer = delivery.Pacer{Link: link, Limit: pacedBytes, MayThrottle: !p.sender.sharesLink}
+	if p.sender.sendsOneMessage() {
+		// The link's credit cannot slow anything down, so only a late outcome can pace the edge's client.
 		p.pacer.Limit = 0
 	}
 	if opts.Address == "" {
@@ -135,7 +121,7 @@ func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 	} else {
 		p.route = &route{p: p, address: mgr.cfg.Table.Acquire(opts.Address)}
 		p.route.wasQueue = p.keepsToQueue() && mgr.store.Distribution(opts.Address) == store.Queue
-		if p.edge != nil {
+		if p.sender.followsAdmission() {
 			p.route.admitAddress()
 		}
 		p.route.refreshPolicy()
@@ -167,15 +153,13 @@ func (p *Publisher) Close(how endpoint.Detached) {
 	} else {
 		name := p.route.address.Name
 		p.watch(false)
-		if p.edge != nil && how.Lost {
+		if p.sender.sharesLink && how.Lost {
 			// The edge's clients may still use the address, and the edge may reconnect.
 			mgr.cfg.Temporaries.DetachLater(name, p.link)
 		} else {
 			mgr.cfg.Temporaries.Detach(name, p.link)
 		}
-		if p.edge != nil {
-			p.edge.conn.RemovePublisher(name)
-		}
+		p.sender.detached(name)
 	}
 	p.discardBlocked(how.Orderly, p.link.Conn().Batch())
 	p.depart()
@@ -187,7 +171,7 @@ func (p *Publisher) Close(how endpoint.Detached) {
 // rejection for lack of a quorum sends everything again from the rejected message on. If the later ones still waited here, they
 // would overtake it when the quorum returns (G3). Other publishers may leave without waiting for their outcomes.
 func (p *Publisher) withdrawsWaitingMessages() bool {
-	return p.bridge || (p.producer != nil && p.outage.lackedQuorum.Load())
+	return p.sender.redelivers || (p.producer != nil && p.outage.lackedQuorum.Load())
 }
 
 // StreamEnded handles the end of a stream. complete is false if the client has aborted it.
@@ -239,7 +223,7 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoi
 		m.Refuse(delivery.Rejected, err, b)
 		return
 	}
-	if p.rule != nil {
+	if p.sender.namesOrigins {
 		p.relayForwarded(m, b)
 		return
 	}
@@ -249,17 +233,15 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoi
 		return
 	}
 	p.calls.Published(m.CallPart)
-	// The cap applies where a message is first published. An edge has applied it, and what a rule relays was accepted
-	// elsewhere and may have grown since, for example as a dead letter.
-	if err := content.CheckHeadSize(&s); err != nil && p.edge == nil && !p.bridge {
+	if err := content.CheckHeadSize(&s); err != nil && !p.sender.acceptedElsewhere {
 		m.Refuse(delivery.Rejected, err, b)
 		if in.Settled {
 			p.link.Detach(true, err) // no outcome can carry the error
 		}
 		return
 	}
-	if p.edge != nil {
-		if err := p.edge.read(m, &s, in.Tag); err != nil {
+	if p.sender.tagsMessages {
+		if err := p.readTag(m, &s, in.Tag); err != nil {
 			m.rejectMalformed(err, b)
 			return
 		}
@@ -287,11 +269,11 @@ func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 	}
 	var err error
 	// An edge validates its clients' messages, but this router relies on that only if no grant limits the edge.
-	checkedByEdge := p.edge != nil && p.access.permissions.Unlimited()
-	if in.Stream != nil && p.edge == nil {
+	checkedBySender := p.sender.validates && p.access.permissions.Unlimited()
+	if in.Stream != nil && !p.sender.validates {
 		// The link checks a client's stream frame by frame; see New.
 		err = in.Stream.Malformed()
-	} else if !checkedByEdge {
+	} else if !checkedBySender {
 		err = amqp.CheckMessage(in.Message.Bytes(), in.Stream == nil)
 	}
 	if err != nil {
@@ -323,7 +305,7 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 		// A producer resends from its first message that was not stored. Later ones must not overtake that (G3).
 		resends := p.producer != nil && p.outage.lackedQuorum.Load()
 		for _, m := range r.blocked {
-			pipelined := orderly && p.edge == nil && !m.IsStream() && m.isRecent()
+			pipelined := orderly && !p.sender.sharesLink && !m.IsStream() && m.isRecent()
 			if m.IsSettled() || (pipelined && !resends) {
 				// No connection is left whose close could end a longer wait.
 				m.wait = min(m.wait, store.WaitForFailover)

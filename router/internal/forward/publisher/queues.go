@@ -35,7 +35,7 @@ func (r *route) admitToQueue(m *message) store.Admission {
 	// An edge applies a refusal to all its publishers, so it must not get one that concerns the creation of the queue.
 	queueHasOutage := store.IsOutage(a.Err) && r.p.manager.store.Distribution(request.Address) == store.Queue
 	if a.Kind != store.Reject || queueHasOutage {
-		r.p.edge.reportAdmission(request.Address, a)
+		r.p.sender.reportAdmission(request.Address, a)
 	}
 	return a
 }
@@ -59,7 +59,7 @@ var reasonRemoved = model.ReasonRemoved.String()
 // keepsToQueue reports whether route.keepToQueue applies to the link. The link of an edge serves all its clients, an
 // edge does not know the queues, and a bridge's messages are never accepted and discarded.
 func (p *Publisher) keepsToQueue() bool {
-	return p.relay == nil && p.edge == nil && p.manager.uplink == nil && !p.bridge
+	return p.relay == nil && !p.sender.sharesLink && p.manager.uplink == nil && !p.sender.needsReceiver
 }
 
 // keepToQueue returns a, or a rejection if the link's target was a queue and has become a topic that stores nothing. The

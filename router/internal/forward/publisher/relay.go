@@ -85,7 +85,7 @@ func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 		// The link has a fixed target. That was checked at the attach, but its queue may have been removed since.
 		// A link that stayed would publish to a topic later.
 		// A bridge may stay, because only a store or a subscriber accepts its messages.
-		endsLink := m.IsSettled() || (err.Info["reason"] == reasonRemoved && !p.bridge)
+		endsLink := m.IsSettled() || (err.Info["reason"] == reasonRemoved && !p.sender.needsReceiver)
 		if err.Condition == amqp.ErrCondResourceDeleted && endsLink {
 			p.link.Detach(true, err)
 		}

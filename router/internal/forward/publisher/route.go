@@ -103,7 +103,7 @@ func (r *route) isAdmitted(read uint64) bool { return read != 0 && read == r.dir
 // sendOrBlock asks for the admission of a new message, and acts on it.
 func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 	p := r.p
-	if p.edge == nil && !m.IsSettled() {
+	if !p.sender.tagsMessages && !m.IsSettled() {
 		m.wait = r.wait
 	}
 	var admission store.Admission
@@ -160,7 +160,7 @@ func (r *route) noRoomToWaitLocked() bool {
 	case r.keepsReading:
 		// Holding the client back would stop the direct traffic of its connection (G9).
 		return r.p.memory.IsFull()
-	case r.p.edge == nil:
+	case !r.p.sender.sharesLink:
 		return false // the client is held back at its connection
 	case len(r.blocked) == 0:
 		// Holding an edge back would stop all its users. Its quiet addresses should not pay for the busy ones.
@@ -182,7 +182,7 @@ func (r *route) refreshPolicy() {
 	r.priority = priority
 	r.perMessagePriority = !all
 	r.typed = r.p.manager.HasType(r.address.Name)
-	r.endToEnd = r.p.bridge || st.EndToEnd(r.address.Name)
+	r.endToEnd = r.p.sender.needsReceiver || st.EndToEnd(r.address.Name)
 	r.wait = r.policyWait()
 	// This includes direct topics, which can gain a durable subscription at any time.
 	r.p.link.SetCloseWhenOutOfMemory(r.wait == store.WaitForRecovery)
@@ -197,7 +197,7 @@ func (r *route) admit(m *message) store.Admission {
 	}
 	// Partitioned means that the store cannot reach the leader that it needs. Err is also set for a timed wait.
 	r.keepsReading = a.Err != nil || a.Partitioned
-	if err := r.p.rule.refusal(&a); err != nil {
+	if err := r.p.sender.refusal(&a); err != nil {
 		return store.Admission{Kind: store.Reject, Err: err}
 	}
 	switch {
@@ -221,7 +221,7 @@ func (r *route) admit(m *message) store.Admission {
 		// An edge applies a report to all its publishers, so a refusal that concerns a queue is not reported
 		// (admitToQueue).
 		if !m.toQueue() {
-			r.p.edge.reportAdmission(r.address.Name, a)
+			r.p.sender.reportAdmission(r.address.Name, a)
 		}
 	}
 	return a
@@ -232,7 +232,7 @@ func (r *route) admitAddress() (a store.Admission) {
 	if r.mayBeStored() {
 		a = r.p.manager.store.Admit(r.address.Name)
 	}
-	r.p.edge.reportAdmission(r.address.Name, a)
+	r.p.sender.reportAdmission(r.address.Name, a)
 	return a
 }
 
@@ -384,12 +384,14 @@ func (r *route) storePublish(m *message, payload []byte) store.Publish {
 		Key: m.key, Origin: m.origin, Client: m.client, User: m.user,
 	}
 	// A client does not send a presettled message again.
-	if r.p.bridge || !m.IsSettled() {
+	if r.p.sender.redelivers || !m.IsSettled() {
 		publish.Cancel = r.p.withdrawn
 	}
-	if r.p.bridge {
-		publish.User = store.BridgeUser
-		publish.DiscardUnmatched = r.p.discardsUnmatched
+	if r.p.sender.storeUser != "" {
+		publish.User = r.p.sender.storeUser
+	}
+	if r.p.sender.needsReceiver {
+		publish.DiscardUnmatched = r.p.sender.discardsUnmatched
 		publish.HasReceiver = r.address.HasSubscriber(m.Delivery)
 	}
 	return publish
@@ -424,7 +426,7 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 	}
 	from := table.Source{Edge: m.exclude}
 	// Only reader goroutines pass a batch. The one that retries blocked messages does not, and is shared.
-	if b != nil && r.p.edge == nil && !m.posted {
+	if b != nil && !r.p.sender.sharesLink && !m.posted {
 		from.Reader = r.p.access.actor.User
 	}
 	m.Pace(&r.p.pacer)

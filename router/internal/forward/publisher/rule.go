@@ -17,9 +17,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// RuleLink is the additional state of a publisher that is a forwarding rule, and brings messages from another cluster.
+// ruleLink is the additional state of a publisher that is a forwarding rule, and brings messages from another cluster.
 // ../bridge/DESIGN.md describes the protocol. It is owned by the connection's reader goroutine.
-type RuleLink struct {
+type ruleLink struct {
 	cluster   [16]byte // scoped to the link's user, so that no other user can make its messages look like duplicates
 	user      [16]byte // likewise for the name of its backlog, which outlasts the cluster
 	pattern   string
@@ -44,11 +44,11 @@ var errNotStored = &amqp.Error{
 	Info: map[amqp.Symbol]any{"reason": model.ReasonUnwanted.String()},
 }
 
-// RuleLinkOf returns the state for the link of a forwarding rule, or nil if the link is another one.
-func (mgr *Manager) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*RuleLink, *amqp.Error) {
+// SenderOf returns the sender of a client's link: a forwarding rule if the link's properties say so, and otherwise an ordinary client.
+func (mgr *Manager) SenderOf(l *endpoint.Receiver, target *amqp.Target) (Sender, *amqp.Error) {
 	properties := l.Remote().Properties
 	if properties[wire.PropForwardSource] == nil && properties[wire.PropForwardPattern] == nil && properties[wire.PropForwardReturns] == nil {
-		return nil, nil
+		return Sender{}, nil
 	}
 	cluster, _ := properties[wire.PropForwardSource].(string)
 	pattern, _ := properties[wire.PropForwardPattern].(string)
@@ -56,39 +56,39 @@ func (mgr *Manager) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*Rule
 	_, patternErr := model.ParsePattern(pattern)
 	switch {
 	case mgr.uplink != nil:
-		return nil, amqp.Errorf(amqp.ErrCondNotImplemented, "an edge router takes no forwarded messages; connect to a member of its cluster")
+		return Sender{}, amqp.Errorf(amqp.ErrCondNotImplemented, "an edge router takes no forwarded messages; connect to a member of its cluster")
 	case cluster == "" || target.Address != "" || target.Dynamic:
-		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: must be a name, on an anonymous link", wire.PropForwardSource)
+		return Sender{}, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: must be a name, on an anonymous link", wire.PropForwardSource)
 	case patternErr != nil:
-		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %v", wire.PropForwardPattern, patternErr)
+		return Sender{}, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %v", wire.PropForwardPattern, patternErr)
 	case strings.Count(returns, "\n") >= maxReturns:
-		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has more than %d names; "+
+		return Sender{}, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has more than %d names; "+
 			"forward the pattern back with fewer rules", wire.PropForwardReturns, maxReturns)
 	case len(returns) > maxReturnsBytes:
-		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has %d bytes, but at most %d are allowed; "+
+		return Sender{}, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has %d bytes, but at most %d are allowed; "+
 			"forward the pattern back with fewer rules", wire.PropForwardReturns, len(returns), maxReturnsBytes)
 	}
 	names := strings.FieldsFunc(returns, func(c rune) bool { return c == '\n' })
-	return &RuleLink{
+	return ruleSender(&ruleLink{
 		cluster: *mgr.producerDigest(l.Conn(), "cluster", cluster), user: *mgr.producerDigest(l.Conn(), "backlog", ""),
 		pattern: pattern, returns: names,
-	}, nil
+	}), nil
 }
 
 // setPermissions limits the reports of drops to the addresses that the user may forward to (G13).
-func (l *RuleLink) setPermissions(permissions *auth.Permissions) {
+func (l *ruleLink) setPermissions(permissions *auth.Permissions) {
 	l.permitted = narrow(narrow([]string{l.pattern}, permissions, auth.Send), permissions, auth.Forward)
 }
 
 // watchSubscriptions must follow setPermissions. A subscription that the rule may not send to does not end its wait.
-func (l *RuleLink) watchSubscriptions(st store.Store) {
+func (l *ruleLink) watchSubscriptions(st store.Store) {
 	l.watches = nil
 	for _, pattern := range l.permitted {
 		l.watches = append(l.watches, st.WatchPattern(pattern, l.returns))
 	}
 }
 
-func (l *RuleLink) isSubscribed() bool {
+func (l *ruleLink) isSubscribed() bool {
 	return slices.ContainsFunc(l.watches, func(overlaps func() bool) bool { return overlaps() })
 }
 
@@ -110,11 +110,8 @@ func narrow(patterns []string, permissions *auth.Permissions, action auth.Action
 }
 
 // refusal returns an error if a message with this admission must stay at the cluster that forwards it. Otherwise the
-// message is a publish like any other. l may be nil.
-func (l *RuleLink) refusal(a *store.Admission) *amqp.Error {
-	if l == nil {
-		return nil
-	}
+// message is a publish like any other.
+func (l *ruleLink) refusal(a *store.Admission) *amqp.Error {
 	isDirect := a.Kind == store.Direct
 	isRemovedQueue := a.Kind == store.Reject && a.Err.Condition == amqp.ErrCondResourceDeleted
 	switch {
@@ -128,7 +125,7 @@ func (l *RuleLink) refusal(a *store.Admission) *amqp.Error {
 }
 
 // read scans a message into s, sets its origin, and returns its address.
-func (l *RuleLink) read(m *message, s *amqp.Sections) (address string, _ error) {
+func (l *ruleLink) read(m *message, s *amqp.Sections) (address string, _ error) {
 	if m.posting != nil {
 		return "", errors.New("a forwarded message cannot be part of a transaction")
 	}
@@ -153,7 +150,7 @@ func (l *RuleLink) read(m *message, s *amqp.Sections) (address string, _ error) 
 // relayForwarded checks and routes a validated message of a forwarding rule.
 func (p *Publisher) relayForwarded(m *message, b *endpoint.Batch) {
 	var s amqp.Sections
-	address, err := p.rule.read(m, &s)
+	address, err := p.sender.rule.read(m, &s)
 	p.calls.Published(m.CallPart)
 	if err != nil {
 		m.rejectMalformed(err, b)
@@ -202,7 +199,7 @@ func (r *route) distributeAfter(m *message, result store.Result) {
 
 // relayNotice passes a notice to the store. It has no address, and no subscriber gets a copy.
 func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch) {
-	l := p.rule
+	l := p.sender.rule
 	value, err := s.DeliveryAnnotation(wire.AnnotationBacklog)
 	name, isText := value.Text()
 	p.mu.Lock()

@@ -25,7 +25,7 @@ func TestG13DropsAreReportedOnlyWhereTheRuleMayForward(t *testing.T) {
 		if err := guard.Update(state.Encode(), true); err != nil {
 			t.Fatal(err)
 		}
-		l := RuleLink{pattern: test.pattern}
+		l := ruleLink{pattern: test.pattern}
 		l.setPermissions(guard.User("site"))
 		if !slices.Equal(l.permitted, test.want) {
 			t.Errorf("%+v: got %q", test, l.permitted)

@@ -17,7 +17,7 @@ func (p *Publisher) takeShortcut(in *endpoint.Delivery, b *endpoint.Batch) bool 
 	if !simpleTransfer || r == nil || !r.isAdmitted(in.Read) {
 		return false
 	}
-	needsDelivery := p.edge != nil || p.producer != nil || r.dedup.All || r.endToEnd
+	needsDelivery := p.sender.tagsMessages || p.producer != nil || r.dedup.All || r.endToEnd
 	receiver := r.address.Targets().SoleSubscriber()
 	if needsDelivery || receiver == nil {
 		return false

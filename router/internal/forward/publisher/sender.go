@@ -1,0 +1,119 @@
+package publisher
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Sender states all that differs by the kind of sender at the other end of a publisher's link. The zero value is an ordinary
+// client. [EdgeSender], [BridgeSender] and [Manager.SenderOf] return the other kinds. A value serves only one link.
+//
+// It is not an interface, because each message consults it several times, and must not escape to the heap for that.
+type Sender struct {
+	// sharesLink says that the link carries the messages of many clients and users. So no message may end the link or hold it
+	// back, each is charged to its own user, and the clients outlive the link.
+	sharesLink bool
+	// tagsMessages says that each delivery tag gives the message's user, its deduplication key and its wait (edge.go).
+	tagsMessages bool
+	// validates says that the sender has checked that its messages are well-formed.
+	validates bool
+	// mergesOutcomes says that the sender has receivers of its own. It decides what the publisher is told, and when it has timed out.
+	mergesOutcomes bool
+	// acceptedElsewhere exempts messages from the cap on their head, which applies where they are first published.
+	// They may have grown since, for example as dead letters.
+	acceptedElsewhere bool
+
+	// needsReceiver says that only the store or a subscriber may accept a message, whatever the policy says.
+	// A subscriber's rejection then has wire.InfoBySubscriber.
+	needsReceiver bool
+	// redelivers says that the sender keeps every message that has no outcome, and delivers it again on its next link.
+	redelivers bool
+	// storeUser, if set, replaces each message's user in the store.
+	storeUser string
+	// discardsUnmatched is model.BrokerRule.DiscardUnmatched.
+	discardsUnmatched bool
+
+	// namesOrigins says that each message names its address and its origin in another cluster, which identifies it (rule.go).
+	namesOrigins bool
+	// retries says that the sender repeats refused messages itself, so they do not wait here during an outage.
+	retries bool
+	// reportsDiscards says that the sender must learn of an accepted message that had no receiver, because its publishers cannot.
+	reportsDiscards bool
+
+	// The state of the sender's protocol, if it has one. Only this file, edge.go and rule.go use it.
+	edge *edgeLink
+	rule *ruleLink
+}
+
+// EdgeSender returns the sender for a link of an edge router.
+func EdgeSender(conn EdgeConn) Sender {
+	return Sender{
+		sharesLink: true, tagsMessages: true, validates: true, mergesOutcomes: true, acceptedElsewhere: true,
+		edge: &edgeLink{conn: conn},
+	}
+}
+
+// BridgeSender returns the sender for the link of a bridge from an external broker.
+func BridgeSender(rule *model.BrokerRule) Sender {
+	return Sender{
+		acceptedElsewhere: true, needsReceiver: true, redelivers: true,
+		storeUser: store.BridgeUser, discardsUnmatched: rule.DiscardUnmatched,
+	}
+}
+
+// ruleSender returns the sender for the link of a forwarding rule in another cluster.
+func ruleSender(link *ruleLink) Sender {
+	return Sender{acceptedElsewhere: true, namesOrigins: true, retries: true, reportsDiscards: true, rule: link}
+}
+
+// identifiesMessages reports whether a message already has what deduplicates it, whatever its message-id.
+func (s *Sender) identifiesMessages() bool { return s.tagsMessages || s.namesOrigins }
+
+// attached prepares for a link whose attach is pending. address is empty for an anonymous link.
+func (s *Sender) attached(link *endpoint.Receiver, address string) {
+	if s.edge != nil {
+		s.edge.attached(link, address)
+	}
+}
+
+// detached undoes attached for a link with an address.
+func (s *Sender) detached(address string) {
+	if s.edge != nil {
+		s.edge.conn.RemovePublisher(address)
+	}
+}
+
+// sendsOneMessage reports whether the link was attached for a single large message.
+func (s *Sender) sendsOneMessage() bool { return s.edge != nil && s.edge.large }
+
+// followsAdmission reports whether the sender admits messages itself, and so needs reportAdmission.
+func (s *Sender) followsAdmission() bool { return s.edge != nil }
+
+// reportAdmission passes on the store's admission for an address, if the sender follows it. Publisher.mu must be held.
+func (s *Sender) reportAdmission(address string, a store.Admission) {
+	if s.followsAdmission() {
+		s.edge.reportAdmission(address, a)
+	}
+}
+
+// refusal returns the error for a message that this sender may not publish with the given admission, or nil.
+// Publisher.mu must be held.
+func (s *Sender) refusal(a *store.Admission) *amqp.Error {
+	if s.rule == nil {
+		return nil
+	}
+	return s.rule.refusal(a)
+}
+
+// permissionsChanged updates what the sender may forward. It runs on the reader goroutine of p's connection.
+func (s *Sender) permissionsChanged(p *Publisher) {
+	if s.rule == nil {
+		return
+	}
+	s.rule.setPermissions(p.access.permissions)
+	p.mu.Lock()
+	s.rule.watchSubscriptions(p.manager.store)
+	p.mu.Unlock()
+}
