@@ -515,8 +515,8 @@ func (d *durableLink) detached(how endpoint.Detached) {
 			d.edge.SubscriberDetached(&d.request, sub) // the edge reports when its client's session or connection ends
 			return
 		}
-		kept := detachedSub{Subscription: sub, payer: d.link.Conn().Account(), memory: linkMemory(d.link.Remote())}
-		detachedSubsOf(d.link.Session()).add(d.detachedKey(), kept)
+		detached := detachedSub{Subscription: sub, payer: d.link.Conn().Account(), memory: linkMemory(d.link.Remote())}
+		detachedSubsOf(d.link.Session()).add(d.detachedKey(), detached)
 	}
 }
 

@@ -36,8 +36,8 @@ type stateWord struct {
 	// Byte c enters the states in low[c&15] & high[c>>4]. One table for whole bytes would be eight times as large.
 	low, high [16]uint64
 
-	keptAlways uint64 // states before a %
-	keptInChar uint64 // states after a _, which also takes the remaining bytes of its character
+	loopAlways uint64 // states before a %
+	loopInChar uint64 // states after a _, which also takes the remaining bytes of its character
 }
 
 // parsePattern parses s. It returns false if s ends with the escape character.
@@ -92,9 +92,9 @@ func (p *pattern) extendMiddle(item int) {
 	state := uint64(1) << (p.final % 64)
 	switch item {
 	case anyString:
-		word.keptAlways |= state
+		word.loopAlways |= state
 	case anyChar:
-		word.keptInChar |= state
+		word.loopInChar |= state
 		for half := range byte(16) {
 			word.low[half] |= state
 			if utf8.RuneStart(half << 4) {
@@ -126,12 +126,12 @@ func (p *pattern) matches(s []byte) (matches bool, read int) {
 		var carry, active uint64
 		for i, before := range states {
 			word := &p.words[i]
-			kept := word.keptAlways
+			looping := word.loopAlways
 			if !utf8.RuneStart(c) {
-				kept |= word.keptInChar
+				looping |= word.loopInChar
 			}
 			entered := (before<<1 | carry) & word.low[c&15] & word.high[c>>4]
-			states[i] = entered | (before & kept)
+			states[i] = entered | (before & looping)
 			active |= states[i]
 			carry = before >> 63
 		}

@@ -116,18 +116,18 @@ type Gap struct {
 	UnknownVersion uint64
 }
 
-// Keep returns a part of the gap. kept says how many of the versions above after, through through, belong to it.
+// Keep returns a part of the gap. count says how many of the versions above after, through through, belong to it.
 //
 // The number of messages is exact. If only a part of a range with several causes is kept, the causes are an estimate.
-func (g Gap) Keep(kept func(after, through uint64) uint64) Gap {
-	if g.UnknownCause != 0 && kept(g.UnknownVersion-1, g.UnknownVersion) == 0 {
+func (g Gap) Keep(count func(after, through uint64) uint64) Gap {
+	if g.UnknownCause != 0 && count(g.UnknownVersion-1, g.UnknownVersion) == 0 {
 		g.UnknownCause = 0
 		g.UnknownVersion = 0
 	}
 	all := g.Ranges
 	g.Ranges = nil
 	for _, r := range all {
-		removed := r.Messages - kept(r.Version-r.Messages, r.Version)
+		removed := r.Messages - count(r.Version-r.Messages, r.Version)
 		g.Messages -= removed
 		SubtractCauses(&g.Causes, removed, r.Cause)
 		r.Messages -= removed

@@ -38,7 +38,7 @@ func (m *message) CheckBacklog() *amqp.Error {
 func (m *message) EnterBacklog() (leave func()) {
 	const overhead = delivery.BufferedOverhead + int64(unsafe.Sizeof(*m))
 	p, payer, payload := m.publisher, m.payer(), m.Content.Buffer()
-	p.kept.Add(1)
+	p.retained.Add(1)
 	payer.Charge(overhead)
 	payer.Hold(payload)
 	holdsBack := payer.Crowded()
@@ -51,6 +51,6 @@ func (m *message) EnterBacklog() (leave func()) {
 		}
 		payer.Unhold(payload)
 		payer.Release(overhead)
-		p.kept.Add(-1)
+		p.retained.Add(-1)
 	}
 }

@@ -106,19 +106,19 @@ func delayedSize(d *delivery.Delivery) int64 {
 // maxDelay keeps a delay within the range of a time.Duration.
 const maxDelay = 100 * 365 * 24 * time.Hour
 
-// add keeps a presettled twin of m until its delay ends, and counts that as an accepted copy of m.
+// add keeps a presettled copy of m until its delay ends, and counts that as an accepted copy of m.
 func (q *delayedMessages) add(m *message, address string, publisher *buffer.UserMemory) {
-	twin := delivery.NewLocal(nil, m.Envelope, m.Content.Share())
-	twin.OnEnqueue = true
-	twin.RetainBuffered(publisher.Budget)
-	twin.Release() // the distributor's reference is now the buffered one
+	delayed := delivery.NewLocal(nil, m.Envelope, m.Content.Share())
+	delayed.OnEnqueue = true
+	delayed.RetainBuffered(publisher.Budget)
+	delayed.Release() // the distributor's reference is now the buffered one
 	now := time.Now().UnixMilli()
 	due := now + 1 + min(m.delay.Remaining(now), maxDelay.Milliseconds()) // now is rounded down
 	a := q.table.Acquire(address)
 	q.mu.Lock()
 	q.count++
-	publisher.Delayed.Add(delayedSize(twin))
-	heap.Push(&q.heap, delayedMessage{twin, publisher, a, due, q.count})
+	publisher.Delayed.Add(delayedSize(delayed))
+	heap.Push(&q.heap, delayedMessage{delayed, publisher, a, due, q.count})
 	q.mu.Unlock()
 	q.added.Notify()
 	m.Record(delivery.Accepted, nil)
@@ -159,16 +159,16 @@ func (q *delayedMessages) run(ctx context.Context) {
 
 // dropUser frees the messages of one publisher, or of all if publisher is nil.
 func (q *delayedMessages) dropUser(publisher *buffer.UserMemory) {
-	var waiting, kept delayedHeap
+	var waiting, others delayedHeap
 	q.mu.Lock()
 	for _, x := range q.heap {
 		if publisher == nil || x.publisher == publisher {
 			waiting = append(waiting, x)
 		} else {
-			kept = append(kept, x)
+			others = append(others, x)
 		}
 	}
-	q.heap = kept
+	q.heap = others
 	heap.Init(&q.heap)
 	q.mu.Unlock()
 	if len(waiting) > 0 {

@@ -42,5 +42,5 @@ func (p *Publisher) isReferenced() bool {
 	p.forgetRoutesLocked()
 	blocked := len(p.relay) > 0 || (p.route != nil && !p.route.idleLocked())
 	p.mu.Unlock()
-	return blocked || p.kept.Load() > 0 || p.pacer.Paced() > 0 || p.open.Len() > 0
+	return blocked || p.retained.Load() > 0 || p.pacer.Paced() > 0 || p.open.Len() > 0
 }

@@ -85,7 +85,7 @@ func (t *Posting) Discard() {
 
 func (t *Posting) reset() {
 	for _, m := range t.messages {
-		m.route.p.kept.Add(-1)
+		m.route.p.retained.Add(-1)
 	}
 	for a := range t.addresses {
 		t.manager.cfg.Table.Release(a)
@@ -179,7 +179,7 @@ func (t *Posting) add(r *route, m *message, b *endpoint.Batch) {
 	t.commitBytes += size + int64(len(r.address.Name)) + delivery.BufferedOverhead // the store copies the address for each message
 	t.charge(size + delivery.BufferedOverhead + int64(unsafe.Sizeof(*m)))
 	r.p.sendOutcome(m, amqp.Accepted{}, delivery.Accepted, r.releaseSlot(), b)
-	r.p.kept.Add(1)
+	r.p.retained.Add(1)
 	m.RetainBuffered(t.memory.Budget)
 	m.Release() // the distributor's reference, which Distribute uses, is now the buffered one
 	m.Presettle()

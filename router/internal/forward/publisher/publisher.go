@@ -59,9 +59,9 @@ type Publisher struct {
 	awaiting     map[endpoint.DeliveryRef]bool
 	settledEarly map[endpoint.DeliveryRef]struct{}
 
-	open  delivery.Index
-	pacer delivery.Pacer
-	kept  atomic.Int32 // messages in open transactions and anycast backlogs, and streamed ones whose bytes are needed
+	open     delivery.Index
+	pacer    delivery.Pacer
+	retained atomic.Int32 // messages in open transactions and anycast backlogs, and streamed ones whose bytes are needed
 }
 
 // Options describes the link of a new publisher.
@@ -207,8 +207,8 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoi
 	defer m.endRead()
 	if m.IsStream() {
 		p.manager.incoming.add(in.Stream, "")
-		p.kept.Add(1)
-		m.OnStreamRelease(func() { p.kept.Add(-1) })
+		p.retained.Add(1)
+		m.OnStreamRelease(func() { p.retained.Add(-1) })
 	}
 	if posting != nil && posting.check(m) != nil {
 		m.Refuse(delivery.Rejected, posting.err, b)
