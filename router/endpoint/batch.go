@@ -15,8 +15,8 @@ type Batch struct {
 func (b *Batch) Flush() {
 	for i, c := range b.conns {
 		c.mu.Lock()
-		c.wakeDeferred = false
-		c.wakeLocked()
+		c.writer.wakeDeferred = false
+		c.writer.wakeLocked()
 		c.mu.Unlock()
 		b.conns[i] = nil
 	}
@@ -29,19 +29,11 @@ func (c *Conn) Batch() *Batch { return &c.batch }
 // signalWriterLocked wakes the writer, immediately if b is nil and otherwise when b is flushed.
 func (c *Conn) signalWriterLocked(b *Batch) {
 	switch {
-	case !c.parked: // the writer checks for work again before it parks
+	case !c.writer.parked: // the writer checks for work again before it parks
 	case b == nil:
-		c.wakeLocked()
-	case !c.wakeDeferred:
-		c.wakeDeferred = true
+		c.writer.wakeLocked()
+	case !c.writer.wakeDeferred:
+		c.writer.wakeDeferred = true
 		b.conns = append(b.conns, c)
-	}
-}
-
-// wakeLocked wakes the writer if it is parked.
-func (c *Conn) wakeLocked() {
-	if c.parked {
-		c.parked = false
-		c.wake <- struct{}{} // never blocks: capacity 1, and one send per park
 	}
 }

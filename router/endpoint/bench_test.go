@@ -323,7 +323,7 @@ func BenchmarkSend(b *testing.B) {
 
 func benchSend(b *testing.B, prefix int, settled bool) {
 	c := Accept(nil, testConfig(), BaseHandler{})
-	c.maxFrameSize, c.openSent, c.remote = maxOutFrameSize, true, &amqp.Open{}
+	c.limits.maxFrameSize, c.opening.sent, c.opening.remote = maxOutFrameSize, true, &amqp.Open{}
 	s := c.newSessionLocked()
 	s.beginSent, s.remote, s.remoteWindow = true, &amqp.Begin{}, 1<<31
 	snd := s.addLinkLocked(amqp.RoleSender, "l").snd

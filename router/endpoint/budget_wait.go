@@ -259,7 +259,7 @@ func (r *Receiver) holdsReaderBack() bool { return r.heldBack.Load() > 0 && !r.C
 
 // pausableLocked reports whether no consumer can be waiting for the connection's frames.
 func (c *Conn) pausableLocked() bool {
-	return !c.hasLinkLocked(func(l *link) bool { return l.snd != nil || l.rcv.cur.stream != nil })
+	return !c.sessions.hasLinkLocked(func(l *link) bool { return l.snd != nil || l.rcv.cur.stream != nil })
 }
 
 // awaitMemory waits until rd.next may be read. It may return early.
@@ -272,14 +272,14 @@ func (rd *reader) awaitMemory() {
 		rd.place = rd.waitingSince
 	}
 	rd.next.place = rd.place
-	if !c.cfg.Budget.wait(rd.next, rd.waitingSince, c.stop, c.interrupt) {
+	if !c.cfg.Budget.wait(rd.next, rd.waitingSince, c.closing.stop, c.interrupt) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		// The flow or disposition that would free this connection's memory may be behind the waiting frame.
 		if rd.next.heldBack {
 			rd.next.receiver.refusing = true // the connection's other links still have room
 		} else {
-			rd.refusing = c.queued > 0 || c.outRecords*recordSize >= recordChargeStep
+			rd.refusing = c.out.queued > 0 || c.records.outInUse*recordSize >= recordChargeStep
 		}
 	}
 }

@@ -5,100 +5,44 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"net"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/common/account"
-	"github.com/posthouse/posthouse/router/common/queue"
 )
 
 // A Conn is an AMQP connection (2.4). Create one with [Accept] or [Client], then call [Conn.Run].
 type Conn struct {
+	// These do not change after the handshake.
 	socket   net.Conn // as passed to Accept or Client
 	nc       net.Conn // socket, or the TLS layer that negotiate put on top of it
-	cfg      Config
+	cfg      Config   // except that ChargeTo and UnlimitWindows change it under mu
 	h        Handler
 	isClient bool
+	login    loginResult
 
 	// Owned by the reader goroutine.
-	rd            reader
-	batch         Batch
-	identity      string // set during the handshake, then immutable
-	saslMechanism string // set during the handshake, then immutable
-	data          any
+	rd    reader
+	batch Batch
+	data  any
 
-	stop       chan struct{} // closed to end all waits, once the connection is closing or dead
-	interrupt  chan struct{} // wakes a paused reader to dispatch events
-	wake       chan struct{} // wakes the idle writer
-	writerDone chan struct{}
+	interrupt chan struct{} // wakes a paused reader to dispatch events
 
-	buffers atomic.Pointer[account.Account] // see LimitBuffers; may be nil
-
-	mu sync.Mutex
-	// The remaining fields are guarded by mu.
-
-	events        []event
-	open          *amqp.Open // the local open
-	remote        *amqp.Open // nil until received
-	openDeferred  bool       // a server's open waits until Handler.Opened has returned
-	refused       bool       // a server has closed the connection while its open was deferred
-	openSent      bool
-	needClose     bool
-	closeSent     bool
-	omitClose     bool // see OmitClose
-	closeRcvd     bool
-	closeWait     closeWait
-	endHolds      int         // unreleased Session.HoldEnd calls, over all sessions
-	discarding    bool        // closing: all incoming frames except close are discarded
-	closeErr      *amqp.Error // sent in the close frame
-	localErr      *amqp.Error // the peer's protocol violation, or the argument of Close
-	peerErr       *amqp.Error
-	dead          bool // the socket has failed or is closed; nothing more is written
-	ioErr         error
-	stopped       bool
-	closeDeadline time.Time // set together with needClose
-
-	closedLocally bool // Close or Abort was called
-
-	maxFrameSize      uint32 // limit for outgoing frames
-	maxAttachSize     uint32 // limit for outgoing attach frames, which cannot be split
-	channelMax        uint16 // highest usable local channel
-	heartbeatInterval time.Duration
-	byRemoteChannel   []*Session
-	byLocalChannel    []*Session
-	links             int
-	refusedLinks      int   // links refused by refuseLocked that the peer has not detached; included in links
-	attachBytes       int64 // see Config.MaxAttachBytes
-
-	account   *account.Account // see SetAccount; may be nil
-	held      holding
-	peakLinks int
-
-	encoded      *Message             // frames that Send has encoded (sender_encode.go); nil if there are none
-	dirty        queue.FIFO[*Session] // sessions with frames to write
-	ready        readyQueue
-	unblocked    []streamSource // stream sources, possibly of other connections, to resume once mu is released
-	parked       bool           // the writer is waiting on wake
-	frugalWriter bool           // see writer.frugal
-	wakeDeferred bool           // a Batch will wake the writer
-
-	outRecords       int // outDelivery records in use
-	recordBytesDelta int // change in delivery record memory not yet applied to the Budget
-	freeIn           freeList[inDelivery]
-	freeOut          freeList[outDelivery]
-	freePrefixes     freeList[Message]
-
-	queued      int
-	queuedBytes int64
-	stats       Stats
-
+	mu       sync.Mutex // guards this group, and the connection's sessions and links
+	events   []event
+	opening  openState
+	closing  closeState
+	limits   peerLimits
+	sessions sessionTable
+	charges  accountCharges
+	records  deliveryRecords
+	out      sendQueue
+	writer   writerState
 	progress writeProgress
 	probe    connProbe
+	stats    Stats
 
 	stallReportedAt time.Time // when the reader last woke as stalled; guarded by waitList.mu
 
@@ -129,26 +73,26 @@ func newConn(nc net.Conn, cfg Config, h Handler, isClient bool) *Conn {
 	cfg = cfg.withDefaults()
 	c := &Conn{
 		socket: nc, nc: nc, cfg: cfg, h: h, isClient: isClient,
-		stop:          make(chan struct{}),
-		interrupt:     make(chan struct{}, 1),
-		wake:          make(chan struct{}, 1),
-		writerDone:    make(chan struct{}),
-		openDeferred:  !isClient,
-		maxFrameSize:  amqp.MinMaxFrameSize, // 2.4.1: until the peer's open raises it
-		maxAttachSize: amqp.MinMaxFrameSize,
-		open: &amqp.Open{
-			ContainerID:         cfg.ContainerID,
-			Hostname:            cfg.Hostname,
-			MaxFrameSize:        cfg.MaxFrameSize,
-			ChannelMax:          cfg.ChannelMax,
-			OfferedCapabilities: cfg.OfferedCapabilities,
-			Properties:          cfg.Properties,
+		interrupt: make(chan struct{}, 1),
+		opening: openState{
+			deferred: !isClient,
+			local: &amqp.Open{
+				ContainerID:         cfg.ContainerID,
+				Hostname:            cfg.Hostname,
+				MaxFrameSize:        cfg.MaxFrameSize,
+				ChannelMax:          cfg.ChannelMax,
+				OfferedCapabilities: cfg.OfferedCapabilities,
+				Properties:          cfg.Properties,
+			},
 		},
-		channelMax: cfg.ChannelMax,
+		closing: closeState{stop: make(chan struct{})},
+		// 2.4.1: until the peer's open raises the sizes.
+		limits: peerLimits{maxFrameSize: amqp.MinMaxFrameSize, maxAttachSize: amqp.MinMaxFrameSize, channelMax: cfg.ChannelMax},
+		writer: writerState{wake: make(chan struct{}, 1), done: make(chan struct{})},
 	}
 	if cfg.IdleTimeout > 0 {
 		// 2.4.5: advertise half the actual threshold.
-		c.open.IdleTimeOut = uint32(min(cfg.IdleTimeout/(2*time.Millisecond), 1<<32-1))
+		c.opening.local.IdleTimeOut = uint32(min(cfg.IdleTimeout/(2*time.Millisecond), 1<<32-1))
 	}
 	c.rd.c = c
 	return c
@@ -203,23 +147,18 @@ func (c *Conn) Run(ctx context.Context) error {
 // finish releases the connection's resources, dispatches the remaining events and returns Run's result.
 func (c *Conn) finish() error {
 	c.mu.Lock()
-	c.dead = true
-	if c.encoded != nil {
-		c.encoded.Release()
-		c.encoded = nil
-	}
+	c.closing.dead = true
+	c.out.releaseEncodedLocked()
 	c.progress.stopLocked()
-	c.stopLocked()
-	c.loseSessionsLocked(nil)
+	c.closing.stopLocked()
+	c.sessions.loseAllLocked(nil)
 	c.refundAllLocked()
-	c.byRemoteChannel = nil
-	c.byLocalChannel = nil
-	c.links = 0
+	c.sessions.clearLocked()
 	c.endTracesLocked()
 	c.flushRecordChargeLocked()
 	c.takeEventsLocked()
-	err := c.runErrorLocked()
-	unblocked := c.takeUnblockedLocked()
+	err := c.closing.runErrorLocked(c.opening.remote != nil)
+	unblocked := c.out.takeUnblockedLocked()
 	c.mu.Unlock()
 	resumeSources(unblocked)
 	c.handleEvents()
@@ -227,85 +166,12 @@ func (c *Conn) finish() error {
 	return err
 }
 
-func (c *Conn) runErrorLocked() error {
-	switch {
-	case c.localErr != nil:
-		return &LocalError{c.localErr}
-	case c.peerErr != nil:
-		return &PeerError{c.peerErr}
-	case c.closeRcvd || c.closeSent:
-		return nil
-	case c.remote == nil:
-		return fmt.Errorf("%w: %w", ErrHandshake, c.ioErr)
-	}
-	return fmt.Errorf("%w: %w", ErrDropped, c.ioErr)
-}
-
-// Close starts an orderly close, sending err to the peer if it is not nil. Earlier settlements are still sent, but
-// unwritten deliveries are lost. Close does not block: Run returns when the peer has responded, or after
-// Config.CloseTimeout. Further calls do nothing.
-//
-// A server refuses a connection by calling Close before Handler.Opened returns. Its open then has
-// [PropEstablishmentFailed].
-func (c *Conn) Close(err *amqp.Error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.closedLocally = true
-	c.closeLocked(err)
-}
-
-// closeLocked starts a locally initiated close.
-func (c *Conn) closeLocked(err *amqp.Error) {
-	if c.needClose || c.closeSent || c.dead {
-		return
-	}
-	c.needClose = true
-	c.closeErr = err
-	c.localErr = err
-	c.discarding = true
-	c.refused = c.openDeferred
-	c.openDeferred = false // an open must precede the close
-	c.closeDeadline = time.Now().Add(c.cfg.CloseTimeout)
-	_ = c.nc.SetDeadline(c.closeDeadline)
-	c.stopLocked()
-	c.signalWriterLocked(nil)
-}
-
-// Abort closes the socket without sending a close frame. Run returns shortly afterwards.
-func (c *Conn) Abort() {
-	c.mu.Lock()
-	c.closedLocally = true
-	c.markDeadLocked(net.ErrClosed)
-	c.mu.Unlock()
-	_ = c.socket.Close()
-}
-
-// markDeadLocked records that the socket is unusable and wakes all waiters.
-func (c *Conn) markDeadLocked(err error) {
-	if c.dead {
-		return
-	}
-	c.dead = true
-	if c.ioErr == nil {
-		c.ioErr = err
-	}
-	c.stopLocked()
-	c.wakeLocked()
-}
-
-func (c *Conn) stopLocked() {
-	if !c.stopped {
-		c.stopped = true
-		close(c.stop)
-	}
-}
-
 // Begin starts a session (2.5.1). The session can be used immediately; its frames are sent once the protocol allows.
 // The error is [ErrClosed] or [ErrLimit].
 func (c *Conn) Begin() (*Session, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.discarding || c.closeRcvd || c.dead {
+	if c.closing.discarding || c.closing.received || c.closing.dead {
 		return nil, ErrClosed
 	}
 	s := c.newSessionLocked()
@@ -318,32 +184,6 @@ func (c *Conn) Begin() (*Session, error) {
 	c.signalWriterLocked(nil)
 	return s, nil
 }
-
-// ExtendOpen adds properties and offered capabilities to a server's open. It must be called from Handler.Opened, before
-// Close.
-func (c *Conn) ExtendOpen(properties map[amqp.Symbol]any, offered ...amqp.Symbol) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	all := map[amqp.Symbol]any{} // Config.Properties may be shared
-	maps.Copy(all, c.open.Properties)
-	maps.Copy(all, properties)
-	c.open.Properties, c.open.OfferedCapabilities = all, slices.Concat(c.open.OfferedCapabilities, offered)
-}
-
-// Remote returns the peer's open, or nil if it has not arrived. The caller must not modify it.
-func (c *Conn) Remote() *amqp.Open {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.remote
-}
-
-// Identity returns the identity established by Config.Authenticate. It must not be called before the first Handler
-// call.
-func (c *Conn) Identity() string { return c.identity }
-
-// Mechanism returns the SASL mechanism in use, or "" if SASL was skipped. It must not be called before the first
-// Handler call.
-func (c *Conn) Mechanism() string { return c.saslMechanism }
 
 // NetConn returns the underlying connection, for its addresses and TLS state. The caller must not read, write or close
 // it.
@@ -361,16 +201,9 @@ func (c *Conn) Stats() Stats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.stats
-	st.Queued = c.queued
-	st.QueuedBytes = c.queuedBytes
-	st.Links = c.links
-	for _, s := range c.byLocalChannel {
-		if s != nil {
-			st.Sessions++
-			st.UnsettledIn += s.inUnsettled.len()
-			st.UnsettledOut += s.outUnsettled.len()
-		}
-	}
+	st.Queued = c.out.queued
+	st.QueuedBytes = c.out.queuedBytes
+	c.sessions.addStatsLocked(&st)
 	return st
 }
 

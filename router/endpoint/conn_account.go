@@ -1,6 +1,8 @@
 package endpoint
 
 import (
+	"sync/atomic"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/queue"
@@ -26,6 +28,25 @@ const (
 	entrySize = 128 // in the maps of links
 )
 
+// accountCharges is what a connection has charged, and to whom. It is guarded by Conn.mu.
+type accountCharges struct {
+	account     *account.Account                // see SetAccount; may be nil
+	buffers     atomic.Pointer[account.Account] // see LimitBuffers; may be nil, and may be read without the lock
+	held        holding                         // of the connection itself
+	attachBytes int64                           // see Config.MaxAttachBytes
+}
+
+// refundLocked releases and empties h, except for memory that is pinned.
+func (a *accountCharges) refundLocked(h *holding) {
+	a.buffers.Load().Release(account.Buffers, uint64(h.buffers))
+	h.buffers = 0
+	h.due = h.pins > 0
+	if !h.due {
+		a.account.Release(account.ConnectionMemory, uint64(h.memory))
+		h.memory = 0
+	}
+}
+
 // holding is what one connection, session or link has charged.
 type holding struct {
 	memory  int64 // account.ConnectionMemory
@@ -46,10 +67,10 @@ func (r *Receiver) addPins(n int32) {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, h := range []*holding{&r.held, &r.session.held, &c.held} {
+	for _, h := range []*holding{&r.held, &r.session.held, &c.charges.held} {
 		h.pins += n
 		if h.due {
-			c.refundLocked(h)
+			c.charges.refundLocked(h)
 		}
 	}
 }
@@ -63,25 +84,25 @@ func (c *Conn) SetAccount(a *account.Account) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	size += c.attachBytes
+	size += c.charges.attachBytes
 	if err := a.Take(account.ConnectionMemory, uint64(size)); err != nil {
 		return err
 	}
-	c.account = a
-	c.held = holding{memory: size}
+	c.charges.account = a
+	c.charges.held = holding{memory: size}
 	return nil
 }
 
 // Account returns the argument of SetAccount, or nil. It does not change after Handler.Opened.
-func (c *Conn) Account() *account.Account { return c.account }
+func (c *Conn) Account() *account.Account { return c.charges.account }
 
 // takeLocked charges a begin or attach frame and the overhead that it causes, or returns the error for the peer.
 func (c *Conn) takeLocked(frame, overhead int64) *amqp.Error {
-	if c.attachBytes+frame > c.cfg.MaxAttachBytes {
+	if c.charges.attachBytes+frame > c.cfg.MaxAttachBytes {
 		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 			"open, begin and attach frames of the connection would exceed %d bytes", c.cfg.MaxAttachBytes)
 	}
-	if err := c.account.Take(account.ConnectionMemory, uint64(frame+overhead)); err != nil {
+	if err := c.charges.account.Take(account.ConnectionMemory, uint64(frame+overhead)); err != nil {
 		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "%v", err)
 	}
 	return nil
@@ -89,41 +110,28 @@ func (c *Conn) takeLocked(frame, overhead int64) *amqp.Error {
 
 // takeRemnantLocked charges what remains of a refused session or link. If that fails, it closes the connection.
 func (c *Conn) takeRemnantLocked(size int64, refusal *amqp.Error) bool {
-	if c.buffers.Load().Take(account.Buffers, uint64(size)) != nil {
+	if c.charges.buffers.Load().Take(account.Buffers, uint64(size)) != nil {
 		c.failLocked(refusal)
 		return false
 	}
 	return true
 }
 
-// refundLocked releases and empties h, except for memory that is pinned.
-func (c *Conn) refundLocked(h *holding) {
-	c.buffers.Load().Release(account.Buffers, uint64(h.buffers))
-	h.buffers = 0
-	h.due = h.pins > 0
-	if !h.due {
-		c.account.Release(account.ConnectionMemory, uint64(h.memory))
-		h.memory = 0
-	}
-}
-
 // refundAllLocked releases the charges of a connection that has ended.
 func (c *Conn) refundAllLocked() {
-	for _, s := range c.byLocalChannel {
+	for _, s := range c.sessions.byLocalChannel {
 		if s != nil {
 			s.unchargeLocked()
 		}
 	}
-	c.refundLocked(&c.held)
-	c.freeIn.close()
-	c.freeOut.close()
-	c.freePrefixes.close()
+	c.charges.refundLocked(&c.charges.held)
+	c.records.closeLocked()
 }
 
 // unchargeLocked releases the charges of a session and its links.
 func (s *Session) unchargeLocked() {
-	s.conn.attachBytes -= s.size
-	s.conn.refundLocked(&s.held)
+	s.conn.charges.attachBytes -= s.size
+	s.conn.charges.refundLocked(&s.held)
 	s.inDispositions = dispositionRanges{}
 	s.chargeDispositionsLocked()
 	for _, l := range s.byHandle {
@@ -153,16 +161,16 @@ func (s *Session) takeLinkLocked(handle uint32, frame int64) (holding, *amqp.Err
 		ofSession += entrySize
 	}
 	var ofConn int64
-	if c.links >= c.peakLinks {
+	if c.sessions.links >= c.sessions.peakLinks {
 		ofConn = entrySize
 	}
 	if err := c.takeLocked(frame, linkOverhead+ofSession+ofConn); err != nil {
 		return holding{}, err
 	}
 	s.peakLinks = max(s.peakLinks, len(s.byName)+1)
-	c.peakLinks = max(c.peakLinks, c.links+1)
+	c.sessions.peakLinks = max(c.sessions.peakLinks, c.sessions.links+1)
 	s.held.memory += ofSession
-	c.held.memory += ofConn
+	c.charges.held.memory += ofConn
 	return holding{memory: frame + linkOverhead}, nil
 }
 
@@ -170,13 +178,13 @@ func (s *Session) takeLinkLocked(handle uint32, frame int64) (holding, *amqp.Err
 func (s *Session) chargeBeginLocked(f amqp.Frame, b *amqp.Begin) *amqp.Error {
 	c := s.conn
 	size := max(int64(len(f.Body)), b.Footprint())
-	growth := tableGrowth(c.byRemoteChannel, uint32(f.Channel))
+	growth := tableGrowth(c.sessions.byRemoteChannel, uint32(f.Channel))
 	refusal := c.takeLocked(size, sessionOverhead+growth)
 	if refusal == nil {
 		s.size = size
-		c.attachBytes += size
+		c.charges.attachBytes += size
 		s.held.memory += size + sessionOverhead
-		c.held.memory += growth
+		c.charges.held.memory += growth
 		return nil
 	}
 	// A begin needs a response even so, but none of its fields are retained.
@@ -185,7 +193,7 @@ func (s *Session) chargeBeginLocked(f amqp.Frame, b *amqp.Begin) *amqp.Error {
 	b.Properties = nil
 	if c.takeRemnantLocked(sessionOverhead+growth, refusal) {
 		s.held.buffers += sessionOverhead
-		c.held.buffers += growth
+		c.charges.held.buffers += growth
 	}
 	return refusal
 }

@@ -28,10 +28,8 @@ const bufferPollInterval = 50 * time.Millisecond
 func (c *Conn) LimitBuffers() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.buffers.Store(c.account)
-	c.freeIn.lender = c.account
-	c.freeOut.lender = c.account
-	c.freePrefixes.lender = c.account
+	c.charges.buffers.Store(c.charges.account)
+	c.records.setLenderLocked(c.charges.account)
 }
 
 // borrow charges size bytes, unless the buffers of all users would exceed percent of their bound.
@@ -48,7 +46,7 @@ func (r *Receiver) BorrowCache(size int64) bool {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !r.usableLocked() || !borrow(c.buffers.Load(), uint64(size), cachePercent) {
+	if !r.usableLocked() || !borrow(c.charges.buffers.Load(), uint64(size), cachePercent) {
 		return false
 	}
 	r.held.buffers += size
@@ -58,7 +56,7 @@ func (r *Receiver) BorrowCache(size int64) bool {
 // affordSize returns the size of the next read buffer, given the preferred one, and adjusts the charge. It returns false
 // if the reader must wait.
 func (rd *reader) affordSize(size int) (int, bool) {
-	lender := rd.c.buffers.Load()
+	lender := rd.c.charges.buffers.Load()
 	if lender == nil {
 		return size, true
 	}
@@ -87,14 +85,14 @@ func (rd *reader) affordSize(size int) (int, bool) {
 }
 
 func (rd *reader) releaseLease() {
-	rd.c.buffers.Load().Release(account.Buffers, rd.lease)
+	rd.c.charges.buffers.Load().Release(account.Buffers, rd.lease)
 	rd.lease = 0
 }
 
 // awaitBuffer pauses a reader that could not get a buffer.
 func (rd *reader) awaitBuffer() {
 	select {
-	case <-rd.c.stop:
+	case <-rd.c.closing.stop:
 		rd.discardInput = true // the frame would be discarded anyway
 	case <-rd.c.interrupt:
 	case <-time.After(bufferPollInterval):
@@ -106,7 +104,7 @@ func (rd *reader) awaitBuffer() {
 func (rd *reader) dropEventBuffers() {
 	const keep = 8
 	c := rd.c
-	if c.buffers.Load().Within(account.Buffers, 2*largeChunk, cachePercent) {
+	if c.charges.buffers.Load().Within(account.Buffers, 2*largeChunk, cachePercent) {
 		return
 	}
 	c.mu.Lock()
@@ -120,7 +118,7 @@ func (rd *reader) dropEventBuffers() {
 // writeWithBuffer calls writePending with a large buffer if it can borrow one.
 func (w *writer) writeWithBuffer() (done bool) {
 	defer func() { w.buf = nil }()
-	lender := w.c.buffers.Load()
+	lender := w.c.charges.buffers.Load()
 	size := uint64(2 * maxWriteBuffered)
 	if !w.writev {
 		size += 2 * maxWritePieces // flush joins the pieces

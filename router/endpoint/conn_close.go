@@ -2,11 +2,122 @@ package endpoint
 
 import (
 	"context"
+	"fmt"
+	"net"
 	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
+
+// closeState is the end of a connection: the exchange of close frames (2.4.3), or the loss of the socket. It is guarded by Conn.mu.
+type closeState struct {
+	needed     bool      // a close frame is pending
+	deadline   time.Time // set together with needed
+	wait       closeWait
+	endHolds   int  // unreleased Session.HoldEnd calls, over all sessions
+	omit       bool // see OmitClose
+	sent       bool
+	received   bool
+	discarding bool // all incoming frames except close are discarded
+	dead       bool // the socket has failed or is closed; nothing more is written
+
+	byApplication bool        // Close or Abort was called
+	sentErr       *amqp.Error // for the close frame
+	localErr      *amqp.Error // the peer's protocol violation, or the argument of Close
+	peerErr       *amqp.Error
+	ioErr         error
+
+	stop    chan struct{} // closed to end all waits, once the connection is closing or dead; receiving needs no lock
+	stopped bool
+}
+
+// hasBegunLocked reports whether the connection is closing, closed or dead.
+func (s *closeState) hasBegunLocked() bool { return s.needed || s.sent || s.dead }
+
+// isDueLocked reports whether the close frame should be written now.
+func (s *closeState) isDueLocked() bool {
+	return s.needed && (s.wait == closeWaitNone || (s.wait == closeWaitHolds && s.endHolds == 0))
+}
+
+func (s *closeState) stopLocked() {
+	if !s.stopped {
+		s.stopped = true
+		close(s.stop)
+	}
+}
+
+// isForcedAndUnansweredLocked reports whether the peer owes its response to a close with amqp:connection:forced.
+func (s *closeState) isForcedAndUnansweredLocked() bool {
+	return s.sentErr != nil && s.sentErr.Condition == amqp.ErrCondConnectionForced && !s.received && !s.omit
+}
+
+// runErrorLocked returns the result of Conn.Run. wasOpened says that the peer's open has arrived.
+func (s *closeState) runErrorLocked(wasOpened bool) error {
+	switch {
+	case s.localErr != nil:
+		return &LocalError{s.localErr}
+	case s.peerErr != nil:
+		return &PeerError{s.peerErr}
+	case s.received || s.sent:
+		return nil
+	case !wasOpened:
+		return fmt.Errorf("%w: %w", ErrHandshake, s.ioErr)
+	}
+	return fmt.Errorf("%w: %w", ErrDropped, s.ioErr)
+}
+
+// Close starts an orderly close, sending err to the peer if it is not nil. Earlier settlements are still sent, but
+// unwritten deliveries are lost. Close does not block: Run returns when the peer has responded, or after
+// Config.CloseTimeout. Further calls do nothing.
+//
+// A server refuses a connection by calling Close before Handler.Opened returns. Its open then has
+// [PropEstablishmentFailed].
+func (c *Conn) Close(err *amqp.Error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closing.byApplication = true
+	c.closeLocked(err)
+}
+
+// closeLocked starts a locally initiated close.
+func (c *Conn) closeLocked(err *amqp.Error) {
+	if c.closing.needed || c.closing.sent || c.closing.dead {
+		return
+	}
+	c.closing.needed = true
+	c.closing.sentErr = err
+	c.closing.localErr = err
+	c.closing.discarding = true
+	c.opening.refused = c.opening.deferred
+	c.opening.deferred = false // an open must precede the close
+	c.closing.deadline = time.Now().Add(c.cfg.CloseTimeout)
+	_ = c.nc.SetDeadline(c.closing.deadline)
+	c.closing.stopLocked()
+	c.signalWriterLocked(nil)
+}
+
+// Abort closes the socket without sending a close frame. Run returns shortly afterwards.
+func (c *Conn) Abort() {
+	c.mu.Lock()
+	c.closing.byApplication = true
+	c.markDeadLocked(net.ErrClosed)
+	c.mu.Unlock()
+	_ = c.socket.Close()
+}
+
+// markDeadLocked records that the socket is unusable and wakes all waiters.
+func (c *Conn) markDeadLocked(err error) {
+	if c.closing.dead {
+		return
+	}
+	c.closing.dead = true
+	if c.closing.ioErr == nil {
+		c.closing.ioErr = err
+	}
+	c.closing.stopLocked()
+	c.writer.wakeLocked()
+}
 
 // HoldEnd delays the response to the peer's end of this session, and to its close of the connection, until release is
 // called. Use it for cleanup that the peer assumes complete once it has the response. A call in Handler.Detached is
@@ -20,7 +131,7 @@ func (s *Session) HoldEnd() (release func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.endHolds++
-	c.endHolds++
+	c.closing.endHolds++
 	return sync.OnceFunc(s.releaseHold)
 }
 
@@ -29,14 +140,14 @@ func (s *Session) releaseHold() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.endHolds--
-	c.endHolds--
+	c.closing.endHolds--
 	s.respondToEndLocked()
 	c.signalWriterLocked(nil)
 }
 
 // respondToEndLocked schedules the response to the peer's end, once Handler.Ended has returned and no hold remains.
 func (s *Session) respondToEndLocked() {
-	if s.endRcvd && s.endHandled && s.endHolds == 0 && !s.needEnd && !s.endSent && !s.conn.closingLocked() {
+	if s.endRcvd && s.endHandled && s.endHolds == 0 && !s.needEnd && !s.endSent && !s.conn.closing.hasBegunLocked() {
 		s.needEnd = true
 		s.markDirtyLocked()
 	}
@@ -48,7 +159,7 @@ func (s *Session) respondToEndLocked() {
 // an orderly shutdown, only the second one would.
 func (c *Conn) resetIfCloseIgnored() {
 	c.mu.Lock()
-	isIgnored := c.closeErr != nil && c.closeErr.Condition == amqp.ErrCondConnectionForced && !c.closeRcvd && !c.omitClose
+	isIgnored := c.closing.isForcedAndUnansweredLocked()
 	c.mu.Unlock()
 	if socket := rawSocket(c.socket); socket != nil && isIgnored {
 		resetSocketOnClose(socket)
@@ -59,7 +170,7 @@ func (c *Conn) resetIfCloseIgnored() {
 // still be handling what the peer sent before, as it is after this process was frozen.
 func (c *Conn) PeerHasClosed() bool {
 	c.mu.Lock()
-	ended := c.closeRcvd || c.dead
+	ended := c.closing.received || c.closing.dead
 	c.mu.Unlock()
 	if simulated, ok := belowTLS(c.socket).(interface{ PeerHasClosed() bool }); ok {
 		return ended || simulated.PeerHasClosed()
@@ -73,7 +184,7 @@ func (c *Conn) PeerHasClosed() bool {
 func (c *Conn) OmitClose() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.omitClose = true
+	c.closing.omit = true
 }
 
 // closeWait is the condition that delays a pending close frame.
@@ -85,30 +196,25 @@ const (
 	closeWaitHolds
 )
 
-// closeDueLocked reports whether the close frame should be written now.
-func (c *Conn) closeDueLocked() bool {
-	return c.needClose && (c.closeWait == closeWaitNone || (c.closeWait == closeWaitHolds && c.endHolds == 0))
-}
-
 // awaitWriter waits for the writer to send the last frame or fail. The reader has finished and dispatched all its
 // events.
 func (c *Conn) awaitWriter(ctx context.Context) {
 	c.advanceCloseWait(closeWaitHandler, closeWaitHolds)
 	select {
-	case <-c.writerDone:
+	case <-c.writer.done:
 		return
 	case <-ctx.Done():
 	case <-time.After(c.cfg.CloseTimeout / 2): // leave the other half for writing
 	}
 	c.advanceCloseWait(closeWaitHolds, closeWaitNone)
-	<-c.writerDone
+	<-c.writer.done
 }
 
 func (c *Conn) advanceCloseWait(from, to closeWait) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.closeWait == from {
-		c.closeWait = to
+	if c.closing.wait == from {
+		c.closing.wait = to
 		c.signalWriterLocked(nil)
 	}
 }

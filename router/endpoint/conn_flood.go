@@ -62,9 +62,9 @@ func (rd *reader) limitFlood() {
 		return
 	}
 	wait, expired := rd.flood.spend(frames, time.Now())
-	if requests := rd.requests.Swap(0); c.account != nil {
+	if requests := rd.requests.Swap(0); c.charges.account != nil {
 		// More connections must not buy a user more time.
-		wait = max(wait, c.account.Overhead.Reserve(uint64(frames)+uint64(requests)*c.cfg.RequestCost))
+		wait = max(wait, c.charges.account.Overhead.Reserve(uint64(frames)+uint64(requests)*c.cfg.RequestCost))
 	}
 	if expired {
 		c.mu.Lock()
@@ -81,7 +81,7 @@ func (rd *reader) limitFlood() {
 	select {
 	case <-time.After(wait):
 		rd.lastFrame = time.Now() // time spent paused does not count as idle
-	case <-c.stop:
+	case <-c.closing.stop:
 		time.Sleep(min(wait, 10*time.Millisecond)) // closing: further input is only discarded
 	}
 }

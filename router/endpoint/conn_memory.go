@@ -1,5 +1,37 @@
 package endpoint
 
+import "github.com/posthouse/posthouse/router/common/account"
+
+// deliveryRecords accounts for the records of a connection's deliveries, and recycles them. It is guarded by Conn.mu.
+type deliveryRecords struct {
+	outInUse     int // outDelivery records
+	bytesDelta   int // change in their memory not yet applied to the Budget
+	freeIn       freeList[inDelivery]
+	freeOut      freeList[outDelivery]
+	freePrefixes freeList[Message]
+}
+
+// setLenderLocked sets the account that pays for the free lists.
+func (r *deliveryRecords) setLenderLocked(lender *account.Account) {
+	r.freeIn.lender = lender
+	r.freeOut.lender = lender
+	r.freePrefixes.lender = lender
+}
+
+// trimLocked calls freeList.trim on each free list.
+func (r *deliveryRecords) trimLocked(all bool) {
+	r.freeIn.trim(all)
+	r.freeOut.trim(all)
+	r.freePrefixes.trim(all)
+}
+
+// closeLocked releases the free lists of a connection that has ended.
+func (r *deliveryRecords) closeLocked() {
+	r.freeIn.close()
+	r.freeOut.close()
+	r.freePrefixes.close()
+}
+
 // recordSize is the number of bytes charged to the Budget per delivery record, including its table slot and the
 // Handler's state. A peer may never settle, and for small messages the record outweighs the payload.
 const recordSize = 256
@@ -10,8 +42,8 @@ const recordChargeStep = 16 << 10
 
 // chargeRecordsLocked charges n delivery records. A negative n releases them.
 func (c *Conn) chargeRecordsLocked(n int) {
-	c.recordBytesDelta += n * recordSize
-	if c.recordBytesDelta >= recordChargeStep || c.recordBytesDelta <= -recordChargeStep {
+	c.records.bytesDelta += n * recordSize
+	if c.records.bytesDelta >= recordChargeStep || c.records.bytesDelta <= -recordChargeStep {
 		c.flushRecordChargeLocked()
 	}
 }
@@ -28,10 +60,10 @@ func (s *Session) chargeDispositionsLocked() {
 }
 
 func (c *Conn) flushRecordChargeLocked() {
-	if n := int64(c.recordBytesDelta); n > 0 {
+	if n := int64(c.records.bytesDelta); n > 0 {
 		c.cfg.Budget.Charge(n)
 	} else {
 		c.cfg.Budget.Release(-n)
 	}
-	c.recordBytesDelta = 0
+	c.records.bytesDelta = 0
 }

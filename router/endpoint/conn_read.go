@@ -69,8 +69,8 @@ func (rd *reader) end() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.events = nil
-	c.dirty = queue.FIFO[*Session]{}
-	c.ready = readyQueue{}
+	c.out.dirty = queue.FIFO[*Session]{}
+	c.out.ready = readyQueue{}
 	rd.chunk = nil
 	rd.handling = nil
 	rd.next = nextFrame{}
@@ -113,7 +113,7 @@ func (rd *reader) awaitAttachResponse() {
 	if rd.pendingLink.pending {
 		c.mu.Unlock()
 		select {
-		case <-c.stop:
+		case <-c.closing.stop:
 		case <-c.interrupt:
 		case <-time.After(time.Second): // the session may have ended instead
 		}
@@ -142,7 +142,7 @@ func (rd *reader) processFrames() bool {
 			batch = 1 // Handler.Opened decides who pays for the frames behind the open
 		}
 		full := false
-		for !full && !rd.discardInput && !c.closeRcvd && !c.dead && rd.nextLocked() {
+		for !full && !rd.discardInput && !c.closing.received && !c.closing.dead && rd.nextLocked() {
 			n++
 			full = n == batch || len(c.events) >= maxEventsPerLock
 		}
@@ -153,7 +153,7 @@ func (rd *reader) processFrames() bool {
 		if c.hasWorkLocked() {
 			c.signalWriterLocked(&c.batch)
 		}
-		done := c.closeRcvd || c.dead
+		done := c.closing.received || c.closing.dead
 		c.mu.Unlock()
 
 		c.handleEvents()
@@ -304,9 +304,7 @@ func (rd *reader) trim(all bool) {
 		rd.handling = nil
 	}
 	rd.maxEvents = 0
-	c.freeIn.trim(all)
-	c.freeOut.trim(all)
-	c.freePrefixes.trim(all)
+	c.records.trimLocked(all)
 }
 
 // noteReadSize updates smallReads, from which prepareBuffer chooses the chunk size.
@@ -338,7 +336,7 @@ func (rd *reader) armDeadline() {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.needClose || c.closeSent || len(c.events) > 0 {
+	if c.closing.needed || c.closing.sent || len(c.events) > 0 {
 		return // closeLocked or interruptReaderLocked has set the deadline
 	}
 	rd.deadlineSet = true
@@ -355,13 +353,13 @@ func (rd *reader) handleDeadline() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case c.dead:
+	case c.closing.dead:
 		return false
-	case c.needClose || c.closeSent:
-		if !now.Before(c.closeDeadline) {
+	case c.closing.needed || c.closing.sent:
+		if !now.Before(c.closing.deadline) {
 			return false
 		}
-		_ = c.nc.SetReadDeadline(c.closeDeadline)
+		_ = c.nc.SetReadDeadline(c.closing.deadline)
 	case !rd.opened:
 		return now.Before(rd.handshakeDeadline)
 	case c.cfg.IdleTimeout > 0 && now.Sub(rd.lastFrame) >= c.cfg.IdleTimeout:
@@ -373,7 +371,7 @@ func (rd *reader) handleDeadline() bool {
 // interruptReaderLocked wakes the reader from a socket read or a pause, so that it dispatches queued events.
 func (c *Conn) interruptReaderLocked() {
 	tick.Wake(c.interrupt)
-	if !c.needClose && !c.closeSent {
+	if !c.closing.needed && !c.closing.sent {
 		_ = c.nc.SetReadDeadline(time.Unix(1, 0))
 	}
 }

@@ -15,7 +15,7 @@ func (c *Conn) receiveLocked(f amqp.Frame) bool {
 	}
 	code, err := amqp.PerformativeCode(f.Body)
 	switch {
-	case c.discarding:
+	case c.closing.discarding:
 		// 2.4.6, DISCARDING: only the peer's close matters, even a malformed one.
 		if err == nil && code == amqp.CodeClose {
 			c.receiveCloseLocked(f)
@@ -25,7 +25,7 @@ func (c *Conn) receiveLocked(f amqp.Frame) bool {
 	case err != nil:
 		c.failLocked(toAMQPError(err))
 		return true
-	case c.remote == nil && code != amqp.CodeOpen:
+	case c.opening.remote == nil && code != amqp.CodeOpen:
 		// 2.4.1: open must be the first frame.
 		c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "first frame is not an open"))
 		return true
@@ -55,8 +55,8 @@ func (c *Conn) sessionLocked(channel uint16) *Session {
 	if !c.checkChannelLocked(channel) {
 		return nil
 	}
-	if int(channel) < len(c.byRemoteChannel) && c.byRemoteChannel[channel] != nil {
-		return c.byRemoteChannel[channel]
+	if int(channel) < len(c.sessions.byRemoteChannel) && c.sessions.byRemoteChannel[channel] != nil {
+		return c.sessions.byRemoteChannel[channel]
 	}
 	c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "no session on channel %d", channel))
 	return nil
@@ -73,11 +73,11 @@ func (c *Conn) checkChannelLocked(channel uint16) bool {
 
 // failLocked closes the connection with an error and notifies the Handler without waiting for the peer.
 func (c *Conn) failLocked(err *amqp.Error) {
-	if c.needClose || c.closeSent {
+	if c.closing.needed || c.closing.sent {
 		return
 	}
 	c.closeLocked(err)
-	c.loseSessionsLocked(err)
+	c.sessions.loseAllLocked(err)
 }
 
 // minPeerIdleTimeout is the shortest idle-time-out that a peer may request.
@@ -93,7 +93,7 @@ func (c *Conn) receiveOpenLocked(f amqp.Frame) {
 	case err != nil:
 		c.failLocked(toAMQPError(err))
 		return
-	case c.remote != nil:
+	case c.opening.remote != nil:
 		c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "duplicate open"))
 		return
 	case f.Channel != 0:
@@ -119,16 +119,16 @@ func (c *Conn) receiveOpenLocked(f amqp.Frame) {
 		c.failLocked(err)
 		return
 	}
-	c.attachBytes += size
-	c.remote = o
+	c.charges.attachBytes += size
+	c.opening.remote = o
 	c.rd.opened = true
 	// Cap outgoing frames even if the peer accepts more, because a large frame delays all other links.
-	c.maxFrameSize = min(o.MaxFrameSize, maxOutFrameSize)
-	c.maxAttachSize = min(o.MaxFrameSize, maxOutAttachSize)
-	c.channelMax = min(o.ChannelMax, c.cfg.ChannelMax)
-	c.heartbeatInterval = idle / 2
+	c.limits.maxFrameSize = min(o.MaxFrameSize, maxOutFrameSize)
+	c.limits.maxAttachSize = min(o.MaxFrameSize, maxOutAttachSize)
+	c.limits.channelMax = min(o.ChannelMax, c.cfg.ChannelMax)
+	c.limits.heartbeatInterval = idle / 2
 	c.events = append(c.events, event{kind: evOpened, extra: &eventExtra{open: o}})
-	for _, s := range c.byLocalChannel {
+	for _, s := range c.sessions.byLocalChannel {
 		if s != nil && s.localChannel > o.ChannelMax {
 			s.abandonLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "channel exceeds the peer's channel-max %d", o.ChannelMax))
 		}
@@ -145,8 +145,8 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 		c.failLocked(toAMQPError(err)) // there is no session to end yet
 		return
 	}
-	if int(f.Channel) < len(c.byRemoteChannel) && c.byRemoteChannel[f.Channel] != nil {
-		s := c.byRemoteChannel[f.Channel]
+	if int(f.Channel) < len(c.sessions.byRemoteChannel) && c.sessions.byRemoteChannel[f.Channel] != nil {
+		s := c.sessions.byRemoteChannel[f.Channel]
 		if !s.needEnd && !s.endSent {
 			s.failLocked(amqp.Errorf(amqp.ErrCondIllegalState, "channel %d already has a session", f.Channel))
 		}
@@ -154,8 +154,8 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 	}
 	var s *Session
 	if b.RemoteChannel.Set {
-		if n := int(b.RemoteChannel.Value); n < len(c.byLocalChannel) {
-			s = c.byLocalChannel[n]
+		if n := int(b.RemoteChannel.Value); n < len(c.sessions.byLocalChannel) {
+			s = c.sessions.byLocalChannel[n]
 		}
 		if s == nil || !s.initiated || s.remote != nil || !s.beginSent {
 			c.failLocked(amqp.Errorf(amqp.ErrCondInvalidField,
@@ -167,13 +167,13 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 		return
 	}
 	refusal := s.chargeBeginLocked(f, &b)
-	if c.discarding {
+	if c.closing.discarding {
 		return // not even a refused session fits
 	}
-	if n := int(f.Channel) + 1; n > len(c.byRemoteChannel) {
-		c.byRemoteChannel = append(c.byRemoteChannel, make([]*Session, n-len(c.byRemoteChannel))...)
+	if n := int(f.Channel) + 1; n > len(c.sessions.byRemoteChannel) {
+		c.sessions.byRemoteChannel = append(c.sessions.byRemoteChannel, make([]*Session, n-len(c.sessions.byRemoteChannel))...)
 	}
-	c.byRemoteChannel[f.Channel] = s
+	c.sessions.byRemoteChannel[f.Channel] = s
 	s.receiveBeginLocked(f.Channel, &b)
 	if refusal != nil {
 		s.failLocked(refusal)
@@ -183,41 +183,41 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 func (c *Conn) receiveCloseLocked(f amqp.Frame) {
 	var cl amqp.Close
 	_, err := cl.Decode(f.Body)
-	if err != nil && !c.discarding {
+	if err != nil && !c.closing.discarding {
 		c.failLocked(toAMQPError(err))
 	}
-	c.closeRcvd = true
-	if c.needClose || c.closeSent {
-		c.stopLocked()
+	c.closing.received = true
+	if c.closing.needed || c.closing.sent {
+		c.closing.stopLocked()
 		return
 	}
-	c.peerErr = cl.Error
-	for _, s := range c.byLocalChannel {
-		if s != nil && c.closeErr == nil {
-			c.closeErr = s.unsentErrorLocked()
+	c.closing.peerErr = cl.Error
+	for _, s := range c.sessions.byLocalChannel {
+		if s != nil && c.closing.sentErr == nil {
+			c.closing.sentErr = s.unsentErrorLocked()
 		}
 	}
-	c.loseSessionsLocked(nil)
-	c.needClose = true
-	c.discarding = true
-	c.openDeferred = false
-	c.closeWait = closeWaitHandler
-	c.closeDeadline = time.Now().Add(c.cfg.CloseTimeout)
-	_ = c.nc.SetDeadline(c.closeDeadline)
-	c.stopLocked()
+	c.sessions.loseAllLocked(nil)
+	c.closing.needed = true
+	c.closing.discarding = true
+	c.opening.deferred = false
+	c.closing.wait = closeWaitHandler
+	c.closing.deadline = time.Now().Add(c.cfg.CloseTimeout)
+	_ = c.nc.SetDeadline(c.closing.deadline)
+	c.closing.stopLocked()
 }
 
 // newSessionLocked creates a session on the lowest free channel (2.5.1). It returns nil if no channel is free.
 func (c *Conn) newSessionLocked() *Session {
-	i := slices.Index(c.byLocalChannel, nil)
+	i := slices.Index(c.sessions.byLocalChannel, nil)
 	if i < 0 {
-		i = len(c.byLocalChannel)
+		i = len(c.sessions.byLocalChannel)
 	}
-	if i > int(c.channelMax) { // a free slot can exceed channelMax if the peer's open lowered it
+	if i > int(c.limits.channelMax) { // a free slot can exceed channelMax if the peer's open lowered it
 		return nil
 	}
-	if i == len(c.byLocalChannel) {
-		c.byLocalChannel = append(c.byLocalChannel, nil)
+	if i == len(c.sessions.byLocalChannel) {
+		c.sessions.byLocalChannel = append(c.sessions.byLocalChannel, nil)
 	}
 	s := &Session{
 		conn:           c,
@@ -226,15 +226,6 @@ func (c *Conn) newSessionLocked() *Session {
 		// The peer's begin may lower handleMax, and sets remoteWindow.
 		handleMax: c.cfg.HandleMax,
 	}
-	c.byLocalChannel[i] = s
+	c.sessions.byLocalChannel[i] = s
 	return s
-}
-
-// loseSessionsLocked notifies the Handler that all sessions have ended.
-func (c *Conn) loseSessionsLocked(err *amqp.Error) {
-	for _, s := range c.byLocalChannel {
-		if s != nil {
-			s.notifyEndedLocked(err)
-		}
-	}
 }

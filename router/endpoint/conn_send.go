@@ -6,16 +6,43 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// hasWorkLocked reports whether the writer has anything to do.
-func (c *Conn) hasWorkLocked() bool {
-	return c.encoded != nil || c.hasQueuedFramesLocked() || c.closeDueLocked() || c.dead ||
-		((!c.openSent || c.probe.heartbeat) && !c.openDeferred)
+// sendQueue is what waits for the writer. It is guarded by Conn.mu.
+type sendQueue struct {
+	encoded     *Message             // frames that Send has encoded (sender_encode.go); nil if there are none
+	dirty       queue.FIFO[*Session] // sessions with frames to write
+	ready       readyQueue
+	unblocked   []streamSource // stream sources, possibly of other connections, to resume once Conn.mu is released
+	queued      int            // see Stats.Queued
+	queuedBytes int64          // see Stats.QueuedBytes
 }
 
 // hasQueuedFramesLocked reports whether any session or sender waits for the writer to encode its frames.
-func (c *Conn) hasQueuedFramesLocked() bool { return c.dirty.Len() > 0 || c.ready.len() > 0 }
+func (q *sendQueue) hasQueuedFramesLocked() bool { return q.dirty.Len() > 0 || q.ready.len() > 0 }
+
+// takeUnblockedLocked removes and returns the sources that can resume. The caller resumes them after unlocking, because
+// they may lock other connections.
+func (q *sendQueue) takeUnblockedLocked() []streamSource {
+	unblocked := q.unblocked
+	q.unblocked = nil
+	return unblocked
+}
+
+// releaseEncodedLocked discards the encoded frames of a connection that has ended.
+func (q *sendQueue) releaseEncodedLocked() {
+	if q.encoded != nil {
+		q.encoded.Release()
+		q.encoded = nil
+	}
+}
+
+// hasWorkLocked reports whether the writer has anything to do.
+func (c *Conn) hasWorkLocked() bool {
+	return c.out.encoded != nil || c.out.hasQueuedFramesLocked() || c.closing.isDueLocked() || c.closing.dead ||
+		((!c.opening.sent || c.probe.heartbeat) && !c.opening.deferred)
+}
 
 // appendFramesLocked appends pending frames until the write is full: the open, then the frames that Send has encoded,
 // then control frames, then either the close or transfers.
@@ -23,45 +50,46 @@ func (w *writer) appendFramesLocked() {
 	c := w.c
 	heartbeat := c.probe.heartbeat
 	c.probe.heartbeat = false
-	if c.dead || c.closeSent {
+	if c.closing.dead || c.closing.sent {
 		return
 	}
-	if !c.openSent {
-		if c.openDeferred {
+	if !c.opening.sent {
+		if c.opening.deferred {
 			return
 		}
-		c.openSent = true
+		c.opening.sent = true
 		if !w.openLocked() {
 			// 2.4.1: frames are limited to 512 bytes until the peer's open arrives.
-			c.ioErr = fmt.Errorf("local open does not fit in %d bytes", c.maxFrameSize)
-			c.markDeadLocked(c.ioErr)
+			c.closing.ioErr = fmt.Errorf("local open does not fit in %d bytes", c.limits.maxFrameSize)
+			c.markDeadLocked(c.closing.ioErr)
 			return
 		}
 	}
-	if c.remote == nil && !c.needClose {
+	if c.opening.remote == nil && !c.closing.needed {
 		return // 2.4.2 allows pipelining, but only within limits that are not known yet
 	}
-	if m := c.encoded; m != nil {
-		c.encoded = nil
+	if m := c.out.encoded; m != nil {
+		c.out.encoded = nil
 		w.addCopyLocked(m.data, m)
 	}
-	for c.dirty.Len() > 0 && !w.full() {
-		s := c.dirty.Front()
+	for c.out.dirty.Len() > 0 && !w.full() {
+		s := c.out.dirty.Front()
 		if w.sessionLocked(s) {
 			s.dirty = false
-			c.dirty.Pop()
+			c.out.dirty.Pop()
 		}
 	}
-	if c.closeDueLocked() {
-		if c.dirty.Len() == 0 {
+	if c.closing.isDueLocked() {
+		if c.out.dirty.Len() == 0 {
 			w.closeLocked()
 		}
 		return
 	}
-	for !c.needClose && c.ready.len() > 0 && !w.full() {
-		w.transferLocked(c.ready.pop())
+	for !c.closing.needed && c.out.ready.len() > 0 && !w.full() {
+		w.transferLocked(c.out.ready.pop())
 	}
-	if len(w.buf) == 0 && (heartbeat || (c.heartbeatInterval > 0 && time.Since(w.lastWrite) >= w.heartbeatAfter(c.heartbeatInterval))) {
+	interval := c.limits.heartbeatInterval
+	if len(w.buf) == 0 && (heartbeat || (interval > 0 && time.Since(w.lastWrite) >= w.heartbeatAfter(interval))) {
 		w.buf = amqp.AppendHeartbeat(w.buf)
 		c.stats.FramesOut++
 	}
@@ -78,9 +106,9 @@ func (w *writer) full() bool {
 func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
 	at := len(w.buf)
 	w.buf = amqp.AppendFrame(w.buf, channel, p)
-	limit := w.c.maxFrameSize
+	limit := w.c.limits.maxFrameSize
 	if _, attach := p.(*amqp.Attach); attach {
-		limit = w.c.maxAttachSize
+		limit = w.c.limits.maxAttachSize
 	}
 	if uint32(len(w.buf)-at) > limit {
 		w.buf = w.buf[:at]
@@ -97,26 +125,26 @@ const PropEstablishmentFailed amqp.Symbol = "amqp:connection-establishment-faile
 // openLocked appends the open, and reports whether it fits into a frame.
 func (w *writer) openLocked() bool {
 	c := w.c
-	if c.refused {
-		refusal := *c.open
+	if c.opening.refused {
+		refusal := *c.opening.local
 		refusal.Properties = map[amqp.Symbol]any{PropEstablishmentFailed: true}
-		maps.Copy(refusal.Properties, c.open.Properties)
+		maps.Copy(refusal.Properties, c.opening.local.Properties)
 		if w.frameLocked(0, &refusal) {
 			return true
 		}
 		// The peer needs the error in the close more than the announcement.
 	}
-	return w.frameLocked(0, c.open)
+	return w.frameLocked(0, c.opening.local)
 }
 
 // closeLocked appends the close, which is the last frame.
 func (w *writer) closeLocked() {
 	c := w.c
-	cl := &amqp.Close{Error: c.closeErr}
-	for !c.omitClose && !w.frameLocked(0, cl) {
+	cl := &amqp.Close{Error: c.closing.sentErr}
+	for !c.closing.omit && !w.frameLocked(0, cl) {
 		cl.Error = shortenError(cl.Error)
 	}
-	c.closeSent = true
+	c.closing.sent = true
 }
 
 // shortenError returns a smaller copy of an error that does not fit in a frame. Repeated calls drop the info map, then
@@ -137,7 +165,7 @@ func (w *writer) sessionLocked(s *Session) bool {
 	if s.endSent {
 		return true
 	}
-	closing := s.conn.needClose
+	closing := s.conn.closing.needed
 	if s.needBegin && !closing {
 		s.needBegin = false
 		w.beginLocked(s)

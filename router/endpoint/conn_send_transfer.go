@@ -55,13 +55,13 @@ func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (
 	at := len(w.buf)
 	n := d.remaining()
 	if d.tap != nil {
-		more, end := d.tap.peek(int(c.maxFrameSize))
+		more, end := d.tap.peek(int(c.limits.maxFrameSize))
 		n += more
 		t.More = !end
 	}
 	channel := snd.session.localChannel
 	w.buf = amqp.AppendTransferFrame(w.buf, channel, t, n)
-	if limit := int(c.maxFrameSize); len(w.buf)-at+n > limit {
+	if limit := int(c.limits.maxFrameSize); len(w.buf)-at+n > limit {
 		t.More = true
 		w.buf = amqp.AppendTransferFrame(w.buf[:at], channel, t, 0)
 		n = min(n, limit-(len(w.buf)-at))
@@ -78,7 +78,7 @@ func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (
 // payloadLocked appends the next n bytes of d's prefix and tail.
 func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 	snd.queuedBytes -= int64(n)
-	w.c.queuedBytes -= int64(n)
+	w.c.out.queuedBytes -= int64(n)
 	if d.sent < len(d.prefix) {
 		k := min(n, len(d.prefix)-d.sent)
 		w.buf = append(w.buf, d.prefix[d.sent:d.sent+k]...)
@@ -125,7 +125,7 @@ func (w *writer) addCopyLocked(b []byte, m *Message) {
 // finishLocked dequeues a delivery after its last frame, and consumes its credit.
 func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 	snd.queue.Pop()
-	w.c.queued--
+	w.c.out.queued--
 	snd.countDeliveryLocked()
 	if snd.drained {
 		snd.markDirtyLocked()

@@ -57,7 +57,7 @@ func (c *Conn) Trace(payload int) (*Trace, error) {
 		all = slices.Clone(*old)
 	}
 	switch {
-	case c.dead:
+	case c.closing.dead:
 		return nil, ErrClosed
 	case len(all) >= MaxTraces:
 		return nil, ErrLimit

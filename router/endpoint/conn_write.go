@@ -31,6 +31,23 @@ type writer struct {
 	heartbeatDelay time.Duration // until the user has paid for the last heartbeat
 }
 
+// writerState is what other goroutines know of the writer. It is guarded by Conn.mu, but receiving from a channel needs no lock.
+type writerState struct {
+	parked       bool          // the writer is waiting on wake
+	wakeDeferred bool          // a Batch will wake the writer
+	frugal       bool          // see writer.frugal
+	wake         chan struct{} // wakes the parked writer
+	done         chan struct{} // closed when the writer has returned
+}
+
+// wakeLocked wakes the writer if it is parked.
+func (w *writerState) wakeLocked() {
+	if w.parked {
+		w.parked = false
+		w.wake <- struct{}{} // never blocks: capacity 1, and one send per park
+	}
+}
+
 // A piece is a payload slice that belongs at an offset of writer.buf. A large one is written in place, between two parts of
 // buf. For a small one buf has reserved space, into which flush copies it.
 type piece struct {
@@ -59,7 +76,7 @@ var writeBuffers = sync.Pool{New: func() any {
 
 // write is the writer's main loop. It returns when the connection has ended.
 func (c *Conn) write() {
-	defer close(c.writerDone)
+	defer close(c.writer.done)
 	w := &writer{c: c, lastWrite: time.Now()}
 	_, w.writev = c.nc.(syscall.Conn) // a *net.TCPConn, or a type that embeds one
 	c.progress.probe = progressProbe(c.socket)
@@ -76,18 +93,18 @@ func (w *writer) writePending() bool {
 	c := w.c
 	for {
 		c.mu.Lock()
-		c.frugalWriter = w.frugal
+		c.writer.frugal = w.frugal
 		w.appendFramesLocked()
 		pending := len(w.buf) > 0
 		if pending {
 			c.stats.Writes++
 			c.stats.BytesOut += uint64(len(w.buf) + w.pieceBytes)
 		}
-		done := c.dead || (c.closeSent && (c.closeRcvd || !pending))
+		done := c.closing.dead || (c.closing.sent && (c.closing.received || !pending))
 		if !pending && !done {
-			c.parked = true
+			c.writer.parked = true
 		}
-		unblocked := c.takeUnblockedLocked()
+		unblocked := c.out.takeUnblockedLocked()
 		c.mu.Unlock()
 		resumeSources(unblocked)
 		if pending {
@@ -130,24 +147,24 @@ func (w *writer) heartbeatAfter(interval time.Duration) time.Duration {
 func (w *writer) sleep(heartbeat *time.Timer) {
 	c := w.c
 	c.mu.Lock()
-	interval := c.heartbeatInterval
+	interval := c.limits.heartbeatInterval
 	c.mu.Unlock()
 	if interval == 0 {
-		<-c.wake
+		<-c.writer.wake
 		return
 	}
 	heartbeat.Reset(time.Until(w.lastWrite.Add(max(w.heartbeatAfter(interval), w.heartbeatDelay))))
 	select {
-	case <-c.wake:
+	case <-c.writer.wake:
 	case <-heartbeat.C:
-		if user := c.buffers.Load(); user != nil && interval < frequentHeartbeats {
+		if user := c.charges.buffers.Load(); user != nil && interval < frequentHeartbeats {
 			w.heartbeatDelay = user.Overhead.Reserve(heartbeatCost)
 		}
 		c.mu.Lock()
-		if c.parked {
-			c.parked = false
+		if c.writer.parked {
+			c.writer.parked = false
 		} else {
-			<-c.wake // consume a wake-up that raced with the timer
+			<-c.writer.wake // consume a wake-up that raced with the timer
 		}
 		c.mu.Unlock()
 	}
@@ -215,8 +232,8 @@ func (c *Conn) setWriteDeadline() {
 	until := time.Now().Add(c.cfg.WriteTimeout)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.closeDeadline.IsZero() && c.closeDeadline.Before(until) {
-		until = c.closeDeadline
+	if !c.closing.deadline.IsZero() && c.closing.deadline.Before(until) {
+		until = c.closing.deadline
 	}
 	_ = c.nc.SetWriteDeadline(until)
 	c.progress.startLocked(c)

@@ -124,7 +124,7 @@ func (c *Conn) checkWriteProgress() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	p := &c.progress
-	if p.armed = ok && !c.parked && !c.dead && c.closeDeadline.IsZero(); !p.armed {
+	if p.armed = ok && !c.writer.parked && !c.closing.dead && c.closing.deadline.IsZero(); !p.armed {
 		return
 	}
 	p.timer.Reset(c.cfg.WriteTimeout / progressChecks)

@@ -713,14 +713,14 @@ func TestIdleConnectionOfSmallReadsHoldsLittle(t *testing.T) {
 		}
 		synctest.Wait()
 		c := peer.c
-		if in, out := len(c.freeIn.items), len(c.freeOut.items); in != 500 || out != 500 {
+		if in, out := len(c.records.freeIn.items), len(c.records.freeOut.items); in != 500 || out != 500 {
 			t.Errorf("busy: %d and %d records", in, out)
 		}
 		for range 2 * trimInterval {
 			peer.writeBytes(amqp.AppendHeartbeat(nil))
 			synctest.Wait()
 		}
-		if in, out, heads := cap(c.freeIn.items), cap(c.freeOut.items), cap(c.freePrefixes.items); in > 0 || out > 0 || heads > 0 {
+		if in, out, heads := cap(c.records.freeIn.items), cap(c.records.freeOut.items), cap(c.records.freePrefixes.items); in > 0 || out > 0 || heads > 0 {
 			t.Errorf("idle: caches have capacity for %d, %d and %d records", in, out, heads)
 		}
 		if n := cap(c.events) + cap(c.rd.handling); n > 64 {
@@ -753,7 +753,7 @@ func TestIdleConnectionHoldsLittle(t *testing.T) {
 		if n := len(peer.c.rd.chunk.b); n != smallChunk {
 			t.Errorf("idle: chunk of %d bytes", n)
 		}
-		if n, m := cap(peer.c.events)+cap(peer.c.rd.handling), len(peer.c.freeIn.items); n > 64 || m > 0 {
+		if n, m := cap(peer.c.events)+cap(peer.c.rd.handling), len(peer.c.records.freeIn.items); n > 64 || m > 0 {
 			t.Errorf("idle: capacity for %d events, %d records", n, m)
 		}
 		peer.write(0, transfer(500), make([]byte, 10_000)...)

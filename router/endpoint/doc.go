@@ -12,7 +12,8 @@
 //
 // # Concurrency
 //
-// Each connection has one mutex and two goroutines. Sessions and links have neither.
+// Each connection has one mutex and two goroutines. Sessions and links have neither. The state of a [Conn] is divided
+// into parts, and the type of each names its owner or lock.
 //
 //	reader (Run)  read the socket; lock; process each complete frame; unlock; call the Handler
 //	writer        wait; lock; encode pending frames; unlock; write once; repeat until nothing is pending

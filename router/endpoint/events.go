@@ -108,7 +108,7 @@ func (c *Conn) handleInfrequentEvent(e *event) {
 	case evOpened:
 		c.h.Opened(c, e.extra.open)
 		c.mu.Lock()
-		c.openDeferred = false
+		c.opening.deferred = false
 		c.signalWriterLocked(&c.batch)
 		c.mu.Unlock()
 	case evBegun:

@@ -519,7 +519,7 @@ func TestFloodWithoutReadingIsBounded(t *testing.T) {
 		<-gate
 		c := peer.c
 		c.mu.Lock()
-		dirty, events := c.dirty.Len(), cap(c.events)
+		dirty, events := c.out.dirty.Len(), cap(c.events)
 		c.mu.Unlock()
 		resume()
 		if dirty > 8 || events > 1000 {

@@ -60,7 +60,7 @@ type link struct {
 	handle uint32       // local
 	remote *amqp.Attach // nil until received
 	local  amqp.Attach  // the attach that is or will be sent
-	size   int64        // bytes charged to Conn.attachBytes for remote
+	size   int64        // bytes charged to accountCharges.attachBytes for remote
 	held   holding
 
 	pending      bool // the peer's attach awaits a response
@@ -295,8 +295,8 @@ func (l *link) notifyDetachedLocked(d Detached) {
 		return
 	}
 	l.notified = true
-	d.Local = l.needDetach || l.detachSent || l.session.endedLocally || l.session.conn.closedLocally
-	d.Orderly = !d.Local && (!d.Lost || l.session.endRcvd || l.session.conn.closeRcvd)
+	d.Local = l.needDetach || l.detachSent || l.session.endedLocally || l.session.conn.closing.byApplication
+	d.Orderly = !d.Local && (!d.Lost || l.session.endRcvd || l.session.conn.closing.received)
 	l.dropLocked()
 	if l.snd != nil {
 		l.snd.loseDeliveriesLocked()
@@ -324,11 +324,11 @@ func (l *link) releaseLocked() {
 // unchargeLocked removes the link from the connection's link count and attach memory.
 func (l *link) unchargeLocked() {
 	c := l.session.conn
-	c.links--
-	c.attachBytes -= l.size
-	c.refundLocked(&l.held)
+	c.sessions.links--
+	c.charges.attachBytes -= l.size
+	c.charges.refundLocked(&l.held)
 	l.size = 0
 	if l.refused {
-		c.refusedLinks--
+		c.sessions.refusedLinks--
 	}
 }

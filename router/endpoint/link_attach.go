@@ -85,7 +85,7 @@ func (s *Session) addLinkLocked(role amqp.Role, name string) *link {
 		s.byName = make(map[linkKey]*link)
 	}
 	s.byName[linkKey{name, role}] = l
-	s.conn.links++
+	s.conn.sessions.links++
 	return l
 }
 
@@ -129,9 +129,9 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 		s.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "link %.64q was detached with an error", a.Name))
 		return
 	}
-	if c.links-c.refusedLinks >= c.cfg.MaxLinks {
+	if c.sessions.links-c.sessions.refusedLinks >= c.cfg.MaxLinks {
 		s.refuseLocked(a, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-			"connection has reached its limit of %d links (max-links)", c.links-c.refusedLinks))
+			"connection has reached its limit of %d links (max-links)", c.sessions.links-c.sessions.refusedLinks))
 		return
 	}
 	held, err := s.takeLinkLocked(a.Handle, size)
@@ -140,7 +140,7 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 		return
 	}
 	if l = s.addLinkLocked(!a.Role, a.Name); l == nil {
-		c.refundLocked(&held)
+		c.charges.refundLocked(&held)
 		s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no free handle for the attach response"))
 		return
 	}
@@ -161,8 +161,8 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	c := s.conn
 	size := int64(len(a.Name))
-	tooMany := c.refusedLinks >= c.cfg.MaxRefusedLinks && c.buffers.Load() == nil // otherwise the account bounds them
-	if tooMany || c.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
+	tooMany := c.sessions.refusedLinks >= c.cfg.MaxRefusedLinks && c.charges.buffers.Load() == nil // otherwise the account bounds them
+	if tooMany || c.charges.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
 		s.failLocked(err)
 		return
 	}
@@ -174,12 +174,12 @@ func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	s.held.buffers += growth
 	l := s.addLinkLocked(!a.Role, a.Name)
 	if l == nil {
-		c.refundLocked(&held)
+		c.charges.refundLocked(&held)
 		s.failLocked(err)
 		return
 	}
 	l.held = held
-	c.refusedLinks++
+	c.sessions.refusedLinks++
 	l.refused = true
 	l.pending = true
 	l.notified = true
@@ -197,7 +197,7 @@ func (s *Session) bindLocked(l *link, a *amqp.Attach, size int64) {
 	s.byRemote[a.Handle], s.remoteDetached[a.Handle] = l, false
 	l.remote = a
 	l.size = size
-	s.conn.attachBytes += size
+	s.conn.charges.attachBytes += size
 	if l.rcv != nil {
 		l.rcv.initCountLocked(a.InitialDeliveryCount.Or(0))
 	}

@@ -24,7 +24,7 @@ func (w *writer) attachLocked(l *link) bool {
 			return true
 		}
 	}
-	err := amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, "attach of link %.64q does not fit in %d bytes", l.name, s.conn.maxAttachSize)
+	err := amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, "attach of link %.64q does not fit in %d bytes", l.name, s.conn.limits.maxAttachSize)
 	if l.initiated {
 		// The peer has not seen this link, so it can fail locally.
 		l.abandonLocked(err)

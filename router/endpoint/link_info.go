@@ -51,8 +51,8 @@ func (c *Conn) Links(from LinkPosition) (infos []LinkInfo, next LinkPosition, mo
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	scanned, handle := 0, int64(from.Handle)
-	for channel := int(from.Channel); channel < len(c.byLocalChannel); channel++ {
-		s := c.byLocalChannel[channel]
+	for channel := int(from.Channel); channel < len(c.sessions.byLocalChannel); channel++ {
+		s := c.sessions.byLocalChannel[channel]
 		for ; s != nil && handle < int64(len(s.byHandle)); handle++ {
 			if len(infos) == maxLinksPerPage || scanned >= maxHandlesPerPage {
 				return infos, LinkPosition{uint16(channel), uint32(handle)}, true

@@ -13,7 +13,7 @@ func TestLinksAreNotResumed(t *testing.T) {
 	h.onAttached = func(l Link) { l.(*Receiver).Accept(l.AttachResponse(), 10) }
 	runScript(t, Config{Budget: NewBudget(1 << 30)}, false, h, func(peer *testPeer) {
 		peer.helloSession()
-		before := peer.c.attachBytes
+		before := peer.c.charges.attachBytes
 		a := attach(amqp.RoleSender, 0, "l")
 		for i := range 1000 {
 			a.Unsettled = append(a.Unsettled, amqp.UnsettledDelivery{Tag: fmt.Append(nil, i)})
@@ -23,7 +23,7 @@ func TestLinksAreNotResumed(t *testing.T) {
 			t.Errorf("got %s, want no unsettled map", show(response))
 		}
 		next[*amqp.Flow](peer)
-		if used := peer.c.attachBytes - before; used > 4<<10 || h.rcv[0].Remote().Unsettled != nil {
+		if used := peer.c.charges.attachBytes - before; used > 4<<10 || h.rcv[0].Remote().Unsettled != nil {
 			t.Errorf("the unsettled map is kept, and %d bytes are charged", used)
 		}
 		h.clearCalls()

@@ -294,8 +294,8 @@ func TestLinksAndSessionsBeyondMaxAttachBytesAreRefused(t *testing.T) {
 		}
 		peer.write(0, &amqp.End{})
 		synctest.Wait()
-		if peer.c.attachBytes > 200 || peer.c.refusedLinks != 0 || peer.c.links != 0 {
-			t.Errorf("%d bytes counted, %d links refused of %d", peer.c.attachBytes, peer.c.refusedLinks, peer.c.links)
+		if peer.c.charges.attachBytes > 200 || peer.c.sessions.refusedLinks != 0 || peer.c.sessions.links != 0 {
+			t.Errorf("%d bytes counted, %d links refused of %d", peer.c.charges.attachBytes, peer.c.sessions.refusedLinks, peer.c.sessions.links)
 		}
 		b := &amqp.Begin{HandleMax: 1, Properties: map[amqp.Symbol]any{"x": make([]byte, 6000)}}
 		peer.write(1, b)

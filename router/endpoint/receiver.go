@@ -244,7 +244,7 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := r.session
-	if d.gen != ref.gen || d.receiver != r || d.hasOutcome || r.detachSent || s.endingLocked() || c.closeSent {
+	if d.gen != ref.gen || d.receiver != r || d.hasOutcome || r.detachSent || s.endingLocked() || c.closing.sent {
 		return false
 	}
 	outcome := state
@@ -357,7 +357,7 @@ func (r *Receiver) senderStateLocked(d *inDelivery, state amqp.DeliveryState, se
 func (r *Receiver) trackLocked(id uint32) *inDelivery {
 	c := r.session.conn
 	c.chargeRecordsLocked(1)
-	d := c.freeIn.get()
+	d := c.records.freeIn.get()
 	if d == nil {
 		d = &inDelivery{conn: c, gen: 1}
 	}
@@ -379,7 +379,7 @@ func (r *Receiver) untrackLocked(d *inDelivery) {
 	d.second = false
 	d.hasOutcome = false
 	d.refused = false
-	c.freeIn.put(d, maxFreeRecords)
+	c.records.freeIn.put(d, maxFreeRecords)
 }
 
 // maxFreeRecords limits the delivery records of each direction that a connection caches.

@@ -275,7 +275,7 @@ func (r *Receiver) refuseLocked() {
 	}
 	cur.in = nil
 	if _, inTransaction := cur.state.(amqp.TransactionalState); r.neverRefuses.Load() && !inTransaction {
-		s.conn.closedLocally = true
+		s.conn.closing.byApplication = true
 		s.conn.closeLocked(amqp.Errorf(amqp.ErrCondConnectionForced,
 			"the node is out of memory; connect again, and resend the unsettled messages"))
 		return

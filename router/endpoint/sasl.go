@@ -174,14 +174,14 @@ func (c *Conn) checkUser(mechanism, user, password string) error {
 
 // finishAuth records the mechanism and, on success, the identity. It wraps err in ErrAuthentication.
 func (c *Conn) finishAuth(mechanism amqp.Symbol, identity string, err error) error {
-	c.saslMechanism = string(mechanism)
+	c.login.mechanism = string(mechanism)
 	if finish := c.cfg.Authenticate.Finish; finish != nil {
 		err = finish(err)
 	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrAuthentication, err)
 	}
-	c.identity = identity
+	c.login.identity = identity
 	return nil
 }
 
@@ -199,7 +199,7 @@ func (c *Conn) saslClient() error {
 	if err != nil {
 		return err
 	}
-	c.saslMechanism = string(mechanism)
+	c.login.mechanism = string(mechanism)
 	response, err := step(nil)
 	if err != nil {
 		return err

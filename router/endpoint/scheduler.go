@@ -54,7 +54,7 @@ func (r *readyQueue) pop() *Sender {
 func (s *Session) markDirtyLocked() {
 	if !s.dirty {
 		s.dirty = true
-		s.conn.dirty.Push(s)
+		s.conn.out.dirty.Push(s)
 	}
 }
 
@@ -81,7 +81,7 @@ func (s *Sender) scheduleLocked() {
 		return
 	}
 	s.ready = true
-	s.session.conn.ready.push(s)
+	s.session.conn.out.ready.push(s)
 }
 
 // sendableLocked reports whether the first queued delivery has bytes available, and has credit or has already started.

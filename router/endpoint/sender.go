@@ -29,7 +29,7 @@ type Sender struct {
 	tagScratch    [4]byte // a local variable would be allocated for each delivery
 	framesWritten uint64
 	priority      Priority
-	ready         bool // in Conn.ready
+	ready         bool // in sendQueue.ready
 	blocked       bool // in Session.blocked
 
 	oldestSince time.Duration // when the first of unsettled became the first, after clockStart
@@ -243,7 +243,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 			return SendRef{}, ErrAborted
 		}
 		if unblocked {
-			c.unblocked = append(c.unblocked, o.Tap.stream.source)
+			c.out.unblocked = append(c.out.unblocked, o.Tap.stream.source)
 			c.signalWriterLocked(b)
 		}
 		size = len(o.Prefix) // the Stream accounts for the Tap's bytes
@@ -258,8 +258,8 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	s.capacity.consume()
 	s.queue.Push(d)
 	s.queuedBytes += int64(size)
-	c.queued++
-	c.queuedBytes += int64(size)
+	c.out.queued++
+	c.out.queuedBytes += int64(size)
 	s.scheduleLocked()
 	if s.ready {
 		c.signalWriterLocked(b)
@@ -277,7 +277,7 @@ func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if d.gen != ref.gen || d.sender != s || !d.started || d.settled || s.detachSent || s.session.endingLocked() || c.closeSent {
+	if d.gen != ref.gen || d.sender != s || !d.started || d.settled || s.detachSent || s.session.endingLocked() || c.closing.sent {
 		return false
 	}
 	s.settleLocked(d, state)
@@ -322,7 +322,7 @@ func (s *Sender) cancelLocked(d *outDelivery) {
 		}
 	}
 	s.dropPayloadLocked(d)
-	c.queued--
+	c.out.queued--
 	s.freeLocked(d)
 	s.notifyCapacityLocked()
 	if s.drained {

@@ -101,7 +101,7 @@ func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 // caches their buffers.
 func (c *Conn) newPrefixLocked(size int) *Message {
 	if size <= 1<<minClass {
-		if m := c.freePrefixes.get(); m != nil {
+		if m := c.records.freePrefixes.get(); m != nil {
 			c.cfg.Budget.Charge(m.charge)
 			return m
 		}
@@ -120,7 +120,7 @@ func (d *outDelivery) releasePrefixLocked() {
 	if m == nil {
 		return
 	}
-	if cap(m.buf) == 1<<minClass && c.freePrefixes.put(m, maxFreePrefixes) {
+	if cap(m.buf) == 1<<minClass && c.records.freePrefixes.put(m, maxFreePrefixes) {
 		c.cfg.Budget.Release(m.charge)
 		return
 	}
@@ -191,7 +191,7 @@ func (s *Sender) loseDeliveriesLocked() {
 		case d.presettled && !d.aborted:
 			dropped++
 		}
-		c.queued--
+		c.out.queued--
 		s.freeLocked(d)
 	}
 	if dropped > 0 {
@@ -211,7 +211,7 @@ func (s *Sender) dropQueueLocked() {
 func (s *Sender) dropPayloadLocked(d *outDelivery) {
 	n := int64(d.remaining())
 	s.queuedBytes -= n
-	s.session.conn.queuedBytes -= n
+	s.session.conn.out.queuedBytes -= n
 	if d.message != nil {
 		d.conn.cfg.Budget.Unhold(d.message)
 		d.message.Release()
@@ -227,9 +227,9 @@ func (s *Sender) dropPayloadLocked(d *outDelivery) {
 
 // newOutLocked allocates a delivery record and charges it to the Budget.
 func (c *Conn) newOutLocked() *outDelivery {
-	c.outRecords++
+	c.records.outInUse++
 	c.chargeRecordsLocked(1)
-	if d := c.freeOut.get(); d != nil {
+	if d := c.records.freeOut.get(); d != nil {
 		return d
 	}
 	return &outDelivery{conn: c, gen: 1}
@@ -237,10 +237,10 @@ func (c *Conn) newOutLocked() *outDelivery {
 
 // releaseOutLocked undoes newOutLocked for a record whose fields are clear.
 func (c *Conn) releaseOutLocked(d *outDelivery) {
-	c.outRecords--
+	c.records.outInUse--
 	c.chargeRecordsLocked(-1 - int(d.cookieRecords))
 	d.cookieRecords = 0
-	c.freeOut.put(d, maxFreeRecords)
+	c.records.freeOut.put(d, maxFreeRecords)
 }
 
 // freeLocked recycles a delivery record, which makes references to it stale.

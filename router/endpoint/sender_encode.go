@@ -8,7 +8,7 @@ import (
 
 // Send normally queues a record, from which the writer later encodes frames. For a small delivery that
 // handover between two cores costs more than the encoding. So if the writer would send such a delivery next anyway,
-// Send encodes its frame into Conn.encoded, and the delivery counts as written from then on. The writer starts each
+// Send encodes its frame into sendQueue.encoded, and the delivery counts as written from then on. The writer starts each
 // write with those frames, which keeps the order in which the frames were encoded.
 
 const (
@@ -22,7 +22,7 @@ const (
 // overtake any frame.
 func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	c := s.session.conn
-	if o.Tap != nil || o.State != nil || c.frugalWriter {
+	if o.Tap != nil || o.State != nil || c.writer.frugal {
 		// The size of a stream or a state is not known here, and a frugal writer has no memory for the buffer.
 		return false
 	}
@@ -31,19 +31,19 @@ func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 		// Track and Handler.Dropped report whether a pre-settled delivery has left the queue.
 		return false
 	}
-	if !settled && !c.parked {
+	if !settled && !c.writer.parked {
 		// The writer may be blocked. Urgent frames must then be able to overtake the delivery, and Outcome.Sent must stay false.
 		return false
 	}
 	frame := size + maxTransferOverhead
-	small := size <= maxEncodedPayload && frame <= int(c.maxFrameSize)
-	fits := c.encoded == nil || len(c.encoded.data)+frame <= maxWriteBuffered
+	small := size <= maxEncodedPayload && frame <= int(c.limits.maxFrameSize)
+	fits := c.out.encoded == nil || len(c.out.encoded.data)+frame <= maxWriteBuffered
 	sendable := s.attachSent && !s.drained && s.session.remoteWindow > 0
-	isNext := s.queue.Len() == 0 && !c.hasQueuedFramesLocked()
+	isNext := s.queue.Len() == 0 && !c.out.hasQueuedFramesLocked()
 	return small && fits && sendable && isNext
 }
 
-// encodeLocked appends o's only frame to Conn.encoded, and accounts for it as the writer would. The reference is zero for a
+// encodeLocked appends o's only frame to sendQueue.encoded, and accounts for it as the writer would. The reference is zero for a
 // pre-settled delivery, which needs no record.
 func (s *Sender) encodeLocked(o *Outgoing, size int) (ref SendRef) {
 	session, c := s.session, s.session.conn
@@ -61,13 +61,13 @@ func (s *Sender) encodeLocked(o *Outgoing, size int) (ref SendRef) {
 	if o.Tag == nil {
 		t.DeliveryTag = s.appendNextTagLocked(s.tagScratch[:0])
 	}
-	if frame := size + maxTransferOverhead; c.encoded == nil {
-		c.encoded = allocMessage(frame, c.cfg.Budget)
+	if frame := size + maxTransferOverhead; c.out.encoded == nil {
+		c.out.encoded = allocMessage(frame, c.cfg.Budget)
 	} else {
-		c.encoded = c.encoded.grow(frame, maxWriteBuffered)
+		c.out.encoded = c.out.encoded.grow(frame, maxWriteBuffered)
 	}
-	frames := amqp.AppendTransferFrame(c.encoded.data, session.localChannel, &t, size)
-	c.encoded.data = append(append(frames, o.Prefix...), o.Tail...)
+	frames := amqp.AppendTransferFrame(c.out.encoded.data, session.localChannel, &t, size)
+	c.out.encoded.data = append(append(frames, o.Prefix...), o.Tail...)
 	s.countFrameLocked()
 	s.countDeliveryLocked()
 	s.capacity.consume()

@@ -35,7 +35,7 @@ func (s *Sender) queueLimitsLocked() (deliveries, bytes int64) {
 	if isClient := !c.cfg.Internal && !c.cfg.Trunk; isClient && c.cfg.Budget.Exhausted() {
 		return min(deliveries, exhaustedSendQueue), bytes
 	}
-	return deliveries + min(window, maxWindowFactor*deliveries), bytes + min(window*int64(c.maxFrameSize), maxWindowFactor*bytes)
+	return deliveries + min(window, maxWindowFactor*deliveries), bytes + min(window*int64(c.limits.maxFrameSize), maxWindowFactor*bytes)
 }
 
 // fullLocked reports whether the send queue has reached either limit.

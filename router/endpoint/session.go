@@ -19,7 +19,7 @@ type Session struct {
 
 	remoteChannel uint16
 	remote        *amqp.Begin // nil until received
-	size          int64       // bytes charged to Conn.attachBytes for remote
+	size          int64       // bytes charged to accountCharges.attachBytes for remote
 	needBegin     bool
 	beginSent     bool
 	needEnd       bool
@@ -29,7 +29,7 @@ type Session struct {
 	endHolds      int         // unreleased HoldEnd calls
 	endErr        *amqp.Error // sent in the end frame
 	notified      bool        // Handler.Ended is queued or done
-	dirty         bool        // in Conn.dirty
+	dirty         bool        // in sendQueue.dirty
 	needFlow      bool
 
 	endedLocally bool // End was called
@@ -91,7 +91,7 @@ func (s *Session) End(err *amqp.Error) {
 }
 
 func (s *Session) endLocked(err *amqp.Error) {
-	if s.needEnd || s.endSent || s.conn.closingLocked() {
+	if s.needEnd || s.endSent || s.conn.closing.hasBegunLocked() {
 		return
 	}
 	s.needEnd = true
@@ -128,16 +128,13 @@ func (s *Session) notifyEndedLocked(err *amqp.Error) {
 	s.conn.events = append(s.conn.events, event{kind: evEnded, session: s, extra: &eventExtra{err: err}})
 }
 
-// closingLocked reports whether the connection is closing, closed or dead.
-func (c *Conn) closingLocked() bool { return c.needClose || c.closeSent || c.dead }
-
 // endingLocked reports whether either side has ended the session. Only frames that were already pending, and the end,
 // are still sent.
 func (s *Session) endingLocked() bool { return s.needEnd || s.endSent || s.endRcvd }
 
 // liveLocked reports whether new frames may still be scheduled on the session.
 func (s *Session) liveLocked() bool {
-	return !s.endingLocked() && !s.conn.closingLocked()
+	return !s.endingLocked() && !s.conn.closing.hasBegunLocked()
 }
 
 // receiveBeginLocked applies the peer's begin.
@@ -236,7 +233,7 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 func (s *Session) receiveEndLocked(err *amqp.Error) {
 	s.endRcvd = true
 	s.endErr = s.unsentErrorLocked()
-	s.conn.byRemoteChannel[s.remoteChannel] = nil
+	s.conn.sessions.byRemoteChannel[s.remoteChannel] = nil
 	if s.notified { // the Handler already has the local error
 		err = nil
 		s.endHandled = true
@@ -270,8 +267,8 @@ func (s *Session) releaseLocked() {
 		return
 	}
 	c := s.conn
-	if int(s.localChannel) < len(c.byLocalChannel) && c.byLocalChannel[s.localChannel] == s {
-		c.byLocalChannel[s.localChannel] = nil
+	if int(s.localChannel) < len(c.sessions.byLocalChannel) && c.sessions.byLocalChannel[s.localChannel] == s {
+		c.sessions.byLocalChannel[s.localChannel] = nil
 		s.unchargeLocked()
 	}
 }

@@ -2,7 +2,6 @@ package endpoint
 
 import (
 	"math"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -51,7 +50,7 @@ func (s *Session) backpressuredLocked() bool {
 }
 
 func (s *Session) waitsForTapsLocked() bool {
-	for _, other := range s.conn.byLocalChannel {
+	for _, other := range s.conn.sessions.byLocalChannel {
 		if other != nil && other.paused {
 			return true
 		}
@@ -164,13 +163,7 @@ func (c *Conn) readsAheadLocked() bool {
 	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.Crowded() {
 		return false
 	}
-	return c.hasLinkLocked(func(l *link) bool { return l.snd != nil })
-}
-
-func (c *Conn) hasLinkLocked(match func(*link) bool) bool {
-	return slices.ContainsFunc(c.byLocalChannel, func(s *Session) bool {
-		return s != nil && slices.ContainsFunc(s.byHandle, func(l *link) bool { return l != nil && match(l) })
-	})
+	return c.sessions.hasLinkLocked(func(l *link) bool { return l.snd != nil })
 }
 
 // awaitTaps blocks until the lagging Taps of rd.pausedSession advance or the reader is interrupted. A paused reader
@@ -178,7 +171,7 @@ func (c *Conn) hasLinkLocked(match func(*link) bool) bool {
 func (rd *reader) awaitTaps() {
 	c, s := rd.c, rd.pausedSession
 	select {
-	case <-c.stop:
+	case <-c.closing.stop:
 	case <-c.interrupt:
 	case <-time.After(c.cfg.WriteTimeout):
 		c.mu.Lock()

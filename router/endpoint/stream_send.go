@@ -41,13 +41,13 @@ func (s *Sender) abortTapDeliveryLocked(d *outDelivery, state amqp.DeliveryState
 func (w *writer) tapPayloadLocked(snd *Sender, d *outDelivery, n int) {
 	k := min(n, d.remaining())
 	snd.queuedBytes -= int64(k)
-	w.c.queuedBytes -= int64(k)
+	w.c.out.queuedBytes -= int64(k)
 	w.buf = append(w.buf, d.prefix[d.sent:d.sent+k]...)
 	d.sent += k
 	for n -= k; n > 0; {
 		b, m, unblocked := d.tap.take(n)
 		if unblocked {
-			w.c.unblocked = append(w.c.unblocked, d.tap.stream.source)
+			w.c.out.unblocked = append(w.c.out.unblocked, d.tap.stream.source)
 		}
 		w.addPayloadLocked(b, m)
 		n -= len(b)
@@ -64,17 +64,9 @@ func (d *outDelivery) closeTapLocked() {
 		// This connection's writer may be blocked on a peer that does not read, so it cannot be the one to release the sender.
 		go t.stream.source.resume()
 	default:
-		c.unblocked = append(c.unblocked, t.stream.source)
+		c.out.unblocked = append(c.out.unblocked, t.stream.source)
 		c.signalWriterLocked(nil)
 	}
-}
-
-// takeUnblockedLocked removes and returns the sources that can resume. The caller resumes them after unlocking, because
-// they may lock other connections.
-func (c *Conn) takeUnblockedLocked() []streamSource {
-	unblocked := c.unblocked
-	c.unblocked = nil
-	return unblocked
 }
 
 func resumeSources(unblocked []streamSource) {

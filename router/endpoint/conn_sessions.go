@@ -1,0 +1,50 @@
+package endpoint
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// sessionTable holds the sessions of a connection, and counts their links. It is guarded by Conn.mu.
+type sessionTable struct {
+	byRemoteChannel []*Session
+	byLocalChannel  []*Session
+	links           int
+	refusedLinks    int // links refused by refuseLocked that the peer has not detached; included in links
+	peakLinks       int // the most links that have been charged; see takeLinkLocked
+}
+
+func (t *sessionTable) hasLinkLocked(match func(*link) bool) bool {
+	return slices.ContainsFunc(t.byLocalChannel, func(s *Session) bool {
+		return s != nil && slices.ContainsFunc(s.byHandle, func(l *link) bool { return l != nil && match(l) })
+	})
+}
+
+// loseAllLocked notifies the Handler that all sessions have ended.
+func (t *sessionTable) loseAllLocked(err *amqp.Error) {
+	for _, s := range t.byLocalChannel {
+		if s != nil {
+			s.notifyEndedLocked(err)
+		}
+	}
+}
+
+// clearLocked forgets the sessions of a connection that has ended.
+func (t *sessionTable) clearLocked() {
+	t.byRemoteChannel = nil
+	t.byLocalChannel = nil
+	t.links = 0
+}
+
+// addStatsLocked adds the sessions, the links and their unsettled deliveries to st.
+func (t *sessionTable) addStatsLocked(st *Stats) {
+	st.Links = t.links
+	for _, s := range t.byLocalChannel {
+		if s != nil {
+			st.Sessions++
+			st.UnsettledIn += s.inUnsettled.len()
+			st.UnsettledOut += s.outUnsettled.len()
+		}
+	}
+}
