@@ -38,7 +38,7 @@ linters:
     presets: [std-error-handling]
     rules:
       # Tests provoke failures on purpose, and check their effects. They also contain misspelled input and long tables.
-      - path: (_test\.go$|^test/|/clitest/)
+      - path: (_test\.go$|^test/|/clitest/|/routertest/)
         linters: [errcheck, lll, misspell]
 
 formatters:

@@ -18,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/clients"
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/forward/buffer"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
@@ -106,14 +107,21 @@ type Config struct {
 
 	PeerIdleTimeout time.Duration // a router that is silent for this long is down; default 3 s
 	TimeScale       int           // divides the default of PeerIdleTimeout, for tests; zero means 1
-	activeTicks     int64         // overrides the package default, for tests
-	nearTimeout     time.Duration // overrides the package default, for tests
-	flushTimeout    time.Duration // overrides the package default, for tests
-	outageTimeout   time.Duration // see outageWatch and durableLink.watchCommitLocked; default 30 s
+
+	// Testing overrides fixed limits. Product code must leave it zero.
+	Testing TestingOverrides
 
 	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
 }
+
+// URL schemes of the client transports, for Config.ClientAddresses.
+const (
+	SchemeAMQP            = clients.SchemeAMQP
+	SchemeAMQPS           = clients.SchemeAMQPS
+	SchemeWebSocket       = clients.SchemeWebSocket
+	SchemeSecureWebSocket = clients.SchemeSecureWebSocket
+)
 
 // nodeWindow bounds the copies that wait for another router.
 var nodeWindow = Window{Copies: 16384, Bytes: 64 << 20, Timeout: 10 * time.Second}
@@ -179,11 +187,11 @@ func (c Config) withDefaults() Config {
 	c.StreamReadAhead = min(cmp.Or(c.StreamReadAhead, 16<<20), c.Memory/4)
 	c.SubscriberWindow = cmp.Or(c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
 	c.PeerIdleTimeout = cmp.Or(c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
-	c.activeTicks = cmp.Or(c.activeTicks, subscriber.ActiveTicks)
-	c.flushTimeout = cmp.Or(c.flushTimeout, multicast.FlushTimeout)
-	c.nearTimeout = cmp.Or(c.nearTimeout, anycast.NearTimeout)
+	c.Testing.ActiveTicks = cmp.Or(c.Testing.ActiveTicks, subscriber.ActiveTicks)
+	c.Testing.FlushTimeout = cmp.Or(c.Testing.FlushTimeout, multicast.FlushTimeout)
+	c.Testing.NearTimeout = cmp.Or(c.Testing.NearTimeout, anycast.NearTimeout)
 	c.TransactionTimeout = cmp.Or(c.TransactionTimeout, 5*time.Minute)
-	c.outageTimeout = cmp.Or(c.outageTimeout, 30*time.Second)
+	c.Testing.OutageTimeout = cmp.Or(c.Testing.OutageTimeout, 30*time.Second)
 	if c.Store == nil {
 		c.Store = store.NoStore{}
 	}

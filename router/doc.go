@@ -2,8 +2,9 @@
 // subscribers of its address, at this router and at the others, and passes it to a [store.Store] if a queue or a durable
 // subscription needs it.
 //
-// This package owns the listeners and the connections and links of clients, and wires up these components:
+// This package only runs the listeners, and wires up these components:
 //
+//   - internal/clients: the connections of clients, with their logins, limits and links.
 //   - internal/forward: the path of a message, from a publisher through the address table to its receivers.
 //   - internal/anycast: addresses that give each message to one consumer.
 //   - internal/peering: connections and routing between interior routers.

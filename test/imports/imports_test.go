@@ -68,6 +68,12 @@ var allowedImports = map[string][]string{
 		"router/amqp", "router/endpoint", "router/common/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 		"router/internal/naming",
 	},
+	"router/internal/clients": {
+		"router/amqp", "router/endpoint", "router/common/auth", "router/common/model", "router/common/store",
+		"router/internal/anycast", "router/internal/bridge", "router/internal/content", "router/internal/edge", "router/internal/edgeserver",
+		"router/internal/forward", "router/internal/management", "router/internal/naming", "router/internal/peering",
+		"router/internal/syncutil", "router/internal/txn", "router/internal/wire",
+	},
 
 	"storage/protocol":                 {},
 	"storage/tick":                     {},
@@ -332,11 +338,22 @@ func underAny(path string, dirs []string) bool {
 	return slices.ContainsFunc(dirs, func(dir string) bool { return under(path, dir) })
 }
 
+// routerTestDir is test code, which imports what tests do. It cannot be under test/, because it uses the router's internal packages.
+const routerTestDir = "router/internal/routertest"
+
+func TestOnlyTestsImportRouterTest(t *testing.T) {
+	walk(t, func(file string, imports []string) {
+		if slices.Contains(imports, module+routerTestDir) {
+			t.Errorf("%s must not import %s", file, routerTestDir)
+		}
+	})
+}
+
 // walk calls visit for each Go file that is not a test, with its path relative to the module's root.
 func walk(t *testing.T, visit func(file string, imports []string)) {
 	t.Helper()
 	for _, file := range goFiles(t) {
-		if strings.HasSuffix(file, "_test.go") {
+		if strings.HasSuffix(file, "_test.go") || under(file, routerTestDir) {
 			continue
 		}
 		f, err := parser.ParseFile(token.NewFileSet(), filepath.Join(testenv.Root(), file), nil, parser.ImportsOnly)

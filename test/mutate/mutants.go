@@ -87,13 +87,13 @@ var mutants = []mutant{
 	{
 		name: "outage-rejects-publishes", guarantee: "G16",
 		edits: []edit{{"router/internal/forward/publisher/route.go", `m.wait = r.wait`, ``}},
-		pkg:   "./router", test: "TestG16PublishesWaitThroughAnOutageInOrder",
+		pkg:   "./router/internal/forward", test: "TestG16PublishesWaitThroughAnOutageInOrder",
 		assertion: `was not accepted after the outage`,
 	},
 	{
 		name: "outage-never-closes-connections", guarantee: "G16",
 		edits: []edit{{"router/internal/forward/publisher/outage.go", `return byStore &&`, `return !byStore &&`}},
-		pkg:   "./router", test: "TestG16MessageThatTheStoreFailsClosesItsConnection",
+		pkg:   "./router/internal/forward", test: "TestG16MessageThatTheStoreFailsClosesItsConnection",
 		assertion: `want the connection closed`,
 	},
 	{
@@ -129,7 +129,7 @@ var mutants = []mutant{
 	{
 		name: "slow-publisher-holds-up-others", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/inbound.go", `d.User = delivery.UserID(label.User)`, ``}},
-		pkg:   "./router", test: "TestG15SlowPublisherHoldsUpNoOtherUser",
+		pkg:   "./router/internal/forward", test: "TestG15SlowPublisherHoldsUpNoOtherUser",
 		assertion: `an unfinished message timed out`, // only that lets the small message pass
 	},
 	{
@@ -356,9 +356,9 @@ var mutants = []mutant{
 	},
 	{
 		name: "client-id-shared-by-users", guarantee: "G13",
-		edits: []edit{{"router/clientid.go", `peering.NewClientID(naming.UserOf(c), open.ContainerID)`,
+		edits: []edit{{"router/internal/clients/clientid.go", `peering.NewClientID(naming.UserOf(c), open.ContainerID)`,
 			`peering.NewClientID(naming.UserOf(c)[:0], open.ContainerID)`}},
-		pkg: "./router", test: "TestG13ClientIDsBelongToTheirUser",
+		pkg: "./router/internal/clients", test: "TestG13ClientIDsBelongToTheirUser",
 		assertion: `client ID "app" of user "bob" was refused`,
 	},
 	{
@@ -381,8 +381,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "overdue-delivery-settled-in-transaction", guarantee: "G4",
-		edits: []edit{{"router/durable_ack_timeout.go", `transactional || !d.isAnycast()`, `transactional && d.isAnycast()`}},
-		pkg:   "./router", test: "TestTransactionFailsWithOverduePrefetchedMessage",
+		edits: []edit{{"router/internal/clients/durable_ack_timeout.go", `transactional || !d.isAnycast()`, `transactional && d.isAnycast()`}},
+		pkg:   "./router/internal/clients", test: "TestTransactionFailsWithOverduePrefetchedMessage",
 		assertion: `got 1 unsettled deliveries, want 2`,
 	},
 	{
@@ -420,7 +420,7 @@ var mutants = []mutant{
 		edits: []edit{{"router/internal/txn/commit.go", `	case store.Rejected:
 		k.failLocked(t, ref, result.Err)`, `	case store.Rejected, store.Unknown:
 		k.failLocked(t, ref, cmp.Or(result.Err, errIncomplete))`}},
-		pkg: "./router", test: "TestTransactionWithUnknownOutcomeIsNoRollback",
+		pkg: "./router/internal/clients", test: "TestTransactionWithUnknownOutcomeIsNoRollback",
 		assertion: `got amqp:transaction:rollback.*want amqp:connection:forced`,
 	},
 	{
@@ -529,19 +529,19 @@ var mutants = []mutant{
 	{
 		name: "buffered-messages-keep-their-publisher", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/delivery/outcome.go", `d.source.origin = nil`, ``}},
-		pkg:   "./router", test: "TestG15MessagesKeepNothingUncharged",
+		pkg:   "./router/internal/forward", test: "TestG15MessagesKeepNothingUncharged",
 		assertion: `waiting until the publishers are not charged`,
 	},
 	{
 		name: "annotations-copied-for-each-link", guarantee: "G7",
 		edits: []edit{{"router/internal/forward/subscriber/send.go", `out.SharePrefix = true`, ``}},
-		pkg:   "./router", test: "TestG07SubscribersShareRewrittenAnnotations",
+		pkg:   "./router/internal/forward", test: "TestG07SubscribersShareRewrittenAnnotations",
 		assertion: `each link has a copy`,
 	},
 	{
 		name: "caller-ends-its-responders-link", guarantee: "G16",
-		edits: []edit{{"router/client.go", `opts.Orphaned = h.orphan`, ``}},
-		pkg:   "./router", test: "TestG16ResponderSurvivesItsCallers",
+		edits: []edit{{"router/internal/clients/attach_sender.go", `opts.Orphaned = h.orphan`, ``}},
+		pkg:   "./router/internal/clients", test: "TestG16ResponderSurvivesItsCallers",
 		assertion: `the responder's link has ended`,
 	},
 	{
@@ -559,13 +559,13 @@ var mutants = []mutant{
 	{
 		name: "fan-out-without-an-allowance", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/subscriber/group.go", `offerWithin(g.list(), allowed,`, `offerWithin(g.list(), allowed+time.Hour,`}},
-		pkg:   "./router", test: "TestG15CostlySelectorsPayForThemselves",
+		pkg:   "./router/internal/forward", test: "TestG15CostlySelectorsPayForThemselves",
 		assertion: `waited for the costly selectors`,
 	},
 	{
 		name: "one-copy-per-pattern-of-an-edge", guarantee: "G5",
 		edits: []edit{{"router/internal/forward/table/distribute.go", `served[edge] = true`, ``}},
-		pkg:   "./router", test: "TestG05OverlappingPatternsAddNoCopies",
+		pkg:   "./router/internal/forward", test: "TestG05OverlappingPatternsAddNoCopies",
 		assertion: `the subscriber of orders.eu.created got`,
 	},
 	{
@@ -735,8 +735,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "stale-copy-not-marked", guarantee: "G4",
-		edits: []edit{{"router/durable.go", `m.Stale = d.router.absence.mayBeStale(m.ArrivedAt, time.Now())`, ``}},
-		pkg:   "./router", test: "TestG04DeliveryThatWaitedThroughAFreezeIsMarked",
+		edits: []edit{{"router/internal/clients/durable.go", `m.Stale = d.server.absence.mayBeStale(m.ArrivedAt, time.Now())`, ``}},
+		pkg:   "./router/internal/clients", test: "TestG04DeliveryThatWaitedThroughAFreezeIsMarked",
 		assertion: `want a redelivery`,
 	},
 	{
@@ -765,14 +765,14 @@ var mutants = []mutant{
 	},
 	{
 		name: "shutdown-counted-as-failure", guarantee: "G6",
-		edits: []edit{{"router/durable.go", `if !how.Local && d.edge == nil`, `if d.edge == nil`}},
-		pkg:   "./router", test: "TestG06LinkEndFailsOnlyTheOldestDelivery",
+		edits: []edit{{"router/internal/clients/durable.go", `if !how.Local && d.edge == nil`, `if d.edge == nil`}},
+		pkg:   "./router/internal/clients", test: "TestG06LinkEndFailsOnlyTheOldestDelivery",
 		assertion: `outcomes \[1 abandoned 2 <nil>\], want \[\]`,
 	},
 	{
 		name: "oversized-message-rejected", guarantee: "G1",
-		edits: []edit{{"router/durable_oversized.go", `d.sub.Oversized(m.Handle, size, limit)`, `d.sub.Outcome(m.Handle, amqp.Rejected{})`}},
-		pkg:   "./router", test: "TestG01OversizedMessageIsReturnedToTheQueue",
+		edits: []edit{{"router/internal/clients/durable_oversized.go", `d.sub.Oversized(m.Handle, size, limit)`, `d.sub.Outcome(m.Handle, amqp.Rejected{})`}},
+		pkg:   "./router/internal/clients", test: "TestG01OversizedMessageIsReturnedToTheQueue",
 		assertion: `want the message returned`,
 	},
 	{
@@ -789,31 +789,31 @@ var mutants = []mutant{
 		edits: []edit{{"router/internal/forward/publisher/route.go", `p.noteRejection() // before the outcome returns its credit
 		m.Refuse(delivery.Rejected, admission.Err, b)`, `p.noteRejection()
 		r.distribute(m, b)`}},
-		pkg: "./router", test: "TestG06RejectedPublishIsNotDelivered",
+		pkg: "./router/internal/forward", test: "TestG06RejectedPublishIsNotDelivered",
 		assertion: `want only the message that was not rejected`,
 	},
 	{
 		name: "path-switched-without-flush", guarantee: "G3",
 		edits: []edit{{"router/internal/forward/multicast/switch.go", `case old.text == "" || old.text == current.text:`, `case current.text != "":`}},
-		pkg:   "./router", test: "TestG03OrderIsKeptWhenAShorterRouteAppears",
+		pkg:   "./router/internal/peering", test: "TestG03OrderIsKeptWhenAShorterRouteAppears",
 		assertion: `out of order, want`,
 	},
 	{
 		name: "late-copies-delivered", guarantee: "G3",
 		edits: []edit{{"router/internal/forward/multicast/transit.go", `t.epoch.incarnation == guard.newest.incarnation`, `t.epoch.incarnation == ""`}},
-		pkg:   "./router", test: "TestG03OldRouteTimesOut",
+		pkg:   "./router/internal/peering", test: "TestG03OldRouteTimesOut",
 		assertion: `arrived out of order`,
 	},
 	{
 		name: "drain-closes-all-at-once", guarantee: "G12",
-		edits: []edit{{"router/drain.go", `time.Duration(turns)*gap`, `time.Duration(turns)*gap*0`}},
-		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
+		edits: []edit{{"router/internal/clients/drain.go", `time.Duration(turns)*gap`, `time.Duration(turns)*gap*0`}},
+		pkg:   "./router/internal/clients", test: "TestG12DrainClosesConnectionsGradually",
 		assertion: `21 clients were closed after`,
 	},
 	{
 		name: "drain-ignores-replies", guarantee: "G12",
-		edits: []edit{{"router/drain_work.go", `if !w.isEdge && w.calls.OwesReplies() {`, `if w.isEdge && w.calls.OwesReplies() {`}},
-		pkg:   "./router", test: "TestG12DrainWaitsForReplies",
+		edits: []edit{{"router/internal/clients/drain_work.go", `if !w.isEdge && w.calls.OwesReplies() {`, `if w.isEdge && w.calls.OwesReplies() {`}},
+		pkg:   "./router/internal/clients", test: "TestG12DrainWaitsForReplies",
 		assertion: `node a has \d connections, want 2`,
 	},
 	{
@@ -832,26 +832,26 @@ var mutants = []mutant{
 				}
 			}
 `}},
-		pkg: "./router", test: "TestG05RedundantPathsNeverDuplicate",
+		pkg: "./router/internal/peering", test: "TestG05RedundantPathsNeverDuplicate",
 		assertion: `node \d got ".*" \d+ times`,
 	},
 	{
 		name: "connections-have-no-user", guarantee: "G15",
-		edits: []edit{{"router/limits.go", `r.ledger.Account(naming.UserOf(c))`, `r.ledger.Account(naming.UserOf(c)[:0])`}},
-		pkg:   "./router", test: "TestG15OneUserLeavesRoomForAnother",
+		edits: []edit{{"router/internal/clients/limits.go", `srv.ledger.Account(naming.UserOf(c))`, `srv.ledger.Account(naming.UserOf(c)[:0])`}},
+		pkg:   "./router/internal/clients", test: "TestG15OneUserLeavesRoomForAnother",
 		assertion: `bob got only 0 links`,
 	},
 	{
 		name: "links-not-limited", guarantee: "G7",
-		edits: []edit{{"router/accounts.go", `uint64(r.cfg.MaxLinks)`, `1 << 62`}},
-		pkg:   "./router", test: "TestG07LinksAreCapped",
+		edits: []edit{{"router/internal/clients/accounts.go", `uint64(srv.cfg.MaxLinks)`, `1 << 62`}},
+		pkg:   "./router/internal/clients", test: "TestG07LinksAreCapped",
 		assertion: `link over the limit: got <nil>`,
 	},
 	{
 		name: "buffer-slots-not-charged", guarantee: "G7",
 		edits: []edit{{"router/internal/forward/buffer/buffer.go",
 			`ChargeSlots(int64(slots-cap(q.copies)) *`, `ChargeSlots(0 *`}},
-		pkg: "./router", test: "TestG07StalledSubscribersStayWithinTheMemoryBound",
+		pkg: "./router/internal/forward", test: "TestG07StalledSubscribersStayWithinTheMemoryBound",
 		assertion: `the heap grew by \d+ bytes`,
 	},
 	{
@@ -863,13 +863,13 @@ var mutants = []mutant{
 	{
 		name: "stream-not-validated", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/publisher/publisher.go", `link.CheckStreams()`, ``}},
-		pkg:   "./router", test: "TestG15SectionsCannotBeForged",
+		pkg:   "./router/internal/clients", test: "TestG15SectionsCannotBeForged",
 		assertion: `the forged message was not refused`,
 	},
 	{
 		name: "message-not-validated", guarantee: "G11",
 		edits: []edit{{"router/internal/forward/publisher/publisher.go", `} else if !checkedBySender {`, `} else if checkedBySender {`}},
-		pkg:   "./router", test: "TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen",
+		pkg:   "./router/internal/forward", test: "TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen",
 		assertion: `truncated body: got {Error:<nil>}`,
 	},
 	{

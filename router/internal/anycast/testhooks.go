@@ -1,6 +1,6 @@
 package anycast
 
-// This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
+// This file exposes internal state to the tests that drive whole routers. Product code must not use it.
 
 // TestingState is a snapshot of a balancer.
 type TestingState struct {

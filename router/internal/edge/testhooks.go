@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
+// This file exposes internal state to the tests that drive whole routers. Product code must not use it.
 
 // TestingDisconnectTimeout is how long an edge has no uplink before it counts as disconnected.
 const TestingDisconnectTimeout = disconnectTimeout

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
-// This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
+// This file exposes internal state to the tests that drive whole routers. Product code must not use it.
 
 // TestHooks inspects and manipulates a Peers. A method that names a router requires it to be known.
 type TestHooks struct{ m *Peers }

@@ -55,7 +55,7 @@ func (c *Receiver) Grant(credit uint32) {
 	synctest.Wait()
 }
 
-// subscriberHandler connects one link to the forwarder, as package router does.
+// subscriberHandler connects one link to the forwarder, as package clients does.
 type subscriberHandler struct {
 	endpoint.BaseHandler
 	router     *Router

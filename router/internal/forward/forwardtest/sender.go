@@ -70,7 +70,7 @@ func (s *Sender) WantCredit(want uint32) {
 	Equal(s.t, "the sender's credit", s.AtRouter.Credit(), want)
 }
 
-// publisherHandler connects one link to the forwarder, as package router does.
+// publisherHandler connects one link to the forwarder, as package clients does.
 type publisherHandler struct {
 	endpoint.BaseHandler
 	router      *Router

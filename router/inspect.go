@@ -1,0 +1,86 @@
+package router
+
+import (
+	"strings"
+
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/bridge"
+	"github.com/posthouse/posthouse/router/internal/clients"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
+	"github.com/posthouse/posthouse/router/internal/naming"
+)
+
+// The types of listings, which the router's components define.
+type (
+	// Filter selects connections or links.
+	Filter = clients.Filter
+	// ConnectionInfo is a snapshot of a client connection.
+	ConnectionInfo = clients.ConnectionInfo
+	// LinkInfo is a snapshot of a client's link.
+	LinkInfo = clients.LinkInfo
+	// LinkPosition is the position of a link in the listing of Router.Links.
+	LinkPosition = clients.LinkPosition
+	// Stall says since when and why a link cannot transfer its messages.
+	Stall = clients.Stall
+	// AddressUse says that a client's link publishes or subscribes to an address.
+	AddressUse = clients.AddressUse
+	// Traffic summarizes the traffic through a node.
+	Traffic = clients.Traffic
+	// Flow counts the traffic in one direction.
+	Flow = clients.Flow
+	// BridgeStatus is a snapshot of a bridge that this router runs.
+	BridgeStatus = bridge.Status
+)
+
+// Connections returns a page of client connections; see [clients.Server.Connections].
+func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
+	return r.clients.Connections(filter, from, limit)
+}
+
+// Connection returns the client connection with that number, and whether it exists.
+func (r *Router) Connection(number uint64) (ConnectionInfo, bool) {
+	return r.clients.Connection(number)
+}
+
+// CloseConnection closes a client connection; see [clients.Server.CloseConnection].
+func (r *Router) CloseConnection(number uint64, reason string) (ConnectionInfo, bool) {
+	return r.clients.CloseConnection(number, reason)
+}
+
+// TraceConnection starts to trace the frames of a client connection; see [clients.Server.TraceConnection].
+func (r *Router) TraceConnection(number uint64, payloadBytes int) (*endpoint.Trace, error) {
+	return r.clients.TraceConnection(number, payloadBytes)
+}
+
+// Links returns a page of client links; see [clients.Server.Links].
+func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int) (infos []LinkInfo, next LinkPosition, more bool) {
+	return r.clients.Links(filter, conn, from, limit)
+}
+
+// AddressUses iterates over the addresses of this node's client links; see [clients.Server.AddressUses].
+func (r *Router) AddressUses(yield func(AddressUse) bool) { r.clients.AddressUses(yield) }
+
+// Traffic returns the node's traffic, with at most maxAddresses addresses.
+func (r *Router) Traffic(maxAddresses int) Traffic { return r.clients.Traffic(maxAddresses) }
+
+// Usage returns what each user that has connected to this node holds here.
+func (r *Router) Usage() []account.Usage { return r.clients.Usage() }
+
+// Bridges returns the status of the bridges that this router runs.
+func (r *Router) Bridges() []BridgeStatus { return r.bridges.Status() }
+
+// ListedAddress returns the name under which an address appears in listings. All temporary addresses of a node share one.
+func ListedAddress(address string) string { return naming.Listed(address) }
+
+// UnroutedEntry counts the messages of one user to one address that had no receiver.
+type UnroutedEntry = publisher.UnroutedEntry
+
+// Unrouted returns what this node remembers of its clients' messages that had no receiver, in no particular order.
+func (r *Router) Unrouted() []UnroutedEntry { return r.fwd.Publishers.Unrouted.Entries() }
+
+// ReachesPatterns reports whether wildcard subscribers can get the messages of a listed address. They get none of a
+// temporary, balanced or closest one.
+func (r *Router) ReachesPatterns(address string) bool {
+	return !strings.HasPrefix(address, naming.TemporaryPrefix) && r.fwd.Publishers.HasType(address)
+}

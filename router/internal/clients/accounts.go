@@ -1,0 +1,128 @@
+package clients
+
+import (
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/account/boundgauge"
+	"github.com/posthouse/posthouse/router/common/auth"
+)
+
+// newLedger returns the ledger that charges this node's clients (G15).
+func (srv *Server) newLedger() *account.Ledger {
+	const minReadBuffers = 32
+	bounds := account.Amounts{
+		account.Connections:      uint64(srv.cfg.MaxConnections),
+		account.Links:            uint64(srv.cfg.MaxLinks),
+		account.ConnectionMemory: uint64(srv.cfg.ConnectionMemory),
+		account.Buffers:          max(uint64(srv.cfg.BufferMemory), minReadBuffers*uint64(srv.cfg.MaxFrameSize)),
+	}
+	return account.NewLedger(bounds, func(user string) account.Amounts {
+		caps := srv.store.CapsFor(user)
+		return account.Amounts{account.Connections: caps.MaxConnections, account.Links: caps.MaxLinks}
+	})
+}
+
+// A user's frames without effect, over all its connections, are read at overheadRate per second after a burst.
+const (
+	overheadRate  = 100_000
+	overheadBurst = 5 * time.Second
+)
+
+// requestCost returns how many such frames a begin, an attach or an empty transaction counts as.
+func (srv *Server) requestCost() uint64 {
+	if srv.uplink != nil {
+		// Each may cause several frames on the uplink, which all users share.
+		return 100
+	}
+	return 10
+}
+
+// setRates applies the current policy to an account.
+func (srv *Server) setRates(a *account.Account) {
+	srv.ratesMu.Lock()
+	defer srv.ratesMu.Unlock()
+	a.Publishes.Set(srv.store.CapsFor(a.User()).MaxPublishRate, time.Second)
+	if account.IsUser(a.User()) {
+		a.Overhead.Set(overheadRate, overheadBurst)
+	}
+}
+
+var resourceMessageMemory = account.Resource{Name: "message memory", Setting: "memory", Bytes: true}
+
+// Usage returns what each user that has connected to this node holds here.
+func (srv *Server) Usage() []account.Usage {
+	rows := srv.ledger.Usage()
+	for _, a := range srv.ledger.Accounts() {
+		if !account.IsUser(a.User()) {
+			continue // its messages are not counted separately
+		}
+		budget := srv.fwd.Budget.For(a.User())
+		rows = append(rows, account.Usage{
+			User: a.User(), Resource: resourceMessageMemory, Held: uint64(max(budget.Held(), 0)), Bound: uint64(budget.Limit()),
+		})
+	}
+	return rows
+}
+
+func (srv *Server) userExists(name string) bool {
+	if name == auth.Anonymous {
+		return true
+	}
+	state := srv.cfg.Guard.State()
+	return state != nil && state.Users[name] != nil
+}
+
+// forgetRemovedUsers drops the accounts of users that no longer exist.
+func (srv *Server) forgetRemovedUsers() {
+	for _, a := range srv.ledger.Accounts() {
+		if !srv.userExists(a.User()) {
+			srv.ledger.Forget(a.User())
+		}
+	}
+}
+
+// RegisterBoundGauges exports the use of the shared bounds. It leaves out account.Buffers, which connections can do without.
+func (srv *Server) RegisterBoundGauges(unprefixed prometheus.Registerer) {
+	registerer := prometheus.WrapRegistererWithPrefix("", unprefixed) // which may be nil
+	for _, kind := range []account.Kind{account.Connections, account.Links, account.ConnectionMemory} {
+		used := func() uint64 { return srv.ledger.Total(kind) }
+		registerer.MustRegister(boundgauge.New(kind.Resource(), "", srv.ledger.Bound(kind), used))
+	}
+	used := func() uint64 { return uint64(max(srv.fwd.Budget.Used(), 0)) }
+	registerer.MustRegister(boundgauge.New(resourceMessageMemory, "", uint64(srv.fwd.Budget.Limit()), used))
+}
+
+// usageMetrics is a prometheus.Collector for Server.Usage.
+type usageMetrics struct {
+	usage                func() []account.Usage
+	held, caps, refusals *prometheus.Desc
+}
+
+func newUsageMetrics(usage func() []account.Usage) *usageMetrics {
+	labels := []string{"user", "resource"}
+	return &usageMetrics{
+		usage:    usage,
+		held:     prometheus.NewDesc("user_held", "What a user holds of a resource at this node. Memory and buffers are in bytes.", labels, nil),
+		caps:     prometheus.NewDesc("user_cap", "The policy's cap on what a user holds at this node. Absent without a cap.", labels, nil),
+		refusals: prometheus.NewDesc("user_refusals_total", "Requests of a user for a resource that were refused or delayed.", labels, nil),
+	}
+}
+
+func (m *usageMetrics) Describe(out chan<- *prometheus.Desc) {
+	out <- m.held
+	out <- m.caps
+	out <- m.refusals
+}
+
+func (m *usageMetrics) Collect(out chan<- prometheus.Metric) {
+	for _, u := range m.usage() {
+		out <- prometheus.MustNewConstMetric(m.held, prometheus.GaugeValue, float64(u.Held), u.User, u.Resource.Name)
+		out <- prometheus.MustNewConstMetric(m.refusals, prometheus.CounterValue, float64(u.Refusals), u.User, u.Resource.Name)
+		if u.Cap != 0 && u.Cap != account.Unlimited {
+			out <- prometheus.MustNewConstMetric(m.caps, prometheus.GaugeValue, float64(u.Cap), u.User, u.Resource.Name)
+		}
+	}
+}

@@ -1,0 +1,172 @@
+package clients
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// attachSubscriber attaches a link on which the client receives; l is the router's sending end. queue reports that the
+// address is known to be a queue.
+func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
+	remote := h.withStart(req.Attach)
+	switch {
+	case remote.OtherSource != nil:
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "sources of this type are not supported")
+	case remote.Source == nil:
+		h.newDurable(l, remote).subscribe() // a null source looks up an existing subscription by link name
+		return nil
+	case isShared(remote) && (remote.Source.Dynamic || naming.TemporaryOwner(remote.Source.Address) != ""):
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a shared subscription; attach without sharing")
+	case isShared(remote) && hasNoLocal(remote.Source):
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "a shared subscription cannot have the no-local filter; use a selector")
+	case isDurable(remote) && (remote.Source.Dynamic || naming.TemporaryOwner(remote.Source.Address) != ""):
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a durable subscription; attach without durability")
+	case isDurable(remote) && remote.Source.Address == "":
+		h.newDurable(l, remote).subscribe() // the store finds the subscription by name, and has its address authorized
+		return nil
+	case isDurable(remote) || isShared(remote):
+		if err := naming.CheckAddress(remote.Source.Address); err != nil {
+			return err
+		}
+		if h.server.store.Distribution(remote.Source.Address).Anycast() {
+			return amqp.Errorf(amqp.ErrCondNotAllowed,
+				"%q cannot have a durable or shared subscription: its policy (distribution) gives each message to one consumer",
+				remote.Source.Address)
+		}
+		h.newDurable(l, remote).subscribe()
+		return nil
+	case queue:
+		return h.attachQueue(l, remote, nil)
+	case req.address != "" && naming.TemporaryOwner(req.address) == "" && h.server.store.Distribution(req.address).Anycast():
+		if err := checkCompeting(remote.Source); err != nil {
+			return err
+		}
+	}
+	if err := h.checkProperties(remote, "a non-durable receiver"); err != nil {
+		return err
+	}
+	source, filter, err := directSource(remote.Source)
+	if err != nil {
+		return err
+	}
+	if source.Dynamic {
+		if source.Address, source.DynamicNodeProperties, err = h.temporaries.create(l,
+			source.Address, remote.Source.DynamicNodeProperties, remote.Source.Capabilities); err != nil {
+			return err
+		}
+	} else if err := h.attachAddress(l, source.Address); err != nil {
+		return err
+	}
+	opts := subscriber.Options{Source: source, Selector: filter, UnsettledBound: h.edge.DirectBound(remote), Calls: &h.work.calls}
+	// JMS defines no-local only for topics. Elsewhere it is left out of the response.
+	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && h.server.fwd.Temporaries.Queue(source.Address) == nil &&
+		!h.server.store.Distribution(source.Address).Anycast() {
+		source.Filter = append(source.Filter, f)
+		opts.NoLocal = h.entry.number
+	}
+	c := &consumer{Subscriber: h.server.fwd.Subscribers.New(l, opts), address: h.consumerAddress(source.Address), client: h}
+	if h.transactions.InUse() {
+		c.EnableRedelivery()
+	}
+	l.SetData(c)
+	if c.entry, err = h.server.fwd.Table.Subscribe(c.address, h.permissionsOf(l).User, c.Subscriber); err != nil {
+		h.server.fwd.Temporaries.Detach(c.address, l)
+		l.SetData(nil)
+		return err
+	}
+	h.claimName(l)
+	h.server.peers.Sync()
+	if c.address != h.consumerAddress(source.Address) { // the policy has changed during the attach
+		return errWaypointChanged(source.Address)
+	}
+	// An edge must ask the interior router whether the address is a queue. Until the response arrives, the consumer
+	// buffers messages, so it misses none that its client publishes immediately after the attach.
+	// A pattern is never a queue, but the response shows that the interior router knows of the subscriber.
+	resolve := req.expects == store.AnyType && !c.entry.IsTemporary() && c.address == source.Address
+	if req.pattern {
+		resolve = h.server.uplink != nil
+	}
+	if resolve && h.server.store.ResolveQueue(store.QueueRequest{Address: c.address},
+		func(queue bool, _ *amqp.Error) { l.Post(func() { h.acceptConsumer(c, source, queue) }) }) {
+		return nil
+	}
+	h.acceptConsumer(c, source, false)
+	return nil
+}
+
+// acceptConsumer answers the attach of a receiver that is registered for direct messages.
+func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
+	l := c.Link
+	if l.Data() != c {
+		return // it has joined a queue meanwhile
+	}
+	if queue || (!c.entry.IsTemporary() && h.server.store.Distribution(c.address) == store.Queue) {
+		h.joinQueue(c)
+		return
+	}
+	response := l.AttachResponse()
+	if !source.Dynamic {
+		source.Address = response.Source.Address // echo the client's spelling
+	}
+	response.Source = source
+	if c.entry.Balancer() != nil {
+		source.DistributionMode = amqp.DistributionMove
+	}
+	if !l.Accept(response) {
+		c.close()
+		l.SetData(nil)
+		return
+	}
+	if q := h.server.fwd.Temporaries.Queue(c.address); q != nil {
+		c.temporary = q.Attach(c.Subscriber)
+	}
+	h.Credit(l) // a flow may have arrived before the link was accepted
+}
+
+// isDurable reports whether a link asks for a subscription that outlives it. Clients ask in three ways: with the expiry
+// policy never, with a durable terminus that has a timeout, or by naming a subscription. Unless the link names a
+// subscription, a source with the capability "queue" is a queue consumer, whatever its durability.
+func isDurable(a *amqp.Attach) bool {
+	if _, named := a.Properties[wire.PropSubscription]; named {
+		return true
+	}
+	s := a.Source
+	outlivesLink := s.ExpiryPolicy == amqp.ExpireNever || (s.Durable != amqp.DurabilityNone && s.Timeout > 0)
+	return outlivesLink && !slices.Contains(s.Capabilities, capabilityQueue)
+}
+
+// directSource returns the source in force for a non-durable receiver (2.6.3), and its selector, which may be nil. It
+// leaves out what the router does not honor: durability, other filters and unknown outcomes.
+func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector.Selector, err *amqp.Error) {
+	s := *requested
+	text, _, err := selector.FromFilters(s.Filter)
+	if err == nil && text != "" {
+		var parseErr error
+		if filter, parseErr = selector.Parse(text); parseErr != nil {
+			err = amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %.200q: %v", text, parseErr)
+		}
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	s.Filter = selector.ResponseFilters(s.Filter, text)
+	s.Durable = amqp.DurabilityNone
+	s.Timeout = 0
+	s.DynamicNodeProperties = nil
+	if !wire.IsOutcome(s.DefaultOutcome) {
+		s.DefaultOutcome = nil // no other state can be passed on to a publisher
+	}
+	s.DistributionMode, s.ExpiryPolicy = amqp.DistributionCopy, linkExpiry(s.ExpiryPolicy)
+	s.Outcomes = slices.DeleteFunc(slices.Clone(requested.Outcomes), func(o amqp.Symbol) bool { return !slices.Contains(outcomes, o) })
+	return &s, filter, nil
+}
+
+// outcomes are the outcomes that a subscriber may use (3.5.3).
+var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}

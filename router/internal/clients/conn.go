@@ -1,0 +1,239 @@
+package clients
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/edgeserver"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
+	"github.com/posthouse/posthouse/router/internal/management"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/txn"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
+// The data of each link is a *publisher.Publisher, a *consumer, a *durableLink, a *txn.Coordinator, a *management.Pair or a *quorumLink.
+type clientConn struct {
+	endpoint.BaseHandler
+	server       *Server
+	named        map[linkName]endpoint.Link // non-durable links
+	entry        *connectionEntry           // nil before Opened, and if the connection was refused
+	edge         *edgeserver.Conn           // nil for a client's connection
+	login        *auth.Login                // nil for an edge's connection
+	bridge       *model.Bridge              // nil unless the connection is a bridge's
+	account      *account.Account           // nil before Opened
+	transactions txn.Conn
+	management   management.Conn
+	refusal      *amqp.Error     // why the connection was refused
+	sole         *soleConnection // nil unless the client has asked for a unique container-id
+	temporaries  ownedTemporaries
+	orphans      orphanedSenders
+	work         connWork
+	expiry       *loginExpiry // may be nil; see closeAtExpiry
+	waits        bool         // see propOutage; never set for an edge or a bridge
+
+	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
+	links       map[endpoint.Link]linkCharge // those that count against Config.MaxLinks
+	permissions *auth.Permissions            // of the client, or of the edge as a whole
+}
+
+func (srv *Server) newClientConn() *clientConn {
+	h := &clientConn{server: srv, links: map[endpoint.Link]linkCharge{}}
+	h.work.transactions = &h.transactions
+	h.orphans.limit = min(maxOrphanedSenders, int(srv.cfg.HandleMax/4))
+	return h
+}
+
+// Opened registers the connection, or refuses it if the connection limit is reached or its client ID is in use.
+func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
+	h.refusal = h.admit(c, open)
+	if h.refusal != nil {
+		c.Close(h.refusal)
+		return
+	}
+	c.ChargeTo(h.memoryUser(c))
+	h.work.conn.Store(c)
+	h.temporaries.server = h.server
+	h.temporaries.payer = h.account
+	management.ExtendOpen(c, open)
+	if isQpidJMS(open) {
+		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
+		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
+		c.UnlimitWindows()
+	}
+	if slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
+		// A forwarding rule has a long round trip, and no other link that a paused reader could delay.
+		c.UnlimitWindows()
+	}
+	h.server.metrics.connections.Inc()
+	h.expiry = h.closeAtExpiry(c) // before add, which lets other goroutines read it
+	h.entry = h.server.connections.add(c, h)
+	h.reauthorize(c) // after add, so that no revocation is missed
+}
+
+func isQpidJMS(open *amqp.Open) bool { return open.Properties["product"] == "QpidJMS" }
+
+// memoryUser returns who is charged for the connection's messages. An edge counts as one user.
+func (h *clientConn) memoryUser(c *endpoint.Conn) string {
+	if h.edge != nil {
+		return naming.EdgeUserPrefix + h.edge.Name()
+	}
+	return c.Identity()
+}
+
+// Closed unregisters the connection.
+func (h *clientConn) Closed(c *endpoint.Conn, err error) {
+	if h.entry == nil {
+		return
+	}
+	if l, ok := c.Data().(detachedSubs); ok {
+		l.parentEnded(store.ConnectionClose)
+		for key := range l {
+			l.remove(key)
+		}
+	}
+	if h.expiry != nil {
+		h.expiry.stop()
+	}
+	h.temporaries.close()
+	h.sole.release()
+	h.server.metrics.connections.Dec()
+	h.server.connections.remove(h.entry)
+	if h.edge == nil {
+		h.account.Release(account.Connections, 1)
+	}
+}
+
+// Delivered routes a published message, or handles a request to a transaction coordinator or to /management.
+func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
+	switch l := r.Data().(type) {
+	case *publisher.Publisher:
+		if !h.work.takes(d) {
+			return
+		}
+		h.server.metrics.published.Inc()
+		if state, ok := d.State.(amqp.TransactionalState); ok {
+			h.transactions.Post(state.TxnID, r, l, d)
+		} else {
+			l.Delivered(d, nil, r.Conn().Batch())
+		}
+	case *txn.Coordinator:
+		l.Delivered(d)
+	case *management.Pair:
+		l.Delivered(d)
+	}
+}
+
+// SenderState handles a delivery that its publisher has settled.
+func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
+	if p, ok := r.Data().(*publisher.Publisher); ok && settled {
+		p.Settled(ref, state, r.Conn().Batch())
+	}
+}
+
+// Outcome handles a subscriber's disposition.
+func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+	if l, ok := s.Data().(*durableLink); ok {
+		l.noteProgress(o)
+	}
+	if h.transactions.Concerns(o) && h.retire(s, o) {
+		return
+	}
+	switch l := s.Data().(type) {
+	case *consumer:
+		o.State = amqp.WithoutReserved(o.State) // an edge's store.Abandoned is not for the publisher
+		l.Outcome(o, s.Conn().Batch())
+	case *durableLink:
+		if _, stored := o.Cookie.(store.Handle); !stored {
+			l.direct.Outcome(o, s.Conn().Batch()) // sent before the address became a queue
+		} else {
+			l.outcome(o)
+		}
+	}
+}
+
+// Credit sends the messages that were waiting for credit, and completes a drain.
+func (h *clientConn) Credit(s *endpoint.Sender) {
+	b := s.Conn().Batch()
+	switch l := s.Data().(type) {
+	case *consumer:
+		l.credit(b)
+	case *durableLink:
+		if l.lookup != nil {
+			l.lookup.consumeIfAsked() // a lookup must not answer a drain, for it has no messages
+		} else {
+			l.flow()
+		}
+	case *management.Pair:
+		l.Credit()
+	case *quorumLink:
+		if s.Draining() {
+			s.Drained(b)
+		}
+	}
+}
+
+// Detached releases the state of a link.
+func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
+	h.mu.Lock()
+	charge, counted := h.links[l]
+	delete(h.links, l)
+	h.mu.Unlock()
+	if counted {
+		charge.release()
+	}
+	h.releaseName(l)
+	if s, ok := l.(*endpoint.Sender); ok {
+		h.transactions.SourceDetached(s, d)
+	}
+	switch x := l.Data().(type) {
+	case *quorumLink:
+		x.detached()
+	case *txn.Coordinator:
+		x.Detached(d)
+	case *management.Pair:
+		x.Detached(l)
+	case *publisher.Publisher:
+		x.Close(d)
+		h.orphans.remove(l)
+	case *consumer:
+		x.close()
+	case *durableLink:
+		x.detached(d)
+		if x.queue {
+			h.server.queueLinks.Remove(x)
+		}
+	}
+	h.temporaries.detached(l, d)
+}
+
+// Ended starts the expiry of the subscriptions whose links were detached in the session.
+func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
+	l, ok := s.Data().(detachedSubs)
+	if !ok {
+		return
+	}
+	l.parentEnded(store.SessionEnd)
+	if all, ok := s.Conn().Data().(detachedSubs); ok {
+		for key, sub := range l {
+			l.remove(key)
+			all.add(key, sub)
+		}
+	} else {
+		s.Conn().SetData(l)
+	}
+}
+
+// StreamEnded handles the end of a large published message.
+func (h *clientConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, complete bool) {
+	if p, ok := r.Data().(*publisher.Publisher); ok {
+		p.StreamEnded(st, complete, r.Conn().Batch())
+	}
+}

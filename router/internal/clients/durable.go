@@ -1,0 +1,612 @@
+package clients
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/edgeserver"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/txn"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// propOnClose is the link property that says whether closing a link removes its subscription.
+const propOnClose amqp.Symbol = "posthouse:on-close"
+
+// durableLink is a client's receiver on a durable subscription or a queue. It implements store.Consumer, and translates
+// between the store and the AMQP link. The subscription's state is in the store.
+type durableLink struct {
+	server    *Server
+	link      *endpoint.Sender
+	request   store.SubscribeRequest
+	presettle bool             // the client wants no settlement: a message is acknowledged once it is written
+	queue     bool             // the link is one of the competing receivers of a queue
+	edge      *edgeserver.Conn // set if the client is attached to an edge
+	txns      *txn.Conn        // the transactions of the link's connection
+	work      *connWork        // of the link's connection
+	direct    *consumer        // what the link was before its address became a queue (joinQueue), or nil
+	lookup    *lookup          // nil unless request.Lookup is set
+
+	permissions func() *auth.Permissions // the current ones of the link
+
+	mu           sync.Mutex
+	sub          store.Subscription // nil before subscribe, and after the link has ended
+	attached     bool
+	ended        bool
+	blocked      bool                              // the link is about to end because of an oversized message, and sends nothing more
+	name         string                            // of the subscription, once attached
+	address      string                            // of the subscription, if the store has reported it
+	stored       string                            // see store.SubscriptionState.StoredAddresses
+	shared       bool                              // as last reported by the store
+	backlog      uint64                            // as last reported by the store
+	backlogSince time.Time                         // when the backlog became non-empty
+	delivered    uint64                            // calls of Deliver
+	reported     creditReport                      // the last call of sub.Credit
+	head         []byte                            // scratch buffer of sendLocked
+	waiting      []store.Delivery                  // deliveries for credit that the client has since withdrawn
+	second       map[store.Handle]endpoint.SendRef // in mode second, the outcomes to settle once they are committed
+	commit       *time.Timer                       // runs while second is not empty; see watchCommitLocked
+
+	abandoned abandoned // owned by the connection's reader goroutine
+}
+
+func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durableLink {
+	d := &durableLink{server: h.server, link: l, edge: h.edge, txns: &h.transactions, work: &h.work, request: store.SubscribeRequest{
+		Owner: naming.UserOf(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
+		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
+		MaxMessageSize: l.MaxMessageSize(), Memory: h.server.fwd.Budget, Progress: l.FramesWritten, HasLeft: l.Conn().PeerHasClosed,
+	}}
+	if d.request.Lookup {
+		d.lookup = &lookup{client: h, link: d}
+	}
+	d.request.Remote = l.Conn().NetConn().RemoteAddr().String()
+	h.edge.RewriteRequest(&d.request)
+	d.request.Audit = func(ctx context.Context, message string, attrs ...any) {
+		// An edge's connection identifies only the edge. The request identifies its client.
+		actor := h.actor(l.Conn())
+		actor.User = d.request.Owner
+		actor.Remote = d.request.Remote
+		h.server.cfg.Guard.AuditDeletion(ctx, actor, message, attrs...)
+	}
+	d.request.WaitsInOutage = h.waits
+	if remote.Source != nil {
+		// An edge repeats a first attach itself. The refusal of a later one would end its client's link.
+		d.request.WaitsInOutage = h.waitsInOutage(remote.Source.Address) || d.request.Reattach
+	}
+	if d.request.Owner != auth.Anonymous {
+		d.request.Memory = h.server.fwd.Budget.For(d.request.Owner) // also behind an edge, whose other users must go on
+	}
+	d.permissions = func() *auth.Permissions { return h.permissionsOf(l) }
+	d.request.NoCreate = remote.Source != nil && d.permissions().Check(auth.Create, remote.Source.Address) != nil
+	d.request.CheckAddress = func(address string) error { return d.permissions().Check(auth.Receive, address) }
+	setSharing(&d.request, remote)
+	d.presettle = remote.SndSettleMode == amqp.SenderSettled
+	if remote.RcvSettleMode == amqp.ReceiverSecond {
+		d.second = map[store.Handle]endpoint.SendRef{}
+	}
+	l.SetData(d)
+	h.server.metrics.durableLinks.Inc()
+	for _, data := range []any{l.Session().Data(), l.Conn().Data()} {
+		if before, ok := data.(detachedSubs); ok {
+			before.remove(d.detachedKey())
+		}
+	}
+	return d
+}
+
+func (d *durableLink) subscribe() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.ended {
+		return // it has ended while it waited to try again
+	}
+	// The store calls back only after Subscribe has returned, and mu makes it wait until sub is set.
+	d.sub = d.server.store.Subscribe(d.request, d)
+}
+
+// Attached accepts the link with the subscription's actual source and limits.
+func (d *durableLink) Attached(info store.SubscriptionInfo) {
+	if d.direct != nil { // the link was accepted while its address was a topic
+		d.mu.Lock()
+		d.attached = !d.ended
+		d.name = info.Name
+		d.mu.Unlock()
+		d.credit()
+		return
+	}
+	d.followEdit(info.Address, info.StoredAddresses, info.Properties)
+	response := d.link.AttachResponse()
+	source := info.Source
+	if response.Source != nil && response.Source.Address != "" {
+		source.Address = response.Source.Address // echo the client's spelling
+	}
+	response.Source = &source
+	response.Properties = info.Properties
+	if d.edge != nil && info.Link != "" {
+		response.Properties = maps.Clone(info.Properties)
+		response.Properties[wire.PropEdgeEarlierLink] = info.Link
+	}
+	if d.request.Shared {
+		response.OfferedCapabilities = intersect(d.request.Capabilities, capabilitySharedSubs)
+	}
+	echoStreamOffset(&response, d.link.Remote())
+	d.mu.Lock()
+	ended := d.ended
+	d.attached = !ended
+	d.name = info.Name
+	d.mu.Unlock()
+	if ended {
+		return
+	}
+	// This has no effect if a lookup has accepted the link, or if it is ending. Then clientConn.Detached notifies the store.
+	d.link.Accept(response)
+	if d.lookup != nil {
+		d.link.Post(d.lookup.consumeIfAsked) // credit may have come before the response
+		return
+	}
+	d.credit()
+}
+
+// Refused refuses the link, unless it waits for an outage to end.
+func (d *durableLink) Refused(err *amqp.Error) {
+	if d.retryInOutage(err) {
+		return
+	}
+	if err != nil && err.Condition == amqp.ErrCondUnauthorizedAccess {
+		d.recordDenial(errors.New(err.Description))
+	}
+	d.Ended(err)
+}
+
+// Ended closes the link. It always sets closed, because some clients handle no other kind of detach.
+func (d *durableLink) Ended(err *amqp.Error) {
+	d.end()
+	if !d.link.Refuse(err) {
+		d.link.Detach(true, err)
+	}
+}
+
+// end stops all further calls to the store, and discards the waiting deliveries.
+func (d *durableLink) end() {
+	d.mu.Lock()
+	waiting := d.waiting
+	d.sub = nil
+	d.ended = true
+	d.waiting = nil
+	d.mu.Unlock()
+	for i := range waiting {
+		waiting[i].Discard()
+	}
+}
+
+func (d *durableLink) subscription() store.Subscription {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.sub
+}
+
+// Deliver sends a stored message to the client. The store stays within the credit that it was given, but the client may
+// have withdrawn some since. The message then waits for new credit.
+func (d *durableLink) Deliver(m store.Delivery) {
+	d.mu.Lock()
+	d.delivered++
+	ended := d.ended
+	switch {
+	case ended:
+	case len(d.waiting) > 0:
+		d.waiting = append(d.waiting, m)
+	default:
+		switch d.sendLocked(&m) {
+		case mustWait:
+			d.waiting = append(d.waiting, m)
+		case returned:
+			d.reportCreditLocked() // the store has counted the delivery against the client's credit
+		}
+	}
+	d.mu.Unlock()
+	if ended {
+		m.Discard()
+	}
+}
+
+// maxCachedHead is the largest durableLink.head in bytes. Nothing is charged for it.
+const maxCachedHead = 1024
+
+// sendResult is what became of a stored message in sendLocked.
+type sendResult uint8
+
+const (
+	handedOver sendResult = iota // the link has it
+	mustWait                     // the link takes nothing now
+	returned                     // the store has its outcome, and it used none of the client's credit
+)
+
+// sendLocked tries to send a message. A pre-settled one is acknowledged only once it is written (see outcome), so that
+// the store keeps those that are still queued when the link ends.
+func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
+	if d.blocked || d.isDrainedTo(stageSealed) {
+		return mustWait
+	}
+	m.Stale = d.server.absence.mayBeStale(m.ArrivedAt, time.Now())
+	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
+	var err error
+	if out.Prefix, out.Tail, out.Format, err = content.StoredHead(d.head[:0], m); err != nil {
+		m.Discard()
+		if d.sub != nil {
+			d.sub.Unseen(m.Handle)
+			reason := amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
+			d.sub.Outcome(m.Handle, amqp.Rejected{Error: reason})
+		}
+		return returned
+	}
+	if cap(out.Prefix) <= maxCachedHead {
+		d.head = out.Prefix
+	}
+	size := uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize
+	if limit := d.request.MaxMessageSize; limit != 0 && size > limit {
+		d.returnOversizedLocked(m, size)
+		return returned
+	}
+	part := delivery.CallPartOfPayload(m.Payload)
+	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
+	out.Message = message
+	if d.edge != nil && m.Gap != nil {
+		out.Tag = wire.GapTag(m.Gap.Mark)
+	}
+	if m.Tail != nil {
+		err = d.sendLarge(m, &out)
+	} else {
+		_, err = d.link.Send(&out, nil)
+	}
+	if errors.Is(err, endpoint.ErrNoCredit) {
+		return mustWait // the payload stays borrowed from the store
+	}
+	message.Release()
+	if err == nil {
+		d.server.metrics.durable.Inc()
+		d.work.calls.Received(part)
+		return handedOver
+	}
+	// The link is gone, or the tail of a large message will not come. Neither is the message's fault.
+	if m.Tail != nil {
+		m.Tail.Close()
+	}
+	releaseUnseen(d.sub, m.Handle)
+	return returned
+}
+
+// releaseUnseen returns a delivery that has not reached the client. sub may be nil.
+func releaseUnseen(sub store.Subscription, h store.Handle) {
+	if sub != nil {
+		sub.Unseen(h)
+		sub.Outcome(h, amqp.Released{})
+	}
+}
+
+// Settled settles deliveries whose outcomes are committed, so that a client in mode second may forget them (2.6.12).
+func (d *durableLink) Settled(handles []store.Handle) { d.settleSecond(handles, nil) }
+
+// Unconfirmed settles deliveries as failed, so that a client in mode second does not take their outcomes for committed.
+func (d *durableLink) Unconfirmed(handles []store.Handle) {
+	d.settleSecond(handles, amqp.Modified{DeliveryFailed: true})
+}
+
+func (d *durableLink) settleSecond(handles []store.Handle, state amqp.DeliveryState) {
+	if d.second == nil {
+		return
+	}
+	for _, h := range handles {
+		d.mu.Lock()
+		ref, ok := d.second[h]
+		delete(d.second, h)
+		d.watchCommitLocked(true)
+		d.mu.Unlock()
+		if ok {
+			d.link.Settle(ref, state, nil)
+		}
+	}
+}
+
+// watchCommitLocked ends the link of a client in receiver settle mode second if none of its outcomes is committed for
+// Config.OutageTimeout. Such a client waits for our settlement, and AMQP has no way to fail one disposition. An edge
+// applies the timeout to its own clients. A client that waits during an outage is left to outageWatch.
+func (d *durableLink) watchCommitLocked(progress bool) {
+	timeout := d.server.cfg.OutageTimeout
+	switch {
+	case len(d.second) == 0:
+		if d.commit != nil {
+			d.commit.Stop()
+			d.commit = nil
+		}
+	case d.edge != nil, d.request.WaitsInOutage:
+	case d.commit == nil:
+		d.commit = time.AfterFunc(timeout, func() {
+			d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
+				"no acknowledgement was committed for %v, and the messages may be delivered again; "+
+					"attach again when the cluster has a quorum", timeout))
+		})
+	case progress:
+		d.commit.Reset(timeout)
+	}
+}
+
+// Drained completes the client's drain request, unless the client has replaced it.
+//
+// A client that polls sends its next request as soon as a delivery uses up its credit. If the answer to the first request
+// completed the second, the client would conclude that no message is available.
+func (d *durableLink) Drained(limit uint64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if limit == d.reported.limit {
+		d.link.DrainedAt(d.reported.flows, nil)
+	}
+}
+
+// State sends the subscription's backlog and properties to the client.
+func (d *durableLink) State(s store.SubscriptionState) {
+	d.followEdit(s.Address, s.StoredAddresses, s.Properties)
+	d.mu.Lock()
+	if d.backlog == 0 && s.Backlog > 0 {
+		d.backlogSince = time.Now()
+	}
+	d.backlog = s.Backlog
+	d.mu.Unlock()
+	d.link.SetAvailable(uint32(min(s.Backlog, 1<<32-1)))
+	d.link.SetFlowProperties(s.Properties, nil)
+}
+
+// credit sends the waiting deliveries and reports the link's credit to the store. It is called on the reader goroutine,
+// and by the store after an attach or an ack timeout.
+func (d *durableLink) credit() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for len(d.waiting) > 0 && d.sendLocked(&d.waiting[0]) != mustWait {
+		d.waiting[0] = store.Delivery{} // the array would keep the payload after its charge has ended
+		d.waiting = d.waiting[1:]
+	}
+	d.reportCreditLocked()
+}
+
+// A creditReport identifies the credit that a link has given to the store.
+type creditReport struct {
+	limit uint64 // in deliveries since the link began
+	flows uint32 // see endpoint.Sender.Flows
+}
+
+func (d *durableLink) reportCreditLocked() {
+	if d.sub == nil || !d.attached {
+		return
+	}
+	flows := d.link.Flows()
+	var credit uint32
+	var drain bool
+	switch {
+	case d.blocked:
+		// The link is about to end, so the store must send it nothing more.
+	case d.isDrainedTo(stageFinishing):
+		drain = d.link.Draining() // a client that polls still needs its answer (2.6.7)
+	default:
+		credit = d.link.Credit()
+		drain = d.link.Draining()
+	}
+	d.reported = creditReport{limit: d.delivered + uint64(credit), flows: flows}
+	d.sub.Credit(d.delivered, credit, drain)
+}
+
+// carriesJobs reports whether the link's messages can go to another link instead. Otherwise a drain does not withhold them.
+func (d *durableLink) carriesJobs() bool {
+	endsWithLink := d.request.Volatile && !d.request.Shared
+	return !d.request.Browse && !endsWithLink
+}
+
+// isDrainedTo reports whether a drain of the node has reached a stage, and concerns this link.
+func (d *durableLink) isDrainedTo(stage drainStage) bool {
+	return d.work.stage.Load() >= stage && d.carriesJobs()
+}
+
+// outcome passes a client's disposition to the store.
+func (d *durableLink) outcome(o *endpoint.Outcome) {
+	h := o.Cookie.(store.Handle)
+	d.abandoned.observe(h, o.State)
+	if !o.Final {
+		if amqp.IsOutcome(o.State) { // mode second: Settled settles it after the commit
+			d.mu.Lock()
+			d.second[h] = o.Ref
+			d.watchCommitLocked(false)
+			d.mu.Unlock()
+			d.reportOutcome(h, o.State)
+		}
+		return
+	}
+	d.mu.Lock()
+	_, reported := d.second[h]
+	delete(d.second, h)
+	d.watchCommitLocked(false)
+	d.mu.Unlock()
+	switch {
+	case reported:
+	case o.Lost && (!o.Sent || o.Aborted):
+		releaseUnseen(d.subscription(), h)
+	case o.Lost:
+		d.abandoned.add(h, o.Partial) // detached follows, and knows which side ended the link
+	case wire.IsOutcome(o.State):
+		d.reportOutcome(h, o.State)
+	default:
+		d.reportOutcome(h, nil) // settled without an outcome: the default one (2.6.12)
+	}
+}
+
+func (d *durableLink) reportOutcome(h store.Handle, state amqp.DeliveryState) {
+	// An edge has removed the reserved annotations of its client, and may have added that of store.Abandoned.
+	if d.edge == nil {
+		state = amqp.WithoutReserved(state)
+	}
+	if sub := d.subscription(); sub != nil {
+		sub.Outcome(h, state)
+	}
+}
+
+// detached detaches from the store. If the client initiated the detach, the response waits until its outcomes are
+// committed.
+func (d *durableLink) detached(how endpoint.Detached) {
+	d.server.metrics.durableLinks.Dec()
+	d.mu.Lock()
+	sub, waiting := d.sub, d.waiting
+	if sub != nil && d.attached {
+		// Withdraw the credit first. Otherwise the leader could send a message that is returned below to this link again,
+		// which would raise its delivery-count twice.
+		sub.Credit(d.delivered, 0, false)
+	}
+	d.sub = nil
+	d.ended = true
+	d.waiting = nil
+	d.mu.Unlock()
+	if sub == nil {
+		return
+	}
+	for i := range waiting {
+		sub.Outcome(waiting[i].Handle, amqp.Released{})
+		waiting[i].Discard()
+	}
+	// An edge reports outcomes for its own client, so the end of an edge's link says nothing about the client.
+	if !how.Local && d.edge == nil && d.request.Source != nil {
+		d.abandoned.settle(sub, d.request.Source.DefaultOutcome, how.Orderly)
+	}
+	// Whether the client sent a detach, an end or a close, the response waits for the commit. It can then reattach at
+	// any node without getting acknowledged messages again.
+	releaseEnd := func() {}
+	if d.edge == nil {
+		releaseEnd = d.link.Session().HoldEnd()
+	}
+	info, done := detachInfoOf(how), func(*amqp.Error) { releaseEnd() }
+	if d.lookup != nil && d.lookup.hasCredit {
+		info.Closed = false // its client meant to receive, and not to unsubscribe
+	}
+	switch {
+	case how.Lost: // the session is gone; clientConn.Closed reports whether the connection is too
+		info = store.DetachInfo{Abnormal: true, Event: store.SessionEnd}
+		if d.edge != nil {
+			info.Event = store.LinkDetach // the edge's client may still be attached; see edgeserver.Conn.Closed
+		}
+	case how.Response:
+		info = store.DetachInfo{Abnormal: true, Event: store.LinkDetach}
+	default:
+		d.link.HoldDetach()
+		done = func(err *amqp.Error) {
+			d.link.Detach(how.Closed, err)
+			releaseEnd()
+		}
+	}
+	sub = d.txns.AfterTransactions(d.link, sub)
+	sub.Detach(info, done)
+	if d.mayExpireLater(info) {
+		if d.edge != nil {
+			d.edge.SubscriberDetached(&d.request, sub) // the edge reports when its client's session or connection ends
+			return
+		}
+		detached := detachedSub{Subscription: sub, payer: d.link.Conn().Account(), memory: linkMemory(d.link.Remote())}
+		detachedSubsOf(d.link.Session()).add(d.detachedKey(), detached)
+	}
+}
+
+// mayExpireLater reports whether the subscription may outlive its link, and expire with the link's session or connection.
+func (d *durableLink) mayExpireLater(info store.DetachInfo) bool {
+	r := &d.request
+	switch {
+	case r.Source == nil || r.Competes():
+		return false
+	case r.Source.ExpiryPolicy == amqp.ExpireNever && r.Source.Address != "": // without an address, the source sets no lifetime
+		return false
+	case !info.Closed || info.Abnormal:
+		return true
+	case r.Properties[propOnClose] != nil:
+		return true
+	}
+	return !r.Volatile && r.Properties[wire.PropSubscription] != nil // closing keeps a subscription with such a name
+}
+
+// detachedKey identifies the subscription within a connection, in which the user and the container-id are fixed.
+func (d *durableLink) detachedKey() string {
+	return fmt.Sprint(d.link.Name(), "\x00", d.request.Properties[wire.PropSubscription])
+}
+
+// detachedSubs holds the subscriptions whose links were detached in a session or connection that is still open.
+// Depending on their expiry policy, its end starts their timeouts (3.5.6).
+type detachedSubs map[string]detachedSub
+
+// detachedSub keeps the memory of its link alive, so the user goes on paying for that.
+type detachedSub struct {
+	store.Subscription
+	payer  *account.Account
+	memory uint64
+}
+
+// maxDetachedSubs bounds detachedSubs.
+const maxDetachedSubs = 256
+
+func detachedSubsOf(s *endpoint.Session) detachedSubs {
+	l, _ := s.Data().(detachedSubs)
+	if l == nil {
+		l = detachedSubs{}
+		s.SetData(l)
+	}
+	return l
+}
+
+func (l detachedSubs) add(key string, s detachedSub) {
+	l.remove(key)
+	if len(l) >= maxDetachedSubs || s.payer.Take(account.ConnectionMemory, s.memory) != nil {
+		s.ParentEnded(store.ConnectionClose) // it may expire early, but a client must not be able to use unbounded memory
+		return
+	}
+	l[key] = s
+}
+
+func (l detachedSubs) remove(key string) {
+	if s, known := l[key]; known {
+		s.payer.Release(account.ConnectionMemory, s.memory)
+		delete(l, key)
+	}
+}
+
+func (l detachedSubs) parentEnded(e store.EndEvent) {
+	for _, s := range l {
+		s.ParentEnded(e)
+	}
+}
+
+// detachInfoOf converts a detach for the store. An edge passes on how its client's link ended in the error.
+func detachInfoOf(how endpoint.Detached) store.DetachInfo {
+	info := store.DetachInfo{Closed: how.Closed, Abnormal: how.Err != nil, Event: store.LinkDetach}
+	if how.Err != nil && how.Err.Condition == wire.CondLinkEnded {
+		event, _ := how.Err.Info["event"].(uint32)
+		info.Event = store.EndEvent(event)
+	}
+	return info
+}
+
+// sendLarge sends a large stored message, whose tail is read from the store as the link takes it.
+func (d *durableLink) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error {
+	tail := m.Tail
+	feed := endpoint.NewFeed(out.Message, out.Tail, tail, func(bool) { tail.Close() })
+	tail.OnReadable(feed.Fill)
+	out.Tap = feed.Tap
+	out.Message = nil
+	out.Tail = nil
+	_, err := d.link.Send(out, nil)
+	if err != nil {
+		feed.Close()
+	}
+	return err
+}

@@ -1,0 +1,50 @@
+package clients
+
+import (
+	"fmt"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// An operator can edit a subscription while its links stay attached. So a link may receive from addresses that its source
+// does not name, and may compete with other links although it has not asked to.
+
+// followEdit records the addresses and the sharing that the store reports. An empty address means no change.
+func (d *durableLink) followEdit(address, stored string, properties map[amqp.Symbol]any) {
+	d.mu.Lock()
+	d.shared = properties[wire.PropShared] == true
+	changed := address != "" && (address != d.address || stored != d.stored)
+	if changed {
+		d.address = address
+		d.stored = stored
+	}
+	d.mu.Unlock()
+	if changed {
+		d.authorizeAddress()
+	}
+}
+
+// authorizeAddress ends the link unless it may receive from all addresses of its subscription and its backlog (G13).
+func (d *durableLink) authorizeAddress() {
+	d.mu.Lock()
+	address, stored := d.address, d.stored
+	d.mu.Unlock()
+	err := d.permissions().CheckBacklog(stored)
+	// clientConn.authorize checks the address that the source names.
+	isUnchecked := address != "" && address != d.request.Source.Address
+	if isUnchecked && d.request.CheckAddress(address) != nil {
+		err = fmt.Errorf("user %q may not receive here from all addresses of the subscription; "+
+			"compare `posthouse subscription show` with the user's roles and the router's grant", d.request.Owner)
+	}
+	if err != nil {
+		d.recordDenial(err)
+		d.link.ForceDetach(wire.Unauthorized(err))
+	}
+}
+
+func (d *durableLink) recordDenial(reason error) {
+	actor := auth.Actor{Via: auth.ViaAMQP, User: d.request.Owner, Remote: d.link.Conn().NetConn().RemoteAddr().String()}
+	d.server.cfg.Guard.Denied(actor, reason)
+}

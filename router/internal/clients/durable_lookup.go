@@ -1,0 +1,38 @@
+package clients
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
+)
+
+// lookup is a link without a source, which finds a subscription by its name. JMS unsubscribes by closing such a link, and gives
+// it no credit. Any other client gives credit, and then receives. It belongs to the connection's reader goroutine.
+type lookup struct {
+	client    *clientConn
+	link      *durableLink
+	hasCredit bool // the client has given credit at some time
+}
+
+// consumeIfAsked replaces the lookup with a link that receives from the subscription, once the client has given credit.
+func (k *lookup) consumeIfAsked() {
+	d := k.link
+	k.hasCredit = k.hasCredit || d.link.Requested() > 0
+	// The lookup must have succeeded, or early credit would bypass its check that the subscription is unused.
+	if !k.hasCredit || d.link.Pending() {
+		return
+	}
+	sub := d.subscription()
+	if sub == nil {
+		return // it has ended, or has been replaced already
+	}
+	d.end()
+	d.server.metrics.durableLinks.Dec()
+	sub.Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
+
+	attach := *d.link.Remote()
+	attach.Source = &amqp.Source{ExpiryPolicy: amqp.ExpireNever} // durable, and without an address
+	if d.request.Global {
+		attach.Source.Capabilities = []amqp.Symbol{capabilityShared, capabilityGlobal}
+	}
+	k.client.newDurable(d.link, &attach).subscribe()
+}

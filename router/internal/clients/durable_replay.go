@@ -1,0 +1,98 @@
+package clients
+
+import (
+	"crypto/rand"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// propStart is the link property with the position at which a new subscription starts.
+const propStart amqp.Symbol = "posthouse:start"
+
+// filterStreamOffset is the descriptor of the filter with which RabbitMQ's clients give a start position.
+const filterStreamOffset amqp.Symbol = "rabbitmq:stream-offset-spec"
+
+// withStart returns a receiver's attach as the store needs it if the link has a start position, and otherwise a itself.
+//
+// Only a subscription can replay messages. So a non-durable receiver gets one with a random name, which ends with the
+// link. Its max-messages and max-age default to the policy's caps, because the defaults are meant for a backlog and would
+// cut a history short. The store chooses its max-bytes.
+func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
+	if a.Source == nil || h.edge != nil { // an edge has done this for its client
+		return a
+	}
+	start, ok := a.Properties[propStart]
+	if f, found := streamOffsetFilter(a.Source); found && !ok {
+		start, ok = startOfStreamOffset(f.Value), true
+	}
+	if !ok {
+		return a
+	}
+	changed, source := *a, *a.Source
+	changed.Source = &source
+	changed.Properties = map[amqp.Symbol]any{}
+	maps.Copy(changed.Properties, a.Properties)
+	changed.Properties[propStart] = start
+	if isDurable(a) || isShared(a) || slices.Contains(source.Capabilities, capabilityQueue) {
+		return &changed
+	}
+	source.Durable = amqp.DurabilityNone
+	source.ExpiryPolicy = amqp.ExpireLinkDetach
+	source.Timeout = 0
+	changed.Properties[wire.PropSubscription] = model.ReaderPrefix + strings.ToLower(rand.Text())
+	for _, limit := range []amqp.Symbol{"posthouse:max-messages", "posthouse:max-age"} {
+		if _, set := a.Properties[limit]; !set {
+			changed.Properties[limit] = "none"
+		}
+	}
+	return &changed
+}
+
+// isReader reports whether withStart has given a link its subscription, here or at an edge.
+func isReader(a *amqp.Attach) bool {
+	name, _ := wire.PropertyText(a.Properties[wire.PropSubscription])
+	return model.IsReaderName(name) && a.Source.ExpiryPolicy == amqp.ExpireLinkDetach
+}
+
+func streamOffsetFilter(s *amqp.Source) (amqp.Filter, bool) {
+	i := slices.IndexFunc(s.Filter, func(f amqp.Filter) bool { return f.Descriptor == filterStreamOffset })
+	if i < 0 {
+		return amqp.Filter{}, false
+	}
+	return s.Filter[i], true
+}
+
+// startOfStreamOffset converts the value of RabbitMQ's filter to one of propStart. The store refuses what is left as it
+// is.
+func startOfStreamOffset(value any) any {
+	text, _ := wire.PropertyText(value)
+	units := map[string]string{"D": "d", "h": "h", "m": "m", "s": "s"}
+	switch n := len(text) - 1; {
+	case text == "first" || value == uint64(0) || value == int64(0):
+		return "earliest"
+	case text == "next":
+		return "latest"
+	case n > 0 && units[text[n:]] != "":
+		if _, err := strconv.ParseUint(text[:n], 10, 32); err == nil {
+			return "-" + text[:n] + units[text[n:]]
+		}
+	}
+	return value
+}
+
+// echoStreamOffset adds RabbitMQ's filter to the source of an attach response if the link has started there.
+func echoStreamOffset(response, requested *amqp.Attach) {
+	_, ignored := response.Properties["posthouse:start-ignored"]
+	if _, overridden := requested.Properties[propStart]; ignored || overridden || requested.Source == nil {
+		return
+	}
+	if f, ok := streamOffsetFilter(requested.Source); ok {
+		response.Source.Filter = append(slices.Clip(response.Source.Filter), f)
+	}
+}

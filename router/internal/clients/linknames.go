@@ -1,0 +1,40 @@
+package clients
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Link names. Only durable subscriptions are stolen across connections, and the store does that. Other links with equal
+// names coexist on different connections, which departs from AMQP 2.6.1: hosts that share a configuration often share
+// their container-id and link names too. Within one connection a name still identifies one link in each direction.
+
+// linkName identifies a link within its connection.
+type linkName struct {
+	name      string
+	publisher bool
+}
+
+func nameOf(l endpoint.Link) linkName {
+	_, publisher := l.(*endpoint.Receiver)
+	return linkName{l.Name(), publisher}
+}
+
+// claimName gives l its name and detaches the link of the same connection that had it.
+func (h *clientConn) claimName(l endpoint.Link) {
+	name := nameOf(l)
+	if old := h.named[name]; old != nil && old != l { // a consumer claims its name again when it joins a queue
+		old.ForceDetach(amqp.Errorf(amqp.ErrCondStolen, "link %q was attached again on the same connection", l.Name()))
+	}
+	if h.named == nil {
+		h.named = map[linkName]endpoint.Link{}
+	}
+	h.named[name] = l
+}
+
+// releaseName frees the name of a detached link, unless another link has claimed it.
+func (h *clientConn) releaseName(l endpoint.Link) {
+	if name := nameOf(l); h.named[name] == l {
+		delete(h.named, name)
+	}
+}

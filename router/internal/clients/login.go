@@ -1,0 +1,97 @@
+package clients
+
+import (
+	"crypto/x509"
+	"errors"
+	"fmt"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Logins (G13). Package auth checks the credentials; this file offers the mechanisms, and says who is acting.
+
+// authentication returns the SASL settings for one client connection.
+func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
+	open := !srv.cfg.Guard.Required()
+	a := &endpoint.Authentication{
+		Anonymous: open, AllowNoSASL: open, PlainNeedsTLS: !srv.cfg.PlainWithoutTLS,
+		Check: func(mechanism, user, password string) (string, error) {
+			if mechanism != "PLAIN" {
+				return "", nil
+			}
+			if auth.IsJWT(password) {
+				err := login.JWT(user, password)
+				return login.Actor().User, err // the token chooses the user if the client has named none
+			}
+			return user, login.Password(user, password)
+		},
+		CheckCleartext: func(password string) error {
+			if auth.IsJWT(password) {
+				return auth.ErrJWTNeedsTLS
+			}
+			return nil
+		},
+		SCRAM: func(mechanism, user string) (keys []endpoint.SCRAMKeys, err error) {
+			verifiers, err := login.Verifiers(user)
+			for _, v := range verifiers {
+				k := endpoint.SCRAMKeys{Proved: func() { login.Proved(v) }}
+				k.Salt, k.Iterations, k.StoredKey, k.ServerKey = v.Keys(mechanism)
+				keys = append(keys, k)
+			}
+			return keys, err
+		},
+		Finish: func(err error) error {
+			err = login.Finish(err)
+			mayRetry := errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) || errors.Is(err, auth.ErrUnknownKey)
+			if mayRetry {
+				return fmt.Errorf("%w: %w", endpoint.ErrTemporary, err)
+			}
+			return err
+		},
+	}
+	if s := srv.cfg.Guard.State(); open && (s == nil || len(s.Users) == 0) {
+		// There are no users, and so no password to check or to protect. Some clients insist on PLAIN if their URL has
+		// credentials, such as guest:guest. SCRAM cannot succeed unless the server knows the password.
+		a.Check = func(_, _, _ string) (string, error) { return "", nil }
+		a.PlainNeedsTLS = false
+		a.SCRAM = nil
+	}
+	if srv.cfg.CertificateUser != nil {
+		a.External = func(c *x509.Certificate) (string, error) {
+			user, err := srv.cfg.CertificateUser(c)
+			if err != nil {
+				return "", err
+			}
+			return user, login.Certificate(user, auth.Serial(c))
+		}
+	}
+	return a
+}
+
+// revocationError returns the error that closes a connection whose login is no longer valid.
+func revocationError(reason error) *amqp.Error {
+	if errors.Is(reason, auth.ErrPasswordChanged) || errors.Is(reason, auth.ErrUnknownKey) {
+		// The client may have a new password or token by now. Clients reconnect after this condition, but not after unauthorized-access.
+		return amqp.Errorf(amqp.ErrCondConnectionForced, "%v", reason)
+	}
+	return wire.Unauthorized(reason)
+}
+
+func (h *clientConn) actor(c *endpoint.Conn) auth.Actor {
+	remote := c.NetConn().RemoteAddr().String()
+	if h.edge != nil {
+		return auth.Actor{Via: auth.ViaRouter, Router: h.edge.Name(), Remote: remote}
+	}
+	var actor auth.Actor
+	if h.login != nil {
+		actor = h.login.Actor() // names the holder of a token
+	}
+	actor.Via = auth.ViaAMQP
+	actor.User = naming.UserOf(c)
+	actor.Remote = remote
+	return actor
+}

@@ -1,0 +1,58 @@
+package clients
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+const (
+	// expirySpread keeps clients whose tokens expire together from reconnecting together. It only ever delays the close:
+	// a client that is closed early would present the same token again.
+	expirySpread = time.Minute
+	// maxExpiryDrain bounds how long unfinished work keeps an expired login alive, whatever Config.Drain is.
+	maxExpiryDrain = time.Minute
+	// maxRetiredKeyDrain is shorter, because an issuer also retires a key that was stolen.
+	maxRetiredKeyDrain = 10 * time.Second
+)
+
+// loginExpiry controls the end of a connection that has logged in with a token.
+type loginExpiry struct {
+	keyRetired func() // begins the end now, unless it has begun; does not block
+	stop       func() // must be called when the connection has ended
+}
+
+// closeAtExpiry arranges that a connection whose token has expired finishes its work, as in a drain, and is closed.
+// It returns nil if the login does not expire.
+func (h *clientConn) closeAtExpiry(c *endpoint.Conn) *loginExpiry {
+	if h.login == nil || h.login.Actor().Via != auth.ViaAMQP {
+		return nil // an edge, a bridge, or the console, whose sessions have their own lifetime
+	}
+	lifetime, expires := h.login.Lifetime()
+	if !expires {
+		return nil
+	}
+	open, closed := context.WithCancel(context.Background())
+	finishAndClose := func(limit time.Duration, reason string) {
+		h.server.cfg.Guard.Note(h.actor(c), "closing a connection whose token "+reason)
+		h.work.finishAlone(open, min(h.server.cfg.Drain, limit))
+		// Clients reconnect after this condition, but not after unauthorized-access.
+		c.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "the token %s; connect again with a new one", reason))
+	}
+	timer := time.AfterFunc(lifetime+rand.N(expirySpread), func() { finishAndClose(maxExpiryDrain, "has expired") })
+	return &loginExpiry{
+		keyRetired: func() {
+			if timer.Stop() {
+				go finishAndClose(maxRetiredKeyDrain, "has a retired signing key")
+			}
+		},
+		stop: func() {
+			timer.Stop()
+			closed()
+		},
+	}
+}

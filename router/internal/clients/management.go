@@ -1,0 +1,27 @@
+package clients
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/management"
+)
+
+// SetQueueAdmin sets what serves /management. If it is nil, requests get an error. It must be called before Start.
+func (srv *Server) SetQueueAdmin(queues store.QueueAdmin) {
+	srv.management = management.NewService(management.Config{
+		Node: srv.cfg.Node, Queues: queues, CheckNewQueue: srv.fwd.Publishers.CheckNewQueue,
+		Timeout: srv.cfg.OutageTimeout, Guard: srv.cfg.Guard, Logger: srv.cfg.Logger,
+	})
+}
+
+func (h *clientConn) attachManagement(l endpoint.Link) *amqp.Error {
+	if err := h.checkProperties(l.Remote(), "/management"); err != nil {
+		return err
+	}
+	if err := h.management.Attach(h.server.management, l, h.actor(l.Conn())); err != nil {
+		return err
+	}
+	h.claimName(l)
+	return nil
+}

@@ -1,0 +1,102 @@
+package clients
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Attaches and acknowledgements in mode second wait for an outage to end, as publishes do (forward/publisher/outage.go).
+
+// propOutage is the connection property with which a client asks for errors instead. Its value is a model.Outage.
+const propOutage amqp.Symbol = "posthouse:outage"
+
+// parseOutageProperty reports whether a client's requests wait during an outage.
+func parseOutageProperty(open *amqp.Open) (waits bool, err *amqp.Error) {
+	value, isSet := open.Properties[propOutage]
+	text, _ := wire.PropertyText(value)
+	switch {
+	case !isSet || model.Outage(text) == model.OutageWait:
+		return true, nil
+	case model.Outage(text) == model.OutageReject:
+		return false, nil
+	}
+	return false, amqp.Errorf(amqp.ErrCondInvalidField, "connection property %s: %.64s is not valid; use %q or %q",
+		propOutage, fmt.Sprint(value), model.OutageWait, model.OutageReject)
+}
+
+// waitsInOutage reports whether the connection's requests for an address wait during an outage.
+func (h *clientConn) waitsInOutage(address string) bool {
+	return h.waits && !h.server.store.RejectsInOutage(address)
+}
+
+// retryAttach calls attach on the connection's reader goroutine after a pause, unless the link has ended by then.
+func retryAttach(l endpoint.Link, attach func()) {
+	time.AfterFunc(forward.TickInterval, func() { l.Post(attach) })
+}
+
+// outageWatch closes the connections that wait at a router which has long been without a quorum, because another node may have one.
+// An edge looks for such a node itself, so its clients go on waiting. Only Server.Tick uses it.
+type outageWatch struct {
+	server    *Server
+	lastSweep time.Time
+}
+
+func (w *outageWatch) tick(now time.Time) {
+	srv := w.server
+	// Some clients return to this node and send again at once. The pause between sweeps keeps them from spinning.
+	if srv.store.PartitionedFor() < srv.cfg.OutageTimeout || now.Sub(w.lastSweep) < srv.cfg.OutageTimeout/3 {
+		return
+	}
+	w.lastSweep = now
+	cause := srv.quorum.errNoQuorum()
+	for _, entry := range srv.connections.from(0) {
+		if entry.client.waits {
+			entry.client.closeIfWaiting(cause)
+		}
+	}
+}
+
+// closeIfWaiting closes the connection if an attach, a publish or an acknowledgement waits. Other connections may be carrying direct
+// traffic, and stay (G9).
+func (h *clientConn) closeIfWaiting(cause *amqp.Error) {
+	h.mu.Lock()
+	links := slices.Collect(maps.Keys(h.links))
+	h.mu.Unlock()
+	for _, l := range links {
+		// On the reader goroutine, a link is pending only if its attach waits for the store.
+		l.Post(func() {
+			waiter, ok := l.Data().(interface{ WaitsForRecovery() bool })
+			if l.Pending() || (ok && waiter.WaitsForRecovery()) {
+				h.server.fwd.Publishers.CloseForOutage(l.Conn(), cause)
+			}
+		})
+	}
+}
+
+// WaitsForRecovery reports whether a client in mode second waits for an outcome to be committed, without a timeout.
+func (d *durableLink) WaitsForRecovery() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.request.WaitsInOutage && len(d.second) > 0
+}
+
+// retryInOutage subscribes again later if the store's refusal is due to an outage that the link waits for, and reports whether so.
+func (d *durableLink) retryInOutage(refusal *amqp.Error) bool {
+	if !d.request.WaitsInOutage || !store.IsOutage(refusal) {
+		return false
+	}
+	d.mu.Lock()
+	d.sub = nil
+	d.mu.Unlock()
+	retryAttach(d.link, d.subscribe)
+	return true
+}

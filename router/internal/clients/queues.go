@@ -1,0 +1,134 @@
+package clients
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/publisher"
+	"github.com/posthouse/posthouse/router/internal/forward/table"
+)
+
+// Receivers of a queue. The store holds a queue's messages, and its receivers at all nodes compete for them. They are
+// therefore served by the store like durable subscribers, and get no direct copies. When a policy turns a topic into a
+// queue or the reverse, the existing receivers are detached, so that their clients attach again as the right kind.
+
+// attachQueue joins a receiver to the queue at its address, or lets it browse the queue if its distribution-mode is copy.
+// direct is the topic receiver that the link has been until now, or nil for a new link.
+func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct *consumer) *amqp.Error {
+	// An edge treats an anycast address like a queue, but it stores nothing that could be browsed or selected.
+	if h.server.uplink != nil && h.server.uplink.IsAnycast(remote.Source.Address) {
+		if err := checkCompeting(remote.Source); err != nil {
+			return err
+		}
+	}
+	browse := remote.Source.DistributionMode == amqp.DistributionCopy
+	for _, f := range remote.Source.Filter {
+		// Without its filter, a consumer would take messages that are meant for others.
+		if !browse && !f.Is(amqp.FilterSelectorCode, amqp.FilterSelectorName) && !f.Is(amqp.FilterNoLocalCode, amqp.FilterNoLocalName) {
+			return amqp.Errorf(amqp.ErrCondNotImplemented, "queue %q does not support the filter %q; use a selector", remote.Source.Address, f.Name)
+		}
+	}
+	source, _, err := directSource(remote.Source)
+	if err != nil {
+		return err
+	}
+	d := h.newDurable(l, remote)
+	if d.request.Browse = browse; browse {
+		d.presettle = remote.SndSettleMode != amqp.SenderUnsettled // outcomes have no effect
+	} else {
+		source.DistributionMode = amqp.DistributionMove
+	}
+	d.queue = true
+	d.direct = direct
+	h.claimName(l)
+	d.request.Queue = true
+	d.request.Source = source
+	if h.server.uplink != nil && h.server.store.Distribution(source.Address) != store.Queue {
+		d.subscribe() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
+		return nil
+	}
+	h.server.queueLinks.Add(d)
+	d.subscribe()
+	d.detachUnlessQueue() // the policy may have changed during the attach
+	return nil
+}
+
+// detachUnlessQueue detaches a receiver whose address is no longer a queue.
+func (d *durableLink) detachUnlessQueue() {
+	if d.server.store.Distribution(d.request.Source.Address) != store.Queue {
+		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
+			"the policy of %q has changed: it is no longer a queue; attach again", d.request.Source.Address))
+	}
+}
+
+// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint. isFirst says
+// that the policy is the first from the cluster.
+func (srv *Server) detachStaleLinks(isFirst bool) {
+	for _, d := range srv.queueLinks.List() {
+		d.detachUnlessQueue()
+	}
+	for _, a := range srv.fwd.Table.WithConsumers() {
+		srv.detachIfWaypointChanged(a)
+		switch {
+		case srv.store.Distribution(a.Name) != store.Queue:
+		case isFirst:
+			// The address may have been a queue all along, and only this router did not know.
+			srv.QueueCreated(a.Name)
+		default:
+			srv.endDirect(a)
+		}
+	}
+}
+
+// endDirect detaches the non-durable receivers of an address that has become a queue. An edge detaches its own.
+func (srv *Server) endDirect(a *table.Address) {
+	targets := a.Targets()
+	for _, edge := range targets.Edges {
+		srv.edges.NotifyQueue(edge.Node, a.Name)
+	}
+	for _, s := range targets.Subscribers {
+		s.Link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: it is now a queue; attach again", a.Name))
+	}
+}
+
+// QueueCreated moves the receivers that were attached to address as a topic over to its new queue. They attached
+// while it was being created, or at a router that its creator could not reach.
+func (srv *Server) QueueCreated(address string) {
+	a := srv.fwd.Table.Find(address)
+	if a == nil {
+		return
+	}
+	targets := a.Targets()
+	for _, edge := range targets.Edges {
+		srv.edges.NotifyQueue(edge.Node, address)
+	}
+	for _, s := range targets.Subscribers {
+		s.Link.Post(func() {
+			if c, ok := s.Link.Data().(*consumer); ok {
+				c.client.joinQueue(c)
+			}
+		})
+	}
+}
+
+// joinQueue turns a topic receiver into a receiver of the queue at the same address. If the link could not
+// have attached to a queue, it is ended with the reason. joinQueue runs on the connection's reader goroutine.
+func (h *clientConn) joinQueue(c *consumer) {
+	l := c.Link
+	c.close()
+	req, err := h.parseAttach(l)
+	switch {
+	case err != nil:
+	case req.expects == store.TopicType:
+		err = publisher.ErrNotTopic(req.address)
+	case l.Pending():
+		err = h.attachQueue(l, req.Attach, nil)
+	case hasNoLocal(req.Source): // the attach response has promised it
+		err = publisher.ErrNotTopic(req.address)
+	default:
+		err = h.attachQueue(l, req.Attach, c)
+	}
+	if err != nil {
+		l.ForceDetach(err)
+	}
+}

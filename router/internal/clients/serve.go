@@ -1,0 +1,91 @@
+package clients
+
+import (
+	"context"
+	"net"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/edgeserver"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// ServeClient serves a client's connection until it ends. scheme is that of its listener, such as SchemeAMQP.
+func (srv *Server) ServeClient(ctx context.Context, nc net.Conn, scheme string) {
+	h := srv.newClientConn()
+	connCtx, done, refusal := srv.drainer.add(ctx, &h.work)
+	if refusal == nil {
+		defer done()
+		srv.policyGate.wait(connCtx) // first, because the SASL mechanisms depend on whether there are users
+	}
+	login := srv.cfg.Guard.LoginContext(srv.cfg.LoginContext(ctx, nc), auth.ViaAMQP, nc.RemoteAddr().String())
+	cfg := srv.EndpointConfig()
+	cfg.WidenWindow = true
+	cfg.SessionWindow = maxClientWindowFrames
+	cfg.BusyTimeout = cfg.IdleTimeout * 5 / 2 // by default 150 s (G16)
+	cfg.Authenticate, cfg.TLS, cfg.Properties = srv.authentication(login), srv.cfg.ClientTLS, srv.openProperties(scheme)
+	cfg.OfferedCapabilities = []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay}
+	if srv.uplink == nil {
+		cfg.OfferedCapabilities = append(cfg.OfferedCapabilities, wire.CapabilityForward)
+	}
+	if local, ok := nc.(localConn); ok {
+		login, cfg.Authenticate, cfg.TLS = local.login, local.authentication(), nil
+	}
+	if scheme == SchemeWebSocket {
+		cfg.TLS = nil // AMQP WebSocket Binding, section 5: TLS is only allowed below HTTP
+	}
+	if refusal != nil {
+		srv.refuseConnection(ctx, nc, cfg, refusedStopping, refusal)
+		return
+	}
+	if srv.ledger.Total(account.Connections) >= uint64(srv.cfg.MaxConnections) {
+		srv.refuseConnection(connCtx, nc, cfg, refusedConnections, srv.errTooManyConnections())
+		return
+	}
+	h.login = login
+	conn := endpoint.Accept(nc, cfg, h)
+	switch err := conn.Run(connCtx); {
+	case endpoint.IsUnresponsive(err):
+		srv.cfg.Logger.Warn("closed the connection of a client that was silent or did not read; its unacknowledged messages return. "+
+			"If a long job blocked it, run jobs outside the connection's thread, or raise amqp.idle-timeout",
+			"user", naming.UserOf(conn), "container", conn.Remote().ContainerID, "remote", nc.RemoteAddr().String(), "error", err)
+	case err != nil:
+		srv.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)
+	}
+}
+
+// EndpointConfig returns the limits of a connection to a client or a broker.
+func (srv *Server) EndpointConfig() endpoint.Config {
+	return endpoint.Config{
+		ContainerID: srv.cfg.Node, MaxFrameSize: srv.cfg.MaxFrameSize, ChannelMax: srv.cfg.ChannelMax, HandleMax: srv.cfg.HandleMax,
+		MaxMessageSize: uint64(srv.cfg.MaxMessageSize), WindowBytes: clientWindow,
+		StreamThreshold: srv.cfg.StreamThreshold, StreamReadAhead: srv.cfg.StreamReadAhead, TransactionReadAhead: srv.fwd.Publishers.MaxPostingBytes(),
+		IdleTimeout: srv.cfg.IdleTimeout, MaxLinks: int(srv.cfg.HandleMax) + 1, Budget: srv.fwd.Budget, RequestCost: srv.requestCost(),
+	}
+}
+
+// clientWindow bounds the bytes that a client may still send after its session is throttled, apart from a loan.
+const clientWindow = 1 << 20
+
+// maxClientWindowFrames is just enough for a message of 256 MiB in frames of 64 KiB, which are the default maximums.
+const maxClientWindowFrames = 4200
+
+// ServeEdge serves the connection of an edge router, which is drained like a client's.
+func (srv *Server) ServeEdge(ctx context.Context, nc net.Conn) {
+	h := srv.newClientConn()
+	h.work.isEdge = true
+	drain, done, refusal := srv.drainer.add(ctx, &h.work)
+	if refusal != nil {
+		srv.edges.Refuse(ctx, nc, refusingHandler{err: refusal}) // the edge tries its other uplinks
+		return
+	}
+	defer done()
+	srv.policyGate.wait(drain) // the edge tries its other uplinks meanwhile
+	srv.edges.Serve(ctx, drain, nc, func(conn *edgeserver.Conn) endpoint.Handler {
+		h.edge = conn
+		return h
+	})
+}

@@ -1,0 +1,144 @@
+package clients
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"log/slog"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/internal/edge"
+	"github.com/posthouse/posthouse/router/internal/edgeserver"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/management"
+	"github.com/posthouse/posthouse/router/internal/peering"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/txn"
+)
+
+// Config configures a Server. A field without a comment is described in router.Config, which also supplies the defaults.
+type Config struct {
+	Node    string
+	Version string
+
+	Forwarder *forward.Forwarder // routes the messages of the links
+	Peers     *peering.Peers     // the other interior routers
+	Edges     *edgeserver.Server // the edges that are attached to this router
+	Uplink    *edge.Uplink       // nil at an interior router
+
+	Guard           *auth.Guard
+	ClientTLS       *tls.Config
+	PlainWithoutTLS bool
+	CertificateUser func(*x509.Certificate) (string, error)
+	LoginContext    func(ctx context.Context, nc net.Conn) context.Context
+	Admit           func(nc net.Conn) bool // called when a client has completed its handshake; false refuses it
+
+	MaxFrameSize     uint32
+	MaxMessageSize   int64
+	StreamThreshold  int64
+	StreamReadAhead  int64
+	ChannelMax       uint16
+	HandleMax        uint32
+	MaxConnections   int
+	MaxLinks         int
+	LinkCredit       int
+	ConnectionMemory int64
+	BufferMemory     int64
+
+	IdleTimeout        time.Duration
+	PeerIdleTimeout    time.Duration
+	TransactionTimeout time.Duration
+	OutageTimeout      time.Duration // see outageWatch and durableLink.watchCommitLocked
+	Drain              time.Duration
+	TimeScale          int
+
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer // adds the router's prefix to names
+}
+
+// Server holds the state that the client connections of one router share. Call SetStore and then Start before it serves any.
+// After that, its methods are safe for concurrent use unless they say otherwise.
+type Server struct {
+	cfg     Config
+	store   store.Store
+	fwd     *forward.Forwarder
+	peers   *peering.Peers
+	edges   *edgeserver.Server
+	uplink  *edge.Uplink // nil at an interior router
+	metrics *clientMetrics
+
+	transactions *txn.Manager
+	management   *management.Service
+
+	ledger  *account.Ledger
+	parsing account.Slots // for selectors that are not charged yet
+	ratesMu sync.Mutex    // keeps setRates from applying an older policy after a newer one
+
+	drainMu sync.Mutex // keeps SetDrained from undoing the setLeaving of a shutdown
+	drainer *drainer
+
+	policyGate  *policyGate
+	local       chan localConn // from Dial to ServeLocal
+	connections connectionList
+	queueLinks  syncutil.Set[*durableLink] // the receivers of queues
+
+	quorum  quorumWatch
+	absence absenceWatch
+	outage  outageWatch
+}
+
+// New returns a server without connections.
+func New(cfg Config) *Server {
+	srv := &Server{
+		cfg: cfg, fwd: cfg.Forwarder, peers: cfg.Peers, edges: cfg.Edges, uplink: cfg.Uplink,
+		metrics:      newClientMetrics(cfg.Registerer),
+		transactions: txn.NewManager(cfg.Forwarder.Publishers, cfg.TransactionTimeout, cfg.Registerer),
+		drainer:      newDrainer(cfg.Node),
+		policyGate:   newPolicyGate(),
+		local:        make(chan localConn),
+	}
+	srv.SetQueueAdmin(nil)
+	srv.quorum = quorumWatch{node: cfg.Node, partitionedFor: srv.partitionedFor}
+	srv.absence = absenceWatch{peerTimeout: cfg.PeerIdleTimeout, partitionedFor: srv.partitionedFor}
+	srv.outage = outageWatch{server: srv}
+	srv.ledger = srv.newLedger()
+	srv.parsing.Count = 1
+	cfg.Registerer.MustRegister(newUsageMetrics(srv.Usage))
+	return srv
+}
+
+// SetStore sets the store of durable subscriptions, queues and transactions. It must be called before Start.
+func (srv *Server) SetStore(s store.Store) {
+	srv.store = s
+	srv.transactions.SetStore(s)
+}
+
+// Start begins the server's background work in wg, until ctx is done. The store must already report to PolicyChanged.
+func (srv *Server) Start(ctx context.Context, wg *sync.WaitGroup) {
+	origin := srv.store.PolicyOrigin()
+	srv.policyGate.update(origin)
+	wg.Go(func() { srv.policyGate.run(ctx, origin, srv.cfg.TimeScale) })
+	wg.Go(func() { srv.absence.run(ctx) })
+}
+
+// Tick drives the timeouts of an outage. It must be called every forward.TickInterval, from one goroutine.
+func (srv *Server) Tick(now time.Time) {
+	srv.quorum.tick()
+	srv.outage.tick(now)
+}
+
+// PolicyChanged applies the store's current policy to links and accounts.
+func (srv *Server) PolicyChanged() {
+	isFirst := srv.policyGate.update(srv.store.PolicyOrigin())
+	srv.detachStaleLinks(isFirst)
+	for _, a := range srv.ledger.Accounts() {
+		srv.setRates(a)
+	}
+}

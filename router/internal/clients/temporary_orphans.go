@@ -1,0 +1,48 @@
+package clients
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// maxOrphanedSenders bounds the orphanedSenders of one connection.
+const maxOrphanedSenders = 100
+
+// orphanedSenders holds a client's senders whose temporary addresses no longer exist.
+//
+// They belong to a responder whose callers have left, which is no fault of the responder. Proton's default handlers take
+// any link error as fatal, so the links stay attached, and their messages are released (G16). But many responders keep one
+// sender for each caller and never close it. So the oldest are closed, without an error, before they fill the connection.
+//
+// It is owned by the connection's reader goroutine.
+type orphanedSenders struct {
+	limit int
+	links []endpoint.Link // oldest first
+}
+
+func (o *orphanedSenders) add(l endpoint.Link) {
+	o.links = append(o.links, l)
+	if len(o.links) > o.limit {
+		oldest := o.links[0]
+		o.remove(oldest)
+		oldest.Detach(true, nil)
+	}
+}
+
+func (o *orphanedSenders) remove(l endpoint.Link) {
+	if i := slices.Index(o.links, l); i >= 0 {
+		o.links = slices.Delete(o.links, i, i+1)
+	}
+}
+
+// orphan records that the temporary address of a client's sender does not exist. The link goes on paying for its memory,
+// but gives up its slot, so that past callers do not use up the responder's max-links.
+func (h *clientConn) orphan(l endpoint.Link) {
+	h.mu.Lock()
+	charge := h.links[l]
+	charge.releaseSlot()
+	h.links[l] = charge
+	h.mu.Unlock()
+	h.orphans.add(l)
+}
