@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
@@ -59,9 +60,9 @@ Exit codes:
 		Args: cobra.NoArgs,
 	}
 	file := cmd.Flags().String("config", os.Getenv("POSTHOUSE_CONFIG"), "YAML configuration `FILE` [$POSTHOUSE_CONFIG]")
-	// Cobra would list the settings alphabetically, all with the type "string".
+	// The usual help would give every setting the type "string".
 	flagHelp := strings.TrimRight(cmd.Flags().FlagUsages(), "\n") + config.FlagUsages()
-	cmd.SetUsageTemplate(strings.Replace(cmd.UsageTemplate(), "{{.LocalFlags.FlagUsages | trimTrailingWhitespaces}}", flagHelp, 1))
+	cmd.Annotations = map[string]string{command.FlagHelp: flagHelp}
 	config.AddFlags(cmd.Flags())
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		signal.Ignore(syscall.SIGPIPE) // the node outlives the reader of its log

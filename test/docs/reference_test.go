@@ -20,24 +20,30 @@ import (
 
 // TestCLIReference generates the CLI reference from the help of every command.
 func TestCLIReference(t *testing.T) {
+	commandList := regexp.MustCompile(`(?m)^(?:Commands|[\w ]+ commands):\n(?:  .*\n)+`)
 	subcommand := regexp.MustCompile(`(?m)^  ([\w-]+) `)
-	var b strings.Builder
-	b.WriteString("# Command line\n\nThis page is generated from `posthouse --help`. The flags of `posthouse` itself apply to every command.\n")
-	var describe func(args ...string)
-	describe = func(args ...string) {
+	helpOf := func(args ...string) string {
 		cmd := exec.Command(cluster.Binary(t), append(slices.Clone(args), "--help")...)
 		cmd.Env = []string{}
 		out, err := cmd.Output()
 		if err != nil {
 			t.Fatalf("%v: %v", cmd, err)
 		}
-		help, _, _ := strings.Cut(string(out), "\nGlobal Flags:")
-		help, _, _ = strings.Cut(help, "\nUse \"posthouse")
+		help, _, _ := strings.Cut(string(out), "\nUse \"posthouse")
+		return help
+	}
+	var b strings.Builder
+	b.WriteString("# Command line\n\nThis page is generated from `posthouse --help`. The flags of `posthouse` itself apply to every command.\n")
+	var describe func(args ...string)
+	describe = func(args ...string) {
+		help := helpOf(args...)
+		if len(args) == 0 {
+			help += "\n" + helpOf("options")
+		}
 		fmt.Fprintf(&b, "\n## %s\n\n```\n%s\n```\n", strings.TrimSpace("posthouse "+strings.Join(args, " ")), strings.TrimSpace(help))
-		_, commands, _ := strings.Cut(help, "Available Commands:\n")
-		commands, _, _ = strings.Cut(commands, "\n\n")
+		commands := strings.Join(commandList.FindAllString(help, -1), "")
 		for _, m := range subcommand.FindAllStringSubmatch(commands, -1) {
-			if m[1] != "help" && m[1] != "completion" {
+			if m[1] != "completion" {
 				describe(append(slices.Clone(args), m[1])...)
 			}
 		}

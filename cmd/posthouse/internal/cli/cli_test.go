@@ -39,6 +39,28 @@ func TestEveryCommandHasHelpWithExamples(t *testing.T) {
 	visit(New(filled("serve"), filled("demo")))
 }
 
+func TestRootHelpGroupsEveryCommandByTask(t *testing.T) {
+	help := posthouse.Step(t, "--help", 0)
+	clitest.WantOrder(t, help, "Basic commands:", "  pub ", "Queue and subscription commands:", "  queue ", "Other commands:", "  version ")
+	for _, cmd := range posthouse().Commands() {
+		if cmd.GroupID == "" && cmd.IsAvailableCommand() && cmd.Name() != "version" {
+			t.Errorf("%s is missing from tasks in root.go", cmd.Name())
+		}
+	}
+}
+
+func TestHelpGroupsFlagsAndListsTheGlobalOnesOnce(t *testing.T) {
+	help := posthouse.Step(t, "sub --help", 0)
+	clitest.WantOrder(t, help, "\nFlags:", "--count", "\nDurable subscription:", "--durable", "\nLimits:", "--max-messages", "--overflow",
+		"\nFurther limits:", "--max-in-flight", "posthouse options")
+	if strings.Contains(help, "--tls-ca") {
+		t.Errorf("the help of sub repeats the global flags:\n%s", help)
+	}
+	posthouse.Step(t, "options", 0, "--tls-ca", "--output", "--timeout")
+	posthouse.Step(t, "subscription show --help", 0, "--owner string")
+	posthouse.Step(t, "connection ls --help", 0, "filter by user")
+}
+
 func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 	for name, test := range map[string]struct {
 		args []string
@@ -46,6 +68,10 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 	}{
 		"unknown command":    {[]string{"sbu", "orders"}, "unknown command"},
 		"unknown in group":   {[]string{"cluster", "statsu"}, "did you mean status?"},
+		"status":             {[]string{"status", "--watch"}, "did you mean `posthouse cluster status` or"},
+		"ls":                 {[]string{"ls"}, "`posthouse queue ls` or `posthouse subscription ls`?"},
+		"publish":            {[]string{"publish"}, "usage: posthouse pub ADDRESS"},
+		"subscribe":          {[]string{"subscribe"}, "usage: posthouse sub ADDRESS"},
 		"unknown flag":       {[]string{"sub", "orders", "--durabel", "x"}, "--durabel"},
 		"no address":         {[]string{"pub"}, "accepts"},
 		"no name":            {[]string{"subscription", "why"}, "accepts 1 arg(s), received 0; usage: posthouse subscription why NAME"},

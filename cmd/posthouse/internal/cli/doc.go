@@ -22,7 +22,7 @@
 //	message   decodes a message and prepares it for printing
 //	backlog   the flags and texts for a subscription's limits, position and state
 //	offline   working on a stopped node's data or on a backup file
-//	command   the global flags, Env, confirmation, and running the root
+//	command   the global flags, Env, the help, confirmation, and running the root
 //	target    contexts, choosing a node, connecting and logging in
 //	output    text, tables, JSON, prompts, progress and the full screen
 //	exit      exit codes and the printing of errors
@@ -31,7 +31,7 @@
 //
 // # Adding a family
 //
-// Create a package here, add its Commands to families in root.go, and run `make docs`:
+// Create a package here, add its Commands to families and their names to tasks in root.go, and run `make docs`:
 //
 //	func Commands(env *command.Env) []*cobra.Command {
 //		return env.UseAdminAPI(&cobra.Command{

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"slices"
+
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/access"
@@ -17,7 +19,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/support"
 )
 
-// families lists the sources of the root's subcommands. Their order does not matter, because the help sorts by name.
+// families lists the sources of the root's subcommands. Their order does not matter.
 var families = []command.Family{
 	access.Commands,
 	backup.Commands,
@@ -31,6 +33,20 @@ var families = []command.Family{
 	subscription.Commands,
 	support.Commands,
 	versionCommands,
+}
+
+// tasks groups the root's subcommands in the help, the everyday ones first. The help lists any other command last.
+var tasks = []struct {
+	name     string
+	commands []string
+}{
+	{"Basic", []string{"demo", "pub", "serve", "sub"}},
+	{"Queue and subscription", []string{"dlq", "find", "queue", "subscription"}},
+	{"Monitoring", []string{"address", "bench", "connection", "link", "support-bundle", "top", "trace"}},
+	{"Configuration", []string{"apply", "delete", "diff", "export", "policy", "schema"}},
+	{"Cluster", []string{"backup", "cluster", "config", "health"}},
+	{"Login and permission", []string{"cert", "context", "issuer", "role", "token", "user", "whoami"}},
+	{"Network", []string{"broker", "network", "router"}},
 }
 
 // New returns the root command, with serve, demo and more as additional subcommands.
@@ -49,5 +65,18 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 	root.SetVersionTemplate(versionLine() + "\n")
 	root.AddCommand(serve, demo)
 	root.AddCommand(more...)
-	return command.Assemble(root, families...)
+	command.Assemble(root, families...)
+	groupByTask(root)
+	return root
+}
+
+func groupByTask(root *cobra.Command) {
+	for _, task := range tasks {
+		root.AddGroup(&cobra.Group{ID: task.name})
+		for _, cmd := range root.Commands() {
+			if slices.Contains(task.commands, cmd.Name()) {
+				cmd.GroupID = task.name
+			}
+		}
+	}
 }

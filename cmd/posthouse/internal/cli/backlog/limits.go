@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -23,8 +24,10 @@ func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
 		if f.Unit == model.Switch {
 			flags.Lookup(f.Name).Usage = f.Usage + " (`on|off`)"
 		}
+		command.GroupFlags(flags, "Further limits", f.Name)
 	}
 	overflow := flags.String("overflow", "", "`MODE` at a limit: drop-oldest, drop-newest, suspend, or reject if the policy allows it")
+	command.GroupFlags(flags, "Limits", human.MainLimits...)
 	return func() (err error) {
 		for _, f := range model.LimitFields() {
 			if !flags.Changed(f.Name) {

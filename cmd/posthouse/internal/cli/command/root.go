@@ -1,5 +1,5 @@
 // Package command is what every family of commands is built on: the global flags and the [Env] that holds them,
-// common flag types, and the [Confirmation] of destructive commands. [Assemble] builds a root, and [Main] runs it.
+// the help, common flag types, and the [Confirmation] of destructive commands. [Assemble] builds a root, and [Main] runs it.
 //
 // A root runs one command, once, because its flags and its Env keep their values.
 package command
@@ -26,6 +26,8 @@ func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
 	root.SilenceUsage = true
 	root.SilenceErrors = true // Main prints them
 	root.RunE = onlyHelp
+	root.Args = cobra.ArbitraryArgs // so that onlyHelp reports an unknown command, and not cobra
+	root.SetUsageFunc(printUsage)
 	flags := root.PersistentFlags()
 	env.Server.Add(flags)
 	flags.StringVarP(&env.Out.Format, "output", "o", "text", "output format: text or json")
@@ -36,8 +38,13 @@ func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
 		return env.checkCommandLine(cmd)
 	}
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		if args := cmd.Flags().Args(); cmd.HasSubCommands() && len(args) > 0 {
+			// The flag may be right for the command that was meant.
+			return unknownCommand(cmd, args[0])
+		}
 		return exit.Usagef("%w; `%s --help` lists the flags", err, cmd.CommandPath())
 	})
+	root.AddCommand(newOptionsTopic(flags))
 	for _, commands := range families {
 		root.AddCommand(commands(env)...)
 	}
@@ -112,12 +119,7 @@ func onlyHelp(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return cmd.Help()
 	}
-	cmd.SuggestionsMinimumDistance = 2 // edit distance
-	err := exit.Usagef("unknown command %q for %q; `%s --help` lists them", args[0], cmd.CommandPath(), cmd.CommandPath())
-	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
-		err = exit.Usagef("unknown command %q for %q; did you mean %s?", args[0], cmd.CommandPath(), near[0])
-	}
-	return err
+	return unknownCommand(cmd, args[0])
 }
 
 // Main runs root with args, prints any error to stderr and returns the exit code.
@@ -157,7 +159,7 @@ func takeHiddenGlobalFlags(root *cobra.Command, args []string) (rest []string, e
 		if global == nil || cmd.LocalNonPersistentFlags().Lookup(global.Name) == nil {
 			rest = append(rest, args[:length]...)
 		} else if err := root.PersistentFlags().Set(global.Name, value); err != nil || value == "" {
-			return nil, exit.Usagef("%s: %q is not a valid value; `posthouse --help` lists the flags", name, value)
+			return nil, exit.Usagef("%s: %q is not a valid value; `posthouse options` lists the flags", name, value)
 		}
 		args = args[length:]
 	}

@@ -60,12 +60,14 @@ Exits with 1 if a message is refused, missing or duplicated.`,
 	b.confirm = command.NewConfirmationWithoutDryRun(cmd)
 	f := cmd.Flags()
 	f.StringVar(&b.cfg.Prefix, "prefix", "posthouse-bench", "beginning of the addresses")
-	f.StringVar(&b.size, "size", "1KiB", "size of a message's JSON body")
 	f.Var((*command.Duration)(&b.cfg.Duration), "duration", "how long each workload publishes")
 	f.StringVar(&b.maxBytes, "max-bytes", "1GiB", "end a workload early after this much data, or after 10 million messages")
+
+	f.StringVar(&b.size, "size", "1KiB", "size of a message's JSON body")
 	f.IntVar(&b.cfg.Pairs, "pairs", 1, "number of publishers, each with its own address and consumer")
 	f.IntVarP(&b.cfg.Window, "window", "w", 1000, "most messages on their way in each pair, within 16 MiB and the policy's limits")
 	f.IntVar(&b.cfg.Rate, "rate", 0, "messages per second of all pairs together (default: no limit)")
+	command.GroupFlags(f, "Load", "size", "pairs", "window", "rate")
 	return cmd
 }
 

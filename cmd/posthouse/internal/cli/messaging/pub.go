@@ -46,8 +46,9 @@ type pub struct {
 func newPub(env *command.Env) *cobra.Command {
 	p := &pub{connector: connector{Env: env}}
 	cmd := &cobra.Command{
-		Use:   "pub ADDRESS [BODY]",
-		Short: "Publish messages",
+		Use:     "pub ADDRESS [BODY]",
+		Aliases: []string{"publish"},
+		Short:   "Publish messages",
 		Long: `Publish BODY once or --count times, or publish a file, or each line of standard input.
 
 The command waits for every outcome. "Accepted" means that each queue or durable subscription on ADDRESS has the message on a
@@ -76,17 +77,21 @@ each message's number and content, so use another producer name to publish the s
 	f.StringVar(&p.size, "size", "", "publish random bytes of this size, such as 128B or 1KiB")
 	f.StringVarP(&p.file, "file", "f", "", "publish the content of this file; - reads standard input")
 	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message")
-	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
-	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
+
+	f.StringArrayVarP(&p.properties, "property", "p", nil, "application property as KEY=VALUE (repeatable)")
+	f.StringVar(&p.subject, "subject", "", "message subject")
 	f.Var((*command.Duration)(&p.ttl), "ttl", "time to live of a stored message, such as 30s or 7d")
 	f.Var((*command.Duration)(&p.delay), "delay", "time before the message may be delivered, such as 30s or 12h")
 	f.IntVar(&p.priority, "priority", 4, "from 0 to 9; higher ones go first where priority-delivery is on")
-	f.StringVar(&p.subject, "subject", "", "message subject")
 	f.StringVar(&p.groupID, "group-id", "", "message group; the messages of a group go to one consumer, in order")
+	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
+	command.GroupFlags(f, "Message", "property", "subject", "ttl", "delay", "priority", "group-id", "durable")
+
 	f.StringVar(&p.producer, "producer", "", "producer name, which makes it safe to rerun the command")
 	f.IntVar(&p.from, "from", 1, "with --producer, the number of the first message to publish")
+	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
 	p.frames.addFlags(f)
-	f.StringArrayVarP(&p.properties, "property", "p", nil, "application property as KEY=VALUE (repeatable)")
+	command.GroupFlags(f, "Sending", "producer", "from", "window", "trace")
 	return cmd
 }
 

@@ -43,8 +43,9 @@ type sub struct {
 func newSub(env *command.Env) *cobra.Command {
 	s := &sub{connector: connector{Env: env}}
 	cmd := &cobra.Command{
-		Use:   "sub ADDRESS",
-		Short: "Subscribe and print messages",
+		Use:     "sub ADDRESS",
+		Aliases: []string{"subscribe"},
+		Short:   "Subscribe and print messages",
 		Long: `Subscribe to ADDRESS, and print and acknowledge each message.
 If a part of one cannot be decoded, --output json adds the complete AMQP message in base64, as "encoded".
 
@@ -78,20 +79,25 @@ it fails after --timeout.`,
 		Args: cobra.MatchAll(refuseSubcommand, cobra.ExactArgs(1)),
 	}
 	f := cmd.Flags()
-	f.StringVar(&s.durable, "durable", "", "name of the durable subscription to create or resume")
-	f.BoolVar(&s.shared, "shared", false, "share the durable subscription with other consumers")
-	f.StringVar(&s.containerID, "container-id", "", "container-id of the connection (default: random)")
-	readLimits := backlog.LimitFlags(f, &s.limits)
 	f.IntVarP(&s.count, "count", "n", 0, "exit after this many messages")
 	f.Var((*command.Duration)(&s.idle), "idle", "exit after this long without a message")
-	f.Int32Var(&s.credit, "credit", 100, "link credit: how many messages to prefetch")
-	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription on exit")
 	f.StringVar(&s.selector, "selector", "", backlog.SelectorUsage)
 	cmd.PreRun = backlog.WarnOfSelector
 	f.StringVar(&s.since, "since", "", "start with retained messages: earliest, a duration ago (1h), a time, or a sequence number")
-	s.frames.addFlags(f)
-	s.confirm = command.NewConfirmationWithoutDryRun(cmd)
 	f.StringVar(&s.snippet, "print", "", "print an equivalent program instead of subscribing: go, jms, python or rhea")
+
+	f.StringVar(&s.durable, "durable", "", "name of the durable subscription to create or resume")
+	f.BoolVar(&s.shared, "shared", false, "share the durable subscription with other consumers")
+	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription on exit")
+	s.confirm = command.NewConfirmationWithoutDryRun(cmd)
+	command.GroupFlags(f, "Durable subscription", "durable", "shared", "unsubscribe", "yes")
+
+	readLimits := backlog.LimitFlags(f, &s.limits)
+
+	f.Int32Var(&s.credit, "credit", 100, "link credit: how many messages to prefetch")
+	f.StringVar(&s.containerID, "container-id", "", "container-id of the connection (default: random)")
+	s.frames.addFlags(f)
+	command.GroupFlags(f, "AMQP", "credit", "container-id", "trace")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := readLimits(); err != nil {
 			return err

@@ -20,6 +20,7 @@ func addDropFilter(cmd *cobra.Command, filter *admin.DropFilter) {
 	flags.Var((*timeFlag)(&filter.Since), "since", "only drops from this time on: 2030-01-31 08:00, RFC 3339, or a duration ago (2h)")
 	flags.Var((*timeFlag)(&filter.Until), "until", "only drops up to this time")
 	flags.StringVar(&filter.Cause, "cause", "", "only drops with these `CAUSES`, such as max-messages,rejected")
+	command.GroupFlags(flags, "Filters for drops", "since", "until", "cause")
 }
 
 // timeFlag is a pflag.Value for a time of admin.DropFilter. It also accepts a local time.

@@ -23,6 +23,8 @@ func editFlags(flags *pflag.FlagSet) (read func(admin.SubscriptionRef) (admin.Ed
 	remove := flags.StringArray("remove-address", nil, "stop subscribing to this `ADDRESS` or pattern")
 	selector := flags.String("selector", "", `replace the JMS selector; "" selects all messages`)
 	shared := flags.Bool("shared", false, "let several consumers attach; messages are then no longer processed in order")
+	names := []string{"address", "add-address", "remove-address", "selector", "shared"}
+	command.GroupFlags(flags, "Addresses, selector and sharing", names...)
 	return func(ref admin.SubscriptionRef) (admin.EditSubscriptionRequest, bool) {
 		req := admin.EditSubscriptionRequest{SubscriptionRef: ref, AddAddresses: *add, RemoveAddresses: *remove}
 		if flags.Changed("address") {
@@ -34,7 +36,7 @@ func editFlags(flags *pflag.FlagSet) (read func(admin.SubscriptionRef) (admin.Ed
 		if flags.Changed("shared") {
 			req.Shared = shared
 		}
-		return req, slices.ContainsFunc([]string{"address", "add-address", "remove-address", "selector", "shared"}, flags.Changed)
+		return req, slices.ContainsFunc(names, flags.Changed)
 	}
 }
 

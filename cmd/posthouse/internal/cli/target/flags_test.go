@@ -98,6 +98,7 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 		env, contexts, args, want string
 	}{
 		"help":            {"URL=amqp://u:hunter22@h PASSWORD=hunter22 TOKEN=hunter22", "", "pub --help", "--url"},
+		"options":         {"URL=amqp://u:hunter22@h PASSWORD=hunter22 TOKEN=hunter22", "", "options", "--password-file"},
 		"URL flag":        {"", "", "pub a b --url amqp://u:hunter22@h", "shows in the process list"},
 		"API flag":        {"", "", "whoami --api u:hunter22@h", "shows in the process list"},
 		"unreachable":     {"URL=amqp://u:hunter22@127.0.0.1:1", "", "pub a b", "is it running?"},

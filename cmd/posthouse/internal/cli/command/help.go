@@ -1,0 +1,150 @@
+package command
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+)
+
+// FlagHelp is the annotation of a command that lays out the help of its flags itself. Its value is that help.
+const FlagHelp = "flag-help"
+
+// flagHeading is the annotation of a flag that the help lists under a heading of its own.
+const flagHeading = "heading"
+
+// GroupFlags makes the help list the named flags under a heading. Headings and flags appear in the order in which the flags
+// were declared, after the flags that have no heading. It panics if a flag has not been declared.
+func GroupFlags(flags *pflag.FlagSet, heading string, names ...string) {
+	for _, name := range names {
+		if err := flags.SetAnnotation(name, flagHeading, []string{heading}); err != nil {
+			panic(err)
+		}
+	}
+}
+
+// newOptionsTopic returns the only page of the help that lists the global flags.
+func newOptionsTopic(global *pflag.FlagSet) *cobra.Command {
+	return &cobra.Command{
+		Use:   "options",
+		Short: "The flags of every command: which node, how to log in, and the output format",
+		Long: `Every command takes these flags. A flag overrides the environment variable in brackets, which overrides the current
+context. "posthouse context" saves a node and a login, so that you need not repeat them.
+
+` + global.FlagUsages(),
+	}
+}
+
+// printUsage prints the part of the help that follows a command's description.
+func printUsage(cmd *cobra.Command) error {
+	w := cmd.OutOrStderr()
+	if cmd.HasAvailableSubCommands() {
+		fmt.Fprintf(w, "Usage:\n  %s COMMAND\n", cmd.CommandPath())
+	} else {
+		fmt.Fprintf(w, "Usage:\n  %s\n", cmd.UseLine())
+	}
+	if len(cmd.Aliases) > 0 {
+		fmt.Fprintf(w, "\nAliases:\n  %s\n", cmd.NameAndAliases())
+	}
+	if cmd.HasExample() {
+		fmt.Fprintf(w, "\nExamples:\n%s\n", cmd.Example)
+	}
+	printSubcommands(w, cmd)
+	printFlags(w, cmd)
+	fmt.Fprintln(w)
+	if cmd.HasAvailableSubCommands() {
+		fmt.Fprintf(w, "Use \"%s COMMAND --help\" for more about a command.\n", cmd.CommandPath())
+	}
+	fmt.Fprintf(w, "Use \"%s options\" for the flags of every command, such as --url, --api, --user and --output.\n", cmd.Root().Name())
+	return nil
+}
+
+func printSubcommands(w io.Writer, cmd *cobra.Command) {
+	previous := ""
+	for _, sub := range listedSubcommands(cmd) {
+		heading := "Commands"
+		if len(cmd.Groups()) > 0 {
+			heading = cmp.Or(sub.GroupID, "Other") + " commands"
+		}
+		if heading != previous {
+			fmt.Fprintf(w, "\n%s:\n", heading)
+			previous = heading
+		}
+		fmt.Fprintf(w, "  %-*s %s\n", sub.NamePadding(), sub.Name(), sub.Short)
+	}
+}
+
+// listedSubcommands returns the subcommands in the order of the help: by group, and those without a group last.
+func listedSubcommands(cmd *cobra.Command) (listed []*cobra.Command) {
+	ungrouped := &cobra.Group{}
+	for _, group := range append(slices.Clone(cmd.Groups()), ungrouped) {
+		for _, sub := range cmd.Commands() {
+			if sub.GroupID == group.ID && sub.IsAvailableCommand() {
+				listed = append(listed, sub)
+			}
+		}
+	}
+	return listed
+}
+
+// printFlags lists the flags of cmd under their headings, except the global ones.
+func printFlags(w io.Writer, cmd *cobra.Command) {
+	const general = "Flags"
+	if help := cmd.Annotations[FlagHelp]; help != "" {
+		fmt.Fprintf(w, "\n%s:\n%s\n", general, help)
+		return
+	}
+	headings := []string{general}
+	groups := map[string]*pflag.FlagSet{general: {}}
+	cmd.InheritedFlags() // it adds the flags of the parents to cmd.Flags
+	cmd.Flags().SortFlags = false
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		isGlobal := cmd.Root().PersistentFlags().Lookup(f.Name) == f
+		if isGlobal || f.Name == "help" {
+			return
+		}
+		heading := general
+		if values := f.Annotations[flagHeading]; values != nil {
+			heading = values[0]
+		}
+		if groups[heading] == nil {
+			groups[heading] = &pflag.FlagSet{}
+			headings = append(headings, heading)
+		}
+		groups[heading].AddFlag(f)
+	})
+	for _, heading := range headings {
+		if groups[heading].HasAvailableFlags() {
+			fmt.Fprintf(w, "\n%s:\n%s", heading, groups[heading].FlagUsages())
+		}
+	}
+}
+
+// maxSuggestions bounds the commands that an error suggests, because most groups have an ls.
+const maxSuggestions = 3
+
+// unknownCommand returns the error for a name that is not a subcommand of cmd.
+func unknownCommand(cmd *cobra.Command, name string) error {
+	// A verb without its group, such as status, is more likely than a misspelling.
+	var suggestions []string
+	for _, group := range listedSubcommands(cmd) {
+		if verb, _, err := group.Find([]string{name}); err == nil && verb != group {
+			suggestions = append(suggestions, "`"+verb.CommandPath()+"`")
+		}
+	}
+	if len(suggestions) == 0 {
+		cmd.SuggestionsMinimumDistance = 2 // edit distance
+		suggestions = cmd.SuggestionsFor(name)
+	}
+	remedy := fmt.Sprintf("`%s --help` lists them", cmd.CommandPath())
+	if len(suggestions) > 0 {
+		remedy = "did you mean " + strings.Join(suggestions[:min(len(suggestions), maxSuggestions)], " or ") + "?"
+	}
+	return exit.Usagef("unknown command %q for %q; %s", name, cmd.CommandPath(), remedy)
+}
