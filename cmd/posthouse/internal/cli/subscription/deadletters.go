@@ -256,11 +256,11 @@ func newDeadLettersPurge(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "purge [ADDRESS]",
 		Short:   "Drop all dead letters in a queue",
-		Long:    "Drop all messages in a dead-letter queue. For other queues and subscriptions, use \"posthouse subscription purge\".",
+		Long:    "Drop all messages in a dead-letter queue. For other queues, use \"posthouse queue purge\".",
 		Example: "  posthouse dlq purge --dry-run\n  posthouse dlq purge failed.orders --yes",
 		Args:    cobra.MaximumNArgs(1),
 	}
-	purge := newPurge(env, cmd)
+	purge := addPurgeFlags(env, cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		address, err := deadLetterAddress(env, cmd, args, false, func(address string) any { return admin.DropResult{Name: address} })
 		if address == "" {

@@ -36,8 +36,7 @@ func (f *timeFlag) Set(text string) error {
 
 const droppedUsage = "read the dropped messages that are kept, instead of the backlog"
 
-// newDrops returns the command for a group, which is subscription or queue.
-func newDrops(env *command.Env, sel *selection, group string) *cobra.Command {
+func newDrops(env *command.Env, sel *selection) *cobra.Command {
 	var req admin.DropsRequest
 	cmd := &cobra.Command{
 		Use:   "drops NAME",
@@ -46,7 +45,7 @@ func newDrops(env *command.Env, sel *selection, group string) *cobra.Command {
 keep-dropped and keep-dropped-bytes, and "redeliver" brings them back. Those that expired or were purged are only counted.
 
 Drops are recorded in runs, and a run that overlaps --since and --until is selected as a whole.`,
-		Example: fmt.Sprintf("  posthouse %s drops billing\n  posthouse %[1]s drops billing --since 2h --cause rejected", group),
+		Example: "  posthouse subscription drops billing\n  posthouse subscription drops billing --since 2h --cause rejected",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.SubscriptionRef = sel.ref(args[0])

@@ -3,11 +3,9 @@ package subscription
 import (
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
@@ -16,28 +14,44 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// editFlags adds the flags that edit a subscription. read returns their request, and whether any of them was passed.
-func editFlags(flags *pflag.FlagSet) (read func(admin.SubscriptionRef) (admin.EditSubscriptionRequest, bool)) {
-	addresses := flags.StringArray("address", nil, "replace all addresses with this `ADDRESS`, pattern or comma-separated list")
-	add := flags.StringArray("add-address", nil, "also subscribe to this `ADDRESS` or pattern")
-	remove := flags.StringArray("remove-address", nil, "stop subscribing to this `ADDRESS` or pattern")
-	selector := flags.String("selector", "", `replace the JMS selector; "" selects all messages`)
-	shared := flags.Bool("shared", false, "let several consumers attach; messages are then no longer processed in order")
-	names := []string{"address", "add-address", "remove-address", "selector", "shared"}
-	command.GroupFlags(flags, "Addresses, selector and sharing", names...)
-	return func(ref admin.SubscriptionRef) (admin.EditSubscriptionRequest, bool) {
-		req := admin.EditSubscriptionRequest{SubscriptionRef: ref, AddAddresses: *add, RemoveAddresses: *remove}
-		if flags.Changed("address") {
-			req.Address = new(strings.Join(*addresses, ","))
-		}
-		if flags.Changed("selector") {
-			req.Selector = selector
-		}
-		if flags.Changed("shared") {
-			req.Shared = shared
-		}
-		return req, slices.ContainsFunc(names, flags.Changed)
+// editFlags holds the flags of subscription set that change something other than limits.
+type editFlags struct {
+	addresses, added, removed []string
+	selector                  string
+	shared                    bool
+}
+
+var editFlagNames = []string{"address", "add-address", "remove-address", "selector", "shared"}
+
+// add declares the flags, and extends the help of cmd.
+func (e *editFlags) add(cmd *cobra.Command) {
+	cmd.Short = "Change a subscription's limits, addresses, selector or sharing"
+	cmd.Long += `
+
+New addresses or a new selector apply to later messages. The backlog stays, and consumers keep running, even if they still
+ask for the old ones. All addresses must be in the subscription's namespace. --shared cannot be undone.`
+	cmd.Example += "\n  posthouse subscription set billing --add-address orders.refunded\n  posthouse subscription set billing --shared"
+	flags := cmd.Flags()
+	flags.StringArrayVar(&e.addresses, "address", nil, "replace all addresses with this `ADDRESS`, pattern or comma-separated list")
+	flags.StringArrayVar(&e.added, "add-address", nil, "also subscribe to this `ADDRESS` or pattern")
+	flags.StringArrayVar(&e.removed, "remove-address", nil, "stop subscribing to this `ADDRESS` or pattern")
+	flags.StringVar(&e.selector, "selector", "", `replace the JMS selector; "" selects all messages`)
+	flags.BoolVar(&e.shared, "shared", false, "let several consumers attach; messages are then no longer processed in order")
+	command.GroupFlags(flags, "Addresses, selector and sharing", editFlagNames...)
+}
+
+func (e *editFlags) request(cmd *cobra.Command, ref admin.SubscriptionRef) admin.EditSubscriptionRequest {
+	req := admin.EditSubscriptionRequest{SubscriptionRef: ref, AddAddresses: e.added, RemoveAddresses: e.removed}
+	if cmd.Flags().Changed("address") {
+		req.Address = new(strings.Join(e.addresses, ","))
 	}
+	if cmd.Flags().Changed("selector") {
+		req.Selector = &e.selector
+	}
+	if cmd.Flags().Changed("shared") {
+		req.Shared = &e.shared
+	}
+	return req
 }
 
 func runEdit(cmd *cobra.Command, env *command.Env, confirm *command.Confirmation, req admin.EditSubscriptionRequest) error {

@@ -21,17 +21,17 @@ type exportedMessage struct {
 	admin.DropInfo
 }
 
-func newSubscriptionExport(env *command.Env, sel *selection) *cobra.Command {
+func newExport(env *command.Env, sel *selection) *cobra.Command {
 	var req admin.ExportRequest
 	cmd := &cobra.Command{
 		Use:   "export NAME",
 		Short: "Print a whole backlog as JSON lines without consuming it",
 		Long: `Print every message in the backlog of a subscription or queue, including those that are delayed or in flight.
-Deliveries are not affected. The subscription may belong to another user.
+Deliveries are not affected.
 
 Each line has the fields of "posthouse sub --output json", and in "encoded" the complete AMQP message in base64. To continue
 an interrupted export, pass the last line's "sequence" plus one to --at.`,
-		Example: "  posthouse subscription export billing --owner alice > billing.jsonl",
+		Example: "  posthouse subscription export billing > billing.jsonl",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.SubscriptionRef = sel.ref(args[0])

@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/stored"
 )
 
-func newSubscriptionMessage(env *command.Env, sel *selection) *cobra.Command {
+func newMessage(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "message NAME POSITION",
 		Short: "Show or save one whole message without consuming it",

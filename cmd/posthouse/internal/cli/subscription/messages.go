@@ -24,7 +24,7 @@ func parseSeq(arg string) (uint64, error) {
 	return seq, nil
 }
 
-func newSubscriptionSkip(env *command.Env, sel *selection) *cobra.Command {
+func newSkip(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "skip NAME POSITION",
 		Short: "Remove one message from a backlog",
@@ -77,22 +77,22 @@ The subscriber is notified of a gap with the cause "operator". "peek" and "why" 
 	return cmd
 }
 
-func newSubscriptionPurge(env *command.Env, sel *selection) *cobra.Command {
+func newPurge(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "purge NAME",
 		Short: "Drop the whole backlog of a subscription",
-		Long: `Drop all messages that are in the backlog when the command starts, including those in flight. The subscriber is notified
-of a gap with the cause "operator". The subscription and later messages remain.`,
+		Long: `Drop all messages that are in the backlog when the command starts, including those that are in flight or delayed.
+The subscriber is notified of a gap with the cause "operator". The subscription and later messages remain.`,
 		Example: "  posthouse subscription purge billing --dry-run\n  posthouse subscription purge billing --yes",
 		Args:    cobra.ExactArgs(1),
 	}
-	purge := newPurge(env, cmd)
+	purge := addPurgeFlags(env, cmd)
 	cmd.RunE = func(_ *cobra.Command, args []string) error { return purge(sel.ref(args[0])) }
 	return cmd
 }
 
-// newPurge adds the flags and the help that all purge commands share, and returns the function that purges.
-func newPurge(env *command.Env, cmd *cobra.Command) func(admin.SubscriptionRef) error {
+// addPurgeFlags adds the flags and the help that all purge commands share, and returns the function that purges.
+func addPurgeFlags(env *command.Env, cmd *cobra.Command) func(admin.SubscriptionRef) error {
 	cmd.Long += "\n\nThe messages are erased, and so are earlier drops that could still be recovered, unless you pass --keep."
 	keep := cmd.Flags().Bool("keep", false, "keep the messages and earlier drops for redelivery, within keep-dropped")
 	confirm := command.NewConfirmation(cmd)

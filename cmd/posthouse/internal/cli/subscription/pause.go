@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func newSubscriptionPause(env *command.Env, sel *selection) *cobra.Command {
+func newPause(env *command.Env, sel *selection) *cobra.Command {
 	until := ""
 	cmd := &cobra.Command{
 		Use:   "pause NAME",
@@ -41,7 +41,7 @@ acknowledge the messages it has. The backlog grows, and its limits apply.`,
 	return cmd
 }
 
-func newSubscriptionResume(env *command.Env, sel *selection) *cobra.Command {
+func newResume(env *command.Env, sel *selection) *cobra.Command {
 	return &cobra.Command{
 		Use:     "resume NAME",
 		Short:   "Resume a paused or suspended subscription",

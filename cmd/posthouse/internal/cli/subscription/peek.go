@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func newSubscriptionPeek(env *command.Env, sel *selection) *cobra.Command {
+func newPeek(env *command.Env, sel *selection) *cobra.Command {
 	p := &peek{env: env, noun: "messages", heading: messageHeading}
 	cmd := &cobra.Command{
 		Use:   "peek NAME",

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -18,17 +19,30 @@ import (
 )
 
 func newQueue(env *command.Env) *cobra.Command {
-	queues := &selection{owner: admin.QueueOwner}
+	verbs := sharedVerbs(env, &selection{owner: admin.QueueOwner})
+	for _, cmd := range verbs {
+		for _, text := range []*string{&cmd.Use, &cmd.Short, &cmd.Long, &cmd.Example} {
+			*text = queueWords.Replace(*text)
+		}
+	}
 	return command.Group(&cobra.Command{
 		Use:     "queue",
 		Aliases: []string{"queues"},
-		Short:   "Create, list, inspect, purge and remove queues",
-		Long: `Create, list, inspect, purge and remove queues. A queue is a subscription that is named by its address, so the other
-"posthouse subscription" commands, such as set, peek, pause and why, apply to it too.`,
+		Short:   "Manage queues",
+		Long:    `Manage queues. A queue is a subscription that is named by its address, so "posthouse subscription" accepts it too.`,
 		Example: "  posthouse queue ls",
-	}, newQueueCreate(env), newQueueList(env), newQueueShow(env), newQueuePurge(env), newQueueRemove(env),
-		newDrops(env, queues, "queue"), newRedeliver(env, queues, "queue"))
+	}, append(verbs, newQueueCreate(env), newQueueList(env), newQueueRemove(env))...)
 }
+
+// queueWords turns the help of a subscription's command into that of a queue's.
+var queueWords = strings.NewReplacer(
+	"subscription or queue", "queue",
+	"other subscription", "other subscription", // a queue's address can have durable subscriptions too
+	"subscription", "queue",
+	"subscriber", "consumer",
+	"NAME", "ADDRESS",
+	"billing", "jobs",
+)
 
 func queueRef(address string) admin.SubscriptionRef {
 	return subscriptionRef(address, admin.QueueOwner)
@@ -94,32 +108,6 @@ func printQueues(w io.Writer, all []admin.Subscription) {
 			s.OldestAge, ifKnown(&s, lossText(&s)), backlog.ReasonsText(s.BlockedReasons))
 	}
 	t.Flush()
-}
-
-func newQueueShow(env *command.Env) *cobra.Command {
-	return &cobra.Command{
-		Use:     "show ADDRESS",
-		Short:   "Show the details of a queue",
-		Example: "  posthouse queue show jobs",
-		Args:    cobra.ExactArgs(1),
-		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
-			return env.Admin.Subscription(ctx, queueRef(args[0]))
-		}, printSubscription),
-	}
-}
-
-func newQueuePurge(env *command.Env) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "purge ADDRESS",
-		Short: "Drop all messages of a queue",
-		Long: `Drop all messages that are in the queue when the command starts, including those that are in flight or delayed.
-The queue, its consumers and later messages remain.`,
-		Example: "  posthouse queue purge jobs --dry-run\n  posthouse queue purge jobs --yes",
-		Args:    cobra.ExactArgs(1),
-	}
-	purge := newPurge(env, cmd)
-	cmd.RunE = func(_ *cobra.Command, args []string) error { return purge(queueRef(args[0])) }
-	return cmd
 }
 
 func newQueueRemove(env *command.Env) *cobra.Command {

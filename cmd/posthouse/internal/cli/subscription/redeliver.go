@@ -2,7 +2,6 @@ package subscription
 
 import (
 	"cmp"
-	"fmt"
 
 	"github.com/spf13/cobra"
 
@@ -15,8 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// newRedeliver returns the command for a group, which is subscription or queue.
-func newRedeliver(env *command.Env, sel *selection, group string) *cobra.Command {
+func newRedeliver(env *command.Env, sel *selection) *cobra.Command {
 	var req admin.RedeliverRequest
 	var seq uint64
 	cmd := &cobra.Command{
@@ -27,7 +25,7 @@ waiting message is evicted. Each drop is redelivered once, so the command is saf
 
 At a full backlog the command stops and fails. With --follow it waits for the consumer instead, and fills the backlog only to
 half of its limits, which leaves room for new messages.`,
-		Example: fmt.Sprintf("  posthouse %s redeliver billing --since 2h --dry-run\n  posthouse %[1]s redeliver billing --follow", group),
+		Example: "  posthouse subscription redeliver billing --since 2h --dry-run\n  posthouse subscription redeliver billing --follow",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.SubscriptionRef = sel.ref(args[0])

@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func newSubscriptionSeek(env *command.Env, sel *selection) *cobra.Command {
+func newSeek(env *command.Env, sel *selection) *cobra.Command {
 	var to string
 	cmd := &cobra.Command{
 		Use:   "seek NAME --to POSITION",

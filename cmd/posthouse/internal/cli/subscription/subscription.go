@@ -40,16 +40,20 @@ func newSubscription(env *command.Env) *cobra.Command {
 	sel := new(selection)
 	s.PersistentFlags().StringVar(&sel.owner, "owner", "",
 		"the subscription's owner: needed to create one, or if several users have one of this name")
-	existing := []*cobra.Command{
-		newSubscriptionShow(env, sel), newSubscriptionWhy(env, sel), newSubscriptionSet(env, sel), newSubscriptionRemove(env, sel),
-		newSubscriptionPeek(env, sel), newSubscriptionSkip(env, sel), newSubscriptionPurge(env, sel), newSubscriptionPause(env, sel),
-		newSubscriptionResume(env, sel), newSubscriptionUndelete(env, sel), newSubscriptionSeek(env, sel), newSubscriptionExport(env, sel),
-		newSubscriptionMessage(env, sel), newDrops(env, sel, "subscription"), newRedeliver(env, sel, "subscription"),
-	}
+	existing := append(sharedVerbs(env, sel), newSubscriptionRemove(env, sel), newSubscriptionUndelete(env, sel))
 	for _, cmd := range existing {
 		cmd.Flags().Uint64Var(&sel.id, "id", 0, "subscription ID, if several have this name")
 	}
 	return command.Group(s, append([]*cobra.Command{newSubscriptionList(env, sel), newSubscriptionCreate(env, sel)}, existing...)...)
+}
+
+// sharedVerbs returns the commands that subscription and queue have in common. Their help is written for a subscription.
+func sharedVerbs(env *command.Env, sel *selection) []*cobra.Command {
+	return []*cobra.Command{
+		newShow(env, sel), newWhy(env, sel), newSet(env, sel), newPause(env, sel), newResume(env, sel),
+		newPeek(env, sel), newMessage(env, sel), newExport(env, sel),
+		newSkip(env, sel), newPurge(env, sel), newSeek(env, sel), newDrops(env, sel), newRedeliver(env, sel),
+	}
 }
 
 // selection holds the flags that choose among subscriptions with the same name.
@@ -118,7 +122,7 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t.Flush()
 }
 
-func newSubscriptionShow(env *command.Env, sel *selection) *cobra.Command {
+func newShow(env *command.Env, sel *selection) *cobra.Command {
 	return &cobra.Command{
 		Use:     "show NAME",
 		Short:   "Show the details of a subscription or queue",
@@ -183,43 +187,42 @@ one drop messages. The command then names them, and asks.`,
 	return cmd
 }
 
-func newSubscriptionSet(env *command.Env, sel *selection) *cobra.Command {
+func newSet(env *command.Env, sel *selection) *cobra.Command {
 	var limits model.Limits
 	var reset bool
 	cmd := &cobra.Command{
 		Use:   "set NAME",
-		Short: "Change a subscription's limits, addresses, selector or sharing, or a queue's limits",
+		Short: "Change the limits of a subscription",
 		Long: `Change the given limits and keep the others. The subscriber does not need to reconnect. A limit below the current
 backlog takes effect at once: with drop-oldest, the leader drops the oldest messages and notifies the subscriber.
 The command asks before it lowers a limit or drops messages. --dry-run shows the effect and changes nothing.
-Limits set here override those that the subscriber requests, until --reset clears them.
-
-New addresses or a new selector apply to later messages. The backlog stays, and consumers keep running, even if they still
-ask for the old ones. All addresses must be in the subscription's namespace. --shared cannot be undone.`,
+Limits set here override those that a client requests, until --reset clears them.`,
 		Example: `  posthouse subscription set billing --max-messages 200000
-  posthouse subscription set billing --max-age 12h --dry-run
-  posthouse subscription set billing --add-address orders.refunded
-  posthouse subscription set billing --shared`,
+  posthouse subscription set billing --max-age 12h --dry-run`,
 		Args: cobra.ExactArgs(1),
 	}
 	readLimits := backlog.LimitFlags(cmd.Flags(), &limits)
 	confirm := command.NewConfirmation(cmd)
-	readEdit := editFlags(cmd.Flags())
+	isQueue := sel.owner == admin.QueueOwner // a queue has one address and no selector, and is always shared
+	var edit editFlags
+	if !isQueue {
+		edit.add(cmd)
+	}
 	cmd.Flags().BoolVar(&reset, "reset", false, "first clear all limits that an operator set earlier")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := readLimits(); err != nil {
 			return err
 		}
-		edit, edits := readEdit(sel.ref(args[0]))
+		edits := slices.ContainsFunc(editFlagNames, cmd.Flags().Changed)
 		setsLimits := limits != (model.Limits{}) || reset
 		switch {
 		case edits && setsLimits:
 			// They are two requests, so a failure could leave half of the command done.
 			return exit.Usagef("change the limits with one command, and the addresses, selector or sharing with another")
 		case edits:
-			return runEdit(cmd, env, confirm, edit)
+			return runEdit(cmd, env, confirm, edit.request(cmd, sel.ref(args[0])))
 		case !setsLimits:
-			return exit.Usagef("nothing to change: pass at least one limit, such as --max-messages 50000, or --address, --selector or --shared")
+			return exit.Usagef("nothing to change: pass a limit, such as --max-messages 50000; `%s --help` lists the flags", cmd.CommandPath())
 		}
 		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {

@@ -85,3 +85,18 @@ func restorable(s admin.Subscription) admin.Subscription {
 	s.DeletedUntil = new(time.Now())
 	return s
 }
+
+func TestQueueHasTheVerbsOfSubscription(t *testing.T) {
+	const jobs, owner = "/v1/subscriptions/jobs", "owner=%24operator"
+	url, _ := clitest.FakeAPI(t, map[string]any{
+		"GET " + jobs + "?" + owner:                   admin.Subscription{Name: "jobs"},
+		"PATCH " + jobs + "?" + owner:                 admin.Subscription{Name: "jobs"},
+		"GET " + jobs + "/why?" + owner:               admin.Diagnosis{Name: "jobs", Text: "the backlog is empty"},
+		"GET " + jobs + "/messages?count=10&" + owner: admin.Messages{},
+	})
+	posthouse.Step(t, "queue set jobs --max-messages 5 --yes --api "+url, 0, "jobs")
+	posthouse.Step(t, "queue why jobs --api "+url, 0, "jobs: the backlog is empty")
+	posthouse.Step(t, "queue peek jobs --api "+url, 0, "no messages found in jobs")
+	posthouse.Step(t, "queue set jobs --shared", exit.Usage, "unknown flag")
+	posthouse.Step(t, "queue pause --help", 0, "posthouse queue pause ADDRESS", "posthouse queue pause jobs --until 30m")
+}

@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
-func newSubscriptionWhy(env *command.Env, sel *selection) *cobra.Command {
+func newWhy(env *command.Env, sel *selection) *cobra.Command {
 	return &cobra.Command{
 		Use:   "why NAME",
 		Short: "Explain why a subscriber is not receiving messages",
