@@ -188,6 +188,8 @@ type RequeueRequest struct {
 	Through      uint64 `json:"through,omitempty" doc:"The last position. Default: no bound."`
 	Count        int    `json:"count,omitempty" doc:"Maximum number of messages. Default and upper bound: 100."`
 	Subscription string `json:"subscription,omitempty" doc:"Requeue only the dead letters of this subscription."`
+	Selector     string `json:"selector,omitempty" doc:"Requeue only the dead letters that match this JMS selector."`
+	MessageID    string `json:"messageId,omitempty" doc:"Requeue only the dead letters with this message-id."`
 	To           string `json:"to,omitempty" doc:"Publish the messages to this address instead."`
 	DryRun       bool   `json:"-" query:"dry-run" doc:"Check the request, but not each message, and move nothing."`
 }

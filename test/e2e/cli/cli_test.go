@@ -412,6 +412,37 @@ func TestNamesThatArePathSyntaxAreManageableOrRefused(t *testing.T) {
 	wantFailure(t, a, cluster.ExitFailed, []string{`cannot be named "/"`}, "subscription", "create", "/", address)
 }
 
+func TestRequeueMovesWhatShowListsWithTheSameFilters(t *testing.T) {
+	t.Parallel()
+	config := "policies:\n  - {pattern: jobs, type: queue, dead-letter-address: dead}\n  - {pattern: dead, type: queue}\n"
+	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: config}).Nodes[0]
+	for i, region := range []string{"us", "eu", "us", "eu", "eu"} {
+		run(t, n, "pub", "jobs", fmt.Sprint("job ", i), "--property", "region="+region)
+	}
+	list := func(args ...string) (messages []admin.Message) {
+		if err := json.Unmarshal([]byte(run(t, n, append(args, "--output", "json")...)), &messages); err != nil {
+			t.Fatal(err)
+		}
+		return messages
+	}
+	for _, m := range list("queue", "peek", "jobs") {
+		run(t, n, "queue", "skip", "jobs", fmt.Sprint(m.Seq), "--yes")
+	}
+	cluster.Eventually(t, timeout, func() bool { return len(list("dlq", "show")) == 5 }, func() string { return "dead letters are missing" })
+
+	filters := []string{"--selector", "region = 'eu'", "--subscription", "jobs", "--count", "2"}
+	shown := list(append([]string{"dlq", "show"}, filters...)...)
+	wantContains(t, run(t, n, append([]string{"dlq", "requeue"}, filters...)...), "requeued 2 dead letters")
+	for _, messages := range [][]admin.Message{shown, list("queue", "peek", "jobs")} {
+		if len(messages) != 2 || !strings.Contains(messages[0].Text, "job 1") || !strings.Contains(messages[1].Text, "job 3") {
+			t.Errorf("want job 1 and job 3, got %+v", messages)
+		}
+	}
+	wantFailure(t, n, cluster.ExitFailed, []string{"no dead letter with the ID"}, "dlq", "requeue", "--message-id", "unknown")
+	wantContains(t, run(t, n, "dlq", "requeue", "--seq", fmt.Sprint(list("dlq", "show")[0].Seq)), "requeued 1 dead letter")
+	wantContains(t, run(t, n, "dlq", "requeue", "--at", fmt.Sprint(list("dlq", "show")[0].Seq)), "requeued 2 dead letters")
+}
+
 // Flags that would have no effect are reported.
 func TestIneffectiveFlagsAreReported(t *testing.T) {
 	t.Parallel()

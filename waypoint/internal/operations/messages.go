@@ -236,6 +236,9 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	if err := amqp.CheckPlainAddress(req.To); err != nil {
 		return result, invalidf("to: %v", err)
 	}
+	if req.Selector, err = searchSelector(req.Selector, req.MessageID); err != nil {
+		return result, err
+	}
 	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
 	if err != nil {
 		return result, err
@@ -262,7 +265,7 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	// Without To, each message returns to its origin, which is recorded in its payload. So the shard checks the send
 	// permission per message, against Origins. Administrators skip that check, because they may send anywhere.
 	requeue := &pb.RequeueRequest{
-		Sub: s.ID, From: req.At, Through: req.Through,
+		Sub: s.ID, From: req.At, Through: req.Through, Selector: req.Selector,
 		Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,
 		CheckOrigins: to == "" && caller.Level < auth.Administrator, Origins: caller.Patterns(auth.Send),
 	}

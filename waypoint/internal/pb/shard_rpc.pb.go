@@ -2785,8 +2785,10 @@ type RequeueRequest struct {
 	// If to is set, the messages are published to that address instead.
 	To string `protobuf:"bytes,6,opt,name=to,proto3" json:"to,omitempty"`
 	// If check_origins is set, a dead letter fails unless its original address matches one of the patterns in origins.
-	CheckOrigins  bool     `protobuf:"varint,7,opt,name=check_origins,json=checkOrigins,proto3" json:"check_origins,omitempty"`
-	Origins       []string `protobuf:"bytes,8,rep,name=origins,proto3" json:"origins,omitempty"`
+	CheckOrigins bool     `protobuf:"varint,7,opt,name=check_origins,json=checkOrigins,proto3" json:"check_origins,omitempty"`
+	Origins      []string `protobuf:"bytes,8,rep,name=origins,proto3" json:"origins,omitempty"`
+	// If selector is set, only the dead letters that match it are requeued.
+	Selector      string `protobuf:"bytes,9,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2875,6 +2877,13 @@ func (x *RequeueRequest) GetOrigins() []string {
 		return x.Origins
 	}
 	return nil
+}
+
+func (x *RequeueRequest) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
 }
 
 // RequeueResponse responds to RequeueRequest.
@@ -3348,7 +3357,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\askipped\x18\x03 \x01(\v2\x11.posthouse.AmountR\askipped\x12\x1b\n" +
 	"\tfirst_seq\x18\x04 \x01(\x04R\bfirstSeq\x12\x1d\n" +
 	"\n" +
-	"first_time\x18\x05 \x01(\x03R\tfirstTime\"\xd9\x01\n" +
+	"first_time\x18\x05 \x01(\x03R\tfirstTime\"\xf5\x01\n" +
 	"\x0eRequeueRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
@@ -3357,7 +3366,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fsubscription\x18\x05 \x01(\tR\fsubscription\x12\x0e\n" +
 	"\x02to\x18\x06 \x01(\tR\x02to\x12#\n" +
 	"\rcheck_origins\x18\a \x01(\bR\fcheckOrigins\x12\x18\n" +
-	"\aorigins\x18\b \x03(\tR\aorigins\"\x88\x01\n" +
+	"\aorigins\x18\b \x03(\tR\aorigins\x12\x1a\n" +
+	"\bselector\x18\t \x01(\tR\bselector\"\x88\x01\n" +
 	"\x0fRequeueResponse\x12\x1a\n" +
 	"\brequeued\x18\x01 \x01(\x04R\brequeued\x12\x12\n" +
 	"\x04busy\x18\x02 \x01(\x04R\x04busy\x121\n" +

@@ -161,12 +161,14 @@ const maxPages = 20
 func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (moves, error) {
 	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}}
 	unread := admin.Amount{Messages: queue.Messages, Bytes: queue.Bytes}
-	peek := admin.PeekRequest{SubscriptionRef: req.SubscriptionRef, At: req.At, Count: 100}
+	peek := admin.PeekRequest{SubscriptionRef: req.SubscriptionRef, At: req.At, Count: 100, Selector: req.Selector, MessageID: req.MessageID}
 	for range maxPages {
 		page, err := api.Peek(ctx, peek)
 		if err != nil {
 			return m, err
 		}
+		unselected := page.Searched - min(page.Searched, uint64(len(page.Messages)))
+		unread.Messages -= min(unread.Messages, unselected)
 		for _, letter := range page.Messages {
 			unread.Messages -= min(unread.Messages, 1)
 			unread.Bytes -= min(unread.Bytes, letter.Size)

@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/common/model"
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -19,8 +18,8 @@ import (
 const MaxRequeueScan = 10_000
 
 // FindRequeueable scans the dead-letter queue req.Sub. If req.Subscription is set, only the dead letters from the
-// subscription of that name match. With req.CheckOrigins, the operator may move only those whose original address
-// matches a pattern in req.Origins.
+// subscription of that name match, and likewise for req.Selector. With req.CheckOrigins, the operator may move only those
+// whose original address matches a pattern in req.Origins.
 //
 // Each match is either in messages, without its payload, or in denied if the operator may not move it. next is the seq
 // at which the next request should continue, or 0 if the scan is complete.
@@ -28,29 +27,26 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 	messages []message.Message, denied []*pb.RequeueFailure, next uint64, err error) {
 	limit := int(min(max(req.Count, 1), rpc.MaxPeekMessages))
 	scanned := 0
-	filtered := req.Subscription != "" || req.CheckOrigins
-	var readErr error
+	needsPayload := req.Subscription != "" || req.Selector != "" || req.CheckOrigins
+	search, err := message.NewSearch(m, req.Selector)
+	if err != nil {
+		return nil, nil, 0, err
+	}
 	_, err = message.ScanBacklog(m, req.Sub, req.From, func(stored *shard.Message) bool {
 		if ctx.Err() != nil || (req.Through != 0 && stored.Seq > req.Through) {
 			return false
 		}
-		if len(messages)+len(denied) == limit || scanned == MaxRequeueScan {
+		if len(messages)+len(denied) == limit || scanned == MaxRequeueScan || search.Exhausted() {
 			next = stored.Seq
 			return false
 		}
 		scanned++
-		if filtered {
-			// Both filters need the origin, which is in the payload.
-			payload, err := message.ReadPayload(m, stored)
-			if errors.Is(err, storage.ErrNotFound) {
-				// The message was deleted during the scan.
-				return true
+		if needsPayload {
+			if !search.Read(stored) {
+				// It is not selected, or was deleted during the scan.
+				return search.Err == nil
 			}
-			readErr = err
-			if err != nil {
-				return false
-			}
-			origin, err := deadletter.Read(payload)
+			origin, err := deadletter.Read(stored.Payload)
 			if req.Subscription != "" && (err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription)) {
 				return true
 			}
@@ -64,7 +60,7 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 		messages = append(messages, message.WithoutPayload(stored))
 		return true
 	})
-	return messages, denied, next, errors.Join(ctx.Err(), err, readErr)
+	return messages, denied, next, errors.Join(ctx.Err(), err, search.Err)
 }
 
 // droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by

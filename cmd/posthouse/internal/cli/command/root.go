@@ -61,8 +61,8 @@ func (env *Env) checkCommandLine(cmd *cobra.Command) error {
 		}
 	}
 	// An empty value is usually an unset shell variable. Treating it as an absent flag would widen the command.
-	for _, name := range []string{"api", "as", "cause", "context", "durable", "idle", "overflow", "owner", "password-file",
-		"since", "subscription", "to", "token-file", "until", "url", "user"} {
+	for _, name := range []string{"api", "as", "cause", "context", "durable", "idle", "message-id", "overflow", "owner",
+		"password-file", "since", "subscription", "to", "token-file", "until", "url", "user"} {
 		if f := cmd.Flags().Lookup(name); f != nil && f.Changed && f.Value.String() == "" {
 			return exit.Usagef("--%s: the value is empty; give one, or omit the flag", name)
 		}

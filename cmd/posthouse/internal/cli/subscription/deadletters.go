@@ -105,14 +105,14 @@ func deadLetterLossText(s admin.Subscription) string {
 }
 
 func newDeadLettersShow(env *command.Env) *cobra.Command {
-	p := &peek{env: env, noun: "dead letters", heading: deadLetterHeading}
+	p := &peek{search: search{env: env}, noun: "dead letters", heading: deadLetterHeading}
 	cmd := &cobra.Command{
 		Use:     "show [ADDRESS]",
 		Short:   "Show dead letters with their origin and reason",
 		Example: "  posthouse dlq show\n  posthouse dlq show failed.orders --at 4711 --count 1 --output json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := command.AtLeast("count", p.count, 1); err != nil {
+			if err := p.check(cmd); err != nil {
 				return err
 			}
 			address, err := deadLetterAddress(env, cmd, args, true, func(string) any { return []admin.Message{} })
@@ -122,7 +122,7 @@ func newDeadLettersShow(env *command.Env) *cobra.Command {
 			return p.run(cmd, subscriptionRef(address, admin.QueueOwner))
 		},
 	}
-	p.addFlags(cmd)
+	p.addDeadLetterFlags(cmd, defaultPeekCount)
 	return cmd
 }
 
@@ -150,7 +150,9 @@ func deadLetterReason(d *admin.DeadLetter) string {
 }
 
 func newDeadLettersRequeue(env *command.Env) *cobra.Command {
-	request, position := admin.RequeueRequest{}, uint64(0)
+	filters := &search{env: env}
+	var seq uint64
+	var to string
 	cmd := &cobra.Command{
 		Use:   "requeue [ADDRESS]",
 		Short: "Send dead letters back to their subscriptions",
@@ -160,29 +162,46 @@ No failure during the command loses or duplicates a message. The subscription's 
 overflow is drop-oldest, each requeued message drops its oldest one. The command asks before that.
 
 A dead letter whose subscription no longer exists stays in the queue. --to publishes dead letters to an address
-instead, as new messages for all its subscribers.`,
+instead, as new messages for all its subscribers.
+
+The filters are those of "dlq show", which lists the dead letters that they select.`,
 		Example: `  posthouse dlq requeue
   posthouse dlq requeue --subscription billing
-  posthouse dlq requeue --at 4711
+  posthouse dlq requeue --selector "customer = 'acme'" --count 10
+  posthouse dlq requeue --seq 4711
   posthouse dlq requeue failed.orders --to orders.retry`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if cmd.Flags().Changed("at") && position == 0 {
+		if cmd.Flags().Changed("at") && filters.at == 0 {
 			return exit.Usagef("--at: must be at least 1, got 0")
+		}
+		if err := filters.check(cmd); err != nil {
+			return err
 		}
 		address, err := deadLetterAddress(env, cmd, args, true, func(string) any { return admin.RequeueResult{} })
 		if address == "" {
 			return err
 		}
-		request.SubscriptionRef = subscriptionRef(address, admin.QueueOwner)
-		s, err := env.Admin.Subscription(cmd.Context(), request.SubscriptionRef)
+		s, err := env.Admin.Subscription(cmd.Context(), queueRef(address))
 		if err != nil {
 			return err
 		}
-		request.At = position
-		request.Through = cmp.Or(position, s.Head)
+		request := admin.RequeueRequest{
+			SubscriptionRef: queueRef(address), To: to, At: cmp.Or(seq, filters.at), Through: cmp.Or(seq, s.Head),
+			Subscription: filters.subscription, Selector: filters.selector, MessageID: filters.messageID,
+		}
+		if filters.count > 0 {
+			// The count becomes a last position, so that a request that is repeated after a failover moves no further messages.
+			found, err := filters.read(cmd, request.SubscriptionRef)
+			if err != nil {
+				return err
+			}
+			if len(found.Messages) == filters.count {
+				request.Through = min(request.Through, found.Messages[filters.count-1].Seq)
+			}
+		}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			losses, all, err := loss.OfRequeue(cmd.Context(), env.Admin, &s, request)
 			return command.Preview{Losses: losses, Print: env.PreviewLosses(all...).Print}, err
@@ -193,11 +212,14 @@ instead, as new messages for all its subscribers.`,
 		if err != nil {
 			return err
 		}
-		return printRequeued(env, address, requeueFilter(position, request.Subscription), all)
+		return printRequeued(env, address, requeueFilter(filters, seq), all)
 	}
-	cmd.Flags().Uint64Var(&position, "at", 0, "only the dead letter at this position, as listed by \"dlq show\"")
-	cmd.Flags().StringVar(&request.Subscription, "subscription", "", "only the dead letters of this subscription")
-	cmd.Flags().StringVar(&request.To, "to", "", "publish to this address instead")
+	cmd.Flags().StringVar(&to, "to", "", "publish to this address instead")
+	filters.addDeadLetterFlags(cmd, 0)
+	addPositionFlag(cmd, "seq", "only the dead letter at this `POSITION`", &seq)
+	command.GroupFlags(cmd.Flags(), "Filters", "seq")
+	cmd.MarkFlagsMutuallyExclusive("seq", "at")
+	cmd.MarkFlagsMutuallyExclusive("seq", "count")
 	return cmd
 }
 
@@ -225,12 +247,21 @@ func requeue(env *command.Env, cmd *cobra.Command, s *admin.Subscription, reques
 }
 
 // requeueFilter describes the flags that select dead letters, with a leading space, or returns "" if there are none.
-func requeueFilter(position uint64, subscription string) (text string) {
-	if subscription != "" {
-		text = fmt.Sprintf(" of subscription %q", subscription)
+func requeueFilter(filters *search, seq uint64) (text string) {
+	if filters.subscription != "" {
+		text = fmt.Sprintf(" of subscription %q", filters.subscription)
 	}
-	if position != 0 {
-		text += fmt.Sprintf(" at position %d", position)
+	if filters.messageID != "" {
+		text += fmt.Sprintf(" with the ID %q", filters.messageID)
+	}
+	if filters.at != 0 {
+		text += fmt.Sprintf(" from position %d on", filters.at)
+	}
+	if seq != 0 {
+		text += fmt.Sprintf(" at position %d", seq)
+	}
+	if filters.selector != "" {
+		text += " that matches the selector"
 	}
 	return text
 }

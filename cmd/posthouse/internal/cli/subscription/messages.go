@@ -24,6 +24,14 @@ func parseSeq(arg string) (uint64, error) {
 	return seq, nil
 }
 
+// addPositionFlag declares a flag for the position of a message. It refuses 0, which would select everything.
+func addPositionFlag(cmd *cobra.Command, name, usage string, position *uint64) {
+	cmd.Flags().Func(name, usage, func(text string) (err error) {
+		*position, err = parseSeq(text)
+		return err
+	})
+}
+
 func newSkip(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "skip NAME POSITION",

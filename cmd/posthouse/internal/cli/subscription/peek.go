@@ -8,7 +8,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
@@ -17,7 +16,7 @@ import (
 )
 
 func newPeek(env *command.Env, sel *selection) *cobra.Command {
-	p := &peek{env: env, noun: "messages", heading: messageHeading}
+	p := &peek{search: search{env: env}, noun: "messages", heading: messageHeading}
 	cmd := &cobra.Command{
 		Use:   "peek NAME",
 		Short: "List or search the messages in a backlog without consuming them",
@@ -32,13 +31,13 @@ storage time, size, state, failed deliveries and the start of its content. Deliv
   posthouse subscription peek billing --at 4711 --count 1 --output json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := command.AtLeast("count", p.count, 1); err != nil {
+			if err := p.check(cmd); err != nil {
 				return err
 			}
 			return p.run(cmd, sel.ref(args[0]))
 		},
 	}
-	p.addFlags(cmd)
+	p.addFlags(cmd, defaultPeekCount)
 	cmd.Flags().BoolVar(&p.dropped, "dropped", false, droppedUsage)
 	addDropFilter(cmd, &p.filter)
 	return cmd
@@ -46,27 +45,12 @@ storage time, size, state, failed deliveries and the start of its content. Deliv
 
 // peek lists messages of a backlog. In text, each has a heading and its content.
 type peek struct {
-	env     *command.Env
+	search
 	noun    string // names the messages
 	heading func(admin.Message) string
-
-	at        uint64
-	count     int
-	selector  string
-	messageID string
-	dropped   bool
-	filter    admin.DropFilter
 }
 
-func (p *peek) addFlags(cmd *cobra.Command) {
-	cmd.Flags().Uint64Var(&p.at, "at", 0, "position to start at (default: the oldest message)")
-	cmd.Flags().IntVar(&p.count, "count", 10, "maximum number of messages")
-	cmd.Flags().StringVar(&p.selector, "selector", "", backlog.SelectorUsage)
-	cmd.PreRun = backlog.WarnOfSelector
-	cmd.Flags().StringVar(&p.messageID, "message-id", "", "only the messages with this `ID`, as this command prints it")
-}
-
-func (p *peek) isSearch() bool { return p.selector != "" || p.messageID != "" }
+const defaultPeekCount = 10
 
 func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 	found, err := p.read(cmd, ref)
@@ -87,7 +71,7 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 			truncated = truncated || strings.Contains(m.Text, truncationMark)
 		}
 		switch searched := human.Plural(found.Searched, "message"); {
-		case !p.isSearch():
+		case !p.isFiltered():
 		case found.Next == 0:
 			fmt.Fprintf(w, "searched %s, to the end of the %s\n", searched, source)
 		default:
@@ -101,32 +85,6 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 
 // truncationMark follows the start of a long value in admin.Message.Text.
 const truncationMark = "...("
-
-// read joins pages until it has enough messages, or the backlog ends.
-func (p *peek) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messages, error) {
-	total := 0 // only a search takes long enough for a progress bar
-	if p.isSearch() {
-		total = -1
-	}
-	progress := output.Progress(cmd.ErrOrStderr(), total, "searching")
-	defer progress.Close()
-	found := admin.Messages{Messages: []admin.Message{}, Next: p.at}
-	for {
-		missing := uint64(p.count - len(found.Messages))
-		page, err := p.env.Admin.Peek(cmd.Context(), admin.PeekRequest{
-			SubscriptionRef: ref, At: found.Next, Count: missing, Selector: p.selector, MessageID: p.messageID,
-			Dropped: p.dropped, DropFilter: p.filter,
-		})
-		if err != nil {
-			return found, err
-		}
-		found.Append(page)
-		_ = progress.Set64(int64(found.Searched))
-		if found.Next == 0 || len(found.Messages) >= p.count {
-			return found, nil
-		}
-	}
-}
 
 func messageHeading(m admin.Message) string {
 	line := fmt.Sprintf("%d  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)))

@@ -39,15 +39,9 @@ half of its limits, which leaves room for new messages.`,
 		},
 	}
 	flags := cmd.Flags()
-	positionFlag := func(name, usage string, to *uint64) {
-		flags.Func(name, usage, func(text string) (err error) {
-			*to, err = parseSeq(text) // it refuses 0, which would select everything
-			return err
-		})
-	}
-	positionFlag("from", "only messages from this `POSITION` on", &req.From)
-	positionFlag("through", "only messages up to this `POSITION`", &req.Through)
-	positionFlag("seq", "only the message at this `POSITION`", &seq)
+	addPositionFlag(cmd, "from", "only messages from this `POSITION` on", &req.From)
+	addPositionFlag(cmd, "through", "only messages up to this `POSITION`", &req.Through)
+	addPositionFlag(cmd, "seq", "only the message at this `POSITION`", &seq)
 	cmd.MarkFlagsMutuallyExclusive("seq", "from")
 	cmd.MarkFlagsMutuallyExclusive("seq", "through")
 	addDropFilter(cmd, &req.DropFilter)

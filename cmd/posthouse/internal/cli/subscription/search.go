@@ -1,0 +1,110 @@
+package subscription
+
+import (
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// search holds the flags that select messages of a backlog, for peek, dlq show and dlq requeue.
+type search struct {
+	env *command.Env
+
+	at        uint64
+	count     int
+	selector  string
+	messageID string
+
+	subscription string // only for dead letters: where they come from
+
+	dropped bool // only for peek, like filter
+	filter  admin.DropFilter
+}
+
+// addFlags declares the flags. A defaultCount of 0 means all messages.
+func (s *search) addFlags(cmd *cobra.Command, defaultCount int) {
+	flags := cmd.Flags()
+	flags.Uint64Var(&s.at, "at", 0, "position to start at (default: the oldest message)")
+	flags.IntVar(&s.count, "count", defaultCount, "maximum number of messages")
+	flags.StringVar(&s.selector, "selector", "", backlog.SelectorUsage)
+	cmd.PreRun = backlog.WarnOfSelector
+	flags.StringVar(&s.messageID, "message-id", "", "only the messages with this `ID`")
+	command.GroupFlags(flags, "Filters", "at", "count", "selector", "message-id")
+}
+
+// addDeadLetterFlags is addFlags for a dead-letter queue.
+func (s *search) addDeadLetterFlags(cmd *cobra.Command, defaultCount int) {
+	s.addFlags(cmd, defaultCount)
+	cmd.Flags().StringVar(&s.subscription, "subscription", "", "only the dead letters of this subscription")
+	command.GroupFlags(cmd.Flags(), "Filters", "subscription")
+}
+
+// check refuses the values that would select everything, because they usually come from an unset shell variable.
+func (s *search) check(cmd *cobra.Command) error {
+	if cmd.Flags().Changed("selector") && s.selector == "" {
+		return exit.Usagef("--selector: the value is empty; give one, or omit the flag")
+	}
+	if cmd.Flags().Changed("count") {
+		return command.AtLeast("count", s.count, 1)
+	}
+	return nil
+}
+
+func (s *search) isFiltered() bool {
+	return s.selector != "" || s.messageID != "" || s.subscription != ""
+}
+
+// maxPage is the most messages that the admin API returns at once.
+const maxPage = 100
+
+// read joins pages until it has count messages, or the backlog ends.
+func (s *search) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messages, error) {
+	total := 0 // only a search takes long enough for a progress bar
+	if s.isFiltered() {
+		total = -1
+	}
+	progress := output.Progress(cmd.ErrOrStderr(), total, "searching")
+	defer progress.Close()
+	request := admin.PeekRequest{SubscriptionRef: ref, Selector: s.selector, MessageID: s.messageID, Dropped: s.dropped, DropFilter: s.filter}
+	found := admin.Messages{Messages: []admin.Message{}, Next: s.at}
+	for {
+		missing := s.count - len(found.Messages)
+		request.At = found.Next
+		request.Count = uint64(missing)
+		if s.subscription != "" {
+			request.Count = maxPage // few of them may be from the subscription
+		}
+		page, err := s.env.Admin.Peek(cmd.Context(), request)
+		if err != nil {
+			return found, err
+		}
+		if s.subscription != "" {
+			keepDeadLettersOf(s.subscription, &page, missing)
+		}
+		found.Append(page)
+		_ = progress.Set64(int64(found.Searched))
+		if found.Next == 0 || len(found.Messages) >= s.count {
+			return found, nil
+		}
+	}
+}
+
+// keepDeadLettersOf reduces a page to at most limit dead letters of a subscription or queue.
+func keepDeadLettersOf(name string, page *admin.Messages, limit int) {
+	page.Searched = max(page.Searched, uint64(len(page.Messages))) // the node counts them only for a selector
+	names := []string{name, model.QueueName(model.CanonicalQueue(name))}
+	page.Messages = slices.DeleteFunc(page.Messages, func(m admin.Message) bool {
+		return m.DeadLetter == nil || !slices.Contains(names, m.DeadLetter.Subscription)
+	})
+	if len(page.Messages) > limit {
+		page.Next = page.Messages[limit].Seq
+		page.Messages = page.Messages[:limit]
+	}
+}
