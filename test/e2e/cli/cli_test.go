@@ -183,7 +183,7 @@ func TestCLIManagesASubscriptionThroughItsLifeCycle(t *testing.T) {
 	},
 		func() string { return fmt.Sprintf("want 2 acknowledged, got %+v", showSubscription(t, a, name)) })
 
-	wantContains(t, run(t, b, "subscription", "set", name, "--max-messages", "7", "--yes"), "max-messages 7,")
+	wantContains(t, run(t, b, "subscription", "set", name, "--max-messages", "7", "--yes"), "max-messages: 100 -> 7\n")
 	cluster.Eventually(t, timeout, func() bool {
 		s := showSubscription(t, a, name)
 		return s.Messages == 7 && s.Dropped == 1 && s.Causes["max-messages"] == 1 && s.Unreported == 1
@@ -198,7 +198,7 @@ func TestCLIManagesASubscriptionThroughItsLifeCycle(t *testing.T) {
 	}
 
 	// The operator's limit overrides the client's until it is reset.
-	wantContains(t, run(t, b, "subscription", "set", name, "--reset"), "max-messages 100,")
+	wantContains(t, run(t, b, "subscription", "set", name, "--reset"), "max-messages: 7 -> 100\n")
 
 	if out := run(t, a, "sub", address, "--durable", name, "--unsubscribe", "--count", "6"); strings.Count(out, "\n") < 6 {
 		t.Errorf("sub --unsubscribe printed %q", out)

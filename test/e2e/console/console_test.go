@@ -130,10 +130,13 @@ func TestOperatorCanLimitPausePurgeAndSeek(t *testing.T) {
 	b.click("^billing$")
 	b.see("#why", "No subscriber is attached")
 
-	// Live updates keep the input and the focus.
+	// Live updates keep the input, the focus, and the limits that the user has unfolded.
+	b.until(`() => !document.querySelector('[name=max-in-flight]').checkVisibility()`)
+	b.until(`() => (document.querySelector('#more-limits').open = true)`)
 	b.fill("[name=max-messages]", "lots")
 	publish(t, n, "orders", 10)
 	b.see("#tiles", "40 enqueued")
+	b.see("#more-limits", "max-in-flight")
 	b.until(`() => document.activeElement.name === 'max-messages' && document.activeElement.value === 'lots'`)
 	b.click("Preview the change")
 	b.see("[role=alert]", `max-messages:`)

@@ -30,7 +30,8 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	s.Step("lower max-messages")
 	command(t, nodes[2], "2,990", "subscription", "set", sub.Name(), "--max-messages", "2000", "--dry-run")
 	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 0, 5000, nil)
-	if out, err := nodes[2].Command("subscription", "set", sub.Name(), "--max-messages", "2000", "--yes"); err != nil || !strings.Contains(out, "max-messages 2,000") {
+	if out, err := nodes[2].Command("subscription", "set", sub.Name(), "--max-messages", "2000", "--yes"); err != nil ||
+		!strings.Contains(out, "-> 2,000\n") {
 		t.Fatalf("%v: %s", err, out)
 	}
 	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 2990, 2010, map[string]uint64{"max-messages": 2990}) // 10 are in flight

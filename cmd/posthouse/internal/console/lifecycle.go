@@ -12,21 +12,14 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/common/auth"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // This file creates, deletes and restores subscriptions.
 
-// newSubscriptionPage is the data of new-subscription.html.
-type newSubscriptionPage struct {
-	LimitRows    []limitRow
-	OverflowList []string
-}
-
 func loadNewSubscription(r *request) (any, error) {
 	r.Title = "New subscription"
-	return newSubscriptionPage{LimitRows: limitRows(model.Limits{}), OverflowList: model.OverflowNames()}, nil
+	return r.limitForm(nil), nil
 }
 
 var creationActions = map[string]action{"create": {preview: previewCreation, run: create, next: "subscriptions"}}

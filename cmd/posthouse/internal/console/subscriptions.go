@@ -95,8 +95,7 @@ type subscriptionPage struct {
 	Drops        []dropCause
 	DropLog      admin.Drops
 	DropLogError error
-	LimitRows    []limitRow
-	OverflowList []string
+	LimitForm    limitForm
 	Findings     []finding
 	MayPeek      bool
 	Resumable    bool // it is paused or suspended
@@ -107,13 +106,42 @@ type dropCause struct {
 	Messages uint64
 }
 
-type limitRow struct{ Name, Usage, Value string }
+// limitForm is the data of the template "limits".
+type limitForm struct {
+	Shown, Folded []limitRow
+}
 
-func limitRows(limits model.Limits) (rows []limitRow) {
-	for _, f := range model.LimitFields() {
-		rows = append(rows, limitRow{f.Name, f.Usage, human.LimitOf(f, *f.At(&limits))})
+type limitRow struct {
+	Name, Usage string
+	Value       string   // the limit in force; empty for a new subscription
+	Editable    bool     // the user may enter a value
+	Input       string   // what the user has entered
+	Choices     []string // nil unless the value is one of a list
+}
+
+// limitForm lists the limits of s, which is nil for a new subscription. It folds away those that are neither main limits nor set.
+func (r *request) limitForm(s *admin.Subscription) (form limitForm) {
+	exists := s != nil
+	var limits model.Limits
+	if exists {
+		limits = s.Limits
 	}
-	return rows
+	for _, limit := range human.Limits(limits) {
+		row := limitRow{Name: limit.Name, Usage: limit.Usage, Editable: r.Operator(), Input: r.Form(limit.Name)}
+		if exists {
+			row.Value = limit.Value
+		}
+		if limit.Name == "overflow" {
+			row.Choices = model.OverflowNames()
+		}
+		// After an error the page returns with the user's input, which must be visible.
+		if limit.IsMain || (exists && limit.IsSet) || row.Input != "" {
+			form.Shown = append(form.Shown, row)
+		} else {
+			form.Folded = append(form.Folded, row)
+		}
+	}
+	return form
 }
 
 // maxListed bounds the consumers, and the groups of drops, on a subscription's page.
@@ -125,7 +153,7 @@ func loadSubscription(r *request) (any, error) {
 		return nil, err
 	}
 	r.Title = s.Name
-	p := &subscriptionPage{Subscription: &s, Summary: s.Summary(), OverflowList: model.OverflowNames()}
+	p := &subscriptionPage{Subscription: &s, Summary: s.Summary(), LimitForm: r.limitForm(&s)}
 	concurrently(func() {
 		if s.Error != "" {
 			return
@@ -149,7 +177,6 @@ func loadSubscription(r *request) (any, error) {
 		p.Drops = append(p.Drops, dropCause{cause, s.Causes[cause]})
 	}
 	slices.SortStableFunc(p.Drops, func(a, b dropCause) int { return cmp.Compare(b.Messages, a.Messages) })
-	p.LimitRows = limitRows(s.Limits)
 	p.Findings = r.findings(&s)
 	p.MayPeek = r.level >= r.peekLevel(&s)
 	p.Resumable = slices.ContainsFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
@@ -325,13 +352,8 @@ func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
 	}
 	p, err := r.api.PreviewLimits(r.ctx, req)
 	c := &confirmation{Question: "Change the limits of " + s.Name + "?", Button: "Change limits", Destructive: p.Expires}
-	for _, f := range model.LimitFields() {
-		if before, after := *f.At(&p.Before), *f.At(&p.After); before != after {
-			c.Changes = append(c.Changes, change{f.Name, human.LimitOf(f, before), human.LimitOf(f, after)})
-		}
-	}
-	if p.Before.Overflow != p.After.Overflow {
-		c.Changes = append(c.Changes, change{"overflow", p.Before.Overflow.String(), p.After.Overflow.String()})
+	for _, limit := range human.LimitChanges(p.Before, p.After) {
+		c.Changes = append(c.Changes, change(limit))
 	}
 	if len(c.Changes) == 0 {
 		c.Effects = append(c.Effects, "The limits in force stay the same.")

@@ -51,9 +51,6 @@ func Age(d time.Duration) string {
 	return fmt.Sprintf("%dd", int(d.Hours()/24))
 }
 
-// MainLimits names the limits that every user must know. The others appear only if they are set, or on request.
-var MainLimits = []string{"max-messages", "max-bytes", "max-age", "overflow"}
-
 // Limit formats the value of a limit.
 func Limit(unit model.Unit, n uint64) string {
 	switch {

@@ -11,7 +11,6 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/common/model"
 )
@@ -61,29 +60,25 @@ func WarnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) 
 	}
 }
 
-// LimitsText lists the limits on one line.
-func LimitsText(l model.Limits) string {
-	var parts []string
-	for _, f := range model.LimitFields() {
-		if f.Name == "max-active-consumers" && model.Bound(l.MaxActiveConsumers) == 0 {
-			continue // it does not apply to most subscriptions
+// LimitLines returns a line with the main limits, and a line for each other limit that is set. With all it omits none.
+func LimitLines(l model.Limits, isQueue, all bool) []string {
+	var main, others []string
+	for _, limit := range human.Limits(l) {
+		text := limit.Name + " " + limit.Value
+		if isQueue && limit.Name == "expires-after" && limit.IsSet {
+			text += " (only while empty and unused)"
 		}
-		if f.Unit == model.Switch && *f.At(&l) != model.On {
-			continue
-		}
-		parts = append(parts, f.Name+" "+human.LimitOf(f, *f.At(&l)))
-		if f.Name == "max-in-flight" { // the last of the backlog's limits
-			parts = append(parts, "overflow "+output.OrNone(l.Overflow.String()))
+		if limit.IsMain {
+			main = append(main, text)
+		} else if limit.IsSet || all {
+			others = append(others, text)
 		}
 	}
-	return strings.Join(parts, ", ")
+	return append([]string{strings.Join(main, ", ")}, others...)
 }
 
+// LimitsText lists the main limits of a subscription, and the others that are set.
+func LimitsText(l model.Limits) string { return strings.Join(LimitLines(l, false, false), ", ") }
+
 // QueueLimitsText is LimitsText for a queue. It points out that a queue with a backlog never expires.
-func QueueLimitsText(l model.Limits) string {
-	text := LimitsText(l)
-	if l.ExpiresAfter() > 0 {
-		text += " (only while empty and unused)"
-	}
-	return text
-}
+func QueueLimitsText(l model.Limits) string { return strings.Join(LimitLines(l, true, false), ", ") }

@@ -105,7 +105,7 @@ func TestQueueLimitsAreExplained(t *testing.T) {
 	printExplanation(&out, admin.Explanation{Address: "jobs", Limits: &model.Limits{MaxMessages: 5},
 		QueueLimits: &model.Limits{MaxMessages: 7, ExpiresAfterMS: 86_400_000}})
 	for _, want := range []string{"the queue gets max-messages 7,", "expires-after 1d (only while empty and unused)\n",
-		"requests no limits gets max-messages 5,", "expires-after none\n"} {
+		"requests no limits gets max-messages 5,", "keep-dropped-bytes off\n"} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("%q is not in:\n%s", want, out.String())
 		}

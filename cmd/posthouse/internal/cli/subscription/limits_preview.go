@@ -6,8 +6,6 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
@@ -43,23 +41,19 @@ func limitsLosses(p admin.LimitsPreview) []string {
 
 // printLimitsPreview prints the effect of a change of limits.
 func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
-	fmt.Fprintf(w, "%s (dry run)\n", p.Name)
-	t := output.NewTable(w, "  current limits", backlog.LimitsText(p.Before))
-	t.Row("  new limits", backlog.LimitsText(p.After))
+	printEdit(w, admin.SubscriptionEdit{Name: p.Name, Changes: human.LimitChanges(p.Before, p.After), DryRun: true})
 	if p.Expires {
-		t.Row("  would remove", "the subscription, which has had no subscriber for "+model.FormatDuration(p.After.ExpiresAfter()))
-		t.Flush()
+		fmt.Fprintln(w, "would remove the subscription, which has had no subscriber for", model.FormatDuration(p.After.ExpiresAfter()))
 		return
 	}
 	if len(p.Drops) == 0 && !p.Before.StartsLastValue(p.After) {
-		t.Row("  would drop", "nothing")
-	}
-	for _, text := range loss.OfKeepingLess(p) {
-		t.Row("  warning", text)
+		fmt.Fprintln(w, "would drop nothing")
 	}
 	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
-		t.Row("  would drop", fmt.Sprintf("%s, %s: %s", human.Plural(p.Drops[cause].Messages, "message"),
-			config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
+		dropped := p.Drops[cause]
+		fmt.Fprintf(w, "would drop %s, %s: %s\n", human.Plural(dropped.Messages, "message"), config.FormatSize(int64(dropped.Bytes)), cause)
 	}
-	t.Flush()
+	for _, text := range loss.OfKeepingLess(p) {
+		fmt.Fprintln(w, "warning: this", human.Escape(text))
+	}
 }

@@ -5,6 +5,7 @@ package subscription
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -123,15 +124,20 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 }
 
 func newShow(env *command.Env, sel *selection) *cobra.Command {
-	return &cobra.Command{
-		Use:     "show NAME",
-		Short:   "Show the details of a subscription or queue",
-		Example: "  posthouse subscription show billing",
+	var allLimits bool
+	cmd := &cobra.Command{
+		Use:   "show NAME",
+		Short: "Show the details of a subscription or queue",
+		Long: `Show the details of a subscription or queue. Of its limits, it shows the four main ones, and the others that differ from
+their built-in defaults. --output json always has all of them.`,
+		Example: "  posthouse subscription show billing\n  posthouse subscription show billing --all-limits",
 		Args:    cobra.ExactArgs(1),
 		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
 			return env.Admin.Subscription(ctx, sel.ref(args[0]))
-		}, printSubscription),
+		}, func(w io.Writer, s admin.Subscription) { printDetails(w, s, allLimits) }),
 	}
+	cmd.Flags().BoolVar(&allLimits, "all-limits", false, "also show the limits that have their defaults")
+	return cmd
 }
 
 func newSubscriptionCreate(env *command.Env, sel *selection) *cobra.Command {
@@ -239,16 +245,33 @@ Limits set here override those that a client requests, until --reset clears them
 		}); !ok {
 			return err
 		}
-		s, err := env.Admin.SetLimits(cmd.Context(), change)
-		if err != nil {
-			return err
-		}
-		return output.Print(env.Out, s, printSubscription)
+		return setLimits(cmd.Context(), env, change)
 	}
 	return cmd
 }
 
-func printSubscription(w io.Writer, s admin.Subscription) {
+// setLimits changes limits, and prints those that have changed.
+func setLimits(ctx context.Context, env *command.Env, change admin.SetLimitsRequest) error {
+	before, err := env.Admin.Subscription(ctx, change.SubscriptionRef)
+	// A user who may not read the limits may not change them either, and that refusal names the role that is needed.
+	if err != nil && !errors.Is(err, admin.ErrForbidden) {
+		return err
+	}
+	after, err := env.Admin.SetLimits(ctx, change)
+	if err != nil {
+		return err
+	}
+	return output.Print(env.Out, after, func(w io.Writer, _ admin.Subscription) {
+		printEdit(w, admin.SubscriptionEdit{Name: after.Name, Changes: human.LimitChanges(before.Limits, after.Limits), Warning: after.Warning})
+	})
+}
+
+// continued is the label of a row that continues the previous one. A table would print an empty label as a dash.
+const continued = " "
+
+func printSubscription(w io.Writer, s admin.Subscription) { printDetails(w, s, false) }
+
+func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Address)
 	t := output.NewTable(w, "  owner", s.Owner)
 	if s.Creator != "" {
@@ -297,7 +320,7 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	}
 	for _, reason := range s.BlockedReasons {
 		t.Row(label, reason.String())
-		label = ""
+		label = continued
 	}
 	t.Row("  enqueued", enqueuedText(&s))
 	if s.Seeks > 0 {
@@ -322,10 +345,10 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	if s.Overflowing != nil {
 		t.Row("  overflowing", overflowText(&s))
 	}
-	if s.Queue {
-		t.Row("  limits", backlog.QueueLimitsText(s.Limits))
-	} else {
-		t.Row("  limits", backlog.LimitsText(s.Limits))
+	label = "  limits"
+	for _, line := range backlog.LimitLines(s.Limits, s.Queue, allLimits) {
+		t.Row(label, line)
+		label = continued
 	}
 	if s.Warning != "" {
 		t.Row("  warning", s.Warning)

@@ -2,6 +2,7 @@ package subscription
 
 import (
 	"encoding/json"
+	"strings"
 	"testing"
 	"time"
 
@@ -17,7 +18,8 @@ func TestSubscriptionCommands(t *testing.T) {
 		Enqueued: 200000, Acknowledged: 76000, Dropped: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: model.Limits{MaxMessages: 200000, MaxAgeMS: 604_800_000}}
 	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"},
 		{Reason: "no-consumer", Text: "no subscriber is attached"}}
-	passed, open := s, s
+	passed, open, lowered := s, s, s
+	lowered.Limits.MaxMessages = 5
 	passed.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, Unreported: 200}
 	open.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, PendingNodes: 1}
 	url, requests := clitest.FakeAPI(t, map[string]any{
@@ -25,7 +27,8 @@ func TestSubscriptionCommands(t *testing.T) {
 		"GET /v1/subscriptions/a%2Fb?owner=bob":                   s,
 		"GET /v1/subscriptions/passed":                            passed,
 		"GET /v1/subscriptions/open":                              open,
-		"PATCH /v1/subscriptions/billing":                         s,
+		"GET /v1/subscriptions/billing":                           s,
+		"PATCH /v1/subscriptions/billing":                         lowered,
 		"GET /v1/subscriptions/billing/why":                       admin.Diagnosis{Name: "billing", Text: "no subscriber is attached; and more"},
 		"POST /v1/subscriptions?dry-run=true":                     admin.SubscriptionPreview{},
 		"POST /v1/subscriptions":                                  s,
@@ -50,14 +53,15 @@ func TestSubscriptionCommands(t *testing.T) {
 			Want: []string{"at most 1,200 messages, at nodes that were partitioned when it was created; 200 not yet reported"}},
 		"unknown": {Args: []string{"show", "open"},
 			Want: []string{"at most 1,200 messages", "; an unknown number at 1 node (crashed or still partitioned)"}},
-		"set": {Args: []string{"set", "billing", "--max-messages", "5", "--yes"}, Want: []string{"billing on orders"}},
+		"set": {Args: []string{"set", "billing", "--max-messages", "5", "--yes"},
+			Want: []string{"billing changed\n  max-messages: 200,000 -> 5\n"}},
 		"set drops": {Args: []string{"set", "billing", "--owner", "bob", "--max-messages", "5"}, Code: exit.Usage,
 			Want: []string{"drops 123,458 messages", "pass --yes"}},
 		"set ends": {Args: []string{"set", "billing", "--expires-after", "30d"}, Code: exit.Usage,
 			Want: []string{"removes billing", "pass --yes"}},
 		"dry run": {Args: []string{"set", "billing", "--owner", "bob", "--max-messages", "5", "--dry-run"},
-			Want: []string{"max-messages 200,000", "new limits      max-messages 5,",
-				"would drop      123,451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
+			Want: []string{"billing would change (dry run)\n  max-messages: 200,000 -> 5\n",
+				"would drop 123,451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
 		"would end": {Args: []string{"set", "billing", "--expires-after", "30d", "--dry-run"},
 			Want: []string{"which has had no subscriber for 30d"}},
 		"resume": {Args: []string{"resume", "billing", "--owner", "bob"}, Want: []string{"billing: resumed"}},
@@ -69,8 +73,8 @@ func TestSubscriptionCommands(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) { test.Check(t, posthouse, "subscription", "--api", url) })
 	}
-	if len(*requests) != 16 {
-		t.Errorf("got requests %v, want 16", *requests)
+	if len(*requests) != 17 {
+		t.Errorf("got requests %v, want 17", *requests)
 	}
 	code, out, _ := posthouse.Run("subscription", "ls", "--output", "json", "--api", url)
 	var all []admin.Subscription
@@ -99,4 +103,19 @@ func TestQueueHasTheVerbsOfSubscription(t *testing.T) {
 	posthouse.Step(t, "queue peek jobs --api "+url, 0, "no messages found in jobs")
 	posthouse.Step(t, "queue set jobs --shared", exit.Usage, "unknown flag")
 	posthouse.Step(t, "queue pause --help", 0, "posthouse queue pause ADDRESS", "posthouse queue pause jobs --until 30m")
+}
+
+func TestShowHidesTheLimitsThatHaveTheirDefaults(t *testing.T) {
+	var policy model.Policy
+	policy.Prepare()
+	limits, _ := policy.Resolve("orders", model.Limits{MaxInFlight: 5})
+	url, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions/billing": admin.Subscription{Limits: limits.Bounds()}})
+	const want = "limits max-messages 100,000, max-bytes 1GiB, max-age 7d, overflow drop-oldest max-in-flight 5 pinned on disk"
+	out := posthouse.Step(t, "subscription show billing --api "+url, 0)
+	if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
+		t.Errorf("want %q in\n%s", want, out)
+	}
+	for _, f := range model.LimitFields() {
+		posthouse.Step(t, "subscription show billing --all-limits --api "+url, 0, f.Name+" ")
+	}
 }

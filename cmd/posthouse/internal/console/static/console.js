@@ -34,6 +34,7 @@ function patch(node, wanted) {
     if (node.nodeValue !== wanted.nodeValue) node.nodeValue = wanted.nodeValue;
     return;
   }
+  if (node.nodeName === 'DETAILS') wanted.toggleAttribute('open', node.open); // the user has chosen that
   for (const name of node.getAttributeNames()) {
     if (!wanted.hasAttribute(name)) node.removeAttribute(name);
   }

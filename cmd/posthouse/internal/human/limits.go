@@ -1,0 +1,52 @@
+package human
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// MainLimits names the limits that every user must know. The others appear only if they are set, or on request.
+var MainLimits = []string{"max-messages", "max-bytes", "max-age", "overflow"}
+
+// NamedLimit is one of the limits in force, with its formatted value.
+type NamedLimit struct {
+	Name, Usage, Value string
+	IsMain             bool // it is one of MainLimits
+	IsSet              bool // an operator, a client or the policy has changed it from the built-in default
+}
+
+// Limits lists all limits in force, the main ones first.
+func Limits(l model.Limits) []NamedLimit {
+	var main, others []NamedLimit
+	for _, f := range model.LimitFields() {
+		limit := NamedLimit{Name: f.Name, Usage: f.Usage, Value: LimitOf(f, *f.At(&l)), IsMain: slices.Contains(MainLimits, f.Name)}
+		limit.IsSet = limit.Value != LimitOf(f, f.Default)
+		if limit.IsMain {
+			main = append(main, limit)
+		} else {
+			others = append(others, limit)
+		}
+	}
+	overflow := NamedLimit{
+		Name: "overflow", Usage: "what happens at a backlog limit", Value: cmp.Or(l.Overflow.String(), "none"),
+		IsMain: true, IsSet: l.Overflow != model.OverflowDropOldest,
+	}
+	return slices.Concat(main, []NamedLimit{overflow}, others)
+}
+
+// LimitChanges lists the limits that differ.
+func LimitChanges(before, after model.Limits) (changes []admin.FieldChange) {
+	for _, f := range model.LimitFields() {
+		// The numbers are compared, because two sizes can have the same rounded text.
+		if from, to := *f.At(&before), *f.At(&after); from != to {
+			changes = append(changes, admin.FieldChange{Name: f.Name, From: LimitOf(f, from), To: LimitOf(f, to)})
+		}
+	}
+	if before.Overflow != after.Overflow {
+		changes = append(changes, admin.FieldChange{Name: "overflow", From: before.Overflow.String(), To: after.Overflow.String()})
+	}
+	return changes
+}
