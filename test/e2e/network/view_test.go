@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// "network top" at an edge shows the traffic of all nodes, links and addresses.
-func TestNetworkTopAtAnEdgeShowsAllTraffic(t *testing.T) {
+// "top --traffic" at an edge shows the traffic of all nodes, links and addresses.
+func TestTopAtAnEdgeShowsAllTraffic(t *testing.T) {
 	s := begin(t, cluster.Options{Nodes: 1, Routers: []cluster.Router{{Name: "near", To: []string{"a"}}, {Name: "far", To: []string{"near"}}, {Name: "edge", To: []string{"near"}, Edge: true}}})
 	far, news := s.Cluster.Named("far"), s.Name("news")
 	r := s.Receive("screen", s.Cluster.Nodes[0], news, 0)
@@ -37,9 +37,9 @@ func TestNetworkTopAtAnEdgeShowsAllTraffic(t *testing.T) {
 			In, Out float64
 		}
 	}
-	out, err := s.Cluster.Named("edge").Command("network", "top", "--count", "1", "--interval", "1s", "--output", "json")
+	out, err := s.Cluster.Named("edge").Command("top", "--traffic", "--once", "--output", "json")
 	if err == nil {
-		err = json.Unmarshal([]byte(out), &seen)
+		err = json.Unmarshal([]byte(out), &struct{ Traffic any }{&seen})
 	}
 	if err != nil || len(seen.Nodes) != 3 || len(seen.Between) != 4 || len(seen.Addresses) != 1 {
 		t.Fatalf("%v in %s", err, out)

@@ -12,7 +12,7 @@
 //	contexts      context
 //	gitops        export, diff, apply, schema
 //	messaging     pub, sub, bench
-//	monitor       connection, link, network, trace, top
+//	monitor       address, connection, link, network, top
 //	policy        policy
 //	subscription  subscription, queue, dlq
 //	support       support-bundle

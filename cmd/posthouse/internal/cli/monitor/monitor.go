@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
-// Commands returns address, connection, link, network, trace and top.
+// Commands returns address, connection, link, network and top.
 func Commands(env *command.Env) []*cobra.Command {
-	return env.UseAdminAPI(newAddress(env), newConnection(env), newLink(env), newNetwork(env), newTrace(env), newTop(env))
+	return env.UseAdminAPI(newAddress(env), newConnection(env), newLink(env), newNetwork(env), newTop(env))
 }

@@ -2,7 +2,6 @@ package monitor
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"io"
 	"maps"
@@ -21,9 +20,9 @@ import (
 func newNetwork(env *command.Env) *cobra.Command {
 	return command.Group(&cobra.Command{
 		Use:     "network",
-		Short:   "Inspect the router network: nodes, paths and traffic",
-		Example: "  posthouse network status\n  posthouse network paths orders\n  posthouse network top",
-	}, newNetworkStatus(env), newNetworkPaths(env), newNetworkTop(env))
+		Short:   "Inspect the router network: nodes and paths",
+		Example: "  posthouse network status\n  posthouse network paths orders",
+	}, newNetworkStatus(env), newNetworkPaths(env))
 }
 
 func newNetworkStatus(env *command.Env) *cobra.Command {
@@ -92,84 +91,53 @@ func pathText(path []string) string {
 }
 
 func newNetworkPaths(env *command.Env) *cobra.Command {
-	var from string
 	cmd := &cobra.Command{
 		Use:   "paths ADDRESS",
 		Short: "Show the paths that a message to an address takes",
 		Long: `Show the nodes that have subscribers of an address, the shard leader that stores its messages, and the path to each.
-The clients of an edge are listed under its interior router.`,
+The clients of an edge are listed under its interior router.
+
+--ping also measures the round-trip time from the publishing node to each node on the paths. The difference between two
+neighbors is the delay of that hop.`,
 		Example: `  posthouse network paths orders
-  posthouse network paths orders --from plant-7`,
+  posthouse network paths orders --from plant-7 --ping`,
 		Args: cobra.ExactArgs(1),
-		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.NetworkPaths, error) {
-			return env.Admin.Paths(ctx, admin.PathsRequest{Address: args[0], From: from})
-		}, printPaths),
 	}
-	cmd.Flags().StringVar(&from, "from", "", "node at which the message is published (default: the node at --api)")
+	from := cmd.Flags().String("from", "", "node at which the message is published (default: the node at --api)")
+	ping := cmd.Flags().Bool("ping", false, "measure the round-trip time to each node on the paths")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		request := admin.PathsRequest{Address: args[0], From: *from}
+		if *ping {
+			measured, err := env.Admin.TracePaths(cmd.Context(), request)
+			if err != nil {
+				return err
+			}
+			return output.Print(env.Out, measured, printRoundTrips)
+		}
+		paths, err := env.Admin.Paths(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		return output.Print(env.Out, paths, printPaths)
+	}
 	return cmd
 }
 
-func newTrace(env *command.Env) *cobra.Command {
-	var from string
-	cmd := &cobra.Command{
-		Use:   "trace ADDRESS",
-		Short: "Show the paths to an address, with the round-trip time of each hop",
-		Long: `Show the same paths as "posthouse network paths", and measure the round-trip time from the publishing node to each node
-on them. The difference between two consecutive rows is the delay of that hop.`,
-		Example: `  posthouse trace orders
-  posthouse trace orders --from plant-7`,
-		Args: cobra.ExactArgs(1),
-		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.NetworkTrace, error) {
-			return env.Admin.TracePaths(ctx, admin.PathsRequest{Address: args[0], From: from})
-		}, printTrace),
-	}
-	cmd.Flags().StringVar(&from, "from", "", "node at which the message is published (default: the node at --api)")
-	return cmd
-}
-
-func printTrace(w io.Writer, tr admin.NetworkTrace) {
-	if tr.Store == nil && len(tr.To) == 0 {
-		fmt.Fprintf(w, "%s: no subscribers, and nothing is stored\n", tr.Address)
+func printRoundTrips(w io.Writer, measured admin.NetworkTrace) {
+	printPaths(w, measured.NetworkPaths)
+	if len(measured.Hops) == 0 {
 		return
 	}
-	rtt := map[string]string{tr.From: "0s"}
-	for _, h := range tr.Hops {
-		if rtt[h.Node] = (time.Duration(h.RTTMicros) * time.Microsecond).String(); h.Error != "" {
-			rtt[h.Node] = "no response: " + h.Error
+	fmt.Fprintln(w)
+	t := output.NewTable(w, "NODE", "ROUND TRIP")
+	for _, hop := range measured.Hops {
+		if hop.Error != "" {
+			t.Row(hop.Node, "no response: "+hop.Error)
+		} else {
+			t.Row(hop.Node, time.Duration(hop.RTTMicros)*time.Microsecond)
 		}
 	}
-	for _, path := range destinations(tr.NetworkPaths) {
-		fmt.Fprintf(w, "%s %s\n", path.Node, path.reason)
-		if len(path.Path) == 0 {
-			fmt.Fprintln(w, "  no route")
-			continue
-		}
-		t := output.NewTable(w, "  HOP", "NODE", "ROUND TRIP")
-		for i, node := range path.Path {
-			t.Row(fmt.Sprint("  ", i), node, rtt[node])
-		}
-		t.Flush()
-	}
-}
-
-// destination is a node that receives a message.
-type destination struct {
-	admin.NetworkPath
-	reason string
-}
-
-// destinations lists the leader that stores a message, if any, and then the nodes with subscribers.
-func destinations(p admin.NetworkPaths) (all []destination) {
-	if p.Store != nil {
-		reason := fmt.Sprintf("leads shard %d, which stores the namespace %s",
-			p.Store.Shard, human.Namespace(p.Store.Namespace))
-		all = append(all, destination{p.Store.NetworkPath, reason})
-		all[0].Node = cmp.Or(all[0].Node, "(no leader)")
-	}
-	for _, path := range p.To {
-		all = append(all, destination{path, "has subscribers"})
-	}
-	return all
+	t.Flush()
 }
 
 // distributionText describes the recipients of a message for each distribution.
@@ -179,13 +147,17 @@ var distributionText = map[string]string{"multicast": "to every subscriber", "cl
 
 func printPaths(w io.Writer, p admin.NetworkPaths) {
 	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, distributionText[p.Distribution])
-	t := output.NewTable(w, "TO", "COST", "PATH", "REASON")
-	for _, d := range destinations(p) {
-		t.Row(d.Node, d.Cost, pathText(d.Path), d.reason)
-	}
 	if p.Store == nil && len(p.To) == 0 {
 		fmt.Fprintln(w, "no subscribers, and nothing is stored")
 		return
+	}
+	t := output.NewTable(w, "TO", "COST", "PATH", "REASON")
+	if store := p.Store; store != nil {
+		reason := fmt.Sprintf("leads shard %d, which stores the namespace %s", store.Shard, human.Namespace(store.Namespace))
+		t.Row(cmp.Or(store.Node, "(no leader)"), store.Cost, pathText(store.Path), reason)
+	}
+	for _, to := range p.To {
+		t.Row(to.Node, to.Cost, pathText(to.Path), "has subscribers")
 	}
 	t.Flush()
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -34,13 +35,22 @@ func TestPathsShowLeaderlessShard(t *testing.T) {
 	p := admin.NetworkPaths{Address: "orders", From: "a", Distribution: "multicast", Store: &admin.StorePath{Shard: 1}}
 	for name, show := range map[string]func(*strings.Builder){
 		"paths": func(out *strings.Builder) { printPaths(out, p) },
-		"trace": func(out *strings.Builder) { printTrace(out, admin.NetworkTrace{NetworkPaths: p}) },
+		"ping":  func(out *strings.Builder) { printRoundTrips(out, admin.NetworkTrace{NetworkPaths: p}) },
 	} {
 		var out strings.Builder
 		if show(&out); !strings.Contains(out.String(), "(no leader)") || !strings.Contains(out.String(), "no route") {
 			t.Errorf("%s shows\n%s", name, &out)
 		}
 	}
+}
+
+func TestPathsShowRoundTripTimesOnRequest(t *testing.T) {
+	api, _ := clitest.FakeAPI(t, map[string]any{"GET " + admin.PathNetworkTrace + "?address=orders": admin.NetworkTrace{
+		NetworkPaths: admin.NetworkPaths{To: []admin.NetworkPath{{Node: "c", Path: []string{"a", "b", "c"}}}},
+		Hops:         []admin.NetworkHop{{Node: "b", RTTMicros: 1500}, {Node: "c", Error: "timeout"}},
+	}})
+	out := posthouse.Step(t, "network paths orders --ping --api "+api, 0)
+	clitest.WantOrder(t, out, "a > b > c", "ROUND TRIP", "b", "1.5ms", "c", "no response: timeout")
 }
 
 // --api accepts a bare HOST:PORT, as it appears in a node's log and configuration.

@@ -20,21 +20,32 @@ import (
 )
 
 func newTop(env *command.Env) *cobra.Command {
-	once, interval := false, 2*time.Second
+	once, showsTraffic, interval := false, false, 2*time.Second
 	cmd := &cobra.Command{
 		Use:   "top",
 		Short: "Watch nodes, shards, links and the subscriptions nearest to their limits",
 		Long: `Watch nodes, shards, the subscriptions nearest to their limits, and the stalled and busiest links. Press q or Ctrl-C to quit.
---once measures the rates for a second, prints one report, and exits with 1 if a part of it is unavailable.`,
-		Example: "  posthouse top\n  posthouse top --once\n  posthouse top --once --output json | jq '.subscriptions[0].name'",
-		Args:    cobra.NoArgs,
+
+--traffic instead shows messages and bytes per second: from and to the clients of each router, between neighbors, and for the
+busiest addresses. An edge counts as one client of its interior router, and its deliveries are not broken down by address.
+Bytes between neighbors include transit traffic. Messages between them are only multicasts and those for the neighbor's consumers.
+
+--once measures the rates for a second or for --interval, prints one report, and exits with 1 if a part of it is unavailable.`,
+		Example: `  posthouse top
+  posthouse top --traffic
+  posthouse top --once --output json | jq '.subscriptions[0].name'
+  posthouse top --traffic --once --interval 10s --output json | jq '.traffic.nodes[] | [.node, .in.messages]'`,
+		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if interval <= 0 {
 				return exit.Usagef("--interval: must be positive, got %v", interval)
 			}
 			env.Target.Roam(env.Admin)
-			t := &top{Env: env, interval: interval, changed: make(chan struct{}, 1), errors: map[string]string{}}
+			t := &top{Env: env, interval: interval, showsTraffic: showsTraffic, changed: make(chan struct{}, 1), errors: map[string]string{}}
 			if once {
+				if !cmd.Flags().Changed("interval") {
+					t.interval = time.Second
+				}
 				return t.once(cmd)
 			}
 			if env.Out.Format != "text" || output.Terminal(env.Out.Stdout) == nil {
@@ -43,6 +54,7 @@ func newTop(env *command.Env) *cobra.Command {
 			return output.WithScreen(cmd, t.watch)
 		},
 	}
+	cmd.Flags().BoolVar(&showsTraffic, "traffic", false, "show the traffic per router, between routers and per address")
 	cmd.Flags().BoolVar(&once, "once", false, "print one report and exit")
 	cmd.Flags().DurationVar(&interval, "interval", interval, "refresh interval")
 	return cmd
@@ -52,18 +64,24 @@ func newTop(env *command.Env) *cobra.Command {
 // lack of a leader does not hide the cause.
 type top struct {
 	*command.Env
-	interval time.Duration
-	changed  chan struct{}
+	interval     time.Duration
+	showsTraffic bool // instead of the cluster, the subscriptions and the links
+	changed      chan struct{}
 
 	mu            sync.Mutex
 	cluster       *admin.Cluster
 	subscriptions []admin.Subscription // nearest to a limit first
 	links         []ratedLink
 	linksAt       time.Time
-	errors        map[string]string // by part: why it is missing or stale
+	counters      admin.NetworkTraffic // the latest sample
+	traffic       *networkRates        // between the last two samples
+	errors        map[string]string    // by part: why it is missing or stale
 }
 
 func (t *top) parts() map[string]func(context.Context) error {
+	if t.showsTraffic {
+		return map[string]func(context.Context) error{"traffic": t.pollTraffic}
+	}
 	return map[string]func(context.Context) error{"cluster": t.pollCluster, "subscriptions": t.pollSubscriptions, "links": t.pollLinks}
 }
 
@@ -164,15 +182,19 @@ func (t *top) once(cmd *cobra.Command) error {
 	}
 	wg.Wait()
 	// A rate needs two samples.
-	if len(t.links) > 0 && tick.Sleep(cmd.Context(), min(t.interval, time.Second)) {
+	if len(t.links) > 0 && tick.Sleep(cmd.Context(), t.interval) {
 		t.refresh(cmd.Context(), "links", t.pollLinks)
 	}
+	if t.traffic != nil && tick.Sleep(cmd.Context(), t.interval) {
+		t.refresh(cmd.Context(), "traffic", t.pollTraffic)
+	}
 	report := struct {
-		Cluster       *admin.Cluster       `json:"cluster"`
-		Subscriptions []admin.Subscription `json:"subscriptions"` // nearest to a limit first
-		Links         []ratedLink          `json:"links"`
+		Cluster       *admin.Cluster       `json:"cluster,omitzero"`
+		Subscriptions []admin.Subscription `json:"subscriptions,omitzero"` // nearest to a limit first
+		Links         []ratedLink          `json:"links,omitzero"`
+		Traffic       *networkRates        `json:"traffic,omitzero"`
 		Errors        map[string]string    `json:"errors,omitempty"`
-	}{t.cluster, t.subscriptions, t.links, t.errors}
+	}{t.cluster, t.subscriptions, t.links, t.traffic, t.errors}
 	err := t.Out.Printf(report, "%s\n", strings.Join(t.lines(output.StandardWidth, output.StandardHeight, time.Now()), "\n"))
 	if err == nil && len(t.errors) > 0 {
 		err = errors.New(strings.Join(t.errorLines(), "; "))

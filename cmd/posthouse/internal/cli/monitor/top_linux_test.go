@@ -56,14 +56,14 @@ func TestTopFitsTheTerminalAndRestoresIt(t *testing.T) {
 	}
 }
 
-func TestNetworkTopQuitsOnQAndRestoresTheScreen(t *testing.T) {
+func TestTrafficViewQuitsOnQAndRestoresTheScreen(t *testing.T) {
 	x := clitest.NewTerminal(t, 80, 24)
 	root := posthouse()
 	root.SetIn(x.Program)
 	root.SetOut(x.Program)
 	ended, url := make(chan int), trafficAPI(t)
 	go func() {
-		ended <- command.Main(t.Context(), root, []string{"network", "top", "--interval", "1ms", "--api", url}, os.Stderr)
+		ended <- command.Main(t.Context(), root, []string{"top", "--traffic", "--interval", "1ms", "--api", url}, os.Stderr)
 	}()
 	x.Await(t, "news")
 	if _, err := x.User.WriteString("q"); err != nil {

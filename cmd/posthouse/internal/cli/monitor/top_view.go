@@ -20,6 +20,23 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var out []string
+	if t.showsTraffic {
+		out = t.errorLines()
+		if t.traffic != nil {
+			out = append(out, t.traffic.lines(width, height-len(out))...)
+		}
+	} else {
+		out = t.overviewLines(width, height, now)
+	}
+	out = out[:min(len(out), height)]
+	for i := range out {
+		out[i] = truncate(human.Escape(out[i]), width)
+	}
+	return out
+}
+
+// overviewLines renders the cluster, the subscriptions and the links. The caller holds mu.
+func (t *top) overviewLines(width, height int, now time.Time) (out []string) {
 	if t.cluster != nil {
 		c := t.cluster
 		out = append(out, fmt.Sprintf("%s  cluster %s: %s, seen from node %s", now.Format(time.TimeOnly), c.ID, c.Health, c.Node))
@@ -34,12 +51,7 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	left := max(height-len(out)-4, 0)
 	subs := min(len(t.subscriptions), max(left*2/3, left-len(t.links)))
 	out = append(append(out, ""), subscriptionLines(width, t.subscriptions[:subs])...)
-	out = append(append(out, ""), linkLines(width, t.links[:min(len(t.links), left-subs)])...)
-	out = out[:min(len(out), height)]
-	for i := range out {
-		out[i] = truncate(human.Escape(out[i]), width)
-	}
-	return out
+	return append(append(out, ""), linkLines(width, t.links[:min(len(t.links), left-subs)])...)
 }
 
 // maxConditions leaves room for the tables.

@@ -41,14 +41,14 @@ func trafficAPI(t *testing.T) string {
 	return s.URL
 }
 
-func TestNetworkTopShowsRatesOfNodesAndAddresses(t *testing.T) {
-	code, out, stderr := posthouse.Run("network", "top", "--count", "2", "--interval", "1ms", "--api", trafficAPI(t))
+func TestTrafficShowsRatesOfNodesAndAddresses(t *testing.T) {
+	code, out, stderr := posthouse.Run("top", "--traffic", "--once", "--interval", "1ms", "--api", trafficAPI(t))
 	if code != exit.Failed || !strings.Contains(stderr, "node d is unreachable") {
 		t.Errorf("exit %d: %s", code, stderr)
 	}
 	picture := []string{"network orders, seen from node a", "MSG IN", "a  ", "3", "5", "500", "7", "500KiB", "7KiB", "c", "d",
 		"down", "FROM", "b", "a", "90", "90KiB", "a", "b", "70", "a", "c", "ADDRESS", "news", "2", "4", "500", "300"}
-	clitest.WantOrder(t, out, append(picture, picture...)...)
+	clitest.WantOrder(t, out, picture...)
 	if strings.Contains(out, "jobs") {
 		t.Errorf("an idle address is shown:\n%s", out)
 	}
@@ -59,35 +59,24 @@ func TestNetworkTopShowsRatesOfNodesAndAddresses(t *testing.T) {
 	}
 }
 
-func TestNetworkTopPrintsOneJSONDocumentPerInterval(t *testing.T) {
-	_, out, stderr := posthouse.Run("network", "top", "--count", "3", "--interval", "1ms", "--output", "json", "--api", trafficAPI(t))
-	lines := strings.Split(strings.TrimSpace(out), "\n")
-	if len(lines) != 3 {
-		t.Fatalf("%d documents: %s%s", len(lines), out, stderr)
+func TestTrafficAsJSONHasEveryRate(t *testing.T) {
+	_, out, stderr := posthouse.Run("top", "--traffic", "--once", "--interval", "1ms", "--output", "json", "--api", trafficAPI(t))
+	var report struct{ Traffic networkRates }
+	if err := json.Unmarshal([]byte(out), &report); err != nil {
+		t.Fatalf("%v: %s%s", err, out, stderr)
 	}
-	for _, line := range lines {
-		var r networkRates
-		if err := json.Unmarshal([]byte(line), &r); err != nil {
-			t.Fatal(err)
-		}
-		if len(r.Nodes) != 3 || *r.Nodes[0].In != (flowRate{500, 500 << 10}) || r.Nodes[2].In != nil || len(r.Between) != 3 ||
-			r.Between[0].From != "b" || r.Between[0].Messages != 90 || len(r.Unreachable) != 1 {
-			t.Errorf("%s", line)
-		}
-		if len(r.Addresses) != 2 || fmt.Sprint(r.Addresses[0]) != "{news 2 4 500 300}" || r.Addresses[1].Out != 0 {
-			t.Errorf("addresses %+v", r.Addresses)
-		}
+	r := report.Traffic
+	if len(r.Nodes) != 3 || *r.Nodes[0].In != (flowRate{500, 500 << 10}) || r.Nodes[2].In != nil || len(r.Between) != 3 ||
+		r.Between[0].From != "b" || r.Between[0].Messages != 90 || len(r.Unreachable) != 1 {
+		t.Errorf("%s", out)
 	}
-	for _, args := range [][]string{{"--interval", "0s"}, {"--count", "-1"}} {
-		code, _, stderr := posthouse.Run(append([]string{"network", "top"}, args...)...)
-		if code != exit.Usage || !strings.Contains(stderr, args[0]) {
-			t.Errorf("exit %d: %s", code, stderr)
-		}
+	if len(r.Addresses) != 2 || fmt.Sprint(r.Addresses[0]) != "{news 2 4 500 300}" || r.Addresses[1].Out != 0 {
+		t.Errorf("addresses %+v", r.Addresses)
 	}
 }
 
 // The view fits the terminal regardless of the amount of data.
-func TestNetworkTopFits(t *testing.T) {
+func TestTrafficFitsTheTerminal(t *testing.T) {
 	r := &networkRates{ID: strings.Repeat("orders", 20)}
 	for i := range 30 {
 		r.Nodes = append(r.Nodes, nodeRates{Node: fmt.Sprint("node-", i, strings.Repeat("x", i)), In: &flowRate{1e6, 1e9},
@@ -96,12 +85,12 @@ func TestNetworkTopFits(t *testing.T) {
 		r.Addresses = append(r.Addresses, addressRates{Address: strings.Repeat("x", 10*i), In: 1})
 	}
 	for _, height := range []int{1, 2, 10, 33, 40, 50, 200} {
-		lines := r.lines(60, height)
+		lines := (&top{showsTraffic: true, traffic: r}).lines(60, height, time.Now())
 		if len(lines) > height || (height == 200 && len(lines) != 97) {
 			t.Errorf("got %d lines for height %d", len(lines), height)
 		}
 		for _, line := range lines {
-			if n := utf8.RuneCountInString(line); n > 70 { // numbers are never truncated
+			if n := utf8.RuneCountInString(line); n > 60 {
 				t.Errorf("a line has %d columns: %s", n, line)
 			}
 		}

@@ -2,6 +2,7 @@ package monitor
 
 import (
 	"cmp"
+	"context"
 	"maps"
 	"slices"
 	"time"
@@ -45,6 +46,18 @@ type addressRates struct {
 	Subscribers int     `json:"subscribers"`
 	In          float64 `json:"in"`
 	Out         float64 `json:"out"`
+}
+
+func (t *top) pollTraffic(ctx context.Context) error {
+	counters, err := t.Admin.Traffic(ctx)
+	if err != nil {
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.traffic = newRates(&t.counters, &counters, time.Now())
+	t.counters = counters
+	return missingNodes(counters.Unreachable)
 }
 
 // newRates computes the rates between two samples. It uses each node's own timestamps, so a late response does not

@@ -8,10 +8,9 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
-// lines renders the report within width and height. Nodes come first; neighbors and addresses share the remaining rows.
+// lines renders the traffic. Nodes come first; neighbors and addresses share the remaining rows of height.
 func (r *networkRates) lines(width, height int) []string {
-	out := []string{truncate(human.Escape(fmt.Sprintf("%s  network %s, seen from node %s; rates per second",
-		r.Time.Local().Format(time.TimeOnly), r.ID, r.Node)), width), ""}
+	out := []string{fmt.Sprintf("%s  network %s, seen from node %s; rates per second", r.Time.Local().Format(time.TimeOnly), r.ID, r.Node), ""}
 	out = append(out, r.nodeLines(width)...)
 	left := max(height-len(out)-4, 0) // two blank lines, two headings
 	busy := 0
@@ -20,8 +19,7 @@ func (r *networkRates) lines(width, height int) []string {
 	}
 	between := min(len(r.Between), max(left/2, left-busy))
 	out = append(append(out, ""), betweenLines(width, r.Between[:between])...)
-	out = append(append(out, ""), addressLines(width, r.Addresses[:min(busy, left-between)])...)
-	return out[:min(len(out), height)]
+	return append(append(out, ""), addressLines(width, r.Addresses[:min(busy, left-between)])...)
 }
 
 func (r *networkRates) nodeLines(width int) []string {
