@@ -1,4 +1,5 @@
-// Package bench measures a cluster through the Go client, for `posthouse bench`.
+// Package bench measures a cluster through the Go client, for `posthouse bench`. The demo uses its [Publisher],
+// [Receive] and [Ledger] too.
 //
 // A run has pairs of a publisher and a consumer, each pair with a random address. A message occupies a place in its pair's
 // window until the consumer has it. A window that ended at the publisher's outcome would let the backlog grow whenever the
@@ -85,7 +86,7 @@ func Run(ctx context.Context, cfg Config) (result *Result, err error) {
 	publishing, cancel := context.WithTimeout(ctx, cfg.Duration)
 	defer cancel()
 	group, publishing := errgroup.WithContext(publishing)
-	var ledgers []*ledger
+	var ledgers []*Ledger
 	for _, p := range pairs {
 		ledgers = append(ledgers, p.ledger)
 		group.Go(func() error { return p.run(delivering, publishing, messagesPerPair) })

@@ -3,69 +3,147 @@ package bench
 import (
 	"cmp"
 	"context"
+	"errors"
 	"strconv"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/semaphore"
+
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// ledger tracks the messages of one pair, and enforces its window. Its methods are safe for concurrent use.
-type ledger struct {
+// Ledger records the outcome and the delivery of each message that some publishers send to one consumer, and bounds the
+// messages on their way. Its methods are safe for concurrent use.
+type Ledger struct {
 	size   int64
 	window *semaphore.Weighted // each pending message holds one of its size places
 
-	mu                   sync.Mutex
-	sent, duplicates     int
-	pending              map[string]time.Time // when each undelivered message was sent, by ID
-	delivered, confirmed []time.Duration      // latencies
-	last                 time.Time            // of the latest delivery or confirmation
+	mu      sync.Mutex
+	sent    int
+	pending map[int]entry // the undelivered messages, by number
+	failed  map[int]error // the publishes that were not accepted, by number
+	newest  map[int]int   // by publisher: the highest number delivered
+
+	duplicated, reordered, neverSent int
+
+	delivered, confirmed []time.Duration // latencies
+	last                 time.Time       // of the latest delivery or confirmation
 }
 
-func newLedger(window int) *ledger {
-	return &ledger{size: int64(window), window: semaphore.NewWeighted(int64(window)), pending: map[string]time.Time{}}
+// entry is a message that has been sent.
+type entry struct {
+	number    int // counts from 1, across the ledger's publishers
+	publisher int
+	sent      time.Time
 }
 
-// admit waits for room in the window, and returns the ID of a new message. ok is false if ctx has ended.
-// Its latency counts from sent, which is due unless that is zero. Otherwise a stall would show in only one window of messages.
-func (l *ledger) admit(ctx context.Context, due time.Time) (id string, sent time.Time, ok bool) {
+// subject returns the subject by which the consumer recognizes the message.
+func (e entry) subject() string { return strconv.Itoa(e.number) }
+
+// NewLedger returns a ledger that lets window messages be undelivered at once.
+func NewLedger(window int) *Ledger {
+	return &Ledger{
+		size: int64(window), window: semaphore.NewWeighted(int64(window)),
+		pending: map[int]entry{}, failed: map[int]error{}, newest: map[int]int{},
+	}
+}
+
+// admit waits for room in the window, and records a new message. ok is false if ctx has ended.
+// Its latency counts from due, unless that is zero. Otherwise a stall would show in only one window of messages.
+func (l *Ledger) admit(ctx context.Context, publisher int, due time.Time) (e entry, ok bool) {
 	if l.window.Acquire(ctx, 1) != nil {
-		return "", time.Time{}, false
+		return entry{}, false
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.sent++
-	id = strconv.Itoa(l.sent)
-	l.pending[id] = cmp.Or(due, time.Now())
-	return id, l.pending[id], true
+	e = entry{number: l.sent, publisher: publisher, sent: cmp.Or(due, time.Now())}
+	l.pending[e.number] = e
+	return e, true
 }
 
-// deliver records that the consumer has received a message.
-func (l *ledger) deliver(id string) {
+// settle records the outcome or reply of a message. Unless err matches client.ErrOutcomeUnknown, a failed one must never arrive.
+func (l *Ledger) settle(e entry, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	sent, isPending := l.pending[id]
-	if !isPending {
-		l.duplicates++
+	if err != nil {
+		l.failed[e.number] = err
 		return
 	}
-	delete(l.pending, id)
 	l.last = time.Now()
-	l.delivered = append(l.delivered, l.last.Sub(sent))
+	l.confirmed = append(l.confirmed, l.last.Sub(e.sent))
+}
+
+// Deliver records that the consumer has received the message with a subject.
+func (l *Ledger) Deliver(subject string) {
+	number, _ := strconv.Atoi(subject) // 0 for a foreign message
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if number < 1 || number > l.sent {
+		l.neverSent++
+		return
+	}
+	e, isPending := l.pending[number]
+	if !isPending {
+		l.duplicated++
+		return
+	}
+	if number < l.newest[e.publisher] {
+		l.reordered++
+	} else {
+		l.newest[e.publisher] = number
+	}
+	delete(l.pending, number)
+	l.last = time.Now()
+	l.delivered = append(l.delivered, l.last.Sub(e.sent))
 	l.window.Release(1)
 }
 
-// confirm records that the publisher has the outcome or reply of a message.
-func (l *ledger) confirm(sent time.Time) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.last = time.Now()
-	l.confirmed = append(l.confirmed, l.last.Sub(sent))
-}
-
 // awaitDeliveries waits until no message is pending. No message can be admitted afterwards.
-func (l *ledger) awaitDeliveries(ctx context.Context, timeout time.Duration) {
+func (l *Ledger) awaitDeliveries(ctx context.Context, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_ = l.window.Acquire(ctx, l.size) // what stays pending is reported as missing
+}
+
+// Totals summarizes a ledger. The last four fields count broken guarantees.
+type Totals struct {
+	Sent, Accepted, Rejected, Unknown int
+	Delivered, UnknownDelivered       int
+
+	Lost       int // accepted, but not delivered
+	Duplicated int // deliveries of a message that was already delivered
+	Reordered  int // deliveries that came after a later message of the same publisher
+	Unexpected int // delivered although rejected or never sent
+}
+
+// OK reports whether every guarantee was kept.
+func (t Totals) OK() bool { return t.Lost+t.Duplicated+t.Reordered+t.Unexpected == 0 }
+
+// Totals adds up the messages. Call it only after the publishers have returned.
+func (l *Ledger) Totals() Totals {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	t := Totals{
+		Sent: l.sent, Accepted: len(l.confirmed), Delivered: len(l.delivered),
+		Lost: len(l.pending), Duplicated: l.duplicated, Reordered: l.reordered, Unexpected: l.neverSent,
+	}
+	for number, err := range l.failed {
+		isUnknown := errors.Is(err, client.ErrOutcomeUnknown)
+		if isUnknown {
+			t.Unknown++
+		} else {
+			t.Rejected++
+		}
+		switch _, isPending := l.pending[number]; {
+		case isPending:
+			t.Lost-- // nothing has promised its delivery
+		case isUnknown:
+			t.UnknownDelivered++
+		default:
+			t.Unexpected++
+		}
+	}
+	return t
 }

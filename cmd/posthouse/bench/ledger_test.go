@@ -2,11 +2,14 @@ package bench
 
 import (
 	"context"
+	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 func TestADuplicateNeitherHidesALossNorOpensTheWindow(t *testing.T) {
@@ -14,18 +17,18 @@ func TestADuplicateNeitherHidesALossNorOpensTheWindow(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		start := time.Now()
-		l := newLedger(1)
-		first, _, _ := l.admit(ctx, time.Time{})
+		l := NewLedger(1)
+		first, _ := l.admit(ctx, 0, time.Time{})
 		time.Sleep(2 * time.Second)
-		l.deliver(first)
-		l.admit(ctx, time.Time{}) // this one is lost
-		l.deliver(first)
-		if _, _, ok := l.admit(ctx, time.Time{}); ok {
+		l.Deliver(first.subject())
+		l.admit(ctx, 0, time.Time{}) // this one is lost
+		l.Deliver(first.subject())
+		if _, ok := l.admit(ctx, 0, time.Time{}); ok {
 			t.Error("a full window admitted a message")
 		}
 		l.awaitDeliveries(t.Context(), time.Minute)
 
-		got := summarize(Config{Bodies: [][]byte{nil}}, start, []*ledger{l})
+		got := summarize(Config{Bodies: [][]byte{nil}}, start, []*Ledger{l})
 		const took = 2 * time.Second
 		want := Result{Sent: 2, Missing: 1, Duplicates: 1, Seconds: 2, Rate: 0.5, Delivered: Latency{took, took, took, took}}
 		if *got != want || got.Check() == nil {
@@ -36,14 +39,14 @@ func TestADuplicateNeitherHidesALossNorOpensTheWindow(t *testing.T) {
 
 func TestAStallCountsForEveryMessageThatWasDue(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
-		l := newLedger(1)
+		l := NewLedger(1)
 		pace := schedule{start: time.Now()}
 		for i := range 5 {
 			due := pace.await(t.Context(), time.Duration(i)*time.Second)
-			id, sent, _ := l.admit(t.Context(), due)
+			e, _ := l.admit(t.Context(), 0, due)
 			arrive := func() {
-				l.confirm(sent)
-				l.deliver(id)
+				l.settle(e, nil)
+				l.Deliver(e.subject())
 			}
 			if i == 0 {
 				time.AfterFunc(3*time.Second, arrive)
@@ -60,12 +63,40 @@ func TestAStallCountsForEveryMessageThatWasDue(t *testing.T) {
 
 func TestAShortRunDoesNotReportMoreThanItsRate(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
-		l := newLedger(1)
-		id, start, _ := l.admit(t.Context(), time.Time{})
+		l := NewLedger(1)
+		e, _ := l.admit(t.Context(), 0, time.Time{})
 		time.Sleep(time.Millisecond)
-		l.deliver(id)
-		if got := summarize(Config{Bodies: [][]byte{nil}, Rate: 1}, start, []*ledger{l}); got.Rate != 1 {
+		l.Deliver(e.subject())
+		if got := summarize(Config{Bodies: [][]byte{nil}, Rate: 1}, e.sent, []*Ledger{l}); got.Rate != 1 {
 			t.Errorf("got %v messages per second, want 1", got.Rate)
 		}
 	})
+}
+
+func TestLedgerFindsBrokenGuarantees(t *testing.T) {
+	for name, test := range map[string]struct {
+		delivered string
+		want      Totals
+	}{
+		"correct":    {"1 2", Totals{Delivered: 2}},
+		"unknown":    {"1 2 4", Totals{Delivered: 3, UnknownDelivered: 1}},
+		"lost":       {"2", Totals{Delivered: 1, Lost: 1}},
+		"duplicated": {"1 2 2", Totals{Delivered: 2, Duplicated: 1}},
+		"reordered":  {"2 1", Totals{Delivered: 2, Reordered: 1}},
+		"unexpected": {"1 2 3 5", Totals{Delivered: 3, Unexpected: 2}},
+	} {
+		l := NewLedger(4)
+		for _, outcome := range []error{nil, nil, errors.New("rejected"), client.ErrOutcomeUnknown} {
+			e, _ := l.admit(t.Context(), 0, time.Time{})
+			l.settle(e, outcome)
+		}
+		for _, subject := range strings.Fields(test.delivered) {
+			l.Deliver(subject)
+		}
+		want := test.want
+		want.Sent, want.Accepted, want.Rejected, want.Unknown = 4, 2, 1, 1
+		if got := l.Totals(); got != want || got.OK() != (name == "correct" || name == "unknown") {
+			t.Errorf("%s: got %+v (ok: %t), want %+v", name, got, got.OK(), want)
+		}
+	}
 }

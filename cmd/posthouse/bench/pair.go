@@ -3,12 +3,9 @@ package bench
 import (
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
 	"strings"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/client"
@@ -36,7 +33,7 @@ type pair struct {
 	sending, receiving *client.Client
 	publisher          *client.Publisher
 	consumer           *client.Consumer
-	ledger             *ledger
+	ledger             *Ledger
 }
 
 func newPair(cfg Config, index int) *pair {
@@ -78,7 +75,7 @@ func (p *pair) open(ctx context.Context) (err error) {
 		}
 		p.cfg.Window = min(p.cfg.Window, int(room/backlogWindows))
 	}
-	p.ledger = newLedger(p.cfg.Window)
+	p.ledger = NewLedger(p.cfg.Window)
 	return nil
 }
 
@@ -122,35 +119,26 @@ func (p *pair) run(ctx, publishing context.Context, count int) error {
 
 // publish returns when each message that it has sent is confirmed, or it has called fail.
 func (p *pair) publish(ctx, publishing context.Context, count int, fail func(error)) {
-	var confirmations errgroup.Group
-	confirmations.SetLimit(p.cfg.Window)
-	pace := schedule{start: time.Now()}
-	for i := range count {
-		var due time.Time
-		if p.cfg.Rate > 0 {
-			turn := i*p.cfg.Pairs + p.index // the pairs take turns, or they would send in bursts
-			due = pace.await(publishing, time.Duration(turn)*time.Second/time.Duration(p.cfg.Rate))
-		}
-		body := p.cfg.Bodies[i%len(p.cfg.Bodies)]
-		id, sent, ok := p.ledger.admit(publishing, due)
-		if !ok {
-			break
-		}
-		wait, err := p.send(ctx, client.Message{Subject: id, Body: body})
+	publisher := Publisher{Link: p.publisher, Ledger: p.ledger, Bodies: p.cfg.Bodies, Window: p.cfg.Window}
+	publisher.Settled = func(err error) {
 		if err != nil {
 			fail(err)
-			break
 		}
-		confirmations.Go(func() error {
-			if err := wait(ctx); err != nil {
-				fail(err)
-			} else {
-				p.ledger.confirm(sent)
-			}
-			return nil
-		})
 	}
-	_ = confirmations.Wait() // errors go to fail, which stops the loop at once
+	if p.cfg.Rate > 0 {
+		pace := schedule{start: time.Now()}
+		publisher.awaitTurn = func(i int) time.Time {
+			turn := i*p.cfg.Pairs + p.index // the pairs take turns, or they would send in bursts
+			return pace.await(publishing, time.Duration(turn)*time.Second/time.Duration(p.cfg.Rate))
+		}
+	}
+	if p.cfg.Workload == Request {
+		publisher.request = func(ctx context.Context, m client.Message) error {
+			_, err := p.sending.Request(ctx, p.address, m)
+			return err
+		}
+	}
+	_ = publisher.Run(ctx, publishing, count) // Settled has had the error
 }
 
 // schedule paces a publisher.
@@ -166,34 +154,15 @@ func (s *schedule) await(ctx context.Context, offset time.Duration) time.Time {
 	return s.start.Add(max(offset, s.woke.Sub(s.start)))
 }
 
-// send returns a function that waits until m is accepted or, if it is a request, answered.
-func (p *pair) send(ctx context.Context, m client.Message) (wait func(context.Context) error, err error) {
-	if p.cfg.Workload == Request {
-		return func(ctx context.Context) error {
-			_, err := p.sending.Request(ctx, p.address, m)
-			return err
-		}, nil
-	}
-	receipt, err := p.publisher.PublishAsync(ctx, m)
-	if err != nil {
-		return nil, err
-	}
-	return receipt.Wait, nil
-}
-
 // consume records, acknowledges and answers deliveries until ctx ends. fail must end ctx.
 func (p *pair) consume(ctx context.Context, fail func(error)) {
 	for ctx.Err() == nil {
-		d, err := p.consumer.Receive(ctx)
+		d, err := Receive(ctx, p.consumer)
 		if err != nil {
 			fail(err)
 			return
 		}
-		// After a failover the message comes again, and counts as a duplicate.
-		if err := d.Ack(); err != nil && !errors.Is(err, client.ErrDeliveryLost) {
-			fail(err)
-		}
-		p.ledger.deliver(d.Subject)
+		p.ledger.Deliver(d.Subject)
 		p.cfg.Progress()
 		if p.cfg.Workload == Request {
 			go func() {

@@ -39,13 +39,13 @@ func (r *Result) Check() error {
 }
 
 // summarize adds up ledgers that are no longer in use.
-func summarize(cfg Config, start time.Time, ledgers []*ledger) *Result {
+func summarize(cfg Config, start time.Time, ledgers []*Ledger) *Result {
 	r := &Result{Workload: cfg.Workload, Size: len(cfg.Bodies[0]), Pairs: cfg.Pairs, Window: cfg.Window}
 	var delivered, confirmed []time.Duration
 	for _, l := range ledgers {
 		r.Sent += l.sent
 		r.Missing += len(l.pending)
-		r.Duplicates += l.duplicates
+		r.Duplicates += l.duplicated + l.neverSent
 		r.Seconds = max(r.Seconds, l.last.Sub(start).Seconds())
 		delivered = append(delivered, l.delivered...)
 		confirmed = append(confirmed, l.confirmed...)

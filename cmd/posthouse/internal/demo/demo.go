@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 )
 
@@ -28,7 +29,7 @@ type demo struct {
 	keepRunning bool
 
 	cluster         *cluster
-	ledger          *ledger
+	ledger          *bench.Ledger
 	limitedResult   limitedResult
 	killed          *child
 	movedPublishers atomic.Int32 // those that have lost their node before their last outcome
@@ -80,7 +81,7 @@ func (d *demo) printf(format string, args ...any) { fmt.Fprintf(d.out, format+"\
 // run runs all steps. It removes the cluster afterwards, unless the run succeeds and --keep is set.
 func (d *demo) run(ctx context.Context) (err error) {
 	d.started = time.Now()
-	d.ledger = newLedger()
+	d.ledger = bench.NewLedger(d.messages) // no message is delivered before all are published
 	if d.cluster, err = newCluster(d.keepRunning); err != nil {
 		return err
 	}

@@ -6,12 +6,12 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -35,17 +35,17 @@ func (d *demo) publish(ctx context.Context) error {
 	start := time.Now()
 	bar := output.Progress(os.Stderr, d.messages, "  publishing")
 	var settled atomic.Int64
-	progress := func() {
+	progress := func(error) {
 		settled.Add(1)
 		bar.Add(1)
 	}
 	publishers, publishing := errgroup.WithContext(ctx)
-	for i, n := range d.cluster.nodes {
+	for i := range d.cluster.nodes {
 		share := d.messages / len(d.cluster.nodes)
 		if i == 0 {
 			share += d.messages % len(d.cluster.nodes)
 		}
-		publishers.Go(func() error { return d.publishShare(publishing, n, share, progress) })
+		publishers.Go(func() error { return d.publishShare(publishing, i, share, progress) })
 	}
 	for half := int64(d.messages / 2); settled.Load() < half; {
 		if !tick.Sleep(publishing, time.Millisecond) {
@@ -73,9 +73,10 @@ func (d *demo) publish(ctx context.Context) error {
 	return nil
 }
 
-// publishShare publishes messages at node n, and records their outcomes in the ledger. If n dies, the client moves to another
-// node and resends. The ledger checks that this neither duplicates nor reorders the publisher's messages.
-func (d *demo) publishShare(ctx context.Context, n *child, messages int, progress func()) error {
+// publishShare publishes messages at the node with an index, and records their outcomes in the ledger. If that node dies, the
+// client moves to another and resends. The ledger checks that this neither duplicates nor reorders messages.
+func (d *demo) publishShare(ctx context.Context, index, messages int, progress func(error)) error {
+	n := d.cluster.nodes[index]
 	addresses := []string{n.amqp}
 	for _, other := range d.cluster.nodes {
 		if other != n {
@@ -88,25 +89,19 @@ func (d *demo) publishShare(ctx context.Context, n *child, messages int, progres
 	}
 	defer c.Close()
 	const window = 500
-	publisher, err := c.NewPublisher(ctx, address, &client.PublisherOptions{Window: window})
+	link, err := c.NewPublisher(ctx, address, &client.PublisherOptions{Window: window})
 	if err != nil {
 		return err
 	}
-	defer publisher.Abort() // after an interrupt, Close would wait for outcomes
+	defer link.Abort() // after an interrupt, Close would wait for outcomes
 	firstNode := c.URL()
-	var outcomes sync.WaitGroup
-	for seq := range messages {
-		id := d.ledger.send(n.name, seq)
-		receipt, err := publisher.PublishAsync(ctx, client.Message{ID: id, Body: make([]byte, bodySizes[seq%len(bodySizes)])})
-		if err != nil {
-			return err
-		}
-		outcomes.Go(func() {
-			d.ledger.settle(id, receipt.Wait(ctx))
-			progress()
-		})
+	publisher := bench.Publisher{Link: link, Ledger: d.ledger, Index: index, Window: window, Settled: progress}
+	for _, size := range bodySizes {
+		publisher.Bodies = append(publisher.Bodies, make([]byte, size))
 	}
-	outcomes.Wait()
+	if err := publisher.Run(ctx, ctx, messages); err != nil {
+		return err
+	}
 	if c.URL() != firstNode {
 		d.movedPublishers.Add(1)
 	}

@@ -31,7 +31,7 @@ func (d *demo) redeliver(ctx context.Context) error {
 		r := result.Load()
 		return r != nil && uint64(len(recovered)) >= r.Redelivered
 	}
-	drainErr := drain(ctx, n, limited, complete, func(m *client.Delivery) { recovered[m.ID] = true })
+	drainErr := drain(ctx, n, limited, complete, func(m *client.Delivery) { recovered[m.Subject] = true })
 	cancel() // without its subscriber, the redelivery would wait forever
 	if err := errors.Join(drainErr, <-ended); err != nil {
 		return err

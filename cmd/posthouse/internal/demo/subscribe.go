@@ -3,9 +3,9 @@ package demo
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -43,9 +43,9 @@ func (d *demo) replay(ctx context.Context) error {
 	d.printf("Subscribing again as %s, at node %s, to receive the backlog in order", subscription, n.name)
 	start := time.Now()
 	count := 0
-	complete := func() bool { return d.ledger.totals().lost == 0 }
+	complete := func() bool { return d.ledger.Totals().Lost == 0 }
 	err := drain(ctx, n, subscription, complete, func(m *client.Delivery) {
-		d.ledger.deliver(m.ID)
+		d.ledger.Deliver(m.Subject)
 		count++
 	})
 	if err != nil {
@@ -79,7 +79,7 @@ func drain(ctx context.Context, n *child, name string, complete func() bool, eac
 	last := time.Now()
 	for {
 		receiveCtx, cancel := context.WithTimeout(ctx, idleTime)
-		m, err := consumer.Receive(receiveCtx)
+		m, err := bench.Receive(receiveCtx, consumer)
 		cancel()
 		switch {
 		case ctx.Err() != nil:
@@ -94,9 +94,6 @@ func drain(ctx context.Context, n *child, name string, complete func() bool, eac
 		}
 		last = time.Now()
 		each(m)
-		if err := m.Ack(); err != nil {
-			return fmt.Errorf("acknowledge: %w", err)
-		}
 	}
 }
 
