@@ -15,7 +15,6 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/message"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -240,13 +239,13 @@ func (s *sub) printAll(ctx context.Context, consumer *client.Consumer, out io.Wr
 }
 
 // viewOf returns the view of a delivery, and warns if a part of it cannot be decoded.
-func viewOf(d *client.Delivery, stderr io.Writer) message.View {
-	view := message.NewView(d.Raw)
+func viewOf(d *client.Delivery, stderr io.Writer) output.MessageView {
+	view := output.NewMessageView(d.Raw)
 	if d.DecodeError != nil {
 		fmt.Fprintf(stderr, "warning: only part of the next message can be shown; --output json has all of it in \"encoded\": %.200s\n",
 			human.Escape(d.DecodeError.Error()))
-		described, _ := message.Decode(d.Encoded)
-		view = message.NewView(described)
+		described, _ := output.DecodeMessage(d.Encoded)
+		view = output.NewMessageView(described)
 		view.Encoded = d.Encoded // after the acknowledgement, the output may be the only copy
 	}
 	view.Gap = d.Gap                 // unlike the annotation, it allows for failovers
@@ -285,7 +284,7 @@ func (s *sub) receive(ctx context.Context, consumer *client.Consumer) (*client.D
 	}
 }
 
-func (s *sub) printMessage(view message.View, out, stderr io.Writer) error {
+func (s *sub) printMessage(view output.MessageView, out, stderr io.Writer) error {
 	if s.Out.Format == "json" {
 		return output.JSONLine(out, view.ForJSON())
 	}

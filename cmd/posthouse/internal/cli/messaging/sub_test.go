@@ -12,7 +12,6 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/message"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -37,12 +36,12 @@ func TestG15SubPrintsAnyMessage(t *testing.T) {
 				ApplicationProperties: amqp.Map{{Key: "p", Value: value}},
 				Value:                 body,
 			}
-			m, _ := message.Decode(sent.Append(nil))
+			m, _ := output.DecodeMessage(sent.Append(nil))
 			var out strings.Builder
-			if err := newPrintingSub("json").printMessage(message.NewView(m), &out, io.Discard); err != nil {
+			if err := newPrintingSub("json").printMessage(output.NewMessageView(m), &out, io.Discard); err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
-			var got message.View
+			var got output.MessageView
 			if err := json.Unmarshal([]byte(out.String()), &got); err != nil || got.Sequence != 7 || !strings.Contains(got.Body, "order") {
 				t.Errorf("%s: printed %q, %v", name, out.String(), err)
 			}
@@ -67,7 +66,7 @@ func TestJSONHasAllOfAnUndecodableMessage(t *testing.T) {
 func TestBinaryBodyIsBase64InJSON(t *testing.T) {
 	var out strings.Builder
 	s := newPrintingSub("json")
-	if err := s.printMessage(message.NewView(goamqp.NewMessage([]byte{0xff})), &out, &out); err != nil ||
+	if err := s.printMessage(output.NewMessageView(goamqp.NewMessage([]byte{0xff})), &out, &out); err != nil ||
 		out.String() != `{"body":"/w==","bodyEncoding":"base64"}`+"\n" {
 		t.Errorf("binary body: %s, %v", &out, err)
 	}
@@ -75,9 +74,9 @@ func TestBinaryBodyIsBase64InJSON(t *testing.T) {
 
 func TestAddressOfAWildcardDeliveryIsPrinted(t *testing.T) {
 	m := &goamqp.Message{Value: "hello", Annotations: goamqp.Annotations{"x-opt-posthouse-address": "orders.eu"}}
-	for output, want := range map[string]string{"text": "orders.eu\thello\n", "json": `{"address":"orders.eu","body":"hello"}` + "\n"} {
+	for format, want := range map[string]string{"text": "orders.eu\thello\n", "json": `{"address":"orders.eu","body":"hello"}` + "\n"} {
 		var out strings.Builder
-		if err := newPrintingSub(output).printMessage(message.NewView(m), &out, &out); err != nil || out.String() != want {
+		if err := newPrintingSub(format).printMessage(output.NewMessageView(m), &out, &out); err != nil || out.String() != want {
 			t.Errorf("got %q, %v, want %q", &out, err, want)
 		}
 	}

@@ -9,7 +9,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/message"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -17,7 +16,7 @@ import (
 
 // exportedMessage is one line of subscription export.
 type exportedMessage struct {
-	message.View
+	output.MessageView
 	admin.DropInfo
 }
 
@@ -81,11 +80,11 @@ func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out,
 }
 
 func printExported(last admin.MessagePart, encoded []byte, out, stderr io.Writer) error {
-	decoded, err := message.Decode(encoded)
+	decoded, err := output.DecodeMessage(encoded)
 	if err != nil {
 		fmt.Fprintf(stderr, "warning: only \"encoded\" has all of message %d: %.200s\n", last.Seq, human.Escape(err.Error()))
 	}
-	view := message.NewView(decoded)
+	view := output.NewMessageView(decoded)
 	view.Address = last.Address
 	view.Sequence = last.Seq
 	view.Time = last.Stored

@@ -1,4 +1,4 @@
-package message
+package output
 
 import (
 	"testing"

@@ -1,7 +1,6 @@
-// Package message decodes AMQP messages and prepares them for printing, for sub and subscription export.
-//
+package output
+
 // A publisher chooses a message's content, so no message may make decoding panic or printing fail.
-package message
 
 import (
 	"encoding/base64"
@@ -14,12 +13,23 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/router/amqp/transcript"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// View is a message as it is printed: one line of sub --output json.
-type View struct {
+// DecodeMessage is [client.Decode], except that a body that go-amqp cannot represent is replaced by a description
+// such as peek prints.
+func DecodeMessage(encoded []byte) (*goamqp.Message, error) {
+	m, err := client.Decode(encoded)
+	if hasBody := m.Data != nil || m.Value != nil || m.Sequence != nil; err != nil && !hasBody {
+		const maxDescribed = 64 << 10
+		m.Value = transcript.Message(encoded[:min(len(encoded), maxDescribed)], maxDescribed).String()
+	}
+	return m, err
+}
+
+// MessageView is a message as it is printed: one line of sub --output json.
+type MessageView struct {
 	Address       string         `json:"address,omitempty"`  // where it was published; only for a pattern
 	Site          string         `json:"site,omitempty"`     // the login of the site that has forwarded it
 	Sequence      uint64         `json:"sequence,omitempty"` // only for a stored message, like Time
@@ -35,9 +45,9 @@ type View struct {
 	Encoded       []byte         `json:"encoded,omitempty"` // the whole AMQP message; sub sets it only if it cannot decode a part
 }
 
-// NewView returns the view of m, with which it shares Properties.
-func NewView(m *goamqp.Message) View {
-	view := View{Body: BodyText(m), Properties: m.ApplicationProperties, Gap: client.GapOf(m)}
+// NewMessageView returns the view of m, with which it shares Properties.
+func NewMessageView(m *goamqp.Message) MessageView {
+	view := MessageView{Body: BodyText(m), Properties: m.ApplicationProperties, Gap: client.GapOf(m)}
 	if m.Properties != nil {
 		view.MessageID = m.Properties.MessageID
 		if m.Properties.Subject != nil {
@@ -58,7 +68,7 @@ func NewView(m *goamqp.Message) View {
 }
 
 // ForJSON converts the values that JSON cannot represent. It modifies Properties in place.
-func (view View) ForJSON() View {
+func (view MessageView) ForJSON() MessageView {
 	if !utf8.ValidString(view.Body) { // JSON would replace the invalid bytes
 		view.Body = base64.StdEncoding.EncodeToString([]byte(view.Body))
 		view.BodyEncoding = "base64"
@@ -91,7 +101,7 @@ func BodyText(m *goamqp.Message) string {
 		return string(v)
 	case []any, map[string]any:
 		var text strings.Builder
-		if output.JSONLine(&text, v) == nil {
+		if JSONLine(&text, v) == nil {
 			return strings.TrimSuffix(text.String(), "\n")
 		}
 	}
