@@ -8,14 +8,13 @@
 //	access        whoami, user, role, token, router, cert
 //	backup        backup
 //	broker        broker
-//	cluster       cluster
+//	cluster       cluster, support-bundle
 //	contexts      context
 //	gitops        export, diff, apply, schema
 //	messaging     pub, sub, bench
 //	monitor       address, connection, link, network, top
 //	policy        policy
 //	subscription  subscription, queue, dlq
-//	support       support-bundle
 //
 // No family imports another. They share these packages, each of which may import only those after it:
 //

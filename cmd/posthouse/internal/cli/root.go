@@ -16,7 +16,6 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/monitor"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/policy"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/subscription"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/support"
 )
 
 // families lists the sources of the root's subcommands. Their order does not matter.
@@ -31,7 +30,6 @@ var families = []command.Family{
 	monitor.Commands,
 	policy.Commands,
 	subscription.Commands,
-	support.Commands,
 	versionCommands,
 }
 

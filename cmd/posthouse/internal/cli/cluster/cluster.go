@@ -1,4 +1,4 @@
-// Package cluster has the commands that set up, inspect, change and recover a cluster.
+// Package cluster has the commands that set up, inspect, change and recover a cluster, and support-bundle.
 //
 // init writes files, and recover works on a stopped node. Each command in members.go describes a memberChange, which a
 // changeRun previews, commits and follows with a clusterWatcher.
@@ -23,9 +23,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns the cluster command.
+// Commands returns cluster and support-bundle.
 func Commands(env *command.Env) []*cobra.Command {
-	return env.UseAdminAPI(newCluster(env))
+	return env.UseAdminAPI(newCluster(env), newSupportBundle(env))
 }
 
 func newCluster(env *command.Env) *cobra.Command {

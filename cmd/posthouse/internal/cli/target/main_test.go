@@ -10,10 +10,9 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/messaging"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/monitor"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/subscription"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/support"
 )
 
-var posthouse = clitest.Of(support.Commands, access.Commands, cluster.Commands, contexts.Commands, messaging.Commands, monitor.Commands,
+var posthouse = clitest.Of(access.Commands, cluster.Commands, contexts.Commands, messaging.Commands, monitor.Commands,
 	subscription.Commands)
 
 func TestMain(m *testing.M) { clitest.Main(m) }

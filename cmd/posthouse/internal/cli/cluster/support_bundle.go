@@ -1,4 +1,4 @@
-package support
+package cluster
 
 import (
 	"cmp"
@@ -24,9 +24,9 @@ import (
 // cpuProfileTime is how long a node records its CPU profile before it answers.
 const cpuProfileTime = 2 * time.Second
 
-// sources maps the files of a node to their paths in the admin API. Every node is asked for the cluster's state too, because
+// bundleSources maps the files of a node to their paths in the admin API. Every node is asked for the cluster's state too, because
 // their views differ in an outage. Profiles hold call stacks, and not the contents of memory.
-var sources = map[string]string{
+var bundleSources = map[string]string{
 	"node.json":      admin.PathNode,
 	"cluster.json":   admin.PathCluster + "?details=true",
 	"network.json":   admin.PathNetwork,
@@ -50,8 +50,8 @@ type bundle struct {
 	skipped []string // the sources that the user may not read
 }
 
-// responses holds what one node has answered, by file.
-type responses struct {
+// nodeResponses holds what one node has answered, by file.
+type nodeResponses struct {
 	mu     sync.Mutex
 	files  map[string][]byte
 	errors map[string]error
@@ -70,7 +70,7 @@ func (b *bundle) collect(ctx context.Context) error {
 	others := map[string]string{}
 	answered := b.fetch(ctx, given)
 	if len(answered) == 0 {
-		return b.missing[directory(b.env.Target.URL.Host)]
+		return b.missing[bundleDirectory(b.env.Target.URL.Host)]
 	}
 	for _, r := range answered {
 		b.discover(r, others)
@@ -88,21 +88,21 @@ func (b *bundle) collect(ctx context.Context) error {
 }
 
 // discover adds the nodes that r mentions to addresses, by name. An address is empty if it is unknown.
-func (b *bundle) discover(r *responses, addresses map[string]string) {
-	for _, router := range decode[admin.Network](r, "network.json").Nodes {
+func (b *bundle) discover(r *nodeResponses, addresses map[string]string) {
+	for _, router := range decodeResponse[admin.Network](r, "network.json").Nodes {
 		for _, name := range append(router.Edges, router.Name) {
 			if _, known := addresses[name]; !known {
 				addresses[name] = ""
 			}
 		}
 	}
-	for _, m := range decode[admin.Cluster](r, "cluster.json").Nodes {
-		addresses[m.Name] = cmp.Or(addresses[m.Name], adminAddress(m))
+	for _, m := range decodeResponse[admin.Cluster](r, "cluster.json").Nodes {
+		addresses[m.Name] = cmp.Or(addresses[m.Name], memberAdminAddress(m))
 	}
 }
 
-// adminAddress returns the HOST:PORT of a member's admin API, or "" if it is unknown.
-func adminAddress(m admin.Member) string {
+// memberAdminAddress returns the HOST:PORT of a member's admin API, or "" if it is unknown.
+func memberAdminAddress(m admin.Member) string {
 	if m.Status == nil {
 		return ""
 	}
@@ -118,9 +118,9 @@ func (b *bundle) peerURLs(addresses map[string]string) map[string]string {
 	for name, address := range addresses {
 		switch peer, err := b.env.Target.PeerURL(address); {
 		case address == "":
-			b.missing[directory(name)] = errors.New("not reached; if it is running, add its URL to --api")
+			b.missing[bundleDirectory(name)] = errors.New("not reached; if it is running, add its URL to --api")
 		case err != nil:
-			b.missing[directory(name)] = err
+			b.missing[bundleDirectory(name)] = err
 		default:
 			urls[name] = peer
 		}
@@ -130,47 +130,47 @@ func (b *bundle) peerURLs(addresses map[string]string) map[string]string {
 
 // fetch stores the files of the nodes in urls, whose keys are provisional names. It returns those that have answered, by name.
 // All requests run at once: a node whose status hangs may still give the profile that explains why.
-func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*responses {
-	asked := map[string]*responses{}
+func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*nodeResponses {
+	asked := map[string]*nodeResponses{}
 	var wg sync.WaitGroup
 	for name, address := range urls {
-		r := &responses{files: map[string][]byte{}, errors: map[string]error{}}
+		r := &nodeResponses{files: map[string][]byte{}, errors: map[string]error{}}
 		asked[name] = r
 		client := *b.env.Admin
 		client.URL = address
-		for file := range sources {
+		for file := range bundleSources {
 			if !slices.Contains(b.skipped, file) {
 				wg.Go(func() { r.get(ctx, client, file) })
 			}
 		}
 	}
 	wg.Wait()
-	answered := map[string]*responses{}
+	answered := map[string]*nodeResponses{}
 	for name, r := range asked {
 		if len(r.files) == 0 {
-			b.missing[directory(name)] = r.errors["node.json"]
+			b.missing[bundleDirectory(name)] = r.errors["node.json"]
 			continue
 		}
-		name = cmp.Or(decode[admin.Node](r, "node.json").Name, name)
+		name = cmp.Or(decodeResponse[admin.Node](r, "node.json").Name, name)
 		answered[name] = r
 		for file, data := range r.files {
-			b.files[directory(name)+"/"+file] = data
+			b.files[bundleDirectory(name)+"/"+file] = data
 		}
 		for file, err := range r.errors {
-			b.missing[directory(name)+"/"+file] = err
+			b.missing[bundleDirectory(name)+"/"+file] = err
 		}
 		for _, file := range b.skipped {
-			b.missing[directory(name)+"/"+file] = errors.New("it requires the role administrator")
+			b.missing[bundleDirectory(name)+"/"+file] = errors.New("it requires the role administrator")
 		}
 	}
 	return answered
 }
 
-func (r *responses) get(ctx context.Context, client admin.Client, file string) {
+func (r *nodeResponses) get(ctx context.Context, client admin.Client, file string) {
 	if file == "cpu.pprof" && client.Timeout > 0 {
 		client.Timeout += cpuProfileTime
 	}
-	data, err := client.Get(ctx, sources[file])
+	data, err := client.Get(ctx, bundleSources[file])
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err != nil {
@@ -196,12 +196,12 @@ func (b *bundle) conditions() (text []byte) {
 }
 
 // decode returns the contents of a JSON file, or the zero value if the node has not given it.
-func decode[T any](r *responses, file string) (v T) {
+func decodeResponse[T any](r *nodeResponses, file string) (v T) {
 	_ = json.Unmarshal(r.files[file], &v)
 	return v
 }
 
 // directory returns a node's directory in the archive.
-func directory(node string) string {
+func bundleDirectory(node string) string {
 	return "nodes/" + url.PathEscape(strings.ReplaceAll(node, ":", "_"))
 }

@@ -1,6 +1,4 @@
-// Package support has the command support-bundle. It removes nothing from what it collects: it asks only for responses that hold
-// no secrets and no messages.
-package support
+package cluster
 
 import (
 	"archive/zip"
@@ -18,8 +16,9 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 )
 
-// Commands returns support-bundle.
-func Commands(env *command.Env) []*cobra.Command {
+// newSupportBundle returns a command that removes nothing from what it collects: it asks only for responses that hold no
+// secrets and no messages.
+func newSupportBundle(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "support-bundle [FILE]",
 		Short: "Collect diagnostics for a bug report",
@@ -34,7 +33,7 @@ The archive has no passwords, tokens, keys or message bodies. It does name users
 	}
 	force := cmd.Flags().Bool("force", false, "replace FILE if it exists")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		r := report{File: time.Now().UTC().Format("posthouse-support-20060102-150405.zip")}
+		r := bundleReport{File: time.Now().UTC().Format("posthouse-support-20060102-150405.zip")}
 		if len(args) == 1 {
 			r.File = args[0]
 		}
@@ -55,17 +54,17 @@ The archive has no passwords, tokens, keys or message bodies. It does name users
 		if err != nil {
 			return err
 		}
-		return output.Print(env.Out, r, printReport)
+		return output.Print(env.Out, r, printBundleReport)
 	}
-	return env.UseAdminAPI(cmd)
+	return cmd
 }
 
-type report struct {
+type bundleReport struct {
 	File    string   `json:"file"`
 	Missing []string `json:"missing"`
 }
 
-func printReport(w io.Writer, r report) {
+func printBundleReport(w io.Writer, r bundleReport) {
 	for _, line := range r.Missing {
 		fmt.Fprintln(w, "missing", line)
 	}
