@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
@@ -253,7 +253,7 @@ func messages(size int) (next func() []byte) {
 	defer encoded.Unlock()
 	all := encoded.bySize[size]
 	if all == nil {
-		for _, body := range payload.JSON(size) {
+		for _, body := range bench.JSONBodies(size) {
 			m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4}, Data: [][]byte{body}}
 			all = append(all, m.Append(nil))
 		}

@@ -6,5 +6,5 @@
 //	go run ./test/bench -quick   a short run without bounds, which only checks that every benchmark works
 //
 // Nodes and clients all run on this machine. The clients are those of router/endpoint/endpointtest, which need less CPU
-// than a client library. Message bodies are JSON from cmd/posthouse/bench/payload. To measure rates, use test/compare.
+// than a client library. Message bodies are JSON from cmd/posthouse/bench. To measure rates, use test/compare.
 package main

@@ -11,7 +11,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -101,7 +101,7 @@ func overallRate(rates []float64) float64 {
 // measure lets each library fill a backlog and then empty it. Both use one topic, and so the same leader.
 func (row libraryRow) measure(ctx context.Context, a, b library, length time.Duration) (ratesA, ratesB libraryRates, err error) {
 	topic := newTopic()
-	bodies := payload.JSON(row.size)
+	bodies := bench.JSONBodies(row.size)
 	n := int(float64(row.perSecond) * length.Seconds())
 	timed := func(rates *[]float64, work func() error) error {
 		start := time.Now()

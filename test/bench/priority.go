@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/bench"
-	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/client"
@@ -58,7 +57,7 @@ func publishPriorities(node string, n int, priorities ...uint8) error {
 		return err
 	}
 	defer p.Close()
-	bodies := payload.JSON(waitingSize)
+	bodies := bench.JSONBodies(waitingSize)
 	for i := range n {
 		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: priorities[i%len(priorities)]}, Data: [][]byte{bodies[i%len(bodies)]}}
 		if err := p.publish(m.Append(nil)); err != nil {

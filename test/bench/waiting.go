@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/cluster"
@@ -140,7 +140,7 @@ func (b backlog) publish(node, queue string) error {
 		return err
 	}
 	defer p.Close()
-	bodies := payload.JSON(waitingSize)
+	bodies := bench.JSONBodies(waitingSize)
 	for i := range b.good + b.blockers {
 		good := i >= b.blockers
 		if b.among {

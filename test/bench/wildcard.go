@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
@@ -95,7 +95,7 @@ func directPatterns(node *cluster.Node, n, addresses int, length time.Duration) 
 
 // messagesTo is like messages(128), with n different addresses below prefix.
 func messagesTo(prefix string, n int) (next func() []byte) {
-	body := payload.JSON(128)[0]
+	body := bench.JSONBodies(128)[0]
 	all := make([][]byte, n)
 	for i := range all {
 		m := amqp.Message{Properties: &amqp.Properties{To: fmt.Sprintf("%s.%d", prefix, i)}, Data: [][]byte{body}}

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
+	"github.com/posthouse/posthouse/cmd/posthouse/bench"
 )
 
 // The kinds of system. Each Posthouse binary is a system of its own, and all others are named after their kind.
@@ -73,7 +73,7 @@ var (
 
 func allRows() []row {
 	const kib = 1 << 10
-	json, random := payload.JSON, payload.Random
+	json, random := bench.JSONBodies, bench.RandomBodies
 	faster := func(goal float64) []target { return []target{{rate, kindNATSFsync, goal}} }
 	fasterThanNoFsync := func(goal float64) []target { return []target{{rate, kindNATS, goal}} }
 	fastFailover := []target{{medianFailover, "", 0.7}, {worstFailover, "", 1}}

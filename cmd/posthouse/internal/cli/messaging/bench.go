@@ -14,7 +14,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/bench"
-	"github.com/posthouse/posthouse/cmd/posthouse/bench/payload"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
@@ -85,15 +84,15 @@ func (b *benchmark) configure() error {
 		return exit.Usagef("--prefix: %q must be a plain address, such as team-a/bench", cfg.Prefix)
 	}
 	size, err := model.ParseSize(b.size)
-	if err != nil || size < payload.MinSize || size > 16<<20 {
-		return exit.Usagef("--size: %q must be a size from %dB to 16MiB", b.size, payload.MinSize)
+	if err != nil || size < bench.MinBodySize || size > 16<<20 {
+		return exit.Usagef("--size: %q must be a size from %dB to 16MiB", b.size, bench.MinBodySize)
 	}
 	cfg.MaxBytes, err = model.ParseSize(b.maxBytes)
 	if err != nil || cfg.MaxBytes/size < int64(cfg.Pairs) {
 		return exit.Usagef("--max-bytes: %q must be a size, such as 1GiB, that allows one message for each pair", b.maxBytes)
 	}
 	cfg.Prefix = strings.TrimRight(cfg.Prefix, "./")
-	cfg.Bodies = payload.JSON(int(size))
+	cfg.Bodies = bench.JSONBodies(int(size))
 	cfg.Timeout = b.Timeout
 	cfg.Connect = func(ctx context.Context) (*client.Client, error) { return b.dial(ctx, "") }
 	return nil

@@ -1,4 +1,4 @@
-package payload
+package bench
 
 import (
 	"bytes"
@@ -7,9 +7,9 @@ import (
 	"testing"
 )
 
-func TestJSON(t *testing.T) {
-	for _, size := range []int{MinSize, 128, 1024} {
-		bodies := JSON(size)[:200]
+func TestJSONBodiesCompressLikeRealOnes(t *testing.T) {
+	for _, size := range []int{MinBodySize, 128, 1024} {
+		bodies := JSONBodies(size)[:200]
 		for _, b := range bodies {
 			if len(b) != size || !json.Valid(b) {
 				t.Fatalf("want %d bytes of JSON, got %d: %s", size, len(b), b)

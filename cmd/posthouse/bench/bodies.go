@@ -1,6 +1,6 @@
-// Package payload generates message bodies for benchmarks. A body of zeros, or one body sent repeatedly, compresses to
-// almost nothing and so hides the cost of storing it.
-package payload
+package bench
+
+// A body of zeros, or one body sent repeatedly, compresses to almost nothing and so hides the cost of storing it.
 
 import (
 	"fmt"
@@ -8,16 +8,16 @@ import (
 	"strings"
 )
 
-// MinSize is the size of the smallest body, in bytes.
-const MinSize = 16
+// MinBodySize is the size of the smallest body, in bytes.
+const MinBodySize = 16
 
-// count returns the number of bodies in a set: enough that no compression window contains one of them twice.
-func count(size int) int { return min(max(16<<20/size, 3), 1<<14) }
+// bodyCount returns the number of bodies in a set: enough that no compression window contains one of them twice.
+func bodyCount(size int) int { return min(max(16<<20/size, 3), 1<<14) }
 
-// Random returns a set of incompressible bodies of size bytes each. The result is the same on every call.
-func Random(size int) [][]byte {
+// RandomBodies returns a set of incompressible bodies of size bytes each. The result is the same on every call.
+func RandomBodies(size int) [][]byte {
 	source := rand.NewChaCha8([32]byte{})
-	bodies := make([][]byte, count(size))
+	bodies := make([][]byte, bodyCount(size))
 	for i := range bodies {
 		bodies[i] = make([]byte, size)
 		_, _ = source.Read(bodies[i]) // it never fails
@@ -25,17 +25,17 @@ func Random(size int) [][]byte {
 	return bodies
 }
 
-// JSON returns a set of JSON objects of size bytes each, which must be at least MinSize. They resemble a cloud's
+// JSONBodies returns a set of JSON objects of size bytes each, which must be at least MinBodySize. They resemble a cloud's
 // notifications: recurring keys and words, with unique identifiers, times and numbers. The result is the same on every
 // call.
-func JSON(size int) [][]byte {
+func JSONBodies(size int) [][]byte {
 	r := rand.New(rand.NewPCG(1, 2))
-	bodies := make([][]byte, count(size))
+	bodies := make([][]byte, bodyCount(size))
 	for i := range bodies {
 		b := append(make([]byte, 0, size), '{')
 		for n := 0; ; n++ {
-			f := field(r, n)
-			if len(b)+len(f)+MinSize-1 > size {
+			f := jsonField(r, n)
+			if len(b)+len(f)+MinBodySize-1 > size {
 				break
 			}
 			b = append(b, f...)
@@ -55,8 +55,8 @@ var (
 	states  = strings.Fields("active building stopped error available in-use attaching deleted migrating")
 )
 
-// field returns the n-th member of an object, followed by a comma.
-func field(r *rand.Rand, n int) string {
+// jsonField returns the n-th member of an object, followed by a comma.
+func jsonField(r *rand.Rand, n int) string {
 	const kinds = 6
 	object := objects[n/kinds%len(objects)]
 	if repeat := n / kinds / len(objects); repeat > 0 {
