@@ -10,7 +10,7 @@ import (
 const cliDir = "cmd/posthouse/internal/cli"
 
 // cliSharedPackages lists the packages that the CLI's families share, from the bottom up.
-var cliSharedPackages = []string{"exit", "output", "target", "command", "offline", "backlog", "clitest"}
+var cliSharedPackages = []string{"exit", "output", "target", "command", "offline", "clitest"}
 
 // A package of the CLI imports only those below it. The families are all in one layer, so none imports another.
 func TestCLIImportsGoOneWay(t *testing.T) {

@@ -18,11 +18,10 @@
 //
 // No family imports another. They share these packages, each of which may import only those after it:
 //
-//	backlog   the flags and texts for a subscription's limits, position and state
 //	offline   working on a stopped node's data or on a backup file
-//	command   the global flags, Env, the help, confirmation, and running the root
+//	command   the global and the shared flags, Env, the help, confirmation, and running the root
 //	target    contexts, choosing a node, connecting and logging in
-//	output    text, tables, JSON, messages, prompts, progress and the full screen
+//	output    text, tables, JSON, messages, limits, prompts, progress and the full screen
 //	exit      exit codes and the printing of errors
 //
 // test/imports checks both rules.

@@ -5,7 +5,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -39,7 +38,7 @@ subscription on the pattern, or refuses a message for lack of room or permission
 	flags.StringVar(&subscription, "subscription", "", "`NAME` of the backlog: with --to an existing one, with --from one per site")
 	flags.StringVar(&rule.Owner, "owner", "", "with --to: `USER` who owns the backlog")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultForwardPrefetch, "at most `N` messages wait for an outcome")
-	readLimits := backlog.LimitFlags(flags, &rule.Limits)
+	readLimits := command.LimitFlags(flags, &rule.Limits)
 	for _, name := range []string{"expires-after", "keep-dropped", "keep-dropped-bytes", "priority-delivery"} {
 		flags.Lookup(name).Hidden = true // the cluster refuses it, and says why
 	}

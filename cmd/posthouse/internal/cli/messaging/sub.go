@@ -12,7 +12,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
@@ -80,8 +79,8 @@ it fails after --timeout.`,
 	f := cmd.Flags()
 	f.IntVarP(&s.count, "count", "n", 0, "exit after this many messages")
 	f.Var((*command.Duration)(&s.idle), "idle", "exit after this long without a message")
-	f.StringVar(&s.selector, "selector", "", backlog.SelectorUsage)
-	cmd.PreRun = backlog.WarnOfSelector
+	f.StringVar(&s.selector, "selector", "", command.SelectorUsage)
+	cmd.PreRun = command.WarnOfSelector
 	f.StringVar(&s.since, "since", "", "start with retained messages: earliest, a duration ago (1h), a time, or a sequence number")
 	f.StringVar(&s.snippet, "print", "", "print an equivalent program instead of subscribing: go, jms, python or rhea")
 
@@ -91,7 +90,7 @@ it fails after --timeout.`,
 	s.confirm = command.NewConfirmationWithoutDryRun(cmd)
 	command.GroupFlags(f, "Durable subscription", "durable", "shared", "unsubscribe", "yes")
 
-	readLimits := backlog.LimitFlags(f, &s.limits)
+	readLimits := command.LimitFlags(f, &s.limits)
 
 	f.Int32Var(&s.credit, "credit", 100, "link credit: how many messages to prefetch")
 	f.StringVar(&s.containerID, "container-id", "", "container-id of the connection (default: random)")
@@ -103,7 +102,7 @@ it fails after --timeout.`,
 		}
 		if cmd.Flags().Changed("since") {
 			var err error
-			if s.since, err = backlog.ParsePosition("since", s.since); err != nil {
+			if s.since, err = command.ParsePosition("since", s.since); err != nil {
 				return err
 			}
 		}
@@ -161,7 +160,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		return explainAttach(err)
 	}
 	fmt.Fprint(s.stderr, s.hints.sameName(ctx, s.durable))
-	backlog.WarnIgnoredLimits(s.stderr, s.limits, modelLimits(consumer.Limits()), "an operator or the policy overrides it")
+	output.WarnIgnoredLimits(s.stderr, s.limits, modelLimits(consumer.Limits()), "an operator or the policy overrides it")
 	if notice := consumer.StartNotice(); notice != "" {
 		fmt.Fprintf(s.stderr, "warning: --since: %s\n", notice)
 	}
@@ -204,7 +203,7 @@ func (s *sub) subscribe(ctx context.Context, c *client.Client, address string) (
 	return c.Subscribe(ctx, subscription)
 }
 
-// startPosition converts a result of backlog.ParsePosition, or "" for none.
+// startPosition converts a result of command.ParsePosition, or "" for none.
 func startPosition(text string) client.Position {
 	switch start, _ := model.ParseStart(text); {
 	case text == "latest":
@@ -326,7 +325,7 @@ func printGap(w io.Writer, g *client.Gap) {
 	case client.CauseRemoved:
 		fmt.Fprintln(w, "-- the subscription was removed or expired while reconnecting, so its backlog is missing")
 	default:
-		fmt.Fprintf(w, "-- %s\n", backlog.UnknownGapText(human.Escape(string(g.UnknownCause))))
+		fmt.Fprintf(w, "-- %s\n", output.UnknownGapText(human.Escape(string(g.UnknownCause))))
 	}
 }
 

@@ -10,7 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -118,7 +117,7 @@ func printAddress(w io.Writer, a admin.Address) {
 		fmt.Fprintln(w)
 		t := output.NewTable(w, "BACKLOG", "OWNER", "ADDRESS", "MESSAGES", "CONSUMERS", "BLOCKED")
 		for _, b := range a.Backlogs {
-			if backlog.IsIdle(b.Blocked, b.Unmatched) {
+			if output.IsIdle(b.Blocked, b.Unmatched) {
 				b.Blocked = ""
 			}
 			if b.Error != "" {

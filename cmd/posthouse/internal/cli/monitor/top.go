@@ -11,7 +11,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
@@ -121,9 +120,9 @@ func (t *top) pollSubscriptions(ctx context.Context) error {
 
 // compareRisk orders subscriptions by their time to a limit, and then by how much of a limit they use.
 func compareRisk(a, b *admin.Subscription) int {
-	switch x, y := backlog.IsAtRisk(a), backlog.IsAtRisk(b); {
+	switch x, y := output.IsAtRisk(a), output.IsAtRisk(b); {
 	case x && y:
-		return cmp.Or(cmp.Compare(backlog.LimitIn(a), backlog.LimitIn(b)), cmp.Compare(b.Used(), a.Used()))
+		return cmp.Or(cmp.Compare(output.LimitIn(a), output.LimitIn(b)), cmp.Compare(b.Used(), a.Used()))
 	case x:
 		return -1
 	case y:

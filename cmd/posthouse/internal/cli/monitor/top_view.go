@@ -9,7 +9,6 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -165,11 +164,11 @@ func subscriptionLines(width int, subs []admin.Subscription) []string {
 	for i := range subs {
 		s := &subs[i]
 		limit := ""
-		if backlog.IsAtRisk(s) {
-			limit = backlog.TimeToLimitText(s.Forecast)
+		if output.IsAtRisk(s) {
+			limit = output.TimeToLimitText(s.Forecast)
 		}
 		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), strconv.Itoa(int(s.Used()*100)) + "%", limit,
-			human.Count(backlog.LimitDrops(s).Messages), backlog.AttachmentText(s), backlog.ReasonsText(s.BlockedReasons)}
+			human.Count(output.LimitDrops(s).Messages), output.AttachmentText(s), output.ReasonsText(s.BlockedReasons)}
 	}
 	return t.lines(width, rows)
 }

@@ -5,7 +5,6 @@ import (
 	"io"
 	"slices"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -186,10 +185,10 @@ func printExplanation(w io.Writer, e admin.Explanation) {
 	t.Flush()
 	text := "each message goes to one consumer, and nothing is stored"
 	if e.Limits != nil {
-		text = "a subscription that requests no limits gets " + backlog.LimitsText(*e.Limits)
+		text = "a subscription that requests no limits gets " + output.LimitsText(*e.Limits)
 	}
 	if e.QueueLimits != nil {
-		text = "the queue gets " + backlog.QueueLimitsText(*e.QueueLimits) + "\n" + text
+		text = "the queue gets " + output.QueueLimitsText(*e.QueueLimits) + "\n" + text
 	}
 	fmt.Fprintf(w, "\n%s\n%s\n", namespaceText(e), text)
 }

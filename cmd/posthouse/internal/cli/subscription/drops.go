@@ -7,7 +7,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -30,7 +29,7 @@ func (f *timeFlag) Type() string   { return "TIME" }
 func (f *timeFlag) String() string { return string(*f) }
 
 func (f *timeFlag) Set(text string) error {
-	*f = timeFlag(backlog.FromLocalTime(text))
+	*f = timeFlag(command.FromLocalTime(text))
 	return nil
 }
 

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -17,8 +16,8 @@ import (
 
 // atRisk returns the subscriptions that will reach a limit at the current rates, soonest first.
 func atRisk(all []admin.Subscription) []admin.Subscription {
-	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return !backlog.IsAtRisk(&s) })
-	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(backlog.LimitIn(&a), backlog.LimitIn(&b)) })
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return !output.IsAtRisk(&s) })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(output.LimitIn(&a), output.LimitIn(&b)) })
 	return all
 }
 
@@ -30,9 +29,9 @@ func printRisk(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE")
 	for i := range all {
 		s := &all[i]
-		t.Row(s.Name, s.Owner, s.Address, s.Forecast.Limit, backlog.TimeToLimitText(s.Forecast), human.Count(s.Messages),
+		t.Row(s.Name, s.Owner, s.Address, s.Forecast.Limit, output.TimeToLimitText(s.Forecast), human.Count(s.Messages),
 			config.FormatSize(int64(s.Bytes)), human.Rate(s.Forecast.In.Messages), human.Rate(s.Forecast.Out.Messages),
-			human.Count(backlog.LimitDrops(s).Messages), timeText(backlog.LimitDrops(s).Since))
+			human.Count(output.LimitDrops(s).Messages), timeText(output.LimitDrops(s).Since))
 	}
 	t.Flush()
 }
@@ -51,7 +50,7 @@ func printIdle(w io.Writer, all []admin.Subscription) {
 		t.Row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
 			ifKnown(s, human.Count(s.Messages)), ifKnown(s, config.FormatSize(int64(s.Bytes))),
 			ifKnown(s, config.FormatSize(int64(s.PinnedBytes))),
-			human.Count(backlog.LimitDrops(s).Messages))
+			human.Count(output.LimitDrops(s).Messages))
 	}
 	t.Flush()
 }
@@ -71,7 +70,7 @@ func forecastText(f *admin.Forecast) string {
 	case f.LimitIn == "0s":
 		return f.Limit + ", reached"
 	}
-	return f.Limit + ", reached " + backlog.TimeToLimitText(f) + " at the current rates"
+	return f.Limit + ", reached " + output.TimeToLimitText(f) + " at the current rates"
 }
 
 // flowText describes the rates at which a backlog fills and drains.

@@ -9,7 +9,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
@@ -60,7 +59,7 @@ If the address is a topic with subscribers, or the policy forbids auto-creating 
 		Args:    cobra.ExactArgs(1),
 	}
 	var limits model.Limits
-	readLimits := backlog.LimitFlags(cmd.Flags(), &limits)
+	readLimits := command.LimitFlags(cmd.Flags(), &limits)
 	cmd.RunE = command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
 		if err := readLimits(); err != nil {
 			return admin.Subscription{}, err
@@ -105,7 +104,7 @@ func printQueues(w io.Writer, all []admin.Subscription) {
 	for _, s := range all {
 		t.Row(s.Name, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
 			ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers),
-			s.OldestAge, ifKnown(&s, lossText(&s)), backlog.ReasonsText(s.BlockedReasons))
+			s.OldestAge, ifKnown(&s, lossText(&s)), output.ReasonsText(s.BlockedReasons))
 	}
 	t.Flush()
 }

@@ -5,7 +5,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
@@ -45,8 +44,8 @@ half of its limits, which leaves room for new messages.`,
 	cmd.MarkFlagsMutuallyExclusive("seq", "from")
 	cmd.MarkFlagsMutuallyExclusive("seq", "through")
 	addDropFilter(cmd, &req.DropFilter)
-	flags.StringVar(&req.Selector, "selector", "", backlog.SelectorUsage)
-	cmd.PreRun = backlog.WarnOfSelector
+	flags.StringVar(&req.Selector, "selector", "", command.SelectorUsage)
+	cmd.PreRun = command.WarnOfSelector
 	flags.BoolVar(&req.LeaveRoom, "follow", false, "continue as the consumer makes room")
 	flags.BoolVar(&req.DryRun, "dry-run", false, "show what would be redelivered, and change nothing")
 	return cmd

@@ -5,7 +5,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
@@ -33,8 +32,8 @@ func (s *search) addFlags(cmd *cobra.Command, defaultCount int) {
 	flags := cmd.Flags()
 	flags.Uint64Var(&s.at, "at", 0, "position to start at (default: the oldest message)")
 	flags.IntVar(&s.count, "count", defaultCount, "maximum number of messages")
-	flags.StringVar(&s.selector, "selector", "", backlog.SelectorUsage)
-	cmd.PreRun = backlog.WarnOfSelector
+	flags.StringVar(&s.selector, "selector", "", command.SelectorUsage)
+	cmd.PreRun = command.WarnOfSelector
 	flags.StringVar(&s.messageID, "message-id", "", "only the messages with this `ID`")
 	command.GroupFlags(flags, "Filters", "at", "count", "selector", "message-id")
 }

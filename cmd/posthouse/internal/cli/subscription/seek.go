@@ -7,7 +7,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
@@ -31,12 +30,12 @@ that is older than that is refused, and so is one that would put the backlog ove
   posthouse subscription seek billing --to latest`,
 		Args: cobra.ExactArgs(1),
 	}
-	cmd.Flags().StringVar(&to, "to", "", backlog.PositionUsage)
+	cmd.Flags().StringVar(&to, "to", "", command.PositionUsage)
 	_ = cmd.MarkFlagRequired("to") // fails only for an unknown flag
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
 		request := admin.SeekRequest{SubscriptionRef: sel.ref(args[0]), DryRun: true}
-		if request.To, err = backlog.ParsePosition("to", to); err != nil {
+		if request.To, err = command.ParsePosition("to", to); err != nil {
 			return err
 		}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {

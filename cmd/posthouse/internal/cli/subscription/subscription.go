@@ -15,7 +15,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
@@ -118,7 +117,7 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	for _, s := range all {
 		t.Row(s.Name, s.Owner, s.Address, s.State, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
 			ifKnown(&s, config.FormatSize(int64(s.Bytes))), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge,
-			ifKnown(&s, lossText(&s)), backlog.AttachmentText(&s), backlog.ReasonsText(s.BlockedReasons))
+			ifKnown(&s, lossText(&s)), output.AttachmentText(&s), output.ReasonsText(s.BlockedReasons))
 	}
 	t.Flush()
 }
@@ -160,13 +159,13 @@ one drop messages. The command then names them, and asks.`,
   posthouse subscription create urgent orders --selector "priority = 'high' AND region = 'eu'"`,
 		Args: cobra.ExactArgs(2),
 	}
-	readLimits := backlog.LimitFlags(cmd.Flags(), &limits)
-	selector := cmd.Flags().String("selector", "", backlog.SelectorUsage)
+	readLimits := command.LimitFlags(cmd.Flags(), &limits)
+	selector := cmd.Flags().String("selector", "", command.SelectorUsage)
 	shared := cmd.Flags().Bool("shared", false, "let several consumers attach; each message goes to one of them")
-	start := cmd.Flags().String("start", "latest", "where to start among the retained messages: "+backlog.PositionUsage)
+	start := cmd.Flags().String("start", "latest", "where to start among the retained messages: "+command.PositionUsage)
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		position, err := backlog.ParsePosition("start", *start)
+		position, err := command.ParsePosition("start", *start)
 		if err := cmp.Or(err, readLimits()); err != nil {
 			return err
 		}
@@ -187,7 +186,7 @@ one drop messages. The command then names them, and asks.`,
 		if err != nil {
 			return err
 		}
-		backlog.WarnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
+		output.WarnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
 		return output.Print(env.Out, s, printSubscription)
 	}
 	return cmd
@@ -207,7 +206,7 @@ Limits set here override those that a client requests, until --reset clears them
   posthouse subscription set billing --max-age 12h --dry-run`,
 		Args: cobra.ExactArgs(1),
 	}
-	readLimits := backlog.LimitFlags(cmd.Flags(), &limits)
+	readLimits := command.LimitFlags(cmd.Flags(), &limits)
 	confirm := command.NewConfirmation(cmd)
 	isQueue := sel.owner == admin.QueueOwner // a queue has one address and no selector, and is always shared
 	var edit editFlags
@@ -295,7 +294,7 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	t.Row("  created", s.Created.Local().Format(time.DateTime))
 	t.Row("  namespace", human.Namespace(s.Namespace))
 	t.Row("  shard", s.Shard)
-	t.Row("  attached", backlog.AttachmentText(&s))
+	t.Row("  attached", output.AttachmentText(&s))
 	if len(s.ActiveNodes) > 0 || s.Standby > 0 {
 		t.Row("  active", fmt.Sprintf("%d at %s; %d on standby",
 			s.Consumers-s.Standby, output.OrNone(strings.Join(s.ActiveNodes, ", ")), s.Standby))
@@ -315,7 +314,7 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	t.Row("  oldest", s.OldestAge)
 	t.Row("  in flight", human.Count(s.InFlight))
 	label := "  blocked"
-	if backlog.ReasonsText(s.BlockedReasons) == "" {
+	if output.ReasonsText(s.BlockedReasons) == "" {
 		label = "  idle"
 	}
 	for _, reason := range s.BlockedReasons {
@@ -333,7 +332,7 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 			config.FormatSize(int64(s.Kept.Bytes)), human.Count(s.Redelivered)))
 	}
 	if s.UnknownGap != "" {
-		t.Row("  gap", backlog.UnknownGapText(s.UnknownGap)+"; not yet reported to the subscriber")
+		t.Row("  gap", output.UnknownGapText(s.UnknownGap)+"; not yet reported to the subscriber")
 	}
 	if s.LimitDrops != nil {
 		t.Row("  dropped by limits", limitDropsText(s.LimitDrops))
@@ -346,7 +345,7 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 		t.Row("  overflowing", overflowText(&s))
 	}
 	label = "  limits"
-	for _, line := range backlog.LimitLines(s.Limits, s.Queue, allLimits) {
+	for _, line := range output.LimitLines(s.Limits, s.Queue, allLimits) {
 		t.Row(label, line)
 		label = continued
 	}

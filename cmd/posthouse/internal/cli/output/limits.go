@@ -1,49 +1,13 @@
-// Package backlog has the flags and texts for the limits, position and state of a subscription or queue, so that
-// subscription, sub, policy and top use the same words.
-package backlog
+package output
 
 import (
 	"fmt"
 	"io"
 	"strings"
 
-	"github.com/spf13/pflag"
-
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/common/model"
 )
-
-// LimitFlags declares a flag for each limit. It returns a function that parses the flags into l.
-func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
-	text := map[string]*string{}
-	for _, f := range model.LimitFields() {
-		text[f.Name] = flags.String(f.Name, "", fmt.Sprintf("%s (`%s` or %s)", f.Usage, f.Unit, f.Keyword()))
-		if f.Unit == model.Switch {
-			flags.Lookup(f.Name).Usage = f.Usage + " (`on|off`)"
-		}
-		command.GroupFlags(flags, "Further limits", f.Name)
-	}
-	overflow := flags.String("overflow", "", "`MODE` at a limit: drop-oldest, drop-newest, suspend, or reject if the policy allows it")
-	command.GroupFlags(flags, "Limits", human.MainLimits...)
-	return func() (err error) {
-		for _, f := range model.LimitFields() {
-			if !flags.Changed(f.Name) {
-				continue
-			}
-			if err := f.Set(l, *text[f.Name]); err != nil {
-				return exit.Usagef("--%s: %w", f.Name, err)
-			}
-		}
-		if *overflow != "" {
-			if l.Overflow, err = model.ParseOverflow(*overflow); err != nil {
-				return exit.Usagef("--overflow: %w", err)
-			}
-		}
-		return nil
-	}
-}
 
 // WarnIgnoredLimits names each requested limit that a subscription does not have.
 func WarnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) {

@@ -1,16 +1,48 @@
-package backlog
+package command
 
 import (
+	"fmt"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/model"
 )
+
+// LimitFlags declares a flag for each limit. It returns a function that parses the flags into l.
+func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
+	text := map[string]*string{}
+	for _, f := range model.LimitFields() {
+		text[f.Name] = flags.String(f.Name, "", fmt.Sprintf("%s (`%s` or %s)", f.Usage, f.Unit, f.Keyword()))
+		if f.Unit == model.Switch {
+			flags.Lookup(f.Name).Usage = f.Usage + " (`on|off`)"
+		}
+		GroupFlags(flags, "Further limits", f.Name)
+	}
+	overflow := flags.String("overflow", "", "`MODE` at a limit: drop-oldest, drop-newest, suspend, or reject if the policy allows it")
+	GroupFlags(flags, "Limits", human.MainLimits...)
+	return func() (err error) {
+		for _, f := range model.LimitFields() {
+			if !flags.Changed(f.Name) {
+				continue
+			}
+			if err := f.Set(l, *text[f.Name]); err != nil {
+				return exit.Usagef("--%s: %w", f.Name, err)
+			}
+		}
+		if *overflow != "" {
+			if l.Overflow, err = model.ParseOverflow(*overflow); err != nil {
+				return exit.Usagef("--overflow: %w", err)
+			}
+		}
+		return nil
+	}
+}
 
 // SelectorUsage is the help of --selector.
 const SelectorUsage = "only messages that match this JMS selector `EXPRESSION`, such as \"type = 'vm' AND region <> 'eu'\""
