@@ -9,10 +9,8 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	hraft "github.com/hashicorp/raft"
-	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
@@ -31,8 +29,6 @@ type fsm struct {
 	batch *storage.Batch
 	op    *raftstore.Operation
 	fatal func(msg string, err error) // does not return
-
-	applyTime prometheus.Observer
 
 	roster       atomic.Pointer[rosterEntry] // the latest one applied, or nil
 	snapshotting atomic.Bool                 // Raft may be recording a snapshot
@@ -138,12 +134,10 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	case l.Index <= applied:
 		return applyResult{} // the state is ahead of Raft after a restart or a snapshot transfer
 	}
-	start := time.Now()
 	f.op.Begin()
 	defer f.op.End() // Applied is timed too
 	r, pos := f.run(l, pos)
 	err := f.batch.Commit(l.Index)
-	f.applyTime.Observe(time.Since(start).Seconds())
 	f.mu.Lock()
 	if err != nil {
 		err = fmt.Errorf("commit entry %d: %w", l.Index, err)
@@ -176,7 +170,6 @@ func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 	}
 	if !pos.accepts(l.Term, e) {
 		// The command does not follow the one that it was built on; see envelope.go. Only the applied index advances.
-		f.group.counts.void.Add(1)
 		return applyResult{void: true}, pos
 	}
 	pos = pos.next(e)

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"net"
 	"slices"
-	"strconv"
 	"sync"
 	"sync/atomic"
 
@@ -84,7 +83,6 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	g.snapshots = snapshot.NewStore(g.ctx, state)
 	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.watchdog.applyOp, fatal: n.fatal}
-	g.fsm.applyTime = n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10))
 	g.fsm.batch.OnProgress(g.watchdog.applyOp.Advance)
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}

@@ -165,7 +165,6 @@ func (w *leadershipWatch) begin(p prepared) {
 	}
 	if epoch := g.clock.beginEpoch(p.term, n); epoch != 0 {
 		g.logger.Debug("became leader", "term", p.term, "epoch", epoch)
-		g.counts.epochs.Add(1)
 	}
 }
 

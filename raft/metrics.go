@@ -12,21 +12,16 @@ import (
 
 // groupCounters holds a group's metric counters.
 type groupCounters struct {
-	snapshots   atomic.Int64
-	elected     atomic.Int64
-	epochs      atomic.Int64
-	overloaded  atomic.Int64
-	suspensions atomic.Int64
-	handovers   atomic.Int64
-	void        atomic.Int64
-	transfers   snapshot.Counters
+	elected    atomic.Int64
+	overloaded atomic.Int64
+	handovers  atomic.Int64
+	transfers  snapshot.Counters
 }
 
-// metrics reads the groups' state at scrape time. Only the Apply latency is recorded as it happens.
+// metrics reads the groups' state at scrape time.
 type metrics struct {
-	node  *Node
-	reg   prometheus.Registerer
-	apply *prometheus.HistogramVec
+	node *Node
+	reg  prometheus.Registerer
 }
 
 var (
@@ -54,26 +49,13 @@ func (s groupSample) metrics(label string) (all []prometheus.Metric) {
 	counter := func(name, help string, n *atomic.Int64) { add(prometheus.CounterValue, name, help, float64(n.Load())) }
 	c := s.counts
 	gauge("leader", "1 if this replica is the leader and accepts commands.", boolValue(s.Leader))
-	gauge("term", "Current Raft term.", float64(s.Term))
-	gauge("applied_index", "Last index applied by this replica.", float64(s.Applied))
-	gauge("commit_index", "Last index known to be committed.", float64(s.CommitIndex))
-	gauge("last_index", "Last index in the log.", float64(s.LastIndex))
-	gauge("snapshot_index", "Index of the latest snapshot, up to which the log can be truncated.", float64(s.SnapshotIndex))
-	gauge("log_bytes", "Bytes in the log.", float64(s.LogBytes))
 	gauge("proposals", "Commands queued or in flight.", float64(s.Proposals))
-	gauge("proposal_bytes", "Bytes of commands queued or in flight.", float64(s.ProposalBytes))
-	gauge("suspended", "1 while the watchdog has disconnected this replica.", boolValue(s.Suspended))
 	gauge("stopped", "1 if this replica was removed or has failed.", boolValue(s.stopped))
 	gauge("stalled", "1 while a stall keeps this node from serving the group; /readyz gives the reason.", boolValue(s.stalled))
 	gauge("clock_jump_pending_seconds", "Size of the wall clock jump or downtime that expiry does not count yet.", s.pendingJump.Seconds())
 	counter("elected_total", "Elections won by this replica.", &c.elected)
-	counter("leader_epochs_total", "Leadership epochs started.", &c.epochs)
-	counter("void_total", "Commands skipped because they were out of sequence.", &c.void)
 	counter("overloaded_total", "Commands refused because the proposal queue was full.", &c.overloaded)
-	counter("watchdog_suspensions_total", "Times that the watchdog disconnected this replica.", &c.suspensions)
 	counter("watchdog_handovers_total", "Times that this replica handed over because it was stalled as leader.", &c.handovers)
-	counter("snapshots_total", "Snapshot records written.", &c.snapshots)
-	counter("transfers_total", "Snapshot transfers started or resumed.", &c.transfers.Attempts)
 	counter("transfers_failed_total", "Snapshot transfers that were interrupted.", &c.transfers.Failed)
 	counter("transfer_bytes_total", "Snapshot bytes sent to other replicas.", &c.transfers.BytesSent)
 	counter("installed_total", "Snapshots installed from a leader.", &c.transfers.Installed)
@@ -82,9 +64,6 @@ func (s groupSample) metrics(label string) (all []prometheus.Metric) {
 
 func newMetrics(n *Node, reg prometheus.Registerer) (*metrics, error) {
 	m := &metrics{node: n, reg: reg}
-	m.apply = prometheus.NewHistogramVec(prometheus.HistogramOpts{
-		Name: "posthouse_raft_apply_seconds", Help: "Time to apply one entry.", Buckets: prometheus.ExponentialBuckets(1e-5, 4, 10),
-	}, []string{"group"})
 	if reg != nil {
 		if err := reg.Register(m); err != nil {
 			return nil, err
@@ -101,7 +80,6 @@ func (m *metrics) close() {
 
 // Describe implements prometheus.Collector.
 func (m *metrics) Describe(ch chan<- *prometheus.Desc) {
-	m.apply.Describe(ch)
 	ch <- descReplicaLag
 	ch <- descReplicaLive
 	for _, metric := range (groupSample{counts: new(groupCounters)}).metrics("") {
@@ -111,7 +89,6 @@ func (m *metrics) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (m *metrics) Collect(ch chan<- prometheus.Metric) {
-	m.apply.Collect(ch)
 	for _, g := range m.node.allGroups() {
 		if g.Dormant() {
 			continue

@@ -101,7 +101,6 @@ func (g *Group) snapshot(inst *instance) {
 	err := inst.await(g.ctx, func() hraft.Future { return inst.raft.Snapshot() })
 	switch {
 	case err == nil:
-		g.counts.snapshots.Add(1)
 	case errors.Is(err, hraft.ErrNothingNewToSnapshot), errors.Is(err, hraft.ErrRaftShutdown), errors.Is(err,
 		ErrClosed), g.ctx.Err() != nil:
 	default:

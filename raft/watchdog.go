@@ -117,7 +117,6 @@ func (g *Group) suspend() {
 	if g.watchdog.suspended.Swap(true) {
 		return
 	}
-	g.counts.suspensions.Add(1)
 	g.status.recordSuspension()
 	g.logger.Warn("a log write, Apply or handover is too slow; disconnecting the replica", "limit", g.stallLimit())
 	g.streams.Suspend()

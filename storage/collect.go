@@ -348,7 +348,6 @@ func (c *collector) move(e *extent) {
 			// A nil payload has lost its last reference meanwhile, and an empty one is read without storage.
 			if p := w.live[i]; len(payload) > 0 {
 				st.s.fail("cannot build batch", b.Set(payloadKey(st.group, p.Index, p.Offset), payload, nil))
-				st.s.metrics.movedBytes.Add(float64(len(payload)))
 			}
 		}
 		st.commitLocal(b)

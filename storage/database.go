@@ -253,7 +253,6 @@ func (s *Store) listener() *pebble.EventListener {
 		},
 		FlushEnd: func(info pebble.FlushInfo) {
 			if info.Err == nil {
-				m.flushes.Inc()
 				s.markDirty()
 			}
 		},

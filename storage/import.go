@@ -242,7 +242,6 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 		return err // ctx ended before the replacement began, so Finish can be called again
 	}
 	im.point("import.replaced")
-	im.st.s.metrics.restores.Inc()
 	// The import has taken effect, so a failure here is not an error. The next Open removes the files.
 	if err := im.st.removeStaged(); err != nil {
 		im.st.s.cfg.Logger.Warn("cannot remove the staged files of a finished import", "dir", im.dir, errAttr(err))

@@ -15,13 +15,13 @@ type metrics struct {
 	all        []prometheus.Collector // the collectors behind the fields below
 	registered []prometheus.Collector
 
-	byClass                     []prometheus.Observer // fsync durations
-	append, apply               prometheus.Observer
-	logBytes, stateBytes        prometheus.Counter
-	flushes, stalls, movedBytes prometheus.Counter
+	byClass              []prometheus.Observer // fsync durations
+	append, apply        prometheus.Observer
+	logBytes, stateBytes prometheus.Counter
+	stalls               prometheus.Counter
 
-	slow, hanging, restores, scrubBytes prometheus.Counter
-	scrubbed                            prometheus.Gauge // time of the last successful scrub
+	slow, hanging prometheus.Counter
+	scrubbed      prometheus.Gauge // time of the last successful scrub
 }
 
 func newMetrics() *metrics {
@@ -47,13 +47,9 @@ func newMetrics() *metrics {
 	m.append, m.apply = commit.WithLabelValues(disk.LogDir), commit.WithLabelValues(disk.StateDir)
 	bytes := counters("committed_bytes_total", "Bytes of committed batches, before write amplification.", "db")
 	m.logBytes, m.stateBytes = bytes.WithLabelValues(disk.LogDir), bytes.WithLabelValues(disk.StateDir)
-	m.flushes = counter("flushes_total", "Memtables flushed.")
 	m.stalls = counter("write_stalls_total", "Times that commits were stalled because flushing fell behind.")
-	m.movedBytes = counter("moved_bytes_total", "Bytes of payloads moved from sparse segments into the state database.")
 	m.slow = counter("disk_slow_total", "Syncs that exceeded the slow-disk threshold.")
 	m.hanging = counter("disk_hanging_total", "Reports of a disk operation that was still blocked after several seconds.")
-	m.restores = counter("restores_total", "Replica states replaced by a snapshot.")
-	m.scrubBytes = counter("scrub_bytes_total", "Bytes of segments and tables read to verify their checksums.")
 	m.scrubbed = prometheus.NewGauge(prometheus.GaugeOpts{
 		Name: metricPrefix + "scrub_timestamp_seconds",
 		Help: "Unix time of the last successful scrub, or 0 if there was none since startup.",
@@ -107,10 +103,9 @@ func (c sizeCollector) Collect(ch chan<- prometheus.Metric) {
 
 // sample returns the metrics of the volume, the logs and, unless m is nil, the state database.
 func (c sizeCollector) sample(m *pebble.Metrics) (all []prometheus.Metric) {
-	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
-	add := func(kind prometheus.ValueType, name, help string, v float64, db ...string) {
+	gauge := func(name, help string, v float64, db ...string) {
 		desc := prometheus.NewDesc(metricPrefix+name, help, []string{"db"}[:len(db)], nil)
-		all = append(all, prometheus.MustNewConstMetric(desc, kind, v, db...))
+		all = append(all, prometheus.MustNewConstMetric(desc, prometheus.GaugeValue, v, db...))
 	}
 	sp, waiting, logs, segments := c.s.Space(), 0.0, int64(0), int64(0)
 	if sp.Waiting {
@@ -122,22 +117,18 @@ func (c sizeCollector) sample(m *pebble.Metrics) (all []prometheus.Metric) {
 			segments += g.size
 		}
 	}
-	add(gauge, "disk_free_bytes", "Free space on the data volume, in bytes.", float64(sp.Free))
-	add(gauge, "disk_total_bytes", "Size of the data volume, in bytes.", float64(sp.Total))
-	add(gauge, "space_level", "Disk space level: 0 ok, 1 warn, 2 low, 3 full.", float64(sp.Level))
-	add(gauge, "reserve_bytes", "Current size of the reserve file, in bytes.", float64(sp.Reserve))
-	add(gauge, "space_waiting", "1 while writes are waiting for disk space.", waiting)
-	add(gauge, "memory_budget_bytes", "Maximum memory use of the block cache and memtables, in bytes.", float64(c.s.MemoryBudget()))
-	add(gauge, "log_bytes", "Size of the Raft logs of all groups, in bytes.", float64(logs))
+	gauge("disk_free_bytes", "Free space on the data volume, in bytes.", float64(sp.Free))
+	gauge("disk_total_bytes", "Size of the data volume, in bytes.", float64(sp.Total))
+	gauge("space_level", "Disk space level: 0 ok, 1 warn, 2 low, 3 full.", float64(sp.Level))
+	gauge("reserve_bytes", "Current size of the reserve file, in bytes.", float64(sp.Reserve))
+	gauge("space_waiting", "1 while writes are waiting for disk space.", waiting)
+	gauge("memory_budget_bytes", "Maximum memory use of the block cache and memtables, in bytes.", float64(c.s.MemoryBudget()))
+	gauge("log_bytes", "Size of the Raft logs of all groups, in bytes.", float64(logs))
 	const diskHelp = "Disk space used by the segments or by the state database, in bytes."
-	add(gauge, "disk_bytes", diskHelp, float64(segments), disk.LogDir)
+	gauge("disk_bytes", diskHelp, float64(segments), disk.LogDir)
 	if m != nil {
-		add(gauge, "disk_bytes", diskHelp, float64(m.DiskSpaceUsage()), disk.StateDir)
-		add(gauge, "memtable_bytes", "Bytes of memtables in use.", float64(m.MemTable.Size))
-		add(gauge, "read_amplification", "Maximum number of tables that a read must consult.", float64(m.ReadAmp()))
-		add(counter, "compacted_bytes_total", "Bytes written by compactions.", float64(m.Total().TableBytesCompacted))
-		add(counter, "flushed_bytes_total", "Bytes written by flushes.", float64(m.Levels[0].TableBytesFlushed))
-		add(gauge, "cache_bytes", "Bytes in the block cache.", float64(m.BlockCache.Size))
+		gauge("disk_bytes", diskHelp, float64(m.DiskSpaceUsage()), disk.StateDir)
+		gauge("read_amplification", "Maximum number of tables that a read must consult.", float64(m.ReadAmp()))
 	}
 	return all
 }

@@ -22,7 +22,7 @@ func TestMetricsAreRegisteredOnceAndRemovedOnClose(t *testing.T) {
 	for _, want := range []string{
 		"posthouse_storage_fsync_seconds{class=segment}", "posthouse_storage_commit_seconds{db=log}",
 		"posthouse_storage_commit_seconds{db=state}",
-		"posthouse_storage_flushes_total", "posthouse_storage_disk_bytes{db=log}", "posthouse_storage_log_bytes",
+		"posthouse_storage_disk_bytes{db=log}", "posthouse_storage_log_bytes",
 		"posthouse_storage_disk_free_bytes", "posthouse_storage_memory_budget_bytes",
 	} {
 		if got[want] <= 0 {

@@ -191,7 +191,6 @@ func (f pacedFile) ReadAt(b []byte, off int64) (int, error) {
 		}
 	}
 	p.read += int64(len(b))
-	p.s.metrics.scrubBytes.Add(float64(len(b)))
 	if p.progress != nil {
 		p.progress(p.read)
 	}

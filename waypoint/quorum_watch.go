@@ -45,10 +45,8 @@ func (q *quorumWatch) sample(problem string) {
 var (
 	descTolerated = prometheus.NewDesc("posthouse_cluster_failures_tolerated",
 		"How many more members can fail before some group loses its quorum, as seen by this member.", nil, nil)
-	descMembers = prometheus.NewDesc("posthouse_cluster_members", "Nodes in the member list.", nil, nil)
-	descMember  = prometheus.NewDesc("posthouse_cluster_member_info", "1 for each node in the member list.", []string{"member"}, nil)
-	descVoters  = prometheus.NewDesc("posthouse_cluster_voters",
-		"Voters in a group's Raft configuration, whether live or not.", []string{"group"}, nil)
+	descMembers   = prometheus.NewDesc("posthouse_cluster_members", "Nodes in the member list.", nil, nil)
+	descMember    = prometheus.NewDesc("posthouse_cluster_member_info", "1 for each node in the member list.", []string{"member"}, nil)
 	descHasLeader = prometheus.NewDesc("posthouse_cluster_has_leader",
 		"1 if this member knows a leader of the group. Every member reports every group, whether it stores it or not.", []string{"group"}, nil)
 	descShards = prometheus.NewDesc("posthouse_cluster_member_shards", "Shards in which this member votes.", nil, nil)
@@ -64,7 +62,7 @@ type clusterMetrics struct{ w *Waypoint }
 // Describe implements prometheus.Collector.
 func (clusterMetrics) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
-		descTolerated, descMembers, descMember, descVoters,
+		descTolerated, descMembers, descMember,
 		descHasLeader, descShards, descMoves, descZoneTolerated,
 	} {
 		ch <- d
@@ -84,7 +82,6 @@ func (m clusterMetrics) Collect(ch chan<- prometheus.Metric) {
 		gauge(descMember, 1, n.Name)
 	}
 	for _, g := range c.Groups {
-		gauge(descVoters, len(g.Voters), fmt.Sprint(g.ID))
 		gauge(descHasLeader, oneIf(g.Leader != ""), fmt.Sprint(g.ID))
 	}
 	self, _ := c.Member(m.w.cfg.Raft.Name())

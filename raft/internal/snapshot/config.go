@@ -32,7 +32,6 @@ func (c *Config) expiry() time.Duration { return 3 * c.Idle }
 
 // Counters counts the transfers of one group, for metrics.
 type Counters struct {
-	Attempts  atomic.Int64 // outgoing transfers that were started or resumed
 	Failed    atomic.Int64 // attempts that were interrupted
 	BytesSent atomic.Int64
 	Installed atomic.Int64 // snapshots installed from a leader

@@ -97,7 +97,6 @@ func (o *Sender) Deliver(ctx context.Context, req Request) error {
 	case <-ctx.Done():
 		return stream.ErrClosed
 	}
-	o.cfg.Counters.Attempts.Add(1)
 	if err := o.send(ctx, s, req); err != nil {
 		o.cfg.Counters.Failed.Add(1)
 		switch {

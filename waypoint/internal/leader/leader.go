@@ -42,7 +42,7 @@ func New(cfg Config) (*Leader, error) {
 	l.reader = message.NewReader(cfg.Machine, message.ReaderGoroutines, cfg.TestHook)
 	l.searcher = message.NewReader(cfg.Machine, 1, cfg.TestHook)
 	l.loop = loop.New(loop.Config{
-		Raft: cfg.Raft, Begin: l.begin, Overloaded: l.metrics.Overloads.Inc, TestHook: cfg.TestHook,
+		Raft: cfg.Raft, Begin: l.begin, TestHook: cfg.TestHook,
 	})
 	return l, nil
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/lastvalue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
-	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
@@ -119,7 +118,7 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 	})
 	s.trimmer = disk.NewTrimmer(disk.TrimConfig{
 		Machine: s.machine, CommandBytes: cfg.CommandBytes, TrimBytes: cfg.TrimBytes, HasDiskLimit: s.diskLimits.Affects,
-		Now: s.epoch.Now, Log: s.log, Trimmed: s.metrics.Trimmed,
+		Now: s.epoch.Now, Log: s.log,
 	})
 	s.lastValues = lastvalue.New(lastvalue.Config{
 		Machine: s.machine, Epoch: s.epoch, Reader: s.reader, Budget: cfg.DispatchBudget,
@@ -316,7 +315,6 @@ func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.deadLetters.applied()
 	s.diskLimits.Applied(b)
 	s.control.applied(b, res)
-	s.trimmer.Applied(res)
 	s.backpressure.Update()
 }
 
@@ -336,7 +334,7 @@ func (s *leaderState) propose() {
 	start, size := s.epoch.Now(), len(data)
 	s.epoch.Propose(data, func(result any) {
 		took := s.epoch.Now().Sub(start)
-		s.metrics.BatchApplied(took, len(b.Cmd.Publish), size)
+		s.metrics.BatchApplied(took)
 		// Waiting is useless unless the next batch has room for these publishers beside those that are queued.
 		if hasRoom := int64(size)+s.ingest.QueuedBytes() < int64(s.cfg.CommandBytes); hasRoom {
 			s.linger.Applied(s.epoch.Now(), took, s.ingest.ProposedItems())
@@ -380,10 +378,7 @@ func (s *leaderState) tick() {
 	s.dispatcher.tick()
 	s.alarms.Tick()
 	if loop.Due(&s.nextScan, s.epoch.Now(), max(loop.TickInterval, time.Duration(len(s.dispatcher.active))*scanIntervalPerCursor)) {
-		s.metrics.Update(metrics.Usage{
-			Sessions: s.sessions.Len(), Links: s.links.bound, InFlight: s.dispatcher.unacked(),
-			QueuedBytes: s.ingest.QueuedBytes(), CacheBytes: s.topics.cache.Size(),
-		})
+		s.metrics.Update(s.links.bound, s.dispatcher.unacked())
 		s.inspector.tick()
 		s.notifier.tick(s.dispatcher.find)
 		s.dispatcher.releaseIdle()

@@ -121,9 +121,6 @@ func (e *Epoch) proposalDone(result any, err error) {
 	case errors.Is(err, raft.ErrOverloaded):
 		// Nothing was appended to the log, so the command is still valid for the applied state.
 		e.retryAt = e.now.Add(retryDelay)
-		if e.loop.cfg.Overloaded != nil {
-			e.loop.cfg.Overloaded()
-		}
 	case err != nil:
 		// The command may or may not be committed, so the state in memory can no longer be trusted.
 		e.End("proposal failed: " + err.Error())

@@ -56,8 +56,6 @@ type Config struct {
 	Raft Proposer
 	// Begin builds the state of a new epoch. It runs on the loop's goroutine. It may propose, but must not end the epoch.
 	Begin func(*Epoch) State
-	// Overloaded, if set, is called each time Raft refuses a proposal with raft.ErrOverloaded.
-	Overloaded func()
 	// TestHook, if set, is called with "loop" before each iteration. Tests block in it.
 	TestHook func(step string)
 }

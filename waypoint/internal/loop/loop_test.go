@@ -42,7 +42,6 @@ func runLeading(t *testing.T, test func(h *harness)) {
 				h.record("begin %d", e.Term())
 				return &testState{h, e}
 			},
-			Overloaded: func() { h.record("overloaded") },
 		})
 		defer h.loop.Close()
 		h.loop.Lead(raft.Leadership{Leader: true, Term: 1, Epoch: 1})
@@ -116,7 +115,7 @@ func TestProposalIsRetriedWhileOverloaded(t *testing.T) {
 	runLeading(t, func(h *harness) {
 		h.propose("a")
 		h.done(nil, raft.ErrOverloaded)
-		h.want("overloaded")
+		h.want()
 		time.Sleep(2 * retryDelay)
 		h.want("propose a")
 		if got := h.loop.Busy(); got < retryDelay {

@@ -233,11 +233,8 @@ func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) 
 			lease.expires = until
 		}
 		durationMS = uint32(lt.cfg.Lease / time.Millisecond)
-		lt.metrics.leases.Inc()
-	} else {
-		// The router lags too far. Its lease runs out unless it catches up, which bounds the wait of activations.
-		lt.metrics.withheld.Inc()
 	}
+	// Otherwise the router lags too far. Its lease runs out unless it catches up, which bounds the wait of activations.
 	lt.sendLease(lease, renewalID, durationMS)
 }
 
@@ -434,7 +431,6 @@ func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition am
 	}
 	lease.session.Send(&pb.LinkEnded{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
 	lease.session.Flush()
-	lt.metrics.notices.Inc()
 }
 
 // notifyLoss sends a subscription's partition loss to the router of its latest link. Meta does not know where the

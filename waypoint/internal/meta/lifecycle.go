@@ -2,7 +2,6 @@ package meta
 
 import (
 	"slices"
-	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -35,7 +34,7 @@ type lifecycle struct {
 	parked      map[uint64][]parked   // requests that wait for the subscription's next step
 	changing    map[uint64]struct{}   // a change of limits is being committed
 	startErrors map[uint64]*rpc.Error // the shard refused the cursor; the waiting requests get this error
-	createdAt   map[uint64]time.Time  // when this leader proposed the creation, for the activation metric
+	created     map[uint64]bool       // this leader has proposed the creation, and logs the activation
 	orphans     map[uint64]struct{}   // queues that the policy no longer declares, but that are still in use
 }
 
@@ -43,7 +42,7 @@ func newLifecycle(e *env, leases *leaseTable, shardOps *shardCaller, quotas *quo
 	return &lifecycle{
 		env: e, leases: leases, shardOps: shardOps, quotas: quotas,
 		tasks: map[uint64]*task{}, parked: map[uint64][]parked{}, changing: map[uint64]struct{}{},
-		startErrors: map[uint64]*rpc.Error{}, createdAt: map[uint64]time.Time{}, orphans: map[uint64]struct{}{},
+		startErrors: map[uint64]*rpc.Error{}, created: map[uint64]bool{}, orphans: map[uint64]struct{}{},
 	}
 }
 
@@ -68,7 +67,7 @@ func (lc *lifecycle) advance(id uint64) {
 	if s == nil {
 		// The record is gone. The start error is deleted last, because the parked requests read it.
 		delete(lc.tasks, id)
-		delete(lc.createdAt, id)
+		delete(lc.created, id)
 		delete(lc.orphans, id)
 		lc.unpark(id)
 		delete(lc.startErrors, id)
@@ -116,7 +115,7 @@ func (lc *lifecycle) advance(id uint64) {
 	case s.State == Active:
 		// No step is left. The activation has ended the subscription that this one replaces, which now has steps.
 		delete(lc.tasks, id)
-		lc.observeActive(s)
+		lc.logActive(s)
 		if s.Replaces != 0 && lc.machine.sub(s.Replaces) != nil {
 			lc.advance(s.Replaces)
 		}
@@ -208,11 +207,10 @@ func (lc *lifecycle) callShard(t *task, s *Subscription, request *pb.UpdateCurso
 	}})
 }
 
-// observeActive logs and measures the activation of a subscription that this leader created.
-func (lc *lifecycle) observeActive(s *Subscription) {
-	if started, ok := lc.createdAt[s.ID]; ok {
-		delete(lc.createdAt, s.ID)
-		lc.metrics.activation.Observe(time.Since(started).Seconds())
+// logActive logs the activation of a subscription that this leader created.
+func (lc *lifecycle) logActive(s *Subscription) {
+	if lc.created[s.ID] {
+		delete(lc.created, s.ID)
 		lc.log.Info("durable subscription is active", "subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner)
 		if pattern := lc.machine.durablePatternOver(s); pattern != "" {
 			lc.log.Warn("a new queue matches the pattern of a durable subscription, which gets nothing while the queue rejects "+
@@ -295,12 +293,11 @@ func (lc *lifecycle) await(id uint64, q *request, retry func()) {
 
 // create commits a new subscription and starts its first step.
 func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
-	started := time.Now()
 	release := lc.quotas.reserveCreation(c)
 	lc.proposer.add(c, func(out outcome) {
 		release(out)
 		if out.code == codeOK {
-			lc.createdAt[out.id] = started
+			lc.created[out.id] = true
 			lc.advance(out.id)
 		}
 		done(out)

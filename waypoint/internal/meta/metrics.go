@@ -8,17 +8,13 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// metrics holds one node's meta metrics. The gauges are read from the replica's state on each scrape. The counters and
-// the histogram advance only while the node leads.
+// metrics holds one node's meta metrics. The gauges are read from the replica's state on each scrape. The counter
+// advances only while the node leads.
 type metrics struct {
 	registerer prometheus.Registerer
 	list       []prometheus.Collector
 
-	activation prometheus.Histogram
-	lost       prometheus.Counter
-	leases     prometheus.Counter
-	withheld   prometheus.Counter
-	notices    prometheus.Counter
+	lost prometheus.Counter
 }
 
 func newMetrics(r prometheus.Registerer, m *Machine) *metrics {
@@ -32,22 +28,10 @@ func newMetrics(r prometheus.Registerer, m *Machine) *metrics {
 	}
 	met := &metrics{
 		registerer: r,
-		activation: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Namespace: namespace, Subsystem: subsystem, Name: "activation_seconds",
-			Help:    "Time from proposing a subscription until it is active, on the leader that did both.",
-			Buckets: prometheus.ExponentialBuckets(0.001, 2, 13),
-		}),
-		lost:     counter("routers_lost_total", "Router leases whose expiry this node committed."),
-		leases:   counter("leases_total", "Leases granted by this node."),
-		withheld: counter("leases_withheld_total", "Lease renewals refused because the router had not acknowledged an epoch in time."),
-		notices:  counter("notices_total", "Notices sent to routers that a link was stolen or its subscription removed."),
+		lost:       counter("routers_lost_total", "Router leases whose expiry this node committed."),
 	}
 	met.list = []prometheus.Collector{
-		met.activation, met.lost, met.leases, met.withheld, met.notices, newUserMetrics(m),
-		gauge("epoch", "Index of the last log entry that changed the stored addresses or the policy.", nil,
-			func() float64 { return float64(m.Epoch()) }),
-		gauge("stored_addresses", "Addresses whose publishes are stored for a queue or a durable subscription.", nil,
-			func() float64 { return float64(m.interestCount()) }),
+		met.lost, newUserMetrics(m),
 		gauge("orphaned_queues", "Queues that the policy no longer declares, but that still have messages or consumers.", nil,
 			func() float64 { return float64(m.orphanCount()) }),
 		gauge("partition_loss_messages", "Messages that routers reported as accepted but not stored during a partition.", nil,

@@ -146,12 +146,6 @@ func (m *Machine) Shard(address string) uint32 {
 	return m.slots.Shard(m.policy.Namespace(address))
 }
 
-func (m *Machine) interestCount() int {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	return len(m.interests)
-}
-
 // listRouters returns copies of the records of all router incarnations, in order.
 func (m *Machine) listRouters() []*pb.MetaRouterRecord {
 	m.mu.RLock()

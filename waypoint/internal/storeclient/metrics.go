@@ -13,10 +13,8 @@ import (
 
 // counters holds the client's cumulative metrics.
 type counters struct {
-	stored, unmatched, unknown atomic.Uint64
-	rejected                   [maxReasons]atomic.Uint64 // by model.Reason
-	stalled                    [maxReasons]atomic.Uint64 // times a publish stream became full, by the reason for its reduced bounds, or 0
-	duplicates                 atomic.Uint64             // duplicate deliveries
+	rejected [maxReasons]atomic.Uint64 // by model.Reason
+	stalled  [maxReasons]atomic.Uint64 // times a publish stream became full, by the reason for its reduced bounds, or 0
 }
 
 // maxReasons is the size of the arrays indexed by reason. Higher reasons share the last element.
@@ -26,14 +24,7 @@ func (c *counters) record(a *completion) {
 	if _, isPart := a.receipt.(partReceipt); isPart {
 		return // the shard leaders count transactions
 	}
-	switch a.result.Kind {
-	case store.Committed:
-		c.stored.Add(1)
-	case store.Unmatched:
-		c.unmatched.Add(1)
-	case store.Unknown:
-		c.unknown.Add(1)
-	case store.Rejected:
+	if a.result.Kind == store.Rejected {
 		c.rejected[min(int(a.reason), len(c.rejected)-1)].Add(1)
 	}
 }
@@ -46,35 +37,26 @@ func desc(name, help string, labels ...string) *prometheus.Desc {
 }
 
 var (
-	descResults  = desc("publish_results_total", "Durable publishes, by result.", "result")
 	descRejected = desc("publish_rejected_total", "Durable publishes that were rejected after admission, by reason. "+
 		"Publishes to a shard or subscription that is known to be full are not admitted.", "reason")
 	descPending = desc("pending_publishes", "Durable publishes that are waiting for a result.", "shard")
-	descBytes   = desc("pending_publish_bytes", "Bytes of the durable publishes that are waiting for a result.", "shard")
 	descStalls  = desc("credit_stalls_total", "Times that a full publish stream blocked publishers, by reason: "+
 		"window (its normal bounds), disk or memory (reduced bounds).", "reason")
 	descPressure = desc("shard_pressure", "Pressure on the shard's publishers, by reason: "+
 		"1 warned, 2 throttled, 3 rejected.", "shard", "reason")
-	descFull          = desc("publish_stream_full", "1 while the publish stream to the shard is full and publishers wait.", "shard")
-	descLeader        = desc("shard_leader_known", "1 while the node is connected to the shard's leader.", "shard")
-	descLinks         = desc("links", "Links attached to durable subscriptions and queues.", "shard")
-	descDuplicates    = desc("duplicate_deliveries_total", "Duplicate deliveries from a shard that were ignored.")
 	descDeliveryBytes = desc("delivery_bytes", "Bytes of deliveries in the router's memory.")
-	descUploads       = desc("upload_bytes", "Bytes buffered for large publishes that are not stored yet.")
 	descLease         = desc("lease_seconds", "Remaining time of the lease; 0 without one.")
 	descPartitioned   = desc("partitioned", "1 while this router is partitioned from meta's leader.")
 	descStale         = desc("policy_stale_seconds",
 		"Time since the lease expired, during which the policy may be outdated; 0 with a lease.")
 	descPartitionedPublishes = desc("partitioned_publishes_total", "Publishes delivered to live subscribers only, during a partition.")
-	descAddresses            = desc("durable_addresses", "Addresses known to have a durable subscription or a queue.")
-	descEpoch                = desc("epoch", "Epoch of the address table.")
 )
 
 // Describe implements prometheus.Collector.
 func (c collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{descResults, descRejected, descPending, descBytes, descStalls, descPressure, descFull,
-		descLeader, descLinks, descDuplicates,
-		descDeliveryBytes, descUploads, descLease, descPartitioned, descStale, descPartitionedPublishes, descAddresses, descEpoch} {
+	for _, d := range []*prometheus.Desc{
+		descRejected, descPending, descStalls, descPressure, descDeliveryBytes, descLease, descPartitioned, descStale, descPartitionedPublishes,
+	} {
 		ch <- d
 	}
 }
@@ -88,9 +70,6 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(v), labels...)
 	}
 	n := &c.client.counters
-	count(descResults, n.stored.Load(), store.Committed.String())
-	count(descResults, n.unmatched.Load(), store.Unmatched.String())
-	count(descResults, n.unknown.Load(), store.Unknown.String())
 	for i := range n.rejected {
 		if v := n.rejected[i].Load(); v > 0 {
 			count(descRejected, v, model.Reason(i).String())
@@ -103,12 +82,10 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		}
 		count(descStalls, n.stalled[r].Load(), reason)
 	}
-	count(descDuplicates, n.duplicates.Load())
 	st := c.client.Status()
 	for _, s := range st.Shards {
 		id := strconv.FormatUint(uint64(s.Shard), 10)
 		gauge(descPending, float64(s.Unanswered), id)
-		gauge(descBytes, float64(s.Bytes), id)
 		for _, r := range []model.Reason{model.ReasonDisk, model.ReasonMemory} {
 			level := rpc.LevelOK
 			if s.Pressure.Reason == r {
@@ -116,18 +93,12 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 			}
 			gauge(descPressure, float64(level), id, r.String())
 		}
-		gauge(descFull, oneIf(s.Full), id)
-		gauge(descLeader, oneIf(s.Leader != ""), id)
-		gauge(descLinks, float64(s.Links), id)
 	}
 	gauge(descDeliveryBytes, float64(st.DeliveryBytes))
-	gauge(descUploads, float64(c.client.uploadBudget.used.Load()*rpc.MaxPartBytes))
 	gauge(descLease, st.Lease.Seconds())
 	gauge(descPartitioned, oneIf(st.Partitioned))
 	gauge(descStale, st.PartitionedFor.Seconds())
 	count(descPartitionedPublishes, st.PartitionedPublishes)
-	gauge(descAddresses, float64(st.DurableAddresses))
-	gauge(descEpoch, float64(st.Epoch))
 }
 
 func oneIf(b bool) float64 {

@@ -16,8 +16,6 @@ type Status struct {
 	Lease       time.Duration // remaining time; 0 without a lease
 	// PartitionedFor is the time since the lease expired. The router keeps using the policy and addresses it had then.
 	PartitionedFor       time.Duration
-	Epoch                uint64 // of the address table
-	DurableAddresses     int
 	PartitionedPublishes uint64 // delivered without a lease, since the start
 	DeliveryBytes        int64  // unreleased payloads
 	Shards               []ShardStatus
@@ -42,7 +40,7 @@ func (c *Client) Status() Status {
 	st := Status{
 		Mode: c.lease.currentMode().String(), Partitioned: c.lease.currentMode() == partitioned,
 		Lease: max(time.Duration(c.lease.expiry.Load())-c.cfg.Clock(), 0), PartitionedFor: c.lease.expiredFor(),
-		Epoch: t.epoch, DurableAddresses: t.count, PartitionedPublishes: c.lease.loss.total(), DeliveryBytes: c.memory.bytes.Load(),
+		PartitionedPublishes: c.lease.loss.total(), DeliveryBytes: c.memory.bytes.Load(),
 	}
 	for _, s := range c.shardList() {
 		// The first shard map is a guess, and may have named shards that the cluster does not have.

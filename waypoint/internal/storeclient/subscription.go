@@ -91,7 +91,6 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.leader.used++
 	// If the link holds this message already, the attempts tell a duplicate from a new delivery that replaces the old.
 	if d := s.deliveries.unacked[m.Seq]; d != nil && d.attempts >= m.Attempts {
-		s.client.counters.duplicates.Add(1)
 		s.shard.markDirty(s) // the duplicate used the leader's credit but not the consumer's, so replace it
 		return
 	} else if d != nil {

@@ -174,9 +174,6 @@ func (a *Alarms) TopicGrew(topic uint64) { a.grown[topic] = struct{}{} }
 
 // CountDropped records that a subscription has dropped n messages.
 func (a *Alarms) CountDropped(sub uint64, cause model.Cause, n uint64) {
-	if cause == model.CauseSuperseded {
-		a.cfg.Metrics.Superseded.Add(float64(n))
-	}
 	if n == 0 || !cause.IsLoss() || a.cfg.Machine.Retains(sub) {
 		return
 	}

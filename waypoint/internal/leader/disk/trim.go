@@ -6,8 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -36,7 +34,6 @@ type TrimConfig struct {
 	HasDiskLimit func(topic uint64) bool // reports whether a subscription of the topic has a disk limit
 	Now          func() time.Time        // the loop's time
 	Log          *slog.Logger
-	Trimmed      prometheus.Counter // counts the deleted bytes
 }
 
 // Trimmer deletes the messages that no subscription needs, wherever they are in a topic (G14). After the start of a
@@ -229,11 +226,4 @@ func (t *Trimmer) shorten(topic uint64, x shard.Range, through uint64) (shard.Ra
 		x.After = end.Totals
 	}
 	return x, err
-}
-
-// Applied counts the bytes that a command has deleted.
-func (t *Trimmer) Applied(res *shard.Result) {
-	if res.Trimmed.Bytes > 0 {
-		t.cfg.Trimmed.Add(float64(res.Trimmed.Bytes))
-	}
 }

@@ -23,9 +23,6 @@ func NewCache(limit int64) *Cache { return &Cache{limit: limit} }
 // NewRecent returns the empty part of a topic whose last message so far is at head.
 func NewRecent(head uint64) Recent { return Recent{base: head} }
 
-// Size returns the approximate bytes that the cached messages take.
-func (c *Cache) Size() int64 { return c.bytes }
-
 // Push adds the newest message of a topic.
 func (c *Cache) Push(r *Recent, m Message) {
 	r.list.Push(m)

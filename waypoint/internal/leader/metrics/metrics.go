@@ -31,27 +31,22 @@ type Metrics struct {
 	registerer prometheus.Registerer
 	log        *slog.Logger
 
-	publishes     *prometheus.CounterVec
-	deliveries    prometheus.Counter
-	redeliveries  prometheus.Counter
-	Outcomes      *prometheus.CounterVec
-	Dropped       *prometheus.CounterVec
-	DeadLetters   *prometheus.CounterVec
-	Transactions  *prometheus.CounterVec
-	DedupEvicted  *prometheus.CounterVec
-	ackSeconds    prometheus.Histogram
-	batchSeconds  prometheus.Histogram
-	batchMessages prometheus.Histogram
-	batchBytes    prometheus.Histogram
-	Overloads     prometheus.Counter
-	Faults        prometheus.Counter
-	Superseded    prometheus.Counter
-	Unindexed     prometheus.Counter
-	Trimmed       prometheus.Counter
-	Pressure      prometheus.Gauge
-	Full          prometheus.Gauge
+	publishes    *prometheus.CounterVec
+	deliveries   prometheus.Counter
+	redeliveries prometheus.Counter
+	Outcomes     *prometheus.CounterVec
+	Dropped      *prometheus.CounterVec
+	DeadLetters  *prometheus.CounterVec
+	Transactions *prometheus.CounterVec
+	DedupEvicted *prometheus.CounterVec
+	ackSeconds   prometheus.Histogram
+	batchSeconds prometheus.Histogram
+	Faults       prometheus.Counter
+	Unindexed    prometheus.Counter
+	Pressure     prometheus.Gauge
+	Full         prometheus.Gauge
 
-	sessions, attached, queuedBytes, inFlight, cacheBytes prometheus.Gauge // as of the last tick
+	attached, inFlight prometheus.Gauge // as of the last tick
 
 	stored, unmatched, refused, canceled, repeated, duplicate, deferred prometheus.Counter // the series of publishes
 }
@@ -114,7 +109,6 @@ func New(cfg Config) *Metrics {
 	m.redeliveries = counter("redeliveries_total", "Deliveries flagged as possibly seen before.")
 	m.Outcomes = vec("outcomes_total", "Outcomes received from subscribers.", "outcome")
 	m.Dropped = vec("dropped_total", "Messages dropped, by cause, summed over subscriptions.", "cause")
-	m.Superseded = counter("superseded_total", "Messages that last-value replaced with newer ones, summed over subscriptions.")
 	m.Unindexed = counter("last_value_unindexed_total", "Messages whose key last-value ignored for lack of memory.")
 	m.DeadLetters = vec("dead_letters_total",
 		"Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause")
@@ -136,25 +130,15 @@ func New(cfg Config) *Metrics {
 		"Time from sending a stored message until its consumer accepts it, if that is within the ack timeout. "+
 			"It includes the wait in the consumer's prefetch buffer, and restarts at a leader change.", 0.001, 3, 15)
 	m.batchSeconds = histogram("batch_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14)
-	m.batchMessages = histogram("batch_messages", "Publishes per batch.", 1, 4, 9)
-	m.batchBytes = histogram("batch_bytes", "Encoded size of a batch.", 256, 4, 8)
-	m.Overloads = counter("overloads_total", "Proposals that were retried because Raft was overloaded.")
 	m.Faults = counter("faults_total", "Operations that the state machine skipped as inconsistent.")
-	m.Trimmed = counter("trimmed_bytes_total", "Bytes of messages deleted because no subscription needs them.")
 	m.Pressure = gauge("pressure", "Disk or memory pressure: 0 none, 1 publishers are warned, 2 throttled, 3 refused.")
 	m.Full = gauge("full_subscriptions", "Subscriptions that reached a backlog limit and have not yet fallen to 90% of it.")
-	m.sessions = gauge("sessions", "Open sessions with routers.")
 	m.attached = gauge("attached", "Links attached to subscriptions.")
-	m.queuedBytes = gauge("queued_bytes", "Bytes of publishes that wait for a batch.")
 	m.inFlight = gauge("in_flight", "Deliveries that are not yet acknowledged.")
-	m.cacheBytes = gauge("cache_bytes", "Size of the cache of recently stored messages.")
 	whileLeading("leading", "1 while this replica is the leader.", func() int { return 1 })
 	whileLeading("disk_limited_backlogs", "Backlogs and histories that may not grow, because the disks are short.",
 		func() int { return len(machine.DiskLimited()) })
-	whileLeading("publish_streams", "Publish streams of routers.", func() int { return len(machine.Streams()) })
-	whileLeading("uploads", "Large messages that are partly uploaded.", func() int { n, _ := machine.UploadUsage(); return n })
 	whileLeading("upload_bytes", "Stored bytes of partly uploaded messages.", func() int { _, n := machine.UploadUsage(); return int(n) })
-	whileLeading("dedup_messages", "Message IDs remembered for deduplication.", func() int { n, _ := machine.Dedup.Usage(); return n })
 	whileLeading("dedup_bytes", "Approximate memory used for deduplication.", func() int { _, n := machine.Dedup.Usage(); return int(n) })
 	whileLeading("transactions_in_doubt", "Prepared transactions that wait for the decision of another shard.",
 		func() int { n, _ := machine.Transactions.Usage(); return n })
@@ -190,27 +174,15 @@ func (m *Metrics) SetLeading(leading bool) {
 	m.linked.Clear()
 	m.leading.Store(leading)
 	m.stalls.Store(nil)
-	for _, g := range []prometheus.Gauge{m.Pressure, m.Full, m.sessions, m.attached, m.queuedBytes, m.inFlight, m.cacheBytes} {
+	for _, g := range []prometheus.Gauge{m.Pressure, m.Full, m.attached, m.inFlight} {
 		g.Set(0)
 	}
 }
 
-// Usage is the state that only the loop may read.
-type Usage struct {
-	Sessions    int
-	Links       int
-	InFlight    int   // deliveries
-	QueuedBytes int64 // of publishes that wait for a batch
-	CacheBytes  int64
-}
-
-// Update copies the state of the loop, so that a scrape never waits for the loop.
-func (m *Metrics) Update(u Usage) {
-	m.sessions.Set(float64(u.Sessions))
-	m.attached.Set(float64(u.Links))
-	m.queuedBytes.Set(float64(u.QueuedBytes))
-	m.inFlight.Set(float64(u.InFlight))
-	m.cacheBytes.Set(float64(u.CacheBytes))
+// Update copies the numbers of links and of unacknowledged deliveries, so that a scrape never waits for the loop.
+func (m *Metrics) Update(links, inFlight int) {
+	m.attached.Set(float64(links))
+	m.inFlight.Set(float64(inFlight))
 }
 
 // SetStalls takes ownership of the stalls, by subscription, that a scrape cannot derive from the state machine.
@@ -276,11 +248,9 @@ func (m *Metrics) Accepted(millis int64) {
 	m.ackSeconds.Observe(float64(max(millis, 0)) / 1000) // the wall clock may have been set back
 }
 
-// BatchApplied records a command of size bytes, and the time from its proposal until it was applied.
-func (m *Metrics) BatchApplied(elapsed time.Duration, publishes, size int) {
+// BatchApplied records the time from the proposal of a command until it was applied.
+func (m *Metrics) BatchApplied(elapsed time.Duration) {
 	m.batchSeconds.Observe(elapsed.Seconds())
-	m.batchMessages.Observe(float64(publishes))
-	m.batchBytes.Observe(float64(size))
 }
 
 // SetLinked records whether a subscription has a link. A scrape needs that for those which SetStalls has left out.

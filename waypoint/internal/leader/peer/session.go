@@ -73,9 +73,6 @@ func (t *Table) NewSession(conn Conn, id RouterID, onClose func()) *Session {
 	return &Session{RouterID: id, conn: conn, table: t, onClose: onClose, restricted: !t.cfg.Guard.Trusts(id.Router)}
 }
 
-// Len returns the number of open sessions.
-func (t *Table) Len() int { return len(t.byRouter) }
-
 // Find returns the session of any incarnation of a router, or nil.
 func (t *Table) Find(router string) *Session { return t.byRouter[router] }
 

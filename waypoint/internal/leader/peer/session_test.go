@@ -49,7 +49,7 @@ func TestRouterKeepsOnlyTheSessionOfItsNewestIncarnation(t *testing.T) {
 	first.Send(&pb.Welcome{})
 	firstConn.want(t, "close", "onClose")
 	lateConn.want(t, "close")
-	if table.Len() != 1 || table.Find("r") != second {
+	if len(table.byRouter) != 1 || table.Find("r") != second {
 		t.Error("the table does not have just the session of the second incarnation")
 	}
 }
