@@ -27,8 +27,7 @@ const (
 // growth adds three members to three, one at a time and under load, and then kills a zone. It fails if a member then
 // stores or writes more than o.bound times as much per message as before, or if a message is lost.
 func growth(t testing.TB, o options) error {
-	const limits = "limits:\n  default: {max-messages: 5000000, max-bytes: 20GiB, max-in-flight: 5000}\n"
-	c := cluster.Start(t, cluster.Options{OnDisk: true, Config: limits, Shards: growthShards, Replicas: 3, Zones: []string{"x", "y", "z"}})
+	c := cluster.Start(t, cluster.Options{OnDisk: true, Config: highLimits, Shards: growthShards, Replicas: 3, Zones: []string{"x", "y", "z"}})
 	g := &growingCluster{Cluster: c, t: t, entry: c.Nodes[1]}
 	if err := g.connect(); err != nil {
 		return err

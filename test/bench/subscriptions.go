@@ -16,11 +16,8 @@ import (
 )
 
 const highLimits = `
-limits:
-  default:
-    max-messages: 5000000
-    max-bytes: 20GiB
-    max-in-flight: 5000
+policies:
+  - {default-max-messages: 5000000, default-max-bytes: 20GiB, default-max-in-flight: 5000}
 `
 
 // startBalanced starts three nodes, and waits until no leader is going to move during a measurement.

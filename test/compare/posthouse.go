@@ -41,10 +41,8 @@ func (p *posthouse) start(binary string, o *options) error {
 	api, raft, router := freePorts(), freePorts(), freePorts()
 	common := []string{
 		binary, "serve", "--memory=1GiB", fmt.Sprint("--amqp.link-credit=", max(o.window, 1000)),
-		"--limits.max.max-messages=1000000000", "--limits.default.max-messages=1000000000",
 		"--limits.max-subscriptions=1000000", "--limits.undelete=0s",
-		"--limits.max.max-bytes=1000GiB", "--limits.default.max-bytes=1000GiB",
-		fmt.Sprint("--limits.default.max-in-flight=", prefetch),
+		fmt.Sprint("--policies=default-max-messages=1000000000,default-max-bytes=1000GiB,default-max-in-flight=", prefetch),
 	}
 	for i, name := range nodeNames {
 		common = append(common,

@@ -220,9 +220,8 @@ func storeNoise(s *actor.Scenario, n *cluster.Node) {
 	mustRun(s.T)(n.Command("pub", "noise", "--count", fmt.Sprint(noiseMessages), "--size", "1MiB"))
 }
 
-const backupPolicy = `limits:
-  default: {max-messages: 5000000, max-bytes: 1GiB}
-policies:
+const backupPolicy = `policies:
+  - {default-max-messages: 5000000, default-max-bytes: 1GiB}
   - {pattern: jobs, type: queue}
   - {pattern: invoices, retain-age: 24h}
 `

@@ -56,7 +56,7 @@ func (l *Leader) warnIfConfigDiffers() {
 	policy, _ := l.cfg.Machine.Policy()
 	own := &l.cfg.Seed.Policy
 	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(model.Policy))) > 0 {
-		l.cfg.Logger.Warn("ignoring this node's policies and limits, which differ from the cluster's; "+
+		l.cfg.Logger.Warn("ignoring this node's policies, which differ from the cluster's; "+
 			"apply them with posthouse policy apply, or remove them from the configuration", "differences", keys)
 	}
 }

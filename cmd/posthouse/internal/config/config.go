@@ -50,7 +50,7 @@ type Config struct {
 	Listeners     []Listener
 	Connectors    []Connector
 	Subscriptions Subscriptions
-	Policies      []model.Rule
+	Policies      []model.Rule // see InitialPolicy
 	Memory        int64
 	Disk          Disk
 	Log           Log
@@ -173,10 +173,8 @@ type Connector struct {
 	Cost    int  // routing cost, at least 1; the higher of the two ends' costs applies
 }
 
-// Subscriptions configures durable subscriptions; its keys start with "limits.". Default and Max become the defaults
-// and caps of a new cluster's policy.
+// Subscriptions configures durable subscriptions; its keys start with "limits.".
 type Subscriptions struct {
-	Default, Max     model.Limits
 	MaxSubscriptions int // in the whole cluster
 	Undelete         time.Duration
 }
@@ -204,6 +202,21 @@ func (c *Config) Self() (Node, bool) {
 		}
 	}
 	return Node{}, false
+}
+
+// InitialPolicy returns the policy that a new cluster starts with.
+func (c *Config) InitialPolicy() model.Policy { return policyOf(c.Policies) }
+
+// policyOf returns the policy with the given rules, of which one without a pattern is the default.
+func policyOf(rules []model.Rule) (p model.Policy) {
+	for _, rule := range rules {
+		if rule.Pattern == "" {
+			p.Default = rule
+		} else {
+			p.Rules = append(p.Rules, rule)
+		}
+	}
+	return p
 }
 
 // validationError is an error found after all sources have been read. keys lists the settings involved, starting with
@@ -301,7 +314,7 @@ func (c *Config) validateNetwork() *validationError {
 
 // validateRules reports the first pair of ambiguous patterns.
 func validateRules(rules []model.Rule) *validationError {
-	conflicts := (&model.Policy{Rules: rules}).Conflicts(1)
+	conflicts := new(policyOf(rules)).Conflicts(1)
 	if len(conflicts) == 0 {
 		return nil
 	}
@@ -409,24 +422,7 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 			*size = 0
 		}
 	}
-	t.clearUnsetLimits(c)
 	return c, nil
-}
-
-// clearUnsetLimits leaves only the limits that the operator has set. Queues and subscriptions have different built-in
-// values, and a setting overrides both.
-func (t *table) clearUnsetLimits(c *Config) {
-	for _, f := range model.LimitFields() {
-		if t.byKey["limits.default."+f.Name].source == "" {
-			*f.At(&c.Subscriptions.Default) = 0
-		}
-		if f.HasCap() && t.byKey["limits.max."+f.Name].source == "" {
-			*f.At(&c.Subscriptions.Max) = 0
-		}
-	}
-	if t.byKey["limits.default.overflow"].source == "" {
-		c.Subscriptions.Default.Overflow = model.OverflowUnset
-	}
 }
 
 // resolvePaths makes the paths that a configuration file has set relative to its directory, so that the directory can be

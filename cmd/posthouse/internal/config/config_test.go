@@ -71,8 +71,8 @@ func TestDefaultsDescribeASingleNodeOnLoopback(t *testing.T) {
 	if _, ok := c.Self(); ok {
 		t.Error("a node without cluster.nodes is in a cluster")
 	}
-	if c.Subscriptions.Default != (model.Limits{}) { // the built-in values apply
-		t.Errorf("default limits: %+v", c.Subscriptions.Default)
+	if p := c.InitialPolicy(); p.Default != (model.Rule{}) { // the built-in values apply
+		t.Errorf("default policy: %+v", p.Default)
 	}
 }
 
@@ -175,8 +175,10 @@ func TestInvalidSettingsAreLocatedAndExplained(t *testing.T) {
 		"same key twice": {text: "node: a\nnode: b\n", want: []string{"node.yaml:2:1:", "node"}},
 		"broken syntax":  {text: "node: [a\n", want: []string{"node.yaml:1:"}},
 		"bad pattern":    {text: "policies:\n  - pattern: a/#/b\n", want: []string{"node.yaml:2:14:", "# must be the last segment"}},
-		"a limit of 0": {args: []string{"--limits.default.max-age=0s"},
-			want: []string{"--limits.default.max-age", `"0s" must be greater than zero`, "use none"}},
+		"a limit of 0": {args: []string{"--policies=default-max-age=0s"},
+			want: []string{"--policies", "default-max-age", `"0s" must be greater than zero`, "use none"}},
+		"a type without a pattern": {text: "policies:\n  - type: queue\n", want: []string{"node.yaml:2:5: policies: pattern is missing"}},
+		"two defaults":             {text: "policies:\n  - max-age: 1d\n  - max-age: 2d\n", want: []string{"node.yaml:3:5:", "only one entry"}},
 		"no window": {text: "policies:\n  - {pattern: a, deduplicate-window: 0s}\n",
 			want: []string{"node.yaml:2:38: policies: deduplicate-window:", "omit it"}},
 		"a cap of 0": {text: "policies:\n  - {pattern: a, max-messages: 0}\n",

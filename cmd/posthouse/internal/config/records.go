@@ -104,23 +104,30 @@ func setCost(to *int, r map[string]string, role Role, roleError string) error {
 	return nil
 }
 
-// addRule returns a function that parses a record as an address rule and appends it to *to.
+// addRule returns a function that parses a record as an address rule and appends it to *to. A record without a
+// pattern is the default.
 func addRule(to *[]model.Rule) func(map[string]string) error {
 	patterns := map[string]bool{}
 	return func(r map[string]string) error {
 		var rule model.Rule
-		if _, ok := r["pattern"]; !ok {
-			return fmt.Errorf("pattern is missing; for example pattern=orders/#")
-		}
+		_, hasPattern := r["pattern"]
 		for _, f := range model.Fields() {
-			if text, ok := r[f.Name]; ok {
-				if err := f.Set(&rule, text); err != nil {
-					return &fieldError{f.Name, err}
-				}
+			text, ok := r[f.Name]
+			if !ok {
+				continue
+			}
+			if f.RuleOnly && !hasPattern {
+				return fmt.Errorf("pattern is missing, and the default cannot set %s; add one, for example pattern=orders/#", f.Name)
+			}
+			if err := f.Set(&rule, text); err != nil {
+				return &fieldError{f.Name, err}
 			}
 		}
 		if len(*to) == 0 {
 			clear(patterns) // a later source has replaced the list
+		}
+		if !hasPattern && patterns[""] {
+			return errors.New("pattern is missing; only one entry, the default, may have none")
 		}
 		if patterns[rule.Pattern] {
 			return fmt.Errorf("duplicate pattern %q; put all its fields in one entry", rule.Pattern)

@@ -2,7 +2,6 @@ package config
 
 import (
 	"strconv"
-	"strings"
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/websocket"
@@ -150,41 +149,8 @@ func (t *table) clusterSettings(c *Config) {
 		detail("With cert, key and ca set, all traffic between nodes uses mutual TLS.")
 }
 
-// keywordDetail explains the keyword of a limit. effectOfNone says what the keyword none does.
-func keywordDetail(f model.LimitField, effectOfNone string) string {
-	if f.Unit == model.Switch {
-		return "A subscriber can override it."
-	}
-	if f.HasOff {
-		return "off keeps nothing."
-	}
-	return "none " + effectOfNone + "."
-}
-
 func (t *table) limitSettings(c *Config) {
 	l := &c.Subscriptions
-	t.group = "Default subscription limits"
-	for _, f := range model.LimitFields() {
-		detail := "It applies if neither the subscriber nor a policy rule sets the limit. " + keywordDetail(f, "turns it off")
-		if strings.HasSuffix(f.Name, "redelivery-delay") {
-			detail += " With max-deliveries, the default is one prompt retry, and then 1s, doubling to 1m."
-		}
-		t.value("limits.default."+f.Name, f.Unit.FormatLimit(f.Default), f.Usage, limit(f, &l.Default)).detail(detail)
-	}
-	overflow := parsed("MODE", &l.Default.Overflow, model.ParseOverflow)
-	t.value("limits.default.overflow", "drop-oldest", "one of drop-oldest, drop-newest, suspend, reject", overflow).
-		detail("It selects what happens when a backlog reaches a limit. Unless it is set, queues reject. " +
-			"Likewise, they have no max-age unless a default or a cap is set.")
-
-	t.group = "Highest limits that a subscriber may request"
-	for _, f := range model.LimitFields() {
-		if !f.HasCap() {
-			continue
-		}
-		t.value("limits.max."+f.Name, f.Unit.FormatLimit(f.Cap), f.Usage, limit(f, &l.Max)).
-			detail("Higher requests are lowered to this value. " + keywordDetail(f, "allows any"))
-	}
-
 	t.group = "Subscriptions and policies"
 	t.value("limits.max-subscriptions", "100000", "durable subscriptions in the cluster", positive(&l.MaxSubscriptions)).
 		detail("Further subscriptions are refused with amqp:resource-limit-exceeded, and so are those beyond about 14,000 per GiB " +
@@ -192,8 +158,9 @@ func (t *table) limitSettings(c *Config) {
 	t.value("limits.undelete", "10m", "how long a deleted subscription can be restored", duration(&l.Undelete)).
 		detail("The address of a removed queue rejects publishes for as long. " +
 			"This includes subscriptions deleted by their clients. 0s turns it off. Set it identically on all members.")
-	t.list("policies", model.FieldNames(), "rule for the addresses matching a pattern", func() { c.Policies = nil }, addRule(&c.Policies)).
-		detail("The most specific pattern wins. Rules have the same fields as in a policy file.")
+	t.list("policies", model.FieldNames(), "rule of a new cluster's policy", func() { c.Policies = nil }, addRule(&c.Policies)).
+		detail("It applies only at the cluster's first start; later, use posthouse apply. Rules have the same fields as in a manifest.",
+			"An entry without a pattern is the default, which the other rules inherit.")
 }
 
 func (t *table) resourceSettings(c *Config) {

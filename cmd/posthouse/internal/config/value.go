@@ -49,16 +49,6 @@ func aboveZero[T ~int64](parse func(string) (T, error)) func(string) (T, error) 
 	}
 }
 
-// limit parses one field of to. Empty text leaves it unchanged.
-func limit(f model.LimitField, to *model.Limits) value {
-	return value{f.Unit.String() + "|" + f.Keyword(), func(s string) error {
-		if s == "" {
-			return nil
-		}
-		return f.Set(to, s)
-	}}
-}
-
 func text(typeName string, to *string) value {
 	return value{typeName, func(s string) error { *to = s; return nil }}
 }

@@ -33,7 +33,7 @@ func Check(cfg *config.Config) ([]string, error) {
 }
 
 func checkInitialPolicy(cfg *config.Config) error {
-	p := initialPolicy(cfg)
+	p := cfg.InitialPolicy()
 	if err := waypoint.CheckPolicy(&p); err != nil {
 		return fmt.Errorf("policies: %w", err)
 	}
@@ -98,7 +98,7 @@ func (n *Node) summary() []string {
 	if len(cfg.Policies) > 0 {
 		policies += "; they apply only to a new cluster (see posthouse policy)"
 	}
-	for _, lowered := range new(initialPolicy(cfg)).LoweredDefaults() {
+	for _, lowered := range new(cfg.InitialPolicy()).LoweredDefaults() {
 		policies += "; " + lowered
 	}
 	return []string{node, data, clients, login, api, policies}

@@ -102,7 +102,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	if err := checkInitialPolicy(n.cfg); err != nil {
 		return err
 	}
-	for _, lowered := range new(initialPolicy(n.cfg)).LoweredDefaults() {
+	for _, lowered := range new(n.cfg.InitialPolicy()).LoweredDefaults() {
 		n.log.Warn("a cap lowers a default in the configured policy; lower the default, or raise the cap", "default", lowered)
 	}
 	adminPassword, err := n.cfg.Auth.AdminVerifier()
@@ -151,7 +151,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	n.waypoint, err = waypoint.Open(waypoint.Config{
 		Store: n.store, Raft: n.raft, Incarnation: incarnation, Edge: n.cfg.Edge(), Network: n.router.Network(),
 		Dir: n.cfg.Data, Guard: n.guard, FirstAdmin: n.cfg.Auth.AdminUser, FirstAdminPassword: adminPassword,
-		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg), ServiceAccountDir: n.cfg.Auth.ServiceAccountDir,
+		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: n.cfg.InitialPolicy(), ServiceAccountDir: n.cfg.Auth.ServiceAccountDir,
 		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, UndeleteWindow: n.cfg.Subscriptions.Undelete,
 		MaxBacklogSeries: n.cfg.Metrics.MaxBacklogs,
 		Events:           n.events.enqueue, Memory: budgetsOf(n.cfg), Logger: n.log, Registerer: registry, Fatal: fatal, Clock: n.host.Uptime,
@@ -383,10 +383,4 @@ func (n *Node) Close() error {
 func decodeEdgePolicy(document []byte) (router.Policies, error) {
 	p, err := model.DecodePolicy(document)
 	return store.PolicyView{Policy: p}, err
-}
-
-// initialPolicy returns the policy that a new cluster starts with.
-func initialPolicy(c *config.Config) model.Policy {
-	defaults := model.Rule{Defaults: c.Subscriptions.Default, Caps: c.Subscriptions.Max}
-	return model.Policy{Default: defaults, Rules: c.Policies}
 }

@@ -133,7 +133,7 @@ func (r *testNode) call(method, path, body string, out any) int {
 
 func TestAPICreatesChangesAndRemovesASubscription(t *testing.T) {
 	t.Parallel()
-	n := start(t, "--limits.max.max-messages", "5000")
+	n := start(t, "--policies", "max-messages=5000")
 	var s admin.Subscription
 	if code := n.call("POST", admin.PathSubscriptions,
 		`{"name": "billing", "address": "orders", "limits": {"maxMessages": 500, "maxAge": "2d"}}`, &s); code != 200 {
@@ -284,7 +284,7 @@ func TestDiagnosisFollowsTheStateOfTheSubscription(t *testing.T) {
 
 func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 	t.Parallel()
-	n := start(t, "--limits.max.max-messages", "5000")
+	n := start(t, "--policies", "max-messages=5000")
 	for range 2 { // creation is idempotent
 		if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
 			t.Fatalf("create: %d", code)
@@ -405,8 +405,8 @@ func TestConfiguredRulesBecomeTheInitialPolicy(t *testing.T) {
 		"pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7",
 		"--policies",
 		"pattern=orders/new/eu,default-max-age=1d",
-		"--limits.default.max-bytes", "1MiB", "--limits.max.max-messages", "30", "--limits.max.max-age", "none")
-	p := initialPolicy(cfg)
+		"--policies", "default-max-bytes=1MiB,max-messages=30,max-age=none")
+	p := cfg.InitialPolicy()
 	for address, want := range map[string]uint64{"orders/new/eu": 30, "orders/x": 20, "x": 10} {
 		if got := p.For(address).Caps.MaxMessages; got != want {
 			t.Errorf("cap of %s: %d, want %d", address, got, want)
@@ -422,7 +422,7 @@ func TestConfiguredRulesBecomeTheInitialPolicy(t *testing.T) {
 	if a := p.For("orders/new/eu"); a.Defaults.MaxAgeMS != 24*3600*1000 || a.Defaults.MaxBytes != 1<<20 {
 		t.Errorf("orders/new/eu: %+v", a.Defaults)
 	}
-	if p := initialPolicy(load(t)); len(p.Rules) != 0 || p.Default != (model.Rule{}) {
+	if p := load(t).InitialPolicy(); len(p.Rules) != 0 || p.Default != (model.Rule{}) {
 		t.Errorf("empty configuration: got %+v, want an empty policy", p)
 	}
 }

@@ -160,7 +160,7 @@ func TestAPIAndMetricsShowTheUsageOfUserCaps(t *testing.T) {
 
 func TestG18LoweredPolicyValuesAreReported(t *testing.T) {
 	t.Parallel()
-	summary, err := Check(testConfig(t, "--limits.default.max-age=30d", "--policies=pattern=logs,max-age=1d"))
+	summary, err := Check(testConfig(t, "--policies=default-max-age=30d", "--policies=pattern=logs,max-age=1d"))
 	if want := "logs: default-max-age 30d is lowered to 1d"; err != nil || !strings.Contains(strings.Join(summary, "\n"), want) {
 		t.Errorf("the check of the configuration returned %q, %v; want %q", summary, err, want)
 	}

@@ -79,7 +79,7 @@ func Restore(ctx context.Context, cfg *config.Config, r *backup.Reader, progress
 		report, err = waypoint.Recover(ctx, waypoint.RecoveryConfig{
 			RecoveryConfig: raft.RecoveryConfig{Store: store, Peers: Peers(cfg), Restored: true, Source: r.Header.Formation,
 				FeatureLevel: r.Header.FeatureLevel, Clock: storage.Now, Logger: log, Fatal: fatal},
-			Shards: r.Header.Shards, Policy: initialPolicy(cfg),
+			Shards: r.Header.Shards, Policy: cfg.InitialPolicy(),
 		})
 	}
 	if err == nil {
