@@ -9,11 +9,10 @@
 //	backup        backup
 //	broker        broker
 //	cluster       cluster, support-bundle
+//	configure     export, diff, apply, delete, schema, policy
 //	contexts      context
-//	gitops        export, diff, apply, schema
 //	messaging     pub, sub, bench
 //	monitor       address, connection, link, network, top
-//	policy        policy
 //	subscription  subscription, queue, dlq
 //
 // No family imports another. They share these packages, each of which may import only those after it:

@@ -10,11 +10,10 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/broker"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cluster"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/configure"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/contexts"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/gitops"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/messaging"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/monitor"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/policy"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/subscription"
 )
 
@@ -24,11 +23,10 @@ var families = []command.Family{
 	backup.Commands,
 	broker.Commands,
 	cluster.Commands,
+	configure.Commands,
 	contexts.Commands,
-	gitops.Commands,
 	messaging.Commands,
 	monitor.Commands,
-	policy.Commands,
 	subscription.Commands,
 	versionCommands,
 }

@@ -1,5 +1,4 @@
-// Package policy has the commands that show, compare, apply and explain the policy.
-package policy
+package configure
 
 import (
 	"context"
@@ -20,11 +19,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
-
-// Commands returns the policy command.
-func Commands(env *command.Env) []*cobra.Command {
-	return env.UseAdminAPI(newPolicy(env))
-}
 
 func newPolicy(env *command.Env) *cobra.Command {
 	return command.Group(&cobra.Command{

@@ -1,5 +1,5 @@
-// Package gitops has the commands that keep a cluster's configuration in a manifest file: export, diff, apply and schema.
-package gitops
+// Package configure has the commands that keep a cluster's configuration in a manifest file, and those that show its policy.
+package configure
 
 import (
 	"context"
@@ -22,10 +22,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns export, diff, apply and schema.
+// Commands returns export, diff, apply, schema and policy.
 func Commands(env *command.Env) []*cobra.Command {
 	diff := newDiff(env)
-	commands := env.UseAdminAPI(newExport(env), diff, newApply(env))
+	commands := env.UseAdminAPI(newExport(env), diff, newApply(env), newPolicy(env))
 	reserveExitCode(diff)
 	return append(commands, newSchema())
 }
