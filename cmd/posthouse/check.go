@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 )
 
@@ -29,8 +30,7 @@ Exit codes: 0 valid, 1 invalid.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			cfg, err := config.Load(args[0], nil, nil)
 			if text, _ := os.ReadFile(args[0]); err != nil && isPolicy(args[0], text) {
-				return fmt.Errorf("%s is a policy, not a node's configuration: `posthouse policy apply -f %[1]s --dry-run` checks it",
-					args[0])
+				return fmt.Errorf("%s is a manifest, not a node's configuration: `posthouse diff -f %[1]s` checks it", args[0])
 			}
 			if err != nil {
 				return err
@@ -50,8 +50,8 @@ Exit codes: 0 valid, 1 invalid.`,
 	})
 }
 
-// isPolicy reports whether text is a valid policy file.
+// isPolicy reports whether text is a valid manifest that has only the policy.
 func isPolicy(name string, text []byte) bool {
-	_, err := config.ReadPolicy(name, text)
-	return err == nil
+	policy, err := manifest.ReadPolicy(name, text)
+	return err == nil && policy.Check() == nil
 }

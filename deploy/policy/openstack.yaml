@@ -1,6 +1,6 @@
-# The address policy for OpenStack services that use the posthouse:// driver (deploy/openstack) or the former amqp:// driver.
-#   posthouse policy apply -f deploy/policy/openstack.yaml --dry-run
-# Applying a policy replaces the whole policy. To keep existing rules, merge these into the output of `posthouse policy get`.
+# A manifest with the address policy for OpenStack services that use the posthouse:// driver (deploy/openstack) or the former amqp:// driver.
+#   posthouse apply -f deploy/policy/openstack.yaml --dry-run
+# Applying it replaces all rules. To keep existing rules, merge these into the output of `posthouse export --policy`.
 policies:
   # All addresses begin with openstack.org, which would put every queue in one shard. Seven segments reach as far as the
   # exchange of requests, or the topic of notifications: openstack.org/om/rpc/queue/VIRTUAL-HOST/nova.

@@ -5,9 +5,7 @@ package chaos
 import (
 	"context"
 	"fmt"
-	"net/http"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -51,8 +49,8 @@ func newOutage(t *testing.T, victim string) *outage {
 	o := &outage{Scenario: s, victim: s.Cluster.Named(victim), topic: s.Name("orders"), queue: s.Name("jobs")}
 	o.jobs = s.Ledger.Subscriber("jobs", o.queue)
 	a := s.Cluster.Nodes[0]
-	policy := fmt.Sprintf("policies: [{pattern: %s, type: queue}]\n", o.queue)
-	if err := a.Call(http.MethodPut, admin.PathPolicy, strings.NewReader(policy), nil); err != nil {
+	policy := admin.PolicyDocument{Policy: model.Policy{Rules: []model.Rule{{Pattern: o.queue, Type: model.Queue}}}}
+	if _, err := a.API().SetPolicy(t.Context(), admin.SetPolicyRequest{Policy: policy}); err != nil {
 		t.Fatal(err)
 	}
 	o.durable = s.Subscribe("billing", a, actor.Subscription{Address: o.topic, Limits: highLimits})

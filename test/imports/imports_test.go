@@ -177,7 +177,7 @@ var allowedImports = map[string][]string{
 	// The console reaches the cluster only through the admin API, which checks and audits each request.
 	"cmd/posthouse/internal/console": {
 		"waypoint/admin", "router/common/auth", "router/common/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
-		"cmd/posthouse/internal/loss", "cmd/posthouse/internal/stored",
+		"cmd/posthouse/internal/loss", "cmd/posthouse/internal/manifest", "cmd/posthouse/internal/stored",
 		"router/amqp/selector", // only parses text
 	},
 

@@ -513,7 +513,7 @@ func testDriverWithoutPolicy(t *testing.T, env driverEnv) {
 	s.must("listen(%q, 'default')", url)
 	s.output.waitFor(t, "default got 1", 1)
 	for _, expression := range []string{"serve(%q, 'one')", "call(%q, 'who')", "cast(%q, 'x')"} {
-		s.want(s.eval(expression, url), "MessageDeliveryFailure", "posthouse policy apply")
+		s.want(s.eval(expression, url), "MessageDeliveryFailure", "posthouse apply")
 	}
 }
 

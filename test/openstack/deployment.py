@@ -95,7 +95,7 @@ def start_cluster(processes):
             --amqp.listen 127.0.1.{number}:5672 --amqp.tls.listen {address}:5671 --admin.listen {address}:8672 --metrics.listen {address}:9672
         """
     start_nodes(processes)
-    run(f"posthouse policy apply -f {shlex.quote(str(DEPLOY))}/policy/openstack.yaml")
+    run(f"posthouse apply -f {shlex.quote(str(DEPLOY))}/policy/openstack.yaml")
     run("posthouse role add openstack --send 'openstack.org/om/#' --receive 'openstack.org/om/#' --create 'openstack.org/om/#'")
     for project in PROJECTS:
         run(f"echo {PASSWORD} | posthouse user add {project} --role openstack --password-stdin")

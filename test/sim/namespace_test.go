@@ -2,6 +2,8 @@ package sim
 
 import (
 	"bytes"
+	"cmp"
+	"context"
 	"fmt"
 	"strings"
 	"sync"
@@ -30,8 +32,13 @@ func (c *stallCluster) movingAddress() string {
 func (c *stallCluster) setRule(r model.Rule) error {
 	r.Pattern = c.topic + ".#"
 	policy := admin.PolicyDocument{Policy: model.Policy{Rules: []model.Rule{r}}}
-	_, err := c.Node("a").Admin().SetPolicy(c.t.Context(), admin.SetPolicyRequest{Policy: policy})
-	return err
+	return setPolicy(c.t.Context(), c.Node("a").Admin(), policy)
+}
+
+// setPolicy replaces the whole policy.
+func setPolicy(ctx context.Context, operator *waypoint.Admin, policy admin.PolicyDocument) error {
+	result, err := operator.Apply(ctx, new(auth.Permissions), admin.ApplyRequest{Manifest: admin.PolicyManifest(policy), Prune: true})
+	return cmp.Or(err, result.Err())
 }
 
 func (c *stallCluster) remove(name string) {

@@ -92,8 +92,7 @@ func (c placedCluster) retain(address string) error {
 	}
 	policy.Rules = append(policy.Rules, model.Rule{Pattern: address, RetainBytes: 1 << 20})
 	policy.Prepare()
-	_, err = operator.SetPolicy(c.T.Context(), admin.SetPolicyRequest{Policy: policy})
-	return err
+	return setPolicy(c.T.Context(), operator, policy)
 }
 
 func TestG15NothingWaitsForAStoppedShard(t *testing.T) {

@@ -203,7 +203,7 @@ var (
 )
 
 // randomPolicy returns a policy with a low default limit, which operators raise.
-func (w *skewWorkload) randomPolicy() admin.SetPolicyRequest {
+func (w *skewWorkload) randomPolicy() admin.PolicyDocument {
 	p := model.Policy{Default: model.Rule{Defaults: model.Limits{MaxMessages: 3}}}
 	p.Rules = append(p.Rules, model.Rule{Pattern: "deep.#", NamespaceDepth: uint64(1 + w.rng.IntN(2))})
 	for _, address := range skewQueues {
@@ -212,7 +212,7 @@ func (w *skewWorkload) randomPolicy() admin.SetPolicyRequest {
 	if w.rng.IntN(2) == 0 {
 		p.Rules = append(p.Rules, model.Rule{Pattern: topics[0], RetainAgeMS: 3_600_000})
 	}
-	return admin.SetPolicyRequest{Policy: admin.PolicyDocument{Policy: p}}
+	return admin.PolicyDocument{Policy: p}
 }
 
 func requestOf(s admin.Subscription) store.SubscribeRequest {
@@ -239,7 +239,7 @@ func (w *skewWorkload) randomOperation() func() {
 	switch {
 	case kind == 0:
 		policy := w.randomPolicy()
-		return func() { _, _ = operator.SetPolicy(ctx, policy) }
+		return func() { _ = setPolicy(ctx, operator, policy) }
 	case kind == 1:
 		return consume(queueRequest(pick(w.rng, skewQueues)), 0)
 	case kind <= 4 || len(w.live) == 0: // this may replace a subscription
@@ -366,8 +366,7 @@ func (w *skewWorkload) checkService() {
 		_, err := operator.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.ID}, Now: true})
 		w.must(err)
 	}
-	_, err = operator.SetPolicy(ctx, w.randomPolicy())
-	w.must(err)
+	w.must(setPolicy(ctx, operator, w.randomPolicy()))
 	if left, err := waypoint.Summarize(w.Node("a").Store()); err != nil || len(left.Backlogs)+left.Subscriptions+left.Queues > 0 {
 		w.T.Errorf("after the removal of all subscriptions: %+v, %v", left, err)
 	}
@@ -388,8 +387,7 @@ func testRecoveryOfSkewedGroups(t *testing.T, seed uint64) {
 	c := Start(t, Options{Nodes: []string{"a"}, Waypoint: true, Log: slog.LevelError})
 	w := &skewWorkload{Cluster: c, rng: random(seed), endedAt: map[uint64]int{}}
 	w.steps = append(w.steps, make([]groupImage, len(waypointGroups)))
-	_, err := c.operator().SetPolicy(t.Context(), w.randomPolicy())
-	c.must(err)
+	c.must(setPolicy(t.Context(), c.operator(), w.randomPolicy()))
 	for range 40 {
 		w.step()
 	}

@@ -3,6 +3,8 @@ package admin
 import (
 	"context"
 	"net/http"
+	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/router/common/model"
 )
@@ -35,6 +37,11 @@ func Sections() []string {
 	}
 }
 
+// policySections returns the sections that hold the policy. The section users has the users' caps.
+func policySections() []string {
+	return []string{SectionDefault, SectionPolicies, SectionDefaultUser, SectionUsers}
+}
+
 // Manifest describes what operators configure in a cluster. Each object in it is complete: a field that it omits is
 // unset.
 type Manifest struct {
@@ -51,6 +58,12 @@ type Manifest struct {
 	BrokerRules   []model.BrokerRule          `json:"brokerRules,omitempty" doc:"Their rules."`
 
 	RevokedCertificates []RevokedCertificate `json:"revokedCertificates,omitempty" doc:"Client certificates to revoke. They are never pruned."`
+}
+
+// HasOnlyPolicy reports whether the manifest describes parts of the policy, and nothing else.
+func (m *Manifest) HasOnlyPolicy() bool {
+	isOther := func(section string) bool { return !slices.Contains(policySections(), section) }
+	return len(m.Sections) > 0 && len(m.Users) == 0 && !slices.ContainsFunc(m.Sections, isOther)
 }
 
 // Secret is a password or a PEM text in a manifest. The zero value means that there is none.
@@ -104,22 +117,40 @@ type ApplyRequest struct {
 // Apply validates a whole manifest, and then changes the cluster to match it. It does not ask before it drops messages;
 // a dry run reports those. Repeating a request is safe.
 //
-// An invalid manifest, and a failure after the first change, are reported in the result's Error with the details.
+// An invalid manifest, and a failure after the first change, are reported in the result with the details; see
+// ApplyResult.Err. If the manifest would change the policy and has an outdated version, Apply fails with ErrConflict.
 func (c *Client) Apply(ctx context.Context, req ApplyRequest) (ApplyResult, error) {
 	return call[ApplyResult](ctx, c, http.MethodPost, PathManifest, req)
 }
 
 // ApplyResult is what applying a manifest has done, or would do.
 type ApplyResult struct {
-	DryRun   bool      `json:"dryRun,omitempty" doc:"Nothing was changed."`
-	Error    string    `json:"error,omitempty" doc:"Why the manifest was not applied, or only in part."`
-	Problems []Problem `json:"problems,omitempty" doc:"What is wrong with the manifest. If there is any, nothing was changed."`
-	Plan     string    `json:"plan,omitempty" doc:"Identifies the list of changes."`
-	Changes  []Change  `json:"changes" doc:"One for each object that is listed or pruned."`
-	Warnings []string  `json:"warnings,omitempty" doc:"What is allowed, but may not be intended."`
+	DryRun    bool      `json:"dryRun,omitempty" doc:"Nothing was changed."`
+	Error     string    `json:"error,omitempty" doc:"Why the manifest was not applied, or only in part."`
+	Condition string    `json:"condition,omitempty" doc:"The AMQP error condition of that error."`
+	Problems  []Problem `json:"problems,omitempty" doc:"What is wrong with the manifest. If there is any, nothing was changed."`
+	Plan      string    `json:"plan,omitempty" doc:"Identifies the list of changes."`
+	Changes   []Change  `json:"changes" doc:"One for each object that is listed or pruned."`
+	Warnings  []string  `json:"warnings,omitempty" doc:"What is allowed, but may not be intended."`
 
 	Effect      PolicyChange       `json:"effect,omitzero" doc:"The joint effect of the new policy and the new limits."`
 	BrokerRules []BrokerRuleChange `json:"brokerRules,omitempty" doc:"The rules that start, change, or get another backlog to fill."`
+}
+
+// Err returns the result's error and problems as an *Error, or nil if it has none.
+func (r *ApplyResult) Err() error {
+	if r.Error == "" {
+		return nil
+	}
+	err := &Error{Condition: r.Condition, Message: r.Error}
+	if len(r.Problems) > 0 {
+		var messages []string
+		for _, problem := range r.Problems {
+			messages = append(messages, problem.Message)
+		}
+		err.Message = strings.Join(messages, "; ")
+	}
+	return err
 }
 
 // Problem is a reason why a manifest cannot be applied.

@@ -1,7 +1,9 @@
 package admin
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"net/http"
 	"time"
 
@@ -13,19 +15,30 @@ func (c *Client) Policy(ctx context.Context) (PolicyDocument, error) {
 	return call[PolicyDocument](ctx, c, http.MethodGet, PathPolicy, nil)
 }
 
-// SetPolicyRequest is the request of Client.SetPolicy. Its body is the policy.
-type SetPolicyRequest struct {
-	Policy PolicyDocument `json:"-"`
-	DryRun bool           `json:"-" query:"dry-run" doc:"Report what would change, and change nothing."`
+// PolicyManifest returns the manifest that has only a policy, with its version.
+func PolicyManifest(p PolicyDocument) Manifest {
+	return Manifest{Sections: policySections(), Policy: p}
 }
 
-// MarshalJSON encodes the policy.
-func (r SetPolicyRequest) MarshalJSON() ([]byte, error) { return r.Policy.MarshalJSON() }
+// SetPolicyRequest is the request of Client.SetPolicy.
+type SetPolicyRequest struct {
+	Policy PolicyDocument
+	DryRun bool // report what would change, and change nothing
+}
 
-// SetPolicy replaces the whole policy except for its broker rules, and returns when every node with a lease applies it. If
-// the policy has a version and another version is in force, SetPolicy fails with ErrConflict.
+// SetPolicy applies and prunes a PolicyManifest, which replaces the whole policy except for its broker rules. It returns when
+// every node with a lease applies it. If the policy has a version and another version is in force, it fails with ErrConflict.
 func (c *Client) SetPolicy(ctx context.Context, req SetPolicyRequest) (PolicyChange, error) {
-	return call[PolicyChange](ctx, c, http.MethodPut, PathPolicy, req)
+	for {
+		result, err := c.Apply(ctx, ApplyRequest{Manifest: PolicyManifest(req.Policy), Prune: true, DryRun: req.DryRun})
+		err = cmp.Or(err, result.Err())
+		// A policy without a version replaces any other, so it starts over if another change wins the race.
+		refusal, _ := errors.AsType[*Error](err)
+		hasLostRace := refusal != nil && refusal.Condition == ErrConflict.Condition
+		if req.Policy.Version != "" || !hasLostRace {
+			return result.Effect, err
+		}
+	}
 }
 
 // PolicyChange is the effect of a new policy.
@@ -55,7 +68,7 @@ type PolicyDifference struct {
 
 // FieldChange is the change to one field.
 type FieldChange struct {
-	Name string `json:"name" doc:"Field name, as in a policy file."`
+	Name string `json:"name" doc:"Field name, as in a manifest."`
 	From string `json:"from,omitempty" doc:"The old value. Absent if it was unset."`
 	To   string `json:"to,omitempty" doc:"The new value. Absent if it becomes unset."`
 }
@@ -123,7 +136,7 @@ type Explanation struct {
 
 // ExplainedField is an effective setting.
 type ExplainedField struct {
-	Name   string `json:"name" doc:"Field name, as in a policy file."`
+	Name   string `json:"name" doc:"Field name, as in a manifest."`
 	Value  string `json:"value" doc:"The effective value."`
 	Source string `json:"source" enum:"rule,default,built in,broker rule" doc:"Where the value comes from."`
 }

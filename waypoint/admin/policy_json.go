@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// PolicyDocument is the cluster's policy with its version. Its JSON form has the same keys as a policy file.
+// PolicyDocument is the cluster's policy with its version. Its JSON form has the same keys as a manifest.
 type PolicyDocument struct {
 	// Version identifies the policy in force. In a request it is the version to replace; empty means any.
 	Version string

@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/client"
@@ -27,7 +28,7 @@ import (
 
 // Options configures a node. All fields are optional.
 type Options struct {
-	// Policy is the text of a policy file, as for `posthouse policy apply`.
+	// Policy is the text of a manifest that has only the policy, as `posthouse export --policy` prints it.
 	Policy string
 	// Logger receives the node's log. By default the log is discarded.
 	Logger *slog.Logger
@@ -136,11 +137,11 @@ func (n *Node) applyPolicy(ctx context.Context, text string) error {
 	if text == "" {
 		return nil
 	}
-	policy, err := config.ReadPolicy("Options.Policy", []byte(text))
+	policy, err := manifest.ReadPolicy("Options.Policy", []byte(text))
 	if err != nil {
 		return err
 	}
 	policy.Version = "" // an exported policy has the version of another cluster
-	_, err = n.Admin.SetPolicy(ctx, admin.SetPolicyRequest{Policy: *policy})
+	_, err = n.Admin.SetPolicy(ctx, admin.SetPolicyRequest{Policy: policy})
 	return err
 }

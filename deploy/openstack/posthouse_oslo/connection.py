@@ -52,7 +52,7 @@ _MAX_OWN_SESSIONS, _MAX_SENDERS = 200, 4000
 # Link errors that another node, or a later attempt, may not have.
 _TRANSIENT = ("amqp:link:detach-forced", "amqp:internal-error")
 
-_APPLY_POLICY = "apply the OpenStack policy: posthouse policy apply -f deploy/policy/openstack.yaml"
+_APPLY_POLICY = "apply the OpenStack policy: posthouse apply -f deploy/policy/openstack.yaml"
 
 
 class OutcomeUnknown(MessageDeliveryFailure):

@@ -43,7 +43,7 @@ var fields = slices.Concat(
 
 // Field describes one member of Rule.
 type Field struct {
-	Name string // in configuration, policy files and the admin API
+	Name string // in configuration, manifests and the admin API
 	// RuleOnly marks a field that the default rule cannot set and that is never inherited. Booleans are among them,
 	// because false cannot be distinguished from unset.
 	RuleOnly bool

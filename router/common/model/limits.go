@@ -147,7 +147,7 @@ const (
 
 // LimitField describes one numeric member of Limits.
 type LimitField struct {
-	Name    string // in configuration, policy files and flags, and in link properties after "posthouse:"
+	Name    string // in configuration, manifests and flags, and in link properties after "posthouse:"
 	Usage   string // one line of help
 	Unit    Unit
 	Default uint64 // applies if no policy sets a default

@@ -124,7 +124,7 @@ func (r *Rule) validateNamespaceDepth() error {
 	first, sep, tail := cutSegment(r.Pattern)
 	switch {
 	case r.NamespaceDepth == SingleNamespace:
-		return errors.New("namespace-depth: 0 applies to all addresses; set it under default instead, with posthouse policy apply")
+		return errors.New("namespace-depth: 0 applies to all addresses; set it under default instead, with posthouse apply")
 	case strings.HasPrefix(first, "$"):
 		return fmt.Errorf("namespace-depth: %d cannot apply to addresses that begin with $; remove it",
 			r.NamespaceDepth)

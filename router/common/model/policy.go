@@ -19,7 +19,7 @@ type Policy struct {
 
 	UserPolicy
 
-	// BrokerRules are in the order in which they were added. They are not part of a policy file.
+	// BrokerRules are in the order in which they were added. A manifest has them in a section of their own.
 	BrokerRules []BrokerRule
 
 	// Set by Prepare.

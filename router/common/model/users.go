@@ -93,15 +93,6 @@ func (c UserCaps) withDefaults(defaults UserCaps) UserCaps {
 	}
 }
 
-// UserFieldNames returns the names of a user rule's fields, starting with "name".
-func UserFieldNames() []string {
-	names := []string{"name"}
-	for _, f := range userFields {
-		names = append(names, f.Name)
-	}
-	return names
-}
-
 // Entries returns the caps that are set.
 func (c *UserCaps) Entries() (list []Entry) {
 	for _, f := range userFields {

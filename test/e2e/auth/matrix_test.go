@@ -16,6 +16,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -87,7 +88,6 @@ var apiOperations = map[string]int{
 	"DELETE /v1/subscriptions/{name}/messages/{seq}": operator,
 	"DELETE /v1/connections/{node}/{number}":         operator,
 
-	"PUT /v1/policy":                            administrator,
 	"GET /v1/manifest":                          administrator,
 	"POST /v1/manifest":                         administrator,
 	"POST /v1/cluster/members":                  administrator,
@@ -216,6 +216,27 @@ func TestG13EveryAPIOperationChecksTheCallersRole(t *testing.T) {
 	}
 	if status, _ := request(t, http.DefaultClient, "http://"+member.Admin, "GET /v1/node", users[administrator]); status != 400 {
 		t.Errorf("the admin listener without TLS: status %d", status)
+	}
+}
+
+func TestG13MonitorMayPreviewOnlyAPolicy(t *testing.T) {
+	c := sharedCluster.For(t)
+	api := apiAs(c.Nodes[0], addUser(t, c, "site-monitor", admin.CreateRoleRequest{}, "monitor"))
+	policy := admin.PolicyManifest(admin.PolicyDocument{})
+	policy.Policy.Users = []model.UserRule{{Name: "nobody"}}
+	if result := must(api.Apply(deadline(t), admin.ApplyRequest{Manifest: policy, DryRun: true}))(t); result.Effect.UnknownUsers != nil {
+		t.Errorf("a monitor learns that these users do not exist: %q", result.Effect.UnknownUsers)
+	}
+	login := policy
+	login.Users = []admin.ManifestUser{{Name: "alice", Password: admin.Secret{Value: "guess"}}}
+	for what, request := range map[string]admin.ApplyRequest{
+		"apply a policy":     {Manifest: policy},
+		"compare a password": {Manifest: login, DryRun: true},
+		"list the roles":     {Manifest: admin.Manifest{Sections: []string{admin.SectionRoles}}, Prune: true, DryRun: true},
+	} {
+		if _, err := api.Apply(deadline(t), request); !errors.Is(err, admin.ErrForbidden) {
+			t.Errorf("%s: got %v, want a denial", what, err)
+		}
 	}
 }
 

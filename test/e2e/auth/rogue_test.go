@@ -218,9 +218,10 @@ func testCompromised(t *testing.T, edge bool) {
 	wantUnauthorized(t, "another user's user-id", fakeBob.send(granted, withProperties(goamqp.MessageProperties{UserID: []byte("bob")})))
 
 	t.Log("administer")
+	noPolicy := admin.ApplyRequest{Manifest: admin.PolicyManifest(admin.PolicyDocument{})}
 	operator, bobs := waypoint.NewAdmin(r.waypoint, noRouters{}), admin.SubscriptionRef{Name: private, Owner: "bob"}
 	for what, err := range map[string]error{
-		"replace the policy": errorOf(operator.SetPolicy(ctx, admin.SetPolicyRequest{})),
+		"replace the policy": errorOf(operator.Apply(ctx, new(auth.Permissions), noPolicy)),
 		"delete a subscription": errorOf(operator.DeleteSubscription(ctx,
 			admin.DeleteSubscriptionRequest{SubscriptionRef: bobs, Now: true})),
 		"add a user":     errorOf(operator.CreateUser(ctx, admin.CreateUserRequest{Name: "mallory"})),

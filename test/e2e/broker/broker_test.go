@@ -461,9 +461,9 @@ func TestG08RuleMovesToAnotherNode(t *testing.T) {
 	l.run("broker rule add r --broker b --mode waypoint --address jobs")
 	file := filepath.Join(t.TempDir(), "policy.yaml")
 	l.check(os.WriteFile(file, []byte(policy+"  - {pattern: jobs, type: queue}\n"), 0o600))
-	l.run("policy apply --yes -f "+file, "broker rule add stored --broker b --mode out --address queue.stored")
+	l.run("apply --yes -f "+file, "broker rule add stored --broker b --mode out --address queue.stored")
 	l.check(os.WriteFile(file, []byte("policies: []\n"), 0o600))
-	l.refused("policy apply --yes -f "+file, "must remain a queue")
+	l.refused("apply --yes -f "+file, "must remain a queue")
 	first := l.Named(l.await("r", "out", inState("active")).Node)
 	l.via = l.Others(first)[0]
 	x := l.startLoad(l.via, "jobs", "jobs")

@@ -265,7 +265,7 @@ broker-rules:
 
 	const operator = "roles: [{name: unused}]\nusers: [{name: olga, roles: [operator], password: {env: LONG}}]"
 	s.run("apply -f - --prune", operator, 0, "admin is not listed, but is kept")
-	s.run("apply -f - --prune", "users: [{name: admin, max-links: 5}]", 0) // a policy file prunes no user
+	s.run("apply -f - --prune", "users: [{name: admin, max-links: 5}]", 0) // caps alone prune no user
 	api := s.node.API()
 	api.User = "olga"
 	api.Password = "long-enough"
@@ -311,7 +311,7 @@ func TestApplyDropsMessagesOnlyAfterAsking(t *testing.T) {
 	s.run("apply -f - --yes", lower, 0, "drops 20 messages of billing")
 
 	// A limit above a cap that was lowered later does not keep an export from applying.
-	s.run("policy apply -f - --yes", "policies: [{pattern: orders, max-messages: 29}]", 0)
+	s.run("apply -f - --yes", "policies: [{pattern: orders, max-messages: 29}]", 0)
 	s.run("diff -f -", s.run("export", "", 0), 0, "warning: billing: max-messages 30 is not allowed")
 
 	for _, name := range []string{"clients", "adopted"} {

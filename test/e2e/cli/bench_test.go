@@ -84,7 +84,7 @@ policies:
 	if err := os.WriteFile(file, []byte(policy), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	run(t, n, "policy", "apply", "-f", file, "--yes")
+	run(t, n, "apply", "-f", file, "--yes")
 
 	wantFailure(t, n, 1, []string{"is a queue", "--prefix"}, "bench", "--prefix", "jobs")
 	if list := run(t, n, "subscription", "ls"); strings.Contains(list, "bench-") {

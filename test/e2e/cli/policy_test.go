@@ -17,7 +17,7 @@ func TestCLIDiffsAppliesAndExplainsAPolicy(t *testing.T) {
 	run(t, a, "subscription", "create", name, address)
 	run(t, a, "pub", address, "x", "--count", "3")
 
-	before := run(t, a, "policy", "get")
+	before := run(t, a, "export", "--policy")
 	wantContains(t, before, "version: ", `- pattern: "strict/#"`, "allow-reject: true")
 	file := filepath.Join(t.TempDir(), "policy.yaml")
 	write := func(text string) {
@@ -27,45 +27,47 @@ func TestCLIDiffsAppliesAndExplainsAPolicy(t *testing.T) {
 		}
 	}
 	write(before)
-	if out := run(t, b, "policy", "diff", "-f", file); out != "" {
+	if out := run(t, b, "diff", "-f", file); out != "" {
 		t.Errorf("diff of the unchanged policy:\n%s", out)
 	}
-	wantContains(t, run(t, b, "policy", "apply", "-f", file), "policy unchanged")
-	write(before + "  - pattern: \"" + address + "\"\n    max-messages: 2\n")
+	wantContains(t, run(t, b, "apply", "-f", file), "policy strict/# unchanged")
+	withRule := func(rule string) string {
+		return strings.Replace(before, "policies:\n", "policies:\n  - "+rule+"\n", 1)
+	}
+	write(withRule("{pattern: " + address + ", max-messages: 2}"))
 	t.Cleanup(func() {
 		_, rest, _ := strings.Cut(before, "\n") // drop the version line
 		write(rest)
-		run(t, a, "policy", "apply", "-f", file)
+		run(t, a, "apply", "-f", file)
 	})
 
-	out, err := b.Command("policy", "diff", "-f", file)
+	out, err := b.Command("diff", "-f", file)
 	if err == nil || !strings.Contains(err.Error(), "exit status 1") {
 		t.Errorf("diff of a changed policy: got %v, want exit status 1", err)
 	}
-	wantContains(t, out, "+++ "+file, " policies:\n", `+  - pattern: "`+address+`"`, "+    max-messages: 2\n")
-	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--dry-run"), "+    max-messages: 2\n", name,
-		"max-messages", "100000", "messages dropped: 1", "dry run: nothing was changed")
+	wantContains(t, out, "+ policy "+address+"\n", "+     max-messages: 2\n", "messages dropped: 1")
+	wantContains(t, run(t, c, "apply", "-f", file, "--dry-run"), "policy "+address+" created (dry run)", name,
+		"max-messages", "100000", "messages dropped: 1")
 	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
 		t.Errorf("subscription after a dry run = %+v", s)
 	}
-	wantFailure(t, c, 2, []string{"drops 1 message", "--yes"}, "policy", "apply", "-f", file)
+	wantFailure(t, c, 2, []string{"drops 1 message", "--yes"}, "apply", "-f", file)
 	if s := showSubscription(t, a, name); s.Messages != 3 {
 		t.Errorf("subscription after apply without --yes = %+v", s)
 	}
-	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--yes"), "+    max-messages: 2\n",
-		"messages dropped: 1", "policy applied, version ")
+	wantContains(t, run(t, c, "apply", "-f", file, "--yes"), "policy "+address+" created\n", "drops 1 message of "+name)
 	wantContains(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
 	wantContains(t, run(t, b, "policy", "explain", address), `rule "`+address+`" applies; no other rule`,
 		"its namespace is "+strings.Split(address, ".")[0]+", in shard ",
 		"max-messages", "rule", "built in", "max-messages 2,")
 	wantContains(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"source": "rule"`)
-	wantContains(t, run(t, b, "policy", "get", "-o", "json"), `"pattern": "`+address+`"`)
+	wantContains(t, run(t, b, "export", "--policy", "-o", "json"), `"pattern": "`+address+`"`)
 
-	write(before + "  - {pattern: x, max-messages: 9}\n")
-	wantFailure(t, a, 1, []string{"the policy has changed"}, "policy", "apply", "-f", file) // stale version
+	write(withRule("{pattern: x, max-messages: 9}"))
+	wantFailure(t, a, 1, []string{"the policy has changed"}, "apply", "-f", file) // stale version
 	write("policies:\n  - pattern: x\n    max-age: 5\n")
-	wantFailure(t, a, 1, []string{file + ":3:14", "max-age", "not a duration"}, "policy", "apply", "-f", file)
-	wantFailure(t, a, 2, []string{"max-age"}, "policy", "diff", "-f", file)
+	wantFailure(t, a, 1, []string{file + ":3:14", "max-age", "not a duration"}, "apply", "-f", file)
+	wantFailure(t, a, 2, []string{"max-age"}, "diff", "-f", file)
 	wantFailure(t, a, 2, []string{"yaml"}, "policy", "ls", "-o", "yaml")
 }
 
@@ -77,7 +79,7 @@ func TestConfigCheckAcceptsOnlyValidFiles(t *testing.T) {
 		"node: x\namqp: {listen: \"127.0.0.1:5672\"}\n":                          "",
 		"amqp:\n  tls: {cert: nowhere.crt, key: nowhere.key}\n":                  "nowhere.crt",
 		"policies:\n  - {pattern: \"a/*\"}\n  - {pattern: \"*/b\"}\n":            `add a rule for "a/b"`,
-		"default: {unrouted: release}\npolicies: []\n":                           "is a policy, not a node's configuration",
+		"default: {unrouted: release}\npolicies: []\n":                           "is a manifest, not a node's configuration",
 		"node: x\ncluster: {nodes: [{name: a, raft: \"h:1\", router: \"h:2\"}]}": "not in cluster.nodes",
 	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {

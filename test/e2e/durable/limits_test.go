@@ -3,10 +3,7 @@
 package durable
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
-	"net/http"
 	"strings"
 	"testing"
 
@@ -168,11 +165,7 @@ func TestSubscriptionsOfAUserShareItsCap(t *testing.T) {
 	apply := func(p admin.PolicyDocument) {
 		t.Helper()
 		p.Version = ""
-		body, err := json.Marshal(&p)
-		if err == nil {
-			err = nodes[1].Call(http.MethodPut, admin.PathPolicy, bytes.NewReader(body), nil)
-		}
-		if err != nil {
+		if _, err := nodes[1].API().SetPolicy(t.Context(), admin.SetPolicyRequest{Policy: p}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -76,10 +76,10 @@ func TestG02DepthZeroStoresAllAddresses(t *testing.T) {
 	edge.publish("first.error", "while the edge knows the address as direct")
 
 	commandFails(t, node, "namespace-depth: 0", "subscription", "create", "all", "#")
-	command(t, node, "namespace-depth", "policy", "apply", "-f", tempFile(t, singleNamespacePolicy))
+	command(t, node, "policy default changed", "apply", "-f", tempFile(t, singleNamespacePolicy))
 	all := edge.subscribe("all", "#")
 	failures := branch.subscribe("failures", "*.error")
-	commandFails(t, node, `"#", "*.error"`, "policy", "apply", "--yes", "-f", tempFile(t, "policies: []"))
+	commandFails(t, node, `"#", "*.error"`, "apply", "--yes", "-f", tempFile(t, "{default: {}, policies: []}"))
 
 	t.Log("Topics are stored, wherever they are published.")
 	edge.publish("first.error", "stored")
@@ -146,7 +146,7 @@ func TestDepthZeroSurvivesExportAndRestore(t *testing.T) {
 	node.Start()
 	c.WaitReady(actor.Timeout)
 
-	command(t, node, "namespace-depth: 0", "policy", "get")
+	command(t, node, "namespace-depth: 0", "export", "--policy")
 	command(t, node, "unchanged", "apply", "-f", tempFile(t, manifest))
 	client := dialWildcardClient(t, node)
 	client.publish("after", "new")

@@ -6,9 +6,9 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
-	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -43,9 +43,10 @@ func TestPolicyTakesEffectDespiteAMetaFailover(t *testing.T) {
 		if err := os.WriteFile(file, text.Bytes(), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		return []string{"policy", "apply", "-f", file}
+		return []string{"apply", "-f", file}
 	}
-	args := apply(before, model.Rule{Pattern: "ruled.#", Unrouted: model.UnroutedRelease, Caps: model.Limits{MaxMessages: 100}})
+	rule := model.Rule{Pattern: "ruled.#", Unrouted: model.UnroutedRelease, Caps: model.Limits{MaxMessages: 100}}
+	args := apply(before, rule)
 	out, err := nodes[0].Command(append(args, "--dry-run")...)
 	if err != nil || !strings.Contains(out, "messages dropped: 900") {
 		t.Fatalf("%v: %s", err, out)
@@ -58,11 +59,10 @@ func TestPolicyTakesEffectDespiteAMetaFailover(t *testing.T) {
 	s.Step("kill meta's leader, node %s, while the policy is applied at node %s", leader.Name, other.Name)
 	applied := make(chan error, 1)
 	go func() {
-		text, err := os.ReadFile(file)
-		if err == nil {
-			// starting the CLI would be too slow for the race
-			err = other.Call(http.MethodPut, admin.PathPolicy, bytes.NewReader(text), nil)
-		}
+		next := before
+		next.Rules = append(slices.Clone(before.Rules), rule)
+		// Starting the CLI would be too slow for the race.
+		_, err := other.API().SetPolicy(t.Context(), admin.SetPolicyRequest{Policy: next})
 		applied <- err
 	}()
 	leader.Kill()

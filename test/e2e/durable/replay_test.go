@@ -164,11 +164,11 @@ func TestRetentionFollowsThePolicy(t *testing.T) {
 		if err := os.WriteFile(file, []byte("policies: [{"+rule+"}]"), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		return append([]string{"policy", "apply", "-f", file}, flags...)
+		return append([]string{"apply", "-f", file}, flags...)
 	}
 	commandFails(t, node, "spans several namespaces", apply(`pattern: "*.eu", retain-age: 1h`)...)
 	c := dialWildcardClient(t, node)
-	command(t, node, "policy applied", apply("pattern: log.#, retain-age: 1h")...)
+	command(t, node, "policy log.# created", apply("pattern: log.#, retain-age: 1h")...)
 	for i := range 10 {
 		c.publish("log.a", fmt.Sprint(i, strings.Repeat("x", 1000)))
 	}
@@ -190,11 +190,11 @@ func TestRetentionFollowsThePolicy(t *testing.T) {
 	command(t, node, "deletes up to 11 messages that log.# retains for replay, except those of log.a",
 		apply("pattern: log.a, retain-age: 1h", "--yes")...)
 	awaitOnly("log.a")
-	command(t, node, "policy applied", apply("pattern: log.#, retain-age: 1h")...)
+	command(t, node, "policy log.# created", apply("pattern: log.#, retain-age: 1h")...)
 	awaitOnly("log.#")
 
 	command(t, node, "deletes 7 messages that log.# retains", apply("pattern: log.#, retain-bytes: 4000", "--dry-run")...)
-	command(t, node, "policy applied", apply("pattern: log.#, retain-bytes: 4000", "--yes")...)
+	command(t, node, "policy log.# changed", apply("pattern: log.#, retain-bytes: 4000", "--yes")...)
 	command(t, node, "log.a\t7xxx", "sub", "log.*", "--since", "earliest", "--count", "1")
 	commandFails(t, node, "deletes 3 messages", apply("pattern: log.#")...)
 	command(t, node, "deletes 3 messages that log.# retains", apply("pattern: log.#", "--yes")...)

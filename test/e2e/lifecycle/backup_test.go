@@ -262,7 +262,7 @@ func TestG01BackupUnderLoadRestoresCompletely(t *testing.T) {
 	for _, body := range []string{"invoice 1", "invoice 2"} {
 		run(other.Command("pub", "invoices", body))
 	}
-	policy := run(other.Command("policy", "get", "--output", "json"))
+	policy := run(other.Command("export", "--policy", "--output", "json"))
 
 	contents := s.Ledger.BeginBackup()
 	stream := stallBackup(t, exporter)
@@ -307,7 +307,7 @@ func TestG01BackupUnderLoadRestoresCompletely(t *testing.T) {
 			restored.Publish("later-"+name, n, sub.Address, actor.Load{Count: 10}).Wait()
 			b.CatchUp()
 		}
-		if got := run(n.Command("policy", "get", "--output", "json")); got != policy {
+		if got := run(n.Command("export", "--policy", "--output", "json")); got != policy {
 			t.Errorf("%d nodes: the policy is %s, want %s", size, got, policy)
 		}
 		if got := run(n.Command("sub", "invoices", "--since", "earliest", "--count", "2")); got != "invoice 1\ninvoice 2\n" {

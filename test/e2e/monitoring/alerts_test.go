@@ -40,7 +40,7 @@ func TestFaultsRaiseTheirAlertsAndDashboardsHaveData(t *testing.T) {
 	a, b := c.Nodes[0], c.Nodes[1]
 	policyFile := filepath.Join(t.TempDir(), "policy.yaml")
 	write(t, policyFile, policy)
-	run(t, a, "policy", "apply", "-f", policyFile)
+	run(t, a, "apply", "-f", policyFile)
 	run(t, a, "subscription", "create", "billing", "orders", "--owner", "alice")
 	run(t, a, c.login("pub", "orders", "an order")...)
 	c.background("sub", "orders", "--durable", "billing")

@@ -3,9 +3,6 @@
 package network
 
 import (
-	"bytes"
-	"encoding/json"
-	"net/http"
 	"net/url"
 	"strings"
 	"testing"
@@ -53,11 +50,7 @@ func TestPartitionedRouterKeepsPolicies(t *testing.T) {
 		t.Fatal(err)
 	}
 	p.Rules[0].Unrouted = model.UnroutedAccept
-	var text bytes.Buffer
-	if err := json.NewEncoder(&text).Encode(p); err != nil {
-		t.Fatal(err)
-	}
-	if err := a.Call(http.MethodPut, admin.PathPolicy, &text, nil); err != nil {
+	if _, err := a.API().SetPolicy(t.Context(), admin.SetPolicyRequest{Policy: p}); err != nil {
 		t.Fatal(err)
 	}
 	if n := accepted("alone"); n > 0 {

@@ -27,7 +27,7 @@ import (
 //	variants NAME...      runs it once for each name, with the same output; see variantNames
 //	show [acks]           also prints the acknowledgements of stored publishes
 //
-// Meta and operators, where sub defaults to the first subscription and LIMIT is as in a policy file:
+// Meta and operators, where sub defaults to the first subscription and LIMIT is as in a manifest:
 //
 //	subscribe sub=NAME [address=news] [owner=me] [shared] [LIMIT=VALUE...]
 //	set-limits [sub=NAME] [LIMIT=VALUE...]      replaces all limits

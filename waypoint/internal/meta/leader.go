@@ -57,6 +57,6 @@ func (l *Leader) warnIfConfigDiffers() {
 	own := &l.cfg.Seed.Policy
 	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(model.Policy))) > 0 {
 		l.cfg.Logger.Warn("ignoring this node's policies, which differ from the cluster's; "+
-			"apply them with posthouse policy apply, or remove them from the configuration", "differences", keys)
+			"apply them with posthouse apply, or remove them from the configuration", "differences", keys)
 	}
 }

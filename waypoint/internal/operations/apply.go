@@ -93,11 +93,11 @@ type plan struct {
 	mayPurge       []string               // the deleted subscriptions for which it leaves no room
 	changes        []*admin.Change
 	stages         [numStages][]step
-	result         admin.ApplyResult // without Changes
+	result         admin.ApplyResult // Apply adds Changes at the end
 }
 
-// Apply validates a manifest and, unless the request is a dry run, changes the cluster to match it. The caller must be
-// an administrator, because the result tells whether a password is a user's.
+// Apply validates a manifest and, unless the request is a dry run, changes the cluster to match it. Unless the manifest has
+// only a policy, even a dry run needs an administrator, because the result tells whether a password is a user's.
 func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.ApplyRequest) (_ admin.ApplyResult, err error) {
 	defer a.translate(ctx, &err)
 	select {
@@ -114,10 +114,12 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 		return admin.ApplyResult{}, err
 	}
 	if problems := p.result.Problems; len(problems) > 0 {
-		const invalid = "the manifest is invalid; nothing was changed"
-		return admin.ApplyResult{DryRun: req.DryRun, Error: invalid, Problems: problems, Changes: []admin.Change{}}, nil
+		return admin.ApplyResult{
+			DryRun: req.DryRun, Error: "the manifest is invalid; nothing was changed", Condition: admin.ErrInvalid.Condition,
+			Problems: problems, Changes: []admin.Change{},
+		}, nil
 	}
-	result := p.result
+	result := &p.result
 	result.DryRun = req.DryRun
 	result.Plan = p.fingerprint()
 	if req.Plan != "" && req.Plan != result.Plan {
@@ -127,7 +129,9 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 	if !req.DryRun {
 		if err := p.run(ctx); err != nil {
 			a.translate(ctx, &err)
-			result.Error = err.Error()
+			failure, _ := errors.AsType[*admin.Error](err) // translate returns no other type
+			result.Error = failure.Message
+			result.Condition = failure.Condition
 			if ctx.Err() != nil {
 				// The leaders may be well, and the changes too many.
 				result.Error = "the time for one request has ended: " + result.Error
@@ -140,7 +144,7 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 	for i, c := range p.changes {
 		result.Changes[i] = *c
 	}
-	return result, nil
+	return *result, nil
 }
 
 // build reads the cluster's state, and plans each section. It returns an error only if it cannot finish.

@@ -272,7 +272,7 @@ func unlisted[Object, Entry any](table map[string]Object, list []Entry, name fun
 func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	first := len(p.changes)
 	hadAdministrator := p.access.HasAdministrator()
-	// A policy file also has the section users, but only for their caps.
+	// A manifest with only the policy also has the section users, but only for their caps.
 	if p.prunes(admin.SectionUsers) && len(p.manifest.Users) > 0 {
 		p.pruneUsers(rules)
 	}

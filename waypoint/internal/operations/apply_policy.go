@@ -46,15 +46,24 @@ func (p *plan) planPolicy(ctx context.Context) error {
 	encoded := p.policy.Encode()
 	base := cmp.Or(wanted.Version, p.current.Version)
 	_, err := callMeta[*pb.PolicyResponse](ctx, p.a, &pb.SetPolicyRequest{Policy: encoded, Base: base, DryRun: true})
-	if _, refused := errors.AsType[*rpc.Error](err); err != nil && !refused {
+	if err != nil && !isPolicyAtFault(err) {
 		return err
 	}
 	p.check(whole, err)
 	p.schedule(stagePolicy, p.changes[first:], func(ctx context.Context) error {
-		_, err := callMeta[*pb.PolicyResponse](ctx, p.a, &pb.SetPolicyRequest{Policy: encoded, Base: base, EditId: newEditID()})
+		resp, err := callMeta[*pb.PolicyResponse](ctx, p.a, &pb.SetPolicyRequest{Policy: encoded, Base: base, EditId: newEditID()})
+		if err == nil {
+			p.result.Effect.Version = resp.Version
+		}
 		return err
 	})
 	return nil
+}
+
+// isPolicyAtFault reports whether meta has refused a policy for its content, and not for its version or for a stopped shard.
+func isPolicyAtFault(err error) bool {
+	refusal, refused := errors.AsType[*rpc.Error](err)
+	return refused && !refusal.IsStopped() && !isRefusal(err, admin.ErrConflict)
 }
 
 func (p *plan) changesPolicy() bool { return len(model.Diff(&p.current.Policy, p.policy)) > 0 }

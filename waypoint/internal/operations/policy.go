@@ -47,57 +47,6 @@ func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slo
 	return p, slots, nil
 }
 
-// SetPolicy reports the effect of a new policy and, unless the request is a dry run, puts the policy in force.
-func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (change admin.PolicyChange, err error) {
-	defer a.translate(ctx, &err)
-	for {
-		change, err = a.trySetPolicy(ctx, req)
-		// A request without a version replaces any policy, so it starts over if another change wins the race.
-		if req.Policy.Version != "" || !isRefusal(err, admin.ErrConflict) {
-			return change, err
-		}
-	}
-}
-
-// trySetPolicy is one attempt of SetPolicy. Meta refuses it if the policy changes meanwhile.
-func (a *Admin) trySetPolicy(ctx context.Context, req admin.SetPolicyRequest) (change admin.PolicyChange, err error) {
-	current, err := a.Policy(ctx)
-	if err != nil {
-		return change, err
-	}
-	// The current broker rules replace those of the request. That fails only if a queue that feeds one of them would
-	// stop being a queue.
-	if err := keepBrokerRules(&current.Policy, &req.Policy.Policy); err != nil {
-		return change, err
-	}
-	// Always name a base version, so that the reported effect is the effect of the change that is made.
-	set := &pb.SetPolicyRequest{Policy: req.Policy.Policy.Encode(), Base: cmp.Or(req.Policy.Version, current.Version), DryRun: true}
-	if _, err := callMeta[*pb.PolicyResponse](ctx, a, set); err != nil {
-		return change, err
-	}
-	all, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true})
-	if err != nil {
-		return change, err
-	}
-	deleted, err := a.listDeleted(ctx)
-	if err != nil {
-		return change, err
-	}
-	change, err = a.policyEffect(ctx, &current, &req.Policy.Policy, all, deleted)
-	change.MayPurge = purgeable(meta.NewDraft(&req.Policy.Policy, all), deleted)
-	if change.DryRun = req.DryRun; err != nil || req.DryRun {
-		return change, err
-	}
-	set.DryRun = false
-	set.EditId = newEditID()
-	resp, err := callMeta[*pb.PolicyResponse](ctx, a, set)
-	if err != nil {
-		return change, err
-	}
-	change.Version = resp.Version
-	return change, nil
-}
-
 // policyEffect reports what the prepared policy to would do to the subscriptions, which must have statistics.
 // It leaves out MayPurge.
 func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument, to *model.Policy,

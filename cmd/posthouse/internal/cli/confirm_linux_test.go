@@ -18,10 +18,12 @@ func TestCommandsAskAgainIfABacklogHasGrownDuringTheQuestion(t *testing.T) {
 		return admin.PolicyChange{Subscriptions: []admin.LimitsChange{{Drops: n}}}
 	}
 	for line, preview := range map[string]func(backlog uint64) any{
-		"apply -f file.yaml":        func(n uint64) any { return admin.ApplyResult{Effect: effect(n)} },
-		"policy apply -f file.yaml": func(n uint64) any { return admin.PolicyChange{Retention: []admin.RetentionChange{{Drops: n}}} },
-		"queue rm jobs":             func(n uint64) any { return admin.Subscription{Messages: n} },
-		"subscription rm a --now":   func(n uint64) any { return admin.Subscription{Messages: n} },
+		"apply -f file.yaml": func(n uint64) any { return admin.ApplyResult{Effect: effect(n)} },
+		"apply -f file.yaml --prune": func(n uint64) any {
+			return admin.ApplyResult{Effect: admin.PolicyChange{Retention: []admin.RetentionChange{{Drops: n}}}}
+		},
+		"queue rm jobs":           func(n uint64) any { return admin.Subscription{Messages: n} },
+		"subscription rm a --now": func(n uint64) any { return admin.Subscription{Messages: n} },
 		"subscription seek a --to latest": func(n uint64) any {
 			return admin.SeekResult{Skipped: admin.Amount{Messages: n}}
 		},

@@ -20,12 +20,12 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 	letter := admin.Message{Seq: 1, DeadLetter: &admin.DeadLetter{Subscription: "billing", Owner: "bob"}}
 	dead := admin.Subscription{Name: "dead", Messages: 1, Head: 1}
 	url, requests := clitest.FakeAPI(t, map[string]any{
-		"PUT /v1/policy?dry-run=true": admin.PolicyChange{
+		"POST /v1/manifest?dry-run=true": admin.ApplyResult{Effect: admin.PolicyChange{
 			OrphanedQueues: []admin.OrphanedQueue{{Address: "jobs"}},
 			Discarding:     []string{"rpc/#"},
 			Retention:      []admin.RetentionChange{{Pattern: "audit.#", Drops: 9}},
 			Subscriptions:  []admin.LimitsChange{{Name: "idle", Expires: true}},
-		},
+		}},
 		"DELETE /v1/subscriptions/billing?dry-run=true&now=true":             billing,
 		"DELETE /v1/subscriptions/billing?dry-run=true":                      billing, // as with limits.undelete 0
 		"DELETE /v1/subscriptions/lost?dry-run=true&now=true":                admin.Subscription{Name: "lost", Error: "no leader"},
@@ -42,7 +42,7 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 		"GET /v1/subscriptions":                                              []admin.Subscription{billing},
 	})
 	for line, want := range map[string][]string{
-		"policy apply -f -":             {"ends the queue jobs", "makes rpc/#", "deletes 9 messages that audit.# retains", "removes idle"},
+		"apply -f -":                    {"ends the queue jobs", "makes rpc/#", "deletes 9 messages that audit.# retains", "removes idle"},
 		"subscription rm billing --now": {"permanently removes billing", "500 messages"},
 		"subscription rm billing":       {"permanently removes billing"},
 		"subscription rm lost --now":    {"an unknown number of messages"},

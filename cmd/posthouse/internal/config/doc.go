@@ -1,4 +1,4 @@
-// Package config reads and validates a node's configuration and policy files.
+// Package config reads and validates a node's configuration.
 //
 // One table (settings.go) declares every setting. A setting's key is its path in the YAML file, its flag
 // (--amqp.listen) and, in upper case, its environment variable (POSTHOUSE_AMQP_LISTEN). Flags override the environment,

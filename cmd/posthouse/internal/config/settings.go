@@ -9,7 +9,7 @@ import (
 
 // newTable declares every setting of a node and binds it to c. The order is that of the help.
 func newTable(c *Config) *table {
-	t := &table{byKey: map[string]*setting{}, help: "see `posthouse serve --help`"}
+	t := &table{byKey: map[string]*setting{}}
 	t.nodeSettings(c)
 	t.clientSettings(&c.AMQP)
 	t.securitySettings(c)

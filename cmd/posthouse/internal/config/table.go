@@ -47,12 +47,11 @@ type setting struct {
 
 func (s *setting) detail(sentences ...string) { s.Detail = strings.Join(sentences, " ") }
 
-// table is the schema of a configuration or policy file.
+// table is the schema of a configuration file.
 type table struct {
 	settings []*setting
 	byKey    map[string]*setting
 	group    string // of the settings that are declared next
-	help     string // tells the user where the keys are listed
 }
 
 // value declares a setting with a single value.
@@ -117,7 +116,7 @@ var removedKeys = map[string]string{
 
 // unknownKey returns the error for a key that names no setting, suggesting the closest one.
 func (t *table) unknownKey(key string) error {
-	if replacement, ok := removedKeys[key]; ok && t.byKey["auth.required"] != nil { // not in a policy file
+	if replacement, ok := removedKeys[key]; ok {
 		return fmt.Errorf("%s: this setting was removed; %s", key, replacement)
 	}
 	return fmt.Errorf("%s: unknown setting; %s", key, t.suggest(key, len(key)/2+1, func(s *Setting) string { return s.Key }))
@@ -125,7 +124,7 @@ func (t *table) unknownKey(key string) error {
 
 // suggest proposes the setting whose name is closest to unknown. If none is within maxDistance edits, it refers to the help.
 func (t *table) suggest(unknown string, maxDistance int, name func(*Setting) string) string {
-	remedy := t.help
+	remedy := "see `posthouse serve --help`"
 	for _, s := range t.settings {
 		if d := editDistance(unknown, name(&s.Setting)); d <= maxDistance {
 			remedy, maxDistance = "did you mean "+name(&s.Setting)+"?", d-1

@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"strings"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -38,11 +38,8 @@ func loadPolicy(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	var yaml strings.Builder
-	if err := config.WritePolicy(&yaml, &policy); err != nil {
-		return nil, err
-	}
-	p := &policyPage{Version: policy.Version, YAML: yaml.String(), Rules: []ruleRow{{Settings: policy.Default.Entries()}}}
+	yaml := manifest.Format(new(admin.PolicyManifest(policy)))
+	p := &policyPage{Version: policy.Version, YAML: yaml, Rules: []ruleRow{{Settings: policy.Default.Entries()}}}
 	p.MoreRules = max(len(policy.Rules)-maxRows, 0)
 	for _, rule := range policy.Rules[:len(policy.Rules)-p.MoreRules] {
 		p.Rules = append(p.Rules, ruleRow{rule.Pattern, rule.Entries()[1:]}) // the first entry is the pattern
@@ -65,13 +62,13 @@ var policyActions = map[string]action{"apply": {preview: previewPolicy, run: fun
 }}}
 
 func setPolicy(r *request, dryRun bool) (admin.PolicyChange, error) {
-	policy, err := config.ReadPolicy("policy", []byte(r.Form("policy")))
+	policy, err := manifest.ReadPolicy("policy", []byte(r.Form("policy")))
 	if err != nil {
 		return admin.PolicyChange{}, admin.Errorf(admin.ErrInvalid, "%v", err)
 	}
 	// A pasted file has no version. It must still not overwrite a change that came after the preview.
 	policy.Version = cmp.Or(policy.Version, r.Form("version"))
-	return r.api.SetPolicy(r.ctx, admin.SetPolicyRequest{Policy: *policy, DryRun: dryRun})
+	return r.api.SetPolicy(r.ctx, admin.SetPolicyRequest{Policy: policy, DryRun: dryRun})
 }
 
 func previewPolicy(r *request) (*confirmation, error) {
@@ -103,7 +100,7 @@ func previewPolicy(r *request) (*confirmation, error) {
 	if c.Destructive = len(losses) > 0; !c.Destructive {
 		losses = []string{"Drops no messages from the current backlogs."}
 	} else if more := len(losses) - pageSize; more > 0 {
-		losses = append(losses[:pageSize], "Has "+human.Count(more)+" more such effects; `posthouse policy apply --dry-run` lists all.")
+		losses = append(losses[:pageSize], "Has "+human.Count(more)+" more such effects; `posthouse diff` lists all.")
 	}
 	c.Effects = append(c.Effects, losses...)
 	return c, nil

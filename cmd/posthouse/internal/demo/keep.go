@@ -6,7 +6,7 @@ import (
 	"os/exec"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -24,11 +24,11 @@ func (d *demo) keep(ctx context.Context) error {
 	if err := c.waitHealthy(ctx); err != nil {
 		return err
 	}
-	policy, err := config.ReadPolicy("demo policy", []byte(trafficPolicy))
+	policy, err := manifest.ReadPolicy("demo policy", []byte(trafficPolicy))
 	if err != nil {
 		return err
 	}
-	if _, err := c.nodes[0].client().SetPolicy(ctx, admin.SetPolicyRequest{Policy: *policy}); err != nil {
+	if _, err := c.nodes[0].client().SetPolicy(ctx, admin.SetPolicyRequest{Policy: policy}); err != nil {
 		return fmt.Errorf("apply the policy: %w", err)
 	}
 	traffic := exec.Command(c.binary, "demo")

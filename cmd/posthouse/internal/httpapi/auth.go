@@ -107,9 +107,14 @@ func (s *server) authorize(ctx context.Context, level auth.Level) error {
 	if c.permissions.Level >= level {
 		return nil
 	}
-	err := admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role %s", c.actor.User, level)
+	err := errRequires(c.actor.User, level)
 	s.guard.Denied(c.actor, err, "request", c.request)
 	return err
+}
+
+// errRequires returns the error for a user who lacks a level.
+func errRequires(user string, level auth.Level) error {
+	return admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role %s", user, level)
 }
 
 // stillAdministrator reports whether the caller of a long request still has a valid login and the administrator role.

@@ -43,8 +43,8 @@ const (
 	// requestTimeout bounds the work on a request, except for a trace or a backup.
 	requestTimeout = 15 * time.Second
 
-	maxBody       = 64 << 10
-	maxPolicyBody = 8 << 20
+	maxBody         = 64 << 10
+	maxManifestBody = 8 << 20
 )
 
 // Config holds the services behind the admin listener.
@@ -182,10 +182,11 @@ type operation struct {
 	errors                   []int // statuses besides 400, 401 and 403, which every operation can return
 	maxBody                  int64 // in bytes; 0 means the constant maxBody
 	openToBackup             bool  // the role backup may call it too
+	openToMonitors           bool  // the handler also gets monitors, and checks what they ask for
 	openToOwners             bool  // the handler also gets callers below the level; see ownerRoute
 
-	// These override the schemas that follow from the handler's types.
-	request, response map[string]*huma.MediaType
+	request  map[string]*huma.MediaType // set by route
+	response map[string]*huma.MediaType // overrides the schema that follows from the handler's type
 }
 
 // requiredLevel returns the level that a caller needs for an operation that was registered with the given level.
@@ -193,6 +194,9 @@ func (op operation) requiredLevel(level auth.Level, caller *auth.Permissions) au
 	hasBackupAccess := op.openToBackup && caller.MayBackUp()
 	if op.openToOwners || hasBackupAccess {
 		return auth.LoggedIn
+	}
+	if op.openToMonitors {
+		return auth.Monitor
 	}
 	return level
 }
@@ -226,8 +230,8 @@ func route[Request, Response any](api *server, pattern string, level auth.Level,
 			ctx, cancel = context.WithTimeout(ctx, requestTimeout)
 			defer cancel()
 		}
-		// A DELETE has no body fields, so this rejects a body such as {"dryRun": true}. PUT handlers read their own body.
-		if method != http.MethodGet && method != http.MethodPut {
+		// A DELETE has no body fields, so this rejects a body such as {"dryRun": true}.
+		if method != http.MethodGet {
 			err = decodeBody(ctx, req, fields, cmp.Or(op.maxBody, maxBody))
 		}
 		if err == nil {
@@ -239,7 +243,7 @@ func route[Request, Response any](api *server, pattern string, level auth.Level,
 		}
 		return out, nil
 	})
-	if len(fields) > 0 && op.request == nil {
+	if len(fields) > 0 {
 		op.request = jsonContent(schemaOf[Request](api))
 	}
 	documentOperation(api, registered, level, op)

@@ -149,9 +149,9 @@ func policySchema(api huma.API) *huma.Schema {
 		user[f.Name] = &huma.Schema{Description: "Cap: " + f.Usage + "."}
 	}
 	schemas := api.OpenAPI().Components.Schemas.Map()
-	schemas["PolicyRule"] = object("Settings for the addresses that match a pattern, written as in a policy file.", rule)
+	schemas["PolicyRule"] = object("Settings for the addresses that match a pattern, written as in a manifest.", rule)
 	schemas["PolicyUser"] = object("Caps on all subscriptions of a user together.", user)
-	schemas["Policy"] = object("The cluster's policy, with the same keys as a policy file.", map[string]*huma.Schema{
+	schemas["Policy"] = object("The cluster's policy, with the same keys as a manifest.", map[string]*huma.Schema{
 		"version":      {Type: huma.TypeString, Description: "The version in force. In a request, the version to replace."},
 		"default":      ref("PolicyRule", "Settings for all addresses."),
 		"policies":     {Type: huma.TypeArray, Items: ref("PolicyRule", ""), Description: "The most specific matching rule applies."},

@@ -11,7 +11,6 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint"
@@ -261,24 +260,6 @@ func addPolicyRoutes(api *server, a *waypoint.Admin) {
 	route(api, "GET "+admin.PathPolicy, auth.Monitor, operation{
 		id: "get-policy", summary: "Get the policy in force", errors: []int{503}, response: jsonContent(policy),
 	}, func(ctx context.Context, _ struct{}) (any, error) { return a.Policy(ctx) })
-
-	route(api, "PUT "+admin.PathPolicy, auth.Administrator, operation{
-		id: "set-policy", summary: "Replace the policy", errors: []int{409, 503},
-		description: "The body is YAML or JSON, up to 8 MiB. If it has a `version` and another is in force, the request is a " +
-			"conflict. The response comes when every node with a lease applies the new policy.",
-		request: map[string]*huma.MediaType{"application/json": {Schema: policy}, "application/yaml": {Schema: policy}},
-	}, func(ctx context.Context, req admin.SetPolicyRequest) (admin.PolicyChange, error) {
-		body, err := readBody(ctx, maxPolicyBody)
-		if err != nil {
-			return admin.PolicyChange{}, err
-		}
-		p, err := config.ReadPolicy("body", body)
-		if err != nil {
-			return admin.PolicyChange{}, admin.Errorf(admin.ErrInvalid, "%v", err)
-		}
-		req.Policy = *p
-		return a.SetPolicy(ctx, req)
-	})
 
 	route(api, "GET "+admin.PathExplain, auth.Monitor, operation{
 		id: "explain-policy", summary: "Explain the effective policy of an address", errors: []int{503},

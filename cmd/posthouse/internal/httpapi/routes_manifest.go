@@ -21,13 +21,23 @@ func addManifestRoutes(api *server, a *waypoint.Admin) {
 	}, withoutRequest(a.Manifest))
 
 	route(api, "POST "+admin.PathManifest, auth.Administrator, operation{
-		id: "apply-manifest", summary: "Change the cluster to match a manifest", errors: []int{409, 429, 503}, maxBody: maxPolicyBody,
+		id: "apply-manifest", summary: "Change the cluster to match a manifest", errors: []int{409, 429, 503}, maxBody: maxManifestBody,
 		description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the " +
 			"request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first " +
-			"change. Use `dry-run` to see which messages would be dropped.",
+			"change. Use `dry-run` to see which messages would be dropped. A monitor may make a dry run of a manifest " +
+			"that has only the policy.",
+		openToMonitors: true,
 	}, func(ctx context.Context, req admin.ApplyRequest) (admin.ApplyResult, error) {
 		caller := callerOf(ctx)
+		isAdministrator := caller.permissions.Level >= auth.Administrator
+		previewsPolicy := req.DryRun && req.Manifest.HasOnlyPolicy()
+		if !isAdministrator && !previewsPolicy {
+			return admin.ApplyResult{}, errRequires(caller.actor.User, auth.Administrator)
+		}
 		result, err := a.Apply(ctx, caller.permissions, req)
+		if !isAdministrator {
+			result.Effect.UnknownUsers = nil // only an administrator may learn which users exist
+		}
 		// The audit log omits the request's manifest, because it has secrets.
 		for _, c := range result.Changes {
 			if !req.DryRun && c.Action != admin.ActionUnchanged {

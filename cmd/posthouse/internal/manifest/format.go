@@ -19,8 +19,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// sections describes the top-level keys, in the order in which they are written.
-var sections = []section{
+// policySections describes the top-level keys that hold nothing but the policy.
+var policySections = []section{
 	versionSection(),
 	mapping(admin.SectionDefault, "The policy of addresses that match no rule, and of the fields that a rule omits.",
 		ruleFields(true), func(m *admin.Manifest) *model.Rule { return &m.Policy.Default }),
@@ -29,6 +29,10 @@ var sections = []section{
 	mapping(admin.SectionDefaultUser, "The caps of users that have none of their own.",
 		capFields(func(c *model.UserCaps) *model.UserCaps { return c }),
 		func(m *admin.Manifest) *model.UserCaps { return &m.Policy.DefaultUser }),
+}
+
+// sections describes all top-level keys, in the order in which they are written.
+var sections = slices.Concat(policySections, []section{
 	list(admin.SectionRoles, "role", "Named sets of permissions.",
 		roleFields, func(m *admin.Manifest) *[]role { return &m.Roles }),
 	list(admin.SectionIssuers, "issuer", "Identity providers whose tokens log users in.",
@@ -47,7 +51,13 @@ var sections = []section{
 		brokerRuleFields, func(m *admin.Manifest) *[]model.BrokerRule { return &m.BrokerRules }),
 	list(admin.SectionRevokedCertificates, "revoked certificate", "Client certificates to revoke. Only `cert unrevoke` undoes that.",
 		revocationFields, func(m *admin.Manifest) *[]admin.RevokedCertificate { return &m.RevokedCertificates }),
-}
+})
+
+// capsSection is the section users without the fields of a login, for ReadPolicy.
+var capsSection = list(admin.SectionUsers, "user", "",
+	append([]field[model.UserRule]{required(text("name", "", func(u *model.UserRule) *string { return &u.Name }))},
+		capFields(func(u *model.UserRule) *model.UserCaps { return &u.UserCaps })...),
+	func(m *admin.Manifest) *[]model.UserRule { return &m.Policy.Users })
 
 type (
 	role         = admin.CreateRoleRequest
@@ -75,7 +85,7 @@ var revocationFields = []field[admin.RevokedCertificate]{
 	text("description", "Whose it was, and why it is revoked.", func(c *admin.RevokedCertificate) *string { return &c.Description }),
 }
 
-// user is an entry of the section users. Its Roles are nil if it sets only caps, as in a policy file.
+// user is an entry of the section users. Its Roles are nil if it sets only caps.
 type user struct {
 	admin.ManifestUser
 	caps model.UserCaps

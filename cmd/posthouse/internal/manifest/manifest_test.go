@@ -12,7 +12,6 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/goccy/go-yaml"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -104,11 +103,11 @@ func TestExportGivesEachSecretItsOwnVariable(t *testing.T) {
 	}
 }
 
-func TestAPolicyFileIsAManifestThatCreatesNoUser(t *testing.T) {
+func TestAManifestWithOnlyCapsCreatesNoUser(t *testing.T) {
 	text := repositoryFile(t, "deploy/policy/openstack.yaml") + "\nversion: \"0123\"\nusers: [{name: billing, max-bytes: 1GiB}]\ndefault:\n"
-	want := must(config.ReadPolicy("policy.yaml", []byte(text)))(t)
+	want := must(ReadPolicy("policy.yaml", []byte(text)))(t)
 	f := read(t, text, ".")
-	if !f.Valid() || !reflect.DeepEqual(&f.Manifest.Policy, want) || len(f.Manifest.Users) > 0 {
+	if !f.Valid() || !reflect.DeepEqual(f.Manifest.Policy, want) || len(f.Manifest.Users) > 0 {
 		t.Errorf("%s\ngot  %+v\nwant %+v", problemsOf(f), f.Manifest, want)
 	}
 }

@@ -55,6 +55,25 @@ type reader struct {
 // Read parses a manifest file, and reads its secrets from the environment and from files, which are relative to dir.
 // name begins each position. Read returns an error only if data is not one YAML mapping; see File.Valid.
 func Read(name string, data []byte, dir string) (*File, error) {
+	return readSections(name, data, dir, sections)
+}
+
+// ReadPolicy parses a manifest file that may have only the policy, and returns its problems as one error. It reads no
+// secrets, so a node may call it with text from a client.
+func ReadPolicy(name string, data []byte) (admin.PolicyDocument, error) {
+	file, err := readSections(name, data, "", slices.Concat(policySections, []section{capsSection}))
+	if err != nil {
+		return admin.PolicyDocument{}, err
+	}
+	var problems []error
+	for _, problem := range file.Explain(nil) {
+		problems = append(problems, errors.New(problem.String()))
+	}
+	return file.Manifest.Policy, errors.Join(problems...)
+}
+
+// readSections is Read for a file that may have the allowed sections.
+func readSections(name string, data []byte, dir string, allowed []section) (*File, error) {
 	if !utf8.Valid(data) {
 		return nil, fmt.Errorf("%s: the file is not valid UTF-8; save it in that encoding", name)
 	}
@@ -67,15 +86,19 @@ func Read(name string, data []byte, dir string) (*File, error) {
 		return nil, fmt.Errorf("%s:1:1: the file has no sections; `posthouse export` prints a file to start from", name)
 	}
 	r := &reader{file: &File{name: name, sections: map[string]*entry{}, entries: map[string][]*entry{}}, dir: dir}
+	var names []string
+	for _, s := range allowed {
+		names = append(names, s.name)
+	}
 	for _, pair := range pairs {
 		key := pair.Key.GetToken().Value
 		e := r.newEntry(key, pair.Key, "")
-		i := slices.IndexFunc(sections, func(s section) bool { return s.name == key })
+		i := slices.Index(names, key)
 		if i < 0 {
-			r.fail(e, e.position, errUnknown("section", key, admin.Sections()))
+			r.fail(e, e.position, errUnknown("section", key, names))
 			continue
 		}
-		sections[i].read(r, e, pair.Value)
+		allowed[i].read(r, e, pair.Value)
 		r.file.sections[key] = e
 		if key != versionKey {
 			r.file.Manifest.Sections = append(r.file.Manifest.Sections, key)

@@ -25,14 +25,16 @@ const versionKey = "version"
 func versionSection() section {
 	return section{
 		name:   versionKey,
-		schema: object{"type": "string", "description": "Change the policy only if this version is in force; see posthouse policy get."},
+		schema: object{"type": "string", "description": "Change the policy only if this version is in force; see posthouse export --policy."},
 		read: func(r *reader, e *entry, value ast.Node) {
 			var err error
 			if r.file.Manifest.Policy.Version, err = scalarText(value); err != nil {
 				r.fail(e, r.positionOf(value), err)
 			}
 		},
-		write: func(*writer, *admin.Manifest) {},
+		write: func(w *writer, m *admin.Manifest) {
+			fmt.Fprintf(&w.text, "%s: %q\n", versionKey, m.Policy.Version)
+		},
 	}
 }
 
@@ -64,7 +66,7 @@ func list[T any](name, kind, doc string, fields []field[T], at func(*admin.Manif
 func listOf[T any](name, kind, doc string, fields []field[T], add func(*reader, T, *entry) bool, all func(*admin.Manifest) []T) section {
 	read := func(r *reader, whole *entry, value ast.Node) {
 		if value.Type() == ast.NullType {
-			return // an empty list, as in a policy file
+			return // an empty list
 		}
 		items, ok := value.(*ast.SequenceNode)
 		if !ok {

@@ -24,7 +24,8 @@ type writer struct {
 func Format(m *admin.Manifest) string {
 	w := &writer{variables: map[string]bool{}}
 	for _, s := range sections {
-		if slices.Contains(m.Sections, s.name) {
+		isVersion := s.name == versionKey && m.Policy.Version != ""
+		if isVersion || slices.Contains(m.Sections, s.name) {
 			s.write(w, m)
 		}
 	}

@@ -33,7 +33,7 @@ func TestConsoleShowsBrokersAndTheNearestLimit(t *testing.T) {
 	see("address?name=orders", "in from orders at old")
 	see("address?name=orders", "new-subscription?address=orders")
 
-	change(http.MethodPut, admin.PathPolicy, `{"default-user": {"max-connections": 4, "max-subscriptions": 2}}`)
+	n.setPolicy(`{"default-user": {"max-connections": 4, "max-subscriptions": 2}}`)
 	connect(t, n)
 	see("usage", "its cap max-connections")
 	see("account?name=anonymous", "25%")

@@ -60,9 +60,7 @@ func TestDiagnosisReportsAnOrphanedQueue(t *testing.T) {
 		{`{"policies": []}`, "not-a-queue no-consumer"},
 		{`{"policies": [{"pattern": "jobs", "type": "queue"}]}`, "no-consumer"},
 	} {
-		if code := n.call("PUT", admin.PathPolicy, test.policy, nil); code != 200 {
-			t.Fatal(code)
-		}
+		n.setPolicy(test.policy)
 		var reasons []string
 		for strings.Join(reasons, " ") != test.reasons {
 			if ctx.Err() != nil {

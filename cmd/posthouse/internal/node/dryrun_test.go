@@ -117,11 +117,9 @@ func TestDryRunCountsFailedMessages(t *testing.T) {
 		&own); code != 200 || own.Drops["max-deliveries"].Messages != 1 {
 		t.Errorf("subscription limit: got %d %+v, want 1 drop", code, own)
 	}
-	var change admin.PolicyChange
-	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true",
-		`{"policies": [{"pattern": "orders", "default-max-deliveries": 1}]}`, &change); code != 200 ||
-		len(change.Subscriptions) != 1 || change.Subscriptions[0].Drops != 1 {
-		t.Errorf("policy limit: got %d %+v, want 1 drop", code, change)
+	change := n.previewPolicy(`{"policies": [{"pattern": "orders", "default-max-deliveries": 1}]}`)
+	if len(change.Subscriptions) != 1 || change.Subscriptions[0].Drops != 1 {
+		t.Errorf("policy limit: got %+v, want 1 drop", change)
 	}
 }
 
@@ -171,14 +169,13 @@ func TestDryRunReportsOrphanedQueues(t *testing.T) {
 		{"unchanged", `{"policies": [{"pattern": "orders", "dead-letter-address": "dead"}, {"pattern": "dead", "type": "queue"}]}`,
 			"[]", "[]"},
 	} {
-		var change admin.PolicyChange
-		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", test.policy, &change)
+		change := n.previewPolicy(test.policy)
 		orphaned := []string{}
 		for _, u := range change.OrphanedQueues {
 			orphaned = append(orphaned, fmt.Sprintf("{%s %d messages, %d receivers}", u.Address, u.Messages, u.Consumers))
 		}
-		if code != 200 || fmt.Sprint(orphaned) != test.unkept || fmt.Sprint(change.DeadLetters) != test.waiting {
-			t.Errorf("%s: got %d, orphaned queues %s, pending dead letters %v", test.name, code, orphaned, change.DeadLetters)
+		if fmt.Sprint(orphaned) != test.unkept || fmt.Sprint(change.DeadLetters) != test.waiting {
+			t.Errorf("%s: got orphaned queues %s, pending dead letters %v", test.name, orphaned, change.DeadLetters)
 		}
 	}
 }
@@ -193,10 +190,9 @@ func TestDryRunReportsPatternsThatBeginToDiscard(t *testing.T) {
 		strict + `, {"pattern": "rpc/#", "type": "queue"}`:                                                                 "[]",
 		strict + `, {"pattern": "rpc/#", "distribution": "balanced"}, {"pattern": "rpc/a/*", "distribution": "multicast"}`: "[rpc/a/*]",
 	} {
-		var change admin.PolicyChange
-		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"policies": [`+rules+`]}`, &change)
-		if got := fmt.Sprint(change.Discarding); code != 200 || got != want {
-			t.Errorf("%s: got status %d and %s, want %s", rules, code, got, want)
+		change := n.previewPolicy(`{"policies": [` + rules + `]}`)
+		if got := fmt.Sprint(change.Discarding); got != want {
+			t.Errorf("%s: got %s, want %s", rules, got, want)
 		}
 	}
 }
@@ -310,9 +306,7 @@ func TestG18PreviewRefusesWhatCreationRefuses(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	policy := `{"policies": [{"pattern": "rpc", "distribution": "balanced"}], "users": [{"name": "anonymous", "max-subscriptions": 1}]}`
-	if code := n.call("PUT", admin.PathPolicy, policy, nil); code != 200 {
-		t.Fatal(code)
-	}
+	n.setPolicy(policy)
 	if code := n.call("POST", admin.PathSubscriptions+"?dry-run", `{"name": "billing", "address": "refunds"}`, nil); code != 200 {
 		t.Fatal(code)
 	}

@@ -13,9 +13,7 @@ func TestG01RouterStateIsInTheDataDirectory(t *testing.T) {
 	dir := t.TempDir()
 	t.Run("with a quorum", func(t *testing.T) {
 		n := start(t, "--data", dir)
-		if code := n.call(http.MethodPut, admin.PathPolicy, "policies: [{pattern: jobs, type: queue}]\n", nil); code != http.StatusOK {
-			t.Fatalf("apply the policy: status %d", code)
-		}
+		n.setPolicy("policies: [{pattern: jobs, type: queue}]")
 		if code := n.call(http.MethodPost, admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`,
 			nil); code != http.StatusOK {
 			t.Fatalf("create the subscription: status %d", code)

@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -10,8 +11,36 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
+
+// trySetPolicy replaces the policy with the one in the text of a manifest.
+func (r *testNode) trySetPolicy(text string, dryRun bool) (admin.PolicyChange, error) {
+	policy, err := manifest.ReadPolicy("policy", []byte(text))
+	if err != nil {
+		return admin.PolicyChange{}, err
+	}
+	return r.client().SetPolicy(r.t.Context(), admin.SetPolicyRequest{Policy: policy, DryRun: dryRun})
+}
+
+func (r *testNode) setPolicy(text string) admin.PolicyChange {
+	r.t.Helper()
+	change, err := r.trySetPolicy(text, false)
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	return change
+}
+
+func (r *testNode) previewPolicy(text string) admin.PolicyChange {
+	r.t.Helper()
+	change, err := r.trySetPolicy(text, true)
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	return change
+}
 
 // A policy can be read, dry-run, replaced conditionally on its version, and explained. Existing subscriptions follow
 // it.
@@ -64,28 +93,21 @@ func TestAPIPreviewsAppliesAndExplainsAPolicy(t *testing.T) {
 			t.Errorf("subscriptions:\ngot  %s\nwant %s", got, want)
 		}
 	}
-	var change admin.PolicyChange
-	n.call("PUT", admin.PathPolicy+"?dry-run=true",
-		`{"policies": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`, &change)
+	change := n.previewPolicy(`{"policies": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`)
 	if all := change.Subscriptions; len(all) != 2 || !all[0].Expires || all[0].Drops != 10 || all[1].Expires {
 		t.Errorf("idle subscription with expires-after 1ms: got %+v, want it to expire", change.Subscriptions)
 	}
-	change = admin.PolicyChange{}
-	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", text(seen.Version, 6), &change); code != 200 || !change.DryRun ||
-		change.Version != seen.Version {
-		t.Fatalf("%d %+v", code, change)
+	if change = n.previewPolicy(text(seen.Version, 6)); !change.DryRun || change.Version != seen.Version {
+		t.Fatalf("%+v", change)
 	}
 	check(&change)
-	change = admin.PolicyChange{}
-	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 6), &change); code != 200 || change.DryRun ||
-		change.Version == seen.Version {
-		t.Fatalf("%d %+v", code, change)
+	if change = n.setPolicy(text(seen.Version, 6)); change.DryRun || change.Version == seen.Version {
+		t.Fatalf("%+v", change)
 	}
 	check(&change)
-	var refused admin.Error
-	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 7), &refused); code != 409 ||
-		!strings.Contains(refused.Message, change.Version+" is in force, not "+seen.Version) {
-		t.Errorf("stale version: got %d %+v, want 409", code, refused)
+	_, err = n.trySetPolicy(text(seen.Version, 7), false)
+	if !errors.Is(err, admin.ErrConflict) || !strings.Contains(err.Error(), change.Version+" is in force, not "+seen.Version) {
+		t.Errorf("stale version: got %v, want a conflict", err)
 	}
 	for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(5 * time.Millisecond) {
 		var s admin.Subscription
@@ -114,14 +136,16 @@ func TestAPIPreviewsAppliesAndExplainsAPolicy(t *testing.T) {
 func TestBadPolicyRequestsAreRefusedWithAReason(t *testing.T) {
 	t.Parallel()
 	n := start(t)
+	_, err := n.trySetPolicy(`{"policies": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, false)
+	if !errors.Is(err, admin.ErrInvalid) || !strings.Contains(err.Error(), `add a rule for "a/b"`) {
+		t.Errorf("a tie: got %v", err)
+	}
+	const unknownKey = `{"manifest": {"sections": ["policies"], "policy": {"policies": [{"pattern": "a", "max-size": 5}]}}}`
 	for name, test := range map[string]struct{ method, path, body, want string }{
-		"unknown key": {"PUT", admin.PathPolicy, "policies:\n  - {pattern: a, max-size: 5}",
-			"body:2:18: policies: unknown field \"max-size\""},
-		"tie":        {"PUT", admin.PathPolicy, `{"policies": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
-		"nothing":    {"PUT", admin.PathPolicy, "", "the policy is empty"},
-		"perhaps":    {"PUT", admin.PathPolicy + "?dry-run=perhaps", "policies: []", "dry-run"},
-		"no address": {"GET", admin.PathExplain, "", "address is required"},
-		"too large":  {"PUT", admin.PathPolicy, strings.Repeat("#", 8<<20+1), "8MiB"},
+		"unknown key": {"POST", admin.PathManifest, unknownKey, `unknown policy field "max-size"`},
+		"perhaps":     {"POST", admin.PathManifest + "?dry-run=perhaps", "{}", "dry-run"},
+		"no address":  {"GET", admin.PathExplain, "", "address is required"},
+		"too large":   {"POST", admin.PathManifest, strings.Repeat("#", 8<<20+1), "8MiB"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var e admin.Error
@@ -136,10 +160,7 @@ func TestBadPolicyRequestsAreRefusedWithAReason(t *testing.T) {
 func TestAPIAndMetricsShowTheUsageOfUserCaps(t *testing.T) {
 	t.Parallel()
 	n := start(t)
-	if code := n.call("PUT", admin.PathPolicy,
-		`{"policies": [], "users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`, nil); code != 200 {
-		t.Fatal(code)
-	}
+	n.setPolicy(`{"users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`)
 	for _, body := range []string{`{"name": "a", "address": "orders", "owner": "bob", "limits": {"maxBytes": 3145728}}`,
 		`{"name": "b", "address": "orders", "owner": "eve", "limits": {"maxBytes": 1048576}}`} {
 		if code := n.call("POST", admin.PathSubscriptions, body, nil); code != 200 {
@@ -165,10 +186,8 @@ func TestG18LoweredPolicyValuesAreReported(t *testing.T) {
 		t.Errorf("the check of the configuration returned %q, %v; want %q", summary, err, want)
 	}
 
-	var change admin.PolicyChange
-	policy := `{"policies": [{"pattern": "orders", "deduplicate-messages": 100000000}]}`
-	code := start(t).call("PUT", admin.PathPolicy+"?dry-run", policy, &change)
+	change := start(t).previewPolicy(`{"policies": [{"pattern": "orders", "deduplicate-messages": 100000000}]}`)
 	if want := "orders: deduplicate-messages 100000000 is lowered to"; !strings.Contains(strings.Join(change.Warnings, "\n"), want) {
-		t.Errorf("a new policy got %d with the warnings %q, want %q", code, change.Warnings, want)
+		t.Errorf("a new policy got the warnings %q, want %q", change.Warnings, want)
 	}
 }

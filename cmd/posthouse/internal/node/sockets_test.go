@@ -235,7 +235,7 @@ func TestG15RunningRequestSurvivesFloods(t *testing.T) {
 	// With this much of its body, the request runs. It lasts until the test sends the rest.
 	body := strings.Repeat(" ", 100_000)
 	running := dialFrom(t, "127.0.0.1", n.adminListener.Addr().String())
-	fmt.Fprintf(running, "PUT %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", admin.PathPolicy, len(body)+1, body)
+	fmt.Fprintf(running, "POST %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", admin.PathManifest, len(body)+1, body)
 	waitFor(t, "the request runs", func() bool { return s.pooled(&s.adminActive) == 1 })
 
 	const unfinished = " HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n"

@@ -31,19 +31,30 @@ func Commands(env *command.Env) []*cobra.Command {
 }
 
 func newExport(env *command.Env) *cobra.Command {
-	return &cobra.Command{
+	var onlyPolicy bool
+	read := func(ctx context.Context) (admin.Manifest, error) {
+		if !onlyPolicy {
+			return env.Admin.Manifest(ctx)
+		}
+		policy, err := env.Admin.Policy(ctx)
+		return admin.PolicyManifest(policy), err
+	}
+	cmd := &cobra.Command{
 		Use:   "export",
 		Short: "Print the cluster's configuration as a file for apply",
 		Long: `Print the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules as a manifest, the file that
 "posthouse apply" takes. It lists the subscriptions and queues that an operator has created or given limits.
 
 No secret is printed. Each is replaced by an optional environment variable, such as USER_BILLING_PASSWORD. Set those to apply
-the file to another cluster. The command needs the role administrator.`,
-		Example:     "  posthouse export > manifest.yaml",
+the file to another cluster. The command needs the role administrator.
+
+With --policy the role monitor suffices. That output has the policy's version, so "apply" refuses the file if the policy has
+changed since. Remove the version line to overwrite any policy.`,
+		Example:     "  posthouse export > manifest.yaml\n  posthouse export --policy > policy.yaml",
 		Annotations: map[string]string{command.AcceptsYAML: "yes"},
 		Args:        cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			m, err := env.Admin.Manifest(cmd.Context())
+			m, err := read(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -58,6 +69,8 @@ the file to another cluster. The command needs the role administrator.`,
 			return output.JSON(cmd.OutOrStdout(), document)
 		},
 	}
+	cmd.Flags().BoolVar(&onlyPolicy, "policy", false, "print only the policy, with its version")
+	return cmd
 }
 
 func newSchema() *cobra.Command {
@@ -96,7 +109,7 @@ func newDiff(env *command.Env) *cobra.Command {
 		Use:   "diff -f FILE",
 		Short: "Show what apply would change",
 		Long: `Validate a manifest, and show field by field what "posthouse apply" would change, and what that would drop. A secret that
-differs is reported, but not shown. The command needs the role administrator.
+differs is reported, but not shown. The command needs the role administrator, or monitor if the file has only the policy.
 
 Exits with 0 if nothing would change, 1 if something would, and 2 on an error.`,
 		Example: "  posthouse diff -f manifest.yaml\n  posthouse diff -f manifest.yaml --prune",
@@ -134,7 +147,8 @@ before it lowers a limit, drops messages, closes connections, or deletes somethi
 It needs the role administrator.
 
 ` + example + `
-A section that the file lacks is left alone. A field that an entry lacks is unset. "policies" replaces all rules.
+A section that the file lacks is left alone. A field that an entry lacks is unset. "policies" replaces all rules;
+"posthouse policy --help" has an example.
 
 --prune also deletes what the file's sections do not list. It never deletes a queue, a subscription that a client has
 created, the user who applies the file, the last administrator, or the revocation of a certificate.

@@ -54,7 +54,7 @@ func printChanges(w io.Writer, o outcome) {
 			fmt.Fprintf(w, "%s %s\n", title(c), c.Action)
 		}
 	}
-	printLosses(w, o)
+	printEffect(w, o)
 }
 
 // printDiff prints the objects that change, with their old and new fields.
@@ -74,11 +74,16 @@ func printDiff(w io.Writer, o outcome) {
 			}
 		}
 	}
-	printLosses(w, o)
+	printEffect(w, o)
 }
 
-// printLosses also follows a change that was made, because --yes skips the question that lists them.
-func printLosses(w io.Writer, o outcome) {
+// printEffect prints what the changes do to stored messages.
+func printEffect(w io.Writer, o outcome) {
+	if o.DryRun {
+		printLimitsChanges(w, &o.Effect)
+		printPendingDeadLetters(w, &o.Effect)
+	}
+	// The losses also follow a change that was made, because --yes skips the question that lists them.
 	for _, text := range o.Losses {
 		fmt.Fprintf(w, "applying the file %s\n", human.Escape(text))
 	}

@@ -3,95 +3,26 @@ package configure
 import (
 	"fmt"
 	"io"
-	"slices"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// writeDifference writes the changes as a diff of the policy file.
-func writeDifference(w io.Writer, list []admin.PolicyDifference) {
-	for i, d := range list {
-		sign, begin, indent := ' ', "default:", "    "
-		switch {
-		case d.Pattern != "":
-			if i == 0 || list[i-1].Pattern == "" {
-				fmt.Fprint(w, " policies:\n")
-			}
-			begin = "  - " + config.FormatEntry(model.Entry{Field: "pattern", Text: d.Pattern})
-		case d.User != "":
-			if i == 0 || list[i-1].User == "" {
-				fmt.Fprint(w, " users:\n")
-			}
-			begin = "  - " + config.FormatEntry(model.Entry{Field: "name", Text: d.User})
-		case d.UserRule:
-			begin, indent = "default-user:", "  "
-		default:
-			indent = "  "
-		}
-		switch d.Change {
-		case "added":
-			sign = '+'
-		case "removed":
-			sign = '-'
-		}
-		fmt.Fprintf(w, "%c%s\n", sign, begin)
-		for _, f := range d.Fields {
-			if f.From != "" {
-				fmt.Fprintf(w, "-%s%s: %s\n", indent, f.Name, f.From)
-			}
-			if f.To != "" {
-				fmt.Fprintf(w, "+%s%s: %s\n", indent, f.Name, f.To)
-			}
-		}
-	}
-}
-
-// maxShown limits the rows that apply prints. --dry-run prints all.
-const maxShown = 20
-
-func printPolicyChange(w io.Writer, change *admin.PolicyChange) {
-	if len(change.Differences) == 0 {
-		fmt.Fprintf(w, "policy unchanged, version %s\n", change.Version)
-		return
-	}
-	writeDifference(w, change.Differences)
-	printLimitsChanges(w, change)
-	printOrphanedQueues(w, change)
-	printPendingDeadLetters(w, change)
-	for _, text := range slices.Concat(loss.OfDiscarding(change.Discarding), loss.OfRetention(change.Retention), loss.OfPurging(change.MayPurge)) {
-		fmt.Fprintln(w, "this change", human.Escape(text))
-	}
-	text := "policy applied, version %s\n"
-	if change.DryRun {
-		text = "dry run: nothing was changed; the current version is %s\n"
-	}
-	fmt.Fprintf(w, text, change.Version)
-}
-
+// printLimitsChanges lists the subscriptions whose limits change, with the messages that they drop.
 func printLimitsChanges(w io.Writer, change *admin.PolicyChange) {
 	all := change.Subscriptions
 	if len(all) == 0 {
-		fmt.Fprintln(w, "\nno subscription's limits change")
 		return
 	}
 	fmt.Fprintln(w)
-	shown, dropped, removed := all, uint64(0), 0
-	if !change.DryRun {
-		shown = all[:min(len(all), maxShown)]
-	}
+	dropped, removed := uint64(0), 0
 	t := output.NewTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "LIMIT", "FROM", "TO", "DROPS")
 	for i := range all {
 		if dropped += all[i].Drops; all[i].Expires {
 			removed++
 		}
-	}
-	for i := range shown {
-		s := &shown[i]
+		s := &all[i]
 		for n, l := range s.Limits {
 			drops := ""
 			switch {
@@ -107,39 +38,11 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) {
 		}
 	}
 	t.Flush()
-	if more := len(all) - len(shown); more > 0 {
-		fmt.Fprintf(w, "and %s more\n", human.Count(more))
-	}
 	text := fmt.Sprintf("subscriptions with changed limits: %s; messages dropped: %s", human.Count(len(all)), human.Count(dropped))
 	if removed > 0 {
 		text += fmt.Sprintf("; subscriptions removed: %s", human.Count(removed))
 	}
 	fmt.Fprintln(w, text)
-}
-
-// printOrphanedQueues lists the queues that the new policy no longer declares, with their backlogs.
-func printOrphanedQueues(w io.Writer, change *admin.PolicyChange) {
-	if len(change.OrphanedQueues) == 0 {
-		return
-	}
-	fmt.Fprintln(w)
-	t := output.NewTable(w, "FORMER QUEUE", "BACKLOG", "SIZE", "CONSUMERS")
-	left := uint64(0)
-	for i, u := range change.OrphanedQueues {
-		left += u.Messages
-		switch {
-		case i >= maxShown && !change.DryRun:
-		case u.Error != "":
-			t.Row(u.Address, "unknown: "+u.Error, "", "")
-		default:
-			t.Row(u.Address, human.Count(u.Messages), config.FormatSize(int64(u.Bytes)), human.Count(u.Consumers))
-		}
-	}
-	t.Flush()
-	fmt.Fprintf(w, "addresses that are no longer queues: %s; their consumers are detached,\n"+
-		"and %s messages stay undeliverable until the address is a queue again;\n"+
-		"new messages are not stored, and those that find no receiver are discarded\n",
-		human.Count(len(change.OrphanedQueues)), human.Count(left))
 }
 
 // printPendingDeadLetters lists the messages that wait for a dead-letter address that the new policy changes.
@@ -149,10 +52,7 @@ func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) {
 	}
 	fmt.Fprintln(w)
 	t := output.NewTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "DEAD-LETTER ADDRESS", "MESSAGES", "EFFECT")
-	for i, c := range change.DeadLetters {
-		if i >= maxShown && !change.DryRun {
-			break
-		}
+	for _, c := range change.DeadLetters {
 		effect := "moved to " + c.To
 		if c.To == "" {
 			effect = "dropped"

@@ -53,7 +53,7 @@ func deadLetterAddress(env *command.Env, cmd *cobra.Command, args []string, anyQ
 	case len(args) > 0 && anyQueue && isQueue(cmd.Context(), env, args[0]):
 		return args[0], nil
 	case len(all) == 0:
-		return "", fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy apply --help`")
+		return "", fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy --help`")
 	case len(args) > 0:
 		return "", fmt.Errorf("%s is not a dead-letter address; the policy names %s", human.Escape(args[0]),
 			human.Escape(strings.Join(names, ", ")))

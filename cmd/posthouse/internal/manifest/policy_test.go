@@ -1,7 +1,6 @@
-package config
+package manifest
 
 import (
-	"bytes"
 	"encoding/json"
 	"reflect"
 	"strings"
@@ -27,7 +26,7 @@ policies:
 default-user:
   max-subscriptions: 100
 users:
-  - name: "anna"
+  - name: anna
     max-bytes: 20GiB
   - name: "CN=billing, O=x"
     max-subscriptions: none
@@ -48,9 +47,8 @@ func TestPolicySurvivesYAMLAndJSONRoundTrips(t *testing.T) {
 		bela.MaxBytes != model.Unlimited {
 		t.Errorf("%+v %+v", anna, bela)
 	}
-	var b bytes.Buffer
-	if err := WritePolicy(&b, p); err != nil || b.String() != somePolicy {
-		t.Errorf("%v\n%s", err, b.String())
+	if got := Format(new(admin.PolicyManifest(p))); got != somePolicy {
+		t.Errorf("got\n%s", got)
 	}
 	text, err := json.Marshal(p)
 	want := `{"version":"3f2a9c1e07bd","default":{"max-age":"30d","default-max-messages":50000,"unrouted":"release"},"policies":[` +
@@ -60,32 +58,30 @@ func TestPolicySurvivesYAMLAndJSONRoundTrips(t *testing.T) {
 		t.Errorf("%v\ngot  %s\nwant %s", err, text, want)
 	}
 	var again admin.PolicyDocument
-	if err := json.Unmarshal(text, &again); err != nil || !reflect.DeepEqual(&again, p) {
+	if err := json.Unmarshal(text, &again); err != nil || !reflect.DeepEqual(again, p) {
 		t.Errorf("%v %+v", err, again)
 	}
 }
 
 func TestInvalidPoliciesAreLocatedAndExplained(t *testing.T) {
 	for name, test := range map[string]struct{ text, want string }{
-		"unknown section": {"polices: []\n", "policy.yaml:1:1: polices: unknown setting; did you mean policies?"},
-		"old list key":    {"addresses: []\n", "addresses: unknown setting"},
+		"unknown section": {"polices: []\n", `policy.yaml:1:1: polices: unknown section "polices"; did you mean policies?`},
+		"another section": {"brokers: []\n", `unknown section "brokers"`},
+		"a secret":        {"users: [{name: a, roles: [], password: {env: PATH}}]\n", `unknown field "password"`},
 		"old queue key":   {"policies: [{pattern: a, kept: true}]\n", `unknown field "kept"`},
-		"unknown key":     {"policies:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: policies: unknown field "max-mesages"`},
-		"unknown default": {"default: {max-size: 5}\n",
-			"policy.yaml:1:11: default.max-size: unknown setting; did you mean default.max-age?"},
+		"unknown key":     {"policies:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: policy "a": unknown field "max-mesages"`},
+		"unknown default": {"default: {max-size: 5}\n", `policy.yaml:1:11: default: unknown field "max-size"`},
 		"bad duration": {"policies:\n  - pattern: a\n    max-age: 5\n",
-			`policy.yaml:3:14: policies: max-age: "5" is not a duration; use`},
+			`policy.yaml:3:14: policy "a": max-age: "5" is not a duration; use`},
 		"bad word": {"policies:\n  - {pattern: a, unrouted: drop}\n",
-			`policy.yaml:2:28: policies: unrouted: "drop" is not one of accept, release`},
-		"no pattern": {"policies:\n  - type: queue\n", "policy.yaml:2:5: policies: pattern is missing"},
-		"twice":      {"policies:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: policies: duplicate pattern "a"; put all`},
-		"conflict": {"policies:\n  - pattern: a/*\n  - pattern: '*/b'\n",
-			`policy.yaml:3:5: policies: the patterns "*/b" and "a/*" both match "a/b", and neither is more specific; add a rule for "a/b"`},
-		"type in default": {"default:\n  type: queue\n", `policy.yaml:2:9: default.type: can only be set in a rule; use the pattern "#"`},
-		"no user name":    {"users:\n  - max-bytes: 1GiB\n", `policy.yaml:2:5: users: "" is not a user name`},
-		"user twice":      {"users:\n  - name: a\n  - name: a\n", `policy.yaml:3:5: users: duplicate name "a"`},
-		"no bytes":        {"default-user: {max-bytes: 0}\n", `default-user.max-bytes: "0" must be greater than zero`},
-		"nothing":         {"# nothing\n", "policy.yaml: the policy is empty"},
+			`policy.yaml:2:28: policy "a": unrouted: "drop" is not one of accept, release`},
+		"no pattern":      {"policies:\n  - type: queue\n", "policy.yaml:2:5: policy: pattern is missing"},
+		"twice":           {"policies:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: policy "a": is also on line 2; put all`},
+		"type in default": {"default:\n  type: queue\n", `policy.yaml:2:3: default: unknown field "type"`},
+		"no user name":    {"users:\n  - max-bytes: 1GiB\n", `policy.yaml:2:5: user: name is missing`},
+		"user twice":      {"users:\n  - name: a\n  - name: a\n", `policy.yaml:3:5: user "a": is also on line 2`},
+		"no bytes":        {"default-user: {max-bytes: 0}\n", `default-user: max-bytes: "0" must be greater than zero`},
+		"nothing":         {"# nothing\n", "the file has no sections"},
 		"no map":          {"- a\n", "policy.yaml:1:1:"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -111,7 +107,7 @@ func TestPolicyStripsOneLeadingSlash(t *testing.T) {
 		text, _ := json.Marshal(p)
 		p, err = ReadPolicy("policy", text)
 	}
-	if _, err := ReadPolicy("policy.yaml", []byte(`policies: [{pattern: /a}, {pattern: a}]`)); err == nil {
+	if p, err := ReadPolicy("policy.yaml", []byte(`policies: [{pattern: /a}, {pattern: a}]`)); err == nil && p.Check() == nil {
 		t.Error("two spellings of one pattern were accepted")
 	}
 }
