@@ -34,7 +34,7 @@ func siteRate(t testing.TB, o options) error {
 	return errors.Join(errs...)
 }
 
-// measureSite returns the rate in messages per second. direction is a flag of `posthouse broker forward`.
+// measureSite returns the rate in messages per second. direction is "to" or "from" the hub.
 func measureSite(t testing.TB, direction, size string, messages int) float64 {
 	site := cluster.Start(t, cluster.Options{Nodes: 1, OnDisk: true}).Nodes[0]
 	defer site.Kill()
@@ -57,8 +57,18 @@ func measureSite(t testing.TB, direction, size string, messages int) float64 {
 
 	uplink := cluster.NewProxy(t, hub.AMQP)
 	run(target, "subscription create all tele.#")
-	run(site, "broker add hub --site bench --url amqp://%s", uplink.Address())
-	run(site, "broker forward tele tele.# --%s hub", direction)
+	const forwarding = `
+brokers: [{name: hub, site: bench, urls: ["amqp://%s"]}]
+broker-rules: [{name: tele, broker: hub, forward: true, mode: %s, address: "tele.#"}]`
+	mode := map[string]string{"to": "out", "from": "in"}[direction]
+	if _, err := site.Apply(fmt.Sprintf(forwarding, uplink.Address(), mode)); err != nil {
+		t.Fatal(err)
+	}
+	// A backlog at the hub exists only from the rule's first connection on.
+	cluster.Eventually(t, time.Minute, func() bool {
+		backlogs, _ := source.API().Subscriptions(context.Background(), admin.ListSubscriptionsRequest{})
+		return len(backlogs) > 0
+	}, func() string { return "the rule's backlog" })
 	uplink.Disconnect()
 	run(source, "pub tele.pump --size %s -n %d", size, messages)
 	uplink.Heal()

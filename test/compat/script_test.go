@@ -98,9 +98,9 @@ func (s *script) execute(command string, args []string) error {
 	s.out.Reset()
 	switch command {
 	case "posthouse":
-		return s.cli(s.node(), args)
-	case "site":
-		return s.cli(s.site.Nodes[0], args)
+		return s.cli(args)
+	case "apply-at-site":
+		return s.applyAtSite(strings.Join(args, " "))
 	case "show":
 		return s.show(ctx, s.node(), args[0], args[1:])
 	case "show-at-site":
@@ -132,13 +132,21 @@ func (s *script) execute(command string, args []string) error {
 
 func (s *script) println(values ...any) { fmt.Fprintln(&s.out, values...) }
 
-// cli runs a command of the CLI, in which UPLINK stands for the hub's URL. Its text is not stable, so it is not printed.
-func (s *script) cli(n *cluster.Node, args []string) error {
-	cmd := n.Cmd()
-	for _, arg := range args {
-		cmd.Args = append(cmd.Args, strings.ReplaceAll(arg, "UPLINK", "amqp://"+s.uplink.Address()))
-	}
+// cli runs a command of the CLI. Its text is not stable, so it is not printed.
+func (s *script) cli(args []string) error {
+	cmd := s.node().Cmd(args...)
 	cmd.Stdin = strings.NewReader(password)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%w: %s", err, out)
+	}
+	return nil
+}
+
+// applyAtSite applies a manifest, in which UPLINK stands for the hub's URL, and $PASSWORD has the password.
+func (s *script) applyAtSite(manifest string) error {
+	cmd := s.site.Nodes[0].Cmd("apply", "-f", "-")
+	cmd.Stdin = strings.NewReader(strings.ReplaceAll(manifest, "UPLINK", "amqp://"+s.uplink.Address()))
+	cmd.Env = append(cmd.Env, "PASSWORD="+password)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w: %s", err, out)
 	}

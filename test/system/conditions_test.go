@@ -53,11 +53,14 @@ var conditionCases = []conditionCase{
 	{admin.Dropping, admin.Healthy, overflow(model.OverflowDropNewest)},
 	{admin.Dropping, admin.Healthy, overflow(model.OverflowSuspend)},
 	{admin.RuleStalled, admin.Healthy, func(t *testing.T, s *simulation) func() {
-		urls := []string{"amqp://10.0.9.9"}
-		must(t, s, (*admin.Client).CreateBroker, admin.CreateBrokerRequest{Name: "old", BrokerSettings: admin.BrokerSettings{URLs: &urls}})
+		send := func(request adminRequest) {
+			if err := request(t.Context(), s.Admin(FirstMember)); err != nil {
+				t.Fatal(err)
+			}
+		}
 		rule := model.BrokerRule{Name: "legacy", Broker: "old", Address: "legacy", Mode: "out"}
-		must(t, s, (*admin.Client).CreateBrokerRule, admin.CreateBrokerRuleRequest{BrokerRule: rule})
-		return func() { must(t, s, (*admin.Client).DeleteBrokerRule, admin.DeleteRequest{Name: rule.Name}) }
+		send(bridgeRequest(admin.ManifestBroker{Name: "old", URLs: []string{"amqp://10.0.9.9"}}, rule))
+		return func() { send(deleteRequest(admin.KindBrokerRule, rule.Name)) }
 	}},
 	{admin.ReplicasDiffer, "replicas-differ", func(t *testing.T, s *simulation) func() {
 		c := s.machine("c")

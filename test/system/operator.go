@@ -1,6 +1,7 @@
 package system
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -226,4 +227,24 @@ func (a actor) changePolicy() {
 
 func policyRequest(p model.Policy) adminRequest {
 	return ignoring((*admin.Client).SetPolicy, admin.SetPolicyRequest{Policy: admin.PolicyDocument{Policy: p}})
+}
+
+func applyRequest(r admin.ApplyRequest) adminRequest {
+	return func(ctx context.Context, api *admin.Client) error {
+		result, err := api.Apply(ctx, r)
+		return cmp.Or(err, result.Err())
+	}
+}
+
+// bridgeRequest adds a broker with one rule.
+func bridgeRequest(broker admin.ManifestBroker, rule model.BrokerRule) adminRequest {
+	return applyRequest(admin.ApplyRequest{Manifest: admin.Manifest{
+		Sections:    []string{admin.SectionBrokers, admin.SectionBrokerRules},
+		Brokers:     []admin.ManifestBroker{broker},
+		BrokerRules: []model.BrokerRule{rule},
+	}})
+}
+
+func deleteRequest(kind, name string) adminRequest {
+	return applyRequest(admin.ApplyRequest{Delete: admin.ObjectRef{Kind: kind, Name: name}})
 }

@@ -227,11 +227,10 @@ func (a actor) setUpSite() {
 	for _, member := range a.system.Members() {
 		urls = append(urls, a.system.HubURL(member))
 	}
-	hub := admin.BrokerSettings{URLs: &urls, Site: new(Site), User: new(p.sender()), Password: new(password)}
+	hub := admin.ManifestBroker{Name: p.siteRule(), URLs: urls, Site: Site, User: p.sender(), Password: admin.Secret{Value: password}}
 	rule := model.BrokerRule{Name: p.siteRule(), Broker: p.siteRule(), Mode: model.BrokerOut, Forward: true, Address: p.flows[0].pattern()}
 	a.atSite(append(userRequests(admin.CreateRoleRequest{Name: p.sender(), Send: []string{"#"}}),
-		ignoring((*admin.Client).CreateBroker, admin.CreateBrokerRequest{Name: p.siteRule(), BrokerSettings: hub}),
-		ignoring((*admin.Client).CreateBrokerRule, admin.CreateBrokerRuleRequest{BrokerRule: rule}),
+		bridgeRequest(hub, rule),
 	)...)
 }
 
@@ -370,8 +369,8 @@ func (a actor) tearDown() {
 	p := a.plan
 	if p.uses(forwarding) {
 		a.atSite(
-			ignoring((*admin.Client).DeleteBrokerRule, admin.DeleteRequest{Name: p.siteRule()}),
-			ignoring((*admin.Client).DeleteBroker, admin.DeleteRequest{Name: p.siteRule()}),
+			deleteRequest(admin.KindBrokerRule, p.siteRule()),
+			deleteRequest(admin.KindBroker, p.siteRule()),
 			deleteAllBacklogs,
 		)
 	}

@@ -16,7 +16,6 @@ const (
 	PathTokens  = "/v1/tokens"
 	PathToken   = PathTokens + "/{id}"
 	PathRouters = "/v1/routers"
-	PathRouter  = PathRouters + "/{name}"
 )
 
 // A change to users, roles, tokens or router grants is in force at every interior router with a lease when its request
@@ -34,12 +33,12 @@ func (c *Client) WhoAmI(ctx context.Context) (Identity, error) {
 	return call[Identity](ctx, c, http.MethodGet, PathWhoAmI, nil)
 }
 
-// NameRef identifies a user, a role or a router grant.
+// NameRef identifies a user, a role or a broker rule.
 type NameRef struct {
 	Name string `json:"-" path:"name" doc:"Its name."`
 }
 
-// DeleteRequest is the request to remove a user, a role, a router grant, a broker or a broker rule.
+// DeleteRequest is the request to remove a user or a role.
 type DeleteRequest struct {
 	Name   string `json:"-" path:"name" doc:"Its name."`
 	DryRun bool   `json:"-" query:"dry-run" doc:"Check the request, and remove nothing."`
@@ -196,26 +195,4 @@ type RouterGrant struct {
 // RouterGrants lists the router grants by name.
 func (c *Client) RouterGrants(ctx context.Context) ([]RouterGrant, error) {
 	return call[[]RouterGrant](ctx, c, http.MethodGet, PathRouters, nil)
-}
-
-// CreateRouterGrant adds a router grant. It fails with ErrConflict if the name is taken.
-func (c *Client) CreateRouterGrant(ctx context.Context, grant RouterGrant) (RouterGrant, error) {
-	return call[RouterGrant](ctx, c, http.MethodPost, PathRouters, grant)
-}
-
-// UpdateRouterGrantRequest is the request of UpdateRouterGrant. A nil field is left unchanged.
-type UpdateRouterGrantRequest struct {
-	NameRef
-	Users     *[]string `json:"users,omitempty" doc:"Replaces the users."`
-	Addresses *[]string `json:"addresses,omitempty" doc:"Replaces the address patterns."`
-}
-
-// UpdateRouterGrant changes the users or addresses of a router grant.
-func (c *Client) UpdateRouterGrant(ctx context.Context, req UpdateRouterGrantRequest) (RouterGrant, error) {
-	return call[RouterGrant](ctx, c, http.MethodPatch, PathRouter, req)
-}
-
-// DeleteRouterGrant removes a router grant, and disconnects the routers that no other grant admits.
-func (c *Client) DeleteRouterGrant(ctx context.Context, req DeleteRequest) (RouterGrant, error) {
-	return call[RouterGrant](ctx, c, http.MethodDelete, PathRouter, req)
 }

@@ -11,10 +11,8 @@ import (
 
 // Paths of external brokers and their rules.
 const (
-	PathBrokers     = "/v1/brokers"
-	PathBroker      = PathBrokers + "/{name}"
-	PathBrokerRules = "/v1/broker-rules"
-	PathBrokerRule  = PathBrokerRules + "/{name}"
+	PathBrokers    = "/v1/brokers"
+	PathBrokerRule = "/v1/broker-rules/{name}"
 )
 
 // Broker is an external AMQP 1.0 broker, without its secrets.
@@ -26,30 +24,6 @@ type Broker struct {
 	User           string   `json:"user,omitempty" doc:"The user that logs in."`
 	HasCA          bool     `json:"hasCA" doc:"A CA of its own verifies the broker, instead of the system's roots."`
 	HasCertificate bool     `json:"hasCertificate" doc:"Posthouse presents a client certificate."`
-}
-
-// BrokerSettings are the settings of a broker. Absent fields stay as they are, and empty ones are cleared.
-type BrokerSettings struct {
-	URLs        *[]string `json:"urls,omitempty" secret:"url" doc:"amqp:// or amqps:// URLs of the broker's nodes, tried in turn."`
-	Site        *string   `json:"site,omitempty" doc:"This cluster's name at a hub, which forwarding rules need. Empty keeps it."`
-	Hostname    *string   `json:"hostname,omitempty" doc:"The hostname in the open frame. The default is the URL's host."`
-	User        *string   `json:"user,omitempty" doc:"The user for SASL SCRAM or PLAIN."`
-	Password    *string   `json:"password,omitempty" secret:"true" doc:"The user's password."`
-	CA          *string   `json:"ca,omitempty" secret:"true" doc:"PEM certificates that verify the broker, instead of the system's roots."`
-	Certificate *string   `json:"certificate,omitempty" secret:"true" doc:"A PEM client certificate. Without a user, it is the login."`
-	Key         *string   `json:"key,omitempty" secret:"true" doc:"The certificate's PEM private key."`
-}
-
-// CreateBrokerRequest is the request of Client.CreateBroker.
-type CreateBrokerRequest struct {
-	Name string `json:"name" required:"true" doc:"The broker's name."`
-	BrokerSettings
-}
-
-// UpdateBrokerRequest is the request of Client.UpdateBroker.
-type UpdateBrokerRequest struct {
-	NameRef
-	BrokerSettings
 }
 
 // BrokerList is the brokers and their rules.
@@ -119,28 +93,6 @@ func (c *Client) Brokers(ctx context.Context) (BrokerList, error) {
 	return call[BrokerList](ctx, c, http.MethodGet, PathBrokers, nil)
 }
 
-// CreateBroker adds a broker. Nothing connects to it until a rule uses it.
-func (c *Client) CreateBroker(ctx context.Context, req CreateBrokerRequest) (Broker, error) {
-	return call[Broker](ctx, c, http.MethodPost, PathBrokers, req)
-}
-
-// UpdateBroker changes a broker's settings. Its rules reconnect. It fails with ErrConflict if the login would change
-// while it owns the backlog of a forwarding rule.
-func (c *Client) UpdateBroker(ctx context.Context, req UpdateBrokerRequest) (Broker, error) {
-	return call[Broker](ctx, c, http.MethodPatch, PathBroker, req)
-}
-
-// DeleteBroker removes a broker. It fails with ErrConflict while a rule uses it.
-func (c *Client) DeleteBroker(ctx context.Context, req DeleteRequest) (Broker, error) {
-	return call[Broker](ctx, c, http.MethodDelete, PathBroker, req)
-}
-
-// CreateBrokerRuleRequest is the request of Client.CreateBrokerRule.
-type CreateBrokerRuleRequest struct {
-	model.BrokerRule
-	DryRun bool `json:"-" query:"dry-run" doc:"Check the rule and report its effect, but add nothing."`
-}
-
 // UpdateBrokerRuleRequest is the request of Client.UpdateBrokerRule.
 type UpdateBrokerRuleRequest struct {
 	NameRef
@@ -157,6 +109,15 @@ type BrokerRuleChange struct {
 	OnlyHistory string `json:"onlyHistory,omitempty" doc:"With mode in: a history's pattern, if the rule waits with only that."`
 }
 
+// WaitsFor explains that the rule will take no messages yet, or returns "".
+func (c *BrokerRuleChange) WaitsFor() string {
+	if c.OnlyHistory == "" {
+		return ""
+	}
+	return fmt.Sprintf("the rule %s waits for a subscription or a receiver, because only the history of %s would store its messages; "+
+		"to feed that, give the rule discard-unmatched", c.Name, c.OnlyHistory)
+}
+
 // BacklogAtRisk is a queue or subscription that drops messages if it is full while another one of its address has room.
 type BacklogAtRisk struct {
 	Name     string `json:"name" doc:"Subscription name."`
@@ -164,17 +125,7 @@ type BacklogAtRisk struct {
 	Overflow string `json:"overflow" doc:"What it does at a limit."`
 }
 
-// CreateBrokerRule adds a rule, and returns it with its defaults filled in once every node with a lease applies it.
-func (c *Client) CreateBrokerRule(ctx context.Context, req CreateBrokerRuleRequest) (BrokerRuleChange, error) {
-	return call[BrokerRuleChange](ctx, c, http.MethodPost, PathBrokerRules, req)
-}
-
 // UpdateBrokerRule disables or enables a rule.
 func (c *Client) UpdateBrokerRule(ctx context.Context, req UpdateBrokerRuleRequest) (BrokerRuleChange, error) {
 	return call[BrokerRuleChange](ctx, c, http.MethodPatch, PathBrokerRule, req)
-}
-
-// DeleteBrokerRule removes a rule.
-func (c *Client) DeleteBrokerRule(ctx context.Context, req DeleteRequest) (model.BrokerRule, error) {
-	return call[model.BrokerRule](ctx, c, http.MethodDelete, PathBrokerRule, req)
 }

@@ -112,6 +112,21 @@ type ApplyRequest struct {
 	Prune    bool     `json:"prune,omitempty" doc:"Also delete the objects that its sections do not list."`
 	Plan     string   `json:"plan,omitempty" doc:"The plan of a dry run. If the changes would now be others, the request is a conflict."`
 	DryRun   bool     `json:"-" query:"dry-run" doc:"Report the changes and their effect, and change nothing."`
+
+	Delete ObjectRef `json:"delete,omitzero" doc:"One object to delete, as pruning would. The manifest must then be empty."`
+}
+
+// The kinds of objects that an ObjectRef can name. They are also values of Change.Kind.
+const (
+	KindBroker     = "broker"
+	KindBrokerRule = "broker-rule"
+	KindRouter     = "router"
+)
+
+// ObjectRef identifies a broker, a broker rule or a router grant.
+type ObjectRef struct {
+	Kind string `json:"kind" enum:"broker,broker-rule,router" doc:"Its kind."`
+	Name string `json:"name" doc:"Its name."`
 }
 
 // Apply validates a whole manifest, and then changes the cluster to match it. It does not ask before it drops messages;

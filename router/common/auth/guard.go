@@ -154,7 +154,7 @@ func (g *Guard) Admit(router string, interior bool) error {
 	case g.State() == nil:
 		return ErrNoState
 	case grant == nil:
-		return fmt.Errorf("router %s has no grant; an administrator can admit it with `posthouse router add`", router)
+		return fmt.Errorf("router %s has no grant; to admit it, see `posthouse router --help`", router)
 	case grant.Interior != interior:
 		return fmt.Errorf("router %s connected with interior=%t, but its grant has interior=%t; see `posthouse router ls`",
 			router, interior, grant.Interior)

@@ -48,7 +48,7 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 	switch {
 	case hasTakenOver && rule.Mode == model.BrokerIn:
 		b.origin = fmt.Sprintf("another cluster took messages from the backlog %s before %s; unless this site replaces that one, "+
-			"two sites have one name: remove the rule, and rename this site with `posthouse broker set --site`", rule.Backlog(), when)
+			"two sites have one name: delete the rule, and give the broker another `site` in the manifest", rule.Backlog(), when)
 	case isReplaced:
 		b.origin = fmt.Sprintf("the backlog was removed or has expired, so messages from before %s may be lost", when)
 	}
@@ -68,8 +68,8 @@ func withSiteAdvice(err *amqp.Error) *amqp.Error {
 	if !found {
 		return err
 	}
-	return amqp.Errorf(err.Condition, "%s; if another site has this site's name, remove the rule and use "+
-		"`posthouse broker set --site`, and otherwise give the rule a new name", problem)
+	return amqp.Errorf(err.Condition, "%s; if another site has this site's name, delete the rule and give the broker "+
+		"another `site` in the manifest, and otherwise give the rule a new name", problem)
 }
 
 // limitNotes describes the requested limits that an attach response does not grant.

@@ -389,7 +389,7 @@ func (h *handler) failWith(err *amqp.Error) {
 
 // errOwnCluster refuses a broker that is a node of the rule's own cluster. Its outcomes say nothing about a broker: a topic
 // accepts a message that no one receives, and the rule discards one that returns to it.
-var errOwnCluster = errors.New("this is a node of the rule's own cluster, not a broker; correct the URL with `posthouse broker set`")
+var errOwnCluster = errors.New("this is a node of the rule's own cluster, not a broker; correct the broker's `urls` in the manifest")
 
 // Opened attaches the link.
 func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {

@@ -55,7 +55,7 @@ func shortHash(s string) string {
 }
 
 var errNoHub = errors.New("this is not a member or interior router of a running Posthouse cluster, so it cannot forward; " +
-	"correct the URL with `posthouse broker set`, or use `posthouse broker rule add` for another broker")
+	"correct the broker's `urls` in the manifest, or use a rule without `forward` for another broker")
 
 // hubOpened checks the hub's open frame, and notes which cluster it is.
 func (f *forwarder) hubOpened(open *amqp.Open) error {

@@ -109,15 +109,7 @@ var apiOperations = map[string]int{
 	"DELETE /v1/revoked-certificates/{serial}":  administrator,
 	"GET /v1/issuers":                           administrator,
 	"GET /v1/routers":                           administrator,
-	"POST /v1/routers":                          administrator,
-	"PATCH /v1/routers/{name}":                  administrator,
-	"DELETE /v1/routers/{name}":                 administrator,
-	"POST /v1/brokers":                          administrator,
-	"PATCH /v1/brokers/{name}":                  administrator,
-	"DELETE /v1/brokers/{name}":                 administrator,
-	"POST /v1/broker-rules":                     administrator,
 	"PATCH /v1/broker-rules/{name}":             administrator,
-	"DELETE /v1/broker-rules/{name}":            administrator,
 }
 
 // otherRoutes are not in the OpenAPI document.
@@ -230,6 +222,7 @@ func TestG13MonitorMayPreviewOnlyAPolicy(t *testing.T) {
 	login := policy
 	login.Users = []admin.ManifestUser{{Name: "alice", Password: admin.Secret{Value: "guess"}}}
 	for what, request := range map[string]admin.ApplyRequest{
+		"delete a grant":     {Delete: admin.ObjectRef{Kind: admin.KindRouter, Name: "edge"}, DryRun: true},
 		"apply a policy":     {Manifest: policy},
 		"compare a password": {Manifest: login, DryRun: true},
 		"list the roles":     {Manifest: admin.Manifest{Sections: []string{admin.SectionRoles}}, Prune: true, DryRun: true},

@@ -115,7 +115,7 @@ func TestG13TrustFollowsTheMemberList(t *testing.T) {
 	})
 
 	t.Log("a's certificate gets nothing")
-	must(d.API().CreateRouterGrant(deadline(t), admin.RouterGrant{Name: "*", Interior: true, Users: []string{"*"}, Addresses: addresses}))(t)
+	must(d.Apply(`routers: [{name: "*", interior: true, users: ["*"], addresses: ["` + strings.Join(addresses, `", "`) + `"]}]`))(t)
 	for _, n := range []*cluster.Node{b, d, branch} {
 		r := startRogueAt(t, n, "a", certificate("a"), false)
 		wantLogged(t, n, "login failed", "router=a ", "was removed")

@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"net"
 	"path/filepath"
 	"slices"
@@ -129,8 +130,7 @@ func testCompromised(t *testing.T, edge bool) {
 		}
 		must(0, bob.send(address, text("secret")))(t)
 	}
-	must(api.CreateRouterGrant(ctx,
-		admin.RouterGrant{Name: name, Interior: !edge, Users: []string{"alice"}, Addresses: []string{"site/#"}}))(t)
+	must(member.Apply(fmt.Sprintf(`routers: [{name: %s, interior: %t, users: [alice], addresses: ["site/#"]}]`, name, !edge), "--yes"))(t)
 	r := startRogue(t, c, name, name, edge)
 	cluster.Eventually(t, actor.Timeout, func() bool {
 		return r.guard.State() != nil && len(r.waypoint.Status().NotReady) == 0 && r.router.PartitionedSince().IsZero()
@@ -238,7 +238,7 @@ func testCompromised(t *testing.T, edge bool) {
 	if s := must(api.Subscription(ctx, bobs))(t); s.Messages != 1 || s.Enqueued != 1 {
 		t.Errorf("bob's subscription has changed: %+v", s)
 	}
-	must(api.DeleteRouterGrant(ctx, admin.DeleteRequest{Name: name}))(t)
+	must(member.Configure("", "delete", "router", name, "--yes"))(t)
 	wantLogged(t, member, "login failed", "router="+name, "has no grant") // it was disconnected, and has tried again
 }
 
@@ -252,7 +252,7 @@ func (r *rogue) receivers(address string) []string {
 func TestG13RoutersNeedTheirOwnGrant(t *testing.T) {
 	c := sharedCluster.For(t)
 	asEdge := unique("rogue")
-	must(c.Nodes[0].API().CreateRouterGrant(deadline(t), admin.RouterGrant{Name: asEdge}))(t)
+	must(c.Nodes[0].Apply("routers: [{name: "+asEdge+"}]", "--yes"))(t)
 	for _, x := range []struct {
 		name, certified string
 		edge            bool

@@ -25,7 +25,7 @@ import (
 // addFake starts a broker, and adds it under the given name.
 func (l *lab) addFake(name string, options ...func(*fake)) *fake {
 	f := newFake(l.t, options...)
-	l.run("broker add " + name + " --url " + f.url())
+	l.run(withBroker(name, f.url()))
 	return f
 }
 
@@ -35,7 +35,7 @@ func TestWaypointRoutesEveryMessageThroughTheBroker(t *testing.T) {
 	nodes := append(slices.Clone(l.Nodes[:3]), l.Named("edge"))
 	early := []*goamqp.Receiver{l.receiver(nodes[1], "jobs%", 10), l.receiver(nodes[3], "jobs%", 10)}
 	f := l.addFake("b%")
-	l.run("broker rule add r% --broker b% --mode waypoint --address /jobs% --broker-address /queue/jobs")
+	l.run(withRule("name: r%, broker: b%, mode: waypoint, address: /jobs%, broker-address: /queue/jobs"))
 	wantDetached := func(r *goamqp.Receiver) {
 		t.Helper()
 		if _, err := r.Receive(l.ctx, nil); err == nil || !strings.Contains(err.Error(), "attach again") {
@@ -77,10 +77,10 @@ func TestWaypointRoutesEveryMessageThroughTheBroker(t *testing.T) {
 		m = got
 	}
 
-	if out, err := l.command("broker rule rm r% --yes"); err != nil || !strings.Contains(out, "a topic, which discards") {
-		t.Errorf("rule rm: got %v, %q; want a warning", err, out)
+	if out, err := l.command("delete broker-rule r% --yes"); err != nil || !strings.Contains(out, "a topic, which discards") {
+		t.Errorf("delete: got %v, %q; want a warning", err, out)
 	} else if !strings.Contains(out, "keeps filling at the broker") {
-		t.Errorf("rule rm: got %q; want it to name the backlog at the broker", out)
+		t.Errorf("delete: got %q; want it to name the backlog at the broker", out)
 	}
 	wantDetached(r)
 }
@@ -89,7 +89,7 @@ func TestWaypointRoutesEveryMessageThroughTheBroker(t *testing.T) {
 func TestG01NothingIsSentToAMissingQueue(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%", func(f *fake) { f.missing = "/amq/queue/q" })
-	l.run("broker rule add r% --broker b% --mode out --address jobs% --broker-address /amq/queue/q")
+	l.run(withRule("name: r%, broker: b%, mode: out, address: jobs%, broker-address: /amq/queue/q"))
 	l.await("r%", "out", withError("no such queue"))
 	f.with(func() { f.missing = "" })
 	l.publish(l.sender(l.via, "jobs%"), "m")
@@ -109,7 +109,7 @@ func TestPublisherGetsTheBrokersOutcome(t *testing.T) {
 			}[id]
 		}
 	})
-	l.run("broker rule add r% --broker b% --mode out --address events%")
+	l.run(withRule("name: r%, broker: b%, mode: out, address: events%"))
 	l.await("r%", "out", inState("active"))
 	var senders []*goamqp.Sender
 	var pending []goamqp.SendReceipt
@@ -161,7 +161,7 @@ func TestInFollowsConsumers(t *testing.T) {
 	f := l.addFake("b%")
 	all := ids("m", 30)
 	f.put("q", all...)
-	l.run("broker rule add r% --broker b% --mode in --address topic.in% --broker-address q --prefetch 8 --discard-unmatched --yes")
+	l.run(withRule("name: r%, broker: b%, mode: in, address: topic.in%, broker-address: q, prefetch: 8, discard-unmatched: true", "--yes"))
 	status := l.await("r%", "in", inState("no-consumers"))
 	if waiting, _ := f.depth("q"); waiting != len(all) {
 		t.Fatalf("without a consumer, %d of %d messages wait at the broker", waiting, len(all))
@@ -186,7 +186,7 @@ func TestInFollowsConsumers(t *testing.T) {
 	l.equal(all[1], f.outcomesOf(all[1]), []string{"rejected"})
 	l.equal("the outcomes of a message that its consumer held", slices.Compact(f.outcomesOf(all[2])), []string{"returned"})
 
-	// With --discard-unmatched, a message that no selector matches must not block the others.
+	// With discard-unmatched, a message that no selector matches must not block the others.
 	l.run("subscription create s% topic.in% --selector JMSType='m-029'")
 	l.until("the broker is empty", func() bool { waiting, inFlight := f.depth("q"); return waiting+inFlight == 0 })
 	if s := l.subscription("s%"); s.Messages != 1 {
@@ -200,7 +200,7 @@ func TestG01InKeepsAMessageThatIsTooLargeForItsReceiver(t *testing.T) {
 	f := l.addFake("b%")
 	id := strings.Repeat("large", 100)
 	f.put("q", id)
-	l.run("broker rule add r% --broker b% --mode in --address topic.in% --broker-address q")
+	l.run(withRule("name: r%, broker: b%, mode: in, address: topic.in%, broker-address: q"))
 	status := l.await("r%", "in", inState("no-consumers"))
 
 	session := l.session(l.Others(l.Named(status.Node))[0])
@@ -215,7 +215,7 @@ func TestG01ShortLivedConsumersReturnFewMessages(t *testing.T) {
 	f := l.addFake("b%")
 	all := ids("m", 50)
 	f.put("q", all...)
-	l.run("broker rule add r% --broker b% --mode waypoint --address jobs% --broker-address q")
+	l.run(withRule("name: r%, broker: b%, mode: waypoint, address: jobs%, broker-address: q"))
 	for i := range 6 {
 		r := l.receiver(l.Nodes[i%3], "jobs%", -1)
 		l.check(r.IssueCredit(1))
@@ -234,7 +234,7 @@ func TestG01ShortLivedConsumersReturnFewMessages(t *testing.T) {
 func TestG01InWaitsForAFullQueue(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")
-	l.run("broker rule add r% --broker b% --mode in --address full.% --broker-address q --prefetch 4")
+	l.run(withRule("name: r%, broker: b%, mode: in, address: full.%, broker-address: q, prefetch: 4"))
 	all := ids("m", 20)
 	f.put("q", all...)
 	l.await("r%", "in", func(b admin.Bridge) bool {
@@ -253,13 +253,13 @@ func TestG01InWaitsForAFullQueue(t *testing.T) {
 func TestG01UnacceptableMessageStaysAtTheBroker(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")
-	l.run("broker rule add r% --broker b% --mode in --address queue.bad% --broker-address q")
+	l.run(withRule("name: r%, broker: b%, mode: in, address: queue.bad%, broker-address: q"))
 	l.await("r%", "in", inState("active"))
 	f.with(func() { f.queues["q"] = [][]byte{malformed} })
 	f.put("q", "good")
 	l.equal("consumed", l.consume(l.receiver(l.via, "queue.bad%", 1), 1), []string{"good"})
 	l.await("r%", "in", func(b admin.Bridge) bool { return b.State == "blocked" && strings.Contains(b.LastError, "malformed") })
-	l.run("broker rule rm r% --yes")
+	l.run("delete broker-rule r% --yes")
 	l.until("the broker has it back", func() bool { waiting, _ := f.depth("q"); return waiting == 1 })
 }
 
@@ -267,7 +267,7 @@ func TestG01UnacceptableMessageStaysAtTheBroker(t *testing.T) {
 func TestTransactionsCanConsumeFromABrokerButNotSend(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")
-	l.run("broker rule add r% --broker b% --mode waypoint --address tx%")
+	l.run(withRule("name: r%, broker: b%, mode: waypoint, address: tx%"))
 	c := must(endpointtest.DialTransacted(l.ctx, l.Nodes[1].AMQP, nil))(t)
 	defer c.Abort()
 	tx, s := must(c.Declare(l.ctx))(t), must(c.Sender(l.ctx, l.name("tx%")))(t)
@@ -296,7 +296,7 @@ func TestSubscriptionFeedsOut(t *testing.T) {
 	f := l.addFake("b%")
 	f.stop()
 	l.run("subscription create s% topic.out%.* --max-messages 10 --selector JMSType<>'other'",
-		"broker rule add r% --broker b% --mode out --subscription s% --broker-address q")
+		withRule("name: r%, broker: b%, mode: out, subscription: s%, broker-address: q"))
 	l.await("r%", "out", withError("connection refused"))
 	all, s := ids("m", 25), l.sender(l.Named("edge"), "topic.out%.eu")
 	l.publish(s, all...)
@@ -306,7 +306,7 @@ func TestSubscriptionFeedsOut(t *testing.T) {
 	l.until("the backlog is empty", func() bool { return l.subscription("s%").Acknowledged == 10 })
 	l.equal("messages at the broker", f.ids(), all[15:])
 
-	l.run("broker rule rm r% --yes")
+	l.run("delete broker-rule r% --yes")
 	l.until("the bridge has left", func() bool { return l.subscription("s%").DetachedSince != nil })
 	l.publish(s, "later")
 	if s := l.subscription("s%"); s.Messages != 1 || s.Limits.MaxMessages != 10 {
@@ -330,7 +330,7 @@ func TestG01BrokerRejectionDropsNothing(t *testing.T) {
 		}
 	})
 	l.publish(l.sender(l.via, "poison.%"), "poison", "twice", "busy", "plain")
-	l.run("broker rule add r% --broker b% --mode out --address poison.%")
+	l.run(withRule("name: r%, broker: b%, mode: out, address: poison.%"))
 	l.until("the queue is empty", func() bool { s := l.subscription("poison.%"); return s.Acknowledged+s.Dropped == 4 })
 	l.equal("messages at the broker", sorted(f.ids()), []string{"busy", "plain", "twice"})
 	l.equal("dead letters", l.consume(l.receiver(l.via, "queue.dead", 1), 1), []string{"poison"})
@@ -339,8 +339,8 @@ func TestG01BrokerRejectionDropsNothing(t *testing.T) {
 func TestBrokersShareAnAddress(t *testing.T) {
 	l := begin(t)
 	one, two := l.addFake("one%"), l.addFake("two%")
-	l.run("broker rule add one% --broker one% --mode waypoint --address jobs%",
-		"broker rule add two% --broker two% --mode waypoint --address jobs%")
+	l.run(withRule("name: one%, broker: one%, mode: waypoint, address: jobs%"),
+		withRule("name: two%, broker: two%, mode: waypoint, address: jobs%"))
 	x := l.startLoad(l.Nodes[1], "jobs%", "jobs%")
 	l.until("both brokers get messages", func() bool { return len(one.ids()) > 50 && len(two.ids()) > 50 })
 	one.stop()
@@ -352,8 +352,8 @@ func TestBrokersShareAnAddress(t *testing.T) {
 func TestBridgeFailsOverToTheNextURL(t *testing.T) {
 	l := begin(t)
 	one, two := newFake(t), newFake(t)
-	l.run(fmt.Sprintf("broker add b%% --url amqp://%s --url %s --url %s", testenv.FreeAddress(t), one.url(), two.url()),
-		"broker rule add r% --broker b% --mode out --address queue.urls%")
+	l.run(applying(fmt.Sprintf("brokers: [{name: b%%, urls: ['amqp://%s', %q, %q]}]", testenv.FreeAddress(t), one.url(), two.url())),
+		withRule("name: r%, broker: b%, mode: out, address: queue.urls%"))
 	l.await("r%", "out", func(b admin.Bridge) bool { return b.URL == one.url() })
 	one.stop()
 	l.publish(l.sender(l.via, "queue.urls%"), "m")
@@ -365,8 +365,8 @@ func TestG05TopicBridgedBothWaysDeliversEachMessageOnce(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%", func(f *fake) { f.bindings = map[string][]string{"exchange": {"for-posthouse"}} })
 	l.run("subscription create feed% topic.both%.#", "subscription create reader% topic.both%.x",
-		"broker rule add out% --broker b% --mode out --subscription feed% --broker-address exchange",
-		"broker rule add in% --broker b% --mode in --address topic.both%.x --broker-address for-posthouse --yes")
+		withRule("name: out%, broker: b%, mode: out, subscription: feed%, broker-address: exchange"),
+		withRule("name: in%, broker: b%, mode: in, address: topic.both%.x, broker-address: for-posthouse", "--yes"))
 	l.publish(l.sender(l.via, "topic.both%.x"), "ours")
 	f.put("for-posthouse", "theirs")
 	l.until("all is settled", func() bool {
@@ -391,16 +391,17 @@ func TestG05TopicBridgedBothWaysDeliversEachMessageOnce(t *testing.T) {
 func TestHiddenLoopStops(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%", func(f *fake) { f.bindings = map[string][]string{"exchange": {"back"}} })
-	l.run("broker rule add out% --broker b% --mode out --address queue.loop% --broker-address exchange",
-		"broker rule add in% --broker b% --mode in --address queue.loop% --broker-address back")
+	l.run(withRule("name: out%, broker: b%, mode: out, address: queue.loop%, broker-address: exchange"),
+		withRule("name: in%, broker: b%, mode: in, address: queue.loop%, broker-address: back"))
 	l.publish(l.sender(l.via, "queue.loop%"), "m")
 	l.await("out%", "out", withError("has returned"))
 	l.equal("consumed", l.consume(l.receiver(l.via, "queue.loop%", 1), 1), []string{"m"})
 	l.equal("messages at the broker", f.ids(), []string{"m"})
 
-	l.run("broker add self% --url amqp://"+disguise(t, l.Nodes[1].AMQP), "broker rule add self% --broker self% --mode out --address self%",
-		"subscription create echo% topic.self%", "broker rule add topic% --broker self% --mode in --address topic.self%",
-		"broker rule add queue% --broker self% --mode in --address queue.self%")
+	l.run(withBroker("self%", "amqp://"+disguise(t, l.Nodes[1].AMQP)),
+		withRule("name: self%, broker: self%, mode: out, address: self%"),
+		"subscription create echo% topic.self%", withRule("name: topic%, broker: self%, mode: in, address: topic.self%"),
+		withRule("name: queue%, broker: self%, mode: in, address: queue.self%"))
 	l.await("topic%", "in", inState("active"))
 	s := l.sender(l.via, "topic.self%")
 	l.until("the echo is discarded", func() bool { // the other node may not know yet that the rule subscribes
@@ -419,30 +420,29 @@ func TestInvalidRulesAreRefusedWithAReason(t *testing.T) {
 	l := begin(t)
 	l.addFake("b%")
 	l.run("subscription create beside% lossy.% --overflow drop-newest", "subscription create s% stored%.#",
-		"broker rule add r% --broker b% --mode out --address a%",
-		"broker rule add s% --broker b% --mode out --subscription s% --broker-address q")
+		withRule("name: r%, broker: b%, mode: out, address: a%"),
+		withRule("name: s%, broker: b%, mode: out, subscription: s%, broker-address: q"))
 	for line, want := range map[string]string{
-		"broker add b% --url amqp://host":                                                "already exists",
-		"broker add x% --url amqp://user:secret@host":                                    "must not contain credentials",
-		"broker rule add x% --broker b% --mode in --address lossy.%":                     "drop messages of " + l.name("lossy.%"),
-		"broker rule disable none%":                                                      "not found",
-		"subscription rm s%":                                                             "feeds the broker rule",
-		"broker rm b% --yes":                                                             "uses broker",
-		"broker rule add x% --broker nobody --mode in --address x":                       "not found",
-		"broker rule add x% --broker b% --mode sideways --address x":                     "not one of out, in and waypoint",
-		"broker rule add x% --broker b% --mode in --address a%":                          "would form a loop",
-		"broker rule add x% --broker b% --mode waypoint --address queue.x%":              "is a queue",
-		"broker rule add x% --broker b% --mode waypoint --address stored%.eu":            "would get none",
-		"broker rule add x% --broker b% --mode out --address topic.x%":                   "makes it a topic",
-		"broker rule add x% --broker b% --mode out --subscription none%":                 "subscription create",
-		"broker rule add x% --broker b% --mode out --subscription s% --address x":        "is not the address of",
-		"broker rule add x% --broker b% --mode in --subscription s% --address x":         "only a rule with the mode out",
-		"broker rule add r% --broker b% --mode in --address x":                           "name is taken",
-		"broker rule add x% --broker b% --mode out --subscription s% --broker-address z": "only a shared subscription",
+		withBroker("x%", "amqp://user:secret@host"):                                          "must not contain credentials",
+		withRule("name: x%, broker: b%, mode: in, address: lossy.%"):                         "drop messages of " + l.name("lossy.%"),
+		"broker rule disable none%":                                                          "not found",
+		"subscription rm s%":                                                                 "feeds the broker rule",
+		"delete broker b% --yes":                                                             "uses it",
+		withRule("name: x%, broker: nobody, mode: in, address: x"):                           "not found",
+		withRule("name: x%, broker: b%, mode: sideways, address: x"):                         "not one of out, in, waypoint",
+		withRule("name: x%, broker: b%, mode: in, address: a%"):                              "would form a loop",
+		withRule("name: x%, broker: b%, mode: waypoint, address: queue.x%"):                  "is a queue",
+		withRule("name: x%, broker: b%, mode: waypoint, address: stored%.eu"):                "would get none",
+		withRule("name: x%, broker: b%, mode: out, address: topic.x%"):                       "makes it a topic",
+		withRule("name: x%, broker: b%, mode: out, subscription: none%"):                     "subscription create",
+		withRule("name: x%, broker: b%, mode: out, subscription: s%, address: x"):            "is not the address of",
+		withRule("name: x%, broker: b%, mode: in, subscription: s%, address: x"):             "only a rule with the mode out",
+		applying("broker-rules: [{name: x%, broker: b%, mode: in, address: x}, {name: x%}]"): "is also on line",
+		withRule("name: x%, broker: b%, mode: out, subscription: s%, broker-address: z"):     "only a shared subscription",
 	} {
 		l.refused(line, want)
 	}
-	l.run("broker rule add lossy% --broker b% --mode in --address lossy.% --allow-drops")
+	l.run(withRule("name: lossy%, broker: b%, mode: in, address: lossy.%", "--yes"))
 	if strings.Contains(l.via.Log(), "user:secret") {
 		t.Error("the audit log has the password from a URL")
 	}
@@ -458,10 +458,10 @@ func TestG08RuleMovesToAnotherNode(t *testing.T) {
 	l.run("cluster rebalance")
 	l.WaitBalanced(timeout)
 	l.addFake("b")
-	l.run("broker rule add r --broker b --mode waypoint --address jobs")
+	l.run(withRule("name: r, broker: b, mode: waypoint, address: jobs"))
 	file := filepath.Join(t.TempDir(), "policy.yaml")
 	l.check(os.WriteFile(file, []byte(policy+"  - {pattern: jobs, type: queue}\n"), 0o600))
-	l.run("apply --yes -f "+file, "broker rule add stored --broker b --mode out --address queue.stored")
+	l.run("apply --yes -f "+file, withRule("name: stored, broker: b, mode: out, address: queue.stored"))
 	l.check(os.WriteFile(file, []byte("policies: []\n"), 0o600))
 	l.refused("apply --yes -f "+file, "must remain a queue")
 	first := l.Named(l.await("r", "out", inState("active")).Node)

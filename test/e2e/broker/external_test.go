@@ -23,10 +23,10 @@ func TestRulesWorkWithProtonsExampleBroker(t *testing.T) {
 	t.Parallel()
 	l, address := newLab(t, cluster.Start(t, cluster.Options{Nodes: 1, Config: policy})), testenv.FreeAddress(t)
 	cluster.StartExternal(t, address, nil, "/usr/bin/python3", "/usr/share/proton/examples/python/broker.py", "-a", address)
-	l.run("broker add b --url amqp://"+address,
-		"broker rule add jobs --broker b --mode waypoint --address jobs",
-		"broker rule add out --broker b --mode out --address queue.from --broker-address relay",
-		"broker rule add in --broker b --mode in --address queue.to --broker-address relay")
+	l.run(withBroker("b", "amqp://"+address),
+		withRule("name: jobs, broker: b, mode: waypoint, address: jobs"),
+		withRule("name: out, broker: b, mode: out, address: queue.from, broker-address: relay"),
+		withRule("name: in, broker: b, mode: in, address: queue.to, broker-address: relay"))
 	all := ids("m", 300)
 	for from, to := range map[string]string{"jobs": "jobs", "queue.from": "queue.to"} {
 		l.publish(l.sender(l.via, from), all...)
@@ -92,16 +92,16 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 	testenv.SoakOnly(t)
 	c, r := cluster.Start(t, cluster.Options{Config: policy}), startRabbit(t)
 	c.WaitBalanced(timeout)
-	newLab(t, c).runWithPassword(
-		"broker add b --hostname vhost:shop --broker-user posthouse --url amqps://"+r.tlsAddress+" --broker-ca "+r.ca, password)
+	setup := newLab(t, c)
+	setup.run(withBroker("b", "amqps://"+r.tlsAddress, "hostname: 'vhost:shop'", setup.login("posthouse", password), "ca: {file: '"+r.ca+"'}"))
 
 	t.Run("a full queue", func(t *testing.T) {
 		l, all := newLab(t, c), ids("m", 20)
 		l.publish(l.sender(l.via, "queue.small"), all...)
-		l.run("broker rule add small --broker b --mode out --address queue.small --broker-address /amq/queue/small")
+		l.run(withRule("name: small, broker: b, mode: out, address: queue.small, broker-address: /amq/queue/small"))
 		l.await("small", "out", withError("")) // RabbitMQ 3.10 drops the connection, and later ones reject
 
-		l.run("broker rule add drain --broker b --mode in --address drained --broker-address /amq/queue/small")
+		l.run(withRule("name: drain, broker: b, mode: in, address: drained, broker-address: /amq/queue/small"))
 		var got []string
 		for receiver := l.receiver(l.via, "drained", 100); len(slices.Compact(sorted(got))) < len(all); {
 			if got = append(got, l.consume(receiver, 1)...); len(got) > 3*len(all) {
@@ -113,15 +113,15 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 	t.Run("a missing queue", func(t *testing.T) {
 		l := newLab(t, c)
 		l.publish(l.sender(l.via, "queue.early"), "m")
-		l.run("broker rule add early --broker b --mode out --address queue.early --broker-address /amq/queue/late")
+		l.run(withRule("name: early, broker: b, mode: out, address: queue.early, broker-address: /amq/queue/late"))
 		l.await("early", "out", withError("no queue 'late'"))
-		l.run("broker rule add late --broker b --mode in --address late --broker-address /queue/late") // declares it
+		l.run(withRule("name: late, broker: b, mode: in, address: late, broker-address: /queue/late")) // declares it
 		l.equal("consumed", l.consume(l.receiver(l.via, "late", 1), 1), []string{"m"})
 	})
 
 	t.Run("a consumer's outcomes", func(t *testing.T) {
 		l := newLab(t, c)
-		l.run("broker rule add outcomes --broker b --mode waypoint --address outcomes --broker-address /queue/outcomes")
+		l.run(withRule("name: outcomes, broker: b, mode: waypoint, address: outcomes, broker-address: /queue/outcomes"))
 		s, receiver := l.sender(l.via, "outcomes"), l.receiver(l.via, "outcomes", 10)
 		m := message("m", 3<<20)
 		m.Properties.UserID = []byte("alice")
@@ -138,7 +138,7 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 
 	t.Run("a delivery limit", func(t *testing.T) {
 		l, all := newLab(t, c), ids("m", 20)
-		l.run("broker rule add limited --broker b --mode waypoint --address limited --broker-address /amq/queue/limited")
+		l.run(withRule("name: limited, broker: b, mode: waypoint, address: limited, broker-address: /amq/queue/limited"))
 		l.publish(l.sender(l.via, "limited"), all...)
 		var got []string
 		for range all {
@@ -153,8 +153,8 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 	t.Run("a topic both ways", func(t *testing.T) {
 		l := newLab(t, c)
 		l.run("subscription create feed topic.events", "subscription create reader topic.events",
-			"broker rule add to-rabbit --broker b --mode out --subscription feed --broker-address /exchange/events/key",
-			"broker rule add from-rabbit --broker b --mode in --address topic.events --broker-address /queue/for-posthouse --yes")
+			withRule("name: to-rabbit, broker: b, mode: out, subscription: feed, broker-address: /exchange/events/key"),
+			withRule("name: from-rabbit, broker: b, mode: in, address: topic.events, broker-address: /queue/for-posthouse", "--yes"))
 		l.publish(l.sender(l.via, "topic.events"), "ours")
 		l.publish(must(r.session(l).NewSender(l.ctx, "/exchange/events", nil))(t), "theirs")
 		for rule, direction := range map[string]string{"to-rabbit": "out", "from-rabbit": "in"} {
@@ -166,10 +166,10 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 
 	t.Run("faults under load", func(t *testing.T) {
 		l := newLab(t, c)
-		l.run("broker rule add classic --broker b --mode waypoint --address classic --broker-address /queue/classic",
-			"broker rule add quorum --broker b --mode waypoint --address quorum --broker-address /amq/queue/quorum",
-			"broker rule add out --broker b --mode out --address queue.from --broker-address /queue/relay",
-			"broker rule add in --broker b --mode in --address queue.to --broker-address /queue/relay")
+		l.run(withRule("name: classic, broker: b, mode: waypoint, address: classic, broker-address: /queue/classic"),
+			withRule("name: quorum, broker: b, mode: waypoint, address: quorum, broker-address: /amq/queue/quorum"),
+			withRule("name: out, broker: b, mode: out, address: queue.from, broker-address: /queue/relay"),
+			withRule("name: in, broker: b, mode: in, address: queue.to, broker-address: /queue/relay"))
 		victim := l.Named(l.await("out", "out", inState("active")).Node)
 		l.via = l.Others(victim)[0]
 		loads := []*load{

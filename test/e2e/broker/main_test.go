@@ -9,6 +9,8 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -80,9 +82,40 @@ func newLab(t *testing.T, c *cluster.Cluster) *lab {
 	return &lab{Cluster: c, t: t, ctx: ctx, id: fmt.Sprint(labs.count), via: c.Nodes[0]}
 }
 
+// inputMark separates a command line from its standard input.
+const inputMark = " <<< "
+
 // command runs the CLI with the words of line, in which each % stands for the lab's id.
 func (l *lab) command(line string) (string, error) {
-	return l.via.Command(strings.Fields(l.name(line))...)
+	args, input, _ := strings.Cut(l.name(line), inputMark)
+	return l.via.Configure(input, strings.Fields(args)...)
+}
+
+// applying returns the command line that applies a manifest.
+func applying(manifest string, flags ...string) string {
+	return "apply -f - " + strings.Join(flags, " ") + inputMark + manifest
+}
+
+// withRule returns the command line that applies a broker rule with the given fields.
+func withRule(fields string, flags ...string) string {
+	return applying("broker-rules: [{"+fields+"}]", flags...)
+}
+
+// withBroker returns the command line that applies a broker with one URL and any further fields.
+func withBroker(name, url string, fields ...string) string {
+	return applying(fmt.Sprintf("brokers: [{%s}]", strings.Join(append([]string{"name: " + name, "urls: ['" + url + "']"}, fields...), ", ")))
+}
+
+// login returns the fields of a broker's user and password.
+func (l *lab) login(user, password string) string {
+	return fmt.Sprintf("user: %s, password: {file: '%s'}", user, l.tempFile(password))
+}
+
+// tempFile returns the path of a new file with the given text.
+func (l *lab) tempFile(text string) string {
+	file := filepath.Join(l.t.TempDir(), "file")
+	l.check(os.WriteFile(file, []byte(text), 0o600))
+	return file
 }
 
 func (l *lab) name(s string) string { return strings.ReplaceAll(s, "%", l.id) }
@@ -92,6 +125,27 @@ func (l *lab) run(lines ...string) {
 	for _, line := range lines {
 		if out, err := l.command(line); err != nil {
 			l.t.Fatalf("posthouse %s: %v\n%s", line, err, out)
+		}
+		if match := appliedRule.FindStringSubmatch(l.name(line)); match != nil {
+			l.awaitFirstAttempt(match[1])
+		}
+	}
+}
+
+// appliedRule finds the name in a result of withRule.
+var appliedRule = regexp.MustCompile(`broker-rules: \[\{name: ([^,]+)`)
+
+// awaitFirstAttempt gives a new rule a few seconds to connect or to fail, because apply does not wait for that.
+func (l *lab) awaitFirstAttempt(rule string) {
+	isStarting := func(b admin.Bridge) bool {
+		return b.State == admin.BridgeUnassigned || b.State == "connecting" || (b.State == "down" && b.LastError == "")
+	}
+	hasTried := func(r admin.BrokerRuleStatus) bool {
+		return r.Name == rule && !slices.ContainsFunc(r.Bridges, isStarting)
+	}
+	for deadline := time.Now().Add(3 * time.Second); time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
+		if list, _ := l.via.API().Brokers(l.ctx); slices.ContainsFunc(list.Rules, hasTried) {
+			return
 		}
 	}
 }

@@ -29,7 +29,7 @@ func TestG01InWaitsForAFullSubscription(t *testing.T) {
 	})
 	f.put("q", all[6:]...)
 	l.run("subscription create small% topic.small% --max-messages 5",
-		"broker rule add r% --broker b% --mode in --address topic.small% --broker-address q")
+		withRule("name: r%, broker: b%, mode: in, address: topic.small%, broker-address: q"))
 	l.await("r%", "in", func(b admin.Bridge) bool { return b.Accepted >= 5 && b.Unsettled > 0 })
 
 	// The messages that wait go back to the broker with the rule's connection, and are not stored as well.
@@ -64,7 +64,7 @@ func TestG01InReturnsWhatWaitedForTheLastSubscription(t *testing.T) {
 	f := l.addFake("b%")
 	f.put("q", ids("m", 8)...)
 	l.run("subscription create full% topic.gone% --max-messages 2",
-		"broker rule add r% --broker b% --mode in --address topic.gone% --broker-address q --discard-unmatched --yes")
+		withRule("name: r%, broker: b%, mode: in, address: topic.gone%, broker-address: q, discard-unmatched: true", "--yes"))
 	l.await("r%", "in", func(b admin.Bridge) bool { return b.Accepted == 2 && b.Unsettled > 0 })
 
 	l.refused("subscription create second% topic.gone%", l.name("drop messages of full%"))
@@ -75,12 +75,12 @@ func TestG01InReturnsWhatWaitedForTheLastSubscription(t *testing.T) {
 }
 
 func TestG01SelectorDiscardsNothingFromABroker(t *testing.T) {
-	for name, flags := range map[string]string{"durable": "", "non-durable": "--discard-unmatched --yes"} {
+	for name, discards := range map[string]string{"durable": "false", "non-durable": "true"} {
 		t.Run(name, func(t *testing.T) {
 			l := begin(t)
 			f := l.addFake("b%")
 			f.put("q", ids("m", 8)...)
-			l.run("broker rule add r% --broker b% --mode in --address topic.picky% --broker-address q " + flags)
+			l.run(withRule("name: r%, broker: b%, mode: in, address: topic.picky%, broker-address: q, discard-unmatched: "+discards, "--yes"))
 			leave := func() { l.run("subscription rm s% --now --yes") }
 			if name == "durable" {
 				l.run("subscription create s% topic.picky% --selector JMSType='other'")
@@ -101,7 +101,7 @@ func TestG01HistoryTakesNothingFromABroker(t *testing.T) {
 	f := l.addFake("b%")
 	all := ids("m", 8)
 	f.put("q", all...)
-	l.run("broker rule add r% --broker b% --mode in --address kept.in% --broker-address q")
+	l.run(withRule("name: r%, broker: b%, mode: in, address: kept.in%, broker-address: q"))
 	status := l.await("r%", "in", withError("a history does not count"))
 
 	// A plain subscriber does not stall, and the broker keeps what that has not accepted.
@@ -109,18 +109,18 @@ func TestG01HistoryTakesNothingFromABroker(t *testing.T) {
 	l.consume(r, 3)
 	l.await("r%", "in", func(b admin.Bridge) bool { return b.Accepted == 3 })
 	l.check(r.Close(l.ctx))
-	l.run("broker rule rm r% --yes")
+	l.run("delete broker-rule r% --yes")
 	l.until("the broker has the rest", func() bool { waiting, _ := f.depth("q"); return waiting == 5 })
 
-	l.run("broker rule add feed% --broker b% --mode in --address kept.in% --broker-address q --discard-unmatched --yes")
+	l.run(withRule("name: feed%, broker: b%, mode: in, address: kept.in%, broker-address: q, discard-unmatched: true", "--yes"))
 	l.await("feed%", "in", func(b admin.Bridge) bool { return b.Accepted == 5 })
 }
 
 func TestG01DisabledRuleDiscardsNothing(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")
-	l.run("subscription create feed% topic.feed%", "broker rule add stored% --broker b% --mode out --subscription feed%",
-		"broker rule add direct% --broker b% --mode out --address direct%", "broker rule disable stored% direct%")
+	l.run("subscription create feed% topic.feed%", withRule("name: stored%, broker: b%, mode: out, subscription: feed%"),
+		withRule("name: direct%, broker: b%, mode: out, address: direct%"), "broker rule disable stored% direct%")
 	l.await("stored%", "out", inState(admin.BridgeDisabled))
 	l.await("direct%", "out", inState(admin.BridgeDisabled))
 	l.until("the rule has detached", func() bool { return l.subscription("feed%").AttachedNode == "" })
@@ -144,9 +144,9 @@ func TestG01RuleRefusesItsOwnCluster(t *testing.T) {
 	l := begin(t)
 	l.run("subscription create up% topic.up%")
 	l.publish(l.sender(l.via, "topic.up%"), "m")
-	l.run("broker add member% --url amqp://"+l.Nodes[1].AMQP, "broker add edge% --url amqp://"+l.Named("edge").AMQP,
-		"broker rule add out% --broker member% --mode out --subscription up% --broker-address nowhere%",
-		"broker rule add in% --broker edge% --mode in --address topic.other%")
+	l.run(withBroker("member%", "amqp://"+l.Nodes[1].AMQP), withBroker("edge%", "amqp://"+l.Named("edge").AMQP),
+		withRule("name: out%, broker: member%, mode: out, subscription: up%, broker-address: nowhere%"),
+		withRule("name: in%, broker: edge%, mode: in, address: topic.other%"))
 	l.await("out%", "out", withError("own cluster"))
 	l.await("in%", "in", withError("own cluster"))
 	if s := l.subscription("up%"); s.Messages != 1 {

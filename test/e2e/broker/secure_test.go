@@ -73,12 +73,13 @@ func TestG13BridgeLogsInAndKeepsItsSecretsOnMembers(t *testing.T) {
 		}
 	})
 
-	l.runWithPassword("broker add b --broker-user posthouse --url amqps://"+f.address, "wrong")
-	l.run("broker rule add r --broker b --mode waypoint --address jobs")
+	url, trust := "amqps://"+f.address, "ca: {file: '"+ca+"'}"
+	l.run(withBroker("b", url, l.login("posthouse", "wrong")))
+	l.run(withRule("name: r, broker: b, mode: waypoint, address: jobs"))
 	l.await("r", "out", withError("unknown authority"))
-	l.run("broker set b --broker-ca " + ca)
+	l.run(withBroker("b", url, trust, "user: posthouse, password: keep"))
 	l.await("r", "out", withError("authentication failed"))
-	l.runWithPassword("broker set b", password)
+	l.run(withBroker("b", url, "ca: keep", l.login("posthouse", password)))
 	l.await("r", "out", inState("active"))
 
 	session := func(node string) *goamqp.Session {
@@ -107,7 +108,7 @@ func TestG13BridgeLogsInAndKeepsItsSecretsOnMembers(t *testing.T) {
 		}
 	}
 
-	l.run("broker set b --broker-user= --broker-cert " + client.Cert + " --broker-key " + client.Key)
+	l.run(withBroker("b", url, trust, "cert: {file: '"+client.Cert+"'}", "key: {file: '"+client.Key+"'}"))
 	l.until("a login with the certificate", func() bool { return len(logins) > 0 })
 	if name := <-logins; name != "posthouse" {
 		t.Errorf("logged in as %q", name)

@@ -8,9 +8,8 @@ func TestG06EchoesEvictNothing(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
 		p.source.run("subscription create replies tele.reply")
 		p.target.run("subscription create all tele.#")
-		p.forward("")
-		opposite := map[string]string{"in": "--to hub", "out": "--from hub --subscription back"}[p.direction]
-		p.site.run("broker forward back tele.# --yes --max-messages 10 " + opposite)
+		p.forward()
+		p.forwardBack("max-messages: 10")
 		p.target.awaitBacklog("back", 0)
 		p.target.run("subscription pause back")
 		p.target.fill([]string{"reply"}, "tele.reply")

@@ -36,7 +36,7 @@ func TestG01RuleWaitsForALostShardOfTheHub(t *testing.T) {
 	lost := addressWhere(isLost)
 	healthy := addressWhere(func(g admin.Group) bool { return !isLost(g) })
 	p.hub.run("subscription create lost "+lost, "subscription create healthy "+healthy)
-	p.forward("")
+	p.forward()
 
 	const perRound = 3000
 	want := ids("m", 2*perRound)

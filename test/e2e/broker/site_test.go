@@ -36,7 +36,7 @@ func startPair(t *testing.T, direction string, site, hub cluster.Options) *pair 
 	p.source = map[string]*lab{"out": p.site, "in": p.hub}[direction]
 	p.target = map[string]*lab{"out": p.hub, "in": p.site}[direction]
 	p.uplink = cluster.NewProxy(t, p.hub.via.AMQP)
-	p.site.run("broker add hub --site first --url amqp://" + p.uplink.Address())
+	p.site.run(withBroker("hub", p.uplinkURL(), "site: first"))
 	return p
 }
 
@@ -47,11 +47,25 @@ func inBothDirections(t *testing.T, o cluster.Options, test func(*testing.T, *pa
 	}
 }
 
+func (p *pair) uplinkURL() string { return "amqp://" + p.uplink.Address() }
+
 // forward adds the rule "tele", whose backlog has the same name.
-func (p *pair) forward(flags string) {
-	ends := map[string]string{"out": "--to hub", "in": "--from hub --subscription tele"}[p.direction]
-	p.site.run("broker forward tele tele.# --yes " + ends + " " + flags)
+func (p *pair) forward(fields ...string) {
+	p.addForwarding("tele", p.direction, fields)
 	p.await(inState("active"))
+}
+
+// forwardBack adds the rule "back" for the opposite direction.
+func (p *pair) forwardBack(fields ...string) {
+	p.addForwarding("back", map[string]string{"in": "out", "out": "in"}[p.direction], fields)
+}
+
+func (p *pair) addForwarding(name, mode string, fields []string) {
+	fields = append([]string{"name: " + name, "broker: hub, forward: true, address: tele.#, mode: " + mode}, fields...)
+	if mode == "in" {
+		fields = append(fields, "broker-subscription: "+name)
+	}
+	p.site.run(withRule(strings.Join(fields, ", "), "--yes"))
 }
 
 func (p *pair) await(ok func(admin.Bridge) bool) admin.Bridge {
@@ -163,7 +177,7 @@ func TestG05ForwardedMessagesAreStoredOnce(t *testing.T) {
 	options := cluster.Options{Nodes: 1, Config: "policies: [{pattern: tele.#, deduplicate: container}]"}
 	inBothDirections(t, options, func(t *testing.T, p *pair) {
 		p.target.run("subscription create all tele.#")
-		p.forward("--max-deliveries 1")
+		p.forward("max-deliveries: 1")
 		p.source.fill([]string{"first", "second"}, "tele.probe") // shows that the credit has arrived
 		p.source.awaitBacklog("tele", 0)
 		want := ids("m", 20)
@@ -192,7 +206,7 @@ func TestG05ForwardedMessagesAreStoredOnce(t *testing.T) {
 func TestG01RolledBackSourceLosesNoMessage(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
 		p.target.run("subscription create pump tele.pump")
-		p.forward("")
+		p.forward()
 		delayed := 0
 		if p.direction == "out" {
 			m := message("delayed", 1)
@@ -228,7 +242,7 @@ func TestG01RolledBackSourceLosesNoMessage(t *testing.T) {
 func TestG01RuleWaitsForTheFirstSubscription(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
 		want := ids("m", testenv.Size(600, 45_000)) // for two addresses, more than the prefetch
-		p.forward(fmt.Sprint("--max-messages ", 2*len(want)))
+		p.forward(fmt.Sprint("max-messages: ", 2*len(want)))
 		p.source.run("subscription pause tele")
 		p.source.fill(ids("dropped", 7), "tele.pump")
 		p.source.fill(want, "tele.valve", "tele.pump")
@@ -251,8 +265,8 @@ func TestG01HistoriesRemovedSubscriptionsAndTheWayBackDoNotEndTheWait(t *testing
 		Config: "policies: [{pattern: tele.#, namespace-depth: 2}, {pattern: tele.fan, retain-age: 1h}]",
 	})
 	p.hub.run("subscription create pump tele.pump", "subscription rm pump --yes")
-	p.forward("")
-	p.site.run("broker forward back tele.door --from hub --yes")
+	p.forward()
+	p.site.run(withRule("name: back, forward: true, address: tele.door, broker: hub, mode: in", "--yes"))
 	p.site.await("back", "in", inState("active"))
 	p.site.fill([]string{"waits"}, "tele.valve", "tele.pump", "tele.fan", "tele.door")
 	p.await(waitingAt("tele.", "no queue or durable subscription"))
@@ -274,7 +288,7 @@ func TestG01HistoriesRemovedSubscriptionsAndTheWayBackDoNotEndTheWait(t *testing
 func TestG14MessageThatCanNeverFitDoesNotStopTheRule(t *testing.T) {
 	p := startPair(t, "out", oneNode, cluster.Options{Nodes: 1, Config: "policies: [{pattern: tele.#, allow-reject: true}]"})
 	p.hub.run("subscription create pump tele.pump --max-bytes 10KiB --overflow reject")
-	p.forward("")
+	p.forward()
 	s := p.site.sender(p.site.via, "tele.pump")
 	for _, m := range []*goamqp.Message{message("inline", 20<<10), message("uploaded", 3<<20), message("small", 1)} {
 		p.site.check(s.Send(p.site.ctx, m, nil))
@@ -295,7 +309,7 @@ func TestG14ForwardedMessageIsALocalPublish(t *testing.T) {
 	p.hub.publish(must(p.hub.session(p.hub.via).NewSender(p.hub.ctx, "tele.gone", asQueue))(t), "creates the queue")
 	p.hub.run("queue rm tele.gone --yes")
 	live := must(p.hub.session(p.hub.via).NewReceiver(p.hub.ctx, "tele.#", &goamqp.ReceiverOptions{Credit: 100}))(t)
-	p.forward("")
+	p.forward()
 	addresses := []string{"tele.pump", "tele.fan", "tele.unstored"}
 	p.site.fill(want, addresses...)
 	p.site.awaitBacklog("tele", 0)
@@ -323,7 +337,7 @@ func TestG14ForwardedMessageIsALocalPublish(t *testing.T) {
 func TestG06RuleShowsWhatItDiscards(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
 		p.target.run("subscription create pump tele.pump --selector amqp.message_id='m-000'")
-		p.forward("")
+		p.forward()
 		p.source.fill(ids("m", 3), "tele.pump")
 		p.await(func(b admin.Bridge) bool { return b.Accepted == 3 && b.Discarded == 2 })
 		p.source.fill(ids("m", 3), "tele.valve")
@@ -344,7 +358,7 @@ func TestG06SiteDoesNotFloodAWorkingConsumer(t *testing.T) {
 	p.hub.awaitBacklog("pump", 0)
 	p.hub.via.Kill()
 	p.hub.via.Restart()
-	p.forward("")
+	p.forward()
 	want := ids("m", 200)
 	p.site.fill(want, "tele.pump")
 	p.await(waitingAt("tele.pump", "is full"))
@@ -359,7 +373,7 @@ func TestG06SiteDoesNotFloodAnIdleConsumer(t *testing.T) {
 	p.hub.run("subscription create pump tele.pump --max-messages 50")
 	idle := p.hub.subscriber(p.hub.session(p.hub.via), "pump")
 	live := must(p.hub.session(p.hub.via).NewReceiver(p.hub.ctx, "tele.pump", &goamqp.ReceiverOptions{Credit: 1000}))(t)
-	p.forward("")
+	p.forward()
 	want := ids("m", 80)
 	p.site.fill(want[:79], "tele.pump")
 	p.await(waitingAt("tele.pump", "is full"))
@@ -375,7 +389,7 @@ func TestG14RuleContinuesWhenTheConsumerHasStopped(t *testing.T) {
 	testenv.SoakOnly(t)
 	p := startPair(t, "out", oneNode, oneNode)
 	p.hub.run("subscription create pump tele.pump --max-messages 5")
-	p.forward("")
+	p.forward()
 	p.hub.fill([]string{"first"}, "tele.pump")
 	p.hub.takeAll("pump")
 	p.hub.awaitBacklog("pump", 0)
@@ -391,7 +405,7 @@ func TestG14RuleContinuesWhenTheConsumerHasStopped(t *testing.T) {
 func TestG03ForwardedMessageDoesNotPassARefusedOne(t *testing.T) {
 	p := startPair(t, "out", oneNode, oneNode)
 	p.hub.run("subscription create pump tele.pump --max-bytes 100KiB")
-	p.forward("")
+	p.forward()
 	p.site.fill([]string{"first"}, "tele.pump")
 	p.site.awaitBacklog("tele", 0)
 	p.hub.takeAll("pump") // so that the rule waits for room
@@ -412,9 +426,8 @@ func TestG06DropsReachTheOtherSideOnce(t *testing.T) {
 	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
 		p.source.run("subscription create all tele.#")
 		p.target.run("subscription create all tele.#", "subscription create other other")
-		p.forward("--max-messages 10")
-		opposite := map[string]string{"in": "--to hub", "out": "--from hub --subscription back"}[p.direction]
-		p.site.run("broker forward back tele.# --yes " + opposite)
+		p.forward("max-messages: 10")
+		p.forwardBack()
 		p.target.awaitBacklog("back", 0)
 		live := p.target.subscriber(p.target.session(p.target.via), "all")
 		p.source.run("subscription pause tele")
@@ -458,8 +471,8 @@ func TestG13HubAuthorizesEachForwardedMessage(t *testing.T) {
 	}
 	p.hub.run("role add site --send p7/tele.valve", "subscription create all p7/# --owner alice")
 	p.hub.runWithPassword("user add site --role site", password)
-	p.site.runWithPassword("broker set hub --broker-user site", password)
-	p.forward("--prefix p7/")
+	p.site.run(withBroker("hub", p.uplinkURL(), p.site.login("site", password)))
+	p.forward("prefix: p7/")
 	signed := message("signed", 1)
 	signed.Annotations = goamqp.Annotations{siteAnnotation: "another"}
 	signed.Properties.UserID = []byte("alice")
@@ -512,13 +525,13 @@ broker-rules:
 	p.hub.fill([]string{"open"}, "p7/cmd")
 	p.site.awaitBacklog("local", 1)
 
-	p.site.refused("broker forward twice tele.pump --to hub", "would arrive twice")
+	p.site.refused(withRule("name: twice, forward: true, address: tele.pump, broker: hub, mode: out"), "would arrive twice")
 	if p.site.subscription("twice").Name != "" {
 		t.Error("a refused rule has left its subscription behind")
 	}
-	p.site.run("broker set hub --url amqp://" + p.site.via.AMQP)
+	p.site.run(withBroker("hub", "amqp://"+p.site.via.AMQP))
 	p.await(withError("own cluster"))
-	p.site.run("broker set hub --url " + newFake(t).url())
+	p.site.run(withBroker("hub", newFake(t).url()))
 	p.await(withError("cannot forward"))
 }
 
@@ -529,7 +542,7 @@ func TestOnlyOversizedForwardedMessagesAreDeadLettered(t *testing.T) {
 	for direction, options := range map[string][2]cluster.Options{"out": {large, small}, "in": {small, large}} {
 		t.Run(direction, func(t *testing.T) {
 			p := startPair(t, direction, options[0], options[1])
-			p.forward("")
+			p.forward()
 			s := p.source.sender(p.source.via, "tele.camera")
 			for _, m := range []*goamqp.Message{message("large", 10<<20), message("oversized", 30<<20), message("small", 1)} {
 				p.source.check(s.Send(p.source.ctx, m, nil))
@@ -552,7 +565,7 @@ func TestG05ForwardingSurvivesKillsAndCuts(t *testing.T) {
 	testenv.SoakOnly(t)
 	inBothDirections(t, cluster.Options{Config: "policies: [{pattern: tele.#, allow-reject: true}]"}, func(t *testing.T, p *pair) {
 		p.target.run("subscription create pump tele.pump", "subscription create fan tele.fan --max-messages 3000 --overflow reject")
-		p.forward("")
+		p.forward()
 		p.uplink.Disconnect()
 		want := ids("m", 30_000)
 		p.source.fill(want, "tele.pump", "tele.valve", "tele.fan")

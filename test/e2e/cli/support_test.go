@@ -32,8 +32,9 @@ func TestSupportBundleHasNoSecretsOrBodies(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	wantContains(t, run(t, n, "subscription", "peek", "billing"), body)
-	broker := n.Cmd("broker", "add", "far", "--url", "amqps://127.0.0.1:1", "--broker-user", "u", "--password-stdin")
-	broker.Stdin = strings.NewReader(brokerPassword)
+	broker := n.Cmd("apply", "-f", "-")
+	broker.Stdin = strings.NewReader(`brokers: [{name: far, urls: ["amqps://127.0.0.1:1"], user: u, password: {env: FAR_PASSWORD}}]`)
+	broker.Env = append(broker.Env, "FAR_PASSWORD="+brokerPassword)
 	if out, err := broker.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}

@@ -14,9 +14,12 @@ import (
 
 func addBrokerRule(t *testing.T, n *cluster.Node, brokerURL string, rule model.BrokerRule) {
 	t.Helper()
-	settings := admin.BrokerSettings{URLs: &[]string{brokerURL}}
-	must(n.API().CreateBroker(t.Context(), admin.CreateBrokerRequest{Name: rule.Broker, BrokerSettings: settings}))(t)
-	must(n.API().CreateBrokerRule(t.Context(), admin.CreateBrokerRuleRequest{BrokerRule: rule}))(t)
+	result := must(n.API().Apply(t.Context(), admin.ApplyRequest{Manifest: admin.Manifest{
+		Sections:    []string{admin.SectionBrokers, admin.SectionBrokerRules},
+		Brokers:     []admin.ManifestBroker{{Name: rule.Broker, URLs: []string{brokerURL}}},
+		BrokerRules: []model.BrokerRule{rule},
+	}}))(t)
+	must(0, result.Err())(t)
 }
 
 func TestOperatorFindsAMisspelledAddressABrokenRuleAndAFullCap(t *testing.T) {

@@ -68,8 +68,8 @@ func TestOperatorCanFindReadAndSkipAFailingMessage(t *testing.T) {
 func TestAdministratorCanEnableTheRuleThatHoldsUpASubscription(t *testing.T) {
 	n := cluster.Start(t, cluster.Options{Nodes: 1}).Nodes[0]
 	subscribe(t, n, "audit", "orders")
-	must(n.Command("broker", "add", "old", "--url", "amqp://127.0.0.1:1"))(t)
-	must(n.Command("broker", "rule", "add", "copy", "--broker", "old", "--mode", "out", "--subscription", "audit"))(t)
+	must(n.Apply(`brokers: [{name: old, urls: ["amqp://127.0.0.1:1"]}]`))(t)
+	must(n.Apply("broker-rules: [{name: copy, broker: old, mode: out, subscription: audit}]"))(t)
 	must(n.Command("broker", "rule", "disable", "copy"))(t)
 
 	b := open(t, n)

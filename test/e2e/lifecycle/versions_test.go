@@ -34,13 +34,11 @@ func beginMixed(t *testing.T, tag string, names ...string) (s *actor.Scenario, s
 		}
 		n.Start()
 	}
-	for _, command := range []string{
-		"broker add hub --site plant --url amqp://" + s.Cluster.Named("a").AMQP,
-		"broker forward up tele.# --to hub --yes",
-	} {
-		if _, err := site.Command(strings.Fields(command)...); err != nil {
-			t.Fatal(err)
-		}
+	const forwarding = `
+brokers: [{name: hub, site: plant, urls: ["amqp://%s"]}]
+broker-rules: [{name: up, broker: hub, forward: true, mode: out, address: "tele.#"}]`
+	if _, err := site.Apply(fmt.Sprintf(forwarding, s.Cluster.Named("a").AMQP), "--yes"); err != nil {
+		t.Fatal(err)
 	}
 	return s, site
 }

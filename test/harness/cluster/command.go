@@ -7,11 +7,29 @@ import (
 	"os"
 	"os/exec"
 	"slices"
+	"strings"
 )
 
 // Command runs the CLI against this node and returns its standard output. With Options.CA, admin commands log in as
 // AdminUser. The error includes the standard error, and wraps an *exec.ExitError.
 func (n *Node) Command(args ...string) (string, error) { return output(n.Cmd(args...)) }
+
+// Apply runs `posthouse apply` with the text of a manifest.
+func (n *Node) Apply(manifest string, flags ...string) (string, error) {
+	return n.Configure(manifest, append([]string{"apply", "-f", "-"}, flags...)...)
+}
+
+// Configure is Command with a standard input, for apply and delete. It repeats the command if that has conflicted with the
+// change of a parallel test.
+func (n *Node) Configure(input string, args ...string) (string, error) {
+	for {
+		cmd := n.Cmd(args...)
+		cmd.Stdin = strings.NewReader(input)
+		if out, err := output(cmd); err == nil || !strings.Contains(err.Error(), "another request has changed") {
+			return out, err
+		}
+	}
+}
 
 // Cmd returns the process that Command would run, for a test that needs its streams or signals it.
 func (n *Node) Cmd(args ...string) *exec.Cmd {

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -76,11 +77,15 @@ func (c *Cluster) addUsersAndGrants(o Options) {
 	for name, password := range o.Users {
 		check(api.CreateUser(ctx, admin.CreateUserRequest{Name: name, Password: password, Roles: []string{EveryAddress}}))
 	}
-	for _, r := range o.Routers {
-		if o.CA != "" {
-			check(api.CreateRouterGrant(ctx, admin.RouterGrant{Name: r.Name, Interior: !r.Edge, Users: r.Users, Addresses: r.Addresses}))
-		}
+	if o.CA == "" || len(o.Routers) == 0 {
+		return
 	}
+	grants := admin.Manifest{Sections: []string{admin.SectionRouters}}
+	for _, r := range o.Routers {
+		grants.Routers = append(grants.Routers, admin.RouterGrant{Name: r.Name, Interior: !r.Edge, Users: r.Users, Addresses: r.Addresses})
+	}
+	result, err := api.Apply(ctx, admin.ApplyRequest{Manifest: grants})
+	check(nil, cmp.Or(err, result.Err()))
 }
 
 // API returns a new client of the node's admin API. With Options.CA it logs in as AdminUser.

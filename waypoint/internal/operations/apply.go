@@ -22,15 +22,15 @@ import (
 
 // Applying a manifest has two parts.
 //
-// Planning reads the cluster's state once, and edits a copy of it with the functions that serve single requests. So each
-// object is checked against the state in which it will be applied, such as a subscription against the manifest's own
-// policy and users. Planning changes nothing, and collects all problems.
+// Planning reads the cluster's state once, and edits a copy of it. So each object is checked against the state in which it
+// will be applied, such as a subscription against the manifest's own policy and users. Planning changes nothing, and
+// collects all problems.
 //
 // Running commits the plan's steps, stage by stage. It stops at the first failure. Every stage leaves a state from which
 // the same manifest can be planned again, so nothing needs to be undone or remembered.
 //
-// A client could send the single requests itself. But it could not compare secrets, nor check a request against a state
-// that does not exist yet, and it would have to change roles and their users one at a time.
+// A client could not do this with a request for each object. It could not compare secrets, nor check a request against a
+// state that does not exist yet, and it would have to change roles and their users one at a time.
 
 // stage orders the steps of a plan. The steps of one stage are independent, and run concurrently.
 type stage int
@@ -160,6 +160,9 @@ func (p *plan) build(ctx context.Context) (err error) {
 	if p.current, err = p.a.Policy(ctx); err != nil {
 		return err
 	}
+	if p.req.Delete != (admin.ObjectRef{}) {
+		return p.planDeletion()
+	}
 	if p.subs, err = p.a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true}); err != nil {
 		return err
 	}
@@ -180,6 +183,19 @@ func (p *plan) build(ctx context.Context) (err error) {
 		return nil
 	}
 	return p.addEffect(ctx, rules)
+}
+
+// planDeletion plans a request that deletes one object. That needs no shard, so a grant can be revoked during an outage.
+func (p *plan) planDeletion() error {
+	if len(p.manifest.Sections) > 0 {
+		return invalidf("delete: the request also has a manifest; send the two separately")
+	}
+	p.policy = &p.current.Policy
+	p.pruneAccess(p.planBrokerRules())
+	if len(p.changes) == 0 {
+		return admin.Errorf(admin.ErrNotFound, "%.200s %.200q not found; `posthouse export` lists all", p.req.Delete.Kind, p.req.Delete.Name)
+	}
+	return nil
 }
 
 // checkSections refuses a manifest that has objects in a section which it does not name.
@@ -226,6 +242,9 @@ func (p *plan) addEffect(ctx context.Context, rules []model.BrokerRule) (err err
 		if takesMessages(&rule) && (getsBacklog || !slices.Contains(p.current.BrokerRules, rule)) {
 			change := admin.BrokerRuleChange{BrokerRule: rule, DryRun: p.req.DryRun}
 			addRisks(p.policy, subs, &change)
+			if text := change.WaitsFor(); text != "" {
+				p.warnf("%s", text)
+			}
 			p.result.BrokerRules = append(p.result.BrokerRules, change)
 		}
 	}
@@ -303,6 +322,11 @@ func (p *plan) fingerprint() string {
 func (p *plan) has(section string) bool { return slices.Contains(p.manifest.Sections, section) }
 
 func (p *plan) prunes(section string) bool { return p.req.Prune && p.has(section) }
+
+// deletes reports whether the request deletes an object that its manifest does not list.
+func (p *plan) deletes(section, kind, name string) bool {
+	return p.prunes(section) || p.req.Delete == admin.ObjectRef{Kind: kind, Name: name}
+}
 
 func (p *plan) warnf(format string, args ...any) {
 	p.result.Warnings = append(p.result.Warnings, fmt.Sprintf(format, args...))

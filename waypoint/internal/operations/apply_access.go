@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -199,12 +200,14 @@ func (p *plan) planRouters() {
 		if before == nil {
 			p.check(at, p.a.checkNewGrant(grant.Name))
 		}
-		p.access.Routers[grant.Name] = &auth.Grant{Interior: grant.Interior}
-		_, err := updateGrant(p.access, grant.Name, &grant.Users, &grant.Addresses)
-		p.check(at, err)
-		c := p.record("router", grant.Name, grantEntries(before), grantEntries(p.access.Routers[grant.Name]))
+		after := &auth.Grant{Interior: grant.Interior, Users: grant.Users}
+		if p.check(at, assignPatterns("addresses", &after.Addresses, &grant.Addresses)) {
+			p.check(at, after.Check(grant.Name))
+		}
+		p.access.Routers[grant.Name] = after
+		c := p.record(admin.KindRouter, grant.Name, grantEntries(before), grantEntries(after))
 		if before != nil {
-			c.Loss = before.NarrowingLoss(grant.Name, p.access.Routers[grant.Name])
+			c.Loss = before.NarrowingLoss(grant.Name, after)
 		}
 	}
 }
@@ -239,23 +242,33 @@ func (p *plan) planBrokers() {
 			before = brokerEntries(old, old)
 		}
 		hasSecrets := true
-		secret := func(field string, s admin.Secret, current string) *string {
+		secret := func(field string, s admin.Secret, current string) string {
 			value, err := secretValue(field, s, current)
 			hasSecrets = p.check(at, err) && hasSecrets
-			return &value
+			return value
 		}
-		p.access.Brokers[wanted.Name] = new(*old)
-		_, err := updateBroker(p.access, wanted.Name, admin.BrokerSettings{
-			URLs: &wanted.URLs, Site: &wanted.Site, Hostname: &wanted.Hostname, User: &wanted.User,
+		b := &model.Broker{
+			ID: old.ID, URLs: wanted.URLs, Site: cmp.Or(wanted.Site, old.Site), Hostname: wanted.Hostname, User: wanted.User,
 			Password:    secret("password", wanted.Password, old.Password),
 			CA:          secret("ca", wanted.CA, old.CA),
 			Certificate: secret("cert", wanted.Certificate, old.Certificate),
 			Key:         secret("key", wanted.Key, old.Key),
-		}, p.current.BrokerRules)
-		if hasSecrets { // otherwise err may only repeat that one is missing
-			p.check(at, err)
 		}
-		p.record("broker", wanted.Name, before, brokerEntries(p.access.Brokers[wanted.Name], old))
+		if hasSecrets { // otherwise the check may only repeat that one is missing
+			p.check(at, checkBrokerChange(wanted.Name, old, b, p.current.BrokerRules))
+		}
+		p.access.Brokers[wanted.Name] = b
+		if c := p.record(admin.KindBroker, wanted.Name, before, brokerEntries(b, old)); c.Action != admin.ActionUnchanged {
+			p.warnOfClearPassword(b)
+		}
+	}
+}
+
+func (p *plan) warnOfClearPassword(b *model.Broker) {
+	for _, url := range b.URLs {
+		if b.User != "" && strings.HasPrefix(strings.ToLower(url), "amqp:") {
+			p.warnf("%s has no TLS, so the password may be sent in the clear", url)
+		}
 	}
 }
 
@@ -282,15 +295,8 @@ func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	if p.prunes(admin.SectionIssuers) {
 		p.pruneIssuers()
 	}
-	if p.prunes(admin.SectionRouters) {
-		for _, name := range unlisted(p.access.Routers, p.manifest.Routers, func(g admin.RouterGrant) string { return g.Name }) {
-			c := p.record("router", name, grantEntries(p.access.Routers[name]), nil)
-			c.Loss = fmt.Sprintf("deletes the router grant %s, and disconnects the routers that no other grant admits", name)
-		}
-	}
-	if p.prunes(admin.SectionBrokers) {
-		p.pruneBrokers(rules)
-	}
+	p.pruneRouters()
+	p.pruneBrokers(rules)
 	p.checkAccess(hadAdministrator, 0)
 	deletions := p.changes[first:]
 	p.schedule(stagePruneAccess, deletions, func(ctx context.Context) error {
@@ -314,9 +320,9 @@ func deleteAccess(s *auth.State, deletions []*admin.Change) error {
 				return err
 			}
 			delete(s.Issuers, c.Name)
-		case "router":
+		case admin.KindRouter:
 			delete(s.Routers, c.Name)
-		case "broker":
+		case admin.KindBroker:
 			delete(s.Brokers, c.Name)
 		}
 	}
@@ -359,14 +365,26 @@ func (p *plan) pruneRoles() {
 	}
 }
 
+func (p *plan) pruneRouters() {
+	for _, name := range unlisted(p.access.Routers, p.manifest.Routers, func(g admin.RouterGrant) string { return g.Name }) {
+		if p.deletes(admin.SectionRouters, admin.KindRouter, name) {
+			c := p.record(admin.KindRouter, name, grantEntries(p.access.Routers[name]), nil)
+			c.Loss = fmt.Sprintf("deletes the router grant %s, and disconnects the routers that no other grant admits", name)
+		}
+	}
+}
+
 func (p *plan) pruneBrokers(rules []model.BrokerRule) {
 	for _, name := range unlisted(p.access.Brokers, p.manifest.Brokers, func(b admin.ManifestBroker) string { return b.Name }) {
+		if !p.deletes(admin.SectionBrokers, admin.KindBroker, name) {
+			continue
+		}
 		if i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Broker == name }); i >= 0 {
 			p.check(wholeSection(admin.SectionBrokers),
-				fmt.Errorf("the broker %q would be pruned, but the rule %q uses it; list the broker, or prune the rule", name, rules[i].Name))
+				fmt.Errorf("the broker %q would be deleted, but the rule %q uses it; keep the broker, or delete the rule", name, rules[i].Name))
 		}
 		broker := p.access.Brokers[name]
-		c := p.record("broker", name, brokerEntries(broker, broker), nil)
+		c := p.record(admin.KindBroker, name, brokerEntries(broker, broker), nil)
 		c.Loss = fmt.Sprintf("deletes the broker %s with its credentials", name)
 	}
 }

@@ -195,8 +195,11 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 			}
 		}
 		rules = append(rules, rule)
-		c := p.record("broker-rule", rule.Name, before, brokerRuleEntries(withoutGeneratedName(rule, p.access)))
+		c := p.record(admin.KindBrokerRule, rule.Name, before, brokerRuleEntries(withoutGeneratedName(rule, p.access)))
 		p.check(at, checkPatternChange(&old, &rule))
+		if c.Action == admin.ActionCreated && rule.Direct() && rule.Mode == model.BrokerOut {
+			p.warnf("%s is not stored: publishers wait for the broker, and its other receivers compete with the broker", rule.Address)
+		}
 		if old.Forward && !hasSameBacklog(&old, &rule) {
 			c.Loss = fmt.Sprintf("takes the broker rule %s off its backlog; %s", rule.Name, abandonedBacklog(&old))
 		} else if lowered := old.Limits.LoweredBy(rule.Limits.Or(old.Limits)); old.Forward && lowered != "" {
@@ -211,11 +214,11 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 	for _, rule := range current {
 		switch {
 		case listed[rule.Name]:
-		case p.prunes(admin.SectionBrokerRules):
-			c := p.record("broker-rule", rule.Name, brokerRuleEntries(&rule), nil)
+		case p.deletes(admin.SectionBrokerRules, admin.KindBrokerRule, rule.Name):
+			c := p.record(admin.KindBrokerRule, rule.Name, brokerRuleEntries(&rule), nil)
 			c.Loss = fmt.Sprintf("deletes the broker rule %s", rule.Name)
-			if rule.Forward {
-				c.Loss += "; " + abandonedBacklog(&rule)
+			if backlog := backlogLeftBy(&rule); backlog != "" {
+				c.Loss += "; " + backlog
 			}
 		default:
 			rules = append(rules, rule)
@@ -240,7 +243,8 @@ func (p *plan) scheduleBrokerRules(rules []model.BrokerRule, changes []*admin.Ch
 		}
 		old := &p.policy.BrokerRules[i]
 		if after := next.For(old.Address); old.Direct() && !keepsUnrouted(after) && !after.IsQueue() {
-			c.Loss = fmt.Sprintf("takes the broker rule %s off %s, which then discards messages that have no subscriber", old.Name, old.Address)
+			c.Loss = cmp.Or(c.Loss, "changes the broker rule "+old.Name)
+			c.Loss += fmt.Sprintf("; this makes %s a topic, which discards messages that have no subscriber", old.Address)
 		}
 	}
 	p.schedule(stageBrokerRules, changes, func(ctx context.Context) error {

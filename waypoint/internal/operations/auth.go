@@ -377,20 +377,6 @@ func (a *Admin) RouterGrants(ctx context.Context) ([]admin.RouterGrant, error) {
 	return listAuth(ctx, a, func(s *auth.State) map[string]*auth.Grant { return s.Routers }, grantView)
 }
 
-// CreateRouterGrant adds a router grant.
-func (a *Admin) CreateRouterGrant(ctx context.Context, req admin.RouterGrant) (admin.RouterGrant, error) {
-	if err := a.checkNewGrant(req.Name); err != nil {
-		return admin.RouterGrant{}, err
-	}
-	return changeAuth(ctx, a, func(s *auth.State) (admin.RouterGrant, error) {
-		if s.Routers[req.Name] != nil {
-			return admin.RouterGrant{}, errTaken("router", req.Name)
-		}
-		s.Routers[req.Name] = &auth.Grant{Interior: req.Interior}
-		return updateGrant(s, req.Name, &req.Users, &req.Addresses)
-	})
-}
-
 // checkNewGrant refuses a grant that would have no effect.
 func (a *Admin) checkNewGrant(name string) error {
 	switch {
@@ -401,34 +387,4 @@ func (a *Admin) checkNewGrant(name string) error {
 		return invalidf("name: %s is a cluster member, which no grant limits", name)
 	}
 	return nil
-}
-
-// UpdateRouterGrant changes a router grant.
-func (a *Admin) UpdateRouterGrant(ctx context.Context, req admin.UpdateRouterGrantRequest) (admin.RouterGrant, error) {
-	return changeAuth(ctx, a, func(s *auth.State) (admin.RouterGrant, error) {
-		return updateGrant(s, req.Name, req.Users, req.Addresses)
-	})
-}
-
-func updateGrant(s *auth.State, name string, users, addresses *[]string) (admin.RouterGrant, error) {
-	g := s.Routers[name]
-	if g == nil {
-		return admin.RouterGrant{}, errMissing("router", name)
-	}
-	assign(&g.Users, users)
-	if err := assignPatterns("addresses", &g.Addresses, addresses); err != nil {
-		return admin.RouterGrant{}, err
-	}
-	if err := g.Check(name); err != nil {
-		return admin.RouterGrant{}, invalidf("%v", err)
-	}
-	return grantView(name, g), nil
-}
-
-// DeleteRouterGrant removes a router grant.
-func (a *Admin) DeleteRouterGrant(ctx context.Context, req admin.DeleteRequest) (admin.RouterGrant, error) {
-	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.RouterGrant, error) {
-		defer delete(s.Routers, req.Name)
-		return updateGrant(s, req.Name, nil, nil)
-	})
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"fmt"
 	"maps"
 	"slices"
 
@@ -43,75 +44,15 @@ func (a *Admin) newBroker() *model.Broker {
 	return &model.Broker{ID: rand.Text()[:16], Site: defaultSite(a.cfg.Guard.Members().Names)}
 }
 
-// CreateBroker adds a broker.
-func (a *Admin) CreateBroker(ctx context.Context, req admin.CreateBrokerRequest) (admin.Broker, error) {
-	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) {
-		if s.Brokers[req.Name] != nil {
-			return admin.Broker{}, errTaken("broker", req.Name)
-		} else if s.Brokers == nil {
-			s.Brokers = map[string]*model.Broker{}
-		}
-		s.Brokers[req.Name] = a.newBroker()
-		return updateBroker(s, req.Name, req.BrokerSettings, nil)
-	})
-}
-
-// UpdateBroker changes a broker's settings.
-func (a *Admin) UpdateBroker(ctx context.Context, req admin.UpdateBrokerRequest) (admin.Broker, error) {
-	policy, err := a.Policy(ctx)
-	if err != nil {
-		return admin.Broker{}, err
+// checkBrokerChange reports why a broker cannot change from old to b. One of the rules could lose its backlog by that.
+func checkBrokerChange(name string, old, b *model.Broker, rules []model.BrokerRule) error {
+	if err := checkSiteChange(rules, name, old, b.Site); err != nil {
+		return err
 	}
-	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) {
-		return updateBroker(s, req.Name, req.BrokerSettings, policy.BrokerRules)
-	})
-}
-
-// updateBroker changes a broker in s, unless one of rules would lose its backlog by that.
-func updateBroker(s *auth.State, name string, to admin.BrokerSettings, rules []model.BrokerRule) (admin.Broker, error) {
-	b := s.Brokers[name]
-	if b == nil {
-		return admin.Broker{}, errMissing("broker", name)
-	}
-	if to.Site != nil && *to.Site != "" {
-		if err := checkSiteChange(rules, name, b, *to.Site); err != nil {
-			return admin.Broker{}, err
-		}
-		b.Site = *to.Site
-	}
-	oldLogin := loginOf(b)
-	assign(&b.URLs, to.URLs)
-	assign(&b.Hostname, to.Hostname)
-	assign(&b.User, to.User)
-	assign(&b.Password, to.Password)
-	assign(&b.CA, to.CA)
-	assign(&b.Certificate, to.Certificate)
-	assign(&b.Key, to.Key)
 	if err := b.Check(name); err != nil {
-		return admin.Broker{}, invalidf("%v", err)
+		return err
 	}
-	if err := checkLoginChange(rules, name, oldLogin, loginOf(b)); err != nil {
-		return admin.Broker{}, err
-	}
-	return brokerView(name, b), nil
-}
-
-// DeleteBroker removes a broker that no rule uses.
-func (a *Admin) DeleteBroker(ctx context.Context, req admin.DeleteRequest) (admin.Broker, error) {
-	policy, err := a.Policy(ctx)
-	if err != nil {
-		return admin.Broker{}, err
-	}
-	for _, r := range policy.BrokerRules {
-		if r.Broker == req.Name {
-			return admin.Broker{}, admin.Errorf(admin.ErrConflict,
-				"the rule %q uses broker %q; remove it with `posthouse broker rule rm` first", r.Name, req.Name)
-		}
-	}
-	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.Broker, error) {
-		defer delete(s.Brokers, req.Name)
-		return updateBroker(s, req.Name, admin.BrokerSettings{}, nil)
-	})
+	return checkLoginChange(rules, name, loginOf(old), loginOf(b))
 }
 
 // editBrokerRules applies edit to the policy, commits it unless dryRun is set, and returns edit's result. It starts over if
@@ -132,50 +73,6 @@ func editBrokerRules[T any](ctx context.Context, a *Admin, dryRun bool, edit fun
 			return result, err
 		}
 	}
-}
-
-// CreateBrokerRule adds a rule, and the backlog of a forwarding rule that names no subscription.
-func (a *Admin) CreateBrokerRule(ctx context.Context, caller *auth.Permissions,
-	req admin.CreateBrokerRuleRequest) (admin.BrokerRuleChange, error) {
-	feed := splitFeed(&req.BrokerRule)
-	if feed != nil && !req.DryRun {
-		// A rule that is refused must not leave a subscription behind.
-		trial := admin.CreateBrokerRuleRequest{BrokerRule: req.BrokerRule, DryRun: true}
-		if change, err := a.addBrokerRule(ctx, trial, feed); err != nil {
-			return change, err
-		}
-		if _, err := a.CreateSubscription(ctx, caller, *feed); err != nil {
-			return admin.BrokerRuleChange{}, err
-		}
-	}
-	return a.addBrokerRule(ctx, req, feed)
-}
-
-// addBrokerRule adds a rule. feed is the result of splitFeed, and need not exist in a dry run.
-func (a *Admin) addBrokerRule(ctx context.Context, req admin.CreateBrokerRuleRequest,
-	feed *admin.CreateSubscriptionRequest) (admin.BrokerRuleChange, error) {
-	return editBrokerRules(ctx, a, req.DryRun, func(p *model.Policy) (change admin.BrokerRuleChange, err error) {
-		change.DryRun = req.DryRun
-		state, err := readAuth(ctx, a.cfg.Leaders)
-		if err != nil {
-			return change, err
-		}
-		subs, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
-		if err != nil {
-			return change, err
-		}
-		if feed != nil && req.DryRun {
-			if subs, err = withFeed(subs, feed); err != nil {
-				return change, err
-			}
-		}
-		if change.BrokerRule, err = completeBrokerRule(p, state, subs, req.BrokerRule); err != nil {
-			return change, err
-		}
-		p.BrokerRules = append(p.BrokerRules, change.BrokerRule)
-		addRisks(p, subs, &change)
-		return change, nil
-	})
 }
 
 // UpdateBrokerRule disables or enables a rule.
@@ -223,8 +120,8 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 		return rule, invalidf("%v", errMissing("broker", rule.Broker))
 	}
 	if rule.Forward && state.Brokers[rule.Broker].Site == "" {
-		return rule, invalidf("site: this cluster has no name at the hub %q; choose one that no other site has, and set it with "+
-			"`posthouse broker set %[1]s --site NAME`, or as the broker's `site` in the manifest", rule.Broker)
+		return rule, invalidf("site: this cluster has no name at the hub %q; choose one that no other site has, and set it "+
+			"as the broker's `site` in the manifest", rule.Broker)
 	}
 	if rule.Subscription != "" && rule.Mode == model.BrokerOut {
 		if err := resolveFeed(subs, &rule); err != nil {
@@ -417,7 +314,8 @@ func (a *Admin) checkFeedsNoRule(ctx context.Context, s *admin.Subscription) err
 	policy, err := a.Policy(ctx)
 	for _, r := range policy.BrokerRules {
 		if r.IsFedBy(s.Owner, s.Name) {
-			return admin.Errorf(admin.ErrConflict, "%q feeds the broker rule %q; remove it with `posthouse broker rule rm` first", s.Name, r.Name)
+			return admin.Errorf(admin.ErrConflict, "%q feeds the broker rule %q; run `posthouse delete broker-rule %[2]s` first",
+				s.Name, r.Name)
 		}
 	}
 	return err
@@ -436,6 +334,23 @@ func keepBrokerRules(current, next *model.Policy) error {
 	return nil
 }
 
+// backlogLeftBy describes the backlog that loses its consumer when a rule is deleted. It returns "" if there is none.
+func backlogLeftBy(r *model.BrokerRule) string {
+	switch {
+	case r.Forward:
+		return abandonedBacklog(r)
+	case r.Mode != model.BrokerOut:
+		// The rule's source is durable, so for a topic the broker has created a subscription.
+		return fmt.Sprintf("%s keeps filling at the broker %s: if it is a queue, consume or delete it there; if it is a topic or an "+
+			"exchange, delete the rule's durable subscription or queue (client ID and link name posthouse-%s-in)", r.BrokerAddress, r.Broker, r.Name)
+	case r.Subscription != "":
+		return fmt.Sprintf("without another consumer, its subscription keeps filling until you run `posthouse subscription rm %s`", r.Subscription)
+	case r.Queue:
+		return fmt.Sprintf("without another consumer, the queue %s keeps filling", r.Address)
+	}
+	return ""
+}
+
 // resolveFeed copies what a bridge needs for attaching from the rule's subscription.
 func resolveFeed(subs []*pb.SubscriptionInfo, rule *model.BrokerRule) error {
 	named := slices.DeleteFunc(slices.Clone(subs), func(s *pb.SubscriptionInfo) bool {
@@ -446,7 +361,7 @@ func resolveFeed(subs []*pb.SubscriptionInfo, rule *model.BrokerRule) error {
 		return invalidf("subscription %.200q not found; add it with `posthouse subscription create` first", rule.Subscription)
 	}
 	if len(named) > 1 {
-		return admin.Errorf(admin.ErrConflict, "subscription: %d subscriptions are named %q; select one with its owner (--owner)",
+		return admin.Errorf(admin.ErrConflict, "subscription: %d subscriptions are named %q; select one with the field owner",
 			len(named), rule.Subscription)
 	}
 	s := named[0]
@@ -463,17 +378,4 @@ func resolveFeed(subs []*pb.SubscriptionInfo, rule *model.BrokerRule) error {
 	rule.Selector = s.Selector
 	rule.Shared = s.Shared
 	return nil
-}
-
-// DeleteBrokerRule removes a rule.
-func (a *Admin) DeleteBrokerRule(ctx context.Context, req admin.DeleteRequest) (model.BrokerRule, error) {
-	return editBrokerRules(ctx, a, req.DryRun, func(p *model.Policy) (rule model.BrokerRule, _ error) {
-		i, err := findBrokerRule(p, req.Name)
-		if err != nil {
-			return rule, err
-		}
-		rule = p.BrokerRules[i]
-		p.BrokerRules = slices.Delete(p.BrokerRules, i, i+1)
-		return rule, nil
-	})
 }

@@ -173,7 +173,7 @@ func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) er
 	switch {
 	case feeds >= 0:
 		return admin.Errorf(admin.ErrConflict, "%q feeds the broker rule %q, and cannot be edited; add a rule with another name, "+
-			"or remove this one with `posthouse broker rule rm` first", s.Name, policy.BrokerRules[feeds].Name)
+			"or remove this one with `posthouse delete broker-rule` first", s.Name, policy.BrokerRules[feeds].Name)
 	case s.Stats.GetForwarded():
 		return admin.Errorf(admin.ErrConflict, "%q belongs to a forwarding rule, and cannot be edited; add a rule with another name", s.Name)
 	case s.ShardUnreachable:

@@ -9,9 +9,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/internal/meta"
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // This file keeps a forwarding rule and its backlog together.
@@ -36,25 +33,6 @@ func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	return feed
 }
 
-// withFeed returns the subscriptions as they are once feed has been created. An earlier rule may have left it behind.
-func withFeed(subs []*pb.SubscriptionInfo, feed *admin.CreateSubscriptionRequest) ([]*pb.SubscriptionInfo, error) {
-	i := slices.IndexFunc(subs, func(s *pb.SubscriptionInfo) bool {
-		return keyOf(s) == subscriptionKey(feed) && s.State != meta.Removing.String()
-	})
-	if i < 0 {
-		return append(subs, &pb.SubscriptionInfo{Name: feed.Name, Owner: feed.Owner, Address: model.CanonicalList(feed.Address)}), nil
-	}
-	existing := rpc.Limits(subs[i].OperatorLimits)
-	// splitFeed has set these, not the operator.
-	existing.ExpiresAfterMS = feed.Limits.ExpiresAfterMS
-	existing.KeepDroppedMS = feed.Limits.KeepDroppedMS
-	if feed.Limits.Or(existing) != existing {
-		return nil, admin.Errorf(admin.ErrConflict, "limits: the subscription %q exists with other limits; "+
-			"leave them out, and change them with `posthouse subscription set`", feed.Name)
-	}
-	return subs, nil
-}
-
 // defaultSite returns the default of model.Broker.Site: the name of the only member, or "" if other sites probably have that too.
 func defaultSite(members []string) string {
 	if len(members) != 1 {
@@ -75,7 +53,7 @@ func checkSiteChange(rules []model.BrokerRule, name string, b *model.Broker, sit
 		return nil
 	}
 	return admin.Errorf(admin.ErrConflict, "site: cannot change from %q to %q, because the rule %q has its backlog at the hub under "+
-		"the old name; remove the rule with `posthouse broker rule rm` first", b.Site, site, rules[i].Name)
+		"the old name; remove the rule with `posthouse delete broker-rule` first", b.Site, site, rules[i].Name)
 }
 
 // withoutGeneratedName returns a rule as a manifest has it. With the generated name of its backlog, another site that
@@ -105,7 +83,7 @@ func checkLoginChange(rules []model.BrokerRule, broker, from, to string) error {
 		return nil
 	}
 	return admin.Errorf(admin.ErrConflict, "user: cannot change from %q to %q, because the backlog of the rule %q would stay with the "+
-		"old user at the hub; add a second broker and rule for the new user, or remove the rule with `posthouse broker rule rm` first",
+		"old user at the hub; add a second broker and rule for the new user, or remove the rule with `posthouse delete broker-rule` first",
 		from, to, rules[i].Name)
 }
 

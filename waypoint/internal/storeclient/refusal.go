@@ -77,7 +77,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 			"or add a subscription or a receiver that takes it", r.Subscription)
 	case reason == model.ReasonUnwanted:
 		e.Description = "it stays at the broker, because there is no subscription or receiver, or no selector matches it, and a history " +
-			"does not count; add one that takes it, or use a rule with --discard-unmatched"
+			"does not count; add one that takes it, or use a rule with discard-unmatched"
 	case reason == model.ReasonStale:
 		e.Description = "not stored: its subscription has used this number before; forward it under a new source name"
 	case reason == model.ReasonOriginsFull:

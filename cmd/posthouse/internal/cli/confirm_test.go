@@ -25,14 +25,12 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 			Discarding:     []string{"rpc/#"},
 			Retention:      []admin.RetentionChange{{Pattern: "audit.#", Drops: 9}},
 			Subscriptions:  []admin.LimitsChange{{Name: "idle", Expires: true}},
-		}},
+		}, BrokerRules: []admin.BrokerRuleChange{rule}, Changes: []admin.Change{{Loss: "deletes the broker old"}}},
 		"DELETE /v1/subscriptions/billing?dry-run=true&now=true":             billing,
 		"DELETE /v1/subscriptions/billing?dry-run=true":                      billing, // as with limits.undelete 0
 		"DELETE /v1/subscriptions/lost?dry-run=true&now=true":                admin.Subscription{Name: "lost", Error: "no leader"},
 		"DELETE /v1/subscriptions/billing/messages/3?dry-run=true":           admin.DropResult{Name: "billing", Messages: 1},
-		"POST /v1/broker-rules?dry-run=true":                                 rule,
 		"PATCH /v1/broker-rules/legacy?dry-run=true":                         rule,
-		"DELETE /v1/brokers/old?dry-run=true":                                admin.Broker{},
 		"DELETE /v1/tokens/abc?dry-run=true":                                 admin.Token{},
 		"GET /v1/dead-letters":                                               []admin.DeadLetterQueue{{Address: "dead", Subscription: &dead}},
 		"GET /v1/subscriptions/dead?owner=%24operator":                       dead,
@@ -42,17 +40,18 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 		"GET /v1/subscriptions":                                              []admin.Subscription{billing},
 	})
 	for line, want := range map[string][]string{
-		"apply -f -":                    {"ends the queue jobs", "makes rpc/#", "deletes 9 messages that audit.# retains", "removes idle"},
+		"apply -f -": {
+			"ends the queue jobs", "makes rpc/#", "deletes 9 messages that audit.# retains", "removes idle", "drop messages of billing",
+		},
+		"delete broker old":             {"deletes the broker old"},
 		"subscription rm billing --now": {"permanently removes billing", "500 messages"},
 		"subscription rm billing":       {"permanently removes billing"},
 		"subscription rm lost --now":    {"an unknown number of messages"},
 		"subscription skip billing 3":   {"drops message 3 of billing"},
 		"dlq requeue":                   {"billing has no room for 1 message"},
 		"dlq requeue --to orders":       {"billing has no room for 1 message"},
-		"broker rule add legacy --broker old --mode in --address orders": {"drop messages of billing"},
-		"broker rule enable legacy":                                      {"drop messages of billing", "discard the", "a history keeps"},
-		"broker rm old":                                                  {"removes the broker old"},
-		"token rm abc":                                                   {"revokes the token abc"},
+		"broker rule enable legacy":     {"drop messages of billing", "discard the", "a history keeps"},
+		"token rm abc":                  {"revokes the token abc"},
 	} {
 		args := append(strings.Fields(line), "--api", url)
 		code, _, stderr := posthouse.RunWithInput(strings.NewReader("policies: []"), args...)

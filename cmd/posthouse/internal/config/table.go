@@ -110,7 +110,7 @@ func (t *table) locate(c *validationError) error {
 // removedKeys maps the keys of earlier versions to what replaces them.
 var removedKeys = map[string]string{
 	"amqp.anonymous":  "auth.required decides whether clients must log in",
-	"cluster.routers": "admit each router with `posthouse router add`, and list the members in its cluster.members",
+	"cluster.routers": "give each router a grant (see `posthouse router --help`), and list the members in its cluster.members",
 	"users":           "users are stored in the cluster, so add them with `posthouse user add`",
 }
 

@@ -145,8 +145,8 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 	}
 }
 
-// redactedJSON returns the body fields of a request struct, with those that are tagged secret replaced; for secret:"url",
-// only if they contain a login. It returns "" if there are none.
+// redactedJSON returns the body fields of a request struct, with those that are tagged secret replaced.
+// It returns "" if there are none.
 func redactedJSON(body any) string {
 	var fields map[string]any
 	if encoded, err := json.Marshal(body); err != nil || json.Unmarshal(encoded, &fields) != nil || len(fields) == 0 {
@@ -154,7 +154,7 @@ func redactedJSON(body any) string {
 	}
 	for _, f := range reflect.VisibleFields(reflect.TypeOf(body)) {
 		name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
-		if tag := f.Tag.Get("secret"); tag != "" && fields[name] != nil && (tag != "url" || strings.Contains(fmt.Sprint(fields[name]), "@")) {
+		if f.Tag.Get("secret") != "" && fields[name] != nil {
 			fields[name] = "(redacted)"
 		}
 	}

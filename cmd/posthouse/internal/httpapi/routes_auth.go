@@ -99,17 +99,4 @@ func addGrantRoutes(api *server, a *waypoint.Admin) {
 	route(api, "GET "+admin.PathRouters, auth.Administrator, operation{
 		id: "list-router-grants", summary: "List the router grants", errors: []int{503},
 	}, withoutRequest(a.RouterGrants))
-
-	route(api, "POST "+admin.PathRouters, auth.Administrator, operation{
-		id: "create-router-grant", summary: "Admit edges or interior routers", errors: []int{409, 429, 503},
-	}, a.CreateRouterGrant)
-
-	route(api, "PATCH "+admin.PathRouter, auth.Administrator, operation{
-		id: "update-router-grant", summary: "Change the users or addresses of a router grant", errors: []int{404, 503},
-	}, a.UpdateRouterGrant)
-
-	route(api, "DELETE "+admin.PathRouter, auth.Administrator, operation{
-		id: "delete-router-grant", summary: "Remove a router grant", errors: []int{404, 503},
-		description: "Routers that no other grant admits are disconnected.",
-	}, a.DeleteRouterGrant)
 }

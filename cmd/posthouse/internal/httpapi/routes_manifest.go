@@ -21,7 +21,7 @@ func addManifestRoutes(api *server, a *waypoint.Admin) {
 	}, withoutRequest(a.Manifest))
 
 	route(api, "POST "+admin.PathManifest, auth.Administrator, operation{
-		id: "apply-manifest", summary: "Change the cluster to match a manifest", errors: []int{409, 429, 503}, maxBody: maxManifestBody,
+		id: "apply-manifest", summary: "Change the cluster to match a manifest", errors: []int{404, 409, 429, 503}, maxBody: maxManifestBody,
 		description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the " +
 			"request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first " +
 			"change. Use `dry-run` to see which messages would be dropped. A monitor may make a dry run of a manifest " +

@@ -1,13 +1,11 @@
 package loss
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
-	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -77,21 +75,6 @@ func OfUserUpdate(ctx context.Context, api *admin.Client, request admin.UpdateUs
 		ended = append(ended, Login{u.Name, credential})
 	}
 	return OfLogins(ctx, api, ended...)
-}
-
-// OfGrantUpdate describes what a change of a router grant would take from clients.
-func OfGrantUpdate(ctx context.Context, api *admin.Client, request admin.UpdateRouterGrantRequest) ([]string, error) {
-	grants, err := api.RouterGrants(ctx)
-	i := slices.IndexFunc(grants, func(g admin.RouterGrant) bool { return g.Name == request.Name })
-	if i < 0 {
-		return nil, err // the update itself reports an unknown name
-	}
-	before := auth.Grant{Users: grants[i].Users, Addresses: grants[i].Addresses}
-	after := auth.Grant{Users: *cmp.Or(request.Users, &before.Users), Addresses: *cmp.Or(request.Addresses, &before.Addresses)}
-	if text := before.NarrowingLoss(request.Name, &after); text != "" {
-		return []string{text}, nil
-	}
-	return nil, nil
 }
 
 // ManifestLogins returns the logins that applying a manifest makes invalid.

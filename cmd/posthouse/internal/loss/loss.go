@@ -33,8 +33,8 @@ func PolicyDrops(p *admin.PolicyChange) (drops uint64) {
 	return drops
 }
 
-// OfPurging describes the deleted subscriptions that their users' caps may purge. OfPolicy includes them.
-func OfPurging(names []string) (losses []string) {
+// ofPurging describes the deleted subscriptions that their users' caps may purge. OfPolicy includes them.
+func ofPurging(names []string) (losses []string) {
 	for _, name := range names {
 		losses = append(losses, fmt.Sprintf("may purge the deleted subscription %s, whose backlog can still be restored", name))
 	}
@@ -53,9 +53,9 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 		add("ends the queue %s: new messages are no longer stored, which discards those that find no receiver; "+
 			"this detaches %s and freezes %s", q.Address, human.Plural(q.Consumers, "consumer"), backlog)
 	}
-	losses = append(losses, OfDiscarding(p.Discarding)...)
-	losses = append(losses, OfRetention(p.Retention)...)
-	losses = append(losses, OfPurging(p.MayPurge)...)
+	losses = append(losses, ofDiscarding(p.Discarding)...)
+	losses = append(losses, ofRetention(p.Retention)...)
+	losses = append(losses, ofPurging(p.MayPurge)...)
 	for _, s := range p.Subscriptions {
 		switch {
 		case s.Error != "":
@@ -82,16 +82,16 @@ func OfLowering(name, lowered string) string {
 	return fmt.Sprintf("lowers the limits of %s (%s)", name, lowered)
 }
 
-// OfDiscarding describes the patterns that begin to discard messages without a receiver. OfPolicy includes them.
-func OfDiscarding(patterns []string) (losses []string) {
+// ofDiscarding describes the patterns that begin to discard messages without a receiver. OfPolicy includes them.
+func ofDiscarding(patterns []string) (losses []string) {
 	for _, pattern := range patterns {
 		losses = append(losses, fmt.Sprintf("makes %s a topic that discards messages that have no subscriber", pattern))
 	}
 	return losses
 }
 
-// OfRetention describes the retained messages that a new policy deletes. OfPolicy includes them.
-func OfRetention(changes []admin.RetentionChange) (losses []string) {
+// ofRetention describes the retained messages that a new policy deletes. OfPolicy includes them.
+func ofRetention(changes []admin.RetentionChange) (losses []string) {
 	add := func(format string, args ...any) { losses = append(losses, fmt.Sprintf(format, args...)) }
 	for _, h := range changes {
 		switch {

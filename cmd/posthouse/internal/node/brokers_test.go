@@ -29,15 +29,11 @@ func TestCopyOfAClusterHasItsBrokerRulesDisabled(t *testing.T) {
 	var saved bytes.Buffer
 	t.Run("original", func(t *testing.T) {
 		n := startConfig(t, original)
-		for _, create := range [][2]string{
-			{admin.PathBrokers, `{"name": "old", "urls": ["amqp://127.0.0.1:1"]}`},
-			{admin.PathBrokerRules, `{"name": "legacy", "broker": "old", "mode": "in", "address": "orders"}`},
-			{admin.PathBrokerRules, `{"name": "spare", "broker": "old", "mode": "in", "address": "jobs", "disabled": true}`},
-		} {
-			if code := n.call(http.MethodPost, create[0], create[1], nil); code != http.StatusOK {
-				t.Fatalf("%s: status %d", create[1], code)
-			}
-		}
+		n.apply(`
+brokers: [{name: old, urls: ["amqp://127.0.0.1:1"]}]
+broker-rules:
+  - {name: legacy, broker: old, mode: in, address: orders}
+  - {name: spare, broker: old, mode: in, address: jobs, disabled: true}`, false)
 		var overview bytes.Buffer
 		n.call(http.MethodGet, admin.PathConsole, "", &overview)
 		if !strings.Contains(html.UnescapeString(overview.String()), `"spare" of broker "old" is disabled`) {

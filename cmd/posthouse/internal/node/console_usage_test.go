@@ -27,8 +27,8 @@ func TestConsoleShowsBrokersAndTheNearestLimit(t *testing.T) {
 	}
 
 	see("brokers", "There are no external brokers")
-	change(http.MethodPost, admin.PathBrokers, `{"name": "old", "urls": ["amqp://127.0.0.1:1"]}`)
-	change(http.MethodPost, admin.PathBrokerRules, `{"name": "legacy", "broker": "old", "mode": "in", "address": "orders"}`)
+	n.apply(`brokers: [{name: old, urls: ["amqp://127.0.0.1:1"]}]`, false)
+	n.apply("broker-rules: [{name: legacy, broker: old, mode: in, address: orders}]", false)
 	see("brokers", "connection refused")
 	see("address?name=orders", "in from orders at old")
 	see("address?name=orders", "new-subscription?address=orders")

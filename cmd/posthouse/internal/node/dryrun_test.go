@@ -200,13 +200,13 @@ func TestDryRunReportsPatternsThatBeginToDiscard(t *testing.T) {
 func TestDryRunReportsThatOnlyAHistoryKeepsABrokersMessages(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=log.#,retain-age=1h")
-	n.call("POST", admin.PathBrokers, `{"name": "old", "urls": ["amqp://127.0.0.1:1"]}`, nil)
+	n.apply(`brokers: [{name: old, urls: ["amqp://127.0.0.1:1"]}]`, false)
 	n.call("POST", admin.PathSubscriptions, `{"name": "all", "address": "log.read"}`, nil)
 	for address, want := range map[string]string{"log.unread": "log.#", "log.read": "", "other": ""} {
-		var change admin.BrokerRuleChange
-		rule := `{"name": "r", "broker": "old", "mode": "in", "address": "` + address + `"}`
-		if code := n.call("POST", admin.PathBrokerRules+"?dry-run=true", rule, &change); code != 200 || change.OnlyHistory != want {
-			t.Errorf("%s: got status %d and the history %q, want %q", address, code, change.OnlyHistory, want)
+		result := n.apply("broker-rules: [{name: r, broker: old, mode: in, address: "+address+"}]", true)
+		isWarned := strings.Contains(strings.Join(result.Warnings, "\n"), "discard-unmatched")
+		if got := result.BrokerRules[0].OnlyHistory; got != want || isWarned != (want != "") {
+			t.Errorf("%s: got the history %q and the warnings %q, want %q", address, got, result.Warnings, want)
 		}
 	}
 }
@@ -337,10 +337,12 @@ func TestG18PreviewRefusesWhatRemovalRefuses(t *testing.T) {
 		}
 	}
 	for _, path := range []string{
-		"/v1/users/root", "/v1/users/unknown", "/v1/roles/orders", "/v1/tokens/unknown", "/v1/routers/unknown", "/v1/brokers/unknown",
-		strings.Replace(admin.PathBrokerRule, "{name}", "unknown", 1),
+		"/v1/users/root", "/v1/users/unknown", "/v1/roles/orders", "/v1/tokens/unknown",
 	} {
 		wantSameRefusal(t, n, "DELETE", path, "")
+	}
+	for _, kind := range []string{admin.KindRouter, admin.KindBroker, admin.KindBrokerRule} {
+		wantSameRefusal(t, n, "POST", admin.PathManifest, `{"delete": {"kind": "`+kind+`", "name": "unknown"}}`)
 	}
 }
 

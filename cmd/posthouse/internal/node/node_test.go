@@ -342,7 +342,7 @@ func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 		"dry run of pause": {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true",
 			"", 400,
 			"does not support dry-run; nothing was changed"},
-		"dry run of create": {"POST", admin.PathBrokers + "?dry-run", `{"name": "x", "urls": ["amqp://a"]}`, 400,
+		"dry run of create": {"POST", admin.PathRoles + "?dry-run", `{"name": "x"}`, 400,
 			"does not support dry-run; nothing was changed"},
 		"dry run of close": {"DELETE", admin.PathConnections + "/a/1?dry-run=true", "", 400,
 			"does not support dry-run; nothing was changed"},

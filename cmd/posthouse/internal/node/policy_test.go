@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +15,20 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/manifest"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
+
+// apply sends the text of a manifest, which must be valid.
+func (r *testNode) apply(text string, dryRun bool) admin.ApplyResult {
+	r.t.Helper()
+	file, err := manifest.Read("manifest", []byte(text), "")
+	if err != nil || !file.Valid() {
+		r.t.Fatalf("%s is invalid: %v", text, err)
+	}
+	result, err := r.client().Apply(r.t.Context(), admin.ApplyRequest{Manifest: file.Manifest, DryRun: dryRun})
+	if err := cmp.Or(err, result.Err()); err != nil {
+		r.t.Fatal(err)
+	}
+	return result
+}
 
 // trySetPolicy replaces the policy with the one in the text of a manifest.
 func (r *testNode) trySetPolicy(text string, dryRun bool) (admin.PolicyChange, error) {

@@ -34,11 +34,7 @@ func TestRoutersNeedACertificate(t *testing.T) {
 		"--listeners",
 		"address=127.0.0.1:0,role=edge")...)
 	routers, edges := a.interRouterListeners[0].Addr().String(), a.edgeListeners[0].Addr().String()
-	for _, grant := range []string{`{"name": "plant", "interior": true}`, `{"name": "van-*"}`} {
-		if code := a.call(http.MethodPost, admin.PathRouters, grant, nil); code != http.StatusOK {
-			t.Fatalf("%s: status %d", grant, code)
-		}
-	}
+	a.apply(`routers: [{name: plant, interior: true}, {name: "van-*"}]`, false)
 	start(t, secure("plant", "--waypoint=false", "--cluster.members=a", "--connectors", "address="+routers)...)
 	start(t, secure("van-1", "--waypoint=false", "--cluster.members=a", "--connectors", "address="+edges+",role=edge")...)
 	var network admin.Network

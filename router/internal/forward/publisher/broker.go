@@ -36,7 +36,7 @@ func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState)
 }
 
 var errUnselected = amqp.Errorf(amqp.ErrCondPreconditionFailed, "no selector matches it; add a receiver that takes it, "+
-	"or use a durable subscription and a rule with --discard-unmatched")
+	"or use a durable subscription and a rule with discard-unmatched")
 
 // errNoBroker returns the rejection of a message that got no outcome from a broker. sent reports that one may have it.
 func errNoBroker(address string, sent bool) *amqp.Error {

@@ -35,8 +35,7 @@ func authAPI(t *testing.T, loginRequired bool) (string, func() string) {
 		"GET /v1/connections?user=bob": admin.Connections{
 			Connections: []admin.Connection{{User: "bob", Credential: "password 01"}}, Unreachable: []admin.Unreachable{{Node: "b"}},
 		},
-		"GET /v1/routers": []admin.RouterGrant{grant}, "POST /v1/routers": grant,
-		"PATCH /v1/routers/shop": grant, "DELETE /v1/routers/shop": grant,
+		"GET /v1/routers": []admin.RouterGrant{grant},
 	})
 	u, _ := url.Parse(address)
 	var last atomic.Value
@@ -85,15 +84,7 @@ func TestAuthCommandsSendRequestsAndPrintResults(t *testing.T) {
 		{"token add bob --valid=", "", "--valid"},
 		{"token ls", "GET /v1/tokens", "never    CI"},
 		{"token rm t1 -y", "DELETE /v1/tokens/t1", "revoked token t1"},
-		{"router add shop --users a,b --address x/#",
-			`POST /v1/routers {"name":"shop","users":["a","b"],"addresses":["x/#"]}`, "grant shop"},
-		{"router add shop --interior", `POST /v1/routers {"name":"shop","interior":true}`, "grant shop"},
-		{"router set shop --users=", "GET /v1/routers", "narrows the router grant shop"},
-		{"router set shop --address orders/*", "GET /v1/routers", "narrows the router grant shop"},
-		{"router set shop --users b* --address #", `PATCH /v1/routers/shop {"users":["b*"],"addresses":["#"]}`, "changed router grant shop"},
-		{"router set shop --users= -y", `PATCH /v1/routers/shop {"users":[]}`, "changed router grant shop"},
 		{"router ls", "GET /v1/routers", "edge  bob    orders/#"},
-		{"router rm shop -y", "DELETE /v1/routers/shop", "removed router grant shop"},
 	} {
 		_, stdout, stderr := posthouse.RunWithInput(strings.NewReader("hunter22\n"), append(strings.Fields(test.line), "--api", api)...)
 		if got := lastRequest(); got != test.request {

@@ -133,8 +133,8 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 }
 
 // takeHiddenGlobalFlags sets the global flags that precede the command's name although the command has a flag of the same name,
-// and returns the other arguments. Cobra ignores the position of a flag, so `posthouse --url NODE broker add --url BROKER`
-// would make the node one of the broker's URLs.
+// and returns the other arguments. Cobra ignores the position of a flag, so `posthouse --user admin connection ls`
+// would list the connections of admin instead of logging in as that user.
 func takeHiddenGlobalFlags(root *cobra.Command, args []string) (rest []string, err error) {
 	cmd, _, err := root.Find(args)
 	if err != nil {

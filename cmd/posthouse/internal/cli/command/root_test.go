@@ -1,35 +1,34 @@
 package command_test
 
 import (
-	"encoding/json"
 	"io"
 	"net/http"
-	"slices"
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/broker"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/monitor"
-	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-var posthouse = clitest.Of(broker.Commands, monitor.Commands)
+var posthouse = clitest.Of(monitor.Commands)
 
 func TestMain(m *testing.M) { clitest.Main(m) }
 
-// `broker add` has a --url of its own. One before the command's name is still the global flag.
+// `connection ls` has a --user of its own. One before the command's name is still the global flag.
 func TestGlobalFlagIsNotTakenForACommandsOwn(t *testing.T) {
-	var got admin.CreateBrokerRequest
+	var filter string
 	api := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
-		json.NewDecoder(r.Body).Decode(&got)
+		filter = r.URL.Query().Get("user")
 		io.WriteString(w, "{}")
 	})
-	for _, global := range []string{"--url amqp://site", "--url=amqp://site", "-o json --url amqp://site"} {
-		args := strings.Fields(global + " --api " + api + " broker add hub --url amqp://hub")
-		if code, _, stderr := posthouse.Run(args...); code != 0 || !slices.Equal(*got.URLs, []string{"amqp://hub"}) {
-			t.Errorf("%s: exit %d, URLs %v: %s", global, code, got.URLs, stderr)
+	t.Setenv("POSTHOUSE_PASSWORD", "secret")
+	for _, global := range []string{"--user admin", "--user=admin", "-o json --user admin"} {
+		for own, want := range map[string]string{"": "", "--user bob": "bob"} {
+			args := strings.Fields(global + " --api " + api + " connection ls " + own)
+			if code, _, stderr := posthouse.Run(args...); code != 0 || filter != want {
+				t.Errorf("%s: exit %d, filter %q: %s", args, code, filter, stderr)
+			}
 		}
 	}
 }

@@ -22,10 +22,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns export, diff, apply, schema and policy.
+// Commands returns export, diff, apply, delete, schema and policy.
 func Commands(env *command.Env) []*cobra.Command {
 	diff := newDiff(env)
-	commands := env.UseAdminAPI(newExport(env), diff, newApply(env), newPolicy(env))
+	commands := env.UseAdminAPI(newExport(env), diff, newApply(env), newDelete(env), newPolicy(env))
 	reserveExitCode(diff)
 	return append(commands, newSchema())
 }

@@ -1,0 +1,67 @@
+package configure
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// deletableKinds are the objects that have no command of their own to remove them.
+var deletableKinds = []string{admin.KindBroker, admin.KindBrokerRule, admin.KindRouter}
+
+func newDelete(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "delete KIND NAME",
+		Short: "Delete a broker, a broker rule or a router grant",
+		Long: `Delete one object that "posthouse apply" has created. Also take it out of the manifest, or that creates it again. The kinds are:
+
+  broker        A broker that no rule uses, with its credentials.
+  broker-rule   A rule. Messages stay at the broker, or in the backlog that fed the rule, which keeps filling. Without its last
+                waypoint or unstored out rule, an address is again what the policy says. By default that is a topic, which
+                discards messages that have no subscriber. So stop the publishers first, or declare the address a queue.
+  router        A router grant. The routers that no other grant admits are disconnected.`,
+		Example: "  posthouse delete broker-rule jobs\n  posthouse delete router 'shop-*'",
+		Args:    cobra.ExactArgs(2),
+	}
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		object := admin.ObjectRef{Kind: args[0], Name: args[1]}
+		if !slices.Contains(deletableKinds, object.Kind) {
+			return exit.Usagef("%q is not one of %s; users, roles, queues and subscriptions have a command rm",
+				object.Kind, strings.Join(deletableKinds, ", "))
+		}
+		send := func(dryRun bool) (admin.ApplyResult, error) {
+			result, err := env.Admin.Apply(cmd.Context(), admin.ApplyRequest{Delete: object, DryRun: dryRun})
+			return result, cmp.Or(err, result.Err())
+		}
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			result, err := send(true)
+			return env.PreviewLosses(loss.OfManifest(&result)...), err
+		}); !ok {
+			return err
+		}
+		result, err := send(false)
+		if err != nil {
+			return err
+		}
+		return report(env, cmd, &result, printDeletion)
+	}
+	return cmd
+}
+
+// printDeletion repeats the losses, because --yes skips the question that lists them.
+func printDeletion(w io.Writer, o outcome) {
+	for _, c := range o.Changes {
+		fmt.Fprintf(w, "%s %s\nthis %s\n", title(c), c.Action, human.Escape(c.Loss))
+	}
+}
