@@ -354,6 +354,9 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	} else if err != nil {
 		return admin.MemberChange{}, admin.Errorf(admin.ErrUnavailable, "change the member list at node %s: %v", w.cfg.Raft.Name(), err)
 	}
+	if roster.FeatureLevel > before.FeatureLevel && !req.DryRun {
+		w.cfg.Logger.Info("raised the cluster's feature level; older versions can no longer run", "from", before.FeatureLevel, "to", roster.FeatureLevel)
+	}
 	change := admin.MemberChange{
 		Version: roster.Version, ToleratedBefore: before.FailuresTolerated, Replicas: roster.Replicas,
 		Moves: moveViews(w.cfg.Raft.Moves(roster)), Warnings: admin.Sentences(zoneWarnings(roster)),

@@ -82,7 +82,7 @@ func (c *Conn) Close(err *amqp.Error) {
 
 // closeLocked starts a locally initiated close.
 func (c *Conn) closeLocked(err *amqp.Error) {
-	if c.closing.needed || c.closing.sent || c.closing.dead {
+	if c.closing.hasBegunLocked() {
 		return
 	}
 	c.closing.needed = true

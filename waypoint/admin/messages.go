@@ -35,6 +35,7 @@ type PeekRequest struct {
 
 	Selector  string `json:"-" query:"selector" doc:"Return only the messages that match this JMS selector."`
 	MessageID string `json:"-" query:"message-id" doc:"Return only the messages with this message-id. It searches as a selector does."`
+	DroppedBy string `json:"-" query:"dropped-by" doc:"Return only the dead letters of this subscription. It searches as a selector does."`
 
 	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are kept, instead of the backlog."`
 	DropFilter

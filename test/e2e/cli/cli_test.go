@@ -419,6 +419,8 @@ func TestRequeueMovesWhatShowListsWithTheSameFilters(t *testing.T) {
 	for i, region := range []string{"us", "eu", "us", "eu", "eu"} {
 		run(t, n, "pub", "jobs", fmt.Sprint("job ", i), "--property", "region="+region)
 	}
+	// This one's properties are longer than the part of a message that a page has.
+	run(t, n, "pub", "jobs", "job 5", "--property", "trace="+strings.Repeat("x", 20_000))
 	list := func(args ...string) (messages []admin.Message) {
 		if err := json.Unmarshal([]byte(run(t, n, append(args, "--output", "json")...)), &messages); err != nil {
 			t.Fatal(err)
@@ -428,7 +430,11 @@ func TestRequeueMovesWhatShowListsWithTheSameFilters(t *testing.T) {
 	for _, m := range list("queue", "peek", "jobs") {
 		run(t, n, "queue", "skip", "jobs", fmt.Sprint(m.Seq), "--yes")
 	}
-	cluster.Eventually(t, timeout, func() bool { return len(list("dlq", "show")) == 5 }, func() string { return "dead letters are missing" })
+	cluster.Eventually(t, timeout, func() bool { return len(list("dlq", "show")) == 6 }, func() string { return "dead letters are missing" })
+	if all := list("dlq", "show", "--subscription", "/jobs"); len(all) != 6 || all[5].DeadLetter == nil {
+		t.Errorf("got %d dead letters of /jobs, want 6, each with its origin", len(all))
+	}
+	wantContains(t, run(t, n, "dlq", "show", "--count", "2"), "there are more")
 
 	filters := []string{"--selector", "region = 'eu'", "--subscription", "jobs", "--count", "2"}
 	shown := list(append([]string{"dlq", "show"}, filters...)...)
@@ -440,7 +446,7 @@ func TestRequeueMovesWhatShowListsWithTheSameFilters(t *testing.T) {
 	}
 	wantFailure(t, n, cluster.ExitFailed, []string{"no dead letter with the ID"}, "dlq", "requeue", "--message-id", "unknown")
 	wantContains(t, run(t, n, "dlq", "requeue", "--seq", fmt.Sprint(list("dlq", "show")[0].Seq)), "requeued 1 dead letter")
-	wantContains(t, run(t, n, "dlq", "requeue", "--at", fmt.Sprint(list("dlq", "show")[0].Seq)), "requeued 2 dead letters")
+	wantContains(t, run(t, n, "dlq", "requeue", "--at", fmt.Sprint(list("dlq", "show")[0].Seq)), "requeued 3 dead letters")
 }
 
 // Flags that would have no effect are reported.

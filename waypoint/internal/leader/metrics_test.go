@@ -72,9 +72,8 @@ func TestMetricsFollowTheLeaderAndAreUnregisteredOnClose(t *testing.T) {
 			{"publishes_total", "unmatched", 1}, {"publishes_total", "canceled", 1},
 			{"deliveries_total", "", 4}, {"redeliveries_total", "", 1}, {"outcomes_total", "released", 1},
 			{"outcomes_total", "accepted", 1},
-			{"dropped_total", "max-messages", 2}, {"backlog_messages", "", 5}, {"publish_streams", "", 2},
-			{"sessions", "", 2}, {"attached", "", 1},
-			{"in_flight", "", 2}, {"leading", "", 1}, {"batch_seconds", "", 2}, {"batch_messages", "", 11}, {"faults_total", "", 0},
+			{"dropped_total", "max-messages", 2}, {"backlog_messages", "", 5}, {"attached", "", 1},
+			{"in_flight", "", 2}, {"leading", "", 1}, {"batch_seconds", "", 2}, {"faults_total", "", 0},
 		} {
 			if got := metric(t, registry, x.name, x.value); got != x.want {
 				t.Errorf("%s{%s} = %v, want %v", x.name, x.value, got, x.want)

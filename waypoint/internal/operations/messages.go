@@ -33,6 +33,7 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 		return page, err
 	}
 	peek := &pb.PeekRequest{From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages)), Selector: req.Selector}
+	peek.DroppedBy = req.DroppedBy
 	if peek.Dropped, err = peekFilter(req.Dropped, req.DropFilter); err != nil {
 		return page, err
 	}
@@ -49,7 +50,7 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 		page.Messages = append(page.Messages, admin.Message{
 			Seq: m.Seq, Stored: time.UnixMilli(m.Time).UTC(), Expires: optionalTime(m.Expires), Size: m.Size,
 			State: m.State, Since: optionalTime(m.Since), Failures: m.Failed, Address: m.Address, DropInfo: dropInfo(m),
-			Message: encoded, Text: transcript.Message(m.Payload, peekLineBytes).String(), DeadLetter: deadLetterView(m.Payload),
+			Message: encoded, Text: transcript.Message(m.Payload, peekLineBytes).String(), DeadLetter: deadLetterView(m.Annotations),
 		})
 	}
 	return page, nil
@@ -128,9 +129,9 @@ func (a *Admin) checkRemovedAddresses(ctx context.Context, caller *auth.Permissi
 	return err
 }
 
-// deadLetterView returns the origin of a message, or nil if it is not a dead letter.
-func deadLetterView(payload []byte) *admin.DeadLetter {
-	l, err := deadletter.Read(payload)
+// deadLetterView returns the origin in the annotations of a message, or nil if it is not a dead letter.
+func deadLetterView(annotations []byte) *admin.DeadLetter {
+	l, err := deadletter.Read(annotations)
 	if err != nil {
 		return nil
 	}

@@ -1889,7 +1889,9 @@ type PeekRequest struct {
 	// selector, if not empty, asks only for the messages that match. A page may then be empty without being the last.
 	Selector string `protobuf:"bytes,6,opt,name=selector,proto3" json:"selector,omitempty"`
 	// dropped, if present, asks for kept messages instead of the backlog. A page may then be empty without being the last.
-	Dropped       *DropFilter `protobuf:"bytes,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	Dropped *DropFilter `protobuf:"bytes,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// dropped_by, if not empty, asks only for the dead letters of the subscription or queue with this name.
+	DroppedBy     string `protobuf:"bytes,8,opt,name=dropped_by,json=droppedBy,proto3" json:"dropped_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1971,6 +1973,13 @@ func (x *PeekRequest) GetDropped() *DropFilter {
 		return x.Dropped
 	}
 	return nil
+}
+
+func (x *PeekRequest) GetDroppedBy() string {
+	if x != nil {
+		return x.DroppedBy
+	}
+	return ""
 }
 
 // PeekResponse responds to PeekRequest.
@@ -2058,7 +2067,9 @@ type PeekedMessage struct {
 	// cause is the name of the model.Cause of a dropped message. since is then the time of the drop.
 	Cause string `protobuf:"bytes,10,opt,name=cause,proto3" json:"cause,omitempty"`
 	// copy_of is the seq of the original, if the message is a redelivered copy.
-	CopyOf        uint64 `protobuf:"varint,11,opt,name=copy_of,json=copyOf,proto3" json:"copy_of,omitempty"`
+	CopyOf uint64 `protobuf:"varint,11,opt,name=copy_of,json=copyOf,proto3" json:"copy_of,omitempty"`
+	// annotations is the section message-annotations, which a truncated payload may not let a reader find.
+	Annotations   []byte `protobuf:"bytes,12,opt,name=annotations,proto3" json:"annotations,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2168,6 +2179,13 @@ func (x *PeekedMessage) GetCopyOf() uint64 {
 		return x.CopyOf
 	}
 	return 0
+}
+
+func (x *PeekedMessage) GetAnnotations() []byte {
+	if x != nil {
+		return x.Annotations
+	}
+	return nil
 }
 
 // DropMessagesRequest drops the message at seq, or all messages up to and including through. The leader responds once
@@ -3286,7 +3304,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\battempts\x18\x04 \x01(\rR\battempts\x12 \n" +
 	"\vannotations\x18\x05 \x01(\fR\vannotations\x12\x18\n" +
 	"\apayload\x18\x06 \x01(\fR\apayload\x12\x1b\n" +
-	"\ttail_size\x18\a \x01(\x04R\btailSize\"\xc4\x01\n" +
+	"\ttail_size\x18\a \x01(\x04R\btailSize\"\xe3\x01\n" +
 	"\vPeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x14\n" +
@@ -3294,11 +3312,13 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05whole\x18\x04 \x01(\bR\x05whole\x12\x16\n" +
 	"\x06offset\x18\x05 \x01(\x04R\x06offset\x12\x1a\n" +
 	"\bselector\x18\x06 \x01(\tR\bselector\x12/\n" +
-	"\adropped\x18\a \x01(\v2\x15.posthouse.DropFilterR\adropped\"t\n" +
+	"\adropped\x18\a \x01(\v2\x15.posthouse.DropFilterR\adropped\x12\x1d\n" +
+	"\n" +
+	"dropped_by\x18\b \x01(\tR\tdroppedBy\"t\n" +
 	"\fPeekResponse\x124\n" +
 	"\bmessages\x18\x01 \x03(\v2\x18.posthouse.PeekedMessageR\bmessages\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\x12\x1a\n" +
-	"\bsearched\x18\x03 \x01(\x04R\bsearched\"\x8a\x02\n" +
+	"\bsearched\x18\x03 \x01(\x04R\bsearched\"\xac\x02\n" +
 	"\rPeekedMessage\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x18\n" +
@@ -3311,7 +3331,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\aaddress\x18\t \x01(\tR\aaddress\x12\x14\n" +
 	"\x05cause\x18\n" +
 	" \x01(\tR\x05cause\x12\x17\n" +
-	"\acopy_of\x18\v \x01(\x04R\x06copyOf\"\x91\x01\n" +
+	"\acopy_of\x18\v \x01(\x04R\x06copyOf\x12 \n" +
+	"\vannotations\x18\f \x01(\fR\vannotations\"\x91\x01\n" +
 	"\x13DropMessagesRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x18\n" +

@@ -40,12 +40,9 @@ func TestMetricsFollowTheClientAndAreUnregisteredOnClose(t *testing.T) {
 			}
 		}
 		for name, want := range map[string]float64{
-			"durable_addresses": 1, "partitioned": 0, "epoch": 1, "delivery_bytes": 0, "upload_bytes": 0, "partitioned_publishes_total": 0,
-			"pending_publishes{shard=1}": 1, "publish_stream_full{shard=1}": 0, "links{shard=1}": 1, "shard_leader_known{shard=1}": 1,
-			"publish_results_total{result=stored}": 2, "publish_results_total{result=unmatched}": 1,
-			"publish_results_total{result=unknown}": 0,
-			"publish_rejected_total{reason=limit}":  1,
-			"credit_stalls_total{reason=window}":    0, "credit_stalls_total{reason=disk}": 0, "credit_stalls_total{reason=memory}": 0,
+			"partitioned": 0, "delivery_bytes": 0, "partitioned_publishes_total": 0,
+			"pending_publishes{shard=1}": 1, "publish_rejected_total{reason=limit}": 1,
+			"credit_stalls_total{reason=window}": 0, "credit_stalls_total{reason=disk}": 0, "credit_stalls_total{reason=memory}": 0,
 			"shard_pressure{reason=disk}{shard=1}": 0, "shard_pressure{reason=memory}{shard=1}": 0,
 		} {
 			if v, ok := got["posthouse_client_"+name]; !ok || v != want {

@@ -161,7 +161,10 @@ const maxPages = 20
 func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (moves, error) {
 	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}}
 	unread := admin.Amount{Messages: queue.Messages, Bytes: queue.Bytes}
-	peek := admin.PeekRequest{SubscriptionRef: req.SubscriptionRef, At: req.At, Count: 100, Selector: req.Selector, MessageID: req.MessageID}
+	peek := admin.PeekRequest{
+		SubscriptionRef: req.SubscriptionRef, At: req.At, Count: 100,
+		Selector: req.Selector, MessageID: req.MessageID, DroppedBy: req.Subscription,
+	}
 	for range maxPages {
 		page, err := api.Peek(ctx, peek)
 		if err != nil {
@@ -173,7 +176,7 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 			unread.Messages -= min(unread.Messages, 1)
 			unread.Bytes -= min(unread.Bytes, letter.Size)
 			origin := cmp.Or(letter.DeadLetter, new(admin.DeadLetter))
-			if letter.Seq > req.Through || (req.Subscription != "" && req.Subscription != origin.Subscription) {
+			if letter.Seq > req.Through {
 				continue
 			}
 			size := admin.Amount{Messages: 1, Bytes: letter.Size}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -18,6 +19,7 @@ func (r *Reader) Peek(cur *shard.Cursor, req *pb.PeekRequest) (*pb.PeekResponse,
 	if err != nil {
 		return nil, err
 	}
+	search.DroppedBy = req.DroppedBy
 	p := &peekPage{reader: r, cur: cur, req: req, search: search, room: rpc.WholePeekBytes}
 	var next uint64
 	if req.Dropped != nil {
@@ -63,6 +65,9 @@ func (p *peekPage) add(m *shard.Message, run *shard.DropRun) bool {
 		return false
 	}
 	peeked := p.reader.peeked(p.cur, m, shown)
+	if !p.req.Whole {
+		peeked.Annotations = annotationsOf(m.Payload)
+	}
 	if run != nil {
 		peeked.State = rpc.MessageDropped
 		peeked.Cause = run.Cause.String()
@@ -70,6 +75,19 @@ func (p *peekPage) add(m *shard.Message, run *shard.DropRun) bool {
 	}
 	p.messages = append(p.messages, peeked)
 	return true
+}
+
+// annotationsOf returns a copy of a message's annotations, or nil if they are malformed or too large for a page.
+func annotationsOf(payload []byte) []byte {
+	var head amqp.Sections
+	if _, err := head.ScanHead(payload); err != nil {
+		return nil
+	}
+	annotations := head.Bytes(amqp.SectionMessageAnnotations)
+	if len(annotations) > rpc.MaxPeekBytes {
+		return nil
+	}
+	return slices.Clone(annotations)
 }
 
 // shownPart returns the bytes of a message that belong into the response.

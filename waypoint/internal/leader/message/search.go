@@ -6,7 +6,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -21,8 +23,11 @@ const (
 
 // Search reads and selects the messages for one page of an operator's request. It is safe to use off the loop.
 type Search struct {
-	Searched uint64 // the messages that the selector was applied to
+	Searched uint64 // the messages that were tested against the selector or DroppedBy
 	Err      error  // of a read; it ends the page
+
+	// DroppedBy, if set, selects only the dead letters of the subscription or queue with this name.
+	DroppedBy string
 
 	machine  *shard.Machine
 	selector *selector.Selector // nil to select all
@@ -62,10 +67,18 @@ func (s *Search) Read(m *shard.Message) bool {
 	}
 	m.Payload = payload
 	s.read += len(payload) + Overhead
-	if s.selector == nil {
+	if s.selector == nil && s.DroppedBy == "" {
 		return true
 	}
 	s.Searched++
+	if s.DroppedBy != "" {
+		if origin, err := deadletter.Read(payload); err != nil || !droppedBy(origin.Subscription, origin.Address, s.DroppedBy) {
+			return false
+		}
+	}
+	if s.selector == nil {
+		return true
+	}
 	var head amqp.Sections
 	if _, err := head.ScanHead(payload); err != nil {
 		return false
@@ -74,4 +87,11 @@ func (s *Search) Read(m *shard.Message) bool {
 	selected := s.selector.Selects(&scanned)
 	s.work += scanned.Work()
 	return selected
+}
+
+// droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by
+// its address, which may have a leading slash.
+func droppedBy(subscription, address, name string) bool {
+	isQueue := subscription == model.QueueName(address)
+	return subscription == name || (isQueue && address == model.CanonicalQueue(name))
 }

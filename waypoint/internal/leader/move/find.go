@@ -32,6 +32,7 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 	if err != nil {
 		return nil, nil, 0, err
 	}
+	search.DroppedBy = req.Subscription
 	_, err = message.ScanBacklog(m, req.Sub, req.From, func(stored *shard.Message) bool {
 		if ctx.Err() != nil || (req.Through != 0 && stored.Seq > req.Through) {
 			return false
@@ -47,9 +48,6 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 				return search.Err == nil
 			}
 			origin, err := deadletter.Read(stored.Payload)
-			if req.Subscription != "" && (err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription)) {
-				return true
-			}
 			permitted := func(pattern string) bool { return model.Match(pattern, origin.Address) }
 			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) { // a move fails if err is set
 				denied = append(denied, &pb.RequeueFailure{Seq: stored.Seq, Denied: true,
@@ -61,11 +59,4 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 		return true
 	})
 	return messages, denied, next, errors.Join(ctx.Err(), err, search.Err)
-}
-
-// droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by
-// its address, which may have a leading slash.
-func droppedBy(subscription, address, name string) bool {
-	isQueue := subscription == model.QueueName(address)
-	return subscription == name || (isQueue && address == model.CanonicalQueue(name))
 }

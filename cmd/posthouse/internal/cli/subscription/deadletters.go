@@ -164,7 +164,7 @@ overflow is drop-oldest, each requeued message drops its oldest one. The command
 A dead letter whose subscription no longer exists stays in the queue. --to publishes dead letters to an address
 instead, as new messages for all its subscribers.
 
-The filters are those of "dlq show", which lists the dead letters that they select.`,
+The filters are those of "dlq show". That lists only the first ten without --count, whereas requeue moves all.`,
 		Example: `  posthouse dlq requeue
   posthouse dlq requeue --subscription billing
   posthouse dlq requeue --selector "customer = 'acme'" --count 10

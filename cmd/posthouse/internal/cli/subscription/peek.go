@@ -71,6 +71,8 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 			truncated = truncated || strings.Contains(m.Text, truncationMark)
 		}
 		switch searched := human.Plural(found.Searched, "message"); {
+		case !p.isFiltered() && found.Next != 0:
+			fmt.Fprintf(w, "there are more; continue with --at %d\n", found.Next)
 		case !p.isFiltered():
 		case found.Next == 0:
 			fmt.Fprintf(w, "searched %s, to the end of the %s\n", searched, source)

@@ -1,14 +1,11 @@
 package subscription
 
 import (
-	"slices"
-
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -60,9 +57,6 @@ func (s *search) isFiltered() bool {
 	return s.selector != "" || s.messageID != "" || s.subscription != ""
 }
 
-// maxPage is the most messages that the admin API returns at once.
-const maxPage = 100
-
 // read joins pages until it has count messages, or the backlog ends.
 func (s *search) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messages, error) {
 	total := 0 // only a search takes long enough for a progress bar
@@ -71,39 +65,21 @@ func (s *search) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Mess
 	}
 	progress := output.Progress(cmd.ErrOrStderr(), total, "searching")
 	defer progress.Close()
-	request := admin.PeekRequest{SubscriptionRef: ref, Selector: s.selector, MessageID: s.messageID, Dropped: s.dropped, DropFilter: s.filter}
+	request := admin.PeekRequest{
+		SubscriptionRef: ref, Selector: s.selector, MessageID: s.messageID, DroppedBy: s.subscription, Dropped: s.dropped, DropFilter: s.filter,
+	}
 	found := admin.Messages{Messages: []admin.Message{}, Next: s.at}
 	for {
-		missing := s.count - len(found.Messages)
 		request.At = found.Next
-		request.Count = uint64(missing)
-		if s.subscription != "" {
-			request.Count = maxPage // few of them may be from the subscription
-		}
+		request.Count = uint64(s.count - len(found.Messages))
 		page, err := s.env.Admin.Peek(cmd.Context(), request)
 		if err != nil {
 			return found, err
-		}
-		if s.subscription != "" {
-			keepDeadLettersOf(s.subscription, &page, missing)
 		}
 		found.Append(page)
 		_ = progress.Set64(int64(found.Searched))
 		if found.Next == 0 || len(found.Messages) >= s.count {
 			return found, nil
 		}
-	}
-}
-
-// keepDeadLettersOf reduces a page to at most limit dead letters of a subscription or queue.
-func keepDeadLettersOf(name string, page *admin.Messages, limit int) {
-	page.Searched = max(page.Searched, uint64(len(page.Messages))) // the node counts them only for a selector
-	names := []string{name, model.QueueName(model.CanonicalQueue(name))}
-	page.Messages = slices.DeleteFunc(page.Messages, func(m admin.Message) bool {
-		return m.DeadLetter == nil || !slices.Contains(names, m.DeadLetter.Subscription)
-	})
-	if len(page.Messages) > limit {
-		page.Next = page.Messages[limit].Seq
-		page.Messages = page.Messages[:limit]
 	}
 }
