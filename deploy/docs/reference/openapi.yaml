@@ -289,6 +289,9 @@ components:
     ApplyRequest:
       additionalProperties: false
       properties:
+        delete:
+          $ref: "#/components/schemas/ObjectRef"
+          description: One object to delete, as pruning would. The manifest must then be empty.
         manifest:
           $ref: "#/components/schemas/Manifest"
           description: The wanted state.
@@ -317,6 +320,9 @@ components:
           type:
             - array
             - "null"
+        condition:
+          description: The AMQP error condition of that error.
+          type: string
         dryRun:
           description: Nothing was changed.
           type: boolean
@@ -389,7 +395,7 @@ components:
           description: A command that helps.
           type: string
         reason:
-          description: A name such as paused or no-credit. The why operation lists them all.
+          description: A name such as paused or consumer-busy. The why operation lists them all.
           type: string
         seq:
           description: Position of the message concerned.
@@ -404,7 +410,7 @@ components:
           description: The reason in words.
           type: string
         unmatched:
-          description: With the reason no-match, how many messages the selector has recently rejected.
+          description: With the reason no-messages-yet, how many messages the selector has recently rejected.
           format: int64
           minimum: 0
           type: integer
@@ -880,6 +886,11 @@ components:
           type:
             - array
             - "null"
+        featureLevel:
+          description: Finish an upgrade by raising the feature level to this one. There is no way back.
+          format: int32
+          minimum: 0
+          type: integer
         move:
           description: New addresses of existing members.
           items:
@@ -980,6 +991,11 @@ components:
           type:
             - array
             - "null"
+        nextFeatureLevel:
+          description: The higher level that all members are ready for, if any.
+          format: int32
+          minimum: 0
+          type: integer
         node:
           description: The member whose view this is.
           type: string
@@ -1146,112 +1162,6 @@ components:
             - "null"
       required:
         - connections
-      type: object
-    CreateBrokerRequest:
-      additionalProperties: false
-      properties:
-        ca:
-          description: PEM certificates that verify the broker, instead of the system's roots.
-          type: string
-        certificate:
-          description: A PEM client certificate. Without a user, it is the login.
-          type: string
-        hostname:
-          description: The hostname in the open frame. The default is the URL's host.
-          type: string
-        key:
-          description: The certificate's PEM private key.
-          type: string
-        name:
-          description: The broker's name.
-          type: string
-        password:
-          description: The user's password.
-          type: string
-        site:
-          description: This cluster's name at a hub, which forwarding rules need. Empty keeps it.
-          type: string
-        urls:
-          description: amqp:// or amqps:// URLs of the broker's nodes, tried in turn.
-          items:
-            type: string
-          type: array
-        user:
-          description: The user for SASL SCRAM or PLAIN.
-          type: string
-      required:
-        - name
-      type: object
-    CreateBrokerRuleRequest:
-      additionalProperties: false
-      properties:
-        address:
-          description: The address in Posthouse. With a subscription, that one's by default.
-          type: string
-        broker:
-          description: The broker's name.
-          type: string
-        brokerAddress:
-          description: The address at the broker. The default is address.
-          type: string
-        brokerCapability:
-          description: A terminus capability for the broker, such as queue or topic.
-          type: string
-        brokerSubscription:
-          description: "With forward and mode in: the backlog's name at the hub."
-          type: string
-        disabled:
-          description: The rule does not connect. Its address behaves as if the broker were down.
-          type: boolean
-        discardUnmatched:
-          description: "With mode in: also take what no consumer would get."
-          type: boolean
-        forward:
-          description: The broker is a Posthouse hub. Messages keep their addresses.
-          type: boolean
-        limits:
-          $ref: "#/components/schemas/Limits"
-          description: "With forward: the limits of the backlog that the rule creates."
-        mode:
-          description: Which way messages move.
-          enum:
-            - out
-            - in
-            - waypoint
-          type: string
-        name:
-          description: The rule's name.
-          type: string
-        owner:
-          description: The subscription's owner. Needed only if the name is ambiguous.
-          type: string
-        prefetch:
-          description: "Unsettled messages in each direction: 100 by default, or 1,000 with forward."
-          format: int32
-          minimum: 0
-          type: integer
-        prefix:
-          description: "With forward: what precedes each address at the hub."
-          type: string
-        queue:
-          description: "With mode out: the address is a queue, which feeds the rule."
-          readOnly: true
-          type: boolean
-        selector:
-          description: The subscription's selector.
-          readOnly: true
-          type: string
-        shared:
-          description: The subscription is shared.
-          readOnly: true
-          type: boolean
-        subscription:
-          description: "With mode out: the durable subscription that feeds the rule."
-          type: string
-      required:
-        - name
-        - broker
-        - mode
       type: object
     CreateQueueRequest:
       additionalProperties: false
@@ -1643,7 +1553,7 @@ components:
     ExplainedField:
       properties:
         name:
-          description: Field name, as in a policy file.
+          description: Field name, as in a manifest.
           type: string
         source:
           description: Where the value comes from.
@@ -1740,7 +1650,7 @@ components:
           description: The old value. Absent if it was unset.
           type: string
         name:
-          description: Field name, as in a policy file.
+          description: Field name, as in a manifest.
           type: string
         to:
           description: The new value. Absent if it becomes unset.
@@ -1761,12 +1671,12 @@ components:
           format: int64
           minimum: 0
           type: integer
+        dropState:
+          description: "For a drop: recoverable, erased, redelivered, dead-lettered or requeued."
+          type: string
         dropped:
           description: When it was dropped, within the run of drops that it belongs to.
           format: date-time
-          type: string
-        fate:
-          description: "For a drop: recoverable, erased, redelivered, dead-lettered or requeued."
           type: string
         id:
           description: Subscription ID.
@@ -2591,11 +2501,6 @@ components:
         live:
           description: Its replicas have reported recently.
           type: boolean
-        maxFeatureLevel:
-          description: Its cluster.max-feature-level, as last reported.
-          format: int32
-          minimum: 0
-          type: integer
         name:
           description: Node name.
           type: string
@@ -3195,6 +3100,22 @@ components:
         - to
         - addresses
       type: object
+    ObjectRef:
+      properties:
+        kind:
+          description: Its kind.
+          enum:
+            - broker
+            - broker-rule
+            - router
+          type: string
+        name:
+          description: Its name.
+          type: string
+      required:
+        - kind
+        - name
+      type: object
     OrphanedQueue:
       properties:
         address:
@@ -3293,7 +3214,7 @@ components:
         - router
       type: object
     Policy:
-      description: The cluster's policy, with the same keys as a policy file.
+      description: The cluster's policy, with the same keys as a manifest.
       properties:
         default:
           $ref: "#/components/schemas/PolicyRule"
@@ -3421,7 +3342,7 @@ components:
         - fields
       type: object
     PolicyRule:
-      description: Settings for the addresses that match a pattern, written as in a policy file.
+      description: Settings for the addresses that match a pattern, written as in a manifest.
       properties:
         ack-timeout:
           description: "Cap on this limit: time to acknowledge before redelivery."
@@ -3763,6 +3684,12 @@ components:
           description: "Maximum number of messages. Default and upper bound: 100."
           format: int64
           type: integer
+        messageId:
+          description: Requeue only the dead letters with this message-id.
+          type: string
+        selector:
+          description: Requeue only the dead letters that match this JMS selector.
+          type: string
         subscription:
           description: Requeue only the dead letters of this subscription.
           type: string
@@ -4456,7 +4383,7 @@ components:
           description: It is a queue.
           type: boolean
         unmatched:
-          description: With the reason no-match, how many messages the selector has recently rejected.
+          description: With the reason no-messages-yet, how many messages the selector has recently rejected.
           format: int64
           minimum: 0
           type: integer
@@ -4583,36 +4510,6 @@ components:
         - first
         - last
       type: object
-    UpdateBrokerRequest:
-      additionalProperties: false
-      properties:
-        ca:
-          description: PEM certificates that verify the broker, instead of the system's roots.
-          type: string
-        certificate:
-          description: A PEM client certificate. Without a user, it is the login.
-          type: string
-        hostname:
-          description: The hostname in the open frame. The default is the URL's host.
-          type: string
-        key:
-          description: The certificate's PEM private key.
-          type: string
-        password:
-          description: The user's password.
-          type: string
-        site:
-          description: This cluster's name at a hub, which forwarding rules need. Empty keeps it.
-          type: string
-        urls:
-          description: amqp:// or amqps:// URLs of the broker's nodes, tried in turn.
-          items:
-            type: string
-          type: array
-        user:
-          description: The user for SASL SCRAM or PLAIN.
-          type: string
-      type: object
     UpdateBrokerRuleRequest:
       additionalProperties: false
       properties:
@@ -4649,20 +4546,6 @@ components:
           type: array
         send:
           description: Replaces the address patterns.
-          items:
-            type: string
-          type: array
-      type: object
-    UpdateRouterGrantRequest:
-      additionalProperties: false
-      properties:
-        addresses:
-          description: Replaces the address patterns.
-          items:
-            type: string
-          type: array
-        users:
-          description: Replaces the users.
           items:
             type: string
           type: array
@@ -4840,7 +4723,7 @@ info:
     ## Blocked reasons
 
     `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for `broker` and the last two.
-    The command line does not list `empty` and `no-match` as blocked, unless the selector has recently rejected messages.
+    The command line does not list `empty` and `no-messages-yet` as blocked, unless the selector has recently rejected messages.
 
     | reason | meaning |
     |---|---|
@@ -4849,9 +4732,9 @@ info:
     | `suspended` | The overflow policy `suspend` has suspended it. It stores nothing new until it is resumed. |
     | `poison` | A message has failed at least three times. |
     | `empty` | There is nothing to deliver. |
-    | `no-match` | No matching message has ever arrived. Check the address and the selector. |
-    | `no-link` | No subscriber is attached. |
-    | `no-credit` | The client grants no credit. |
+    | `no-messages-yet` | No matching message has ever arrived. Check the address and the selector. |
+    | `no-consumer` | No subscriber is attached. |
+    | `consumer-busy` | The consumer asks for no more messages (it grants no credit), usually because its prefetch is full. |
     | `unacknowledged` | All that can be sent, or `max-in-flight` messages per consumer, are delivered and not acknowledged. |
     | `held` | Message `seq` has failed, and later messages of its group or of an ordered subscription wait for it. |
     | `memory` | The subscription has its share of the memory for messages that are in flight or passed over, and looks no further ahead. |
@@ -5141,125 +5024,7 @@ paths:
       tags:
         - backup
       x-role: administrator
-  /v1/broker-rules:
-    post:
-      description: A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it. A forwarding out rule that names no subscription creates one with its own name. Use `dry-run` to see which backlogs an in rule can make drop messages.
-      operationId: create-broker-rule
-      parameters:
-        - description: Check the rule and report its effect, but add nothing.
-          explode: false
-          in: query
-          name: dry-run
-          schema:
-            description: Check the rule and report its effect, but add nothing.
-            type: boolean
-      requestBody:
-        content:
-          application/json:
-            schema:
-              $ref: "#/components/schemas/CreateBrokerRuleRequest"
-        required: true
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/BrokerRuleChange"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "409":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The request conflicts with the current state.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Connect an address with an external broker
-      tags:
-        - broker-rules
-      x-role: administrator
   /v1/broker-rules/{name}:
-    delete:
-      description: "Messages stay where they are: at the broker, or in the queue or subscription that fed the rule."
-      operationId: delete-broker-rule
-      parameters:
-        - description: Its name.
-          in: path
-          name: name
-          required: true
-          schema:
-            description: Its name.
-            type: string
-        - description: Check the request, and remove nothing.
-          explode: false
-          in: query
-          name: dry-run
-          schema:
-            description: Check the request, and remove nothing.
-            type: boolean
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/BrokerRule"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "404":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The object that the request names does not exist.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Remove a broker rule
-      tags:
-        - broker-rules
-      x-role: administrator
     patch:
       description: A disabled rule does not connect, and its address behaves as if the broker were down. A restore or a recovery disables all rules.
       operationId: update-broker-rule
@@ -5358,184 +5123,6 @@ paths:
       tags:
         - brokers
       x-role: monitor
-    post:
-      operationId: create-broker
-      requestBody:
-        content:
-          application/json:
-            schema:
-              $ref: "#/components/schemas/CreateBrokerRequest"
-        required: true
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Broker"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "409":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The request conflicts with the current state.
-        "429":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Add an external broker
-      tags:
-        - brokers
-      x-role: administrator
-  /v1/brokers/{name}:
-    delete:
-      operationId: delete-broker
-      parameters:
-        - description: Its name.
-          in: path
-          name: name
-          required: true
-          schema:
-            description: Its name.
-            type: string
-        - description: Check the request, and remove nothing.
-          explode: false
-          in: query
-          name: dry-run
-          schema:
-            description: Check the request, and remove nothing.
-            type: boolean
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Broker"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "404":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The object that the request names does not exist.
-        "409":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The request conflicts with the current state.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Remove an external broker that no rule uses
-      tags:
-        - brokers
-      x-role: administrator
-    patch:
-      description: Its rules reconnect.
-      operationId: update-broker
-      parameters:
-        - description: Its name.
-          in: path
-          name: name
-          required: true
-          schema:
-            description: Its name.
-            type: string
-      requestBody:
-        content:
-          application/json:
-            schema:
-              $ref: "#/components/schemas/UpdateBrokerRequest"
-        required: true
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Broker"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "404":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The object that the request names does not exist.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Change the URLs or credentials of an external broker
-      tags:
-        - brokers
-      x-role: administrator
   /v1/cluster:
     get:
       description: A member returns its own view. Other nodes return the view of meta's leader.
@@ -6155,7 +5742,7 @@ paths:
         - manifest
       x-role: administrator
     post:
-      description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first change. Use `dry-run` to see which messages would be dropped."
+      description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first change. Use `dry-run` to see which messages would be dropped. A monitor may make a dry run of a manifest that has only the policy."
       operationId: apply-manifest
       parameters:
         - description: Report the changes and their effect, and change nothing.
@@ -6196,6 +5783,12 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
         "409":
           content:
             application/json:
@@ -6588,67 +6181,6 @@ paths:
       tags:
         - policy
       x-role: monitor
-    put:
-      description: The body is YAML or JSON, up to 8 MiB. If it has a `version` and another is in force, the request is a conflict. The response comes when every node with a lease applies the new policy.
-      operationId: set-policy
-      parameters:
-        - description: Report what would change, and change nothing.
-          explode: false
-          in: query
-          name: dry-run
-          schema:
-            description: Report what would change, and change nothing.
-            type: boolean
-      requestBody:
-        content:
-          application/json:
-            schema:
-              $ref: "#/components/schemas/Policy"
-          application/yaml:
-            schema:
-              $ref: "#/components/schemas/Policy"
-        required: true
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/PolicyChange"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "409":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The request conflicts with the current state.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Replace the policy
-      tags:
-        - policy
-      x-role: administrator
   /v1/policy/explain:
     get:
       description: A partitioned node explains the cached policy that it applies, and sets `staleSince`.
@@ -7249,178 +6781,6 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: List the router grants
-      tags:
-        - routers
-      x-role: administrator
-    post:
-      operationId: create-router-grant
-      requestBody:
-        content:
-          application/json:
-            schema:
-              $ref: "#/components/schemas/RouterGrant"
-        required: true
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/RouterGrant"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "409":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The request conflicts with the current state.
-        "429":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Admit edges or interior routers
-      tags:
-        - routers
-      x-role: administrator
-  /v1/routers/{name}:
-    delete:
-      description: Routers that no other grant admits are disconnected.
-      operationId: delete-router-grant
-      parameters:
-        - description: Its name.
-          in: path
-          name: name
-          required: true
-          schema:
-            description: Its name.
-            type: string
-        - description: Check the request, and remove nothing.
-          explode: false
-          in: query
-          name: dry-run
-          schema:
-            description: Check the request, and remove nothing.
-            type: boolean
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/RouterGrant"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "404":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The object that the request names does not exist.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Remove a router grant
-      tags:
-        - routers
-      x-role: administrator
-    patch:
-      operationId: update-router-grant
-      parameters:
-        - description: Its name.
-          in: path
-          name: name
-          required: true
-          schema:
-            description: Its name.
-            type: string
-      requestBody:
-        content:
-          application/json:
-            schema:
-              $ref: "#/components/schemas/UpdateRouterGrantRequest"
-        required: true
-      responses:
-        "200":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/RouterGrant"
-          description: OK
-        "400":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
-        "401":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The credentials are missing or wrong.
-        "403":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The user lacks a role or permission, or a web page may have sent the request.
-        "404":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: The object that the request names does not exist.
-        "503":
-          content:
-            application/json:
-              schema:
-                $ref: "#/components/schemas/Error"
-          description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Change the users or addresses of a router grant
       tags:
         - routers
       x-role: administrator
@@ -8500,6 +7860,13 @@ paths:
           name: message-id
           schema:
             description: Return only the messages with this message-id. It searches as a selector does.
+            type: string
+        - description: Return only the dead letters of this subscription. It searches as a selector does.
+          explode: false
+          in: query
+          name: dropped-by
+          schema:
+            description: Return only the dead letters of this subscription. It searches as a selector does.
             type: string
         - description: Read the dropped messages that are kept, instead of the backlog.
           explode: false
