@@ -39,7 +39,7 @@ type SubscribeRequest struct {
 	// EarlierLink, with Reattach, is the SubscriptionInfo.Link of the previous attach. This one may end it in any case.
 	EarlierLink string
 	// HasLeft reports whether the client has left, although the link may not be detached yet. The link then ends no other, and
-	// replaces no subscription. It may take connection locks, and may be nil.
+	// replaces no subscription. It may take connection locks, may wait a few seconds for a frame from an edge, and may be nil.
 	HasLeft func() bool
 	// CheckAddress returns an error unless the link may look up, use or replace a subscription on an address that its source does
 	// not name. It may be called on any goroutine. If it is nil, any address is permitted.

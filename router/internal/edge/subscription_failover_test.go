@@ -3,12 +3,15 @@ package edge_test
 import (
 	"context"
 	"fmt"
+	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -199,6 +202,49 @@ func TestG16EdgeWithdrawsTheUnansweredAttachOfAClientThatHasLeft(t *testing.T) {
 		w.Nc.Close()
 		want := fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.SessionEnd})
 		j.Sub.Has(t, "ending", want, func() string { return j.Sub.Detached })
+	})
+}
+
+// silenceableConn discards what is written once silent is set, as a host without power sends nothing.
+type silenceableConn struct {
+	net.Conn
+	silent *atomic.Bool
+}
+
+func (c silenceableConn) Write(b []byte) (int, error) {
+	if c.silent.Load() {
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
+}
+
+// An attach waits for a quorum, and its edge loses power. Its client may be attached elsewhere before the uplink times out.
+func TestG16AttachOfASilentEdgeTakesNothingOver(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		routers, _, _, joins := StartSubscriptionTest(t)
+		var silent atomic.Bool
+		e := BuildEdgeWith(t, "silent", nil, func(c *router.Config) {
+			c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
+				nc, err := DialPeer(ctx, p)
+				if err != nil {
+					return nil, err
+				}
+				return silenceableConn{nc, &silent}, nil
+			}
+		}, routers[0])
+		RunEdge(t, e)
+		w := ConnectJMS(t, e, "", "c")
+		defer w.Nc.Close()
+		w.Write(&amqp.Attach{Name: "n", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a", ExpiryPolicy: amqp.ExpireNever}})
+		waiting := joins.Next(t).Request
+		time.Sleep(time.Second)
+		if waiting.ClientHasLeft() {
+			t.Error("the client of a live edge has left")
+		}
+		silent.Store(true)
+		if !waiting.ClientHasLeft() {
+			t.Error("the client of a silent edge is still there")
+		}
 	})
 }
 

@@ -159,7 +159,7 @@ func groupLines(width int, groups []admin.Group) []string {
 func subscriptionLines(width int, subs []admin.Subscription) []string {
 	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true},
 		{name: "USED", right: true}, {name: "LIMIT", right: true},
-		{name: "DROPPED", right: true}, {name: "ATTACHED", minWidth: 8}, {name: "BLOCKED", minWidth: 9}}
+		{name: "DROPPED", right: true}, {name: "ATTACHED", minWidth: 8}, {name: "BLOCKED", minWidth: 13}}
 	rows := make([][]string, len(subs))
 	for i := range subs {
 		s := &subs[i]
