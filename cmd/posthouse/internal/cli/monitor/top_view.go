@@ -165,12 +165,23 @@ func subscriptionLines(width int, subs []admin.Subscription) []string {
 		s := &subs[i]
 		limit := ""
 		if output.IsAtRisk(s) {
-			limit = output.TimeToLimitText(s.Forecast)
+			limit = roughTimeToLimit(s.Forecast)
 		}
+		// There is room for one reason. `subscription why` gives all.
+		firstReason, _, _ := strings.Cut(output.ReasonsText(s.BlockedReasons), ",")
 		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), strconv.Itoa(int(s.Used()*100)) + "%", limit,
-			human.Count(output.LimitDrops(s).Messages), output.AttachmentText(s), output.ReasonsText(s.BlockedReasons)}
+			human.Count(output.LimitDrops(s).Messages), output.AttachmentText(s), firstReason}
 	}
 	return t.lines(width, rows)
+}
+
+// roughTimeToLimit keeps only the largest unit, as in "in 13m", so that the table fits 80 columns.
+func roughTimeToLimit(f *admin.Forecast) string {
+	text := output.TimeToLimitText(f)
+	if unit := strings.IndexAny(text, "hm"); unit >= 0 {
+		return text[:unit+1]
+	}
+	return text
 }
 
 func linkLines(width int, links []ratedLink) []string {
