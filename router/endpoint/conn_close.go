@@ -166,11 +166,11 @@ func (c *Conn) resetIfCloseIgnored() {
 	}
 }
 
-// PeerHasClosed reports whether the peer has closed the connection or its socket. It does not wait for the reader, which may
-// still be handling what the peer sent before, as it is after this process was frozen.
-func (c *Conn) PeerHasClosed() bool {
+// IsClosing reports whether either side has begun to close the connection, or the peer has closed its socket. It does not wait
+// for the reader, which may still be handling what the peer sent before, as it is after this process was frozen.
+func (c *Conn) IsClosing() bool {
 	c.mu.Lock()
-	ended := c.closing.received || c.closing.dead
+	ended := c.closing.received || c.closing.hasBegunLocked()
 	c.mu.Unlock()
 	if simulated, ok := belowTLS(c.socket).(interface{ PeerHasClosed() bool }); ok {
 		return ended || simulated.PeerHasClosed()

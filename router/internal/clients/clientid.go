@@ -40,7 +40,7 @@ func (srv *Server) claimClientID(c *endpoint.Conn, open *amqp.Open) (*soleConnec
 	if !slices.Contains(open.DesiredCapabilities, capabilitySoleConnection) {
 		return nil, nil
 	}
-	if c.PeerHasClosed() {
+	if c.IsClosing() {
 		// The client may have connected to another node since, and this later claim would close that connection.
 		return nil, amqp.Errorf(amqp.ErrCondConnectionForced, "the client closed the connection before its open was handled")
 	}

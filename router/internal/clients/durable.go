@@ -65,7 +65,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	d := &durableLink{server: h.server, link: l, edge: h.edge, txns: &h.transactions, work: &h.work, request: store.SubscribeRequest{
 		Owner: naming.UserOf(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
-		MaxMessageSize: l.MaxMessageSize(), Memory: h.server.fwd.Budget, Progress: l.FramesWritten, HasLeft: l.Conn().PeerHasClosed,
+		MaxMessageSize: l.MaxMessageSize(), Memory: h.server.fwd.Budget, Progress: l.FramesWritten, HasLeft: l.Conn().IsClosing,
 	}}
 	if d.request.Lookup {
 		d.lookup = &lookup{client: h, link: d}

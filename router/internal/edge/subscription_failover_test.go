@@ -205,7 +205,7 @@ func TestG16EdgeWithdrawsTheUnansweredAttachOfAClientThatHasLeft(t *testing.T) {
 	})
 }
 
-// silenceableConn discards what is written once silent is set, as a host without power sends nothing.
+// silenceableConn sends nothing once silent is set, not even the end of the stream, like a host without power.
 type silenceableConn struct {
 	net.Conn
 	silent *atomic.Bool
@@ -216,6 +216,13 @@ func (c silenceableConn) Write(b []byte) (int, error) {
 		return len(b), nil
 	}
 	return c.Conn.Write(b)
+}
+
+func (c silenceableConn) Close() error {
+	if c.silent.Load() {
+		return c.SetDeadline(time.Now()) // ends the edge's reads and writes
+	}
+	return c.Conn.Close()
 }
 
 // An attach waits for a quorum, and its edge loses power. Its client may be attached elsewhere before the uplink times out.
@@ -229,6 +236,7 @@ func TestG16AttachOfASilentEdgeTakesNothingOver(t *testing.T) {
 				if err != nil {
 					return nil, err
 				}
+				t.Cleanup(func() { _ = nc.Close() })
 				return silenceableConn{nc, &silent}, nil
 			}
 		}, routers[0])

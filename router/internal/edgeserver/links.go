@@ -28,11 +28,11 @@ const (
 // the edge's next frame does. It sends several in each idle timeout.
 func (ec *Conn) hasDiedSince(arrived time.Time) bool {
 	if time.Since(arrived) < freshAttach {
-		return ec.conn.PeerHasClosed()
+		return ec.conn.IsClosing()
 	}
 	frames := ec.conn.Stats().FramesIn
 	deadline := time.Now().Add(2 * ec.conn.IdleTimeout()) // reached only if this router has paused its reads
-	for !ec.conn.PeerHasClosed() {
+	for !ec.conn.IsClosing() {
 		if ec.conn.Stats().FramesIn != frames || time.Now().After(deadline) {
 			return false
 		}
