@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
@@ -200,6 +201,13 @@ func TestG13PeekAndRequeueAreChecked(t *testing.T) {
 		}
 	}
 	must(reader.Peek(ctx, admin.PeekRequest{SubscriptionRef: dlq}))(t)
+	api := url.URL{Scheme: "https", User: url.UserPassword(reader.User, password), Host: c.Nodes[1].Admin}
+	dryRun := c.Nodes[1].Cmd("dlq", "requeue", dlq.Name, "--dry-run")
+	dryRun.Env = append(dryRun.Env, "POSTHOUSE_API="+api.String())
+	preview := string(must(dryRun.Output())(t))
+	if !strings.Contains(preview, "cannot move the dead letters of "+other) || strings.Contains(preview, permitted) {
+		t.Errorf("want the preview to name only the forbidden address: %s", preview)
+	}
 	result := must(reader.Requeue(ctx, admin.RequeueRequest{SubscriptionRef: dlq}))(t)
 	if result.Requeued != 1 || len(result.Failed) != 1 || !strings.Contains(result.Failed[0].Error, other) {
 		t.Errorf("want only the permitted message to be requeued: %+v", result)

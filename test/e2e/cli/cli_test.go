@@ -438,6 +438,8 @@ func TestRequeueMovesWhatShowListsWithTheSameFilters(t *testing.T) {
 
 	filters := []string{"--selector", "region = 'eu'", "--subscription", "jobs", "--count", "2"}
 	shown := list(append([]string{"dlq", "show"}, filters...)...)
+	wantContains(t, run(t, n, append([]string{"dlq", "requeue", "--dry-run"}, filters...)...), "requeues up to 2 dead letters")
+	wantFailure(t, n, cluster.ExitFailed, []string{"no dead letter of subscription"}, "dlq", "requeue", "--subscription", "job", "--dry-run")
 	wantContains(t, run(t, n, append([]string{"dlq", "requeue"}, filters...)...), "requeued 2 dead letters")
 	for _, messages := range [][]admin.Message{shown, list("queue", "peek", "jobs")} {
 		if len(messages) != 2 || !strings.Contains(messages[0].Text, "job 1") || !strings.Contains(messages[1].Text, "job 3") {

@@ -192,9 +192,9 @@ func previewRequeue(r *request, s *admin.Subscription) (*confirmation, error) {
 		},
 		Fields: url.Values{"through": {fmt.Sprint(req.Through)}},
 	}
-	_, withoutRoom, err := loss.OfRequeue(r.ctx, r.api, s, req)
-	c.Destructive = len(withoutRoom) > 0
-	c.Effects = append(c.Effects, sentences(withoutRoom)...)
+	preview, err := loss.OfRequeue(r.ctx, r.api, s, req)
+	c.Destructive = len(preview.Problems) > 0
+	c.Effects = append(c.Effects, sentences(preview.Problems)...)
 	return c, err
 }
 

@@ -107,22 +107,32 @@ func ofRetention(changes []admin.RetentionChange) (losses []string) {
 	return losses
 }
 
-// OfRequeue describes the destinations that have no room for the dead letters that req selects from a queue. Only those with
-// the overflow drop-oldest lose messages, because the others refuse a requeued message. all includes the others too,
-// and the destinations that do not exist. It fails if the request would.
-func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription,
-	req admin.RequeueRequest) (losses, all []string, err error) {
+// Requeue is the preview of a requeue.
+type Requeue struct {
+	Selected uint64 // the number of dead letters; an upper bound if the queue is too long to read
+	// Losses describe the destinations that have no room and the overflow drop-oldest. The others refuse a requeued message.
+	Losses []string
+	// Problems are the Losses, and the reasons why dead letters would stay in their queue.
+	Problems []string
+}
+
+// OfRequeue previews the move of the dead letters that req selects from a queue. It fails if the request would.
+func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (p Requeue, err error) {
 	req.DryRun = true
 	if _, err := api.Requeue(ctx, req); err != nil {
-		return nil, nil, err
+		return p, err
 	}
 	m, err := countMoves(ctx, api, queue, req)
 	if err != nil {
-		return nil, nil, err
+		return p, err
+	}
+	p.Selected = m.total.Messages
+	if req.To == "" {
+		p.Problems = m.forbiddenOrigins(ctx, api, req)
 	}
 	destinations, missing, err := m.destinations(ctx, api, model.CanonicalQueue(req.To))
 	for _, name := range missing {
-		all = append(all, "cannot move the dead letters for "+name+", because no such queue or subscription exists")
+		p.Problems = append(p.Problems, "cannot move the dead letters for "+name+", because no such queue or subscription exists")
 	}
 	for _, to := range destinations {
 		moved := m.total
@@ -139,24 +149,29 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 			to.Name, human.Plural(moved.Messages, "message"), overflow)
 		if overflow == model.OverflowDropOldest {
 			text = "drops messages: " + text
-			losses = append(losses, text)
+			p.Losses = append(p.Losses, text)
 		} else {
 			text = "cannot move all dead letters: " + text
 		}
-		all = append(all, text)
+		p.Problems = append(p.Problems, text)
 	}
-	return losses, all, err
+	return p, err
 }
 
 // moves counts the dead letters that a requeue selects.
 type moves struct {
-	byOrigin map[admin.SubscriptionRef]admin.Amount
-	unread   admin.Amount // beyond maxPages; any of the origins may get them
-	total    admin.Amount // includes unread
+	byOrigin  map[admin.SubscriptionRef]admin.Amount
+	addresses []string     // the first maxAddresses original addresses
+	unread    admin.Amount // beyond maxPages; any of the origins may get them
+	total     admin.Amount // includes unread
 }
 
-// maxPages bounds how much of a dead-letter queue a preview reads.
-const maxPages = 20
+const (
+	// maxPages bounds how much of a dead-letter queue a preview reads.
+	maxPages = 20
+	// maxAddresses bounds the original addresses on which a preview checks the caller's permission.
+	maxAddresses = 20
+)
 
 func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (moves, error) {
 	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}}
@@ -184,6 +199,9 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 			if origin.Subscription != "" {
 				ref := admin.SubscriptionRef{Name: origin.Subscription, Owner: origin.Owner}
 				m.byOrigin[ref] = sum(m.byOrigin[ref], size)
+				if len(m.addresses) < maxAddresses && !slices.Contains(m.addresses, origin.Address) {
+					m.addresses = append(m.addresses, origin.Address)
+				}
 			}
 		}
 		if page.Next == 0 || page.Next > req.Through {
@@ -194,6 +212,18 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 	m.unread = unread
 	m.total = sum(m.total, unread)
 	return m, nil
+}
+
+// forbiddenOrigins describes the original addresses to which the caller may not send. req must be a dry run.
+func (m *moves) forbiddenOrigins(ctx context.Context, api *admin.Client, req admin.RequeueRequest) (problems []string) {
+	for _, address := range m.addresses {
+		// Publishing to the address needs the same permission. The other errors of that request do not apply.
+		req.To = address
+		if _, err := api.Requeue(ctx, req); errors.Is(err, admin.ErrForbidden) {
+			problems = append(problems, "cannot move the dead letters of "+address+", which requires the send permission on it")
+		}
+	}
+	return problems
 }
 
 // destinations returns the subscriptions of the address to, or else the origins that still exist. missing names the others.

@@ -202,9 +202,10 @@ The filters are those of "dlq show". That lists only the first ten without --cou
 				request.Through = min(request.Through, found.Messages[filters.count-1].Seq)
 			}
 		}
+		filter := requeueFilter(filters, seq)
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
-			losses, all, err := loss.OfRequeue(cmd.Context(), env.Admin, &s, request)
-			return command.Preview{Losses: losses, Print: env.PreviewLosses(all...).Print}, err
+			p, err := loss.OfRequeue(cmd.Context(), env.Admin, &s, request)
+			return command.Preview{Losses: p.Losses, Print: func() error { return printRequeuePreview(env, address, filter, p) }}, err
 		}); !ok {
 			return err
 		}
@@ -212,7 +213,7 @@ The filters are those of "dlq show". That lists only the first ten without --cou
 		if err != nil {
 			return err
 		}
-		return printRequeued(env, address, requeueFilter(filters, seq), all)
+		return printRequeued(env, address, filter, all)
 	}
 	cmd.Flags().StringVar(&to, "to", "", "publish to this address instead")
 	filters.addDeadLetterFlags(cmd, 0)
@@ -266,6 +267,25 @@ func requeueFilter(filters *search, seq uint64) (text string) {
 	return text
 }
 
+func errNoMatch(address, filter string) error {
+	return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", human.Escape(address), filter)
+}
+
+// printRequeuePreview prints the result of --dry-run. It returns an error if a filter matches no dead letter.
+func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeue) error {
+	if filter != "" && p.Selected == 0 {
+		return errNoMatch(address, filter)
+	}
+	result := struct {
+		DryRun   bool     `json:"dryRun"`
+		Selected uint64   `json:"selected"`
+		Losses   []string `json:"losses"`
+	}{DryRun: true, Selected: p.Selected, Losses: append([]string{}, p.Problems...)}
+	// Those in flight to a consumer stay, too.
+	moves := "requeues up to " + human.Plural(p.Selected, "dead letter")
+	return env.PreviewOf(result, append([]string{moves}, p.Problems...)...).Print()
+}
+
 // printRequeued prints the result. It returns an error if a dead letter could not be moved, or if a filter matched none.
 func printRequeued(env *command.Env, address, filter string, all *admin.RequeueResult) error {
 	var failed error
@@ -274,7 +294,7 @@ func printRequeued(env *command.Env, address, filter string, all *admin.RequeueR
 			address, all.Failed[0].Seq, all.Failed[0].Error)
 	}
 	if filter != "" && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
-		return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", human.Escape(address), filter)
+		return errNoMatch(address, filter)
 	}
 	text := fmt.Sprintf("requeued %s from %s", human.Plural(all.Requeued, "dead letter"), human.Escape(address))
 	if all.Busy > 0 {
