@@ -340,6 +340,22 @@ func TestApplyDropsMessagesOnlyAfterAsking(t *testing.T) {
 	s.run("queue rm news.eu --yes", "", 0, "a topic again")
 }
 
+func TestApplyAsksBeforeAnOmissionRemovesDeadLettersOrASecret(t *testing.T) {
+	t.Parallel()
+	s, _ := newSite(t, cluster.Options{})
+	const failed = "{pattern: failed, type: queue}"
+	s.run("apply -f -", "policies: [{pattern: orders, dead-letter-address: failed, dead-letter-expired: true}, "+failed+"]", 0)
+	s.run("subscription create billing orders", "", 0)
+	const loss = "drops the messages of billing that would have gone to a dead-letter queue"
+	s.refuses("apply -f -", "policies: ["+failed+"]", 2, loss)
+	s.refuses("apply -f -", "policies: [{pattern: orders, dead-letter-address: failed}, "+failed+"]", 2, loss)
+	s.run("apply -f - --yes", "policies: ["+failed+"]", 0)
+
+	s.env = []string{"FAR_PASSWORD=secret"}
+	s.run("apply -f -", `brokers: [{name: far, urls: ["amqps://127.0.0.1:1"], user: u, password: {env: FAR_PASSWORD}}]`, 0)
+	s.refuses("apply -f -", `brokers: [{name: far, urls: ["amqps://127.0.0.1:2"]}]`, 2, "removes the password or key of the broker far")
+}
+
 func TestApplySaysWhatRemainsAfterAFailure(t *testing.T) {
 	t.Parallel()
 	s, _ := newSite(t, cluster.Options{Config: "limits: {max-subscriptions: 2}\n"})

@@ -258,8 +258,14 @@ func (p *plan) planBrokers() {
 			p.check(at, checkBrokerChange(wanted.Name, old, b, p.current.BrokerRules))
 		}
 		p.access.Brokers[wanted.Name] = b
-		if c := p.record(admin.KindBroker, wanted.Name, before, brokerEntries(b, old)); c.Action != admin.ActionUnchanged {
+		c := p.record(admin.KindBroker, wanted.Name, before, brokerEntries(b, old))
+		if c.Action != admin.ActionUnchanged {
 			p.warnOfClearPassword(b)
+		}
+		losesPassword := old.Password != "" && b.Password == ""
+		losesKey := old.Key != "" && b.Key == ""
+		if losesPassword || losesKey {
+			c.Loss = fmt.Sprintf("removes the password or key of the broker %s; the value keep retains it", wanted.Name)
 		}
 	}
 }

@@ -50,6 +50,7 @@ func (p *plan) planPolicy(ctx context.Context) error {
 		return err
 	}
 	p.check(whole, err)
+	p.confirmLostDeadLetters(p.changes[first:])
 	p.schedule(stagePolicy, p.changes[first:], func(ctx context.Context) error {
 		resp, err := callMeta[*pb.PolicyResponse](ctx, p.a, &pb.SetPolicyRequest{Policy: encoded, Base: base, EditId: newEditID()})
 		if err == nil {
@@ -58,6 +59,33 @@ func (p *plan) planPolicy(ctx context.Context) error {
 		return err
 	})
 	return nil
+}
+
+// confirmLostDeadLetters gives one of the policy's changes a loss, if a backlog would no longer have a dead-letter queue.
+// The rules are replaced as a whole, so a manifest that omits one can do that by mistake.
+func (p *plan) confirmLostDeadLetters(changes []*admin.Change) {
+	before := p.current.Policy
+	before.Prepare()
+	after := *p.policy
+	after.Prepare()
+	var names []string
+	for _, s := range p.subs {
+		loses := func(expired bool) bool {
+			return before.DeadLetterAddressFor(s.Address, expired) != "" && after.DeadLetterAddressFor(s.Address, expired) == ""
+		}
+		if loses(false) || loses(true) {
+			names = append(names, s.Name)
+		}
+	}
+	i := slices.IndexFunc(changes, func(c *admin.Change) bool { return c.Action != admin.ActionUnchanged })
+	if len(names) == 0 || i < 0 {
+		return
+	}
+	subject := slices.Min(names)
+	if len(names) > 1 {
+		subject += fmt.Sprintf(" and %d more", len(names)-1)
+	}
+	changes[i].Loss = fmt.Sprintf("drops the messages of %s that would have gone to a dead-letter queue", subject)
 }
 
 // isPolicyAtFault reports whether meta has refused a policy for its content, and not for its version or for a stopped shard.
