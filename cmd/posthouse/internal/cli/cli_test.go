@@ -68,6 +68,7 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 	}{
 		"unknown command":    {[]string{"sbu", "orders"}, "unknown command"},
 		"unknown in group":   {[]string{"cluster", "statsu"}, "did you mean status?"},
+		"short name":         {[]string{"broker", "rm", "old"}, "`posthouse broker --help` lists them"},
 		"status":             {[]string{"status", "--watch"}, "did you mean `posthouse cluster status` or"},
 		"ls":                 {[]string{"ls"}, "`posthouse queue ls` or `posthouse subscription ls`?"},
 		"publish":            {[]string{"publish"}, "usage: posthouse pub ADDRESS"},

@@ -139,7 +139,8 @@ func unknownCommand(cmd *cobra.Command, name string) error {
 		}
 	}
 	if len(suggestions) == 0 {
-		cmd.SuggestionsMinimumDistance = 2 // edit distance
+		// This is an edit distance. Two edits would turn rm into ls.
+		cmd.SuggestionsMinimumDistance = min(2, len(name)-1)
 		suggestions = cmd.SuggestionsFor(name)
 	}
 	remedy := fmt.Sprintf("`%s --help` lists them", cmd.CommandPath())
