@@ -34,7 +34,7 @@ func attachConsumer(w *RawConn, handle uint32, source *amqp.Source) *amqp.Source
 	w.T.Helper()
 	w.Write(&amqp.Attach{Name: string(rune('a' + handle)), Handle: handle, Role: amqp.RoleReceiver, Source: source, Target: &amqp.Target{}})
 	a, _ := NextFrame[*amqp.Attach](w)
-	w.Write(&amqp.Flow{IncomingWindow: 2047, OutgoingWindow: 1 << 30, NextOutgoingID: w.Id, Handle: amqp.Some(handle),
+	w.Write(&amqp.Flow{IncomingWindow: 2047, OutgoingWindow: 1 << 30, NextOutgoingID: w.NextID, Handle: amqp.Some(handle),
 		DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1000))})
 	return a.Source
 }

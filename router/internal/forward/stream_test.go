@@ -100,13 +100,13 @@ func TestAbortOfALargeMessageAbortsAllItsCopies(t *testing.T) {
 			AwaitIdle(t, routers...)
 			if !leave {
 				// The link stays usable, and its credit is returned.
-				pub.Write(&amqp.Transfer{DeliveryID: amqp.Some(pub.Id), DeliveryTag: []byte{9}}, Large(10)...)
+				pub.Write(&amqp.Transfer{DeliveryID: amqp.Some(pub.NextID), DeliveryTag: []byte{9}}, Large(10)...)
 				for _, w := range []*RawConn{near, far} {
 					tr, _ := NextFrame[*amqp.Transfer](w)
 					w.Write(&amqp.Disposition{Role: amqp.RoleReceiver, First: tr.DeliveryID.Value, Last: tr.DeliveryID.Value,
 						Settled: true, State: amqp.Accepted{}})
 				}
-				if d, _ := NextFrame[*amqp.Disposition](pub); d.First != pub.Id || d.State != (amqp.Accepted{}) {
+				if d, _ := NextFrame[*amqp.Disposition](pub); d.First != pub.NextID || d.State != (amqp.Accepted{}) {
 					t.Errorf("got disposition %+v", d)
 				}
 			}

@@ -97,7 +97,7 @@ func TestLinkCostIsTheHigherOfBothEnds(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		for _, x := range []struct{ listener, connector, want uint32 }{{7, 3, 7}, {3, 7, 7}, {0, 3, 3}} {
 			l := Listen(t)
-			routers := Start(t, func(c *router.Config) { c.Peers, c.MoreNodes = nil, []router.Listener{{l, x.listener}} },
+			routers := Start(t, func(c *router.Config) { c.Peers, c.MoreNodes = nil, []router.Listener{{Listener: l, Cost: x.listener}} },
 				func(c *router.Config) {
 					c.Peers, c.Connectors = nil, []router.Connector{{Address: l.Addr().String(), Cost: x.connector}}
 				})

@@ -19,7 +19,7 @@ type RawConn struct {
 	T      *testing.T
 	Nc     net.Conn
 	frames *endpointtest.FrameConn
-	Id     uint32 // of the next delivery
+	NextID uint32 // the next delivery-id
 }
 
 // Check ends the test if err is not nil.
@@ -45,9 +45,9 @@ func (w *RawConn) AwaitCredit() {
 
 // Begin sends the first frame of a delivery; part sends the others.
 func (w *RawConn) Begin(payload []byte) {
-	w.Write(&amqp.Transfer{DeliveryID: amqp.Some(w.Id), DeliveryTag: []byte{byte(w.Id)}, MessageFormat: amqp.Some(uint32(0)),
+	w.Write(&amqp.Transfer{DeliveryID: amqp.Some(w.NextID), DeliveryTag: []byte{byte(w.NextID)}, MessageFormat: amqp.Some(uint32(0)),
 		More: true}, payload...)
-	w.Id++
+	w.NextID++
 }
 
 // Part sends a further frame of the current delivery.

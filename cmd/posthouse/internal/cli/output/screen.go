@@ -1,5 +1,3 @@
-// An interrupt ends every wait for input, and a function that changes the terminal's mode restores it before it
-// returns.
 package output
 
 import (
@@ -12,6 +10,9 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 )
+
+// An interrupt ends every wait for input, and a function that changes the terminal's mode restores it before it
+// returns.
 
 // Terminal control sequences: ECMA-48 and common private modes.
 const (
