@@ -36,10 +36,11 @@ type SubscribeRequest struct {
 	WaitsInOutage bool
 	// ReportedGaps, with Reattach, is what the client's link has been told already.
 	ReportedGaps ReportedGaps
-	// EarlierLink, with Reattach, is the SubscriptionInfo.Link of the previous attach. This one may end it in any case.
+	// EarlierLink names a link that this one may end in any case. An edge sets it to the SubscriptionInfo.Link of its previous
+	// attach, or to the InfoDisplaces of a refusal.
 	EarlierLink string
 	// HasLeft reports whether the client has left, although the link may not be detached yet. The link then ends no other, and
-	// replaces no subscription. It may take connection locks, may wait a few seconds for a frame from an edge, and may be nil.
+	// replaces no subscription: it is refused with InfoDisplaces. HasLeft may take connection locks, and may be nil.
 	HasLeft func() bool
 	// CheckAddress returns an error unless the link may look up, use or replace a subscription on an address that its source does
 	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
@@ -104,6 +105,9 @@ func (b *UnsettledBound) Reached() bool { return b != nil && b.reached.Load() }
 
 // Competes reports whether the link is one of several that share the messages. Such a link is never stolen.
 func (r *SubscribeRequest) Competes() bool { return r.Queue || r.Shared }
+
+// InfoDisplaces is a key in the Info of a refusal. Its value is the EarlierLink with which the request would succeed.
+const InfoDisplaces = "displaces"
 
 // ClientHasLeft calls HasLeft, if that is set.
 func (r *SubscribeRequest) ClientHasLeft() bool { return r.HasLeft != nil && r.HasLeft() }

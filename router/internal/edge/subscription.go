@@ -101,7 +101,6 @@ func (sub *subscription) attach() {
 	properties[wire.PropEdgeReattach] = sub.attached
 	properties[wire.PropEdgeGaps] = wire.EncodeReportedGaps(&sub.gaps.reported)
 	properties[wire.PropEdgeEarlierLink] = sub.earlierLink
-	properties[wire.PropEdgeLeft] = sub.ending != nil || sub.request.ClientHasLeft()
 	attach := amqp.Attach{
 		Name: fmt.Sprint(wire.LinkPrefixSubscribe, number), Source: sub.request.Source, Target: &amqp.Target{Address: u.local.Node},
 		SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond, // settlement then confirms the commit

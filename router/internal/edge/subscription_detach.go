@@ -202,12 +202,30 @@ func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 	u.flush(nil)
 }
 
+// confirmTakeover reports whether err refuses a takeover that the client still wants. The next attach may then displace the
+// link that err names. The refused attach may be old: it can wait for a quorum, or in a frozen edge, while its client attaches
+// elsewhere (G16).
+func (sub *subscription) confirmTakeover(err *amqp.Error) bool {
+	if err == nil {
+		return false
+	}
+	link, displaces := err.Info[store.InfoDisplaces].(string)
+	if !displaces || sub.isEnding() || sub.request.ClientHasLeft() {
+		return false
+	}
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	sub.earlierLink = link
+	return true
+}
+
 // detached handles the end of the link to the interior router.
 func (sub *subscription) detached(d endpoint.Detached) {
 	if d.Lost && sub.request.Browse && !sub.isEnding() { // another link would start at the first message again
 		d = endpoint.Detached{Err: amqp.Errorf(amqp.ErrCondDetachForced, "the edge has lost its interior router; browse again")}
 		sub.end(d)
 	}
+	takesOver := sub.confirmTakeover(d.Err)
 	sub.mu.Lock()
 	sub.link = nil
 	sub.unanswered = nil
@@ -235,7 +253,9 @@ func (sub *subscription) detached(d endpoint.Detached) {
 	if !closed && reattach && len(revoked) > 0 {
 		sub.consumer.Overdue(revoked) // otherwise two consumers would process them
 	}
-	if !closed && !reattach {
+	if takesOver {
+		sub.attach()
+	} else if !closed && !reattach {
 		if d.Lost {
 			d.Err = nil // the client has detached and nothing is pending, so the uplink's failure does not concern it
 		}

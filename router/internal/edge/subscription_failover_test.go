@@ -3,15 +3,12 @@ package edge_test
 import (
 	"context"
 	"fmt"
-	"net"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -173,8 +170,8 @@ func TestG16EdgeTakesNothingOverForAClientThatHasLeft(t *testing.T) {
 		first := joins.Next(t)
 		first.Sub.DelayDetach = true
 		first.Consumer.Attached(store.SubscriptionInfo{Source: *source, Link: "7/1", Properties: map[amqp.Symbol]any{}})
-		if response, _ := NextFrame[*amqp.Attach](w); len(response.Properties) != 0 || first.Request.ClientHasLeft() {
-			t.Errorf("attached with the properties %v, and the client has left: %t", response.Properties, first.Request.ClientHasLeft())
+		if response, _ := NextFrame[*amqp.Attach](w); len(response.Properties) != 0 {
+			t.Errorf("attached with the properties %v", response.Properties)
 		}
 		w.Write(&amqp.Detach{Closed: true})
 		want := fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach})
@@ -184,7 +181,7 @@ func TestG16EdgeTakesNothingOverForAClientThatHasLeft(t *testing.T) {
 		if r := second.Request; !r.ClientHasLeft() || r.EarlierLink != "7/1" {
 			t.Errorf("the client has left: %t, and its earlier link is %q", r.ClientHasLeft(), r.EarlierLink)
 		}
-		second.Consumer.Refused(amqp.Errorf(amqp.ErrCondResourceLocked, "in use"))
+		second.Consumer.Refused(unconfirmedTakeover("7/2"))
 		if detach, _ := NextFrame[*amqp.Detach](w); detach.Error == nil {
 			t.Error("the client was not told that its subscription stays")
 		}
@@ -205,55 +202,33 @@ func TestG16EdgeWithdrawsTheUnansweredAttachOfAClientThatHasLeft(t *testing.T) {
 	})
 }
 
-// silenceableConn sends nothing once silent is set, not even the end of the stream, like a host without power.
-type silenceableConn struct {
-	net.Conn
-	silent *atomic.Bool
-}
-
-func (c silenceableConn) Write(b []byte) (int, error) {
-	if c.silent.Load() {
-		return len(b), nil
-	}
-	return c.Conn.Write(b)
-}
-
-func (c silenceableConn) Close() error {
-	if c.silent.Load() {
-		return c.SetDeadline(time.Now()) // ends the edge's reads and writes
-	}
-	return c.Conn.Close()
-}
-
-// An attach waits for a quorum, and its edge loses power. Its client may be attached elsewhere before the uplink times out.
-func TestG16AttachOfASilentEdgeTakesNothingOver(t *testing.T) {
+// An attach may have waited for a quorum, while its edge has frozen or lost power. So only the edge confirms a takeover.
+func TestG16EdgeConfirmsEachTakeover(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
-		routers, _, _, joins := StartSubscriptionTest(t)
-		var silent atomic.Bool
-		e := BuildEdgeWith(t, "silent", nil, func(c *router.Config) {
-			c.DialNode = func(ctx context.Context, p router.Peer) (net.Conn, error) {
-				nc, err := DialPeer(ctx, p)
-				if err != nil {
-					return nil, err
-				}
-				t.Cleanup(func() { _ = nc.Close() })
-				return silenceableConn{nc, &silent}, nil
-			}
-		}, routers[0])
-		RunEdge(t, e)
+		_, e, _, joins := StartSubscriptionTest(t)
 		w := ConnectJMS(t, e, "", "c")
 		defer w.Nc.Close()
-		w.Write(&amqp.Attach{Name: "n", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a", ExpiryPolicy: amqp.ExpireNever}})
-		waiting := joins.Next(t).Request
-		time.Sleep(time.Second)
-		if waiting.ClientHasLeft() {
-			t.Error("the client of a live edge has left")
+		source := &amqp.Source{Address: "a", ExpiryPolicy: amqp.ExpireNever}
+		w.Write(&amqp.Attach{Name: "n", Role: amqp.RoleReceiver, Source: source})
+		j := joins.Next(t)
+		for _, link := range []string{"7/1", "7/2"} {
+			if !j.Request.ClientHasLeft() {
+				t.Fatal("the interior router would confirm a takeover by itself")
+			}
+			j.Consumer.Refused(unconfirmedTakeover(link))
+			if j = joins.Next(t); j.Request.EarlierLink != link {
+				t.Fatalf("the next attach may displace %q, want %q", j.Request.EarlierLink, link)
+			}
 		}
-		silent.Store(true)
-		if !waiting.ClientHasLeft() {
-			t.Error("the client of a silent edge is still there")
+		j.Consumer.Attached(store.SubscriptionInfo{Source: *source, Link: "7/3", Properties: map[amqp.Symbol]any{}})
+		if response, _ := NextFrame[*amqp.Attach](w); response.Source == nil {
+			t.Error("the client's link was refused")
 		}
 	})
+}
+
+func unconfirmedTakeover(link string) *amqp.Error {
+	return &amqp.Error{Condition: amqp.ErrCondResourceLocked, Info: map[amqp.Symbol]any{store.InfoDisplaces: link}}
 }
 
 func edgeSubscriptions(e *Router) []*edge.TestingSubscription {

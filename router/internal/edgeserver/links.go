@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"maps"
 	"sync/atomic"
-	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
@@ -13,33 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
-
-const (
-	// freshAttach is for how long an attach itself shows that its edge is alive.
-	freshAttach = 250 * time.Millisecond
-	// framePollInterval is how often hasDiedSince looks for a frame.
-	framePollInterval = 10 * time.Millisecond
-)
-
-// hasDiedSince reports whether the edge has gone since one of its attaches arrived. It may block for two idle timeouts.
-//
-// The attach may have waited through an outage. If the edge has lost power meanwhile, its client can be attached elsewhere
-// before this connection times out, and the old attach must not displace it (G16). So an open socket proves nothing, but
-// the edge's next frame does. It sends several in each idle timeout.
-func (ec *Conn) hasDiedSince(arrived time.Time) bool {
-	if time.Since(arrived) < freshAttach {
-		return ec.conn.IsClosing()
-	}
-	frames := ec.conn.Stats().FramesIn
-	deadline := time.Now().Add(2 * ec.conn.IdleTimeout()) // reached only if this router has paused its reads
-	for !ec.conn.IsClosing() {
-		if ec.conn.Stats().FramesIn != frames || time.Now().After(deadline) {
-			return false
-		}
-		time.Sleep(framePollInterval)
-	}
-	return true
-}
 
 // RewriteRequest replaces the edge's identity in r with that of its client, from the link properties. It does nothing
 // on a nil *Conn, which stands for a client's own connection.
@@ -53,18 +25,14 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
 	r.EarlierLink, _ = r.Properties[wire.PropEdgeEarlierLink].(string)
-	if r.Properties[wire.PropEdgeLeft] == true {
-		r.HasLeft = func() bool { return true }
-	} else {
-		arrived := time.Now()
-		r.HasLeft = func() bool { return ec.hasDiedSince(arrived) }
-	}
+	// Only the edge can tell whether its client is still there, so it gets the refusal of a takeover, and attaches again.
+	r.HasLeft = func() bool { return true }
 	gaps, _ := r.Properties[wire.PropEdgeGaps].([]byte)
 	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
 	r.Properties = maps.Clone(r.Properties)
 	for _, p := range []amqp.Symbol{
 		wire.PropEdgeOwner, wire.PropEdgeRemote, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach, wire.PropEdgeGaps,
-		wire.PropEdgeEarlierLink, wire.PropEdgeLeft,
+		wire.PropEdgeEarlierLink,
 	} {
 		delete(r.Properties, p)
 	}

@@ -54,7 +54,6 @@ const (
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
 	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // see store.SubscribeRequest.Reattach
 	PropEdgeRemote    amqp.Symbol = "posthouse:edge-remote"   // see store.SubscribeRequest.Remote
-	PropEdgeLeft      amqp.Symbol = "posthouse:edge-left"     // see store.SubscribeRequest.HasLeft
 	// in an attach response, and in the link's next attach: see store.SubscribeRequest.EarlierLink
 	PropEdgeEarlierLink amqp.Symbol = "posthouse:edge-earlier-link"
 	// see EncodeReportedGaps

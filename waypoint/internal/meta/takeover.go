@@ -12,7 +12,8 @@ import (
 // partition, for a quorum, or at a slow leader. So a takeover, which ends a link or replaces a subscription, has two steps:
 //
 //  1. Meta refuses the request, and names the subscription's latest link.
-//  2. The router checks that its client is still there, and repeats the request with that name.
+//  2. The router checks that its client is still there, and repeats the request with that name. For an edge's client,
+//     the edge does that.
 //
 // The name is valid only until the next attach. So a client displaces only a link that attached while it was still there (G16).
 //

@@ -74,6 +74,7 @@ func (e *UnavailableError) Error() string { return e.Text }
 const InfoReplaces = "replaces"
 
 // InfoDisplaces is a key of Error.Info. It holds the MayDisplace with which a pb.OpenRequest would succeed.
+// It reaches the router as store.InfoDisplaces.
 const InfoDisplaces = "displaces"
 
 // InfoLowers is a key of Error.Info. It describes the limits that a pb.OpenRequest would lower. Clients see it.

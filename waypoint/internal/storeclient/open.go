@@ -175,7 +175,7 @@ func (s *subscription) requestOpen(ctx context.Context, req *pb.OpenRequest) (*p
 		if !refused {
 			return r, err
 		}
-		if link, displaces := refusal.Info[rpc.InfoDisplaces].(string); displaces {
+		if link, displaces := refusal.Info[store.InfoDisplaces].(string); displaces {
 			if s.clientHasLeft() {
 				return nil, err
 			}
