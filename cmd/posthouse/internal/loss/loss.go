@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -161,9 +162,9 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 // moves counts the dead letters that a requeue selects.
 type moves struct {
 	byOrigin  map[admin.SubscriptionRef]admin.Amount
-	addresses []string     // the first maxAddresses original addresses
-	unread    admin.Amount // beyond maxPages; any of the origins may get them
-	total     admin.Amount // includes unread
+	addresses map[string]bool // the original addresses
+	unread    admin.Amount    // beyond maxPages; any of the origins may get them
+	total     admin.Amount    // includes unread
 }
 
 const (
@@ -174,7 +175,7 @@ const (
 )
 
 func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (moves, error) {
-	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}}
+	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}, addresses: map[string]bool{}}
 	unread := admin.Amount{Messages: queue.Messages, Bytes: queue.Bytes}
 	peek := admin.PeekRequest{
 		SubscriptionRef: req.SubscriptionRef, At: req.At, Count: 100,
@@ -199,9 +200,7 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 			if origin.Subscription != "" {
 				ref := admin.SubscriptionRef{Name: origin.Subscription, Owner: origin.Owner}
 				m.byOrigin[ref] = sum(m.byOrigin[ref], size)
-				if len(m.addresses) < maxAddresses && !slices.Contains(m.addresses, origin.Address) {
-					m.addresses = append(m.addresses, origin.Address)
-				}
+				m.addresses[origin.Address] = true
 			}
 		}
 		if page.Next == 0 || page.Next > req.Through {
@@ -216,7 +215,14 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 
 // forbiddenOrigins describes the original addresses to which the caller may not send. req must be a dry run.
 func (m *moves) forbiddenOrigins(ctx context.Context, api *admin.Client, req admin.RequeueRequest) (problems []string) {
-	for _, address := range m.addresses {
+	if caller, err := api.WhoAmI(ctx); err == nil && maySendAnywhere(caller) {
+		return nil
+	}
+	for i, address := range slices.Sorted(maps.Keys(m.addresses)) {
+		if i == maxAddresses {
+			return append(problems, fmt.Sprintf("needs the send permission on %d more of the original addresses, which was not checked",
+				len(m.addresses)-i))
+		}
 		// Publishing to the address needs the same permission. The other errors of that request do not apply.
 		req.To = address
 		if _, err := api.Requeue(ctx, req); errors.Is(err, admin.ErrForbidden) {
@@ -224,6 +230,11 @@ func (m *moves) forbiddenOrigins(ctx context.Context, api *admin.Client, req adm
 		}
 	}
 	return problems
+}
+
+func maySendAnywhere(caller admin.Identity) bool {
+	isOpen := caller.User == auth.Anonymous && !caller.LoginRequired
+	return isOpen || slices.Contains(caller.Roles, auth.Administrator.String())
 }
 
 // destinations returns the subscriptions of the address to, or else the origins that still exist. missing names the others.
