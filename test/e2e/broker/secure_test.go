@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"encoding/base64"
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -108,7 +109,8 @@ func TestG13BridgeLogsInAndKeepsItsSecretsOnMembers(t *testing.T) {
 		}
 	}
 
-	l.run(withBroker("b", url, trust, "cert: {file: '"+client.Cert+"'}", "key: {file: '"+client.Key+"'}"))
+	certificate := fmt.Sprintf("cert: {file: '%s'}, key: {file: '%s'}", client.Cert, client.Key)
+	l.run(applying(fmt.Sprintf("brokers: [{name: b, urls: ['%s'], %s, %s}]", url, trust, certificate), "--yes")) // it removes the password
 	l.until("a login with the certificate", func() bool { return len(logins) > 0 })
 	if name := <-logins; name != "posthouse" {
 		t.Errorf("logged in as %q", name)
