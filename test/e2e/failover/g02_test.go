@@ -2,6 +2,7 @@ package failover
 
 import (
 	"fmt"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -59,6 +60,18 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	// it.
 	halfway := s.Name("halfway")
 	s.Publish("halfway", others[0], halfway, actor.Load{Window: 200, Every: max(pace(), time.Millisecond), MayBreak: true}).More(10)
+	// A scrape would wait for the paused node, whereas the usage needs only meta.
+	countSubscriptions := func() (n uint64) {
+		users, err := meta.API().Usage(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, u := range users {
+			n += u.Subscriptions
+		}
+		return n
+	}
+	s.Eventually(func() bool { return countSubscriptions() == 0 }, func() string { return "an earlier subscription remains" })
 	others[1].Pause()
 	for i, to := range []string{halfway, address, address, address} {
 		all.Go(func() {
@@ -67,11 +80,11 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 			sub.End()
 		})
 	}
-	s.Eventually(func() bool {
-		creating, _ := meta.Metric(`posthouse_meta_subscriptions{state="creating"}`)
-		return creating > 0
-	}, func() string { return "no subscription is being created" })
+	s.Eventually(func() bool { return countSubscriptions() > 0 }, func() string { return "no subscription is being created" })
 	meta.Kill()
+	if strings.Contains(meta.Log(), "subscription=survivor0") {
+		t.Error("the kill came after the activation")
+	}
 	others[1].Continue()
 	all.Wait()
 	meta.Restart()
