@@ -210,12 +210,7 @@ func (b *backlogPlan) checkEdit(e subscriptionEdit, operator model.Limits) error
 	if len(e.changes()) == 0 {
 		return nil
 	}
-	mayReceive := func(user, address string) error {
-		if user == auth.Anonymous && !b.a.cfg.Guard.Required() {
-			return nil
-		}
-		return b.access.CheckReceive(user, address)
-	}
+	mayReceive := b.a.receiveCheck(b.access)
 	err := cmp.Or(e.check(b.policy, operator.Or(rpc.Limits(e.from.ClientLimits))), e.authorize(b.caller, mayReceive))
 	if refusal, ok := errors.AsType[*rpc.Error](err); ok {
 		return errors.New(refusal.Description)

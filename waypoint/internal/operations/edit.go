@@ -36,11 +36,16 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	if err != nil {
 		return result, err
 	}
-	mayReceive := func(user, address string) error { return a.cfg.Guard.User(user).Check(auth.Receive, address) }
+	// This node's copy of the permissions may be old, if the node has just been cut off.
+	access, err := readAuth(ctx, a.cfg.Leaders)
+	if err != nil {
+		return result, err
+	}
+	mayReceive := a.receiveCheck(access)
 	if err := cmp.Or(e.check(&policy.Policy, rpc.Limits(e.from.RequestedLimits)), e.authorize(caller, mayReceive)); err != nil {
 		return result, err
 	}
-	warnings := e.warnings(&policy.Policy, cmp.Or(a.cfg.Guard.State(), new(auth.State)))
+	warnings := e.warnings(&policy.Policy, access)
 	result = admin.SubscriptionEdit{Name: e.from.Name, DryRun: req.DryRun, Changes: e.changes(), Warning: strings.Join(warnings, "; ")}
 	if added := uncovered(e.to.Address, e.from.Address); added != "" {
 		grown := backlog{name: e.from.Name, owner: e.from.Owner, limits: rpc.Limits(e.from.Limits).Enforced()}
@@ -50,6 +55,16 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	}
 	_, err = callMeta[*pb.SubscriptionInfo](ctx, a, e.to)
 	return result, err
+}
+
+// receiveCheck returns a function that fails unless access lets a user receive from an address.
+func (a *Admin) receiveCheck(access *auth.State) func(user, address string) error {
+	return func(user, address string) error {
+		if user == auth.Anonymous && !a.cfg.Guard.Required() {
+			return nil
+		}
+		return access.CheckReceive(user, address)
+	}
 }
 
 // subscriptionEdit is a subscription, and the request that changes it.

@@ -1,9 +1,13 @@
 package operations
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -29,6 +33,45 @@ func TestEditRefusals(t *testing.T) {
 		if err := editTo(s, "o.b", "", false).check(policy, model.Limits{}); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}
+	}
+}
+
+// metaWithSubscription is a meta that holds the permissions and one subscription, and accepts any edit.
+type metaWithSubscription struct {
+	access *auth.State
+	sub    *pb.SubscriptionInfo
+}
+
+func (m metaWithSubscription) CallLeader(_ context.Context, _ uint32, req proto.Message) (proto.Message, error) {
+	switch req.(type) {
+	case *pb.GetAuthRequest:
+		return &pb.AuthUpdate{State: m.access.Encode()}, nil
+	case *pb.GetPolicyRequest:
+		return &pb.PolicyResponse{Policy: new(model.Policy).Encode()}, nil
+	case *pb.ListSubscriptionsRequest:
+		return &pb.ListSubscriptionsResponse{Subscriptions: []*pb.SubscriptionInfo{m.sub}}, nil
+	}
+	return m.sub, nil
+}
+
+// The node was cut off during a grant, and has not received it yet.
+func TestG11EditChecksTheOwnersCurrentPermissions(t *testing.T) {
+	access := auth.NewState()
+	access.Roles["reader"] = &auth.Role{Receive: []string{"o.a", "o.b"}}
+	access.Users["anna"] = &auth.User{Roles: []string{"reader"}}
+	stale := auth.NewGuard(auth.Config{})
+	leaders := metaWithSubscription{access, &pb.SubscriptionInfo{Name: "s", Owner: "anna", Address: "o.a"}}
+	a := New(Config{Leaders: leaders, Guard: stale}, nil)
+	edit := func(address string) error {
+		req := admin.EditSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: "s"}, Address: &address}
+		_, err := a.EditSubscription(t.Context(), stale.User(auth.Anonymous), req)
+		return err
+	}
+	if err := edit("o.b"); err != nil {
+		t.Error(err)
+	}
+	if err := edit("o.c"); !errors.Is(err, admin.ErrConflict) {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }
 
