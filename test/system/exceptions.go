@@ -396,14 +396,12 @@ func (f *facts) permissionException(revocation *change, d *delivery) exception {
 	known := revocation.ended + permissionDelay
 	// The faults are in the order of their beginnings, so one can prolong the effect of another.
 	for _, fault := range f.faults {
-		isOnItsPath := fault.node == d.node || fault.isAtMember() || (fault.node == Router && d.node == Edge)
-		isolates := isOnItsPath && fault.kind != ShortDisk && fault.kind != WrongClock
 		// Only a direct message can pass a node that cannot reach the cluster.
 		began := revocation.ended
 		if d.backlog == nil {
 			began = known
 		}
-		if recovered := fault.extended(settleTime).ended; isolates && fault.began <= began && recovered > revocation.began {
+		if recovered := fault.extended(settleTime).ended; fault.mayIsolate(d.node) && fault.began <= began && recovered > revocation.began {
 			known = max(known, recovered)
 		}
 	}
@@ -448,8 +446,9 @@ func (f *facts) refusalException(m *message) exception {
 
 // linkEndException returns why a node may have ended or refused a link.
 func (f *facts) linkEndException(end linkEnd) exception {
-	// A node that was cut off acts on what it last knew.
-	known := period{max(end.link.began-maxOutage-settleTime, 0), end.link.ended}
+	// A node that was cut off acts on what it last knew. Faults that overlap can cut it off for longer than any one of them.
+	oneOutageAgo := max(end.link.began-maxOutage-settleTime, 0)
+	known := period{min(oneOutageAgo, f.isolatedSince(end.node, end.link.began)), end.link.ended}
 	condition := conditionOf(end.err)
 	wasRevoked := slices.ContainsFunc(absences(f.permissionChanges(end.user, end.flow), revoke, grant), known.overlaps)
 	if condition == amqp.ErrCondUnauthorizedAccess && wasRevoked {
@@ -460,6 +459,17 @@ func (f *facts) linkEndException(end linkEnd) exception {
 		return isMissing
 	}
 	return none
+}
+
+// isolatedSince returns since when faults may have kept a node from the quorum without a break, until the given time.
+func (f *facts) isolatedSince(node string, until time.Duration) time.Duration {
+	since := until
+	for _, fault := range slices.Backward(f.faults) {
+		if fault.mayIsolate(node) && fault.extended(settleTime).ended >= since {
+			since = min(since, fault.began)
+		}
+	}
+	return since
 }
 
 // changeException returns why an operator's request may have been refused.

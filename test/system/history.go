@@ -217,6 +217,12 @@ const memberChange FaultKind = "change-of-members"
 
 func (f *fault) isAtMember() bool { return f.node != Router && f.node != Edge && f.node != Site }
 
+// mayIsolate reports whether a fault can keep a node from the quorum.
+func (f *fault) mayIsolate(node string) bool {
+	isOnItsPath := f.node == node || f.isAtMember() || (f.node == Router && node == Edge)
+	return isOnItsPath && f.kind != ShortDisk && f.kind != WrongClock
+}
+
 // mayMoveLeaders reports whether a fault can keep a member from counting toward a quorum.
 func (f *fault) mayMoveLeaders() bool {
 	return f.isAtMember() && f.kind != WrongClock && f.kind != ShortDisk
