@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -353,7 +354,11 @@ func TestApplyAsksBeforeAnOmissionRemovesDeadLettersOrASecret(t *testing.T) {
 
 	s.env = []string{"FAR_PASSWORD=secret"}
 	s.run("apply -f -", `brokers: [{name: far, urls: ["amqps://127.0.0.1:1"], user: u, password: {env: FAR_PASSWORD}}]`, 0)
-	s.refuses("apply -f -", `brokers: [{name: far, urls: ["amqps://127.0.0.1:2"]}]`, 2, "removes the password or key of the broker far")
+	s.refuses("apply -f -", `brokers: [{name: far, urls: ["amqps://127.0.0.1:2"]}]`, 2, "removes the password, key or ca of the broker far")
+
+	ca := filepath.Join(newCA(t), "ca.crt")
+	s.run("apply -f -", `brokers: [{name: near, urls: ["amqps://127.0.0.1:1"], ca: {file: '`+ca+`'}}]`, 0)
+	s.refuses("apply -f -", `brokers: [{name: near, urls: ["amqps://127.0.0.1:1"]}]`, 2, "removes the password, key or ca of the broker near")
 }
 
 func TestApplySaysWhatRemainsAfterAFailure(t *testing.T) {

@@ -42,6 +42,10 @@ func TestManifestManagesIssuersAndLogins(t *testing.T) {
 		t.Error("the console's secret is in the output or the log")
 	}
 
+	for _, omitted := range []string{"    ca: {env: CA}\n", "    console-secret: {env: SECRET}\n", " keys: {env: KEYS},"} {
+		s.refuses("apply -f -", strings.Replace(manifest, omitted, "", 1), 2, "removes the ca, keys or console-secret of the issuer")
+	}
+
 	// Other edits keep the logins and the fetched keys.
 	s.run("user set billing --role monitor", "", 0)
 	s.run("user show billing", "", 0, "tokens of lab: groups=sre")

@@ -264,8 +264,9 @@ func (p *plan) planBrokers() {
 		}
 		losesPassword := old.Password != "" && b.Password == ""
 		losesKey := old.Key != "" && b.Key == ""
-		if losesPassword || losesKey {
-			c.Loss = fmt.Sprintf("removes the password or key of the broker %s; the value keep retains it", wanted.Name)
+		losesCA := old.CA != "" && b.CA == ""
+		if losesPassword || losesKey || losesCA {
+			c.Loss = fmt.Sprintf("removes the password, key or ca of the broker %s; the value keep retains each", wanted.Name)
 		}
 	}
 }

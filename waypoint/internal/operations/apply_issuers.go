@@ -47,6 +47,8 @@ func (p *plan) planIssuers() {
 		acceptsOtherTokens := issuer.URL != old.URL || issuer.Audience != old.Audience
 		if exists && acceptsOtherTokens {
 			c.Loss = fmt.Sprintf("changes the url or audience of the issuer %s, and closes the connections that used its tokens", wanted.Name)
+		} else if losesSecret(old, issuer) {
+			c.Loss = fmt.Sprintf("removes the ca, keys or console-secret of the issuer %s; the value keep retains each", wanted.Name)
 		}
 	}
 	if n := len(p.access.Issuers); n > maxIssuers {
@@ -58,6 +60,14 @@ func (p *plan) planIssuers() {
 		p.check(wholeSection(admin.SectionIssuers),
 			fmt.Errorf("console-client: only one issuer may have it, but %q would; list the others without their console fields", withConsole))
 	}
+}
+
+// losesSecret reports whether old has a secret that i lacks. An export cannot bring it back.
+func losesSecret(old, i *auth.Issuer) bool {
+	losesCA := old.CA != "" && i.CA == ""
+	losesKeys := old.StaticKeys && !i.StaticKeys
+	losesConsoleSecret := consoleOf(old).Secret != "" && consoleOf(i).Secret == ""
+	return losesCA || losesKeys || losesConsoleSecret
 }
 
 // completeIssuer sets the optional fields of i, which replaces old, and validates it.
