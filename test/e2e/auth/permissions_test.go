@@ -204,7 +204,11 @@ func TestG13PeekAndRequeueAreChecked(t *testing.T) {
 	api := url.URL{Scheme: "https", User: url.UserPassword(reader.User, password), Host: c.Nodes[1].Admin}
 	dryRun := c.Nodes[1].Cmd("dlq", "requeue", dlq.Name, "--dry-run")
 	dryRun.Env = append(dryRun.Env, "POSTHOUSE_API="+api.String())
-	preview := string(must(dryRun.Output())(t))
+	printed, err := dryRun.Output()
+	if err == nil {
+		t.Error("the preview succeeded, although the requeue fails")
+	}
+	preview := string(printed)
 	if !strings.Contains(preview, "cannot move the dead letters of "+other) || strings.Contains(preview, permitted) {
 		t.Errorf("want the preview to name only the forbidden address: %s", preview)
 	}

@@ -115,6 +115,14 @@ type Requeue struct {
 	Losses []string
 	// Problems are the Losses, and the reasons why dead letters would stay in their queue.
 	Problems []string
+	// Fails reports that a dead letter would stay in its queue, so that the requeue would end with an error.
+	Fails bool
+}
+
+// addFailure records a reason why dead letters would stay in their queue.
+func (p *Requeue) addFailure(reason string) {
+	p.Problems = append(p.Problems, reason)
+	p.Fails = true
 }
 
 // OfRequeue previews the move of the dead letters that req selects from a queue. It fails if the request would.
@@ -129,11 +137,11 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 	}
 	p.Selected = m.total.Messages
 	if req.To == "" {
-		p.Problems = m.forbiddenOrigins(ctx, api, req)
+		p.checkOrigins(ctx, api, req, m.addresses)
 	}
 	destinations, missing, err := m.destinations(ctx, api, model.CanonicalQueue(req.To))
 	for _, name := range missing {
-		p.Problems = append(p.Problems, "cannot move the dead letters for "+name+", because no such queue or subscription exists")
+		p.addFailure("cannot move the dead letters for " + name + ", because no such queue or subscription exists")
 	}
 	for _, to := range destinations {
 		moved := m.total
@@ -151,10 +159,10 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 		if overflow == model.OverflowDropOldest {
 			text = "drops messages: " + text
 			p.Losses = append(p.Losses, text)
+			p.Problems = append(p.Problems, text)
 		} else {
-			text = "cannot move all dead letters: " + text
+			p.addFailure("cannot move all dead letters: " + text)
 		}
-		p.Problems = append(p.Problems, text)
 	}
 	return p, err
 }
@@ -213,23 +221,23 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 	return m, nil
 }
 
-// forbiddenOrigins describes the original addresses to which the caller may not send. req must be a dry run.
-func (m *moves) forbiddenOrigins(ctx context.Context, api *admin.Client, req admin.RequeueRequest) (problems []string) {
+// checkOrigins records the original addresses to which the caller may not send. req must be a dry run.
+func (p *Requeue) checkOrigins(ctx context.Context, api *admin.Client, req admin.RequeueRequest, addresses map[string]bool) {
 	if caller, err := api.WhoAmI(ctx); err == nil && maySendAnywhere(caller) {
-		return nil
+		return
 	}
-	for i, address := range slices.Sorted(maps.Keys(m.addresses)) {
+	for i, address := range slices.Sorted(maps.Keys(addresses)) {
 		if i == maxAddresses {
-			return append(problems, fmt.Sprintf("needs the send permission on %d more of the original addresses, which was not checked",
-				len(m.addresses)-i))
+			p.Problems = append(p.Problems, fmt.Sprintf("needs the send permission on %d more of the original addresses, which was not checked",
+				len(addresses)-i))
+			return
 		}
 		// Publishing to the address needs the same permission. The other errors of that request do not apply.
 		req.To = address
 		if _, err := api.Requeue(ctx, req); errors.Is(err, admin.ErrForbidden) {
-			problems = append(problems, "cannot move the dead letters of "+address+", which requires the send permission on it")
+			p.addFailure("cannot move the dead letters of " + address + ", which requires the send permission on it")
 		}
 	}
-	return problems
 }
 
 func maySendAnywhere(caller admin.Identity) bool {

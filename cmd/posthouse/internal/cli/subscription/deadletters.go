@@ -271,7 +271,7 @@ func errNoMatch(address, filter string) error {
 	return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", human.Escape(address), filter)
 }
 
-// printRequeuePreview prints the result of --dry-run. It returns an error if a filter matches no dead letter.
+// printRequeuePreview prints the result of --dry-run. It returns an error where printRequeued would.
 func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeue) error {
 	if filter != "" && p.Selected == 0 {
 		return errNoMatch(address, filter)
@@ -283,7 +283,11 @@ func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeu
 	}{DryRun: true, Selected: p.Selected, Losses: append([]string{}, p.Problems...)}
 	// Those in flight to a consumer stay, too.
 	moves := "requeues up to " + human.Plural(p.Selected, "dead letter")
-	return env.PreviewOf(result, append([]string{moves}, p.Problems...)...).Print()
+	var failed error
+	if p.Fails {
+		failed = fmt.Errorf("some dead letters would stay in %s", human.Escape(address))
+	}
+	return cmp.Or(env.PreviewOf(result, append([]string{moves}, p.Problems...)...).Print(), failed)
 }
 
 // printRequeued prints the result. It returns an error if a dead letter could not be moved, or if a filter matched none.

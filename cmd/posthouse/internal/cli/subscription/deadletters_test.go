@@ -65,7 +65,7 @@ func TestDeadLetters(t *testing.T) {
 		"no rule":  {none, clitest.Invocation{Args: []string{"show"}, Code: exit.Failed, Want: []string{"no policy sets dead-letter-address"}}},
 		"requeue": {one, clitest.Invocation{Args: []string{"requeue"},
 			Want: []string{"requeued 12 dead letters from failed; skipped 1 in flight"}}},
-		"preview": {one, clitest.Invocation{Args: []string{"requeue", "--dry-run"},
+		"preview": {one, clitest.Invocation{Args: []string{"requeue", "--dry-run"}, Code: exit.Failed,
 			Want: []string{"cannot move all dead letters: billing has no room for 1 message", `cannot move the dead letters for bill\x1b`}}},
 		"not all": {two, clitest.Invocation{Args: []string{"requeue", "failed", "--yes"}, Code: exit.Failed,
 			Want: []string{"requeued 1 dead letter from", "could not requeue 1 dead letter from failed; the first is at position 7: it is gone"}}},
