@@ -446,6 +446,8 @@ func TestRequeueMovesWhatShowListsWithTheSameFilters(t *testing.T) {
 			t.Errorf("want job 1 and job 3, got %+v", messages)
 		}
 	}
+	run(t, n, "subscription", "create", "small", "retry", "--max-messages", "1", "--overflow", "drop-newest")
+	wantFailure(t, n, cluster.ExitUsage, []string{"drops messages: small has no room"}, "dlq", "requeue", "--to", "retry")
 	wantFailure(t, n, cluster.ExitFailed, []string{"no dead letter with the ID"}, "dlq", "requeue", "--message-id", "unknown")
 	wantContains(t, run(t, n, "dlq", "requeue", "--seq", fmt.Sprint(list("dlq", "show")[0].Seq)), "requeued 1 dead letter")
 	wantContains(t, run(t, n, "dlq", "requeue", "--at", fmt.Sprint(list("dlq", "show")[0].Seq)), "requeued 3 dead letters")

@@ -12,6 +12,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/common/auth"
@@ -111,11 +112,11 @@ func ofRetention(changes []admin.RetentionChange) (losses []string) {
 // Requeue is the preview of a requeue.
 type Requeue struct {
 	Selected uint64 // the number of dead letters; an upper bound if the queue is too long to read
-	// Losses describe the destinations that have no room and the overflow drop-oldest. The others refuse a requeued message.
+	// Losses describe the destinations that have no room, and would drop messages. The others refuse a requeued message.
 	Losses []string
 	// Problems are the Losses, and the reasons why dead letters would stay in their queue.
 	Problems []string
-	// Fails reports that a dead letter would stay in its queue, so that the requeue would end with an error.
+	// Fails reports that a dead letter is sure to stay in its queue, so that the requeue would end with an error.
 	Fails bool
 }
 
@@ -139,40 +140,65 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 	if req.To == "" {
 		p.checkOrigins(ctx, api, req, m.addresses)
 	}
+	if req.To == "" && m.foreign > 0 {
+		p.addFailure("cannot move " + human.Plural(m.foreign, "message") + " that no subscription has dead-lettered; use --to")
+	}
 	destinations, missing, err := m.destinations(ctx, api, model.CanonicalQueue(req.To))
 	for _, name := range missing {
 		p.addFailure("cannot move the dead letters for " + name + ", because no such queue or subscription exists")
 	}
 	for _, to := range destinations {
-		moved := m.total
-		if req.To == "" {
-			moved = sum(m.byOrigin[admin.SubscriptionRef{Name: to.Name, Owner: to.Owner}], m.unread)
-		}
-		tooMany := to.Limits.MaxMessages > 0 && to.Messages+moved.Messages > to.Limits.MaxMessages
-		tooLarge := to.Limits.MaxBytes > 0 && to.Bytes+moved.Bytes > to.Limits.MaxBytes
-		if !tooMany && !tooLarge {
+		if req.To != "" {
+			p.checkRoom(&to, m.total, m.unread.Messages == 0 && to.Selector == "", true)
 			continue
 		}
-		overflow := to.Limits.Enforced().Overflow
-		text := fmt.Sprintf("%s has no room for %s, and its overflow is %s; raise its limits first",
-			to.Name, human.Plural(moved.Messages, "message"), overflow)
-		if overflow == model.OverflowDropOldest {
-			text = "drops messages: " + text
-			p.Losses = append(p.Losses, text)
-			p.Problems = append(p.Problems, text)
-		} else {
-			p.addFailure("cannot move all dead letters: " + text)
+		ref := admin.SubscriptionRef{Name: to.Name, Owner: to.Owner}
+		// The two times come from the clocks of different leaders.
+		isRecreated := !to.Queue && to.Created.Sub(m.oldest[ref]) > time.Second
+		if isRecreated {
+			p.addFailure("cannot move the dead letters for " + to.Name + " from before it was created again; use --to")
 		}
+		p.checkRoom(&to, sum(m.byOrigin[ref], m.unread), m.unread.Messages == 0, false)
 	}
 	return p, err
+}
+
+// checkRoom records whether a destination lacks room. isExact says that it would get exactly moved.Messages. isPublish says that
+// they come as new messages, which meet its overflow mode as any others do.
+func (p *Requeue) checkRoom(to *admin.Subscription, moved admin.Amount, isExact, isPublish bool) {
+	tooMany := to.Limits.MaxMessages > 0 && to.Messages+moved.Messages > to.Limits.MaxMessages
+	// The size is an upper bound, because it includes the annotations of a dead letter.
+	tooLarge := to.Limits.MaxBytes > 0 && to.Bytes+moved.Bytes > to.Limits.MaxBytes
+	isStopped := to.Overflowing != nil
+	if !tooMany && !tooLarge && !isStopped {
+		return
+	}
+	overflow := to.Limits.Enforced().Overflow
+	text := fmt.Sprintf("%s has no room for %s, and its overflow is %s; raise its limits first",
+		to.Name, human.Plural(moved.Messages, "message"), overflow)
+	if isStopped && overflow == model.OverflowSuspend {
+		text = to.Name + " is suspended; resume it first"
+	}
+	switch drops := overflow == model.OverflowDropOldest || (isPublish && overflow != model.OverflowReject); {
+	case drops:
+		text = "drops messages: " + text
+		p.Losses = append(p.Losses, text)
+		p.Problems = append(p.Problems, text)
+	case isStopped || (tooMany && isExact):
+		p.addFailure("cannot move all dead letters: " + text)
+	default:
+		p.Problems = append(p.Problems, "may not move all dead letters: "+text)
+	}
 }
 
 // moves counts the dead letters that a requeue selects.
 type moves struct {
 	byOrigin  map[admin.SubscriptionRef]admin.Amount
-	addresses map[string]bool // the original addresses
-	unread    admin.Amount    // beyond maxPages; any of the origins may get them
-	total     admin.Amount    // includes unread
+	oldest    map[admin.SubscriptionRef]time.Time // when the first dead letter of each origin was made
+	addresses map[string]bool                     // the original addresses
+	foreign   uint64                              // messages that are not dead letters, and so have no origin
+	unread    admin.Amount                        // beyond maxPages; any of the origins may get them
+	total     admin.Amount                        // includes unread
 }
 
 const (
@@ -183,7 +209,7 @@ const (
 )
 
 func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (moves, error) {
-	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}, addresses: map[string]bool{}}
+	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}, oldest: map[admin.SubscriptionRef]time.Time{}, addresses: map[string]bool{}}
 	unread := admin.Amount{Messages: queue.Messages, Bytes: queue.Bytes}
 	peek := admin.PeekRequest{
 		SubscriptionRef: req.SubscriptionRef, At: req.At, Count: 100,
@@ -205,11 +231,14 @@ func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscriptio
 			}
 			size := admin.Amount{Messages: 1, Bytes: letter.Size}
 			m.total = sum(m.total, size)
-			if origin.Subscription != "" {
-				ref := admin.SubscriptionRef{Name: origin.Subscription, Owner: origin.Owner}
-				m.byOrigin[ref] = sum(m.byOrigin[ref], size)
-				m.addresses[origin.Address] = true
+			if origin.Subscription == "" {
+				m.foreign++
+				continue
 			}
+			ref := admin.SubscriptionRef{Name: origin.Subscription, Owner: origin.Owner}
+			m.byOrigin[ref] = sum(m.byOrigin[ref], size)
+			m.oldest[ref] = cmp.Or(m.oldest[ref], origin.Time)
+			m.addresses[origin.Address] = true
 		}
 		if page.Next == 0 || page.Next > req.Through {
 			return m, nil
