@@ -130,7 +130,7 @@ type Credentials struct {
 // may block. An error that wraps [ErrTemporary] closes the connection without a SASL outcome, so that the client reconnects.
 // Any other is reported as the SASL code auth.
 type Authentication struct {
-	// Anonymous enables the ANONYMOUS mechanism.
+	// Anonymous enables the ANONYMOUS mechanism for clients without an identity. See also External.
 	Anonymous bool
 	// AllowNoSASL admits clients that skip the SASL layer. They are treated as anonymous.
 	AllowNoSASL bool
@@ -147,7 +147,7 @@ type Authentication struct {
 	// The result has one entry for each of the user's passwords. All must have the same Salt and Iterations.
 	SCRAM func(mechanism, user string) ([]SCRAMKeys, error)
 	// External maps a verified TLS client certificate to an identity. EXTERNAL is offered only if External is set and
-	// the client presented such a certificate.
+	// the client presented such a certificate. ANONYMOUS is then offered too, and gives the same identity.
 	External func(certificate *x509.Certificate) (identity string, err error)
 	// Finish, if set, receives the result of the client's SASL attempt and returns the result in force. It is not called
 	// if the connection fails first.

@@ -3,6 +3,7 @@ package endpoint
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -77,7 +78,7 @@ func saslCode(err error) amqp.SASLCode {
 // mechanisms returns the mechanisms to offer on this connection.
 func (c *Conn) mechanisms() (list []amqp.Symbol) {
 	auth, state := c.cfg.Authenticate, c.tlsState()
-	if auth.External != nil && state != nil && len(state.VerifiedChains) > 0 {
+	if c.certificateLogsIn() {
 		list = append(list, mechExternal)
 	}
 	if auth.SCRAM != nil {
@@ -86,25 +87,45 @@ func (c *Conn) mechanisms() (list []amqp.Symbol) {
 	if auth.Check != nil && (state != nil || !auth.PlainNeedsTLS) {
 		list = append(list, mechPlain)
 	}
-	if auth.Anonymous || len(list) == 0 {
+	// ANONYMOUS comes last, so that a client that takes the first mechanism that it knows still sends its password.
+	if c.acceptsAnonymous() || len(list) == 0 {
 		list = append(list, mechAnonymous) // the list must not be empty (5.3.3.1)
 	}
 	return list
 }
 
+// verifiedChains returns the chains of the client's TLS certificate, or nil if it has presented none.
+func (c *Conn) verifiedChains() [][]*x509.Certificate {
+	if state := c.tlsState(); state != nil {
+		return state.VerifiedChains
+	}
+	return nil
+}
+
+// certificateLogsIn reports whether the client has presented a certificate that can be its only credential.
+func (c *Conn) certificateLogsIn() bool {
+	return c.cfg.Authenticate.External != nil && len(c.verifiedChains()) > 0
+}
+
+func (c *Conn) acceptsAnonymous() bool { return c.cfg.Authenticate.Anonymous || c.certificateLogsIn() }
+
 // checkInit authenticates the client with the mechanism that it chose. It returns the additional data for the
 // sasl-outcome.
 func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, error) {
-	if !slices.Contains(offered, init.Mechanism) || (init.Mechanism == mechAnonymous && !c.cfg.Authenticate.Anonymous) {
+	if !slices.Contains(offered, init.Mechanism) || (init.Mechanism == mechAnonymous && !c.acceptsAnonymous()) {
 		return nil, c.finishAuth("", "", fmt.Errorf("mechanism %.32q is not offered", string(init.Mechanism)))
 	}
 	switch init.Mechanism {
 	case mechExternal:
-		return nil, c.checkExternal(init.InitialResponse)
+		return nil, c.checkCertificate(mechExternal, init.InitialResponse)
 	case mechSCRAM256, mechSCRAM512:
 		return c.checkSCRAM(init)
 	case mechPlain:
 		return nil, c.checkPlain(init)
+	}
+	if c.certificateLogsIn() {
+		// The response of ANONYMOUS is trace information (RFC 4505), and not an authzid.
+		return nil, c.checkCertificate(mechAnonymous, nil)
 	}
 	return nil, c.checkUser(string(mechAnonymous), "", "")
 }
@@ -152,14 +173,13 @@ func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 	return c.checkUser(string(mechPlain), user, password)
 }
 
-// checkExternal derives the identity from the client certificate. A non-empty response is an authzid and must equal
-// that identity.
-func (c *Conn) checkExternal(response []byte) error {
-	identity, err := c.cfg.Authenticate.External(c.tlsState().VerifiedChains[0][0])
-	if err == nil && len(response) > 0 && string(response) != identity {
-		err = fmt.Errorf("certificate identity %q may not act as %.64q", identity, response)
+// checkCertificate derives the identity from the client certificate. A non-empty authzid must equal that identity.
+func (c *Conn) checkCertificate(mechanism amqp.Symbol, authzid []byte) error {
+	identity, err := c.cfg.Authenticate.External(c.verifiedChains()[0][0])
+	if err == nil && len(authzid) > 0 && string(authzid) != identity {
+		err = fmt.Errorf("certificate identity %q may not act as %.64q", identity, authzid)
 	}
-	return c.finishAuth(mechExternal, identity, err)
+	return c.finishAuth(mechanism, identity, err)
 }
 
 // checkUser authenticates a client through Authentication.Check.

@@ -130,12 +130,12 @@ func TestClientLogsInToServerByTheStrongestAllowedMechanism(t *testing.T) {
 		"plain where it is allowed": {Authentication{Check: check}, false, nil, Credentials{User: "alice", Password: "secret"},
 			"PLAIN", "alice"},
 		"anonymous with certificate": {Authentication{Anonymous: true, External: external}, true, &known, Credentials{},
-			"ANONYMOUS", "nobody"},
+			"ANONYMOUS", "bob"},
+		"anonymous with certificate, where a login is required": {Authentication{Check: check, External: external}, true,
+			&known, Credentials{}, "ANONYMOUS", "bob"},
+		"anonymous without certificate": {Authentication{Check: check, External: external}, true, nil, Credentials{}, "", ""},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if x.identity == "nobody" {
-				x.auth.Check = check
-			}
 			opened := make(chan *Conn, 1)
 			cfg := testConfig()
 			cfg.Authenticate = &x.auth

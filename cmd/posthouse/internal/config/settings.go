@@ -113,7 +113,7 @@ func (t *table) securitySettings(c *Config) {
 	t.value("amqp.tls.key", "", "PEM private key of amqp.tls.cert", text("FILE", &a.TLS.Key))
 	t.list("amqp.tls.certs", []string{"cert", "key"}, "extra certificate, chosen by SNI", func() { a.TLS.SNI = nil }, c.addCertificate)
 	t.value("amqp.tls.client-ca", "", "PEM CAs for client certificates", text("FILE", &a.TLS.CA)).
-		detail("A client with a valid certificate can authenticate with SASL EXTERNAL, as the user in its common name.")
+		detail("A client with a valid certificate can authenticate with SASL EXTERNAL or ANONYMOUS, as the user in its common name.")
 }
 
 func (t *table) clusterSettings(c *Config) {
