@@ -83,7 +83,7 @@ type Connection struct {
 	Remote      string    `json:"remote" doc:"The client's network address."`
 	TLS         string    `json:"tls,omitempty" doc:"TLS version. Absent without TLS."`
 	SASL        string    `json:"sasl,omitempty" doc:"SASL mechanism. Absent without SASL."`
-	Credential  string    `json:"credential,omitempty" doc:"What the client logged in with, such as password ID or certificate SERIAL."`
+	Credential  string    `json:"credential,omitempty" doc:"What the client logged in with, such as password ID, certificate SERIAL, or both."`
 	Since       time.Time `json:"since" doc:"When the connection opened."`
 
 	IdleTimeout       string `json:"idleTimeout,omitempty" doc:"How long the node lets the client be silent."`

@@ -101,16 +101,27 @@ func (s *Set) read() ([]string, error) {
 		if name == "" {
 			continue
 		}
-		b, err := os.ReadFile(name)
-		if errors.Is(err, os.ErrPermission) {
-			return nil, fmt.Errorf("%w; make the file readable by user ID %d", err, os.Geteuid())
-		} else if err != nil {
-			return nil, fmt.Errorf("%w; check the path of the PEM file", err)
+		b, err := readFile(name)
+		if err != nil {
+			return nil, err
 		}
 		files[i] = string(b)
 	}
 	return files, nil
 }
+
+// readFile is os.ReadFile with a remedy in its error.
+func readFile(name string) ([]byte, error) {
+	b, err := os.ReadFile(name)
+	if errors.Is(err, os.ErrPermission) {
+		return nil, fmt.Errorf("%w; make the file readable by user ID %d", err, os.Geteuid())
+	} else if err != nil {
+		return nil, fmt.Errorf("%w; check the path of the PEM file", err)
+	}
+	return b, nil
+}
+
+func (l *loaded) caFile() []byte { return []byte(l.contents[len(l.contents)-1]) }
 
 func (s *Set) load(files []string) (*loaded, error) {
 	l := &loaded{contents: files}
@@ -123,7 +134,7 @@ func (s *Set) load(files []string) (*loaded, error) {
 	}
 	if s.ca != "" {
 		l.ca = x509.NewCertPool()
-		if !l.ca.AppendCertsFromPEM([]byte(files[len(files)-1])) {
+		if !l.ca.AppendCertsFromPEM(l.caFile()) {
 			return nil, fmt.Errorf("%s holds no certificate in PEM; use the CA's certificate file", s.ca)
 		}
 	}

@@ -17,6 +17,9 @@ type Group struct {
 	log  *slog.Logger
 	sets []*Set // the Set from LoadNode first
 
+	crls        *CRLFile // nil without AddCRLs
+	crlsChanged func()
+
 	mu              sync.Mutex
 	previous, found map[string]bool // keys of the log records that applied at the previous poll, and at this one
 }
@@ -31,6 +34,12 @@ func NewGroup(log *slog.Logger, node *Set, others ...*Set) *Group {
 	}
 	g.logCertificates(time.Now())
 	return g
+}
+
+// AddCRLs makes the Group reload f too, and call changed after it has loaded other CRLs. It must precede Watch and Reload.
+func (g *Group) AddCRLs(f *CRLFile, changed func()) {
+	g.crls = f
+	g.crlsChanged = changed
 }
 
 // Watch reloads the files at each interval until ctx is done.
@@ -56,6 +65,13 @@ func (g *Group) poll(now time.Time, requested bool) {
 	g.previous = g.found
 	g.found = map[string]bool{}
 	var changed, failed bool
+	logFailure := func(message string, err error) {
+		failed = true
+		if requested {
+			delete(g.previous, message+err.Error())
+		}
+		g.logOnce(slog.LevelError, message, err.Error(), "error", err)
+	}
 	var refused string // the node's certificate file, if it cannot be loaded; clients would most likely refuse it too
 	for _, s := range g.sets {
 		if s.pairs[0].Cert == refused {
@@ -66,19 +82,37 @@ func (g *Group) poll(now time.Time, requested bool) {
 		if err == nil {
 			continue
 		}
-		if failed = true; s.node != "" {
+		if s.node != "" {
 			refused = s.pairs[0].Cert
 		}
-		const message = "cannot reload certificates; the previous ones stay in use"
-		if requested {
-			delete(g.previous, message+err.Error())
-		}
-		g.logOnce(slog.LevelError, message, err.Error(), "error", err)
+		logFailure("cannot reload certificates; the previous ones stay in use", err)
+	}
+	// The CRLs follow the Sets, so that a new CA and its CRL take effect in the same poll.
+	if c, err := g.reloadCRLs(now); err != nil {
+		logFailure("cannot reload the CRL file; the previous CRLs stay in use", err)
+	} else if c {
+		changed = true
 	}
 	g.logCertificates(now)
 	if requested && !failed {
 		g.log.Info("reloaded certificates", "changed", changed)
 	}
+}
+
+func (g *Group) reloadCRLs(now time.Time) (changed bool, err error) {
+	if g.crls == nil {
+		return false, nil
+	}
+	changed, err = g.crls.reload()
+	if changed {
+		g.log.Info("loaded the CRL file", "file", g.crls.name)
+		g.crlsChanged()
+	}
+	for _, expired := range g.crls.Expired(now) {
+		g.logOnce(slog.LevelWarn, "a CRL has expired, so later revocations are unknown; replace the file", expired,
+			"file", g.crls.name, "reason", expired)
+	}
+	return changed, err
 }
 
 // logOnce logs a record unless this poll or the previous one has had the same message and key.

@@ -1075,7 +1075,7 @@ components:
           description: The client's AMQP container ID.
           type: string
         credential:
-          description: What the client logged in with, such as password ID or certificate SERIAL.
+          description: What the client logged in with, such as password ID, certificate SERIAL, or both.
           type: string
         id:
           description: NODE/NUMBER.

@@ -34,6 +34,33 @@ func ParseSerial(text string) (string, error) {
 // CertificateCredential returns what Login.Credential calls the certificate with a serial number.
 func CertificateCredential(serial string) string { return "certificate " + serial }
 
+// Presented records the verified chains of the client's TLS certificate. Revoking that certificate then ends the login,
+// also if the client has logged in with a password. It must precede Finish.
+func (l *Login) Presented(chains [][]*x509.Certificate) {
+	l.chains = chains
+	l.serial = Serial(chains[0][0])
+}
+
+// checkCertificate returns an error if the cluster or a CA has revoked the client's certificate.
+func (l *Login) checkCertificate() error {
+	if l.serial == "" {
+		return nil
+	}
+	if check := l.guard.cfg.CheckCRLs; check != nil {
+		if err := check(l.chains); err != nil {
+			return err
+		}
+	}
+	return l.guard.current().checkCertificate(l.serial)
+}
+
+// CRLsChanged notifies the watchers, so that they close the connections of clients that Config.CheckCRLs now refuses.
+func (g *Guard) CRLsChanged() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.notifyLocked()
+}
+
 func (s *State) checkCertificate(serial string) error {
 	if _, revoked := s.RevokedCertificates[serial]; revoked {
 		return fmt.Errorf("the client certificate %s has been revoked", serial)

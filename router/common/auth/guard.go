@@ -3,6 +3,7 @@ package auth
 import (
 	"bytes"
 	"cmp"
+	"crypto/x509"
 	"fmt"
 	"log/slog"
 	"runtime"
@@ -29,6 +30,9 @@ type Config struct {
 	Members []string
 	// FirstAdmin is the user whom this node makes an administrator if the cluster has none. It may be empty.
 	FirstAdmin string
+	// CheckCRLs, if set, returns an error if a CA has revoked the client certificate with these verified chains. It must not
+	// block. Call CRLsChanged when its results may have changed.
+	CheckCRLs func(chains [][]*x509.Certificate) error
 
 	Audit      *slog.Logger          // receives failed logins, denials and admin actions; default: discard
 	Registerer prometheus.Registerer // default: no metrics
@@ -128,8 +132,8 @@ func (g *Guard) notifyLocked() {
 	}
 }
 
-// Watch registers a function that is called after each change of the State or the members. It must neither block nor
-// change the Guard.
+// Watch registers a function that is called after each change of the State, the members or the CRLs. It must neither
+// block nor change the Guard.
 func (g *Guard) Watch(f func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

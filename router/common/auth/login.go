@@ -3,7 +3,9 @@ package auth
 import (
 	"cmp"
 	"context"
+	"crypto/x509"
 	"errors"
+	"strings"
 	"sync"
 	"time"
 )
@@ -31,6 +33,7 @@ type Login struct {
 	token    string    // the ID of the token that the user has presented
 	delayed  bool      // it has waited because of earlier failures
 
+	chains        [][]*x509.Certificate // see Presented
 	triedPassword bool
 	jwt           *signedToken // set once its signature is verified, even if the login then fails
 }
@@ -72,20 +75,25 @@ func (l *Login) reportProgress(progress Progress) {
 // Actor returns who has logged in, or has tried to.
 func (l *Login) Actor() Actor { return l.actor }
 
+// CredentialSeparator separates the parts of Login.Credential.
+const CredentialSeparator = ", "
+
 // Credential names what a successful login has presented: "password 5f0c91ab", "certificate SERIAL", "token ID" or "issuer NAME".
-// It is empty for an anonymous login, and reveals no secret.
+// A certificate may follow one of the others. It is empty if the client has presented nothing, and reveals no secret.
 func (l *Login) Credential() string {
+	var parts []string
 	switch {
 	case l.password != nil:
-		return l.user.PasswordCredential(l.password)
-	case l.serial != "":
-		return CertificateCredential(l.serial)
+		parts = append(parts, l.user.PasswordCredential(l.password))
 	case l.jwt != nil:
-		return "issuer " + l.jwt.issuerName
+		parts = append(parts, "issuer "+l.jwt.issuerName)
 	case l.token != "":
-		return "token " + l.token
+		parts = append(parts, "token "+l.token)
 	}
-	return ""
+	if l.serial != "" {
+		parts = append(parts, CertificateCredential(l.serial))
+	}
+	return strings.Join(parts, CredentialSeparator)
 }
 
 // begin notes the claimed user.
@@ -177,7 +185,7 @@ func (l *Login) Certificate(user, serial string) error {
 		return errors.New("the certificate names no user of this cluster")
 	}
 	l.serial = serial
-	return l.guard.State().checkCertificate(serial)
+	return l.checkCertificate()
 }
 
 // Finish takes the result of the check and returns that of the login. It delays the answer after earlier failures, and
@@ -243,6 +251,9 @@ func (g *Guard) LoginFailed(a Actor, reason error) {
 
 // Revoked returns why the credentials of a successful login are no longer valid, or nil.
 func (l *Login) Revoked() error {
+	if err := l.checkCertificate(); err != nil {
+		return err
+	}
 	if l.user == nil {
 		return nil // anonymous
 	}
@@ -255,8 +266,6 @@ func (l *Login) Revoked() error {
 		return errors.New("the user's password has been removed")
 	case l.password != nil && !now.Accepts(l.password):
 		return ErrPasswordChanged
-	case l.serial != "":
-		return s.checkCertificate(l.serial)
 	case l.jwt != nil:
 		return l.jwt.revoked(s, now)
 	case l.token != "":

@@ -44,6 +44,7 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 			}
 			return keys, err
 		},
+		Presented: login.Presented,
 		Finish: func(err error) error {
 			err = login.Finish(err)
 			mayRetry := errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) || errors.Is(err, auth.ErrUnknownKey)

@@ -106,6 +106,7 @@ type ClientTLS struct {
 	TLS
 	Listen string
 	SNI    []certs.Pair
+	CRL    string // file with the revocation lists of the CAs; may be empty
 }
 
 // WebSocket configures AMQP over WebSocket. The admin listener always serves it; Listen is an optional dedicated
@@ -346,6 +347,9 @@ func (c *Config) validateTLS() *validationError {
 	if len(c.AMQP.TLS.SNI) > 0 && !c.AMQP.TLS.Enabled() {
 		return keys{"amqp.tls.certs"}.errorf("requires amqp.tls.cert and amqp.tls.key, the certificate for all other server names")
 	}
+	if t := c.AMQP.TLS; t.CRL != "" && t.CA == "" {
+		return keys{"amqp.tls.client-crl"}.errorf("requires amqp.tls.client-ca, with the CAs that have signed the CRLs")
+	}
 	if c.AMQP.TLS.Listen != "" && !c.AMQP.TLS.Enabled() {
 		return keys{"amqp.tls.listen"}.errorf("requires amqp.tls.cert and amqp.tls.key; `posthouse cert issue` creates them")
 	}
@@ -428,7 +432,7 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 // resolvePaths makes the paths that a configuration file has set relative to its directory, so that the directory can be
 // copied as a whole.
 func (c *Config) resolvePaths(dir string, hasData bool) {
-	paths := []*string{&c.Auth.AdminPasswordFile, &c.Auth.ServiceAccountDir, &c.Log.AuditFile}
+	paths := []*string{&c.Auth.AdminPasswordFile, &c.Auth.ServiceAccountDir, &c.Log.AuditFile, &c.AMQP.TLS.CRL}
 	for _, t := range []*TLS{&c.AMQP.TLS.TLS, &c.Admin.TLS, &c.Cluster.TLS} {
 		paths = append(paths, &t.Cert, &t.Key, &t.CA)
 	}

@@ -124,6 +124,7 @@ func TestSNICertificateNeedsAKeyAndADefaultCertificate(t *testing.T) {
 	for text, want := range map[string]string{
 		"amqp:\n  tls: {certs: [{cert: b.crt, key: b.key}]}\n":              "requires amqp.tls.cert",
 		"amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt}]}\n": "needs its key",
+		"amqp:\n  tls: {cert: a.crt, key: a.key, client-crl: ca.crl}\n":     "requires amqp.tls.client-ca",
 	} {
 		if _, err := load(t, text, nil); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, want %q", text, err, want)

@@ -114,6 +114,9 @@ func (t *table) securitySettings(c *Config) {
 	t.list("amqp.tls.certs", []string{"cert", "key"}, "extra certificate, chosen by SNI", func() { a.TLS.SNI = nil }, c.addCertificate)
 	t.value("amqp.tls.client-ca", "", "PEM CAs for client certificates", text("FILE", &a.TLS.CA)).
 		detail("A client with a valid certificate can authenticate with SASL EXTERNAL or ANONYMOUS, as the user in its common name.")
+	t.value("amqp.tls.client-crl", "", "revocation lists of those CAs, in PEM or DER", text("FILE", &a.TLS.CRL)).
+		detail("The file is reloaded when it changes, and clients with a revoked certificate are disconnected.",
+			"If the new file is invalid, or older than the one in use, the previous lists stay in use.")
 }
 
 func (t *table) clusterSettings(c *Config) {

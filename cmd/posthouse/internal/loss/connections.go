@@ -4,13 +4,23 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Login is a user with one of its credentials, named as in admin.Connection.
 type Login struct{ User, Credential string }
+
+// Parts returns one Login for each credential, because a connection can have both a password and a certificate.
+func (l Login) Parts() (parts []Login) {
+	for credential := range strings.SplitSeq(l.Credential, auth.CredentialSeparator) {
+		parts = append(parts, Login{l.User, credential})
+	}
+	return parts
+}
 
 // CountLogins counts the open connections of a user at all nodes, or those of all users if user is empty. It also returns
 // the nodes that did not answer.
@@ -60,7 +70,9 @@ func OfLogins(ctx context.Context, api *admin.Client, ended ...Login) (losses []
 }
 
 func (l Login) matches(pattern Login) bool {
-	return pattern == l || pattern == Login{User: l.User} || pattern == Login{Credential: l.Credential}
+	return slices.ContainsFunc(l.Parts(), func(part Login) bool {
+		return pattern == part || pattern == Login{User: part.User} || pattern == Login{Credential: part.Credential}
+	})
 }
 
 // OfUserUpdate describes the connections that a change of passwords would close.

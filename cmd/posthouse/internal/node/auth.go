@@ -28,10 +28,15 @@ func (n *Node) openGuard(registry prometheus.Registerer, createsAdmin bool) erro
 	if createsAdmin {
 		firstAdmin = n.cfg.Auth.AdminUser
 	}
-	n.guard = auth.NewGuard(auth.Config{
+	cfg := auth.Config{
 		Node: n.cfg.Node, Required: n.cfg.Auth.Required, Members: n.cfg.TrustedRouters(), FirstAdmin: firstAdmin,
 		Audit: audit, Registerer: registry,
-	})
+	}
+	if n.clientCRLs != nil {
+		cfg.CheckCRLs = n.clientCRLs.Check
+		n.certGroup.AddCRLs(n.clientCRLs, func() { n.guard.CRLsChanged() })
+	}
+	n.guard = auth.NewGuard(cfg)
 	if settings := n.cfg.Unprotected(); len(settings) > 0 {
 		n.log.Warn("insecure is set: other machines can reach this node without TLS or without a login", "settings", settings)
 	}

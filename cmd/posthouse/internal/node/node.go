@@ -44,7 +44,8 @@ type Node struct {
 
 	bound []net.Listener // the TCP listeners beneath all of the above
 
-	clientCerts, adminCerts, nodeCerts *certs.Set // nil without TLS
+	clientCerts, adminCerts, nodeCerts *certs.Set     // nil without TLS
+	clientCRLs                         *certs.CRLFile // nil without amqp.tls.client-crl
 	certGroup                          *certs.Group
 	guard                              *auth.Guard
 	auditFile                          *auditFile // nil without log.audit-file

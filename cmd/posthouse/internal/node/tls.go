@@ -32,6 +32,11 @@ func (n *Node) setUpTLS() (err error) {
 			return fmt.Errorf("amqp.tls: %w", err)
 		}
 	}
+	if file := cfg.AMQP.TLS.CRL; file != "" {
+		if n.clientCRLs, err = certs.LoadCRLFile(file, n.clientCerts); err != nil {
+			return fmt.Errorf("amqp.tls.client-crl: %w", err)
+		}
+	}
 	if n.tlsListener != nil {
 		n.tlsListener = tls.NewListener(n.tlsListener, n.clientCerts.Server())
 	}
@@ -106,7 +111,7 @@ func (n *Node) certSets() map[string]*certs.Set {
 	return sets
 }
 
-// certConditions describes the certificates in use that have expired, or soon will.
+// certConditions describes the certificates in use that have expired or soon will, and the CRLs that have expired.
 func (n *Node) certConditions() (conditions []admin.Condition) {
 	byExpiry := map[int64][]string{} // one file often serves all sections
 	for section, set := range n.certSets() {
@@ -124,11 +129,16 @@ func (n *Node) certConditions() (conditions []admin.Condition) {
 			conditions = append(conditions, admin.CertificateExpiring.Newf("%s expires at %s", subject, expiry.Format(time.RFC3339)))
 		}
 	}
+	if n.clientCRLs != nil {
+		for _, expired := range n.clientCRLs.Expired(time.Now()) {
+			conditions = append(conditions, admin.CRLExpired.Newf("%s, so node %s misses later revocations", expired, n.cfg.Node))
+		}
+	}
 	return conditions
 }
 
-// ReloadCertificates reads all certificate, key and CA files again and logs the result. Established connections are
-// not affected.
+// ReloadCertificates reads all certificate, key, CA and CRL files again and logs the result. Established connections are
+// not affected, unless a CRL revokes their certificate.
 func (n *Node) ReloadCertificates() {
 	if len(n.certSets()) == 0 {
 		n.log.Info("no certificates to reload: TLS is not configured")

@@ -61,9 +61,15 @@ func listCredentials(ctx context.Context, api *admin.Client, name string) (crede
 	if at < 0 {
 		return credentialList{}, admin.Errorf(admin.ErrNotFound, "user %q not found; see `posthouse user ls`", name)
 	}
-	counts, missing, err := loss.CountLogins(ctx, api, name)
+	logins, missing, err := loss.CountLogins(ctx, api, name)
 	if err != nil {
 		return credentialList{}, err
+	}
+	counts := map[loss.Login]int{}
+	for login, count := range logins {
+		for _, part := range login.Parts() {
+			counts[part] += count
+		}
 	}
 	passwords := []credentialUse{}
 	state := "current"

@@ -1,0 +1,219 @@
+package certs
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"math/big"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/common/auth"
+)
+
+// CRLFile holds the certificate revocation lists (CRLs; RFC 5280, section 5) most recently loaded from a file. A Group
+// reloads it apart from its Set, so that a bad CRL delays no renewal, and a bad certificate no revocation. It is safe
+// for concurrent use.
+type CRLFile struct {
+	name    string
+	trust   *Set // its CAs sign the CRLs
+	current atomic.Pointer[loadedCRLs]
+}
+
+type loadedCRLs struct {
+	crls   []crl
+	cas    []*x509.Certificate // of the Set, as of the loading
+	digest [sha256.Size]byte   // of the file and the CAs, to detect changes
+}
+
+// crl is what a node keeps of one CA's list.
+type crl struct {
+	ca                     *x509.Certificate // its signer
+	number                 *big.Int          // nil if the CA does not number its lists
+	thisUpdate, nextUpdate time.Time         // nextUpdate is zero if the list does not expire
+	serials                map[string]bool   // in decimal
+}
+
+// LoadCRLFile reads a file in PEM or DER with at most one CRL for each CA of trust. Errors name the file. An expired CRL is
+// no error, because its revocations are still true; see Expired.
+func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
+	f := &CRLFile{name: name, trust: trust}
+	f.current.Store(&loadedCRLs{})
+	if _, err := f.reload(); err != nil {
+		return nil, err
+	}
+	return f, nil
+}
+
+// reload reads the file, and uses it if it has changed. After an error the previous CRLs stay in use. Calls must not overlap.
+func (f *CRLFile) reload() (changed bool, err error) {
+	content, err := readFile(f.name)
+	if err != nil {
+		return false, err
+	}
+	previous := f.current.Load()
+	caFile := f.trust.current.Load().caFile()
+	next := &loadedCRLs{digest: sha256.Sum256(slices.Concat(content, caFile))}
+	if next.digest == previous.digest {
+		return false, nil
+	}
+	for _, der := range pemBlocks(caFile, "CERTIFICATE") {
+		// The Set's pool also skips what it cannot parse.
+		if ca, err := x509.ParseCertificate(der); err == nil {
+			next.cas = append(next.cas, ca)
+		}
+	}
+	if err := next.parse(content); err != nil {
+		return false, fmt.Errorf("%s: %w", f.name, err)
+	}
+	if err := next.checkReplaces(previous); err != nil {
+		return false, fmt.Errorf("%s: %w", f.name, err)
+	}
+	f.current.Store(next)
+	return true, nil
+}
+
+func pemBlocks(text []byte, kind string) (blocks [][]byte) {
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		if block.Type == kind {
+			blocks = append(blocks, block.Bytes)
+		}
+	}
+	return blocks
+}
+
+// parse adds the CRLs in a file's content.
+func (l *loadedCRLs) parse(content []byte) error {
+	der := content
+	if begun := bytes.Count(content, []byte("-----BEGIN ")); begun > 0 {
+		blocks := pemBlocks(content, "X509 CRL")
+		// Package pem skips a damaged block, which would drop its revocations silently.
+		if len(blocks) != begun {
+			return errors.New("a PEM block is damaged, or is not an X509 CRL; copy the CA's CRL again")
+		}
+		der = slices.Concat(blocks...)
+	}
+	if len(der) == 0 {
+		return errors.New("the file is empty; use the CA's CRL, even if that revokes nothing")
+	}
+	for len(der) > 0 {
+		list, err := x509.ParseRevocationList(der)
+		if err != nil {
+			return fmt.Errorf("%w; use CRLs of version 2, in PEM or DER", err)
+		}
+		if err := l.add(list); err != nil {
+			return fmt.Errorf("the CRL of %q %w", list.Issuer, err)
+		}
+		der = der[len(list.Raw):]
+	}
+	return nil
+}
+
+// add verifies a list, and keeps it. The error is the predicate of a sentence about the list.
+func (l *loadedCRLs) add(list *x509.RevocationList) error {
+	signer := slices.IndexFunc(l.cas, func(ca *x509.Certificate) bool {
+		return bytes.Equal(ca.RawSubject, list.RawIssuer) && list.CheckSignatureFrom(ca) == nil
+	})
+	if signer < 0 {
+		return errors.New("is not signed by a trusted CA that may sign CRLs; add its CA to the CA file, also if it is an intermediate one")
+	}
+	ca := l.cas[signer]
+	if l.of(ca) != nil {
+		return errors.New("appears twice; keep only the newest")
+	}
+	unsupported := slices.ContainsFunc(list.Extensions, isUnsupported)
+	serials := map[string]bool{}
+	for _, entry := range list.RevokedCertificateEntries {
+		unsupported = unsupported || slices.ContainsFunc(entry.Extensions, isUnsupported)
+		serials[entry.SerialNumber.String()] = true
+	}
+	if unsupported {
+		return errors.New("has an unsupported critical extension; use a complete CRL, and not a delta or an indirect one")
+	}
+	l.crls = append(l.crls, crl{ca: ca, number: list.Number, thisUpdate: list.ThisUpdate, nextUpdate: list.NextUpdate, serials: serials})
+	return nil
+}
+
+var oidIssuingDistributionPoint = asn1.ObjectIdentifier{2, 5, 29, 28}
+
+// isUnsupported reports whether an extension forbids the use of its CRL (RFC 5280, 5.2 and 5.3). Many complete CRLs name
+// their distribution point, which does not change what an entry means.
+func isUnsupported(e pkix.Extension) bool {
+	return e.Critical && !e.Id.Equal(oidIssuingDistributionPoint)
+}
+
+// of returns the list that a CA has signed, or nil.
+func (l *loadedCRLs) of(ca *x509.Certificate) *crl {
+	for i := range l.crls {
+		if l.crls[i].isSignedBy(ca) {
+			return &l.crls[i]
+		}
+	}
+	return nil
+}
+
+// isSignedBy compares the name and the key, which stay the same when a CA's certificate is renewed.
+func (c *crl) isSignedBy(ca *x509.Certificate) bool {
+	return bytes.Equal(c.ca.RawSubject, ca.RawSubject) && bytes.Equal(c.ca.RawSubjectPublicKeyInfo, ca.RawSubjectPublicKeyInfo)
+}
+
+// checkReplaces returns an error if a stale or partial file would make revoked certificates valid again.
+func (l *loadedCRLs) checkReplaces(previous *loadedCRLs) error {
+	for _, old := range previous.crls {
+		switch next := l.of(old.ca); {
+		case !slices.ContainsFunc(l.cas, old.isSignedBy):
+			// The CA has left the CA file, so its list may go too.
+		case next == nil:
+			return fmt.Errorf("the CRL of %q is missing; add it, or remove that CA from the CA file", old.ca.Subject)
+		case next.isOlderThan(&old):
+			return fmt.Errorf("the CRL of %q is older than the one in use, which was issued at %s; fetch the newest",
+				old.ca.Subject, old.thisUpdate.Format(time.RFC3339))
+		}
+	}
+	return nil
+}
+
+func (c *crl) isOlderThan(other *crl) bool {
+	// The numbers go first: they do not depend on the CA's clock, and tell two lists of the same second apart.
+	if c.number != nil && other.number != nil && c.number.Cmp(other.number) != 0 {
+		return c.number.Cmp(other.number) < 0
+	}
+	return c.thisUpdate.Before(other.thisUpdate)
+}
+
+// Check returns an error if a CRL lists a client's certificate, or any CA above it. chains are from tls.ConnectionState.VerifiedChains.
+func (f *CRLFile) Check(chains [][]*x509.Certificate) error {
+	l := f.current.Load()
+	path := slices.Concat(chains...)
+	for i := 0; i < len(path); i++ {
+		c := path[i]
+		for _, list := range l.crls {
+			if bytes.Equal(list.ca.RawSubject, c.RawIssuer) && list.serials[c.SerialNumber.String()] {
+				return fmt.Errorf("the certificate %s of %q has been revoked by its CA", auth.Serial(c), c.Subject)
+			}
+		}
+		// A chain may end at an intermediate CA in the CA file. The CAs above that one can be revoked too.
+		for _, ca := range l.cas {
+			if bytes.Equal(ca.RawSubject, c.RawIssuer) && !slices.ContainsFunc(path, ca.Equal) {
+				path = append(path, ca)
+			}
+		}
+	}
+	return nil
+}
+
+// Expired describes each CRL in use whose successor was due before now.
+func (f *CRLFile) Expired(now time.Time) (descriptions []string) {
+	for _, c := range f.current.Load().crls {
+		if !c.nextUpdate.IsZero() && now.After(c.nextUpdate) {
+			descriptions = append(descriptions, fmt.Sprintf("the CRL of %q expired at %s", c.ca.Subject, c.nextUpdate.Format(time.RFC3339)))
+		}
+	}
+	return descriptions
+}
