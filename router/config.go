@@ -79,6 +79,11 @@ type Config struct {
 	PlainWithoutTLS bool
 	// CertificateUser returns the user that a verified client certificate names. If it is nil, SASL EXTERNAL is not offered.
 	CertificateUser func(*x509.Certificate) (string, error)
+	// RequireCertificate refuses a client of any listener unless it has presented a certificate of the user who logs
+	// in. It needs CertificateUser, and a Guard that requires logins.
+	RequireCertificate bool
+	// RequirePassword refuses a certificate as the only credential. A JWT counts as a password.
+	RequirePassword bool
 
 	MaxFrameSize    uint32        // for clients; default 64 KiB
 	MaxMessageSize  int64         // default 256 MiB

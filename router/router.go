@@ -105,6 +105,7 @@ func (r *Router) newClients(registerer prometheus.Registerer) *clients.Server {
 
 		Guard: cfg.Guard, ClientTLS: cfg.ClientTLS, PlainWithoutTLS: cfg.PlainWithoutTLS,
 		CertificateUser: cfg.CertificateUser, LoginContext: cfg.LoginContext,
+		RequireCertificate: cfg.RequireCertificate, RequirePassword: cfg.RequirePassword,
 		Admit: func(nc net.Conn) bool { return cfg.Admit(nc, ConnClient) },
 
 		MaxFrameSize: cfg.MaxFrameSize, MaxMessageSize: cfg.MaxMessageSize,

@@ -149,8 +149,8 @@ type Authentication struct {
 	// External maps a verified TLS client certificate to an identity. EXTERNAL is offered only if External is set and
 	// the client presented such a certificate. ANONYMOUS is then offered too, and gives the same identity.
 	External func(certificate *x509.Certificate) (identity string, err error)
-	// Presented, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. It is called
-	// before Finish, and only if there is a certificate.
+	// Presented, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. It is
+	// called before Finish, and only if there is a certificate.
 	Presented func(chains [][]*x509.Certificate)
 	// Finish, if set, receives the result of the client's SASL attempt and returns the result in force. It is not called
 	// if the connection fails first.

@@ -241,7 +241,8 @@ func explainLogin(err error, n *node, k endpoint.Credentials) error {
 	case errors.Is(err, endpoint.ErrTemporary):
 		return temporary(errors.New("the node refuses logins for now: it does not know its users yet, or there were too many failed logins"))
 	case noMechanism && k.User == "" && k.External:
-		return fmt.Errorf("%w: the node does not accept the certificate; it must be signed by the node's amqp.tls.client-ca", ErrLoginRefused)
+		return fmt.Errorf("%w: the node does not accept the certificate; it must be signed by the node's amqp.tls.client-ca, "+
+			"and amqp.tls.require may demand a password too", ErrLoginRefused)
 	case noMechanism && k.User == "":
 		return fmt.Errorf("%w; set a user and a password", ErrLoginRequired)
 	case noMechanism && k.NoPlain:

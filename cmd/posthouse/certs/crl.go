@@ -40,8 +40,8 @@ type crl struct {
 	serials                map[string]bool   // in decimal
 }
 
-// LoadCRLFile reads a file in PEM or DER with at most one CRL for each CA of trust. Errors name the file. An expired CRL is
-// no error, because its revocations are still true; see Expired.
+// LoadCRLFile reads a file in PEM or DER with at most one CRL for each CA of trust. Errors name the file. An expired
+// CRL is no error, because its revocations are still true; see Expired.
 func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
 	f := &CRLFile{name: name, trust: trust}
 	f.current.Store(&loadedCRLs{})
@@ -51,7 +51,8 @@ func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
 	return f, nil
 }
 
-// reload reads the file, and uses it if it has changed. After an error the previous CRLs stay in use. Calls must not overlap.
+// reload reads the file, and uses it if it has changed. After an error the previous CRLs stay in use. Calls must not
+// overlap.
 func (f *CRLFile) reload() (changed bool, err error) {
 	content, err := readFile(f.name)
 	if err != nil {
@@ -142,8 +143,8 @@ func (l *loadedCRLs) add(list *x509.RevocationList) error {
 
 var oidIssuingDistributionPoint = asn1.ObjectIdentifier{2, 5, 29, 28}
 
-// isUnsupported reports whether an extension forbids the use of its CRL (RFC 5280, 5.2 and 5.3). Many complete CRLs name
-// their distribution point, which does not change what an entry means.
+// isUnsupported reports whether an extension forbids the use of its CRL (RFC 5280, 5.2 and 5.3). Many complete CRLs
+// name their distribution point, which does not change what an entry means.
 func isUnsupported(e pkix.Extension) bool {
 	return e.Critical && !e.Id.Equal(oidIssuingDistributionPoint)
 }
@@ -187,7 +188,8 @@ func (c *crl) isOlderThan(other *crl) bool {
 	return c.thisUpdate.Before(other.thisUpdate)
 }
 
-// Check returns an error if a CRL lists a client's certificate, or any CA above it. chains are from tls.ConnectionState.VerifiedChains.
+// Check returns an error if a CRL lists a client's certificate, or any CA above it. chains are from
+// tls.ConnectionState.VerifiedChains.
 func (f *CRLFile) Check(chains [][]*x509.Certificate) error {
 	l := f.current.Load()
 	path := slices.Concat(chains...)

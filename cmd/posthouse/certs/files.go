@@ -194,12 +194,17 @@ func (s *Set) Expires() time.Time {
 
 // Server returns a configuration for accepting clients. If there is a CA, a client certificate is optional, but must be
 // valid.
-func (s *Set) Server() *tls.Config {
+func (s *Set) Server() *tls.Config { return s.clientServer(tls.VerifyClientCertIfGiven) }
+
+// MutualServer is like Server, but the handshake fails without a client certificate. The Set must have a CA.
+func (s *Set) MutualServer() *tls.Config { return s.clientServer(tls.RequireAndVerifyClientCert) }
+
+func (s *Set) clientServer(clientAuth tls.ClientAuthType) *tls.Config {
 	return s.server(func(l *loaded) *tls.Config {
 		c := &tls.Config{}
 		if l.ca != nil {
 			c.ClientCAs = l.ca
-			c.ClientAuth = tls.VerifyClientCertIfGiven
+			c.ClientAuth = clientAuth
 		}
 		return c
 	})

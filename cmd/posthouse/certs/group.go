@@ -36,7 +36,8 @@ func NewGroup(log *slog.Logger, node *Set, others ...*Set) *Group {
 	return g
 }
 
-// AddCRLs makes the Group reload f too, and call changed after it has loaded other CRLs. It must precede Watch and Reload.
+// AddCRLs makes the Group reload f too, and call changed after it has loaded other CRLs. It must precede Watch and
+// Reload.
 func (g *Group) AddCRLs(f *CRLFile, changed func()) {
 	g.crls = f
 	g.crlsChanged = changed

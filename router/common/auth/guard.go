@@ -30,8 +30,8 @@ type Config struct {
 	Members []string
 	// FirstAdmin is the user whom this node makes an administrator if the cluster has none. It may be empty.
 	FirstAdmin string
-	// CheckCRLs, if set, returns an error if a CA has revoked the client certificate with these verified chains. It must not
-	// block. Call CRLsChanged when its results may have changed.
+	// CheckCRLs, if set, returns an error if a CA has revoked the client certificate with these verified chains. It
+	// must not block. Call CRLsChanged when its results may have changed.
 	CheckCRLs func(chains [][]*x509.Certificate) error
 
 	Audit      *slog.Logger          // receives failed logins, denials and admin actions; default: discard

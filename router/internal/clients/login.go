@@ -17,6 +17,7 @@ import (
 // authentication returns the SASL settings for one client connection.
 func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 	open := !srv.cfg.Guard.Required()
+	var certificate *x509.Certificate // nil unless the client presents one
 	a := &endpoint.Authentication{
 		Anonymous: open, AllowNoSASL: open, PlainNeedsTLS: !srv.cfg.PlainWithoutTLS,
 		Check: func(mechanism, user, password string) (string, error) {
@@ -44,8 +45,15 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 			}
 			return keys, err
 		},
-		Presented: login.Presented,
+		Presented: func(chains [][]*x509.Certificate) {
+			certificate = chains[0][0]
+			login.Presented(chains)
+		},
 		Finish: func(err error) error {
+			// The TLS handshake cannot ensure this alone: some listeners have no TLS, or ask for no certificate.
+			if err == nil && srv.cfg.RequireCertificate {
+				err = srv.checkHolder(certificate, login.Actor().User)
+			}
 			err = login.Finish(err)
 			mayRetry := errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) || errors.Is(err, auth.ErrUnknownKey)
 			if mayRetry {
@@ -61,7 +69,7 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 		a.PlainNeedsTLS = false
 		a.SCRAM = nil
 	}
-	if srv.cfg.CertificateUser != nil {
+	if srv.cfg.CertificateUser != nil && !srv.cfg.RequirePassword {
 		a.External = func(c *x509.Certificate) (string, error) {
 			user, err := srv.cfg.CertificateUser(c)
 			if err != nil {
@@ -71,6 +79,22 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 		}
 	}
 	return a
+}
+
+// checkHolder returns an error unless c is a certificate of the user. If any certificate would do, then whoever has one
+// could use the stolen password of every other user.
+func (srv *Server) checkHolder(c *x509.Certificate, user string) error {
+	if c == nil {
+		return errors.New("amqp.tls.require demands a client certificate; present one at amqp.tls.listen or amqp.websocket.listen")
+	}
+	holder, err := srv.cfg.CertificateUser(c)
+	if err != nil {
+		return err
+	}
+	if holder != user {
+		return fmt.Errorf("the client certificate belongs to %q; amqp.tls.require demands that of the user who logs in", holder)
+	}
+	return nil
 }
 
 // revocationError returns the error that closes a connection whose login is no longer valid.

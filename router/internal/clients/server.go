@@ -40,6 +40,9 @@ type Config struct {
 	LoginContext    func(ctx context.Context, nc net.Conn) context.Context
 	Admit           func(nc net.Conn) bool // called when a client has completed its handshake; false refuses it
 
+	RequireCertificate bool
+	RequirePassword    bool
+
 	MaxFrameSize     uint32
 	MaxMessageSize   int64
 	StreamThreshold  int64

@@ -107,7 +107,24 @@ type ClientTLS struct {
 	Listen string
 	SNI    []certs.Pair
 	CRL    string // file with the revocation lists of the CAs; may be empty
+
+	require string // amqp.tls.require
 }
+
+// The values of amqp.tls.require.
+const (
+	requireNothing     = "none"
+	requireCertificate = "certificate"
+	requireBoth        = "certificate-and-password"
+)
+
+// RequiresCertificate reports whether every AMQP client must present its user's certificate.
+func (t ClientTLS) RequiresCertificate() bool {
+	return t.require == requireCertificate || t.require == requireBoth
+}
+
+// RequiresPassword reports whether every AMQP client must send a password besides that certificate.
+func (t ClientTLS) RequiresPassword() bool { return t.require == requireBoth }
 
 // WebSocket configures AMQP over WebSocket. The admin listener always serves it; Listen is an optional dedicated
 // listener, which uses TLS if clients have TLS.
@@ -349,6 +366,12 @@ func (c *Config) validateTLS() *validationError {
 	}
 	if t := c.AMQP.TLS; t.CRL != "" && t.CA == "" {
 		return keys{"amqp.tls.client-crl"}.errorf("requires amqp.tls.client-ca, with the CAs that have signed the CRLs")
+	}
+	if t := c.AMQP.TLS; t.RequiresCertificate() && t.CA == "" {
+		return keys{"amqp.tls.require"}.errorf("is %s, so set amqp.tls.client-ca to the CAs of the clients", t.require)
+	}
+	if t := c.AMQP.TLS; t.RequiresCertificate() && !c.Auth.Required {
+		return keys{"amqp.tls.require", "auth.required"}.errorf("is %s, but this node needs no login; set auth.required: true", t.require)
 	}
 	if c.AMQP.TLS.Listen != "" && !c.AMQP.TLS.Enabled() {
 		return keys{"amqp.tls.listen"}.errorf("requires amqp.tls.cert and amqp.tls.key; `posthouse cert issue` creates them")

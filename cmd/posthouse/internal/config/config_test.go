@@ -122,9 +122,11 @@ func TestSNICertificateNeedsAKeyAndADefaultCertificate(t *testing.T) {
 		t.Errorf("%v: %+v", err, c)
 	}
 	for text, want := range map[string]string{
-		"amqp:\n  tls: {certs: [{cert: b.crt, key: b.key}]}\n":              "requires amqp.tls.cert",
-		"amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt}]}\n": "needs its key",
-		"amqp:\n  tls: {cert: a.crt, key: a.key, client-crl: ca.crl}\n":     "requires amqp.tls.client-ca",
+		"amqp:\n  tls: {certs: [{cert: b.crt, key: b.key}]}\n":                  "requires amqp.tls.cert",
+		"amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt}]}\n":     "needs its key",
+		"amqp:\n  tls: {cert: a.crt, key: a.key, client-crl: ca.crl}\n":         "requires amqp.tls.client-ca",
+		"amqp:\n  tls: {cert: a.crt, key: a.key, require: certificate}\n":       "set amqp.tls.client-ca",
+		"amqp:\n  tls: {cert: a, key: b, client-ca: c, require: certificate}\n": "set auth.required",
 	} {
 		if _, err := load(t, text, nil); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, want %q", text, err, want)

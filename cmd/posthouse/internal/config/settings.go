@@ -117,6 +117,11 @@ func (t *table) securitySettings(c *Config) {
 	t.value("amqp.tls.client-crl", "", "revocation lists of those CAs, in PEM or DER", text("FILE", &a.TLS.CRL)).
 		detail("The file is reloaded when it changes, and clients with a revoked certificate are disconnected.",
 			"If the new file is invalid, or older than the one in use, the previous lists stay in use.")
+	t.value("amqp.tls.require", requireNothing, "none, certificate or certificate-and-password",
+		oneOf("CREDENTIALS", &a.TLS.require, requireNothing, requireCertificate, requireBoth)).
+		detail("What every AMQP client of this node must present. With none, either of the two is enough.",
+			"Otherwise the certificate must name the user who logs in, and clients without TLS, or at /amqp on admin.listen, are refused.",
+			"The admin API and the console are not affected.")
 }
 
 func (t *table) clusterSettings(c *Config) {

@@ -81,7 +81,12 @@ func (n *Node) summary() []string {
 	if cfg.Auth.Required {
 		login = "a login is required"
 	}
-	if cfg.AMQP.TLS.CA != "" {
+	switch t := cfg.AMQP.TLS; {
+	case t.RequiresPassword():
+		login += "; AMQP clients need a certificate and a password"
+	case t.RequiresCertificate():
+		login += "; AMQP clients need a certificate"
+	case t.CA != "":
 		login += "; client certificates are accepted"
 	}
 	if settings := cfg.Unprotected(); len(settings) > 0 {

@@ -7,7 +7,10 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"io"
 	"math/big"
+	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,15 +19,17 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+	"github.com/coder/websocket"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// certNode is a node that requires a login and has a CRL. Its users alice and bob have a certificate and a password. The
-// certificate of eve names no user.
+// certNode is a node that requires a login and has a CRL. Its users alice and bob have a certificate and a password.
+// The certificate of eve names no user.
 type certNode struct {
 	*testNode
 	ctx       context.Context
@@ -218,4 +223,74 @@ func TestG18RevocationReachesACertificateWithAPassword(t *testing.T) {
 	n.check(n.api.RevokeCertificate(n.ctx, admin.RevokedCertificate{Serial: serial}))
 	n.wantRevoked(conn)
 	n.wantRefused(n.as("alice"), passwordOf("alice"))
+}
+
+// tryListeners logs in at each AMQP listener, with TLS where it has that. It returns the names of those that admit the
+// client.
+func (n *certNode) tryListeners(holder string, sasl goamqp.SASLType) (admitted []string) {
+	dialWebSocket := func(url string) (net.Conn, error) {
+		transport := &http.Transport{TLSClientConfig: n.as(holder), DisableKeepAlives: true}
+		options := &websocket.DialOptions{Subprotocols: []string{"amqp"}, HTTPClient: &http.Client{Transport: transport}}
+		ws, _, err := websocket.Dial(n.ctx, url, options)
+		if err != nil {
+			return nil, err
+		}
+		return websocket.NetConn(n.ctx, ws, websocket.MessageBinary), nil
+	}
+	startTLS := func() (net.Conn, error) {
+		socket, err := net.Dial("tcp", n.AMQPAddress())
+		n.check(nil, err)
+		header := amqp.HeaderTLS.Append(nil)
+		n.check(socket.Write(header))
+		n.check(io.ReadFull(socket, header))
+		return tls.Client(socket, n.as(holder)), nil
+	}
+	for name, dial := range map[string]func() (net.Conn, error){
+		"plain":      func() (net.Conn, error) { return net.Dial("tcp", n.AMQPAddress()) },
+		"tls-header": startTLS,
+		"amqps":      func() (net.Conn, error) { return tls.Dial("tcp", n.tlsListener.Addr().String(), n.as(holder)) },
+		"wss":        func() (net.Conn, error) { return dialWebSocket("wss://" + n.webListener.Addr().String()) },
+		"admin":      func() (net.Conn, error) { return dialWebSocket("ws://" + n.AdminAddress() + admin.PathAMQP) },
+	} {
+		socket, err := dial()
+		if err != nil {
+			continue
+		}
+		if conn, err := goamqp.NewConn(n.ctx, socket, &goamqp.ConnOptions{SASLType: sasl}); err == nil {
+			admitted = append(admitted, name)
+			conn.Close()
+		}
+		socket.Close()
+	}
+	slices.Sort(admitted)
+	return admitted
+}
+
+func TestG13RequiredCredentialsApplyToEveryListener(t *testing.T) {
+	t.Parallel()
+	const all, mutual, none = "admin amqps plain tls-header wss", "amqps tls-header wss", ""
+	for require, want := range map[string]struct{ password, certificate, both, mixed string }{
+		"none":                     {password: all, certificate: mutual, both: all, mixed: all},
+		"certificate":              {password: none, certificate: mutual, both: mutual, mixed: none},
+		"certificate-and-password": {password: none, certificate: none, both: mutual, mixed: none},
+	} {
+		t.Run(require, func(t *testing.T) {
+			t.Parallel()
+			n := startCertNode(t, "--amqp.tls.require", require, "--amqp.websocket.listen", "127.0.0.1:0", "--amqp.plain-without-tls=true")
+			try := func(client, holder string, sasl goamqp.SASLType, want string) {
+				if got := strings.Join(n.tryListeners(holder, sasl), " "); got != want {
+					t.Errorf("%s: admitted at %q, want %q", client, got, want)
+				}
+			}
+			try("a password", "", passwordOf("alice"), want.password)
+			try("a certificate with EXTERNAL", "alice", goamqp.SASLTypeExternal(""), want.certificate)
+			try("a certificate with ANONYMOUS", "alice", goamqp.SASLTypeAnonymous(), want.certificate)
+			try("both", "alice", passwordOf("alice"), want.both)
+			try("the password of another user", "alice", passwordOf("bob"), want.mixed)
+			n.wantRefused(n.as("alice"), goamqp.SASLTypePlain("alice", "wrong"))
+			if _, err := n.logIn(n.as(""), passwordOf("alice")); err != nil && !strings.Contains(err.Error(), "tls:") {
+				t.Errorf("got %v, want the TLS handshake to fail", err)
+			}
+		})
+	}
 }

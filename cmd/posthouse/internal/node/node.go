@@ -259,6 +259,8 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 	rc.SecureTunnel = n.secureTunnel
 	if cfg.AMQP.TLS.CA != "" {
 		rc.CertificateUser = n.certificateUser
+		rc.RequireCertificate = cfg.AMQP.TLS.RequiresCertificate()
+		rc.RequirePassword = cfg.AMQP.TLS.RequiresPassword()
 	}
 	if cfg.Edge() {
 		rc.Edge = &router.Edge{Incarnation: incarnation, DecodePolicies: decodeEdgePolicy}

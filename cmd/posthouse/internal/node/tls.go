@@ -38,10 +38,10 @@ func (n *Node) setUpTLS() (err error) {
 		}
 	}
 	if n.tlsListener != nil {
-		n.tlsListener = tls.NewListener(n.tlsListener, n.clientCerts.Server())
+		n.tlsListener = tls.NewListener(n.tlsListener, n.clientTLS())
 	}
 	if n.webListener != nil && n.clientCerts != nil {
-		n.webListener = tls.NewListener(n.webListener, n.clientCerts.Server())
+		n.webListener = tls.NewListener(n.webListener, n.clientTLS())
 	}
 	if t := cfg.Admin.TLS; t.Enabled() {
 		if n.adminCerts, err = certs.Load(certs.Files(t)); err != nil {
@@ -137,8 +137,8 @@ func (n *Node) certConditions() (conditions []admin.Condition) {
 	return conditions
 }
 
-// ReloadCertificates reads all certificate, key, CA and CRL files again and logs the result. Established connections are
-// not affected, unless a CRL revokes their certificate.
+// ReloadCertificates reads all certificate, key, CA and CRL files again and logs the result. Established connections
+// are not affected, unless a CRL revokes their certificate.
 func (n *Node) ReloadCertificates() {
 	if len(n.certSets()) == 0 {
 		n.log.Info("no certificates to reload: TLS is not configured")
@@ -147,10 +147,13 @@ func (n *Node) ReloadCertificates() {
 	n.certGroup.Reload()
 }
 
-// clientTLS returns the configuration for clients that negotiate TLS with an AMQP protocol header, or nil.
+// clientTLS returns the configuration for AMQP clients, or nil if they have no TLS.
 func (n *Node) clientTLS() *tls.Config {
 	if n.clientCerts == nil {
 		return nil
+	}
+	if n.cfg.AMQP.TLS.RequiresCertificate() {
+		return n.clientCerts.MutualServer()
 	}
 	return n.clientCerts.Server()
 }
