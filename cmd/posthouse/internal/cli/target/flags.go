@@ -261,15 +261,22 @@ func (t *Target) selectLogin(sources []*Settings) error {
 	password := first(sources, func(s *Settings) bool { return s.Password != "" && (s.context == "" || s.User == login.User) })
 	ambient := first(sources, func(s *Settings) bool { return s.hasIssuerToken() && s.context == "" })
 	lacksPassword := login.User != "" && password.Password == ""
-	switch flags := sources[0]; {
+	flags := sources[0]
+	presentsCert := overAMQP && hasCert(login) && t.TLS
+	if presentsCert {
+		// A password or a token may go with it, because a node can require both.
+		t.Cert = cmp.Or(flags.Cert, login.Cert)
+		t.Key = first(sources, func(s *Settings) bool { return s.Key != "" }).Key
+	}
+	switch {
 	case overAMQP && flags.HasToken() && !flags.hasIssuerToken():
 		return exit.Usagef("--token-file: API tokens are for the admin API; pub and sub log in with an issuer's token, --user or --tls-cert")
 	case login.hasIssuerToken():
 		return t.useIssuerToken(login, login.User)
 	case overAMQP && hasCert(login) && !t.TLS && login.User == "":
 		return exit.Usagef("a client certificate has no effect without TLS: begin --url with amqps://")
-	case overAMQP && hasCert(login) && t.TLS:
-		t.Cert, t.Key = cmp.Or(flags.Cert, login.Cert), first(sources, func(s *Settings) bool { return s.Key != "" }).Key
+	case presentsCert && (login.User == "" || lacksPassword):
+		// The certificate is the whole login.
 	case !overAMQP && login.Token != "":
 		t.Token = string(login.Token)
 		t.SecretContext = login.context

@@ -25,7 +25,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
-// Target is the node that a command connects to, and its login there. At most one of Password, Token and Cert is set.
+// Target is the node that a command connects to, and its login there. At most one of Password and Token is set.
 type Target struct {
 	protocol       *Protocol
 	nodes          []*url.URL // the candidates, in order; without a user or password, so that they can be printed
