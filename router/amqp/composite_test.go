@@ -35,7 +35,7 @@ var composites = []struct {
 	{"target", "address durable expiry-policy timeout dynamic dynamic-node-properties capabilities",
 		fullAttach().Target.append(nil), inAttach(6)},
 	{"coordinator", "capabilities", (&Coordinator{Capabilities: []Symbol{"a"}}).append(nil), inAttach(6)},
-	{"error", "*condition description info", (&Error{"a", "b", map[Symbol]any{"c": 1}}).append(nil), inClose},
+	{"error", "condition description info", (&Error{"a", "b", map[Symbol]any{"c": 1}}).append(nil), inClose},
 	{"received", "*section-number *section-offset", AppendState(nil, Received{1, 2}), decodeState},
 	{"rejected", "error", AppendState(nil, Rejected{&Error{Condition: "a"}}), decodeState},
 	{"modified", "delivery-failed undeliverable-here message-annotations",
@@ -372,6 +372,7 @@ func TestStatesDecodeFromEveryListEncoding(t *testing.T) {
 		"00 53 24 d0 00000004 00000000": Accepted{},
 		"00 a3 12 616d71703a72656c65617365643a6c697374 45": Released{},
 		"00 53 25 45":                      Rejected{},
+		"00 53 25 c0 05 01 00 53 1d 45":    Rejected{Error: &Error{Condition: ErrCondInternalError}}, // as Spring sends it
 		"00 53 27 c0 02 01 41":             Modified{DeliveryFailed: true},
 		"00 53 27 c0 03 02 40 41":          Modified{UndeliverableHere: true},
 		"00 53 27 c0 03 02 41 41":          Modified{DeliveryFailed: true, UndeliverableHere: true},

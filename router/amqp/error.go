@@ -70,7 +70,9 @@ func (f *fields) error(field string) *Error {
 	e := new(Error)
 	g := f.composite(f.typ, CodeError)
 	g.typ = "error"
-	if g.must("condition") {
+	// The condition is mandatory, but Spring rejects messages without one. Closing its connection would stop the consumer.
+	e.Condition = ErrCondInternalError
+	if g.has("condition") {
 		e.Condition = g.symbol()
 	}
 	e.Description = g.stringOr("description")
