@@ -103,6 +103,7 @@ func TestNewerConnectionKeepsItsClientIDWhenAPartitionHeals(t *testing.T) {
 		old := ConnectJMS(t, routers[1], "", "app")
 		awaitClaim(t, routers[0], "b", auth.Anonymous, "app")
 		c.Set(routers[0], routers[1], true)
+		time.Sleep(time.Millisecond) // the simulated clock may not have moved, and a tie goes to b
 		w := ConnectJMS(t, routers[0], "", "app")
 		c.Set(routers[0], routers[1], false)
 		wantDisplaced(old)
