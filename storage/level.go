@@ -8,9 +8,12 @@ import (
 // BaseFeatureLevel is the feature level that every build supports.
 const BaseFeatureLevel = 1
 
+// ExchangesLevel is the feature level that adds exchanges, bound queues and exclusive queues.
+const ExchangesLevel = 2
+
 // FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for
 // files, commands and records. "Changing a format" in CONTRIBUTING.md explains how to add one.
-const FeatureLevel = 1 + extraFeatureLevels
+const FeatureLevel = ExchangesLevel + extraFeatureLevels
 
 // ErrNewer is wrapped by every error for data in a format that this build does not support. The data is intact, and a
 // newer build can read it.

@@ -45,6 +45,9 @@ func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause
 func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error {
 	guard := m.w.cfg.Guard
 	user := cur.Payer // the owner of a subscription, or the creator of a queue
+	if cur.BoundQueue != "" {
+		user = cur.Owner // it has chosen the bindings
+	}
 	isQueue := cur.Owner == model.QueueOwner
 	switch {
 	case user == auth.Anonymous, user == model.BridgeUser, user == model.QueueOwner:
@@ -58,9 +61,10 @@ func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to stri
 		return errNoLease
 	}
 	permissions := guard.User(user)
-	queue := model.DeadLetterQueue(to, cur.Owner, address)
+	owner, source := cur.RuleKey(address)
+	queue := model.DeadLetterQueue(to, owner, source)
 	// A user's own queue counts even while the user is removed or has no roles, because it may return with only that.
-	isOwn := !isQueue && queue != to
+	isOwn := owner != model.QueueOwner && queue != to
 	mayReadQueue := isOwn || permissions.Check(auth.Receive, queue) == nil
 	if mayReadQueue && permissions.Check(auth.Receive, address) != nil {
 		return move.ErrDenied

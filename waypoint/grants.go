@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -55,6 +56,9 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		p := guard.UserAt(m.Identity.GetOwner(), from)
 		m.NoCreate = m.NoCreate || p.Check(auth.Create, m.Address) != nil
 		err = p.CheckUser(p.User)
+		if m.Identity.GetBound() {
+			err = cmp.Or(err, p.Check(auth.Receive, model.QueueAddress(m.Identity.Name)))
+		}
 		// Meta serves a request only on these addresses. An attach by name alone has none at first.
 		for _, address := range []string{m.Address, m.MayReplace} {
 			if address != "" {
@@ -71,8 +75,8 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 			err = fmt.Errorf("router %s may not finish a transaction of router %.100q", from, m.Id.GetRouter())
 		}
 	case *pb.OpenQueueRequest:
-		if len(m.Limits) > 0 {
-			return fmt.Errorf("router %s is not a cluster member, so it cannot set the limits of a queue; use a member", from)
+		if len(m.Limits) > 0 || m.Declare || m.Claim != nil {
+			return fmt.Errorf("router %s is not a cluster member, so it cannot declare a queue or set its limits; use a member", from)
 		}
 		m.User = guard.Grant(from).Payer(m.User)
 		err = guard.Router(from).Check(auth.CreateQueue, m.Address)
@@ -99,7 +103,14 @@ func (w *Waypoint) checkSubscription(router string, id uint64) error {
 	}
 	s := w.meta.machine.Named(&pb.SubscriptionRef{Id: id, AnyOwner: true})
 	grant := w.cfg.Guard.Grant(router)
-	if s != nil && (!grant.AllowsAddress(s.Address) || (!s.Identity.Queue && !grant.AllowsUser(s.Identity.Owner))) {
+	if s == nil {
+		return nil
+	}
+	isGranted := grant.AllowsAddress(s.Address) && (s.Identity.Queue || grant.AllowsUser(s.Identity.Owner))
+	if s.Identity.Bound {
+		isGranted = grant.AllowsAddress(model.QueueAddress(s.Identity.Name))
+	}
+	if !isGranted {
 		return fmt.Errorf("the subscription with ID %d is not granted to router %s", id, router)
 	}
 	return nil

@@ -39,6 +39,7 @@ func NewQueueAdmin(w *Waypoint, nodes NodeView) store.QueueAdmin {
 func (w *Waypoint) operationsConfig() operations.Config {
 	cfg := operations.Config{
 		Node:           w.cfg.Network.Node(),
+		Incarnation:    w.cfg.Incarnation,
 		Leaders:        rpc.LeaderCaller{Hub: w.hub, FailIfStopped: true, OutlastCancel: true},
 		Guard:          w.cfg.Guard,
 		Logger:         w.cfg.Logger,

@@ -149,6 +149,8 @@ type Authentication struct {
 	// External maps a verified TLS client certificate to an identity. EXTERNAL is offered only if External is set and
 	// the client presented such a certificate. ANONYMOUS is then offered too, and gives the same identity.
 	External func(certificate *x509.Certificate) (identity string, err error)
+	// IsKnown, if set, reports whether External has an identity for a certificate. If not, ANONYMOUS ignores the certificate.
+	IsKnown func(certificate *x509.Certificate) bool
 	// Presented, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. It is
 	// called before Finish, and only if there is a certificate.
 	Presented func(chains [][]*x509.Certificate)

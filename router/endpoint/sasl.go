@@ -109,6 +109,12 @@ func (c *Conn) certificateLogsIn() bool {
 
 func (c *Conn) acceptsAnonymous() bool { return c.cfg.Authenticate.Anonymous || c.certificateLogsIn() }
 
+// staysAnonymous reports whether the client's certificate names no one, on a server that needs no login.
+func (c *Conn) staysAnonymous() bool {
+	auth := c.cfg.Authenticate
+	return auth.Anonymous && auth.IsKnown != nil && !auth.IsKnown(c.verifiedChains()[0][0])
+}
+
 // checkInit authenticates the client with the mechanism that it chose. It returns the additional data for the
 // sasl-outcome.
 func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, error) {
@@ -123,7 +129,7 @@ func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, er
 	case mechPlain:
 		return nil, c.checkPlain(init)
 	}
-	if c.certificateLogsIn() {
+	if c.certificateLogsIn() && !c.staysAnonymous() {
 		// The response of ANONYMOUS is trace information (RFC 4505), and not an authzid.
 		return nil, c.checkCertificate(mechAnonymous, nil)
 	}

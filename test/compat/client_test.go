@@ -61,6 +61,28 @@ func (s *script) connect(ctx context.Context, a arguments) (c *endpointtest.Clie
 	return c, c.Close, nil
 }
 
+// manage makes a request to /management, and prints its status. The options are the fields of the body.
+func (s *script) manage(ctx context.Context, method string, a arguments) error {
+	c, done, err := s.connect(ctx, a)
+	if err != nil {
+		return err
+	}
+	defer done()
+	m, err := c.Management(ctx)
+	if err != nil {
+		return err
+	}
+	body := amqp.Map{}
+	for field, value := range a.options {
+		if field != "connection" {
+			body = append(body, amqp.MapEntry{Key: field, Value: value})
+		}
+	}
+	status, _, err := m.Request(ctx, method, a.address, body)
+	s.println(status)
+	return err
+}
+
 // send publishes one message for each word, and prints the refusals.
 func (s *script) send(ctx context.Context, a arguments) error {
 	c, done, err := s.connect(ctx, a)

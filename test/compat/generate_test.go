@@ -130,7 +130,7 @@ func (d *deployment) writeSet(t *testing.T, i int) {
 // checkFlushedRecords checks that the state databases have the expected kinds of record, and nothing of the second set.
 // The letters are explained in shard/keys.go and meta/record.go, and the missing ones in README.md.
 func checkFlushedRecords(t *testing.T, c *cluster.Cluster) {
-	const wantMeta, wantShards = "ACEHLPRST", "CSbcdeghiklmnoprstwx"
+	const wantMeta, wantShards = "ACEHLPRSTX", "CSbcdeghiklmnoprstwx"
 	meta := map[byte]bool{}
 	shards := map[byte]bool{}
 	for _, n := range c.Nodes {

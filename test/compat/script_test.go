@@ -109,6 +109,8 @@ func (s *script) execute(command string, args []string) error {
 		return s.send(ctx, parseArguments(args))
 	case "receive":
 		return s.receive(ctx, parseArguments(args))
+	case "manage":
+		return s.manage(ctx, args[0], parseArguments(args[1:]))
 	case "peek":
 		return s.peek(ctx, args[0])
 	case "ttl":

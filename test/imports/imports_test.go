@@ -96,7 +96,7 @@ var allowedImports = map[string][]string{
 	"raft/internal/transport":  {"raft/internal/stream"},
 	"raft/internal/snapshot":   {"storage", "raft/internal/raftstore", "raft/internal/stream"},
 
-	"waypoint/internal/pb": {"storage"},
+	"waypoint/internal/pb": {"router/common/model", "storage"},
 
 	"router/common/model": {"router/amqp"},
 
@@ -116,7 +116,7 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/rpc": {"waypoint/internal/codec", "router/common/model", "waypoint/internal/pb", "router/amqp"},
 
 	"waypoint/internal/storeclient": {
-		"router/common/auth",
+		"router/common/auth", "storage",
 		"router/common/model", "router/common/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp",
 	},
 

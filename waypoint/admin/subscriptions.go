@@ -52,6 +52,8 @@ type Subscription struct {
 	Creator       string     `json:"creator,omitempty" doc:"The user whose caps a queue counts against."`
 	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client or an operator created, not the policy."`
 	Shared        bool       `json:"shared,omitempty" doc:"It is a subscription whose consumers share its messages."`
+	Bound         bool       `json:"bound,omitempty" doc:"It is a queue that is bound to exchanges, and so a shared subscription."`
+	ExclusiveNode string     `json:"exclusiveNode,omitempty" doc:"For an exclusive queue, the node of the connection that it ends with."`
 	NonDurable    bool       `json:"nonDurable,omitempty" doc:"It is shared, and is removed with its last consumer."`
 	Consumers     uint64     `json:"consumers,omitempty" doc:"Number of consumers of a queue or a shared subscription."`
 	ActiveNodes   []string   `json:"activeNodes,omitempty" doc:"With max-active-consumers: the nodes that have an active consumer."`

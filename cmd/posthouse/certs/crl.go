@@ -135,7 +135,7 @@ func (l *loadedCRLs) add(list *x509.RevocationList) error {
 		serials[entry.SerialNumber.String()] = true
 	}
 	if unsupported {
-		return errors.New("has an unsupported critical extension; use a complete CRL, and not a delta or an indirect one")
+		return errors.New("has an unsupported critical extension; use a complete CRL, and not a partial, delta or indirect one")
 	}
 	l.crls = append(l.crls, crl{ca: ca, number: list.Number, thisUpdate: list.ThisUpdate, nextUpdate: list.NextUpdate, serials: serials})
 	return nil
@@ -143,10 +143,17 @@ func (l *loadedCRLs) add(list *x509.RevocationList) error {
 
 var oidIssuingDistributionPoint = asn1.ObjectIdentifier{2, 5, 29, 28}
 
-// isUnsupported reports whether an extension forbids the use of its CRL (RFC 5280, 5.2 and 5.3). Many complete CRLs
-// name their distribution point, which does not change what an entry means.
+// isUnsupported reports whether an extension forbids the use of its CRL (RFC 5280, 5.2 and 5.3).
 func isUnsupported(e pkix.Extension) bool {
-	return e.Critical && !e.Id.Equal(oidIssuingDistributionPoint)
+	if !e.Id.Equal(oidIssuingDistributionPoint) {
+		return e.Critical
+	}
+	// Many complete CRLs name their distribution point, or say that they cover only users. The later fields of 5.2.5 mean
+	// that the CRL omits some revoked users, or has those of another CA.
+	const onlyContainsUserCerts = 1
+	var fields []asn1.RawValue
+	_, err := asn1.Unmarshal(e.Value, &fields)
+	return err != nil || slices.ContainsFunc(fields, func(f asn1.RawValue) bool { return f.Tag > onlyContainsUserCerts })
 }
 
 // of returns the list that a CA has signed, or nil.

@@ -207,7 +207,14 @@ func TestCRLMayNameItsDistributionPoint(t *testing.T) {
 	list := revoking(1, alice)
 	onlyUsers := []byte{0x30, 3, 0x81, 1, 0xff}
 	list.ExtraExtensions = []pkix.Extension{{Id: oidIssuingDistributionPoint, Critical: true, Value: onlyUsers}}
-	newCRLGroup(t, ca.signPEM(list), ca).wantRevoked(true, alice, ca)
+	g := newCRLGroup(t, ca.signPEM(list), ca)
+	g.wantRevoked(true, alice, ca)
+
+	partial := revoking(2)
+	onlyCAs := []byte{0x30, 3, 0x82, 1, 0xff}
+	partial.ExtraExtensions = []pkix.Extension{{Id: oidIssuingDistributionPoint, Critical: true, Value: onlyCAs}}
+	g.replace(ca.signPEM(partial))
+	g.wantRevoked(true, alice, ca)
 }
 
 func TestCAAndItsCRLAreReplacedTogether(t *testing.T) {

@@ -4075,6 +4075,9 @@ components:
           type:
             - array
             - "null"
+        bound:
+          description: It is a queue that is bound to exchanges, and so a shared subscription.
+          type: boolean
         bytes:
           description: Size of the backlog.
           format: int64
@@ -4141,6 +4144,9 @@ components:
           type: integer
         error:
           description: Why the shard's statistics are missing. The counters are then zero.
+          type: string
+        exclusiveNode:
+          description: For an exclusive queue, the node of the connection that it ends with.
           type: string
         forecast:
           $ref: "#/components/schemas/Forecast"

@@ -1,6 +1,10 @@
 package store
 
-import "github.com/posthouse/posthouse/router/common/model"
+import (
+	"strings"
+
+	"github.com/posthouse/posthouse/router/common/model"
+)
 
 // PolicyView answers the router's questions about an address from a policy alone. A waypoint's store builds on it, and an
 // edge router uses it with the policy that its interior router has sent. The methods are documented in Store.
@@ -8,7 +12,9 @@ type PolicyView struct{ *model.Policy }
 
 // Unrouted implements Store.Unrouted.
 func (p PolicyView) Unrouted(address string) Unrouted {
-	if p.For(address).Unrouted == model.UnroutedRelease {
+	chosen := p.For(address).Unrouted
+	isExchangeDefault := chosen == "" && strings.HasPrefix(address, model.ExchangePrefix) // as at RabbitMQ
+	if chosen == model.UnroutedRelease || isExchangeDefault {
 		return UnroutedRelease
 	}
 	return UnroutedAccept

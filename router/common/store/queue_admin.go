@@ -7,8 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// QueueAdmin manages queues for AMQP clients. The caller checks the user's permissions on the address, and audits changes.
-// The methods retry across leader changes until ctx is done, and are safe for concurrent use.
+// QueueAdmin manages queues and exchanges for AMQP clients. The caller checks the user's permissions on the address, and audits changes.
+// The methods retry across leader changes until ctx is done, and are safe for concurrent use. Those that change an exclusive
+// queue fail with amqp:resource-locked unless the request has its claim.
 type QueueAdmin interface {
 	// Declare creates a missing queue; choosing its limits requires q.AutoCreate. It never changes an existing queue, and
 	// fails with amqp:precondition-failed if the queue contradicts limits.
@@ -21,6 +22,19 @@ type QueueAdmin interface {
 	// Delete removes a queue and its messages. Only an operator may delete a queue that is paused, that an operator
 	// has configured, or that another user has created.
 	Delete(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
+	// Release removes a queue if it has the request's claim.
+	Release(ctx context.Context, q QueueRequest) *amqp.Error
+
+	// Exchange returns the type of an exchange, or fails with amqp:not-found. If create is not empty, it first creates a missing
+	// exchange with that type, and charges it to user.
+	Exchange(ctx context.Context, name, user string, create model.ExchangeType) (model.ExchangeType, *amqp.Error)
+	// DeleteExchange removes an exchange and its bindings, if it exists. Only its creator or an operator may do that.
+	DeleteExchange(ctx context.Context, name, user string) *amqp.Error
+	// Bind adds a binding to a queue, and returns once every later message that it selects will be stored. The first binding
+	// needs a queue without messages and consumers.
+	Bind(ctx context.Context, q QueueRequest, b model.Binding) *amqp.Error
+	// Unbind removes a binding, if the queue has it. The messages that it has selected stay.
+	Unbind(ctx context.Context, q QueueRequest, b model.Binding) *amqp.Error
 }
 
 // QueueInfo describes a queue.
@@ -28,4 +42,6 @@ type QueueInfo struct {
 	Limits    model.Limits // those in force; 0 means no bound
 	Waiting   uint64       // messages that are not in flight
 	Consumers uint32
+	Exclusive bool
+	Created   bool // by this call of Declare
 }

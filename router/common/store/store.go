@@ -116,6 +116,9 @@ type QueueRequest struct {
 	// Required says that a caller without AutoCreate cannot use a topic instead.
 	// An edge that gets no answer then reports an outage.
 	Required bool
+	// Claim is used only by QueueAdmin. It is nonzero for a queue that is, or is to be, exclusive to the caller's connection.
+	// No other declaration at this router has the same value.
+	Claim uint64
 }
 
 // Distribution selects which consumers get a message.

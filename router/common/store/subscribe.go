@@ -20,6 +20,8 @@ type SubscribeRequest struct {
 	Lookup bool
 	// Queue is set for an ordinary receiver on a queue. It shares the queue's subscription and leaves no state behind.
 	Queue bool
+	// Claim, with Queue, is the connection's claim on the queue, or 0. Only that connection may receive from an exclusive queue.
+	Claim uint64
 	// Browse, with Queue, is set for a link that reads the messages that match its selector without consuming them.
 	Browse bool
 	// Shared is set for a link that competes with others for the messages of its subscription. LinkName then counts only

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
+	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -114,6 +115,8 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 	response := l.AttachResponse()
 	if !source.Dynamic {
 		source.Address = response.Source.Address // echo the client's spelling
+	} else if slices.Contains(source.Capabilities, management.CapabilityDirectReply) {
+		source.Address = management.QueuePath(source.Address)
 	}
 	response.Source = source
 	if c.entry.Balancer() != nil {

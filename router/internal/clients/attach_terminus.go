@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
+	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -66,6 +67,11 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		if err != nil {
 			return req, err
 		}
+		if meaning.IsExchange && a.Role == amqp.RoleReceiver {
+			// Wildcards in its key would be taken literally, and the link would get nothing.
+			return req, amqp.Errorf(amqp.ErrCondNotAllowed, "cannot receive from the exchange %.200q; "+
+				"bind a queue to it, or subscribe to a pattern such as exchanges/NAME/#", *address)
+		}
 		if meaning.Subscription != "" {
 			if err := joinSubscription(&a, meaning); err != nil {
 				return req, err
@@ -88,7 +94,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	*capabilities = nil
 	switch {
 	case dynamic || naming.TemporaryOwner(req.address) != "":
-		*capabilities = intersect(requested, capabilityTemporaryQueue, capabilityTemporaryTopic)
+		*capabilities = intersect(requested, capabilityTemporaryQueue, capabilityTemporaryTopic, management.CapabilityDirectReply)
 	case !h.server.fwd.Publishers.HasType(req.address):
 	case slices.Contains(requested, capabilityQueue):
 		req.expects, *capabilities = store.QueueType, []amqp.Symbol{capabilityQueue}

@@ -62,7 +62,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	h.work.conn.Store(c)
 	h.temporaries.server = h.server
 	h.temporaries.payer = h.account
-	management.ExtendOpen(c, open)
+	management.ExtendOpen(c, open, h.server.cfg.Node)
 	if isQpidJMS(open) {
 		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
 		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
@@ -103,6 +103,7 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 		h.expiry.stop()
 	}
 	h.temporaries.close()
+	h.management.Close()
 	h.sole.release()
 	h.server.metrics.connections.Dec()
 	h.server.connections.remove(h.entry)
@@ -209,6 +210,7 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		x.detached(d)
 		if x.queue {
 			h.server.queueLinks.Remove(x)
+			h.management.RemoveConsumer(x.claim, x.wasAttached())
 		}
 	}
 	h.temporaries.detached(l, d)

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -30,13 +31,14 @@ type durableLink struct {
 	server    *Server
 	link      *endpoint.Sender
 	request   store.SubscribeRequest
-	presettle bool             // the client wants no settlement: a message is acknowledged once it is written
-	queue     bool             // the link is one of the competing receivers of a queue
-	edge      *edgeserver.Conn // set if the client is attached to an edge
-	txns      *txn.Conn        // the transactions of the link's connection
-	work      *connWork        // of the link's connection
-	direct    *consumer        // what the link was before its address became a queue (joinQueue), or nil
-	lookup    *lookup          // nil unless request.Lookup is set
+	presettle bool              // the client wants no settlement: a message is acknowledged once it is written
+	queue     bool              // the link is one of the competing receivers of a queue
+	edge      *edgeserver.Conn  // set if the client is attached to an edge
+	txns      *txn.Conn         // the transactions of the link's connection
+	work      *connWork         // of the link's connection
+	direct    *consumer         // what the link was before its address became a queue (joinQueue), or nil
+	claim     *management.Claim // nil unless the queue is exclusive to the link's connection
+	lookup    *lookup           // nil unless request.Lookup is set
 
 	permissions func() *auth.Permissions // the current ones of the link
 
@@ -172,6 +174,13 @@ func (d *durableLink) Refused(err *amqp.Error) {
 // Ended closes the link. It always sets closed, because some clients handle no other kind of detach.
 func (d *durableLink) Ended(err *amqp.Error) {
 	d.end()
+	isGone := err != nil && (err.Condition == amqp.ErrCondResourceDeleted || err.Condition == amqp.ErrCondNotFound)
+	if isGone && d.claim.IsHeld() {
+		// The cluster has taken this node for dead. Clients declare their queues again only on a new connection (G16).
+		d.link.Conn().Close(amqp.Errorf(amqp.ErrCondConnectionForced,
+			"the exclusive queue %q was removed; connect again", d.request.Source.Address))
+		return
+	}
 	if !d.link.Refuse(err) {
 		d.link.Detach(true, err)
 	}
@@ -188,6 +197,13 @@ func (d *durableLink) end() {
 	for i := range waiting {
 		waiting[i].Discard()
 	}
+}
+
+// wasAttached reports whether the store has accepted the link.
+func (d *durableLink) wasAttached() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.attached
 }
 
 func (d *durableLink) subscription() store.Subscription {

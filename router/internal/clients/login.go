@@ -77,6 +77,10 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 			}
 			return user, login.Certificate(user, auth.Serial(c))
 		}
+		a.IsKnown = func(c *x509.Certificate) bool {
+			user, err := srv.cfg.CertificateUser(c)
+			return err == nil && srv.cfg.Guard.UserID(user) != ""
+		}
 	}
 	return a
 }

@@ -43,6 +43,8 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	h.claimName(l)
 	d.request.Queue = true
 	d.request.Source = source
+	d.claim = h.management.AddConsumer(source.Address)
+	d.request.Claim = d.claim.ID()
 	if h.server.uplink != nil && h.server.store.Distribution(source.Address) != store.Queue {
 		d.subscribe() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
 		return nil

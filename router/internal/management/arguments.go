@@ -4,7 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
@@ -25,38 +27,57 @@ var quantities = []struct {
 // overflows are the values of x-overflow.
 var overflows = map[string]model.Overflow{"drop-head": model.OverflowDropOldest, "reject-publish": model.OverflowReject}
 
-// parseDeclaration returns the limits that the body of a PUT asks for. It refuses any behavior that the queue would lack.
-func parseDeclaration(body any) (limits model.Limits, _ *amqp.Error) {
-	fields, isMap := body.(amqp.Map)
-	if !isMap {
-		return limits, invalidf("the body of a declaration must be a map")
+// declaration is what a client asks of a queue.
+type declaration struct {
+	limits                model.Limits
+	exclusive, autoDelete bool
+}
+
+// parseDeclaration decodes the body of a PUT for a queue. It refuses any behavior that the queue would lack.
+func parseDeclaration(body any) (d declaration, _ *amqp.Error) {
+	fields, arguments, err := parseFields(body, "durable", "exclusive", "auto_delete")
+	if err != nil {
+		return d, err
 	}
-	var arguments amqp.Map
-	for _, field := range fields {
-		switch name := text(field.Key); {
-		case field.Value == nil, name == "durable":
-			// Every queue is durable, as the reply says.
-		case name == "exclusive", name == "auto_delete":
-			if text(field.Value) != "false" {
-				return limits, invalidf("%s queues are not supported; set x-expires instead, "+
-					"or attach a receiver with a dynamic source to get a temporary queue", name)
-			}
-		case name == "arguments":
-			if arguments, isMap = field.Value.(amqp.Map); !isMap {
-				return limits, invalidf("arguments must be a map")
-			}
-		default:
-			return limits, invalidf("the field %.100q is not known; use durable, exclusive, auto_delete and arguments", name)
-		}
+	// Every queue is durable, as the reply says.
+	d.exclusive = isSet(fields["exclusive"])
+	d.autoDelete = isSet(fields["auto_delete"])
+	if d.autoDelete && !d.exclusive {
+		return d, invalidf("auto_delete is supported only for an exclusive queue; make it exclusive, or set x-expires instead")
 	}
 	for _, argument := range arguments {
 		name, value := text(argument.Key), text(argument.Value)
-		if err := setArgument(&limits, name, value); err != nil {
-			return limits, invalidf("argument %.100q is %.100q: %v", name, value, err)
+		if err := setArgument(&d.limits, name, value); err != nil {
+			return d, invalidf("argument %.100q is %.100q: %v", name, value, err)
 		}
 	}
-	return limits, nil
+	return d, nil
 }
+
+// parseFields returns the fields of a request's body as text, without those that are null, and its arguments.
+func parseFields(body any, known ...string) (fields map[string]string, arguments amqp.Map, _ *amqp.Error) {
+	entries, isMap := body.(amqp.Map)
+	if !isMap {
+		return nil, nil, invalidf("the body of the request must be a map")
+	}
+	fields = map[string]string{}
+	for _, entry := range entries {
+		switch name := text(entry.Key); {
+		case entry.Value == nil:
+		case name == "arguments":
+			if arguments, isMap = entry.Value.(amqp.Map); !isMap {
+				return nil, nil, invalidf("arguments must be a map")
+			}
+		case slices.Contains(known, name):
+			fields[name] = text(entry.Value)
+		default:
+			return nil, nil, invalidf("the field %.100q is not known; use %s and arguments", name, strings.Join(known, ", "))
+		}
+	}
+	return fields, arguments, nil
+}
+
+func isSet(flag string) bool { return flag != "" && flag != "false" }
 
 // text formats a value. Clients differ in the types that they use for the same integer or name.
 func text(value any) string { return fmt.Sprint(value) }
@@ -122,14 +143,15 @@ func parseDeliveryLimit(value string) (uint64, error) {
 }
 
 // describeQueue returns the reply to a GET or PUT. Clients require all of its fields, with exactly these types.
-func describeQueue(address string, q *store.QueueInfo) amqp.Map {
+func (r *request) describeQueue(q *store.QueueInfo) amqp.Map {
+	claim := r.claims.find(r.queue.Address)
 	return amqp.Map{
-		{Key: "name", Value: model.QueueName(address)},
+		{Key: "name", Value: model.QueueName(r.queue.Address)},
 		{Key: "vhost", Value: "/"},
 		{Key: "type", Value: "quorum"},
 		{Key: "durable", Value: true},
-		{Key: "auto_delete", Value: false},
-		{Key: "exclusive", Value: false},
+		{Key: "auto_delete", Value: claim != nil && claim.autoDelete},
+		{Key: "exclusive", Value: q.Exclusive},
 		{Key: "arguments", Value: describeLimits(&q.Limits)},
 		{Key: "leader", Value: ""},                                      // any member serves any queue, so clients need no hint where to connect
 		{Key: "replicas", Value: amqp.Array{Constructor: []byte{0xa1}}}, // an empty array of strings

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"net/url"
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -22,11 +23,21 @@ const (
 
 // ExtendOpen gives RabbitMQ's clients the version of RabbitMQ whose requests this package understands, because the Java and
 // .NET clients refuse a lower one. They are recognized by the virtual host in their open. Call it from Handler.Opened.
-func ExtendOpen(c *endpoint.Conn, open *amqp.Open) {
-	if strings.HasPrefix(open.Hostname, "vhost:") {
-		c.ExtendOpen(map[amqp.Symbol]any{"version": "4.0.0"})
+// The Java client also needs the name of the node.
+func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
+	if namesVirtualHost(open) {
+		c.ExtendOpen(map[amqp.Symbol]any{"version": "4.2.0", "node": node})
 	}
 }
+
+func namesVirtualHost(open *amqp.Open) bool { return strings.HasPrefix(open.Hostname, "vhost:") }
+
+// CapabilityDirectReply on a dynamic source asks for RabbitMQ's direct reply-to. That is a temporary address, but clients
+// expect it to be spelled by QueuePath.
+const CapabilityDirectReply amqp.Symbol = "rabbitmq:volatile-queue"
+
+// QueuePath returns RabbitMQ's spelling of the queue at an address.
+func QueuePath(address string) string { return queuesPath + url.PathEscape(address) }
 
 // Serves reports whether a client's link is to or from /management.
 func Serves(l endpoint.Link) bool {
@@ -37,10 +48,11 @@ func Serves(l endpoint.Link) bool {
 	return a.Source != nil && a.Source.Address == address
 }
 
-// Conn holds the management links of one connection. The zero value has none. The methods of Conn and Pair run on the
-// connection's reader goroutine.
+// Conn holds the management links and the exclusive queues of one connection. The zero value has none. The methods of Conn and
+// Pair run on the connection's reader goroutine.
 type Conn struct {
-	pairs map[string]*Pair // by link name
+	pairs  map[string]*Pair // by link name
+	claims *claims          // nil before the first link
 }
 
 // Pair is the two links of one name, and is the data of both.
@@ -81,6 +93,7 @@ func (c *Conn) Attach(s *Service, l endpoint.Link, actor auth.Actor) *amqp.Error
 	l.SetData(p)
 	if c.pairs == nil {
 		c.pairs = map[string]*Pair{}
+		c.claims = &claims{service: s, user: actor.User, account: l.Conn().Account(), byAddress: map[string]*Claim{}}
 	}
 	c.pairs[l.Name()] = p
 	return nil
@@ -98,8 +111,9 @@ func (p *Pair) Delivered(d *endpoint.Delivery) {
 	request := bytes.Clone(d.Message.Bytes())
 	ctx, cancel := context.WithCancel(context.Background())
 	p.cancel = cancel
-	go func() {
-		reply, outage := p.service.serve(ctx, p.actor, request)
+	from := caller{actor: p.actor, claims: p.conn.claims, knowsAllStatuses: namesVirtualHost(link.Conn().Remote())}
+	from.claims.requests.Go(func() {
+		reply, outage := p.service.serve(ctx, from, request)
 		if outage != nil {
 			link.Conn().Close(outage)
 			return
@@ -108,7 +122,7 @@ func (p *Pair) Delivered(d *endpoint.Delivery) {
 			p.reply = reply
 			p.Credit()
 		})
-	}()
+	})
 }
 
 // admit charges the user for a request, or returns why it cannot start.

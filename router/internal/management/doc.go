@@ -8,13 +8,18 @@
 //	GET    /queues/NAME           receive
 //	DELETE /queues/NAME/messages  receive, because the user could also consume the messages
 //	DELETE /queues/NAME           receive and create-queue
+//	POST   /bindings              receive and create-queue; also receive and create on the binding's addresses
+//	DELETE /bindings/PARAMETERS   the same
+//	PUT    /exchanges/NAME        create-queue on exchanges/NAME/#, unless the exchange exists
+//	DELETE /exchanges/NAME        create-queue on exchanges/NAME/#
 //
-// Some purges and deletions also require the role operator; see store.QueueAdmin.
+// An exclusive queue needs receive and create-queue. Some purges and deletions also require the role operator; see store.QueueAdmin.
 //
 // Any other request gets an error that names Posthouse's equivalent. Attaching needs neither a permission nor a store, so
 // that clients can connect at any router. Each request is checked against the user's current permissions.
 //
-// A [Conn] owns the links of one connection, and the router's [Service] executes their requests with a store.QueueAdmin.
+// A [Conn] owns the links and the claims on exclusive queues of one connection,
+// and the router's [Service] executes their requests with a store.QueueAdmin.
 //
 // # Bounds
 //

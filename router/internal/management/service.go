@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -33,8 +34,9 @@ type Config struct {
 
 // Service executes the requests of a router's clients. It is safe for concurrent use.
 type Service struct {
-	cfg   Config
-	slots account.Slots // requestMemory bounds the waiting list
+	cfg       Config
+	slots     account.Slots // requestMemory bounds the waiting list
+	lastClaim atomic.Uint64
 }
 
 // NewService returns a Service. It need not be closed: a request ends with its link.
@@ -52,16 +54,24 @@ var statuses = map[amqp.Symbol]string{
 	amqp.ErrCondResourceDeleted:       "404",
 	amqp.ErrCondPreconditionFailed:    "409",
 	amqp.ErrCondResourceLocked:        "409",
-	amqp.ErrCondNotImplemented:        "501",
+	amqp.ErrCondNotImplemented:        "400",
+}
+
+// caller is the connection that makes a request.
+type caller struct {
+	actor  auth.Actor
+	claims *claims
+	// knowsAllStatuses is false for a client that may be the JavaScript one, which takes all but 400, 404 and 409 for success.
+	knowsAllStatuses bool
 }
 
 // serve returns the encoded reply to an encoded request, or nil if ctx ends before the request's turn.
 // If an outage outlasts the timeout, it returns the error with which to close the connection instead.
-func (s *Service) serve(ctx context.Context, actor auth.Actor, encoded []byte) ([]byte, *amqp.Error) {
+func (s *Service) serve(ctx context.Context, from caller, encoded []byte) ([]byte, *amqp.Error) {
 	// The wait for a slot counts, or an outage would delay a request by the timeouts of all earlier ones.
 	limited, cancel := context.WithTimeout(ctx, s.cfg.Timeout)
 	defer cancel()
-	release, err := s.slots.Acquire(ctx, actor.User)
+	release, err := s.slots.Acquire(ctx, from.actor.User)
 	if err != nil {
 		return nil, nil
 	}
@@ -72,10 +82,13 @@ func (s *Service) serve(ctx context.Context, actor auth.Actor, encoded []byte) (
 		return encodeReply(nil, "400", fmt.Sprintf("the request is not a valid message: %v", err)), nil
 	}
 	p := cmp.Or(m.Properties, &amqp.Properties{})
-	r := &request{cfg: &s.cfg, actor: actor, method: p.Subject, path: p.To, body: m.Value}
+	r := &request{cfg: &s.cfg, caller: from, method: p.Subject, path: p.To, body: m.Value, status: "200"}
 	body, refusal := r.execute(limited)
+	if refusal == nil && body == nil {
+		return encodeReply(p.MessageID, "204", nil), nil
+	}
 	if refusal == nil {
-		return encodeReply(p.MessageID, "200", body), nil
+		return encodeReply(p.MessageID, r.status, body), nil
 	}
 	status, isRefusal := statuses[refusal.Condition]
 	if !isRefusal && errors.Is(limited.Err(), context.DeadlineExceeded) {
@@ -83,13 +96,17 @@ func (s *Service) serve(ctx context.Context, actor auth.Actor, encoded []byte) (
 		return nil, amqp.Errorf(amqp.ErrCondConnectionForced, "%s; connect again, and repeat %.200q", refusal.Description, r)
 	}
 	if refusal.Condition == amqp.ErrCondUnauthorizedAccess {
-		s.cfg.Guard.Denied(actor, refusal, "request", r.String())
+		s.cfg.Guard.Denied(from.actor, refusal, "request", r.String())
 	} else if refusal.Condition != amqp.ErrCondNotFound {
 		// RabbitMQ's Go client reports only the status, so the log is the only place where its user can find the reason.
-		s.cfg.Logger.Warn("refused a request to /management", "user", actor.User, "request", r.String(), "reason", refusal.Description)
+		s.cfg.Logger.Warn("refused a request to /management", "user", from.actor.User, "request", r.String(), "reason", refusal.Description)
+	}
+	status = cmp.Or(status, "503")
+	if !from.knowsAllStatuses && status != "404" && status != "409" {
+		status = "400"
 	}
 	// The body must not be a map, which the Go client treats as a success whatever the status.
-	return encodeReply(p.MessageID, cmp.Or(status, "503"), refusal.Description), nil
+	return encodeReply(p.MessageID, status, refusal.Description), nil
 }
 
 func encodeReply(requestID any, status string, body any) []byte {
@@ -103,34 +120,58 @@ func encodeReply(requestID any, status string, body any) []byte {
 
 // request is a decoded request.
 type request struct {
+	caller
 	cfg          *Config
-	actor        auth.Actor
 	method, path string
 	body         any
-	queue        store.QueueRequest // set by execute
+	queue        store.QueueRequest // set by setQueue
+	status       string             // of a successful reply with a body
 }
 
 func (r *request) String() string { return fmt.Sprintf("%.20s %.1000s", r.method, r.path) }
 
-// execute returns the body of the reply.
+const queuesPath = "/queues/"
+
+// execute returns the body of the reply, which is nil if there is none.
 func (r *request) execute(ctx context.Context) (amqp.Map, *amqp.Error) {
-	rest, isQueue := strings.CutPrefix(r.path, "/queues/")
-	name, isMessages := strings.CutSuffix(rest, "/messages")
-	if !isQueue || strings.ContainsAny(name, "/?") {
-		return nil, r.errUnsupported()
-	}
 	if r.cfg.Queues == nil || !r.cfg.Guard.Trusts(r.cfg.Node) {
-		return nil, unsupportedf("node %s is not a cluster member, so it cannot manage queues; connect to a member, "+
+		return nil, unsupportedf("node %s is not a cluster member, so it cannot manage queues and exchanges; connect to a member, "+
 			"or omit the request, since a link to /queues/NAME creates its queue", r.cfg.Node)
 	}
-	queue, err := naming.ParseAddress("/queues/" + name)
+	if name, ok := strings.CutPrefix(r.path, naming.ExchangesPath); ok {
+		return nil, r.onExchange(ctx, name)
+	}
+	if rest, ok := strings.CutPrefix(r.path, bindingsPath); ok {
+		return nil, r.onBinding(ctx, rest)
+	}
+	if rest, ok := strings.CutPrefix(r.path, queuesPath); ok {
+		return r.onQueue(ctx, rest)
+	}
+	return nil, r.errUnsupported()
+}
+
+// setQueue sets the queue that the request is about, from its percent-encoded name.
+func (r *request) setQueue(name string) *amqp.Error {
+	queue, err := naming.ParseAddress(queuesPath + name)
 	if err := cmp.Or(err, naming.CheckAddress(queue.Name), naming.CheckPublishable(queue.Name)); err != nil {
-		return nil, invalidf("the queue's name: %s", err.Description)
+		return invalidf("the queue's name: %s", err.Description)
 	}
 	if strings.HasPrefix(queue.Name, naming.TemporaryPrefix) {
-		return nil, invalidf("names that begin with %q are reserved for temporary addresses; use another", naming.TemporaryPrefix)
+		return invalidf("names that begin with %q are reserved for temporary addresses; use another", naming.TemporaryPrefix)
 	}
-	r.queue = store.QueueRequest{Address: queue.Name, User: r.actor.User}
+	r.queue = store.QueueRequest{Address: queue.Name, User: r.actor.User, Claim: r.claims.find(queue.Name).ID()}
+	return nil
+}
+
+// onQueue executes a request for NAME or NAME/messages.
+func (r *request) onQueue(ctx context.Context, rest string) (amqp.Map, *amqp.Error) {
+	name, isMessages := strings.CutSuffix(rest, "/messages")
+	if strings.ContainsAny(name, "/?") {
+		return nil, r.errUnsupported()
+	}
+	if err := r.setQueue(name); err != nil {
+		return nil, err
+	}
 	switch {
 	case r.method == "PUT" && !isMessages:
 		return r.declare(ctx)
@@ -145,21 +186,18 @@ func (r *request) execute(ctx context.Context) (amqp.Map, *amqp.Error) {
 }
 
 func (r *request) errUnsupported() *amqp.Error {
-	remedy := "use PUT, GET or DELETE on /queues/NAME, DELETE on /queues/NAME/messages, or the posthouse command"
-	switch {
-	case strings.HasPrefix(r.path, "/exchanges"):
-		remedy = "there are no exchanges; publish to a topic, such as /topic/KEY, which needs no declaration"
-	case strings.HasPrefix(r.path, "/bindings"):
-		remedy = "there are no bindings; instead of a bound queue, use `posthouse subscription create NAME PATTERN --shared`"
-	case strings.HasPrefix(r.path, "/auth"):
+	remedy := "declare, bind, unbind and delete queues and exchanges, or use the posthouse command"
+	if strings.HasPrefix(r.path, "/auth") {
 		remedy = "a login cannot be renewed; connect again with the new credentials"
 	}
 	return unsupportedf("%.200q is not supported: %s", r, remedy)
 }
 
 // check returns an error unless the user has a permission on the queue's address.
-func (r *request) check(action auth.Action) *amqp.Error {
-	if err := r.cfg.Guard.User(r.actor.User).Check(action, r.queue.Address); err != nil {
+func (r *request) check(action auth.Action) *amqp.Error { return r.checkOn(action, r.queue.Address) }
+
+func (r *request) checkOn(action auth.Action, address string) *amqp.Error {
+	if err := r.cfg.Guard.User(r.actor.User).Check(action, address); err != nil {
 		return wire.Unauthorized(err)
 	}
 	return nil
@@ -172,18 +210,39 @@ func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	if denial != nil && !mayUse {
 		return nil, denial
 	}
-	limits, err := parseDeclaration(r.body)
+	wanted, err := parseDeclaration(r.body)
 	if err := cmp.Or(err, r.cfg.CheckNewQueue(r.queue.Address)); err != nil {
 		return nil, err
 	}
 	r.queue.AutoCreate = denial == nil
-	info, err := r.cfg.Queues.Declare(ctx, r.queue, limits)
+	var newClaim *Claim
+	if wanted.exclusive {
+		// It keeps all other consumers from the address, and deletes the messages in the end.
+		if err := cmp.Or(denial, r.check(auth.Receive)); err != nil {
+			return nil, err
+		}
+		claim, isNew, err := r.claims.add(r.queue.Address, wanted.autoDelete)
+		if err != nil {
+			return nil, err
+		}
+		r.queue.Claim = claim.id
+		if isNew {
+			newClaim = claim
+		}
+	}
+	info, err := r.cfg.Queues.Declare(ctx, r.queue, wanted.limits)
+	if err != nil && newClaim != nil {
+		r.claims.end(newClaim) // the queue may exist all the same
+	}
+	if info.Created {
+		r.status = "201" // otherwise the Java client takes a name that it has generated for a clash
+	}
 	if !mayReceive {
 		// A declaration must not reveal the backlog to a user who may not get it. Clients require the fields.
 		info.Waiting = 0
 		info.Consumers = 0
 	}
-	return describeQueue(r.queue.Address, &info), err
+	return r.describeQueue(&info), err
 }
 
 func (r *request) get(ctx context.Context) (amqp.Map, *amqp.Error) {
@@ -191,7 +250,7 @@ func (r *request) get(ctx context.Context) (amqp.Map, *amqp.Error) {
 		return nil, err
 	}
 	info, err := r.cfg.Queues.Get(ctx, r.queue)
-	return describeQueue(r.queue.Address, &info), err
+	return r.describeQueue(&info), err
 }
 
 func (r *request) purge(ctx context.Context) (amqp.Map, *amqp.Error) {
@@ -209,6 +268,10 @@ func (r *request) purge(ctx context.Context) (amqp.Map, *amqp.Error) {
 func (r *request) delete(ctx context.Context) (amqp.Map, *amqp.Error) {
 	if err := cmp.Or(r.check(auth.CreateQueue), r.check(auth.Receive)); err != nil {
 		return nil, err
+	}
+	if claim := r.claims.find(r.queue.Address); claim != nil {
+		claim.deleting.Store(true)
+		defer r.claims.end(claim)
 	}
 	messages, err := r.cfg.Queues.Delete(ctx, r.queue)
 	r.audit(messages, err)

@@ -35,7 +35,7 @@ func TestG15OneUsersRequestsAreBoundedAndEndInAnOutage(t *testing.T) {
 		s := NewService(Config{Queues: queues, Timeout: time.Second, Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler)})
 		get := amqp.Message{Properties: &amqp.Properties{Subject: "GET", To: "/queues/q"}}
 		statusFor := func(user string) string {
-			encoded, outage := s.serve(t.Context(), auth.Actor{User: user}, get.Append(nil))
+			encoded, outage := s.serve(t.Context(), caller{actor: auth.Actor{User: user}, claims: new(claims), knowsAllStatuses: true}, get.Append(nil))
 			if outage != nil {
 				return string(outage.Condition)
 			}
@@ -93,7 +93,7 @@ func TestG13FloodOfPurgesIsRecordedAndSlowed(t *testing.T) {
 			request := amqp.Message{Properties: &amqp.Properties{Subject: "DELETE", To: "/queues/" + queue + "/messages"}}
 			start := time.Now()
 			for range times {
-				s.serve(detached, auth.Actor{User: user}, request.Append(nil)) // leaving must not end the wait
+				s.serve(detached, caller{actor: auth.Actor{User: user}, claims: new(claims), knowsAllStatuses: true}, request.Append(nil)) // leaving must not end the wait
 			}
 			return time.Since(start).Round(time.Millisecond)
 		}
@@ -143,7 +143,7 @@ func FuzzRequest(f *testing.F) {
 			Queues: anyQueue{}, CheckNewQueue: func(string) *amqp.Error { return nil }, Timeout: time.Hour,
 			Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler),
 		})
-		encoded, outage := s.serve(t.Context(), auth.Actor{User: auth.Anonymous}, request)
+		encoded, outage := s.serve(t.Context(), caller{actor: auth.Actor{User: auth.Anonymous}, claims: new(claims), knowsAllStatuses: true}, request)
 		reply, err := amqp.DecodeMessage(encoded)
 		if outage != nil || err != nil {
 			t.Fatalf("got no reply: %v, %v", outage, err)

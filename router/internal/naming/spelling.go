@@ -1,6 +1,7 @@
 package naming
 
 import (
+	"cmp"
 	"fmt"
 	"net/url"
 	"strings"
@@ -25,6 +26,8 @@ type ClientAddress struct {
 	Subscription string
 	// HasComma means that the name was spelled with a comma. Unless it is a queue's, the caller must refuse it with ErrComma.
 	HasComma bool
+	// IsExchange means that it was spelled with ExchangesPath.
+	IsExchange bool
 }
 
 // rabbitPrefixes are those of RabbitMQ's address formats v2 and v1. They count only with their leading slash, as at RabbitMQ,
@@ -60,11 +63,14 @@ func parseSpelling(spelling string) (ClientAddress, *amqp.Error) {
 	if hint := unsupportedAddress(spelling); hint != "" {
 		return ClientAddress{}, amqp.Errorf(amqp.ErrCondNotFound, "address %.200q is not supported: %s", spelling, hint)
 	}
+	if rest, ok := strings.CutPrefix(spelling, ExchangesPath); ok {
+		return parseExchange(spelling, rest)
+	}
 	for _, prefix := range rabbitPrefixes {
 		if encoded, ok := strings.CutPrefix(spelling, prefix.text); ok {
-			name, err := url.PathUnescape(encoded)
-			if err != nil || !utf8.ValidString(name) {
-				return ClientAddress{}, errSpelling(spelling, "is not percent-encoded UTF-8; write % as %25")
+			name, err := Unescape(encoded)
+			if err != nil {
+				return ClientAddress{}, err
 			}
 			if name == "" {
 				return ClientAddress{}, errSpelling(spelling, "has no name after its prefix")
@@ -73,6 +79,32 @@ func parseSpelling(spelling string) (ClientAddress, *amqp.Error) {
 		}
 	}
 	return parseActiveMQ(spelling)
+}
+
+// ExchangesPath begins RabbitMQ's addresses of exchanges.
+const ExchangesPath = "/exchanges/"
+
+// parseExchange parses NAME[/KEY], the rest of an address after ExchangesPath.
+func parseExchange(spelling, rest string) (ClientAddress, *amqp.Error) {
+	encodedName, encodedKey, _ := strings.Cut(rest, "/")
+	name, nameErr := Unescape(encodedName)
+	key, keyErr := Unescape(encodedKey)
+	if err := cmp.Or(nameErr, keyErr); err != nil {
+		return ClientAddress{}, err
+	}
+	if name == "" || name == "amq.default" {
+		return ClientAddress{}, errSpelling(spelling, "names the default exchange; use /queues/NAME")
+	}
+	return ClientAddress{Name: model.ExchangeAddress(name, key), Type: store.TopicType, IsExchange: true}, nil
+}
+
+// Unescape decodes a percent-encoded part of an address.
+func Unescape(encoded string) (string, *amqp.Error) {
+	text, err := url.PathUnescape(encoded)
+	if err != nil || !utf8.ValidString(text) {
+		return "", amqp.Errorf(amqp.ErrCondInvalidField, "%.200q in the address is not percent-encoded UTF-8; write %% as %%25", encoded)
+	}
+	return text, nil
 }
 
 // parseActiveMQ parses [queue://|topic://]ADDRESS[::QUEUE], which includes every plain address.
@@ -130,9 +162,8 @@ func unsupportedAddress(spelling string) (hint string) {
 	}
 	name := amqp.CanonicalAddress(spelling)
 	switch {
-	case under("/exchanges"), under("/exchange"):
-		return "there are no exchanges; publish to a topic, such as /topic/KEY, and give each consumer a durable subscription " +
-			"instead of a bound queue"
+	case spelling == "/exchanges", under("/exchange"):
+		return "publish to /exchanges/NAME/KEY, and receive from a queue that is bound to the exchange"
 	case spelling == "/queue":
 		return "the subject does not choose a queue; use /queues/NAME"
 	case strings.HasPrefix(spelling, "/queues/amq.rabbitmq.reply-to"), strings.HasPrefix(name, "temp-queue://"),

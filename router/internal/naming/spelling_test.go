@@ -50,7 +50,7 @@ func TestParseAddress(t *testing.T) {
 	for spelling, hint := range map[string]string{
 		"/": "no name", "/queues/": "no name", "queue://": "no name", "::q": "no name", "a::": "no subscription name",
 		"/queues/100%": "%25", "/queues/%ff": "UTF-8", "topic://a.>": "write #", "/queue": "/queues/NAME",
-		"/exchanges/amq.topic/k": "durable subscription", "/exchange/e": "no exchanges",
+		"/exchange/e": "/exchanges/NAME/KEY",
 		"queue://Consumer.billing.VirtualTopic.Orders": `"VirtualTopic.Orders::billing"`, "Consumer.a.VirtualTopic.b": "VirtualTopic.b::a",
 		"queue://jobs?x=1": `write "jobs"`, "jobs?consumer.exclusive=true": "max-active-consumers",
 		"topic://plant/>": `"plant/#"`, "plant.>": `"plant.#"`,

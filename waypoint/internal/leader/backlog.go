@@ -176,7 +176,7 @@ func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	// later messages. This one must not follow them (G3).
 	maxAge := c.limits.MaxAge().Milliseconds()
 	isOverAge := maxAge > 0 && m.Time <= clock.Timeline().Cutoff(clock.Now(), maxAge)
-	if isOverAge && movesDrops(cfg, c.name, c.topic.view.StoredAddresses(), model.CauseExpired) {
+	if isOverAge && c.movesDrops(cfg, model.CauseExpired) {
 		return model.CauseMaxAge
 	}
 	return 0

@@ -103,7 +103,7 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 // skipToDeadLetters starts moving a message that an operator skips, and replies when that has ended. It returns false if the
 // message is not in the backlog, has no dead-letter address, or is on its way there already.
 func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
-	if !movesDrops(c.cfg, cur.Name, cur.StoredAddresses(), model.CauseOperator) || c.deadLetters.isMoving(cur.Sub, seq) {
+	if !movesDrops(c.cfg, cur, model.CauseOperator) || c.deadLetters.isMoving(cur.Sub, seq) {
 		return false
 	}
 	m, found := c.limiter.FindMessage(b, cur, seq)

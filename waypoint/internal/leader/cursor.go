@@ -22,7 +22,8 @@ type cursor struct {
 	topic  *topic
 	shared bool
 
-	forwards bool // its last link belongs to a forwarding rule
+	boundQueue string // see shard.Cursor
+	forwards   bool   // its last link belongs to a forwarding rule
 
 	core    *dispatch.Cursor // use dispatcher.coreOf for an event that depends on the time
 	backlog cursorBacklog    // what the core asks

@@ -14,7 +14,7 @@ import (
 func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 	c := &cursor{
 		sub: cur.Sub, name: cur.Name, payer: cur.Payer, topic: t, shared: cur.Shared, limits: cur.Limits, status: cur.Status,
-		members:   map[memberKey]*member{},
+		boundQueue: cur.BoundQueue, members: map[memberKey]*member{},
 		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
 	c.backlog = cursorBacklog{d: d, c: c}

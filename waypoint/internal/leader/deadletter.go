@@ -230,7 +230,7 @@ func (d *deadLetters) collectDead(b *batch.Batch) {
 		switch key := (dropKey{c.sub, cause}); {
 		case cause == 0:
 			d.dispatcher.release(c, e) // its limit was raised meanwhile
-		case movesDrops(d.cfg, c.name, c.topic.view.StoredAddresses(), cause):
+		case c.movesDrops(d.cfg, cause):
 			d.begin(c, e, cause)
 		default:
 			// The message has no dead-letter address, or the subscription is a non-durable reader of a history.
@@ -282,7 +282,7 @@ func (d *deadLetters) dispose(b *batch.Batch, cur *shard.Cursor, cause model.Cau
 	switch {
 	case d.machine.IsSettled(cur.Sub, m.Seq), d.dispatcher.locks.has(cur.Sub, m.Seq), b.Changes[cur.Sub].Drops(m.Seq):
 		// The message has left the backlog, is locked by a transaction, or is dropped by this batch already.
-	case movesDrops(d.cfg, cur.Name, cur.StoredAddresses(), cause):
+	case movesDrops(d.cfg, cur, cause):
 		c := d.links.openCursor(cur.Sub)
 		d.begin(c, d.dispatcher.track(c, &m), cause)
 	default:
@@ -292,7 +292,7 @@ func (d *deadLetters) dispose(b *batch.Batch, cur *shard.Cursor, cause model.Cau
 
 // MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
 func (d *deadLetters) MovesExpired(cur *shard.Cursor) bool {
-	return !cur.IsHistory() && movesDrops(d.cfg, cur.Name, cur.StoredAddresses(), model.CauseExpired)
+	return !cur.IsHistory() && movesDrops(d.cfg, cur, model.CauseExpired)
 }
 
 // TooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.
@@ -302,8 +302,14 @@ func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
 
 // movesDrops reports whether a subscription dead-letters the messages that it drops for cause. A non-durable reader of
 // a history never does: it only looks at messages that other subscriptions process.
-func movesDrops(cfg *Config, name, address string, cause model.Cause) bool {
-	return cause.IsLoss() && !model.IsReaderName(name) && cfg.Mover.DeadLetterAddress(address, cause) != ""
+func movesDrops(cfg *Config, cur *shard.Cursor, cause model.Cause) bool {
+	_, source := cur.RuleKey(cur.StoredAddresses())
+	return cause.IsLoss() && !model.IsReaderName(cur.Name) && cfg.Mover.DeadLetterAddress(source, cause) != ""
+}
+
+// movesDrops is the function of that name for the leader's copy of a cursor.
+func (c *cursor) movesDrops(cfg *Config, cause model.Cause) bool {
+	return movesDrops(cfg, &shard.Cursor{Name: c.name, BoundQueue: c.boundQueue, View: c.topic.view}, cause)
 }
 
 // MoveExpired starts moving the free messages in x, up to maxExpiring.

@@ -231,7 +231,7 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 			response.InFlight++
 		}
 	}
-	if req.Seq != 0 && !req.Erase && movesDrops(in.cfg, cur.Name, cur.StoredAddresses(), model.CauseOperator) {
+	if req.Seq != 0 && !req.Erase && movesDrops(in.cfg, &cur, model.CauseOperator) {
 		if m, found := in.limiter.FindMessage(new(batch.Batch), &cur, req.Seq); found {
 			response.DeadLetterAddress, err = in.skipDestination(&cur, m.Address)
 		}

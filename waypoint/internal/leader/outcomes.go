@@ -154,7 +154,7 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 }
 
 func (q *outcomeQueue) hasDeadLetterAddress(c *cursor, cause model.Cause) bool {
-	return movesDrops(q.cfg, c.name, c.topic.view.StoredAddresses(), cause)
+	return c.movesDrops(q.cfg, cause)
 }
 
 // queueAnnotations retains the annotations of a modified or rejected outcome for the next batch, and reports whether it did.

@@ -39,7 +39,7 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 		return refuse("address: %.200q is outside the namespace %q, which has the backlog of %q; create another subscription for it",
 			in.Address, namespace, s.Name)
 	}
-	if lowered := loweredByMove(policy, s.Address, in.Address, requested); lowered != "" {
+	if lowered := loweredByMove(policy, s.Address, in.Address, requested); lowered != "" && !s.Bound {
 		return refuse("address: the policy for %.200q would lower the limits of %q: %s; "+
 			"first set those limits on the subscription, or change the policy", in.Address, s.Name, lowered)
 	}
@@ -55,7 +55,7 @@ func loweredByMove(policy *model.Policy, from, to string, requested model.Limits
 
 // checkPendingEdit refuses a policy or requested limits with which the end of an edit in progress would lower the limits of s.
 func (s *Subscription) checkPendingEdit(policy *model.Policy, requested model.Limits) error {
-	if s.Pending == nil || s.State == Removing {
+	if s.Pending == nil || s.State == Removing || s.Identity.Bound {
 		return nil
 	}
 	if lowered := loweredByMove(policy, s.Address, s.Pending.Address, requested); lowered != "" {

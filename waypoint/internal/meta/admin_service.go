@@ -32,6 +32,10 @@ type adminService struct {
 // create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
 // selector.
 func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
+	if in.Binds != 0 {
+		as.bind(q, in, 0)
+		return
+	}
 	policy, _ := as.machine.Policy()
 	c, err := newCreation(policy, in)
 	if err != nil {
@@ -143,7 +147,7 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 		case !hasName(s, ref):
 			return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the subscription with ID %d is named %q, not %q",
 				ref.Id, s.Name(), ref.Name)
-		case !ref.AnyOwner && s.Identity.Owner != ref.Owner:
+		case !ref.AnyOwner && s.Identity.Owner != ref.Owner && nameKeyOf(s.Identity).owner != ref.Owner:
 			return nil, errNotOwner(s)
 		}
 		return s, nil
@@ -174,7 +178,7 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 
 // hasName reports whether s has the name in ref. A reference with only an ID matches any name.
 func hasName(s *Subscription, ref *pb.SubscriptionRef) bool {
-	isQueueAddress := s.Identity.Queue && (ref.Name == s.Address || model.CanonicalQueue(ref.Name) == s.Address)
+	isQueueAddress := hasQueueName(s.Identity) && (ref.Name == s.queueAddress() || model.CanonicalQueue(ref.Name) == s.queueAddress())
 	return (ref.Name == "" && ref.Id != 0) || ref.Name == s.Name() || isQueueAddress
 }
 
@@ -263,11 +267,13 @@ func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 		q.fail(err)
 	case in.Now && s.State == Deleted:
 		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
-	case in.Now && s.Identity.Queue:
+	case in.Now && hasQueueName(s.Identity):
 		// The backlog is lost. A tombstone makes routers reject publishes to the address for the undelete window.
 		as.lifecycle.commitRemoval(q, s, as.lifecycle.queueRemoval(s, removedOnRequest))
 	case in.Now:
 		as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
+	case s.Identity.Bound:
+		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is a bound queue, which cannot be restored; use `posthouse queue rm`", s.Name()))
 	case s.Identity.Queue:
 		as.lifecycle.removeQueueIfEmpty(q, s)
 	default:
@@ -387,6 +393,7 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 		Shared: s.Identity.Shared, Volatile: s.Identity.Volatile, Creator: s.Creator,
 		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(),
 		DurablePattern: as.machine.durablePatternOver(s), BindingVersion: s.Revision.GetVersion(), Editing: s.Pending != nil,
+		Bound: s.Identity.Bound, Claim: s.Identity.Claim,
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
 		i.Router = s.LinkRouter.Router

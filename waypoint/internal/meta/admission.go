@@ -117,9 +117,17 @@ func isTooSmall(granted, wanted uint64, strict bool) bool {
 // refusalByCaps returns nil if the caps of a user who holds held allow one more subscription or queue, s.
 func refusalByCaps(s *Subscription, held usage, caps model.UserCaps) *account.Refusal {
 	return firstRefusal(s.payer(),
-		account.Claim{Resource: resourceQueues, Amount: s.usage().queues, Held: held.queues, Cap: caps.MaxQueues},
+		account.Claim{Resource: resourceQueues, Amount: s.addedQueues(), Held: held.queues, Cap: caps.MaxQueues},
 		account.Claim{Resource: resourceSubscriptions, Amount: 1, Held: held.subs, Cap: caps.MaxSubscriptions},
 	)
+}
+
+// addedQueues returns how many queues the creation of s adds. A bound queue takes the place of another.
+func (s *Subscription) addedQueues() uint64 {
+	if s.Identity.Queue {
+		return 1
+	}
+	return 0
 }
 
 // checkBounds returns nil if the cluster has room for the new subscription s, and its user may take that room.
@@ -128,7 +136,7 @@ func (ad *admission) checkBounds(s *Subscription) *account.Refusal {
 	held := ad.quotas.held(s.payer())
 	total := ad.quotas.total()
 	refusal := firstRefusal(s.payer(),
-		account.Claim{Resource: resourceQueues, Amount: cost.queues, Held: held.queues, Total: total.queues, Bound: ad.cfg.maxQueues()},
+		account.Claim{Resource: resourceQueues, Amount: s.addedQueues(), Held: held.queues, Total: total.queues, Bound: ad.cfg.maxQueues()},
 		account.Claim{Resource: resourceSubscriptions, Amount: 1, Held: held.records, Total: total.records, Bound: ad.cfg.maxRecords()},
 		account.Claim{Resource: resourceMemory, Amount: cost.memory, Held: held.memory, Total: total.memory, Bound: ad.cfg.MaxMemory},
 	)

@@ -53,6 +53,7 @@ type applyContext struct {
 	changedSubs       set[uint64]
 	changedInterests  set[string]
 	changedTombstones set[string]
+	changedExchanges  set[string]
 	changedRouters    set[routerID]
 }
 
@@ -64,6 +65,11 @@ func (s *set[K]) add(key K) {
 		*s = set[K]{}
 	}
 	(*s)[key] = struct{}{}
+}
+
+func (s set[K]) has(key K) bool {
+	_, found := s[key]
+	return found
 }
 
 func (a *applyContext) applyOp(o op) outcome {
@@ -124,6 +130,10 @@ func (a *applyContext) applyOp(o op) outcome {
 		return a.finishRemoval(o)
 	case *pb.MetaExpireTombstone:
 		return a.expireTombstone(o)
+	case *pb.MetaSetExchange:
+		return a.setExchange(o)
+	case *pb.MetaRenew:
+		return a.renew(o)
 	case *pb.MetaAdopt:
 		return a.adopt(o)
 	case *pb.MetaRecover:
@@ -141,11 +151,15 @@ func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	for _, address := range addresses {
 		before[address] = a.subscribers.of(address)
 	}
-	a.removeFromIndexes(a.subs[id])
+	old := a.subs[id]
+	a.removeFromIndexes(old)
 	fn(&s)
 	a.subs[id] = &s
 	a.addToIndexes(&s)
 	a.changedSubs.add(id)
+	if old.Identity.Bound && s.State != old.State {
+		a.logInterestChange(old.queueAddress()) // it may have taken or released its name
+	}
 	for _, address := range addresses {
 		if a.subscribers.of(address) != before[address] {
 			a.logInterestChange(address)
@@ -210,6 +224,13 @@ func (a *applyContext) write(w writer) {
 			w.Set(tombstoneKey(address), encodeRecord(t))
 		} else {
 			w.Delete(tombstoneKey(address))
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(a.changedExchanges)) {
+		if x := a.exchanges[name]; x != nil {
+			w.Set(exchangeKey(name), encodeRecord(x))
+		} else {
+			w.Delete(exchangeKey(name))
 		}
 	}
 	for _, id := range slices.SortedFunc(maps.Keys(a.changedRouters), compareRouters) {

@@ -44,7 +44,7 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 	if conditional && o.Gen != s.Gen {
 		return outcome{code: codeStale, gen: s.Gen}
 	}
-	if s.Identity.Queue {
+	if hasQueueName(s.Identity) {
 		// For a queue, UndeleteMs is how long routers reject publishes to its address. With 0 it leaves no tombstone.
 		a.addTombstone(s, o.UndeleteMs)
 	}
@@ -57,7 +57,7 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 // with its link anyway; and if it is a queue, since an address has only one and the next publish creates it again.
 func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
 	old := a.subs[id]
-	restorable := old.State == Active && !old.Identity.Queue && !old.Identity.Volatile && !old.endsWithLink()
+	restorable := old.State == Active && !hasQueueName(old.Identity) && !old.Identity.Volatile && !old.endsWithLink()
 	if !restorable || windowMS <= 0 {
 		a.startRemoving(id, reason)
 		return

@@ -118,7 +118,12 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 	if s.State == Active {
 		return outcome{}
 	}
-	if old := a.subs[s.Replaces]; old != nil && !old.State.ended() {
+	old := a.subs[s.Replaces]
+	hasOld := old != nil && !old.State.ended()
+	if s.Identity.Bound && s.Replaces != 0 && !hasOld {
+		return outcome{code: codeStale} // the queue has been deleted since the leader checked; see endUnboundQueue
+	}
+	if hasOld {
 		// The old subscription ends in the entry that activates the new one, so the name never lacks an active one.
 		a.softDelete(old.ID, "replaced: the same name was attached with another address or selector", o.UndeleteMs)
 	}

@@ -48,6 +48,9 @@ func (m *Machine) checkInvariantsLocked() error {
 	for address, t := range m.tombstones {
 		used[t.Payer] = used[t.Payer].plus(tombstoneUsage(address, t))
 	}
+	for name, x := range m.exchanges {
+		used[x.Creator] = used[x.Creator].plus(exchangeUsage(name, x))
+	}
 	if !maps.Equal(names, m.names) {
 		return fmt.Errorf("name index is %v, want %v", m.names, names)
 	}

@@ -52,6 +52,8 @@ func allOps(id uint64) []op {
 		&pb.MetaRemoveInterest{Id: id},
 		&pb.MetaFinishRemoval{Id: id},
 		&pb.MetaExpireTombstone{Address: "a"},
+		&pb.MetaSetExchange{Name: "logs", Exchange: &pb.MetaExchangeRecord{MinVersion: 2, Type: "topic", Creator: "alice"}},
+		&pb.MetaRenew{Id: id},
 		&pb.MetaAdopt{Id: id, Create: &pb.MetaCreate{Identity: &pb.Identity{Name: "adopted"}, Address: "a"}, UndeleteMs: 1},
 		&pb.MetaRecover{Id: 1 << 50},
 	}

@@ -159,6 +159,7 @@ func (c *controller) tick(now time.Time) {
 	c.expirer.expireSubscriptions(now)
 	c.expirer.purgeDeleted()
 	c.expirer.expireTombstones()
+	c.queues.removeAbandoned()
 	c.retainer.tick()
 	c.leases.forgetRouters()
 }

@@ -25,7 +25,7 @@ func NewDraft(policy *model.Policy, all []*pb.SubscriptionInfo) *Draft {
 	for i, limits := range PreviewLimits(policy, all) {
 		if s := all[i]; !ended(s) {
 			d.limits[s.Id] = limits
-			d.used[payerOf(s)] = d.used[payerOf(s)].plus(liveUsage(s.Queue, limits.MaxBytes))
+			d.used[payerOf(s)] = d.used[payerOf(s)].plus(liveUsage(s.HasQueueName(), limits.MaxBytes))
 			for address := range model.Elements(s.Address) {
 				d.topics[address] = d.topics[address] || !s.Queue
 			}
@@ -42,8 +42,7 @@ func (d *Draft) Limits(s *pb.SubscriptionInfo) model.Limits { return d.limits[s.
 
 // Resolve returns the limits of an existing subscription with other operator's limits, before its user's caps apply.
 func (d *Draft) Resolve(s *pb.SubscriptionInfo, operator model.Limits) model.Limits {
-	kind := limitsKind{queue: s.Queue, autoCreated: s.AutoCreated}
-	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), kind)
+	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), limitsKindOf(s))
 	return restrictVolatile(s.Volatile, limits)
 }
 

@@ -255,6 +255,11 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 		update.Subscribers = delta.subscribers[:len(update.Add)]
 		delta.subscribers = delta.subscribers[len(update.Add):]
 		update.Queues = takeAddresses(&delta.queues, &room)
+		for _, address := range update.Queues {
+			if delta.bound.has(address) {
+				update.Bound = append(update.Bound, address)
+			}
+		}
 		update.Tombstones = takeAddresses(&delta.tombstones, &room)
 		update.Remove = takeAddresses(&delta.remove, &room)
 		update.More = len(delta.add)+len(delta.queues)+len(delta.tombstones)+len(delta.remove) > 0

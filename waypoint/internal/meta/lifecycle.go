@@ -321,7 +321,7 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 		}
 		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", o.Reason)
 		permanentByOperator := o.Reason == removedByOperator && o.UndeleteMs == 0
-		if s.Identity.Queue || permanentByOperator {
+		if hasQueueName(s.Identity) || permanentByOperator {
 			lc.respondWhenRemoved(q, s.ID)
 		} else {
 			q.respond(nil)

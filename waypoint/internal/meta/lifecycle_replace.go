@@ -12,6 +12,10 @@ import (
 // The old one ends only with the activation, so a new leader can count again.
 func (lc *lifecycle) reportReplaced(t *task, s *Subscription, done func()) {
 	old := lc.machine.sub(s.Replaces)
+	if s.Identity.Bound {
+		lc.endUnboundQueue(t, s, old, done) // a queue's backlog is never dropped unasked
+		return
+	}
 	if old == nil || old.State.ended() {
 		done()
 		return

@@ -50,6 +50,9 @@ func isByName(in *pb.OpenRequest) bool { return in.Address == "" }
 
 // checkOpen validates the fields of an open request.
 func checkOpen(in *pb.OpenRequest) error {
+	if in.Identity.GetClaim() != nil || (in.Identity.GetBound() && !isByName(in)) {
+		return rpc.Errorf(amqp.ErrCondNotAllowed, "a link cannot create an exclusive or a bound queue")
+	}
 	if isByName(in) {
 		return checkAllButAddress(in.Identity, in.Selector, in.Terminus)
 	}
@@ -60,7 +63,9 @@ func checkOpen(in *pb.OpenRequest) error {
 // requesting link.
 func canonical(i *pb.Identity) *pb.Identity {
 	if i.Name != "" {
-		return &pb.Identity{Owner: i.Owner, Name: i.Name, Queue: i.Queue, Shared: i.Shared, Volatile: i.Volatile, NamedByLink: i.NamedByLink}
+		return &pb.Identity{
+			Owner: i.Owner, Name: i.Name, Queue: i.Queue, Shared: i.Shared, Volatile: i.Volatile, NamedByLink: i.NamedByLink, Bound: i.Bound,
+		}
 	}
 	return i
 }
@@ -91,7 +96,7 @@ func checkAllButAddress(identity *pb.Identity, selectorText string, terminus *pb
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
 	case identity.GetName() == "/": // the admin API could not address it
 		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
-	case isReader(identity) != (model.IsReaderName(identity.Name) && !identity.Queue):
+	case isReader(identity) != (model.IsReaderName(identity.Name) && !hasQueueName(identity)):
 		// A reader is the subscription of one non-durable link with a start position.
 		// Readers, and only readers, have the prefix. Queues have a separate set of names, so theirs may have it too.
 		return rpc.Errorf(amqp.ErrCondInvalidField, "names that begin with %q are reserved for non-durable readers; choose another name",
@@ -457,7 +462,7 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	}
 	s, _ := ls.machine.findForLink(in.Identity)
 	switch {
-	case s == nil:
+	case s == nil, s.Identity.Bound:
 		q.fail(errNotFound(displayName(in.Identity)))
 	case s.State == Creating:
 		ls.lifecycle.await(s.ID, q, func() { ls.lookup(q, in) })
@@ -481,7 +486,7 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 	switch {
 	case s == nil:
 		q.respond(nil)
-	case s.Identity.Owner != in.Owner:
+	case s.Identity.Owner != in.Owner, s.Identity.Bound: // no link can unsubscribe a queue
 		q.fail(errNotOwner(s))
 	default:
 		o := &pb.MetaRemove{Id: s.ID, Gen: in.Gen, Reason: "unsubscribed", UndeleteMs: ls.cfg.UndeleteWindow.Milliseconds()}

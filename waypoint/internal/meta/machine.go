@@ -53,6 +53,7 @@ type Machine struct {
 	replacements  map[nameKey]uint64 // the Creating subscription that takes each name over when it becomes active
 	interests     map[string]*pb.MetaInterestRecord
 	tombstones    map[string]*pb.MetaTombstoneRecord // by address; see tombstones.go
+	exchanges     map[string]*pb.MetaExchangeRecord  // by name
 	routers       map[routerID]*pb.MetaRouterRecord
 
 	// Indexes, derived from the fields above, so that the controller need not scan all subscriptions.
@@ -62,6 +63,7 @@ type Machine struct {
 	nextExpiryTimeline *clustertime.Timeline            // the timeline that nextExpiry was computed on
 	deleted            map[uint64]struct{}              // subscriptions that can be restored
 	shared             map[uint64]struct{}              // Active subscriptions with Identity.Shared
+	exclusive          map[uint64]struct{}              // Active queues with Identity.Claim
 	byLinkRouter       map[routerID]map[uint64]struct{} // subscriptions by LinkRouter
 	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions by each router in their Losses
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
@@ -113,6 +115,8 @@ func (m *Machine) clear() {
 	m.nextExpiry = math.MaxInt64
 	m.deleted = map[uint64]struct{}{}
 	m.shared = map[uint64]struct{}{}
+	m.exclusive = map[uint64]struct{}{}
+	m.exchanges = map[string]*pb.MetaExchangeRecord{}
 	m.byLinkRouter = map[routerID]map[uint64]struct{}{}
 	m.byLossRouter = map[routerID]map[uint64]struct{}{}
 	m.byAddress = map[string]map[uint64]struct{}{}
@@ -205,6 +209,9 @@ func (m *Machine) Restore() error {
 	for address, t := range m.tombstones {
 		m.accounts.charge(t.Payer, tombstoneUsage(address, t))
 	}
+	for name, x := range m.exchanges {
+		m.accounts.charge(x.Creator, exchangeUsage(name, x))
+	}
 	m.signalSeeded()
 	return nil
 }
@@ -245,6 +252,9 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	if s.State == Active && s.Identity.Shared {
 		m.shared[s.ID] = struct{}{}
 	}
+	if s.State == Active && s.Identity.Claim != nil {
+		m.exclusive[s.ID] = struct{}{}
+	}
 	if s.LinkRouter != (routerID{}) && !s.State.ended() {
 		addToSet(m.byLinkRouter, s.LinkRouter, s.ID)
 	}
@@ -274,6 +284,7 @@ func (m *Machine) removeFromIndexes(s *Subscription) {
 	delete(m.unfinished, s.ID)
 	delete(m.deleted, s.ID)
 	delete(m.shared, s.ID)
+	delete(m.exclusive, s.ID)
 	delete(m.expiring, s.ID)
 	removeFromSet(m.byLinkRouter, s.LinkRouter, s.ID)
 	for _, g := range s.Losses {

@@ -39,7 +39,7 @@ func (m *Machine) countPattern(s *Subscription, change int) {
 func (m *Machine) durablePatternOver(s *Subscription) string {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if !s.autoCreated() || m.policy.For(s.Address).IsQueue() {
+	if !s.Identity.Queue || !s.autoCreated() || m.policy.For(s.Address).IsQueue() {
 		return ""
 	}
 	if use, found := m.durablePatterns.First(s.Address); found {

@@ -2,6 +2,7 @@ package meta
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
@@ -88,7 +89,7 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		as.respondWhenInForce(q, encoded, nil)
 		return
 	}
-	if err := as.checkStranded(policy); err != nil {
+	if err := cmp.Or(as.checkStranded(policy), as.checkBoundQueues(policy)); err != nil {
 		q.fail(err)
 		return
 	}

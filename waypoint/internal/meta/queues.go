@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -32,7 +33,9 @@ const (
 )
 
 // autoCreated reports whether s is an auto-created queue.
-func (s *Subscription) autoCreated() bool { return s.Identity.Queue && s.CreatedBy == createdByLink }
+func (s *Subscription) autoCreated() bool {
+	return hasQueueName(s.Identity) && s.CreatedBy == createdByLink
+}
 
 // IsDefinedByClient reports whether a client has made the address of s a queue, or has chosen its limits.
 func (s *Subscription) IsDefinedByClient() bool {
@@ -45,15 +48,29 @@ func (s *Subscription) isRetiring() bool {
 }
 
 // limitsKind selects the built-in limits of a subscription.
-type limitsKind struct{ queue, autoCreated bool }
+type limitsKind struct {
+	queue       string // the address whose rule applies to a queue, bound or not; empty for a subscription
+	autoCreated bool
+}
 
 func (s *Subscription) limitsKind() limitsKind {
-	return limitsKind{queue: s.Identity.Queue, autoCreated: s.autoCreated()}
+	if !hasQueueName(s.Identity) {
+		return limitsKind{}
+	}
+	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated()}
+}
+
+// limitsKindOf is Subscription.limitsKind.
+func limitsKindOf(s *pb.SubscriptionInfo) limitsKind {
+	if !s.HasQueueName() {
+		return limitsKind{}
+	}
+	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated}
 }
 
 // queueAllowedBy reports whether the queue s may stay in service under policy.
 func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
-	rule := policy.For(s.Address)
+	rule := policy.For(s.queueAddress())
 	return rule.IsQueue() || (s.autoCreated() && rule.AllowsQueue())
 }
 
@@ -69,7 +86,8 @@ func queueIdentity(address string) *pb.Identity {
 }
 
 // open finds or creates the queue at an address, and responds when every router with a lease knows of it.
-func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64) {
+// created is the subscription that this request has created, and awaited the one that it last waited for.
+func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, awaited uint64) {
 	if q.answered {
 		return
 	}
@@ -82,12 +100,22 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 		q.fail(err)
 		return
 	}
-	s, _ := qs.machine.find(queueIdentity(address))
+	retry := func() { qs.open(q, in, created, 0) }
+	s, replacement := qs.machine.find(queueIdentity(address))
+	if !qs.admitClaim(q, in, s, retry) {
+		return
+	}
 	if err := qs.checkQueue(in, s); err != nil {
 		q.fail(err)
 		return
 	}
+	needsNewRouter := s != nil && (s.Identity.Bound || s.Identity.Claim != nil)
 	switch {
+	case needsNewRouter && !in.Declare && in.FeatureLevel < storage.ExchangesLevel:
+		// The router would take it for an ordinary queue.
+		q.fail(rpc.Errorf(amqp.ErrCondNotImplemented, "the queue %q is bound or exclusive; upgrade this router to use it", s.Name()))
+	case replacement != nil:
+		qs.lifecycle.await(replacement.ID, q, retry) // the queue is getting its first binding
 	case s == nil:
 		policy, _ := qs.machine.Policy()
 		c := newQueue(policy, address, in.User)
@@ -95,24 +123,39 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 			// Its size must not depend on who uses it first, and there are no more of these than users.
 			c.Creator = ""
 		}
+		c.Identity.Claim = in.Claim
+		if in.Claim != nil && c.Creator == "" {
+			q.fail(rpc.Errorf(amqp.ErrCondNotAllowed, "the policy names the queue %q, so it cannot be exclusive; use another name", address))
+			return
+		}
 		if err := requestLimits(policy, c, in); err != nil {
 			q.fail(err)
 			return
 		}
 		strict := rpc.Limits(in.Limits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
-		if qs.admission.admit(q, c, strict, func() { qs.open(q, in, 0) }) {
-			qs.lifecycle.create(c, func(out outcome) { qs.open(q, in, out.id) })
+		if qs.admission.admit(q, c, strict, retry) {
+			qs.lifecycle.create(c, func(out outcome) {
+				if out.code == codeOK {
+					created = out.id
+				}
+				qs.open(q, in, created, out.id)
+			})
 		}
-	case s.State == Creating || s.isRetiring() || !qs.machine.allowsQueue(s):
+	case s.State == Creating || s.isRetiring() || (s.Identity.Queue && !qs.machine.allowsQueue(s)):
 		// The queue is not in service. Its next steps activate it, return it to service or remove it.
-		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, s.ID) })
+		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, created, s.ID) })
 	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
-		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, s.ID) })
+		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, created, s.ID) })
 	default:
-		q.respond(&pb.OpenQueueResponse{
+		response := &pb.OpenQueueResponse{
 			Sub: s.ID, Name: s.Name(), Limits: s.Limits.Encode(), Shard: qs.machine.Shard(address), Loss: s.loss().Proto(),
-			AckedLoss: s.AckedLoss.Proto(),
-		})
+			AckedLoss: s.AckedLoss.Proto(), Created: s.ID == created, Bound: s.Identity.Bound, Claim: s.Identity.Claim,
+		}
+		if _, expires := s.expiresAt(nil); expires && in.Declare {
+			qs.proposer.add(&pb.MetaRenew{Id: s.ID}, func(outcome) { q.respond(response) })
+			return
+		}
+		q.respond(response)
 	}
 }
 
@@ -158,7 +201,7 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	rule := policy.For(in.Address)
 	reason := whyNoAutoCreation(rule, in.Address)
 	switch {
-	case rule.IsQueue() || (s != nil && s.queueAllowedBy(policy)):
+	case rule.IsQueue() || (s != nil && (s.Identity.Bound || s.queueAllowedBy(policy))):
 		return nil
 	case !in.AutoCreate:
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
@@ -190,6 +233,8 @@ func whyNoAutoCreation(rule *model.Rule, address string) string {
 	switch {
 	case strings.HasPrefix(address, "$"):
 		return "addresses that begin with $ are topics of the routers; use it as a topic"
+	case strings.HasPrefix(address, model.ExchangePrefix):
+		return "addresses that begin with " + model.ExchangePrefix + " are the topics of exchanges; use it as a topic"
 	case !rule.AllowsQueue() && rule.Type != "":
 		return fmt.Sprintf("its policy sets type: %s; use it as a topic, or change the policy", rule.Type)
 	case !rule.AllowsQueue():
@@ -228,7 +273,7 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	if !declared || !named {
 		c.Creator = user
 	}
-	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: true, autoCreated: !declared})
+	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: address, autoCreated: !declared})
 	c.Limits = limits.Encode()
 	return c
 }
@@ -273,17 +318,17 @@ func withImpliedLimits(policy *model.Policy, address string, declared model.Limi
 
 // ResolveQueue returns the limits that the policy gives a declared queue.
 func ResolveQueue(policy *model.Policy, address string) model.Limits {
-	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: true})
+	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: address})
 	return limits
 }
 
 // resolveFor returns the effective limits. It adds a default expiry for a queue that the policy declares, which its next use
 // creates again. An auto-created queue has no default expiry: its address would silently turn into a topic.
 func resolveFor(policy *model.Policy, address string, requested model.Limits, kind limitsKind) (model.Limits, []model.Adjustment) {
-	if !kind.queue {
+	if kind.queue == "" {
 		return policy.Resolve(address, requested)
 	}
-	limits, adjusted := policy.ResolveQueue(address, requested)
+	limits, adjusted := policy.ResolveQueue(kind.queue, requested)
 	expiryUnset := limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0
 	if !kind.autoCreated && expiryUnset {
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())

@@ -198,16 +198,20 @@ type interestDelta struct {
 	epoch       uint64
 	full        bool
 	add, remove []string
-	subscribers []uint32 // the rpc.Subscribers of each address in add
-	queues      []string // like add, for addresses that are queues
-	tombstones  []string // like add, for addresses whose queue was removed
-	policy      []byte   // nil if unchanged
+	subscribers []uint32    // the rpc.Subscribers of each address in add
+	queues      []string    // like add, for addresses that are queues
+	bound       set[string] // those of queues that are bound to exchanges
+	tombstones  []string    // like add, for addresses whose queue was removed
+	policy      []byte      // nil if unchanged
 }
 
 // include adds the current state of an address. The caller holds m.mu.
 func (d *interestDelta) include(m *Machine, address string) {
 	// A tombstone outranks an ordinary interest, so routers reject publishes even if the address has subscriptions.
 	switch interest := m.interests[address]; {
+	case m.isBoundLocked(address):
+		d.queues = append(d.queues, address)
+		d.bound.add(address)
 	case interest.GetQueues() > 0:
 		d.queues = append(d.queues, address)
 	case m.tombstones[address] != nil:
@@ -228,14 +232,15 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	if epoch == 0 || epoch < m.trimmedEpoch {
 		d.full = true
 		d.policy = m.encodedPolicy
-		for _, address := range slices.Sorted(maps.Keys(m.interests)) {
-			d.include(m, address)
-		}
-		for _, address := range slices.Sorted(maps.Keys(m.tombstones)) {
-			if m.interests[address] == nil {
-				// The loop above has included the others.
-				d.include(m, address)
+		addresses := slices.AppendSeq(slices.Collect(maps.Keys(m.interests)), maps.Keys(m.tombstones))
+		for id := range m.shared {
+			if s := m.subs[id]; s.Identity.Bound {
+				addresses = append(addresses, s.queueAddress())
 			}
+		}
+		slices.Sort(addresses)
+		for _, address := range slices.Compact(addresses) {
+			d.include(m, address)
 		}
 		return d
 	}
@@ -309,20 +314,20 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	}
 	for key, id := range names {
 		// Comparing the key first avoids building most names.
-		if !ref.AnyOwner && key.owner != ref.Owner {
+		mayHaveName := key.name == ref.Name || (key.name == "" && strings.HasSuffix(ref.Name, key.link))
+		if !mayHaveName {
 			continue
 		}
-		mayHaveName := key.name == ref.Name || (key.name == "" && strings.HasSuffix(ref.Name, key.link))
-		if mayHaveName {
-			if s := m.subs[id]; s.Name() == ref.Name && !s.isHistory() {
-				list = append(list, s)
-			}
+		s := m.subs[id]
+		hasOwner := ref.AnyOwner || s.Identity.Owner == ref.Owner
+		if hasOwner && s.Name() == ref.Name && !s.isHistory() {
+			list = append(list, s)
 		}
 	}
 	// A queue is named by its address, so it also matches with a leading slash, unless another queue has that exact name.
 	id, hasQueue := m.names[nameKeyOf(queueIdentity(amqp.CanonicalAddress(ref.Name)))]
 	selectsQueues := ref.AnyOwner || ref.Owner == Operator
-	foundQueue := slices.ContainsFunc(list, func(s *Subscription) bool { return s.Identity.Queue })
+	foundQueue := slices.ContainsFunc(list, func(s *Subscription) bool { return hasQueueName(s.Identity) })
 	if hasQueue && selectsQueues && !foundQueue {
 		list = append(list, m.subs[id])
 	}

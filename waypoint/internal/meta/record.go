@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -24,6 +25,7 @@ import (
 //	S id                  pb.MetaSubscriptionRecord
 //	C address             pb.MetaInterestRecord
 //	T address             pb.MetaTombstoneRecord
+//	X name                pb.MetaExchangeRecord
 //	R incarnation name    pb.MetaRouterRecord
 //
 // Numbers are big-endian uint64. The prefixes are part of the format and must never be reused. They are capitals, unlike
@@ -37,6 +39,7 @@ const (
 	prefixSubscription = 'S'
 	prefixInterest     = 'C'
 	prefixTombstone    = 'T'
+	prefixExchange     = 'X'
 	prefixRouter       = 'R'
 )
 
@@ -47,6 +50,8 @@ func subscriptionKey(id uint64) []byte {
 func interestKey(address string) []byte { return append([]byte{prefixInterest}, address...) }
 
 func tombstoneKey(address string) []byte { return append([]byte{prefixTombstone}, address...) }
+
+func exchangeKey(name string) []byte { return append([]byte{prefixExchange}, name...) }
 
 func routerKey(id routerID) []byte {
 	return append(binary.BigEndian.AppendUint64([]byte{prefixRouter}, id.Incarnation), id.Router...)
@@ -112,6 +117,12 @@ func (m *Machine) loadRecord(key, value []byte) error {
 			m.tombstones[string(key[1:])] = record
 			wantKey = key
 		}
+	case prefixExchange:
+		record := new(pb.MetaExchangeRecord)
+		if err = unmarshal(value, record); err == nil {
+			m.exchanges[string(key[1:])] = record
+			wantKey = key
+		}
 	case prefixRouter:
 		record := new(pb.MetaRouterRecord)
 		if err = unmarshal(value, record); err == nil {
@@ -148,6 +159,9 @@ func (s *Subscription) record() *pb.MetaSubscriptionRecord {
 		CreatedAt: s.CreatedAt, CreatedBy: s.CreatedBy, Creator: s.Creator, Start: s.Start, Replaces: s.Replaces, Reason: s.Reason,
 		AckedLoss: s.AckedLoss.Proto(), DeletedAt: s.Deletion.At, DeletedUntil: s.Deletion.Until,
 		Revision: s.Revision, Pending: s.Pending,
+	}
+	if s.Identity.Bound || s.Identity.Claim != nil {
+		r.MinVersion = storage.ExchangesLevel
 	}
 	for _, l := range s.Losses {
 		r.Losses = append(r.Losses, &pb.MetaRouterLoss{Router: l.Router, Incarnation: l.Incarnation, Known: l.Known, AtMost: l.AtMost})

@@ -238,6 +238,8 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 		return nil, fmt.Errorf("the namespace-depth of the recovered policy does not place its address in shard %d", c.shard)
 	case c.History && !retained:
 		return nil, errors.New("the recovered policy does not retain these messages")
+	case create.Identity.Bound && r.hasQueueWithBacklog(c.Name):
+		return nil, errors.New("it is the first binding of a queue that has messages, and would have been refused")
 	}
 	if displayName(create.Identity) != c.Name { // it was undeleted under another name
 		create.Identity = &pb.Identity{Owner: c.Owner, Name: c.Name, Shared: create.Identity.Shared}
@@ -249,6 +251,18 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 	create.Selector = c.Selector
 	create.Limits = unbounded(c.Limits).Encode()
 	return create, nil
+}
+
+// hasQueueWithBacklog reports whether any shard has messages in the queue with a name. A bound queue has another owner.
+func (r *recoverer) hasQueueWithBacklog(name string) bool {
+	for _, cursors := range r.Cursors {
+		for i := range cursors {
+			if c := &cursors[i]; c.Owner == Operator && c.Name == name && c.Messages > 0 {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // unbounded is the inverse of model.Limits.Bounds.

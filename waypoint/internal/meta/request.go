@@ -115,7 +115,9 @@ func (c *controller) dispatch(q *request) {
 	case *pb.ReportDetachRequest:
 		c.links.detach(q, in)
 	case *pb.OpenQueueRequest:
-		c.queues.open(q, in, 0)
+		c.queues.open(q, in, 0, 0)
+	case *pb.ExchangeRequest:
+		c.queues.exchange(q, in)
 	case *pb.ReportLossRequest:
 		c.losses.report(q, in)
 	case *pb.AckLossRequest:

@@ -37,6 +37,9 @@ func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	next.Selector = to.Selector
 	next.Revision = revision
 	next.Pending = nil
+	if s.Identity.Bound {
+		return &next // its consumers ask only for its name, and its bindings may change any number of times
+	}
 	remember := func(hashes *[]uint64, text string) {
 		if hash := hashText(text); !slices.Contains(*hashes, hash) {
 			*hashes = append(*hashes, hash)

@@ -213,6 +213,10 @@ func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
 	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue {
 		return 0, false
 	}
+	if s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0 {
+		// An operator's expires-after promises to remove a queue only if it is empty. A client's x-expires does not.
+		return 0, false
+	}
 	if s.Identity.Volatile {
 		// A non-durable subscription ends with its last link, whatever its terminus says.
 		return s.DetachedAt, true
@@ -254,6 +258,9 @@ type nameKey struct {
 }
 
 func nameKeyOf(i *pb.Identity) nameKey {
+	if i.GetBound() {
+		return nameKey{owner: Operator, name: i.Name, queue: true}
+	}
 	if i.GetName() != "" {
 		return nameKey{owner: i.GetOwner(), name: i.GetName(), queue: i.GetQueue()}
 	}

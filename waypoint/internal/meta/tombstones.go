@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -34,15 +35,21 @@ func tombstoneIsOver(t *pb.MetaTombstoneRecord, now int64, timeline *clustertime
 
 // addTombstone marks the address of a queue that is being removed.
 func (a *applyContext) addTombstone(queue *Subscription, durationMS int64) {
-	if durationMS <= 0 || !queue.queueAllowedBy(a.policy) {
+	t := &pb.MetaTombstoneRecord{MinVersion: pb.BaseVersion, RemovedAt: a.time, DurationMs: durationMS, Payer: queue.payer()}
+	if queue.Identity.Claim != nil {
+		t.MinVersion = storage.ExchangesLevel
+		t.DurationMs = exclusiveTombstone.Milliseconds()
+		t.Exclusive = true
+	}
+	if t.DurationMs <= 0 || !queue.queueAllowedBy(a.policy) {
 		return // in the second case the policy has made the address a topic already, and it may be in use as one
 	}
-	a.deleteTombstone(queue.Address)
-	t := &pb.MetaTombstoneRecord{MinVersion: pb.BaseVersion, RemovedAt: a.time, DurationMs: durationMS, Payer: queue.payer()}
-	a.tombstones[queue.Address] = t
-	a.accounts.charge(t.Payer, tombstoneUsage(queue.Address, t))
-	a.changedTombstones.add(queue.Address)
-	a.logInterestChange(queue.Address)
+	address := queue.queueAddress()
+	a.deleteTombstone(address)
+	a.tombstones[address] = t
+	a.accounts.charge(t.Payer, tombstoneUsage(address, t))
+	a.changedTombstones.add(address)
+	a.logInterestChange(address)
 }
 
 // deleteTombstone deletes the tombstone at an address, if there is one.

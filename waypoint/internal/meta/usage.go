@@ -22,6 +22,8 @@ type usage struct {
 	memory  uint64 // in bytes, on each member
 
 	endedMemory uint64 // the part of memory that Removing and Deleted subscriptions take
+
+	exchanges uint64
 }
 
 // payer returns the user whose account s is charged to.
@@ -33,7 +35,7 @@ func (s *Subscription) usage() (u usage) {
 	if s.State.ended() {
 		u.endedMemory = memory
 	} else {
-		u = liveUsage(s.Identity.Queue, s.Limits.MaxBytes)
+		u = liveUsage(hasQueueName(s.Identity), s.Limits.MaxBytes)
 	}
 	u.records = 1
 	u.memory = memory
@@ -131,6 +133,7 @@ func (u usage) plus(v usage) usage {
 	u.records += v.records
 	u.memory += v.memory
 	u.endedMemory += v.endedMemory
+	u.exchanges += v.exchanges
 	return u
 }
 
@@ -143,6 +146,7 @@ func (u usage) minus(v usage) usage {
 	u.records -= v.records
 	u.memory -= v.memory
 	u.endedMemory -= v.endedMemory
+	u.exchanges -= v.exchanges
 	return u
 }
 
@@ -182,8 +186,7 @@ func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Lim
 	used := usageByPayer(all)
 	out := make([]model.Limits, len(all))
 	for i := range all {
-		kind := limitsKind{queue: all[i].Queue, autoCreated: all[i].AutoCreated}
-		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), kind)
+		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), limitsKindOf(all[i]))
 		out[i] = restrictVolatile(all[i].Volatile, out[i])
 		if ended(all[i]) {
 			continue
@@ -210,7 +213,7 @@ func usageByPayer(all []*pb.SubscriptionInfo) map[string]usage {
 	for _, info := range all {
 		if !ended(info) {
 			user := payerOf(info)
-			used[user] = used[user].plus(liveUsage(info.Queue, rpc.Limits(info.Limits).MaxBytes))
+			used[user] = used[user].plus(liveUsage(info.HasQueueName(), rpc.Limits(info.Limits).MaxBytes))
 		}
 	}
 	return used

@@ -37,10 +37,12 @@ type Admin struct {
 
 // Config is what the operations use of their node. The node owns all of it, and closes it.
 type Config struct {
-	Node    string     // this node's name
-	Leaders rpc.Caller // reaches the leaders of meta and of the shards, on any node
-	Guard   *auth.Guard
-	Logger  *slog.Logger
+	Node string // this node's name
+	// Incarnation identifies this process among those of the node.
+	Incarnation uint64
+	Leaders     rpc.Caller // reaches the leaders of meta and of the shards, on any node
+	Guard       *auth.Guard
+	Logger      *slog.Logger
 	// UndeleteWindow is this node's setting. It is only reported, because the value of meta's leader applies.
 	UndeleteWindow time.Duration
 

@@ -22,7 +22,10 @@ import (
 // backlogKey identifies a subscription or a queue.
 type backlogKey struct{ owner, name string }
 
-func keyOf(s *pb.SubscriptionInfo) backlogKey { return backlogKey{s.Owner, s.Name} }
+func keyOf(s *pb.SubscriptionInfo) backlogKey {
+	owner, _ := s.RuleKey()
+	return backlogKey{owner, s.Name}
+}
 
 func subscriptionKey(s *admin.CreateSubscriptionRequest) backlogKey {
 	return backlogKey{cmp.Or(s.Owner, auth.Anonymous), s.Name}
@@ -37,7 +40,7 @@ func queueKey(q *admin.ManifestQueue) backlogKey {
 func belongsToOneClient(s *pb.SubscriptionInfo) bool {
 	// excluded is nonzero for a no-local subscription, which omits the messages that its own client publishes.
 	excluded, _ := selector.CutExcluded(s.Selector)
-	return s.ContainerId != "" || s.LinkName != "" || s.Volatile || excluded != 0
+	return s.ContainerId != "" || s.LinkName != "" || s.Volatile || excluded != 0 || s.Claim != nil
 }
 
 // isConfigured reports whether a subscription or a queue is part of the cluster's manifest: an operator has created it,
@@ -106,7 +109,7 @@ func (p *plan) planBacklogs() {
 	// Pruning never deletes a queue, or what a client has created. It only takes the operator's limits off them.
 	for _, s := range p.subs {
 		section := admin.SectionSubscriptions
-		if s.Queue {
+		if s.HasQueueName() {
 			section = admin.SectionQueues
 		}
 		if p.prunes(section) && !b.listed[keyOf(s)] && isConfigured(s) && !meta.CreatedByOperator(s) {
@@ -309,7 +312,7 @@ func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscription
 }
 
 func (p *plan) recordBacklog(s *pb.SubscriptionInfo, from, to []model.Entry) *admin.Change {
-	if s.Queue {
+	if s.HasQueueName() {
 		return p.record("queue", s.Name, from, to)
 	}
 	c := p.record("subscription", s.Name, from, to)
@@ -396,7 +399,7 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	b.added = append(b.added, added)
 	c := b.recordBacklog(added, nil, limitEntries(operator))
 	b.schedule(stageRelease, []*admin.Change{c}, func(ctx context.Context) error {
-		queue, err := callMeta[*pb.OpenQueueResponse](ctx, b.a, &pb.OpenQueueRequest{Address: address, AutoCreate: true})
+		queue, err := callMeta[*pb.OpenQueueResponse](ctx, b.a, &pb.OpenQueueRequest{Address: address, AutoCreate: true, Declare: true})
 		if err == nil {
 			_, err = callMeta[*pb.SubscriptionInfo](ctx, b.a, &pb.SetLimitsRequest{Ref: byID(queue.Sub), Limits: operator.Encode(), Replace: true})
 		}

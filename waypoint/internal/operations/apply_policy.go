@@ -70,8 +70,9 @@ func (p *plan) confirmLostDeadLetters(changes []*admin.Change) {
 	after.Prepare()
 	var names []string
 	for _, s := range p.subs {
+		_, address := s.RuleKey()
 		loses := func(expired bool) bool {
-			return before.DeadLetterAddressFor(s.Address, expired) != "" && after.DeadLetterAddressFor(s.Address, expired) == ""
+			return before.DeadLetterAddressFor(address, expired) != "" && after.DeadLetterAddressFor(address, expired) == ""
 		}
 		if loses(false) || loses(true) {
 			names = append(names, s.Name)

@@ -368,6 +368,8 @@ func resolveFeed(subs []*pb.SubscriptionInfo, rule *model.BrokerRule) error {
 	switch {
 	case s.Queue:
 		return invalidf("subscription: %q is a queue; name it as the rule's address instead", s.Name)
+	case s.Bound:
+		return invalidf("subscription: %q is a bound queue; add a subscription to %q with `posthouse subscription create`", s.Name, s.Address)
 	case belongsToOneClient(s):
 		return invalidf("subscription: %q belongs to one client; add another with `posthouse subscription create`", s.Name)
 	case rule.Address != "" && rule.Address != s.Address:

@@ -37,7 +37,7 @@ func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
 	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
 		switch limits := rpc.Limits(s.OperatorLimits); {
 		case !isConfigured(s):
-		case s.Queue:
+		case s.HasQueueName():
 			m.Queues = append(m.Queues, admin.ManifestQueue{Address: spelling(s.Name), Limits: limits})
 		default:
 			m.Subscriptions = append(m.Subscriptions, admin.CreateSubscriptionRequest{

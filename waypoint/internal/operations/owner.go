@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
@@ -44,8 +45,10 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 		v.admin.translate(ctx, &err)
 		// With an ID, a conflict would reveal the name of another user's subscription.
 		ambiguous := ref.ID == 0 && errors.Is(err, admin.ErrConflict)
+		// Whoever has bound a queue, its consumers may see it.
+		consumesBound := s.Bound && v.visible(admin.QueueOwner, model.QueueAddress(s.Name)) && v.visible(admin.QueueOwner, s.Address)
 		switch {
-		case err == nil && v.visible(s.Owner, s.Address):
+		case err == nil && (v.visible(s.Owner, s.Address) || consumesBound):
 			return admin.SubscriptionRef{Name: s.Name, Owner: s.Owner, ID: s.ID}, nil
 		case ambiguous, errors.Is(err, admin.ErrUnavailable):
 			return ref, err

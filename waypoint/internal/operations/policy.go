@@ -179,9 +179,10 @@ func deadLetterChange(s *pb.SubscriptionInfo, current, next *model.Policy) (c ad
 	if s.Stats == nil {
 		return c
 	}
+	owner, address := s.RuleKey()
 	for _, expired := range []bool{false, true} {
-		from := model.DeadLetterQueue(current.DeadLetterAddressFor(s.Address, expired), s.Owner, s.Address)
-		to := model.DeadLetterQueue(next.DeadLetterAddressFor(s.Address, expired), s.Owner, s.Address)
+		from := model.DeadLetterQueue(current.DeadLetterAddressFor(address, expired), owner, address)
+		to := model.DeadLetterQueue(next.DeadLetterAddressFor(address, expired), owner, address)
 		if from == "" || from == to {
 			continue
 		}

@@ -5,11 +5,15 @@ import (
 	"errors"
 	"log/slog"
 	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -33,7 +37,8 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 		}
 	}
 	limits := lastingLimits(&policy.Policy, address, req.Limits)
-	queue, err := callMeta[*pb.OpenQueueResponse](ctx, a, &pb.OpenQueueRequest{Address: address, AutoCreate: true, Limits: limits.Encode()})
+	open := &pb.OpenQueueRequest{Address: address, AutoCreate: true, Limits: limits.Encode(), Declare: true}
+	queue, err := callMeta[*pb.OpenQueueResponse](ctx, a, open)
 	if err != nil {
 		return s, err
 	}
@@ -81,15 +86,71 @@ func NewQueueAdmin(cfg Config, nodes NodeView) store.QueueAdmin {
 }
 
 func (c clientQueues) Declare(ctx context.Context, q store.QueueRequest, limits model.Limits) (store.QueueInfo, *amqp.Error) {
-	open := &pb.OpenQueueRequest{Address: q.Address, User: q.User, AutoCreate: q.AutoCreate, Limits: limits.Encode()}
-	_, err := callMeta[*pb.OpenQueueResponse](ctx, c.admin, open)
+	if q.Claim != 0 {
+		if err := c.checkLevel(ctx); err != nil {
+			return store.QueueInfo{}, err
+		}
+	}
+	open := &pb.OpenQueueRequest{
+		Address: q.Address, User: q.User, AutoCreate: q.AutoCreate, Limits: limits.Encode(), Declare: true, Claim: c.claimOf(q),
+	}
+	opened, err := callMeta[*pb.OpenQueueResponse](ctx, c.admin, open)
+	for until := time.Now().Add(claimWait); q.Claim != 0 && isLocked(err) && time.Now().Before(until) && tick.Sleep(ctx, claimWait/25); {
+		opened, err = callMeta[*pb.OpenQueueResponse](ctx, c.admin, open)
+	}
 	if !q.AutoCreate && isRefusal(err, admin.ErrConflict) {
 		err = admin.Errorf(admin.ErrForbidden, "the queue %q does not exist, and creating it requires the create-queue permission", q.Address)
 	}
 	if err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
-	return c.describe(ctx, q.Address, limits)
+	info, refusal := c.describe(ctx, q.Address, limits)
+	info.Created = opened.Created
+	return info, refusal
+}
+
+// claimWait is how long the declaration of an exclusive queue waits for an earlier claim to end. A client that has lost its
+// node connects to another one before meta has noticed the loss.
+const claimWait = 5 * time.Second
+
+func isNotFound(err error) bool {
+	return isRefusal(err, admin.ErrNotFound) || errors.Is(err, admin.ErrNotFound)
+}
+
+func isLocked(err error) bool {
+	refusal, ok := errors.AsType[*rpc.Error](err)
+	return ok && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLocked
+}
+
+// claimOf returns the claim of a request, or nil.
+func (c clientQueues) claimOf(q store.QueueRequest) *pb.QueueClaim {
+	if q.Claim == 0 {
+		return nil
+	}
+	return &pb.QueueClaim{Router: c.admin.cfg.Node, Incarnation: c.admin.cfg.Incarnation, Id: q.Claim}
+}
+
+// checkLevel returns an error unless the cluster has storage.ExchangesLevel. Meta checks that for an ExchangeRequest. In other
+// requests, an older leader would ignore the fields that it does not know.
+func (c clientQueues) checkLevel(ctx context.Context) *amqp.Error {
+	_, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{})
+	return c.toAMQP(ctx, err)
+}
+
+func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) *amqp.Error {
+	// It looks again after each deletion, because a binding that was under way may have replaced the queue.
+	for {
+		s, err := c.findRecord(ctx, q.Address)
+		if isNotFound(err) || (err == nil && !proto.Equal(s.Claim, c.claimOf(q))) {
+			return nil
+		}
+		if err == nil {
+			err = c.admin.deleteFound(ctx, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id), Now: true})
+		}
+		if err != nil {
+			return c.toAMQP(ctx, err)
+		}
+	}
 }
 
 func (c clientQueues) Get(ctx context.Context, q store.QueueRequest) (store.QueueInfo, *amqp.Error) {
@@ -109,11 +170,12 @@ func (c clientQueues) describe(ctx context.Context, address string, wanted model
 		Limits:    rpc.Limits(s.Limits).Bounds(),
 		Waiting:   s.Stats.Messages - min(s.Stats.Messages, s.Stats.InFlight),
 		Consumers: uint32(s.Stats.Links),
+		Exclusive: s.Claim != nil,
 	}, nil
 }
 
 func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, *amqp.Error) {
-	s, err := c.find(ctx, q.Address)
+	s, err := c.findToChange(ctx, q)
 	if err != nil {
 		return 0, c.toAMQP(ctx, err)
 	}
@@ -126,15 +188,15 @@ func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, 
 }
 
 func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64, *amqp.Error) {
-	s, err := c.find(ctx, q.Address)
+	s, err := c.findToChange(ctx, q)
 	if err != nil {
 		return 0, c.toAMQP(ctx, err)
 	}
 	switch {
-	case c.isOperator(q.User):
+	case c.isOperator(q.User), s.Claim != nil: // its connection could also end an exclusive queue by closing
 	case isPaused(s):
 		return 0, errNeedsOperator("deleting", q.Address, "it is paused")
-	case s.Creator == "" || isConfigured(s):
+	case s.Creator == "" || s.Creator == model.QueueOwner || isConfigured(s):
 		// A user could otherwise escape an operator's limits by declaring the queue again.
 		return 0, errNeedsOperator("deleting", q.Address, "an operator has configured it")
 	case s.Creator != q.User:
@@ -157,26 +219,50 @@ func errNeedsOperator(action, address, reason string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "%s the queue %q requires the role operator, because %s", action, address, reason)
 }
 
-// find returns the queue at a canonical address, with its statistics.
-func (c clientQueues) find(ctx context.Context, address string) (*pb.SubscriptionInfo, error) {
+// findToChange is find for a request that another connection's claim forbids.
+func (c clientQueues) findToChange(ctx context.Context, q store.QueueRequest) (*pb.SubscriptionInfo, error) {
+	s, err := c.find(ctx, q.Address)
+	if err == nil && s.Claim != nil && !proto.Equal(s.Claim, c.claimOf(q)) {
+		return nil, rpc.ErrClaimed(s.Name)
+	}
+	return s, err
+}
+
+func errNoQueue(address string) error {
+	return admin.Errorf(admin.ErrNotFound, "there is no queue %q; declare it first", address)
+}
+
+// findRecord returns the queue at a canonical address, bound or not.
+func (c clientQueues) findRecord(ctx context.Context, address string) (*pb.SubscriptionInfo, error) {
 	list := &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Name: address, Owner: model.QueueOwner}}
 	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, c.admin, list)
 	if err != nil {
 		return nil, err
 	}
-	notFound := admin.Errorf(admin.ErrNotFound, "there is no queue %q; declare it first", address)
 	// Meta also finds the queue "a" by the name "/a", but the user's permissions were checked only for the latter.
-	if len(page.Subscriptions) != 1 || page.Subscriptions[0].Address != address {
-		return nil, notFound
+	if len(page.Subscriptions) != 1 || model.QueueAddress(page.Subscriptions[0].Name) != address {
+		return nil, errNoQueue(address)
 	}
-	s := page.Subscriptions[0]
+	return page.Subscriptions[0], nil
+}
+
+// find is findRecord with the queue's statistics.
+func (c clientQueues) find(ctx context.Context, address string) (*pb.SubscriptionInfo, error) {
+	s, err := c.findRecord(ctx, address)
+	if err != nil {
+		return nil, err
+	}
 	// Meta would omit the statistics during an election in the shard, whereas this call waits for the new leader.
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, c.admin.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.Id}})
 	if err != nil {
 		return nil, err
 	}
 	if len(resp.Stats) == 0 {
-		return nil, notFound // it is still being created, or has just been removed
+		// It is being created, removed or bound. The record will soon tell which.
+		if !tick.Sleep(ctx, 20*time.Millisecond) {
+			return nil, ctx.Err()
+		}
+		return c.find(ctx, address)
 	}
 	s.Stats = resp.Stats[0]
 	return s, nil

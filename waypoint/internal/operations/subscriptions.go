@@ -228,6 +228,8 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	switch {
 	case err != nil:
 		return s, err
+	case !req.Now && s.Bound:
+		return s, admin.Errorf(admin.ErrConflict, "%q is a bound queue, which cannot be undeleted; pass --now (API: now=true) to delete it", s.Name)
 	case !req.Now && s.Owner == meta.Operator && (s.Messages > 0 || s.Error != ""):
 		// meta.Operator owns the queues. With s.Error, the backlog is unknown and may not be empty.
 		return s, admin.Errorf(admin.ErrConflict,
@@ -334,6 +336,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
 		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State,
 		Namespace: i.Namespace, Shard: i.Shard, Queue: i.Queue, Shared: i.Shared, NonDurable: i.Volatile,
+		Bound: i.Bound, ExclusiveNode: i.Claim.GetRouter(),
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, Creator: i.Creator, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),

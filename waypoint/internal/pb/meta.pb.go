@@ -114,6 +114,8 @@ type MetaOp struct {
 	//	*MetaOp_RemoveInterest
 	//	*MetaOp_FinishRemoval
 	//	*MetaOp_ExpireTombstone
+	//	*MetaOp_SetExchange
+	//	*MetaOp_Renew
 	//	*MetaOp_Adopt
 	//	*MetaOp_Recover
 	Op            isMetaOp_Op `protobuf_oneof:"op"`
@@ -410,6 +412,24 @@ func (x *MetaOp) GetExpireTombstone() *MetaExpireTombstone {
 	return nil
 }
 
+func (x *MetaOp) GetSetExchange() *MetaSetExchange {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_SetExchange); ok {
+			return x.SetExchange
+		}
+	}
+	return nil
+}
+
+func (x *MetaOp) GetRenew() *MetaRenew {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_Renew); ok {
+			return x.Renew
+		}
+	}
+	return nil
+}
+
 func (x *MetaOp) GetAdopt() *MetaAdopt {
 	if x != nil {
 		if x, ok := x.Op.(*MetaOp_Adopt); ok {
@@ -544,6 +564,14 @@ type MetaOp_ExpireTombstone struct {
 	ExpireTombstone *MetaExpireTombstone `protobuf:"bytes,25,opt,name=expire_tombstone,json=expireTombstone,proto3,oneof"`
 }
 
+type MetaOp_SetExchange struct {
+	SetExchange *MetaSetExchange `protobuf:"bytes,29,opt,name=set_exchange,json=setExchange,proto3,oneof"`
+}
+
+type MetaOp_Renew struct {
+	Renew *MetaRenew `protobuf:"bytes,32,opt,name=renew,proto3,oneof"`
+}
+
 type MetaOp_Adopt struct {
 	Adopt *MetaAdopt `protobuf:"bytes,30,opt,name=adopt,proto3,oneof"`
 }
@@ -607,6 +635,10 @@ func (*MetaOp_RemoveInterest) isMetaOp_Op() {}
 func (*MetaOp_FinishRemoval) isMetaOp_Op() {}
 
 func (*MetaOp_ExpireTombstone) isMetaOp_Op() {}
+
+func (*MetaOp_SetExchange) isMetaOp_Op() {}
+
+func (*MetaOp_Renew) isMetaOp_Op() {}
 
 func (*MetaOp_Adopt) isMetaOp_Op() {}
 
@@ -2390,6 +2422,105 @@ func (x *MetaExpireTombstone) GetAddress() string {
 	return ""
 }
 
+// MetaSetExchange adds an exchange, unless there is one with that name. It needs feature level 2.
+type MetaSetExchange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// If exchange is absent, the operation deletes the exchange instead.
+	Exchange      *MetaExchangeRecord `protobuf:"bytes,2,opt,name=exchange,proto3" json:"exchange,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaSetExchange) Reset() {
+	*x = MetaSetExchange{}
+	mi := &file_meta_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaSetExchange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaSetExchange) ProtoMessage() {}
+
+func (x *MetaSetExchange) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaSetExchange.ProtoReflect.Descriptor instead.
+func (*MetaSetExchange) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *MetaSetExchange) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *MetaSetExchange) GetExchange() *MetaExchangeRecord {
+	if x != nil {
+		return x.Exchange
+	}
+	return nil
+}
+
+// MetaRenew restarts the expiry of a bound queue that has no consumer. It needs feature level 2.
+type MetaRenew struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaRenew) Reset() {
+	*x = MetaRenew{}
+	mi := &file_meta_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaRenew) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaRenew) ProtoMessage() {}
+
+func (x *MetaRenew) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaRenew.ProtoReflect.Descriptor instead.
+func (*MetaRenew) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *MetaRenew) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
 // MetaAdopt adds an active subscription for a cursor that a recovery has found without a record. It takes the name from
 // older subscriptions, and fails if a newer one has it.
 type MetaAdopt struct {
@@ -2405,7 +2536,7 @@ type MetaAdopt struct {
 
 func (x *MetaAdopt) Reset() {
 	*x = MetaAdopt{}
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2417,7 +2548,7 @@ func (x *MetaAdopt) String() string {
 func (*MetaAdopt) ProtoMessage() {}
 
 func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2430,7 +2561,7 @@ func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAdopt.ProtoReflect.Descriptor instead.
 func (*MetaAdopt) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{31}
+	return file_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetaAdopt) GetId() uint64 {
@@ -2466,7 +2597,7 @@ type MetaRecover struct {
 
 func (x *MetaRecover) Reset() {
 	*x = MetaRecover{}
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2478,7 +2609,7 @@ func (x *MetaRecover) String() string {
 func (*MetaRecover) ProtoMessage() {}
 
 func (x *MetaRecover) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2491,7 +2622,7 @@ func (x *MetaRecover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRecover.ProtoReflect.Descriptor instead.
 func (*MetaRecover) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{32}
+	return file_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MetaRecover) GetId() uint64 {
@@ -2517,7 +2648,7 @@ type MetaHeaderRecord struct {
 
 func (x *MetaHeaderRecord) Reset() {
 	*x = MetaHeaderRecord{}
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2529,7 +2660,7 @@ func (x *MetaHeaderRecord) String() string {
 func (*MetaHeaderRecord) ProtoMessage() {}
 
 func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2542,7 +2673,7 @@ func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaHeaderRecord.ProtoReflect.Descriptor instead.
 func (*MetaHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{33}
+	return file_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MetaHeaderRecord) GetSeeded() bool {
@@ -2591,7 +2722,7 @@ type MetaPolicyRecord struct {
 
 func (x *MetaPolicyRecord) Reset() {
 	*x = MetaPolicyRecord{}
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2603,7 +2734,7 @@ func (x *MetaPolicyRecord) String() string {
 func (*MetaPolicyRecord) ProtoMessage() {}
 
 func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2616,7 +2747,7 @@ func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPolicyRecord.ProtoReflect.Descriptor instead.
 func (*MetaPolicyRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{34}
+	return file_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MetaPolicyRecord) GetPolicy() []byte {
@@ -2644,7 +2775,7 @@ type MetaAuthRecord struct {
 
 func (x *MetaAuthRecord) Reset() {
 	*x = MetaAuthRecord{}
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2656,7 +2787,7 @@ func (x *MetaAuthRecord) String() string {
 func (*MetaAuthRecord) ProtoMessage() {}
 
 func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2669,7 +2800,7 @@ func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAuthRecord.ProtoReflect.Descriptor instead.
 func (*MetaAuthRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{35}
+	return file_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MetaAuthRecord) GetState() []byte {
@@ -2697,7 +2828,7 @@ type MetaEditsRecord struct {
 
 func (x *MetaEditsRecord) Reset() {
 	*x = MetaEditsRecord{}
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2709,7 +2840,7 @@ func (x *MetaEditsRecord) String() string {
 func (*MetaEditsRecord) ProtoMessage() {}
 
 func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2722,7 +2853,7 @@ func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaEditsRecord.ProtoReflect.Descriptor instead.
 func (*MetaEditsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{36}
+	return file_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MetaEditsRecord) GetIds() []uint64 {
@@ -2750,7 +2881,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2762,7 +2893,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2775,7 +2906,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{37}
+	return file_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -2810,7 +2941,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[38]
+	mi := &file_meta_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2822,7 +2953,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[38]
+	mi := &file_meta_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2835,7 +2966,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{38}
+	return file_meta_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -2879,7 +3010,9 @@ type MetaTombstoneRecord struct {
 	RemovedAt  int64                  `protobuf:"varint,1,opt,name=removed_at,json=removedAt,proto3" json:"removed_at,omitempty"`
 	DurationMs int64                  `protobuf:"varint,2,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
 	// payer is the user who was charged for the queue.
-	Payer         string `protobuf:"bytes,3,opt,name=payer,proto3" json:"payer,omitempty"`
+	Payer string `protobuf:"bytes,3,opt,name=payer,proto3" json:"payer,omitempty"`
+	// exclusive means that the queue was exclusive, so that only a declaration creates it again. It needs feature level 2.
+	Exclusive     bool   `protobuf:"varint,4,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
 	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2887,7 +3020,7 @@ type MetaTombstoneRecord struct {
 
 func (x *MetaTombstoneRecord) Reset() {
 	*x = MetaTombstoneRecord{}
-	mi := &file_meta_proto_msgTypes[39]
+	mi := &file_meta_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2899,7 +3032,7 @@ func (x *MetaTombstoneRecord) String() string {
 func (*MetaTombstoneRecord) ProtoMessage() {}
 
 func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[39]
+	mi := &file_meta_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2912,7 +3045,7 @@ func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaTombstoneRecord.ProtoReflect.Descriptor instead.
 func (*MetaTombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{39}
+	return file_meta_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MetaTombstoneRecord) GetRemovedAt() int64 {
@@ -2936,7 +3069,77 @@ func (x *MetaTombstoneRecord) GetPayer() string {
 	return ""
 }
 
+func (x *MetaTombstoneRecord) GetExclusive() bool {
+	if x != nil {
+		return x.Exclusive
+	}
+	return false
+}
+
 func (x *MetaTombstoneRecord) GetMinVersion() uint32 {
+	if x != nil {
+		return x.MinVersion
+	}
+	return 0
+}
+
+// MetaExchangeRecord is an exchange that a client has declared. The name is in the key. It needs feature level 2.
+type MetaExchangeRecord struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// type is a model.ExchangeType.
+	Type string `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	// creator is the user who is charged for it.
+	Creator       string `protobuf:"bytes,2,opt,name=creator,proto3" json:"creator,omitempty"`
+	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaExchangeRecord) Reset() {
+	*x = MetaExchangeRecord{}
+	mi := &file_meta_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaExchangeRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaExchangeRecord) ProtoMessage() {}
+
+func (x *MetaExchangeRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaExchangeRecord.ProtoReflect.Descriptor instead.
+func (*MetaExchangeRecord) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *MetaExchangeRecord) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *MetaExchangeRecord) GetCreator() string {
+	if x != nil {
+		return x.Creator
+	}
+	return ""
+}
+
+func (x *MetaExchangeRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
 	}
@@ -2964,7 +3167,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[40]
+	mi := &file_meta_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2976,7 +3179,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[40]
+	mi := &file_meta_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2989,7 +3192,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{40}
+	return file_meta_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -3092,7 +3295,7 @@ type MetaSubscriptionRecord struct {
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[41]
+	mi := &file_meta_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3104,7 +3307,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[41]
+	mi := &file_meta_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3117,7 +3320,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{41}
+	return file_meta_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -3372,7 +3575,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[42]
+	mi := &file_meta_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3384,7 +3587,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[42]
+	mi := &file_meta_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3397,7 +3600,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{42}
+	return file_meta_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -3437,7 +3640,7 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xf0\r\n" +
+	"minVersion\"\xdf\x0e\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
@@ -3471,7 +3674,9 @@ const file_meta_proto_rawDesc = "" +
 	"\fretire_queue\x18\x14 \x01(\v2\x1a.posthouse.MetaRetireQueueH\x00R\vretireQueue\x12H\n" +
 	"\x0fremove_interest\x18\x15 \x01(\v2\x1d.posthouse.MetaRemoveInterestH\x00R\x0eremoveInterest\x12E\n" +
 	"\x0efinish_removal\x18\x16 \x01(\v2\x1c.posthouse.MetaFinishRemovalH\x00R\rfinishRemoval\x12K\n" +
-	"\x10expire_tombstone\x18\x19 \x01(\v2\x1e.posthouse.MetaExpireTombstoneH\x00R\x0fexpireTombstone\x12,\n" +
+	"\x10expire_tombstone\x18\x19 \x01(\v2\x1e.posthouse.MetaExpireTombstoneH\x00R\x0fexpireTombstone\x12?\n" +
+	"\fset_exchange\x18\x1d \x01(\v2\x1a.posthouse.MetaSetExchangeH\x00R\vsetExchange\x12,\n" +
+	"\x05renew\x18  \x01(\v2\x14.posthouse.MetaRenewH\x00R\x05renew\x12,\n" +
 	"\x05adopt\x18\x1e \x01(\v2\x14.posthouse.MetaAdoptH\x00R\x05adopt\x122\n" +
 	"\arecover\x18\x1f \x01(\v2\x16.posthouse.MetaRecoverH\x00R\arecoverB\x04\n" +
 	"\x02op\"8\n" +
@@ -3600,7 +3805,12 @@ const file_meta_proto_rawDesc = "" +
 	"\x11MetaFinishRemoval\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\"/\n" +
 	"\x13MetaExpireTombstone\x12\x18\n" +
-	"\aaddress\x18\x01 \x01(\tR\aaddress\"k\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\"`\n" +
+	"\x0fMetaSetExchange\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x129\n" +
+	"\bexchange\x18\x02 \x01(\v2\x1d.posthouse.MetaExchangeRecordR\bexchange\"\x1b\n" +
+	"\tMetaRenew\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\"k\n" +
 	"\tMetaAdopt\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
 	"\x06create\x18\x02 \x01(\v2\x15.posthouse.MetaCreateR\x06create\x12\x1f\n" +
@@ -3638,13 +3848,19 @@ const file_meta_proto_rawDesc = "" +
 	"\vqueue_since\x18\x04 \x01(\x04R\n" +
 	"queueSince\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x8c\x01\n" +
+	"minVersion\"\xaa\x01\n" +
 	"\x13MetaTombstoneRecord\x12\x1d\n" +
 	"\n" +
 	"removed_at\x18\x01 \x01(\x03R\tremovedAt\x12\x1f\n" +
 	"\vduration_ms\x18\x02 \x01(\x03R\n" +
 	"durationMs\x12\x14\n" +
-	"\x05payer\x18\x03 \x01(\tR\x05payer\x12\x1f\n" +
+	"\x05payer\x18\x03 \x01(\tR\x05payer\x12\x1c\n" +
+	"\texclusive\x18\x04 \x01(\bR\texclusive\x12\x1f\n" +
+	"\vmin_version\x18d \x01(\rR\n" +
+	"minVersion\"c\n" +
+	"\x12MetaExchangeRecord\x12\x12\n" +
+	"\x04type\x18\x01 \x01(\tR\x04type\x12\x18\n" +
+	"\acreator\x18\x02 \x01(\tR\acreator\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\x9e\x02\n" +
 	"\x10MetaRouterRecord\x12\x16\n" +
@@ -3719,7 +3935,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -3752,22 +3968,25 @@ var file_meta_proto_goTypes = []any{
 	(*MetaRemoveInterest)(nil),     // 28: posthouse.MetaRemoveInterest
 	(*MetaFinishRemoval)(nil),      // 29: posthouse.MetaFinishRemoval
 	(*MetaExpireTombstone)(nil),    // 30: posthouse.MetaExpireTombstone
-	(*MetaAdopt)(nil),              // 31: posthouse.MetaAdopt
-	(*MetaRecover)(nil),            // 32: posthouse.MetaRecover
-	(*MetaHeaderRecord)(nil),       // 33: posthouse.MetaHeaderRecord
-	(*MetaPolicyRecord)(nil),       // 34: posthouse.MetaPolicyRecord
-	(*MetaAuthRecord)(nil),         // 35: posthouse.MetaAuthRecord
-	(*MetaEditsRecord)(nil),        // 36: posthouse.MetaEditsRecord
-	(*MetaSlotsRecord)(nil),        // 37: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 38: posthouse.MetaInterestRecord
-	(*MetaTombstoneRecord)(nil),    // 39: posthouse.MetaTombstoneRecord
-	(*MetaRouterRecord)(nil),       // 40: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 41: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 42: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 43: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 44: posthouse.PartitionLoss
-	(*Identity)(nil),               // 45: posthouse.Identity
-	(*Terminus)(nil),               // 46: posthouse.Terminus
+	(*MetaSetExchange)(nil),        // 31: posthouse.MetaSetExchange
+	(*MetaRenew)(nil),              // 32: posthouse.MetaRenew
+	(*MetaAdopt)(nil),              // 33: posthouse.MetaAdopt
+	(*MetaRecover)(nil),            // 34: posthouse.MetaRecover
+	(*MetaHeaderRecord)(nil),       // 35: posthouse.MetaHeaderRecord
+	(*MetaPolicyRecord)(nil),       // 36: posthouse.MetaPolicyRecord
+	(*MetaAuthRecord)(nil),         // 37: posthouse.MetaAuthRecord
+	(*MetaEditsRecord)(nil),        // 38: posthouse.MetaEditsRecord
+	(*MetaSlotsRecord)(nil),        // 39: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 40: posthouse.MetaInterestRecord
+	(*MetaTombstoneRecord)(nil),    // 41: posthouse.MetaTombstoneRecord
+	(*MetaExchangeRecord)(nil),     // 42: posthouse.MetaExchangeRecord
+	(*MetaRouterRecord)(nil),       // 43: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 44: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 45: posthouse.MetaRouterLoss
+	(*AddressCount)(nil),           // 46: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 47: posthouse.PartitionLoss
+	(*Identity)(nil),               // 48: posthouse.Identity
+	(*Terminus)(nil),               // 49: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -3799,27 +4018,30 @@ var file_meta_proto_depIdxs = []int32{
 	28, // 26: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
 	29, // 27: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
 	30, // 28: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
-	31, // 29: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
-	32, // 30: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
-	43, // 31: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	44, // 32: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	45, // 33: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	46, // 34: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	22, // 35: posthouse.MetaCreate.revision:type_name -> posthouse.MetaRevision
-	46, // 36: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	45, // 37: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	10, // 38: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
-	45, // 39: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	46, // 40: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	42, // 41: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	44, // 42: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	22, // 43: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
-	20, // 44: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	31, // 29: posthouse.MetaOp.set_exchange:type_name -> posthouse.MetaSetExchange
+	32, // 30: posthouse.MetaOp.renew:type_name -> posthouse.MetaRenew
+	33, // 31: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
+	34, // 32: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
+	46, // 33: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	47, // 34: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	48, // 35: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	49, // 36: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	22, // 37: posthouse.MetaCreate.revision:type_name -> posthouse.MetaRevision
+	49, // 38: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	48, // 39: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	42, // 40: posthouse.MetaSetExchange.exchange:type_name -> posthouse.MetaExchangeRecord
+	10, // 41: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
+	48, // 42: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	49, // 43: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	45, // 44: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	47, // 45: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	22, // 46: posthouse.MetaSubscriptionRecord.revision:type_name -> posthouse.MetaRevision
+	20, // 47: posthouse.MetaSubscriptionRecord.pending:type_name -> posthouse.MetaBeginRebind
+	48, // [48:48] is the sub-list for method output_type
+	48, // [48:48] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -3857,6 +4079,8 @@ func file_meta_proto_init() {
 		(*MetaOp_RemoveInterest)(nil),
 		(*MetaOp_FinishRemoval)(nil),
 		(*MetaOp_ExpireTombstone)(nil),
+		(*MetaOp_SetExchange)(nil),
+		(*MetaOp_Renew)(nil),
 		(*MetaOp_Adopt)(nil),
 		(*MetaOp_Recover)(nil),
 	}
@@ -3867,7 +4091,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   43,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -634,7 +634,13 @@ type OpenQueueRequest struct {
 	User string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
 	// limits apply only if this request creates the queue. They are the client's, or without a user the operator's. Limits
 	// above the policy's caps are refused.
-	Limits        []byte `protobuf:"bytes,4,opt,name=limits,proto3" json:"limits,omitempty"`
+	Limits []byte `protobuf:"bytes,4,opt,name=limits,proto3" json:"limits,omitempty"`
+	// declare means that a client or an operator asks for the queue, and does not merely use its address.
+	Declare bool `protobuf:"varint,5,opt,name=declare,proto3" json:"declare,omitempty"`
+	// claim, with declare, makes a new queue exclusive. An existing queue must have the same claim, or likewise none.
+	Claim *QueueClaim `protobuf:"bytes,6,opt,name=claim,proto3" json:"claim,omitempty"`
+	// feature_level is the highest that the router of a link supports. Routers at level 1 omit it.
+	FeatureLevel  uint32 `protobuf:"varint,7,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -697,16 +703,41 @@ func (x *OpenQueueRequest) GetLimits() []byte {
 	return nil
 }
 
+func (x *OpenQueueRequest) GetDeclare() bool {
+	if x != nil {
+		return x.Declare
+	}
+	return false
+}
+
+func (x *OpenQueueRequest) GetClaim() *QueueClaim {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
+}
+
+func (x *OpenQueueRequest) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
 // OpenQueueResponse describes the subscription that all consumers of the queue share. The fields are those of
 // OpenResponse.
 type OpenQueueResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Limits        []byte                 `protobuf:"bytes,3,opt,name=limits,proto3" json:"limits,omitempty"`
-	Shard         uint32                 `protobuf:"varint,4,opt,name=shard,proto3" json:"shard,omitempty"`
-	Loss          *PartitionLoss         `protobuf:"bytes,5,opt,name=loss,proto3" json:"loss,omitempty"`
-	AckedLoss     *PartitionLoss         `protobuf:"bytes,6,opt,name=acked_loss,json=ackedLoss,proto3" json:"acked_loss,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Sub       uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Name      string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Limits    []byte                 `protobuf:"bytes,3,opt,name=limits,proto3" json:"limits,omitempty"`
+	Shard     uint32                 `protobuf:"varint,4,opt,name=shard,proto3" json:"shard,omitempty"`
+	Loss      *PartitionLoss         `protobuf:"bytes,5,opt,name=loss,proto3" json:"loss,omitempty"`
+	AckedLoss *PartitionLoss         `protobuf:"bytes,6,opt,name=acked_loss,json=ackedLoss,proto3" json:"acked_loss,omitempty"`
+	Created   bool                   `protobuf:"varint,7,opt,name=created,proto3" json:"created,omitempty"`
+	// bound and claim are as in Identity. A link to a bound queue must go on with an OpenRequest.
+	Bound         bool        `protobuf:"varint,8,opt,name=bound,proto3" json:"bound,omitempty"`
+	Claim         *QueueClaim `protobuf:"bytes,9,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -783,6 +814,150 @@ func (x *OpenQueueResponse) GetAckedLoss() *PartitionLoss {
 	return nil
 }
 
+func (x *OpenQueueResponse) GetCreated() bool {
+	if x != nil {
+		return x.Created
+	}
+	return false
+}
+
+func (x *OpenQueueResponse) GetBound() bool {
+	if x != nil {
+		return x.Bound
+	}
+	return false
+}
+
+func (x *OpenQueueResponse) GetClaim() *QueueClaim {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
+}
+
+// ExchangeRequest finds, creates or deletes an exchange. It changes no binding. The response is an ExchangeResponse.
+type ExchangeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// If create is set, a missing exchange is created with that model.ExchangeType, and is charged to user.
+	Create        string `protobuf:"bytes,2,opt,name=create,proto3" json:"create,omitempty"`
+	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	Delete        bool   `protobuf:"varint,4,opt,name=delete,proto3" json:"delete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExchangeRequest) Reset() {
+	*x = ExchangeRequest{}
+	mi := &file_meta_rpc_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExchangeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExchangeRequest) ProtoMessage() {}
+
+func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_rpc_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
+func (*ExchangeRequest) Descriptor() ([]byte, []int) {
+	return file_meta_rpc_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ExchangeRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ExchangeRequest) GetCreate() string {
+	if x != nil {
+		return x.Create
+	}
+	return ""
+}
+
+func (x *ExchangeRequest) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *ExchangeRequest) GetDelete() bool {
+	if x != nil {
+		return x.Delete
+	}
+	return false
+}
+
+// ExchangeResponse describes an exchange. It is empty if there is none.
+type ExchangeResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Type          string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	Creator       string                 `protobuf:"bytes,2,opt,name=creator,proto3" json:"creator,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExchangeResponse) Reset() {
+	*x = ExchangeResponse{}
+	mi := &file_meta_rpc_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExchangeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExchangeResponse) ProtoMessage() {}
+
+func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_rpc_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
+func (*ExchangeResponse) Descriptor() ([]byte, []int) {
+	return file_meta_rpc_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ExchangeResponse) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *ExchangeResponse) GetCreator() string {
+	if x != nil {
+		return x.Creator
+	}
+	return ""
+}
+
 // ReportLossRequest reports the publishes that a router accepted without storing them while it had no lease. It is sent
 // after every such period, even if there were none, so that meta can stop waiting for it.
 type ReportLossRequest struct {
@@ -808,7 +983,7 @@ type ReportLossRequest struct {
 
 func (x *ReportLossRequest) Reset() {
 	*x = ReportLossRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[8]
+	mi := &file_meta_rpc_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -820,7 +995,7 @@ func (x *ReportLossRequest) String() string {
 func (*ReportLossRequest) ProtoMessage() {}
 
 func (x *ReportLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[8]
+	mi := &file_meta_rpc_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -833,7 +1008,7 @@ func (x *ReportLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportLossRequest.ProtoReflect.Descriptor instead.
 func (*ReportLossRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{8}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReportLossRequest) GetRouter() string {
@@ -910,7 +1085,7 @@ type AckLossRequest struct {
 
 func (x *AckLossRequest) Reset() {
 	*x = AckLossRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[9]
+	mi := &file_meta_rpc_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -922,7 +1097,7 @@ func (x *AckLossRequest) String() string {
 func (*AckLossRequest) ProtoMessage() {}
 
 func (x *AckLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[9]
+	mi := &file_meta_rpc_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -935,7 +1110,7 @@ func (x *AckLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckLossRequest.ProtoReflect.Descriptor instead.
 func (*AckLossRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{9}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AckLossRequest) GetSub() uint64 {
@@ -963,7 +1138,7 @@ type WithdrawRequest struct {
 
 func (x *WithdrawRequest) Reset() {
 	*x = WithdrawRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[10]
+	mi := &file_meta_rpc_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -975,7 +1150,7 @@ func (x *WithdrawRequest) String() string {
 func (*WithdrawRequest) ProtoMessage() {}
 
 func (x *WithdrawRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[10]
+	mi := &file_meta_rpc_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -988,7 +1163,7 @@ func (x *WithdrawRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WithdrawRequest.ProtoReflect.Descriptor instead.
 func (*WithdrawRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{10}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WithdrawRequest) GetRouter() string {
@@ -1015,7 +1190,7 @@ type ReportIdleRequest struct {
 
 func (x *ReportIdleRequest) Reset() {
 	*x = ReportIdleRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[11]
+	mi := &file_meta_rpc_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1027,7 +1202,7 @@ func (x *ReportIdleRequest) String() string {
 func (*ReportIdleRequest) ProtoMessage() {}
 
 func (x *ReportIdleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[11]
+	mi := &file_meta_rpc_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1040,7 +1215,7 @@ func (x *ReportIdleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportIdleRequest.ProtoReflect.Descriptor instead.
 func (*ReportIdleRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{11}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReportIdleRequest) GetSubs() []uint64 {
@@ -1060,7 +1235,7 @@ type FindDeadRoutersRequest struct {
 
 func (x *FindDeadRoutersRequest) Reset() {
 	*x = FindDeadRoutersRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[12]
+	mi := &file_meta_rpc_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1072,7 +1247,7 @@ func (x *FindDeadRoutersRequest) String() string {
 func (*FindDeadRoutersRequest) ProtoMessage() {}
 
 func (x *FindDeadRoutersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[12]
+	mi := &file_meta_rpc_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1085,7 +1260,7 @@ func (x *FindDeadRoutersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindDeadRoutersRequest.ProtoReflect.Descriptor instead.
 func (*FindDeadRoutersRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{12}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FindDeadRoutersRequest) GetRouters() []*RouterIncarnation {
@@ -1105,7 +1280,7 @@ type FindDeadRoutersResponse struct {
 
 func (x *FindDeadRoutersResponse) Reset() {
 	*x = FindDeadRoutersResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[13]
+	mi := &file_meta_rpc_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1117,7 +1292,7 @@ func (x *FindDeadRoutersResponse) String() string {
 func (*FindDeadRoutersResponse) ProtoMessage() {}
 
 func (x *FindDeadRoutersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[13]
+	mi := &file_meta_rpc_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1130,7 +1305,7 @@ func (x *FindDeadRoutersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindDeadRoutersResponse.ProtoReflect.Descriptor instead.
 func (*FindDeadRoutersResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{13}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FindDeadRoutersResponse) GetDead() []*RouterIncarnation {
@@ -1151,7 +1326,7 @@ type RouterIncarnation struct {
 
 func (x *RouterIncarnation) Reset() {
 	*x = RouterIncarnation{}
-	mi := &file_meta_rpc_proto_msgTypes[14]
+	mi := &file_meta_rpc_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1163,7 +1338,7 @@ func (x *RouterIncarnation) String() string {
 func (*RouterIncarnation) ProtoMessage() {}
 
 func (x *RouterIncarnation) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[14]
+	mi := &file_meta_rpc_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1176,7 +1351,7 @@ func (x *RouterIncarnation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouterIncarnation.ProtoReflect.Descriptor instead.
 func (*RouterIncarnation) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{14}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RouterIncarnation) GetRouter() string {
@@ -1208,7 +1383,7 @@ type SubscriptionRef struct {
 
 func (x *SubscriptionRef) Reset() {
 	*x = SubscriptionRef{}
-	mi := &file_meta_rpc_proto_msgTypes[15]
+	mi := &file_meta_rpc_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1220,7 +1395,7 @@ func (x *SubscriptionRef) String() string {
 func (*SubscriptionRef) ProtoMessage() {}
 
 func (x *SubscriptionRef) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[15]
+	mi := &file_meta_rpc_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1233,7 +1408,7 @@ func (x *SubscriptionRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionRef.ProtoReflect.Descriptor instead.
 func (*SubscriptionRef) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{15}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SubscriptionRef) GetId() uint64 {
@@ -1281,14 +1456,16 @@ type CreateSubscriptionRequest struct {
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
 	Start string `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
 	// dry_run only validates the request, except against the cluster's bounds and the shard's history. The response may be empty.
-	DryRun        bool `protobuf:"varint,9,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,9,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// binds is the ID of an empty queue, whose name, limits and claim the subscription takes over. Only owner and address apply then.
+	Binds         uint64 `protobuf:"varint,10,opt,name=binds,proto3" json:"binds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CreateSubscriptionRequest) Reset() {
 	*x = CreateSubscriptionRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[16]
+	mi := &file_meta_rpc_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1300,7 +1477,7 @@ func (x *CreateSubscriptionRequest) String() string {
 func (*CreateSubscriptionRequest) ProtoMessage() {}
 
 func (x *CreateSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[16]
+	mi := &file_meta_rpc_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1313,7 +1490,7 @@ func (x *CreateSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*CreateSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{16}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CreateSubscriptionRequest) GetOwner() string {
@@ -1379,6 +1556,13 @@ func (x *CreateSubscriptionRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *CreateSubscriptionRequest) GetBinds() uint64 {
+	if x != nil {
+		return x.Binds
+	}
+	return 0
+}
+
 // ListSubscriptionsRequest requests a page of subscriptions in order of ID.
 type ListSubscriptionsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1407,7 +1591,7 @@ type ListSubscriptionsRequest struct {
 
 func (x *ListSubscriptionsRequest) Reset() {
 	*x = ListSubscriptionsRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[17]
+	mi := &file_meta_rpc_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1419,7 +1603,7 @@ func (x *ListSubscriptionsRequest) String() string {
 func (*ListSubscriptionsRequest) ProtoMessage() {}
 
 func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[17]
+	mi := &file_meta_rpc_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1432,7 +1616,7 @@ func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{17}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListSubscriptionsRequest) GetAfter() uint64 {
@@ -1517,7 +1701,7 @@ type ListSubscriptionsResponse struct {
 
 func (x *ListSubscriptionsResponse) Reset() {
 	*x = ListSubscriptionsResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[18]
+	mi := &file_meta_rpc_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1529,7 +1713,7 @@ func (x *ListSubscriptionsResponse) String() string {
 func (*ListSubscriptionsResponse) ProtoMessage() {}
 
 func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[18]
+	mi := &file_meta_rpc_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1542,7 +1726,7 @@ func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{18}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListSubscriptionsResponse) GetSubscriptions() []*SubscriptionInfo {
@@ -1576,7 +1760,7 @@ type SetLimitsRequest struct {
 
 func (x *SetLimitsRequest) Reset() {
 	*x = SetLimitsRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[19]
+	mi := &file_meta_rpc_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1588,7 +1772,7 @@ func (x *SetLimitsRequest) String() string {
 func (*SetLimitsRequest) ProtoMessage() {}
 
 func (x *SetLimitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[19]
+	mi := &file_meta_rpc_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1601,7 +1785,7 @@ func (x *SetLimitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLimitsRequest.ProtoReflect.Descriptor instead.
 func (*SetLimitsRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{19}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SetLimitsRequest) GetRef() *SubscriptionRef {
@@ -1650,7 +1834,7 @@ type EditSubscriptionRequest struct {
 
 func (x *EditSubscriptionRequest) Reset() {
 	*x = EditSubscriptionRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[20]
+	mi := &file_meta_rpc_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1662,7 +1846,7 @@ func (x *EditSubscriptionRequest) String() string {
 func (*EditSubscriptionRequest) ProtoMessage() {}
 
 func (x *EditSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[20]
+	mi := &file_meta_rpc_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1675,7 +1859,7 @@ func (x *EditSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EditSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*EditSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{20}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *EditSubscriptionRequest) GetId() uint64 {
@@ -1733,7 +1917,7 @@ type DeleteSubscriptionRequest struct {
 
 func (x *DeleteSubscriptionRequest) Reset() {
 	*x = DeleteSubscriptionRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[21]
+	mi := &file_meta_rpc_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1745,7 +1929,7 @@ func (x *DeleteSubscriptionRequest) String() string {
 func (*DeleteSubscriptionRequest) ProtoMessage() {}
 
 func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[21]
+	mi := &file_meta_rpc_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1758,7 +1942,7 @@ func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{21}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DeleteSubscriptionRequest) GetRef() *SubscriptionRef {
@@ -1788,7 +1972,7 @@ type UndeleteRequest struct {
 
 func (x *UndeleteRequest) Reset() {
 	*x = UndeleteRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[22]
+	mi := &file_meta_rpc_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1800,7 +1984,7 @@ func (x *UndeleteRequest) String() string {
 func (*UndeleteRequest) ProtoMessage() {}
 
 func (x *UndeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[22]
+	mi := &file_meta_rpc_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1813,7 +1997,7 @@ func (x *UndeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteRequest.ProtoReflect.Descriptor instead.
 func (*UndeleteRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{22}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UndeleteRequest) GetRef() *SubscriptionRef {
@@ -1890,13 +2074,16 @@ type SubscriptionInfo struct {
 	// binding_version counts the finished edits of address or selector. editing means that another is in progress.
 	BindingVersion uint64 `protobuf:"varint,37,opt,name=binding_version,json=bindingVersion,proto3" json:"binding_version,omitempty"`
 	Editing        bool   `protobuf:"varint,38,opt,name=editing,proto3" json:"editing,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// bound and claim are as in Identity.
+	Bound         bool        `protobuf:"varint,39,opt,name=bound,proto3" json:"bound,omitempty"`
+	Claim         *QueueClaim `protobuf:"bytes,40,opt,name=claim,proto3" json:"claim,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscriptionInfo) Reset() {
 	*x = SubscriptionInfo{}
-	mi := &file_meta_rpc_proto_msgTypes[23]
+	mi := &file_meta_rpc_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1908,7 +2095,7 @@ func (x *SubscriptionInfo) String() string {
 func (*SubscriptionInfo) ProtoMessage() {}
 
 func (x *SubscriptionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[23]
+	mi := &file_meta_rpc_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1921,7 +2108,7 @@ func (x *SubscriptionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionInfo.ProtoReflect.Descriptor instead.
 func (*SubscriptionInfo) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{23}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SubscriptionInfo) GetId() uint64 {
@@ -2190,6 +2377,20 @@ func (x *SubscriptionInfo) GetEditing() bool {
 	return false
 }
 
+func (x *SubscriptionInfo) GetBound() bool {
+	if x != nil {
+		return x.Bound
+	}
+	return false
+}
+
+func (x *SubscriptionInfo) GetClaim() *QueueClaim {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
+}
+
 // GetAccountRequest requests what a user holds in the whole cluster.
 type GetAccountRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2200,7 +2401,7 @@ type GetAccountRequest struct {
 
 func (x *GetAccountRequest) Reset() {
 	*x = GetAccountRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[24]
+	mi := &file_meta_rpc_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2212,7 +2413,7 @@ func (x *GetAccountRequest) String() string {
 func (*GetAccountRequest) ProtoMessage() {}
 
 func (x *GetAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[24]
+	mi := &file_meta_rpc_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2225,7 +2426,7 @@ func (x *GetAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccountRequest.ProtoReflect.Descriptor instead.
 func (*GetAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{24}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetAccountRequest) GetUser() string {
@@ -2245,7 +2446,7 @@ type AccountResponse struct {
 
 func (x *AccountResponse) Reset() {
 	*x = AccountResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[25]
+	mi := &file_meta_rpc_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2257,7 +2458,7 @@ func (x *AccountResponse) String() string {
 func (*AccountResponse) ProtoMessage() {}
 
 func (x *AccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[25]
+	mi := &file_meta_rpc_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2270,7 +2471,7 @@ func (x *AccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccountResponse.ProtoReflect.Descriptor instead.
 func (*AccountResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{25}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *AccountResponse) GetUsage() []*ResourceUsage {
@@ -2295,7 +2496,7 @@ type ResourceUsage struct {
 
 func (x *ResourceUsage) Reset() {
 	*x = ResourceUsage{}
-	mi := &file_meta_rpc_proto_msgTypes[26]
+	mi := &file_meta_rpc_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2307,7 +2508,7 @@ func (x *ResourceUsage) String() string {
 func (*ResourceUsage) ProtoMessage() {}
 
 func (x *ResourceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[26]
+	mi := &file_meta_rpc_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2320,7 +2521,7 @@ func (x *ResourceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResourceUsage.ProtoReflect.Descriptor instead.
 func (*ResourceUsage) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{26}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ResourceUsage) GetResource() string {
@@ -2374,7 +2575,7 @@ type GetPolicyRequest struct {
 
 func (x *GetPolicyRequest) Reset() {
 	*x = GetPolicyRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[27]
+	mi := &file_meta_rpc_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2386,7 +2587,7 @@ func (x *GetPolicyRequest) String() string {
 func (*GetPolicyRequest) ProtoMessage() {}
 
 func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[27]
+	mi := &file_meta_rpc_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2399,7 +2600,7 @@ func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{27}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{29}
 }
 
 // SetPolicyRequest replaces the policy. The response is a PolicyResponse, sent once every router with a lease applies
@@ -2420,7 +2621,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[28]
+	mi := &file_meta_rpc_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2432,7 +2633,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[28]
+	mi := &file_meta_rpc_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2445,7 +2646,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{28}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SetPolicyRequest) GetPolicy() []byte {
@@ -2490,7 +2691,7 @@ type PolicyResponse struct {
 
 func (x *PolicyResponse) Reset() {
 	*x = PolicyResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[29]
+	mi := &file_meta_rpc_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2502,7 +2703,7 @@ func (x *PolicyResponse) String() string {
 func (*PolicyResponse) ProtoMessage() {}
 
 func (x *PolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[29]
+	mi := &file_meta_rpc_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2515,7 +2716,7 @@ func (x *PolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyResponse.ProtoReflect.Descriptor instead.
 func (*PolicyResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{29}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *PolicyResponse) GetVersion() string {
@@ -2548,7 +2749,7 @@ type GetAuthRequest struct {
 
 func (x *GetAuthRequest) Reset() {
 	*x = GetAuthRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[30]
+	mi := &file_meta_rpc_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2560,7 +2761,7 @@ func (x *GetAuthRequest) String() string {
 func (*GetAuthRequest) ProtoMessage() {}
 
 func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[30]
+	mi := &file_meta_rpc_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2573,7 +2774,7 @@ func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuthRequest.ProtoReflect.Descriptor instead.
 func (*GetAuthRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{30}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{32}
 }
 
 // SetAuthRequest replaces the users, roles and router grants. Meta responds once every router with a lease applies them.
@@ -2590,7 +2791,7 @@ type SetAuthRequest struct {
 
 func (x *SetAuthRequest) Reset() {
 	*x = SetAuthRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[31]
+	mi := &file_meta_rpc_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2602,7 +2803,7 @@ func (x *SetAuthRequest) String() string {
 func (*SetAuthRequest) ProtoMessage() {}
 
 func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[31]
+	mi := &file_meta_rpc_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2615,7 +2816,7 @@ func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAuthRequest.ProtoReflect.Descriptor instead.
 func (*SetAuthRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{31}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SetAuthRequest) GetState() []byte {
@@ -2691,13 +2892,16 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x13ReportDetachRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
-	"\x05event\x18\x03 \x01(\tR\x05event\"y\n" +
+	"\x05event\x18\x03 \x01(\tR\x05event\"\xe5\x01\n" +
 	"\x10OpenQueueRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1f\n" +
 	"\vauto_create\x18\x02 \x01(\bR\n" +
 	"autoCreate\x12\x12\n" +
 	"\x04user\x18\x03 \x01(\tR\x04user\x12\x16\n" +
-	"\x06limits\x18\x04 \x01(\fR\x06limits\"\xce\x01\n" +
+	"\x06limits\x18\x04 \x01(\fR\x06limits\x12\x18\n" +
+	"\adeclare\x18\x05 \x01(\bR\adeclare\x12+\n" +
+	"\x05claim\x18\x06 \x01(\v2\x15.posthouse.QueueClaimR\x05claim\x12#\n" +
+	"\rfeature_level\x18\a \x01(\rR\ffeatureLevel\"\xab\x02\n" +
 	"\x11OpenQueueResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -2705,7 +2909,18 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x05shard\x18\x04 \x01(\rR\x05shard\x12,\n" +
 	"\x04loss\x18\x05 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +
 	"\n" +
-	"acked_loss\x18\x06 \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\"\x8c\x02\n" +
+	"acked_loss\x18\x06 \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\x12\x18\n" +
+	"\acreated\x18\a \x01(\bR\acreated\x12\x14\n" +
+	"\x05bound\x18\b \x01(\bR\x05bound\x12+\n" +
+	"\x05claim\x18\t \x01(\v2\x15.posthouse.QueueClaimR\x05claim\"i\n" +
+	"\x0fExchangeRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06create\x18\x02 \x01(\tR\x06create\x12\x12\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12\x16\n" +
+	"\x06delete\x18\x04 \x01(\bR\x06delete\"@\n" +
+	"\x10ExchangeResponse\x12\x12\n" +
+	"\x04type\x18\x01 \x01(\tR\x04type\x12\x18\n" +
+	"\acreator\x18\x02 \x01(\tR\acreator\"\x8c\x02\n" +
 	"\x11ReportLossRequest\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x16\n" +
@@ -2737,7 +2952,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x12\x1b\n" +
-	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\x8b\x02\n" +
+	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\xa1\x02\n" +
 	"\x19CreateSubscriptionRequest\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -2747,7 +2962,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x16\n" +
 	"\x06shared\x18\a \x01(\bR\x06shared\x12\x14\n" +
 	"\x05start\x18\b \x01(\tR\x05start\x12\x17\n" +
-	"\adry_run\x18\t \x01(\bR\x06dryRun\"\xc9\x03\n" +
+	"\adry_run\x18\t \x01(\bR\x06dryRun\x12\x14\n" +
+	"\x05binds\x18\n" +
+	" \x01(\x04R\x05binds\"\xc9\x03\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12,\n" +
@@ -2786,7 +3003,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\xe5\t\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\xa8\n" +
+	"\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2834,7 +3052,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\rclient_limits\x18# \x01(\fR\fclientLimits\x12'\n" +
 	"\x0fdurable_pattern\x18$ \x01(\tR\x0edurablePattern\x12'\n" +
 	"\x0fbinding_version\x18% \x01(\x04R\x0ebindingVersion\x12\x18\n" +
-	"\aediting\x18& \x01(\bR\aediting\"'\n" +
+	"\aediting\x18& \x01(\bR\aediting\x12\x14\n" +
+	"\x05bound\x18' \x01(\bR\x05bound\x12+\n" +
+	"\x05claim\x18( \x01(\v2\x15.posthouse.QueueClaimR\x05claim\"'\n" +
 	"\x11GetAccountRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\"A\n" +
 	"\x0fAccountResponse\x12.\n" +
@@ -2873,7 +3093,7 @@ func file_meta_rpc_proto_rawDescGZIP() []byte {
 	return file_meta_rpc_proto_rawDescData
 }
 
-var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_meta_rpc_proto_goTypes = []any{
 	(*OpenRequest)(nil),               // 0: posthouse.OpenRequest
 	(*OpenResponse)(nil),              // 1: posthouse.OpenResponse
@@ -2883,70 +3103,76 @@ var file_meta_rpc_proto_goTypes = []any{
 	(*ReportDetachRequest)(nil),       // 5: posthouse.ReportDetachRequest
 	(*OpenQueueRequest)(nil),          // 6: posthouse.OpenQueueRequest
 	(*OpenQueueResponse)(nil),         // 7: posthouse.OpenQueueResponse
-	(*ReportLossRequest)(nil),         // 8: posthouse.ReportLossRequest
-	(*AckLossRequest)(nil),            // 9: posthouse.AckLossRequest
-	(*WithdrawRequest)(nil),           // 10: posthouse.WithdrawRequest
-	(*ReportIdleRequest)(nil),         // 11: posthouse.ReportIdleRequest
-	(*FindDeadRoutersRequest)(nil),    // 12: posthouse.FindDeadRoutersRequest
-	(*FindDeadRoutersResponse)(nil),   // 13: posthouse.FindDeadRoutersResponse
-	(*RouterIncarnation)(nil),         // 14: posthouse.RouterIncarnation
-	(*SubscriptionRef)(nil),           // 15: posthouse.SubscriptionRef
-	(*CreateSubscriptionRequest)(nil), // 16: posthouse.CreateSubscriptionRequest
-	(*ListSubscriptionsRequest)(nil),  // 17: posthouse.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil), // 18: posthouse.ListSubscriptionsResponse
-	(*SetLimitsRequest)(nil),          // 19: posthouse.SetLimitsRequest
-	(*EditSubscriptionRequest)(nil),   // 20: posthouse.EditSubscriptionRequest
-	(*DeleteSubscriptionRequest)(nil), // 21: posthouse.DeleteSubscriptionRequest
-	(*UndeleteRequest)(nil),           // 22: posthouse.UndeleteRequest
-	(*SubscriptionInfo)(nil),          // 23: posthouse.SubscriptionInfo
-	(*GetAccountRequest)(nil),         // 24: posthouse.GetAccountRequest
-	(*AccountResponse)(nil),           // 25: posthouse.AccountResponse
-	(*ResourceUsage)(nil),             // 26: posthouse.ResourceUsage
-	(*GetPolicyRequest)(nil),          // 27: posthouse.GetPolicyRequest
-	(*SetPolicyRequest)(nil),          // 28: posthouse.SetPolicyRequest
-	(*PolicyResponse)(nil),            // 29: posthouse.PolicyResponse
-	(*GetAuthRequest)(nil),            // 30: posthouse.GetAuthRequest
-	(*SetAuthRequest)(nil),            // 31: posthouse.SetAuthRequest
-	nil,                               // 32: posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
-	(*Identity)(nil),                  // 33: posthouse.Identity
-	(*Terminus)(nil),                  // 34: posthouse.Terminus
-	(*PartitionLoss)(nil),             // 35: posthouse.PartitionLoss
-	(*AddressCount)(nil),              // 36: posthouse.AddressCount
-	(*CursorStats)(nil),               // 37: posthouse.CursorStats
+	(*ExchangeRequest)(nil),           // 8: posthouse.ExchangeRequest
+	(*ExchangeResponse)(nil),          // 9: posthouse.ExchangeResponse
+	(*ReportLossRequest)(nil),         // 10: posthouse.ReportLossRequest
+	(*AckLossRequest)(nil),            // 11: posthouse.AckLossRequest
+	(*WithdrawRequest)(nil),           // 12: posthouse.WithdrawRequest
+	(*ReportIdleRequest)(nil),         // 13: posthouse.ReportIdleRequest
+	(*FindDeadRoutersRequest)(nil),    // 14: posthouse.FindDeadRoutersRequest
+	(*FindDeadRoutersResponse)(nil),   // 15: posthouse.FindDeadRoutersResponse
+	(*RouterIncarnation)(nil),         // 16: posthouse.RouterIncarnation
+	(*SubscriptionRef)(nil),           // 17: posthouse.SubscriptionRef
+	(*CreateSubscriptionRequest)(nil), // 18: posthouse.CreateSubscriptionRequest
+	(*ListSubscriptionsRequest)(nil),  // 19: posthouse.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil), // 20: posthouse.ListSubscriptionsResponse
+	(*SetLimitsRequest)(nil),          // 21: posthouse.SetLimitsRequest
+	(*EditSubscriptionRequest)(nil),   // 22: posthouse.EditSubscriptionRequest
+	(*DeleteSubscriptionRequest)(nil), // 23: posthouse.DeleteSubscriptionRequest
+	(*UndeleteRequest)(nil),           // 24: posthouse.UndeleteRequest
+	(*SubscriptionInfo)(nil),          // 25: posthouse.SubscriptionInfo
+	(*GetAccountRequest)(nil),         // 26: posthouse.GetAccountRequest
+	(*AccountResponse)(nil),           // 27: posthouse.AccountResponse
+	(*ResourceUsage)(nil),             // 28: posthouse.ResourceUsage
+	(*GetPolicyRequest)(nil),          // 29: posthouse.GetPolicyRequest
+	(*SetPolicyRequest)(nil),          // 30: posthouse.SetPolicyRequest
+	(*PolicyResponse)(nil),            // 31: posthouse.PolicyResponse
+	(*GetAuthRequest)(nil),            // 32: posthouse.GetAuthRequest
+	(*SetAuthRequest)(nil),            // 33: posthouse.SetAuthRequest
+	nil,                               // 34: posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
+	(*Identity)(nil),                  // 35: posthouse.Identity
+	(*Terminus)(nil),                  // 36: posthouse.Terminus
+	(*PartitionLoss)(nil),             // 37: posthouse.PartitionLoss
+	(*QueueClaim)(nil),                // 38: posthouse.QueueClaim
+	(*AddressCount)(nil),              // 39: posthouse.AddressCount
+	(*CursorStats)(nil),               // 40: posthouse.CursorStats
 }
 var file_meta_rpc_proto_depIdxs = []int32{
-	33, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
-	34, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
-	34, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
-	35, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
-	35, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	33, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
-	34, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
-	35, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
-	35, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	35, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
-	35, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	36, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
-	35, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
-	14, // 13: posthouse.FindDeadRoutersRequest.routers:type_name -> posthouse.RouterIncarnation
-	14, // 14: posthouse.FindDeadRoutersResponse.dead:type_name -> posthouse.RouterIncarnation
-	34, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
-	15, // 16: posthouse.ListSubscriptionsRequest.ref:type_name -> posthouse.SubscriptionRef
-	32, // 17: posthouse.ListSubscriptionsRequest.unreachable_shards:type_name -> posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
-	23, // 18: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
-	15, // 19: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
-	15, // 20: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
-	15, // 21: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
-	34, // 22: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
-	35, // 23: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
-	35, // 24: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
-	37, // 25: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
-	26, // 26: posthouse.AccountResponse.usage:type_name -> posthouse.ResourceUsage
-	27, // [27:27] is the sub-list for method output_type
-	27, // [27:27] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	35, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
+	36, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
+	36, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
+	37, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
+	37, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	35, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
+	36, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
+	37, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
+	37, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	38, // 9: posthouse.OpenQueueRequest.claim:type_name -> posthouse.QueueClaim
+	37, // 10: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
+	37, // 11: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	38, // 12: posthouse.OpenQueueResponse.claim:type_name -> posthouse.QueueClaim
+	39, // 13: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
+	37, // 14: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
+	16, // 15: posthouse.FindDeadRoutersRequest.routers:type_name -> posthouse.RouterIncarnation
+	16, // 16: posthouse.FindDeadRoutersResponse.dead:type_name -> posthouse.RouterIncarnation
+	36, // 17: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
+	17, // 18: posthouse.ListSubscriptionsRequest.ref:type_name -> posthouse.SubscriptionRef
+	34, // 19: posthouse.ListSubscriptionsRequest.unreachable_shards:type_name -> posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
+	25, // 20: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
+	17, // 21: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
+	17, // 22: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
+	17, // 23: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
+	36, // 24: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
+	37, // 25: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
+	37, // 26: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
+	40, // 27: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
+	38, // 28: posthouse.SubscriptionInfo.claim:type_name -> posthouse.QueueClaim
+	28, // 29: posthouse.AccountResponse.usage:type_name -> posthouse.ResourceUsage
+	30, // [30:30] is the sub-list for method output_type
+	30, // [30:30] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_meta_rpc_proto_init() }
@@ -2962,7 +3188,7 @@ func file_meta_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_rpc_proto_rawDesc), len(file_meta_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -2190,7 +2190,9 @@ type LeaseUpdate struct {
 	// placed means that each shard is stored on only some of the members, and so can lose its quorum alone.
 	Placed bool `protobuf:"varint,13,opt,name=placed,proto3" json:"placed,omitempty"`
 	// subscribers has the rpc.Subscribers of each address in add.
-	Subscribers   []uint32 `protobuf:"fixed32,14,rep,packed,name=subscribers,proto3" json:"subscribers,omitempty"`
+	Subscribers []uint32 `protobuf:"fixed32,14,rep,packed,name=subscribers,proto3" json:"subscribers,omitempty"`
+	// bound lists those of queues that are bound to exchanges, and so reject publishes.
+	Bound         []string `protobuf:"bytes,15,rep,name=bound,proto3" json:"bound,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2319,6 +2321,13 @@ func (x *LeaseUpdate) GetPlaced() bool {
 func (x *LeaseUpdate) GetSubscribers() []uint32 {
 	if x != nil {
 		return x.Subscribers
+	}
+	return nil
+}
+
+func (x *LeaseUpdate) GetBound() []string {
+	if x != nil {
+		return x.Bound
 	}
 	return nil
 }
@@ -2589,7 +2598,7 @@ const file_session_proto_rawDesc = "" +
 	"RenewLease\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vacked_epoch\x18\x02 \x01(\x04R\n" +
-	"ackedEpoch\"\xdc\x02\n" +
+	"ackedEpoch\"\xf2\x02\n" +
 	"\vLeaseUpdate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vduration_ms\x18\x02 \x01(\rR\n" +
@@ -2608,7 +2617,8 @@ const file_session_proto_rawDesc = "" +
 	" \x01(\fR\x06policy\x12\x14\n" +
 	"\x05slots\x18\v \x03(\rR\x05slots\x12\x16\n" +
 	"\x06placed\x18\r \x01(\bR\x06placed\x12 \n" +
-	"\vsubscribers\x18\x0e \x03(\aR\vsubscribers\"\x8e\x01\n" +
+	"\vsubscribers\x18\x0e \x03(\aR\vsubscribers\x12\x14\n" +
+	"\x05bound\x18\x0f \x03(\tR\x05bound\"\x8e\x01\n" +
 	"\x13PartitionLossUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12,\n" +
 	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +

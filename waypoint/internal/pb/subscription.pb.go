@@ -39,7 +39,12 @@ type Identity struct {
 	Volatile bool `protobuf:"varint,7,opt,name=volatile,proto3" json:"volatile,omitempty"`
 	// named_by_link means that name comes from the name of a link with the capability "global", as in JMS, and not from
 	// an operator or posthouse:subscription. It does not distinguish two subscriptions either.
-	NamedByLink   bool `protobuf:"varint,8,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
+	NamedByLink bool `protobuf:"varint,8,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
+	// bound marks a shared subscription that has taken over the name of a queue, because a client has bound the queue to an
+	// exchange. Like a queue, it is identified by its name alone. It needs feature level 2.
+	Bound bool `protobuf:"varint,9,opt,name=bound,proto3" json:"bound,omitempty"`
+	// claim is set for an exclusive queue, bound or not. It needs feature level 2.
+	Claim         *QueueClaim `protobuf:"bytes,10,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -130,6 +135,82 @@ func (x *Identity) GetNamedByLink() bool {
 	return false
 }
 
+func (x *Identity) GetBound() bool {
+	if x != nil {
+		return x.Bound
+	}
+	return false
+}
+
+func (x *Identity) GetClaim() *QueueClaim {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
+}
+
+// QueueClaim identifies the declaration with which a connection has made a queue exclusive.
+type QueueClaim struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Router      string                 `protobuf:"bytes,1,opt,name=router,proto3" json:"router,omitempty"`
+	Incarnation uint64                 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	// id is unique within the router's incarnation.
+	Id            uint64 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueueClaim) Reset() {
+	*x = QueueClaim{}
+	mi := &file_subscription_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueueClaim) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueueClaim) ProtoMessage() {}
+
+func (x *QueueClaim) ProtoReflect() protoreflect.Message {
+	mi := &file_subscription_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueueClaim.ProtoReflect.Descriptor instead.
+func (*QueueClaim) Descriptor() ([]byte, []int) {
+	return file_subscription_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *QueueClaim) GetRouter() string {
+	if x != nil {
+		return x.Router
+	}
+	return ""
+}
+
+func (x *QueueClaim) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
+func (x *QueueClaim) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
 // Terminus holds the fields of the AMQP source (3.5.3) that a durable subscription was attached with.
 type Terminus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -147,7 +228,7 @@ type Terminus struct {
 
 func (x *Terminus) Reset() {
 	*x = Terminus{}
-	mi := &file_subscription_proto_msgTypes[1]
+	mi := &file_subscription_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -159,7 +240,7 @@ func (x *Terminus) String() string {
 func (*Terminus) ProtoMessage() {}
 
 func (x *Terminus) ProtoReflect() protoreflect.Message {
-	mi := &file_subscription_proto_msgTypes[1]
+	mi := &file_subscription_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -172,7 +253,7 @@ func (x *Terminus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Terminus.ProtoReflect.Descriptor instead.
 func (*Terminus) Descriptor() ([]byte, []int) {
-	return file_subscription_proto_rawDescGZIP(), []int{1}
+	return file_subscription_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Terminus) GetDurable() uint32 {
@@ -216,7 +297,7 @@ type PartitionLoss struct {
 
 func (x *PartitionLoss) Reset() {
 	*x = PartitionLoss{}
-	mi := &file_subscription_proto_msgTypes[2]
+	mi := &file_subscription_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -228,7 +309,7 @@ func (x *PartitionLoss) String() string {
 func (*PartitionLoss) ProtoMessage() {}
 
 func (x *PartitionLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_subscription_proto_msgTypes[2]
+	mi := &file_subscription_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -241,7 +322,7 @@ func (x *PartitionLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionLoss.ProtoReflect.Descriptor instead.
 func (*PartitionLoss) Descriptor() ([]byte, []int) {
-	return file_subscription_proto_rawDescGZIP(), []int{2}
+	return file_subscription_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *PartitionLoss) GetAtMost() uint64 {
@@ -269,7 +350,7 @@ type AddressCount struct {
 
 func (x *AddressCount) Reset() {
 	*x = AddressCount{}
-	mi := &file_subscription_proto_msgTypes[3]
+	mi := &file_subscription_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -281,7 +362,7 @@ func (x *AddressCount) String() string {
 func (*AddressCount) ProtoMessage() {}
 
 func (x *AddressCount) ProtoReflect() protoreflect.Message {
-	mi := &file_subscription_proto_msgTypes[3]
+	mi := &file_subscription_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -294,7 +375,7 @@ func (x *AddressCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressCount.ProtoReflect.Descriptor instead.
 func (*AddressCount) Descriptor() ([]byte, []int) {
-	return file_subscription_proto_rawDescGZIP(), []int{3}
+	return file_subscription_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *AddressCount) GetAddress() string {
@@ -315,7 +396,7 @@ var File_subscription_proto protoreflect.FileDescriptor
 
 const file_subscription_proto_rawDesc = "" +
 	"\n" +
-	"\x12subscription.proto\x12\tposthouse\"\xe2\x01\n" +
+	"\x12subscription.proto\x12\tposthouse\"\xa5\x02\n" +
 	"\bIdentity\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12!\n" +
 	"\fcontainer_id\x18\x02 \x01(\tR\vcontainerId\x12\x1b\n" +
@@ -324,7 +405,15 @@ const file_subscription_proto_rawDesc = "" +
 	"\x05queue\x18\x05 \x01(\bR\x05queue\x12\x16\n" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x1a\n" +
 	"\bvolatile\x18\a \x01(\bR\bvolatile\x12\"\n" +
-	"\rnamed_by_link\x18\b \x01(\bR\vnamedByLink\"\x87\x01\n" +
+	"\rnamed_by_link\x18\b \x01(\bR\vnamedByLink\x12\x14\n" +
+	"\x05bound\x18\t \x01(\bR\x05bound\x12+\n" +
+	"\x05claim\x18\n" +
+	" \x01(\v2\x15.posthouse.QueueClaimR\x05claim\"V\n" +
+	"\n" +
+	"QueueClaim\x12\x16\n" +
+	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
+	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x0e\n" +
+	"\x02id\x18\x03 \x01(\x04R\x02id\"\x87\x01\n" +
 	"\bTerminus\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\rR\adurable\x12#\n" +
 	"\rexpiry_policy\x18\x02 \x01(\tR\fexpiryPolicy\x12\x18\n" +
@@ -349,19 +438,21 @@ func file_subscription_proto_rawDescGZIP() []byte {
 	return file_subscription_proto_rawDescData
 }
 
-var file_subscription_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_subscription_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_subscription_proto_goTypes = []any{
 	(*Identity)(nil),      // 0: posthouse.Identity
-	(*Terminus)(nil),      // 1: posthouse.Terminus
-	(*PartitionLoss)(nil), // 2: posthouse.PartitionLoss
-	(*AddressCount)(nil),  // 3: posthouse.AddressCount
+	(*QueueClaim)(nil),    // 1: posthouse.QueueClaim
+	(*Terminus)(nil),      // 2: posthouse.Terminus
+	(*PartitionLoss)(nil), // 3: posthouse.PartitionLoss
+	(*AddressCount)(nil),  // 4: posthouse.AddressCount
 }
 var file_subscription_proto_depIdxs = []int32{
-	0, // [0:0] is the sub-list for method output_type
-	0, // [0:0] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	1, // 0: posthouse.Identity.claim:type_name -> posthouse.QueueClaim
+	1, // [1:1] is the sub-list for method output_type
+	1, // [1:1] is the sub-list for method input_type
+	1, // [1:1] is the sub-list for extension type_name
+	1, // [1:1] is the sub-list for extension extendee
+	0, // [0:1] is the sub-list for field type_name
 }
 
 func init() { file_subscription_proto_init() }
@@ -375,7 +466,7 @@ func file_subscription_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_subscription_proto_rawDesc), len(file_subscription_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

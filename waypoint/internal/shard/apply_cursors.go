@@ -23,7 +23,7 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	topic := ac.ensureTopic(x.view())
 	c := &cursor{sub: x.Sub, topic: topic, owner: x.Owner, name: x.Name, limits: x.Limits, start: topic.head,
 		progress: progress{floor: topic.head}, settledTotals: topic.head.Totals, definition: x.Definition}
-	c.payer = payerOf(c.owner, c.definition)
+	c.readDefinition()
 	m.cursors[x.Sub] = c
 	topic.addCursor(c)
 	if c.isHistory() {

@@ -9,7 +9,8 @@ type cursor struct {
 	sub        uint64
 	topic      *topic
 	owner      string
-	payer      string // see payerOf; not stored
+	payer      string // its owner, or the user who has auto-created a queue; not stored
+	boundQueue string // see Cursor.BoundQueue; not stored
 	name       string
 	definition string // see CreateCursor
 

@@ -5,16 +5,20 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// payerOf returns the user that is charged for a subscription: its owner, or the user who has auto-created a queue.
-func payerOf(owner, definition string) string {
+// readDefinition sets the fields that follow from the cursor's definition.
+func (c *cursor) readDefinition() {
 	var create pb.MetaCreate
-	if err := proto.Unmarshal([]byte(definition), &create); err != nil {
-		return owner
+	if err := proto.Unmarshal([]byte(c.definition), &create); err != nil {
+		create.Reset()
 	}
-	return cmp.Or(create.Creator, owner)
+	c.payer = cmp.Or(create.Creator, c.owner)
+	if create.Identity.GetBound() {
+		c.boundQueue = model.QueueAddress(create.Identity.Name)
+	}
 }
 
 // CursorsOf returns the number of subscriptions that a user is charged for. It scans all cursors.

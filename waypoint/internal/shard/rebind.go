@@ -185,7 +185,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	c.topic.earlierEnd = c.topic.head
 	c.bindingVersion = x.Version
 	c.definition = string(x.Definition)
-	c.payer = payerOf(c.owner, c.definition)
+	c.readDefinition()
 	ac.touch(c, dirtyCursor)
 	ac.touchTopic(t)
 }

@@ -135,7 +135,7 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 	c.bindingVersion = r.BindingVersion
 	c.definition = string(r.Definition)
 	c.unknownGap.version = r.UnknownGapVersion
-	c.payer = payerOf(c.owner, c.definition)
+	c.readDefinition()
 	c.unknownGap.cause, err = parseCause(uint64(r.UnknownGapCause))
 	return c, err
 }

@@ -61,6 +61,7 @@ type Cursor struct {
 	Owner         string
 	Payer         string // the user that is charged for it
 	Name          string
+	BoundQueue    string // the address of the queue whose name it has taken over, or empty
 	Definition    string // see CreateCursor
 	Limits        model.Limits
 	Gen           uint64
@@ -105,6 +106,15 @@ type Cursor struct {
 	Missed       Totals
 
 	Forwarded bool // a forwarding rule has attached to it
+}
+
+// RuleKey returns the owner and the address by which the policy chooses the dead-letter queue for a message of address.
+// A bound queue keeps that of a queue.
+func (c *Cursor) RuleKey(address string) (string, string) {
+	if c.BoundQueue != "" {
+		return model.QueueOwner, c.BoundQueue
+	}
+	return c.Owner, address
 }
 
 // IsQueue reports whether the cursor belongs to a queue.

@@ -130,6 +130,10 @@ func (b *browser) open() error {
 	if call.err != nil {
 		return call.err
 	}
+	if call.response.Bound || call.response.Claim != nil {
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "a link cannot browse %q, which is bound or exclusive; use `posthouse queue peek`",
+			call.response.Name)
+	}
 	b.shard = call.response.Shard
 	b.sub = call.response.Sub
 	b.consumer.Attached(store.SubscriptionInfo{Name: call.response.Name, Source: *b.req.Source})

@@ -169,6 +169,9 @@ func (c *Client) Admit(address string) store.Admission {
 		}
 		return store.Admission{Kind: store.Wait}
 	}
+	if in == boundInterest {
+		return store.Admission{Kind: store.Reject, Err: errQueueBound}
+	}
 	// A removed queue rejects publishes, unless the policy declares it. Then it is created again.
 	if in == tombstoneInterest && !needsQueue {
 		return store.Admission{Kind: store.Reject, Err: errQueueRemoved}

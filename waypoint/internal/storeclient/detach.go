@@ -50,7 +50,7 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	s.ending.detached = true
 	s.ending.info = e
 	s.ending.done = done
-	if s.isShared() && s.phase != opening && s.removesShared(e) {
+	if s.isShared() && !s.req.Queue && s.phase != opening && s.removesShared(e) {
 		// Meta removes a shared subscription only when it is unused, so this link must leave the shard first.
 		s.ending.done = s.thenRemoveShared(done)
 	}

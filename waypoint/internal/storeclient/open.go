@@ -207,6 +207,11 @@ func (s *subscription) checkAddress(address string) error {
 	if s.req.CheckAddress == nil || s.req.CheckAddress(address) == nil {
 		return nil
 	}
+	if s.req.Queue {
+		return amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"user %q needs the receive permission on the bindings of this queue too, as in exchanges/NAME/#; "+
+				"so does an edge that it connects to", s.req.Owner)
+	}
 	return amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
 		"user %q has a subscription of this name, but may not receive from its address here; an operator can remove it", s.req.Owner)
 }

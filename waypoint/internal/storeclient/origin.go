@@ -105,7 +105,7 @@ func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 
 // WatchPattern implements store.Store.
 func (c *Client) WatchPattern(pattern string, except []string) func() bool {
-	ignored := []interest{noInterest, tombstoneInterest, interest(rpc.NoSubscribers)}
+	ignored := []interest{noInterest, tombstoneInterest, boundInterest, interest(rpc.NoSubscribers)}
 	for _, name := range except {
 		ignored = append(ignored, interest(rpc.SoleSubscriber(name)))
 	}

@@ -7,10 +7,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -135,7 +138,9 @@ func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 		ctx, cancel := context.WithTimeout(c.ctx, c.cfg.OpenTimeout)
 		var err error
 		call.response, err = queryMeta[*pb.OpenQueueResponse](ctx, c,
-			&pb.OpenQueueRequest{Address: call.request.Address, AutoCreate: call.request.AutoCreate, User: call.request.User})
+			&pb.OpenQueueRequest{
+				Address: call.request.Address, AutoCreate: call.request.AutoCreate, User: call.request.User, FeatureLevel: storage.FeatureLevel,
+			})
 		cancel()
 		if err == nil {
 			c.awaitQueueInTable(call.request.Address)
@@ -152,7 +157,7 @@ func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 // the router is still acquiring its lease.
 func (c *Client) awaitQueueInTable(address string) {
 	for range 50 {
-		if c.lease.table.Load().interest(address) == queueInterest {
+		if in := c.lease.table.Load().interest(address); in == queueInterest || in == boundInterest {
 			return
 		}
 		if !tick.Sleep(c.ctx, 20*time.Millisecond) {
@@ -255,9 +260,8 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	request := store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}
 	// A cached response may name a removed queue. The shard then ends the link, and reopenLocked starts over.
 	call := s.client.openQueue(request, false)
-	current := s.client.lease.table.Load().shardOf(request.Address)
-	if call.completed() && call.err == nil && call.response.Shard != current.id {
-		call = s.client.openQueue(request, true) // the cached queue was removed, and its namespace has changed since
+	if call.completed() && call.err == nil && !s.mayReuse(call.response) {
+		call = s.client.openQueue(request, true)
 	}
 	select {
 	case <-call.done:
@@ -267,10 +271,14 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	if call.err != nil {
 		return call.err
 	}
-	if s.shard != nil && s.shard.id != call.response.Shard {
-		// A reopened link cannot change its shard, whose goroutine may still have work for it.
-		return amqp.Errorf(amqp.ErrCondResourceDeleted,
-			"queue %q was removed and has moved to another shard; attach again", request.Address)
+	if err := s.checkClaim(call.response); err != nil {
+		return err
+	}
+	if call.response.Bound {
+		return s.openBoundLink(ctx, call.response.Name)
+	}
+	if err := s.checkSameShard(call.response.Shard); err != nil {
+		return err
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
 	// The response may be cached; join applies later updates.
@@ -278,6 +286,53 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	s.gaps.ackedLoss = rpc.PartitionLossFromProto(call.response.AckedLoss)
 	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
 	s.join(s.client.shardOf(call.response.Shard))
+	return nil
+}
+
+// mayReuse reports whether a cached response is good enough for a new link. At worst, the shard then finds the queue gone.
+func (s *subscription) mayReuse(cached *pb.OpenQueueResponse) bool {
+	t := s.client.lease.table.Load()
+	address := s.req.Source.Address
+	hasMoved := cached.Shard != t.shardOf(address).id // it was removed, and its namespace has changed since
+	isPlain := !cached.Bound && t.interest(address) != boundInterest && cached.Claim == nil
+	return isPlain && !hasMoved
+}
+
+// checkClaim refuses a link to an exclusive queue of another connection.
+func (s *subscription) checkClaim(queue *pb.OpenQueueResponse) error {
+	own := &pb.QueueClaim{Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, Id: s.req.Claim}
+	if queue.Claim == nil || proto.Equal(queue.Claim, own) {
+		return nil
+	}
+	return s.client.amqpError(nil, rpc.ErrClaimed(queue.Name))
+}
+
+// checkSameShard refuses a reopened link that would change its shard, whose goroutine may still have work for it.
+func (s *subscription) checkSameShard(shard uint32) error {
+	if s.shard == nil || s.shard.id == shard {
+		return nil
+	}
+	return amqp.Errorf(amqp.ErrCondResourceDeleted, "queue %q was removed and has moved to another shard; attach again", s.req.Source.Address)
+}
+
+// openBoundLink attaches a receiver to a bound queue, as to any shared subscription that it knows only by name. So its user
+// must also be allowed to receive from the addresses of the bindings (G13).
+func (s *subscription) openBoundLink(ctx context.Context, name string) error {
+	r, err := s.requestOpen(ctx, &pb.OpenRequest{
+		Identity: &pb.Identity{Owner: s.req.Owner, Name: name, Bound: true}, KeepSelector: true,
+		Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation,
+	})
+	if err != nil {
+		return err
+	}
+	if err := s.checkSameShard(r.Shards[0]); err != nil {
+		return err
+	}
+	s.info = store.SubscriptionInfo{Name: r.Name, Address: r.Address, Source: *s.req.Source}
+	s.gaps.loss = rpc.PartitionLossFromProto(r.Loss)
+	s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.AckedLoss)
+	s.link = linkID{r.Sub, r.Gen}
+	s.join(s.client.shardOf(r.Shards[0]))
 	return nil
 }
 

@@ -134,6 +134,8 @@ var (
 			"or wait for limits.undelete to pass",
 		Info: map[amqp.Symbol]any{infoReason: model.ReasonRemoved.String()},
 	}
+	errQueueBound = amqp.Errorf(amqp.ErrCondNotAllowed,
+		"not stored: this queue was bound to an exchange, and takes none by its name; publish to /exchanges/NAME/KEY")
 	// errNoSubscriber rejects a topic publish that a partitioned router can neither store nor deliver.
 	errNoSubscriber = &amqp.Error{Condition: errNoQuorum.Condition, Info: errNoQuorum.Info,
 		Description: "not delivered: the address has no live subscriber, and this router cannot reach a quorum to store the message"}

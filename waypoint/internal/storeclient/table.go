@@ -38,6 +38,7 @@ const (
 	subscriptionInterest          // the address or pattern has a durable subscription
 	queueInterest                 // the address has a queue
 	tombstoneInterest             // the address's queue was removed recently, so publishes are rejected
+	boundInterest                 // the address names a bound queue, so it has consumers, but publishes are rejected
 )
 
 func (t *addressTable) interest(address string) interest {
@@ -52,7 +53,7 @@ func (t *addressTable) interest(address string) interest {
 // stores reports whether publishes to an address go to its shard: it has an interest, or a pattern with one selects it.
 func (t *addressTable) stores(address string) bool {
 	if in := t.interest(address); in != noInterest {
-		return in != tombstoneInterest
+		return in != tombstoneInterest && in != boundInterest
 	}
 	return t.matchesPattern(address)
 }
@@ -99,7 +100,8 @@ func (t *addressTable) declaresQueue(address string) bool {
 
 // isQueue reports whether an address is a queue: the policy declares it, or it was auto-created.
 func (t *addressTable) isQueue(address string) bool {
-	return t.interest(address) == queueInterest || t.declaresQueue(address)
+	in := t.interest(address)
+	return in == queueInterest || in == boundInterest || t.declaresQueue(address)
 }
 
 func (t *addressTable) setPolicy(p *model.Policy) {
@@ -124,6 +126,9 @@ func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
 	}
 	for _, address := range u.queues {
 		n.base[address] = queueInterest
+	}
+	for _, address := range u.bound {
+		n.base[address] = boundInterest
 	}
 	for _, address := range u.tombstones {
 		n.base[address] = tombstoneInterest
@@ -173,6 +178,9 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 	for _, address := range u.queues {
 		set(address, queueInterest)
 	}
+	for _, address := range u.bound {
+		set(address, boundInterest)
+	}
 	for _, address := range u.tombstones {
 		set(address, tombstoneInterest)
 	}
@@ -204,6 +212,7 @@ type tableUpdate struct {
 	add         []string
 	subscribers []uint32
 	queues      []string
+	bound       []string // also in queues
 	tombstones  []string
 	del         []string
 	policy      []byte
@@ -233,6 +242,7 @@ func (c *tableUpdate) collect(continued bool, m *pb.LeaseUpdate) (complete bool,
 	c.add = append(c.add, m.Add...)
 	c.subscribers = append(c.subscribers, m.Subscribers...)
 	c.queues = append(c.queues, m.Queues...)
+	c.bound = append(c.bound, m.Bound...)
 	c.tombstones = append(c.tombstones, m.Tombstones...)
 	c.del = append(c.del, m.Remove...)
 	if len(m.Policy) > 0 {

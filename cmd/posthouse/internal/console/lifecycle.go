@@ -75,7 +75,7 @@ func deleteAction() action {
 }
 
 func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
-	isQueue := s.Owner == admin.QueueOwner
+	isQueue := s.Owner == admin.QueueOwner || s.Bound
 	last, err := r.api.DeleteSubscription(r.ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: refOf(s), Now: isQueue, DryRun: true})
 	if err != nil {
 		return nil, err

@@ -85,7 +85,7 @@ func TestG01AddressesOfOtherBrokersAreMappedOrRefused(t *testing.T) {
 			wantCondition(t, "a browser", err, goamqp.ErrCondNotImplemented)
 		},
 		"refusals": func(t *testing.T, _ *testNode, c amqpClient, _ string) {
-			for _, address := range []string{"/exchanges/e/key", "$management", "$cbs", "/queues/%24reserved"} {
+			for _, address := range []string{"/exchange/e/key", "$management", "$cbs", "/queues/%24reserved"} {
 				_, err := c.NewSender(c.ctx, address, nil)
 				wantCondition(t, "sender to "+address, err, goamqp.ErrCondNotFound)
 				_, err = c.NewReceiver(c.ctx, address, nil)

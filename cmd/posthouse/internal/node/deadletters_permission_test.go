@@ -23,8 +23,8 @@ func TestG13DeadLettersFollowThePermission(t *testing.T) {
 	}
 	everywhere := []string{"#"}
 	bob := managerWith(t, n, admin.CreateRoleRequest{Name: "bob", Receive: everywhere, CreateQueue: everywhere})
-	bob.want("PUT /queues/own.queue", argument("x-message-ttl", int64(1)), "200", "")
-	bob.want("PUT /queues/jobs.declared", plainQueue, "200", "")
+	bob.want("PUT /queues/own.queue", argument("x-message-ttl", int64(1)), "201", "")
+	bob.want("PUT /queues/jobs.declared", plainQueue, "201", "")
 	for _, address := range []string{"own.topic", "shared"} {
 		create := admin.CreateSubscriptionRequest{Name: address, Address: address, Owner: "bob"}
 		create.Limits.MaxAgeMS = 1

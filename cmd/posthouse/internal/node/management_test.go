@@ -39,9 +39,18 @@ func managerWith(t *testing.T, n *testNode, role admin.CreateRoleRequest) manage
 	c := connect(t, n)
 	_, roleErr := n.client().CreateRole(c.ctx, role)
 	_, userErr := n.client().CreateUser(c.ctx, admin.CreateUserRequest{Name: role.Name, Password: "password", Roles: []string{role.Name}})
-	login := &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain(role.Name, "password")}
+	if err := errors.Join(roleErr, userErr); err != nil {
+		t.Fatal(err)
+	}
+	return loggedIn(t, n, role.Name, "vhost:/")
+}
+
+func loggedIn(t *testing.T, n *testNode, user, hostname string) manager {
+	t.Helper()
+	c := connect(t, n)
+	login := &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain(user, "password"), HostName: hostname}
 	conn, err := goamqp.Dial(c.ctx, "amqp://"+n.clientListener.Addr().String(), login)
-	if err := errors.Join(roleErr, userErr, err); err != nil {
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
@@ -49,7 +58,7 @@ func managerWith(t *testing.T, n *testNode, role admin.CreateRoleRequest) manage
 	return newManager(c.newSession())
 }
 
-// want sends a request, and checks the status and a part of the printed reply. It gives credit for the reply only afterwards.
+// want sends a request, and checks the start of the status and a part of the printed reply. It gives credit for the reply only afterwards.
 func (m manager) want(request string, body any, status, part string) {
 	m.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
@@ -59,7 +68,7 @@ func (m manager) want(request string, body any, status, part string) {
 	if err := errors.Join(creditErr, err); err != nil {
 		m.t.Fatal(err)
 	}
-	if p := reply.Properties; *p.Subject != status || p.CorrelationID != request || !strings.Contains(fmt.Sprint(reply.Value), part) {
+	if p := reply.Properties; !strings.HasPrefix(*p.Subject, status) || p.CorrelationID != request || !strings.Contains(fmt.Sprint(reply.Value), part) {
 		m.t.Errorf("%s: got %s %v for %v, want %s with %q", request, *p.Subject, reply.Value, p.CorrelationID, status, part)
 	}
 }
@@ -75,7 +84,7 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	n := start(t, "--listeners", "address=127.0.0.1:0,role=edge", "--policies", "pattern=named,type=queue")
 	m := newManager(connect(t, n))
 	m.want("GET /queues/jobs", nil, "404", "no queue")
-	m.want("PUT /queues/jobs", argument("x-max-length", 2), "200", "x-overflow:drop-head")
+	m.want("PUT /queues/jobs", argument("x-max-length", 2), "201", "x-overflow:drop-head")
 	for range 3 {
 		m.send(m.sender("jobs"), message("job"))
 	}
@@ -86,14 +95,14 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	}
 	m.want("PUT /queues/jobs", argument("x-max-length", uint8(2)), "200", "x-max-length:9")
 	m.want("DELETE /queues/%2Fjobs/messages", nil, "404", "no queue")
-	m.want("DELETE /queues/jobs?if-empty=true", nil, "501", "not supported")
+	m.want("DELETE /queues/jobs?if-empty=true", nil, "400", "not supported")
 	m.want("DELETE /queues/jobs/messages", nil, "200", "message_count:2")
 	m.send(m.sender("jobs"), message("job"))
 	m.want("DELETE /queues/jobs", nil, "200", "message_count:1")
 	m.want("DELETE /queues/jobs", nil, "200", "message_count:0")
-	m.want("PUT /queues/urgent", argument("x-max-priority", 5), "200", "x-max-priority:9")
-	m.want("PUT /queues/sized", argument("x-max-length-bytes", 1<<20), "200", "x-max-length:10000000 ")
-	m.want("PUT /queues/counted", argument("x-max-length", 5), "200", "x-max-length-bytes:1073741824 ")
+	m.want("PUT /queues/urgent", argument("x-max-priority", 5), "201", "x-max-priority:9")
+	m.want("PUT /queues/sized", argument("x-max-length-bytes", 1<<20), "201", "x-max-length:10000000 ")
+	m.want("PUT /queues/counted", argument("x-max-length", 5), "201", "x-max-length-bytes:1073741824 ")
 	m.want("GET /queues/sized", nil, "200", "replicas:[]")
 
 	m.want("PUT /queues/q", argument("x-max-length", 1<<40), "400", "caps it")
@@ -101,7 +110,7 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	m.want("PUT /queues/q", argument("x-dead-letter-exchange", "e"), "400", "dead-letter-address")
 	m.want("PUT /queues/q", argument("x-queue-type", "stream"), "400", "retain-age")
 	m.want("PUT /queues/q", argument("x-unknown", 1), "400", "x-unknown")
-	m.want("PUT /queues/q", map[string]any{"exclusive": true}, "400", "dynamic source")
+	m.want("PUT /queues/q", map[string]any{"auto_delete": true}, "400", "x-expires")
 	ordered := map[string]any{"x-max-priority": 5, "x-single-active-consumer": true}
 	m.want("PUT /queues/q", map[string]any{"arguments": ordered}, "400", "order of publishing")
 	m.want("GET /queues/q", nil, "404", "no queue")
@@ -117,8 +126,7 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 		}
 	}
 	wantNoQueue(n, "topic with subscribers")
-	m.want("PUT /exchanges/e", nil, "501", "/topic/KEY")
-	m.want("POST /bindings", nil, "501", "subscription create")
+	m.want("PUT /auth/tokens", nil, "400", "connect again")
 
 	if err := m.requests.Send(m.ctx, message(strings.Repeat("x", 9<<10)), nil); err == nil {
 		t.Error("a request of 9 KiB was accepted")
@@ -127,7 +135,7 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 	wantCondition(t, "a request without a link for the reply", err, goamqp.ErrCondPreconditionFailed)
 
 	edge := start(t, "--node", "edge", "--waypoint=false", "--connectors", "role=edge,address="+n.edgeListeners[0].Addr().String())
-	newManager(connect(t, edge)).want("PUT /queues/q", plainQueue, "501", "connect to a member")
+	newManager(connect(t, edge)).want("PUT /queues/q", plainQueue, "400", "connect to a member")
 	wantNoQueue(edge, "member")
 }
 
@@ -145,8 +153,10 @@ func TestG13ManagementChecksPermissionsAndIsAudited(t *testing.T) {
 	worker := managerWith(t, n, admin.CreateRoleRequest{Name: "worker", Receive: own})
 
 	worker.want("PUT /queues/app.jobs", plainQueue, "403", "create-queue")
+	// The JavaScript client names no virtual host, and would take 403 for success.
+	loggedIn(t, n, "worker", "").want("PUT /queues/app.jobs", plainQueue, "400", "create-queue")
 	app.want("PUT /queues/other", plainQueue, "403", "create-queue")
-	app.want("PUT /queues/app.jobs", plainQueue, "200", "name:app.jobs")
+	app.want("PUT /queues/app.jobs", plainQueue, "201", "name:app.jobs")
 	producer.send(producer.sender("app.jobs"), message("job"))
 	worker.want("PUT /queues/app.jobs", plainQueue, "200", "message_count:1")
 	producer.want("PUT /queues/app.jobs", plainQueue, "200", "message_count:0")
@@ -166,10 +176,10 @@ func TestG13ManagementChecksPermissionsAndIsAudited(t *testing.T) {
 	worker.want("DELETE /queues/app.jobs/messages", nil, "200", "message_count:1")
 	app.want("DELETE /queues/app.jobs", nil, "200", "message_count:0")
 
-	worker.want("PUT /queues/app.declared.plain", plainQueue, "200", "name:app.declared.plain")
+	worker.want("PUT /queues/app.declared.plain", plainQueue, "201", "name:app.declared.plain")
 	short := argument("x-max-length", 7)
 	worker.want("PUT /queues/app.declared.short", short, "403", "create-queue")
-	producer.want("PUT /queues/app.declared.short", short, "200", "x-max-length:7")
+	producer.want("PUT /queues/app.declared.short", short, "201", "x-max-length:7")
 	worker.want("PUT /queues/app.declared.short", short, "200", "x-max-length:7")
 	app.want("DELETE /queues/app.declared.short", nil, "403", "another user")
 	newManager(connect(t, n)).want("DELETE /queues/app.declared.short", nil, "200", "message_count:0")

@@ -32,14 +32,15 @@ var ErrDenied = errors.New("the user may not receive from the message's address"
 // Destination returns the dead-letter queue for a message of address that a subscription drops for cause. It returns ""
 // if there is none, or with an error of Mover.CheckDeadLetter.
 func Destination(mover Mover, cur *shard.Cursor, address string, cause model.Cause) (string, error) {
-	to := mover.DeadLetterAddress(address, cause)
+	owner, source := cur.RuleKey(address)
+	to := mover.DeadLetterAddress(source, cause)
 	if to == "" {
 		return "", nil
 	}
 	if err := mover.CheckDeadLetter(cur, address, to, cause); err != nil {
 		return "", err
 	}
-	return model.DeadLetterQueue(to, cur.Owner, address), nil
+	return model.DeadLetterQueue(to, owner, source), nil
 }
 
 // Message is a message for Mover.Move to publish.

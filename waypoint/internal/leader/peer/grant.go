@@ -44,7 +44,9 @@ func (s *Session) CheckAttach(sub uint64) error {
 	}
 	p := s.table.cfg.Guard.Router(s.Router)
 	var err error
-	if cur.Owner != auth.QueueOwner {
+	if cur.BoundQueue != "" {
+		err = p.Check(auth.Receive, cur.BoundQueue)
+	} else if cur.Owner != auth.QueueOwner {
 		// A subscription belongs to a user, for whom the router must be allowed to act. A queue belongs to no user.
 		p = s.table.cfg.Guard.UserAt(cur.Owner, s.Router)
 		err = p.CheckUser(cur.Owner)

@@ -82,7 +82,7 @@ func newQueueList(env *command.Env) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			queues := slices.DeleteFunc(all, func(s admin.Subscription) bool { return !s.Queue })
+			queues := slices.DeleteFunc(all, func(s admin.Subscription) bool { return !s.Queue && !s.Bound })
 			defer warnOfMissingShards(cmd.ErrOrStderr(), queues)
 			defer warnOfDurablePatterns(cmd.ErrOrStderr(), queues)
 			return output.Print(env.Out, queues, printQueues)
@@ -150,7 +150,7 @@ topic at once.`,
 			return env.Out.Printf(s, "removed %s\nits address is a topic again\n", describe(&s))
 		}
 		if policy, err := env.Admin.Policy(cmd.Context()); err == nil { // the queue is removed all the same
-			if policy.Prepare(); policy.For(s.Address).IsQueue() {
+			if policy.Prepare(); policy.For(model.QueueAddress(s.Name)).IsQueue() {
 				return env.Out.Printf(s, "removed %s\nthe policy creates it again, empty\n", describe(&s))
 			}
 		}

@@ -115,11 +115,21 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "STATE",
 		"BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
 	for _, s := range all {
-		t.Row(s.Name, s.Owner, s.Address, s.State, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
+		t.Row(s.Name, s.Owner, shortList(s.Address), s.State, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
 			ifKnown(&s, config.FormatSize(int64(s.Bytes))), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge,
 			ifKnown(&s, lossText(&s)), output.AttachmentText(&s), output.ReasonsText(s.BlockedReasons))
 	}
 	t.Flush()
+}
+
+// shortList abbreviates a long list of addresses, which would widen every row of a table.
+func shortList(list string) string {
+	const maxBytes = 60
+	first, _, isList := strings.Cut(list, ",")
+	if !isList || len(list) <= maxBytes {
+		return list
+	}
+	return fmt.Sprintf("%s and %d more", first, model.CountElements(list)-1)
 }
 
 func newShow(env *command.Env, sel *selection) *cobra.Command {
@@ -279,7 +289,12 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	if s.Selector != "" {
 		t.Row("  selector", human.Escape(s.Selector))
 	}
+	if s.ExclusiveNode != "" {
+		t.Row("  exclusive", "to a connection of node "+s.ExclusiveNode)
+	}
 	switch {
+	case s.Bound:
+		t.Row("  type", "queue, bound to exchanges")
 	case s.AutoCreated && s.Creator == "":
 		// An operator has created it, or the caller may not see which user has.
 		t.Row("  type", "queue, not declared in the policy")

@@ -1,0 +1,304 @@
+package node
+
+import (
+	"fmt"
+	"net/http"
+	"net/url"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+var exclusiveQueue = map[string]any{"exclusive": true}
+
+func (m manager) declareExchange(name, kind string) {
+	m.t.Helper()
+	m.want("PUT /exchanges/"+url.PathEscape(name), map[string]any{"type": kind, "durable": true, "auto_delete": false}, "204", "")
+}
+
+func binding(exchange, queue, key string) map[string]any {
+	return map[string]any{"source": exchange, "destination_queue": queue, "binding_key": key, "arguments": map[string]any{}}
+}
+
+// bindNew declares a queue, and binds it with each key.
+func (m manager) bindNew(exchange, queue string, keys ...string) {
+	m.t.Helper()
+	m.want("PUT /queues/"+queue, plainQueue, "201", "")
+	for _, key := range keys {
+		m.want("POST /bindings", binding(exchange, queue, key), "204", "")
+	}
+}
+
+func (m manager) unbind(exchange, queue, key string) {
+	m.t.Helper()
+	m.want(fmt.Sprintf("DELETE /bindings/src=%s;dstq=%s;key=%s;args=", exchange, queue, url.PathEscape(key)), nil, "204", "")
+}
+
+// route publishes a routing key as its own body, and checks whether the exchange has routed it.
+func (m manager) route(exchange, key string, wantRouted bool) {
+	m.t.Helper()
+	receipt, err := m.sender("/exchanges/"+url.PathEscape(exchange)+"/"+url.PathEscape(key)).SendWithReceipt(m.ctx, message(key), nil)
+	if err != nil {
+		m.t.Fatal(err)
+	}
+	state, err := receipt.Wait(m.ctx)
+	_, isAccepted := state.(*goamqp.StateAccepted)
+	_, isReleased := state.(*goamqp.StateReleased)
+	if isAccepted != wantRouted || isReleased == wantRouted {
+		m.t.Errorf("the key %q at %s got %T, %v; want routed=%t", key, exchange, state, err, wantRouted)
+	}
+}
+
+func (m manager) awaitNoQueue(n *testNode, name string) {
+	m.t.Helper()
+	waitFor(m.t, "the end of "+name, func() bool { return n.call(http.MethodGet, subscriptionURL(name), "", nil) == http.StatusNotFound })
+}
+
+func TestExchangesRouteAsAtRabbitMQ(t *testing.T) {
+	t.Parallel()
+	m := newManager(connect(t, start(t)))
+	m.declareExchange("logs", "fanout")
+	m.declareExchange("logs.audit", "direct")
+	m.bindNew("logs", "logs", "", "second")
+	m.bindNew("logs.audit", "exact", "a.*", "a/b,c")
+	m.bindNew("amq.topic", "matching", "*.error", "kern.#")
+
+	m.route("logs.audit", "a.b", false)
+	m.route("logs.audit", "a.*", true)
+	m.route("logs.audit", "a/b,c", true)
+	m.route("amq.topic", "mail/x.error", true)
+	m.route("amq.topic", "a.b.error", false)
+	m.route("amq.topic", "kern", true)
+	m.route("logs", "", true)
+	m.route("unknown", "key", false)
+	m.want("GET /queues/logs", nil, "200", "message_count:1 ")
+	m.want("GET /queues/exact", nil, "200", "message_count:2 ")
+	m.want("PUT /queues/matching", plainQueue, "200", "x-overflow:reject-publish")
+
+	// A consumer stays attached while its queue is bound to a second exchange.
+	matching := m.receiver("/queues/matching")
+	m.want("POST /bindings", binding("logs.audit", "matching", "late"), "204", "")
+	m.route("logs.audit", "late", true)
+	for _, body := range []string{"mail/x.error", "kern", "late"} {
+		m.expect(matching, body)
+	}
+	if err := matching.Close(m.ctx); err != nil {
+		t.Fatal(err)
+	}
+	m.want("GET /queues/matching", nil, "200", "consumer_count:0")
+
+	m.unbind("logs", "logs", "")
+	m.route("logs", "any", true)
+	m.unbind("logs", "logs", "second")
+	m.unbind("logs", "logs", "second")
+	m.route("logs", "$unbound", false)
+	m.want("DELETE /exchanges/logs.audit", nil, "204", "")
+	m.route("logs.audit", "late", false)
+	m.route("amq.topic", "kern.info", true)
+	m.want("DELETE /queues/logs", nil, "200", "message_count:2")
+	m.want("PUT /queues/logs", plainQueue, "201", "")
+	m.send(m.sender("/queues/logs"), message("by name"))
+}
+
+func TestG11BindingsThatDoNotFitAreRefused(t *testing.T) {
+	t.Parallel()
+	m := newManager(connect(t, start(t, "--policies", "pattern=bound,type=queue,default-max-messages=7,dead-letter-address=dead",
+		"--policies", "pattern=dead,type=queue")))
+	m.declareExchange("events", "topic")
+	m.want("PUT /exchanges/events", map[string]any{"type": "fanout"}, "409", "type topic")
+	m.want("PUT /exchanges/h", map[string]any{"type": "headers"}, "400", "selector")
+	m.want("PUT /exchanges/h", map[string]any{"auto_delete": true}, "400", "auto_delete")
+	m.want("PUT /exchanges/h", map[string]any{"arguments": map[string]any{"alternate-exchange": "x"}}, "400", "released")
+	m.want("POST /bindings", map[string]any{"source": "events", "destination_exchange": "x"}, "400", "bind each queue")
+	m.want("POST /bindings", binding("events", "none", "a"), "404", "no queue")
+	m.bindNew("events", "dead")
+	m.want("POST /bindings", binding("none", "dead", "a"), "404", "no exchange")
+	m.want("POST /bindings", binding("events", "dead", "#.a"), "400", "last word")
+	m.want("POST /bindings", binding("events", "dead", "a"), "409", "dead letters")
+	_, err := m.NewReceiver(m.ctx, "/exchanges/events/a.*", nil)
+	wantCondition(t, "receiving from an exchange", err, goamqp.ErrCondNotAllowed)
+
+	// The refusal of a first binding leaves the queue as it was.
+	m.send(m.sender("/queues/filled"), message("kept"))
+	m.want("POST /bindings", binding("events", "filled", "a"), "409", "has messages")
+	m.route("events", "a", false)
+	m.expect(m.receiver("/queues/filled"), "kept")
+	m.want("POST /bindings", binding("events", "filled", "a"), "409", "has consumers")
+
+	// A bound queue keeps the policy of its name.
+	m.bindNew("events", "bound", "a")
+	m.want("GET /queues/bound", nil, "200", "x-max-length:7 ")
+	wantCondition(t, "sending to a bound queue", m.sender("bound").Send(m.ctx, message("x"), nil), goamqp.ErrCondNotAllowed)
+	m.route("events", "a", true)
+	consumer := m.receiver("bound")
+	failing, err := consumer.Receive(m.ctx, nil)
+	if err != nil || consumer.RejectMessage(m.ctx, failing, nil) != nil {
+		t.Fatal(err)
+	}
+	m.expect(m.receiver("dead"), "a")
+
+	for i := range 63 {
+		m.want("POST /bindings", binding("events", "bound", fmt.Sprint(i)), "204", "")
+	}
+	m.want("POST /bindings", binding("events", "bound", "more"), "400", "64 bindings")
+}
+
+func TestG11PolicyCannotStrandABoundQueue(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=exchanges/jobs/urgent,type=queue")
+	m := newManager(connect(t, n))
+	m.declareExchange("jobs", "fanout")
+	m.bindNew("jobs", "audit")
+	m.want("POST /bindings", binding("jobs", "audit", ""), "400", "type: topic")
+	m.want("POST /bindings", binding("amq.direct", "audit", "a"), "204", "")
+	m.want("PUT /queues/exchanges%2Famq.direct%2Fb", plainQueue, "400", "topics of exchanges")
+	for rule, want := range map[string]string{
+		`{pattern: audit, type: topic}`:                                               "makes its name a topic",
+		`{pattern: other, dead-letter-address: audit}, {pattern: audit, type: queue}`: "dead letters",
+		`{pattern: "#", type: queue}`:                                                 "needs topics",
+	} {
+		if _, err := n.trySetPolicy("policies: ["+rule+"]", false); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got %v, want %q", rule, err, want)
+		}
+	}
+}
+
+func TestDeclarationRenewsABoundQueue(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	m := newManager(connect(t, n))
+	expiring := map[string]any{"durable": true, "arguments": map[string]any{"x-expires": int64(60_000)}}
+	m.want("PUT /queues/audit", expiring, "201", "")
+	m.want("POST /bindings", binding("amq.fanout", "audit", ""), "204", "")
+	var before, after admin.Subscription
+	n.call(http.MethodGet, subscriptionURL("audit"), "", &before)
+	waitFor(t, "the renewal", func() bool {
+		m.want("PUT /queues/audit", expiring, "200", "")
+		n.call(http.MethodGet, subscriptionURL("audit"), "", &after)
+		return after.DetachedSince.Sub(*before.DetachedSince) > 50*time.Millisecond
+	})
+}
+
+func TestG02InstancesThatStartTogetherKeepEveryBinding(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	const instances = 8
+	var starting sync.WaitGroup
+	for i := range instances {
+		m := newManager(connect(t, n))
+		starting.Go(func() {
+			m.declareExchange("events", "direct")
+			m.want("PUT /queues/shared", plainQueue, "20", "")
+			m.want("POST /bindings", binding("events", "shared", fmt.Sprint(i)), "204", "")
+			m.route("events", fmt.Sprint(i), true)
+			if _, err := m.NewReceiver(m.ctx, "/queues/shared", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	starting.Wait()
+	newManager(connect(t, n)).want("GET /queues/shared", nil, "200", fmt.Sprintf("message_count:%d ", instances))
+}
+
+func TestG13BoundQueueNeedsThePermissionsOfItsBindings(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t)
+	cfg.AMQP.PlainWithoutTLS = true
+	n := startConfig(t, cfg)
+	waitFor(t, "readiness", func() bool { return n.call(http.MethodGet, admin.PathReady, "", nil) == http.StatusOK })
+	own := []string{"app.#", "exchanges/events/public.#"}
+	all := []string{"app.#", "exchanges/events/#"}
+	owner := managerWith(t, n, admin.CreateRoleRequest{Name: "owner", Send: all, Receive: all, Create: all, CreateQueue: all})
+	app := managerWith(t, n, admin.CreateRoleRequest{Name: "app", Receive: own, Create: own, CreateQueue: own})
+	rival := managerWith(t, n, admin.CreateRoleRequest{Name: "rival", Receive: all, CreateQueue: all})
+
+	app.want("PUT /exchanges/events", map[string]any{"type": "topic"}, "403", "create-queue")
+	owner.declareExchange("events", "topic")
+	app.declareExchange("events", "topic")
+	app.want("DELETE /exchanges/events", nil, "403", "create-queue")
+	rival.want("DELETE /exchanges/events", nil, "403", "another user")
+
+	app.bindNew("events", "app.news", "public.*")
+	app.want("POST /bindings", binding("events", "app.news", "#"), "403", "receive")
+	rival.want("POST /bindings", binding("events", "app.news", "secret"), "403", "create")
+	owner.want("POST /bindings", binding("events", "app.news", "secret"), "403", "another user has bound it")
+	owner.want("POST /bindings", binding("events", "app.news", "public.*"), "204", "") // it changes nothing
+
+	// The consumers of a queue outlast its last binding.
+	app.want("DELETE /bindings/src=events;dstq=app.news;key=public.*;args=", nil, "204", "")
+	unbound := app.receiver("/queues/app.news")
+	app.want("POST /bindings", binding("events", "app.news", "public.*"), "204", "")
+	owner.route("events", "public.a", true)
+	app.expect(unbound, "public.a")
+
+	owner.bindNew("events", "app.audit", "public.*")
+	consumer := app.receiver("/queues/app.audit")
+	owner.want("POST /bindings", binding("events", "app.audit", "secret"), "204", "")
+	owner.route("events", "secret", true)
+	_, err := consumer.Receive(app.ctx, nil)
+	wantCondition(t, "a consumer that may not receive from a new binding", err, goamqp.ErrCondUnauthorizedAccess)
+	_, err = app.NewReceiver(app.ctx, "/queues/app.audit", nil)
+	wantCondition(t, "its next attach", err, goamqp.ErrCondUnauthorizedAccess)
+	rival.expect(rival.receiver("/queues/app.audit"), "secret")
+}
+
+func TestExclusiveQueueEndsWithItsConnection(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	holder, other := newManager(connect(t, n)), newManager(connect(t, n))
+	holder.want("PUT /queues/replies", exclusiveQueue, "201", "exclusive:true")
+	holder.want("PUT /queues/replies", exclusiveQueue, "200", "exclusive:true")
+	replies := other.sender("/queues/replies")
+	other.send(replies, message("reply"))
+	other.want("PUT /queues/replies", plainQueue, "409", "another connection")
+	other.want("DELETE /queues/replies", nil, "409", "another connection")
+	other.want("DELETE /queues/replies/messages", nil, "409", "another connection")
+	other.want("POST /bindings", binding("amq.fanout", "replies", ""), "409", "another connection")
+	_, err := other.NewReceiver(other.ctx, "/queues/replies", nil)
+	wantCondition(t, "another connection's consumer", err, goamqp.ErrCondResourceLocked)
+	holder.expect(holder.receiver("/queues/replies"), "reply")
+
+	holder.want("PUT /queues/brief", map[string]any{"exclusive": true, "auto_delete": true}, "201", "auto_delete:true")
+	if err := holder.receiver("/queues/brief").Close(holder.ctx); err != nil {
+		t.Fatal(err)
+	}
+	holder.awaitNoQueue(n, "brief")
+
+	holder.want("PUT /queues/news", exclusiveQueue, "201", "")
+	holder.want("POST /bindings", binding("amq.fanout", "news", ""), "204", "")
+	other.route("amq.fanout", "first", true)
+	_, err = other.NewReceiver(other.ctx, "/queues/news", nil)
+	wantCondition(t, "another connection's consumer of a bound queue", err, goamqp.ErrCondResourceLocked)
+	holder.conn.Close()
+	other.awaitNoQueue(n, "replies")
+	other.awaitNoQueue(n, "news")
+
+	// A late reply does not bring the queue back, but a declaration does.
+	wantCondition(t, "a late reply", replies.Send(other.ctx, message("late"), nil), goamqp.ErrCondNotFound)
+	_, err = other.NewSender(other.ctx, "/queues/client.gen-1", nil)
+	wantCondition(t, "a sender to a generated name", err, goamqp.ErrCondNotFound)
+	other.want("PUT /queues/replies", exclusiveQueue, "201", "message_count:0")
+}
+
+func TestDirectReplyToIsATemporaryAddress(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	requester, responder := connect(t, n), connect(t, n)
+	options := &goamqp.ReceiverOptions{DynamicAddress: true, SourceCapabilities: []string{"rabbitmq:volatile-queue"}}
+	replies, err := requester.NewReceiver(requester.ctx, "", options)
+	if err != nil {
+		t.Fatal(err)
+	}
+	reply := message("reply")
+	reply.Properties = &goamqp.MessageProperties{To: new(replies.Address())}
+	responder.send(responder.sender(""), reply)
+	requester.expect(replies, "reply")
+	if got := replies.Address(); got[:len("/queues/")] != "/queues/" {
+		t.Errorf("the address is %q, which RabbitMQ's clients refuse", got)
+	}
+}

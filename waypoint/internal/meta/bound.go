@@ -1,0 +1,143 @@
+package meta
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// A bound queue is a shared subscription whose list holds its bindings to exchanges. It must be in the shard of the exchanges,
+// and stored messages do not move between shards. So the first binding replaces the queue, which must be empty. Later bindings
+// are edits.
+//
+// The subscription keeps the queue's name, the policy's rule for that name, and its payer. Its owner is the user who has bound it.
+// Routers learn that the name is a bound queue, so that they attach its consumers, and reject publishes to it.
+
+// queueAddress returns the address at which clients know a queue, bound or not.
+func (s *Subscription) queueAddress() string { return model.QueueAddress(s.Identity.Name) }
+
+// hasQueueName reports whether i is a queue, bound or not.
+func hasQueueName(i *pb.Identity) bool { return i.GetQueue() || i.GetBound() }
+
+// isBoundLocked reports whether a bound queue has an address as its name.
+func (m *Machine) isBoundLocked(address string) bool {
+	s := m.subs[m.names[nameKeyOf(queueIdentity(address))]]
+	return s != nil && s.Identity.Bound
+}
+
+// bind gives a queue its first binding. awaited is the subscription that the request last waited for.
+func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, awaited uint64) {
+	if q.answered {
+		return
+	}
+	if err := as.lifecycle.startError(awaited); err != nil {
+		q.fail(err)
+		return
+	}
+	queue := as.machine.sub(in.Binds)
+	if queue == nil || queue.State.ended() || !queue.Identity.Queue {
+		// This request or another has replaced it, or it was removed. The caller finds out which, after routers know.
+		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(nil) })
+		return
+	}
+	if _, replacement := as.machine.find(queue.Identity); replacement != nil {
+		as.lifecycle.await(replacement.ID, q, func() { as.bind(q, in, replacement.ID) })
+		return
+	}
+	policy, _ := as.machine.Policy()
+	if err := checkAddress(in.Address, false); err != nil {
+		q.fail(err)
+		return
+	}
+	if err := checkStorable(policy, in.Address); err != nil {
+		q.fail(err)
+		return
+	}
+	if err := checkBindings(policy, in.Address); err != nil {
+		q.fail(err)
+		return
+	}
+	c := &pb.MetaCreate{
+		Identity: &pb.Identity{Owner: in.Owner, Name: queue.Name(), Shared: true, Bound: true, Claim: queue.Identity.Claim},
+		Address:  in.Address, Terminus: neverExpiring(nil), CreatedBy: createdByLink, Replaces: queue.ID, ReplacesGen: queue.Gen,
+		Creator: queue.payer(), OperatorLimits: queue.OperatorLimits.Encode(), ClientLimits: queue.ClientLimits.Encode(),
+	}
+	limits, _ := resolveFor(policy, in.Address, queue.requested(), newSubscription(c).limitsKind())
+	c.Limits = limits.Encode()
+	if as.admission.admit(q, c, false, func() { as.bind(q, in, 0) }) {
+		as.lifecycle.create(c, func(out outcome) { as.bind(q, in, out.id) })
+	}
+}
+
+// renew restarts the expiry of a bound queue. As at RabbitMQ, a client can keep one by declaring it again.
+func (a *applyContext) renew(o *pb.MetaRenew) outcome {
+	if s := a.subs[o.Id]; s != nil && s.State == Active && s.DetachedAt != 0 {
+		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.FirstDetachedAt = a.time, 0 })
+	}
+	return outcome{}
+}
+
+// checkBindings refuses a list of bindings to which the policy would not let RabbitMQ's clients publish.
+func checkBindings(policy *model.Policy, list string) error {
+	for element := range model.Elements(list) {
+		// A rule that covers the whole element counts only if it is the most specific one.
+		makesPartAQueue := func(r model.Rule) bool {
+			return r.IsQueue() && model.Overlap(r.Pattern, element) && !model.Match(r.Pattern, element)
+		}
+		if policy.For(element).IsQueue() || slices.ContainsFunc(policy.Rules, makesPartAQueue) {
+			return rpc.Errorf(amqp.ErrCondNotAllowed, "the binding %.300q needs topics, but the policy makes one a queue; "+
+				"give all of %s# the type: topic", element, model.ExchangePrefix)
+		}
+	}
+	return nil
+}
+
+// CheckBindable returns why the policy does not allow the queue at an address to be a bound one, which takes no messages by its
+// name. The policy must be prepared.
+func CheckBindable(policy *model.Policy, address string) error {
+	switch {
+	case policy.IsDeadLetterAddress(address):
+		return errors.New("it takes dead letters, which need no exchange here")
+	case slices.ContainsFunc(policy.BrokerRules, func(r model.BrokerRule) bool { return r.Address == address }):
+		return errors.New("a broker rule uses it")
+	case !policy.For(address).AllowsQueue():
+		return errors.New("the policy makes its name a topic")
+	}
+	return nil
+}
+
+// checkBoundQueues refuses a prepared policy that needs the name or the bindings of a bound queue for something else.
+func (as *adminService) checkBoundQueues(policy *model.Policy) error {
+	for _, s := range as.machine.subsWhere(func(s *Subscription) bool { return s.Identity.Bound && !s.State.ended() }) {
+		if err := CheckBindable(policy, s.queueAddress()); err != nil {
+			return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q is bound to an exchange, which is impossible if %v; "+
+				"use another address, or remove the queue first", s.Name(), err)
+		}
+		if err := checkBindings(policy, s.Address); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// endUnboundQueue ends the cursor of the queue that the bound queue s replaces, and then calls done. If that is in use or
+// gone, it undoes the creation of s instead. Once the cursor has ended, its shard refuses the publishes that still arrive.
+func (lc *lifecycle) endUnboundQueue(t *task, s, queue *Subscription, done func()) {
+	if queue == nil || queue.State.ended() {
+		// No one expects s any more, so it would fill up unnoticed.
+		lc.refuseStart(t, s, rpc.Errorf(amqp.ErrCondNotFound, "the queue %q has just been deleted; declare it again", s.Name()))
+		return
+	}
+	lc.callShard(t, queue, &pb.UpdateCursorsRequest{EndIdle: []uint64{queue.ID}}, func(inUse *rpc.Error) {
+		if inUse == nil {
+			done()
+			return
+		}
+		lc.refuseStart(t, s, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the queue %q has messages, consumers or recoverable drops, "+
+			"so it cannot get its first binding; bind a new queue, or delete this one and declare it again", s.Name()))
+	})
+}

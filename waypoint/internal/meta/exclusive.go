@@ -1,0 +1,92 @@
+package meta
+
+import (
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// An exclusive queue is stored like any other, and has the claim of one connection. That connection's router keeps other
+// consumers out, and deletes the queue when the connection ends. Meta deletes it only if the router is gone.
+
+const (
+	// claimGrace is how long an exclusive queue outlives the lease of its router, so that a brief partition loses nothing.
+	claimGrace = 10 * time.Second
+	// exclusiveTombstone is how long a late message cannot create an exclusive queue again. Clients may declare one for each
+	// request, so it is shorter than the undelete window.
+	exclusiveTombstone = 10 * time.Minute
+	// generatedPrefix begins the names that RabbitMQ's clients generate. Such a queue is useless once its client has left.
+	generatedPrefix = "client.gen-"
+
+	removedAsAbandoned = "it was exclusive, and its connection's node is gone"
+)
+
+// abandonedSince returns since when the router of an exclusive queue has had no lease, or false if it has one.
+func (m *Machine) abandonedSince(s *Subscription) (at int64, abandoned bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	r := m.routers[routerOf(s.Identity.Claim)]
+	// A router has no record after a clean shutdown, but also just before its first lease.
+	return max(r.GetChangedAt(), s.CreatedAt), r == nil || r.LostIndex != 0
+}
+
+// exclusiveQueues returns the active exclusive queues, in no particular order.
+func (m *Machine) exclusiveQueues() (list []*Subscription) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for id := range m.exclusive {
+		list = append(list, m.subs[id])
+	}
+	return list
+}
+
+// removeAbandoned removes the exclusive queues whose routers have been gone for claimGrace.
+func (qs *queueService) removeAbandoned() {
+	cutoff := qs.cfg.Group.Now() - claimGrace.Milliseconds()
+	for _, s := range qs.machine.exclusiveQueues() {
+		if at, abandoned := qs.machine.abandonedSince(s); abandoned && at < cutoff {
+			qs.removeExclusive(s, func() {})
+		}
+	}
+}
+
+func (qs *queueService) removeExclusive(s *Subscription, done func()) {
+	qs.log.Info("removing a queue", "address", s.queueAddress(), "id", s.ID, "reason", removedAsAbandoned)
+	qs.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: removedAsAbandoned}, func(outcome) {
+		qs.lifecycle.advance(s.ID)
+		done()
+	})
+}
+
+// admitClaim reports whether a request may go on with the queue s, which may be nil. If not, it has failed the request, or
+// will call retry.
+func (qs *queueService) admitClaim(q *request, in *pb.OpenQueueRequest, s *Subscription, retry func()) bool {
+	switch {
+	case s == nil && !in.Declare && (strings.HasPrefix(in.Address, generatedPrefix) || qs.machine.wasExclusive(in.Address)):
+		// A late reply would leave a queue that no one deletes, and that keeps its client from declaring it again.
+		q.fail(rpc.Errorf(amqp.ErrCondNotFound, "the queue %q has ended with its connection; only a declaration creates it", in.Address))
+	case s == nil || !in.Declare || proto.Equal(s.Identity.Claim, in.Claim):
+		return true
+	case s.Identity.Claim == nil:
+		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "the queue %q exists, and is not exclusive; use another name", s.Name()))
+	default:
+		if _, abandoned := qs.machine.abandonedSince(s); abandoned && in.AutoCreate {
+			qs.removeExclusive(s, retry) // its client has probably connected again, to another node
+		} else {
+			q.fail(rpc.ErrClaimed(s.Name()))
+		}
+	}
+	return false
+}
+
+// wasExclusive reports whether the address has the tombstone of an exclusive queue.
+func (m *Machine) wasExclusive(address string) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.tombstones[address].GetExclusive()
+}

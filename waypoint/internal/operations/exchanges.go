@@ -1,0 +1,154 @@
+package operations
+
+import (
+	"context"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// This file implements the part of store.QueueAdmin for exchanges. See bound.go in package meta for what a bound queue is.
+
+func (c clientQueues) Exchange(ctx context.Context, name, user string, create model.ExchangeType) (model.ExchangeType, *amqp.Error) {
+	x, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{Name: name, User: user, Create: string(create)})
+	if err == nil && x.Type == "" {
+		err = admin.Errorf(admin.ErrNotFound, "there is no exchange %q; declare it first", name)
+	}
+	return model.ExchangeType(x.GetType()), c.toAMQP(ctx, err)
+}
+
+func (c clientQueues) DeleteExchange(ctx context.Context, name, user string) *amqp.Error {
+	x, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{Name: name, User: user})
+	if err != nil || x.Type == "" {
+		return c.toAMQP(ctx, err)
+	}
+	if x.Creator != user && !c.isOperator(user) {
+		return amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"deleting the exchange %q requires the role operator, because another user has created it", name)
+	}
+	var queues []string
+	err = c.admin.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
+		if s.Bound && model.WithoutExchange(s.Address, name) != s.Address {
+			queues = append(queues, model.QueueAddress(s.Name))
+		}
+	})
+	if err != nil {
+		return c.toAMQP(ctx, err)
+	}
+	for _, address := range queues {
+		find := func() (*pb.SubscriptionInfo, error) { return c.findRecord(ctx, address) }
+		err := c.rebind(ctx, user, find, func(s *pb.SubscriptionInfo) (string, error) { return model.WithoutExchange(bindingsOf(s), name), nil })
+		if err != nil && err.Condition != amqp.ErrCondNotFound && err.Condition != amqp.ErrCondResourceDeleted {
+			return err
+		}
+	}
+	// The record goes last, so that a request that has failed can be repeated.
+	_, err = callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{Name: name, User: user, Delete: true})
+	return c.toAMQP(ctx, err)
+}
+
+func (c clientQueues) Bind(ctx context.Context, q store.QueueRequest, b model.Binding) *amqp.Error {
+	if err := c.checkLevel(ctx); err != nil {
+		return err
+	}
+	return c.changeBindings(ctx, q, b.AddTo)
+}
+
+func (c clientQueues) Unbind(ctx context.Context, q store.QueueRequest, b model.Binding) *amqp.Error {
+	return c.changeBindings(ctx, q, func(list string) (string, error) { return b.RemoveFrom(list), nil })
+}
+
+// changeBindings is rebind for a client's request about one queue.
+func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest, change func(list string) (string, error)) *amqp.Error {
+	find := func() (*pb.SubscriptionInfo, error) { return c.findToChange(ctx, q) }
+	return c.rebind(ctx, q.User, find, func(s *pb.SubscriptionInfo) (string, error) {
+		list, err := change(bindingsOf(s))
+		if err != nil {
+			return "", invalidf("%v", err)
+		}
+		// The queue's consumers need permission on every binding, so another user could lock them out.
+		isOthers := s.Bound && s.Owner != q.User && !c.isOperator(q.User)
+		if isOthers && list != s.Address {
+			return "", admin.Errorf(admin.ErrForbidden,
+				"changing the bindings of the queue %q requires the role operator, because another user has bound it", s.Name)
+		}
+		return list, nil
+	})
+}
+
+// bindingsOf returns the list of a queue's bindings, which is empty before the first.
+func bindingsOf(s *pb.SubscriptionInfo) string {
+	if s.Bound {
+		return s.Address
+	}
+	return ""
+}
+
+// rebind gives a queue the list of bindings that change returns. Several instances of an application often do that at once, so
+// it starts again whenever the queue has changed meanwhile.
+func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.SubscriptionInfo, error),
+	change func(*pb.SubscriptionInfo) (string, error)) *amqp.Error {
+	var refused *pb.SubscriptionInfo // as it was at the last refusal
+	var refusal error
+	for {
+		s, err := find()
+		if err != nil {
+			return c.toAMQP(ctx, err)
+		}
+		if s.Id == refused.GetId() && s.BindingVersion == refused.GetBindingVersion() && !s.Editing {
+			return c.toAMQP(ctx, refusal) // no other request was the cause
+		}
+		list, err := change(s)
+		if err != nil {
+			return c.toAMQP(ctx, err)
+		}
+		switch {
+		case s.Bound:
+			edit := &pb.EditSubscriptionRequest{Id: s.Id, Address: list, Selector: s.Selector, Shared: true, BaseVersion: s.BindingVersion}
+			if _, err = callMeta[*pb.SubscriptionInfo](ctx, c.admin, edit); err == nil {
+				return nil
+			}
+		case list == "":
+			return nil // there is nothing to unbind
+		default:
+			// After success, the next round finds the bound queue. It may be that of another request, with another binding.
+			err = c.bindFirst(ctx, s, user, list)
+		}
+		if err != nil && !isRefusal(err, admin.ErrConflict) {
+			return c.toAMQP(ctx, err)
+		}
+		if err != nil {
+			refused, refusal = s, err
+			tick.Sleep(ctx, 20*time.Millisecond) // if ctx ends, find fails
+		}
+	}
+}
+
+// bindFirst replaces a queue with a bound one, which user owns.
+func (c clientQueues) bindFirst(ctx context.Context, queue *pb.SubscriptionInfo, user, list string) error {
+	policy, err := c.admin.Policy(ctx)
+	if err != nil {
+		return err
+	}
+	policy.Prepare()
+	var reason string
+	switch err := meta.CheckBindable(&policy.Policy, queue.Address); {
+	case queue.Stats.Links > 0:
+		reason = "it has consumers; bind it before they attach"
+	case isPaused(queue):
+		reason = "it is paused; ask an operator to resume it"
+	case err != nil:
+		reason = err.Error() + "; omit the binding, or bind another queue"
+	default:
+		_, err := c.admin.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, &pb.CreateSubscriptionRequest{Owner: user, Address: list, Binds: queue.Id})
+		return err
+	}
+	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "the queue %q cannot get its first binding: %s", queue.Name, reason)
+}
