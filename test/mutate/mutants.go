@@ -209,7 +209,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "revoked-certificate-stays-connected", guarantee: "G13",
-		edits: []edit{{"router/common/auth/login.go", `return s.checkCertificate(l.serial)`, `return nil`}},
+		edits: []edit{{"router/common/auth/certificates.go", `return l.guard.current().checkCertificate(l.serial)`, `return nil`}},
 		pkg:   "./test/e2e/auth", test: "TestG13RevokedCertificateStaysOut",
 		assertion: `a connection outlives its credential`,
 	},
@@ -1068,6 +1068,18 @@ var mutants = []mutant{
 		}},
 		pkg: systemPkg, test: systemTest,
 		assertion: `has not kept it after a drop|has erased kept messages`,
+	},
+	{
+		name: "system-binding-replaces-the-others", guarantee: "G02",
+		edits: []edit{{"router/common/model/exchange.go", `if element != "" && !IsUnbound(element) {`, `if element == "" && false {`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `G1: |G16: a message was refused`,
+	},
+	{
+		name: "system-exclusive-queue-outlives-its-connection", guarantee: "G07",
+		edits: []edit{{"router/internal/clients/conn.go", `h.management.Close()`, ``}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `the exclusive queue has outlived its connection`,
 	},
 	{
 		name: "system-departed-client-takes-over", guarantee: "G16",

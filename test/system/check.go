@@ -63,6 +63,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 	c.transactedWorkIsDoneOnce()
 	c.directMessagesArriveOnce()
 	c.directGapsAddUp()
+	c.exclusiveQueuesAreNotInherited()
 	c.requestsAreAnswered(isComplete)
 	return c.report
 }

@@ -118,7 +118,7 @@ func awaitDetach(ctx context.Context, in *endpointtest.Receiver, patience time.D
 func (k *consumer) attach(ctx context.Context, c *client) (*endpointtest.Receiver, error) {
 	b := k.backlog
 	attach := endpointtest.Queue(b.name)
-	if !b.isQueue {
+	if !b.hasQueueName() {
 		attach = amqp.Attach{Source: &amqp.Source{}}
 		attach.Properties = map[amqp.Symbol]any{"posthouse:subscription": b.name, "posthouse:shared": b.isShared}
 		// An attach with an address creates a subscription that does not exist.

@@ -40,6 +40,7 @@ const (
 // concepts/addresses.md, concepts/delivery.md, concepts/limits.md and concepts/subscriptions.md
 const (
 	subscriberIsAway exception = "a direct message is released if its subscribers have become unreachable"
+	unroutable       exception = "a message to an exchange is released if nothing takes it"
 	heldInTransit    exception = "a fault can hold a delivery up"
 	wasDelayed       exception = "a delayed message holds back nothing"
 	backlogIsFull    exception = "a full backlog with the overflow reject refuses messages"
@@ -348,6 +349,8 @@ func (f *facts) rollbackException(m *message) exception {
 		return askedForErrors
 	case slices.ContainsFunc(f.plan.backlogs, rejects):
 		return backlogIsFull
+	case slices.ContainsFunc(f.messages, func(part *message) bool { return part.txn == m.txn && f.mayBeUnroutable(part) }):
+		return unroutable
 	}
 	return none
 }
@@ -422,6 +425,9 @@ func (f *facts) refusalException(m *message) exception {
 	if m.outcome == released && isDisturbed && !isNeeded && f.plan.uses(directTraffic) {
 		return subscriberIsAway
 	}
+	if m.outcome == released && f.mayBeUnroutable(m) {
+		return unroutable
+	}
 	if m.refusal == nil {
 		return none
 	}
@@ -429,7 +435,7 @@ func (f *facts) refusalException(m *message) exception {
 	isOutage := slices.Contains([]string{"no-quorum", "disk", "memory", "no-credit"}, reason) && isDisturbed
 	isDisconnectedEdge := m.refusal.Condition == amqp.ErrCondResourceLimitExceeded // an interior router has another condition
 	rejects := func(b *backlog) bool {
-		return b.limits.Overflow == model.OverflowReject || (b.isQueue && b.limits.Overflow == model.OverflowUnset)
+		return b.limits.Overflow == model.OverflowReject || (b.hasQueueName() && b.limits.Overflow == model.OverflowUnset)
 	}
 	switch {
 	case (reason == "limit" || reason == "size") && hasBacklog(func(b *backlog) bool { return b.limits.Overflow == model.OverflowReject }):

@@ -125,6 +125,11 @@ func (f *facts) mustTake(b *backlog, m *message) bool {
 	return b.flow == m.flow && !slices.ContainsFunc(f.definitions(b, f.storing(m)), func(d definition) bool { return !d.takes(m) })
 }
 
+// mayBeUnroutable reports whether a message went to an exchange at which no backlog was sure to take it.
+func (f *facts) mayBeUnroutable(m *message) bool {
+	return m.flow.isExchange && !slices.ContainsFunc(f.plan.backlogs, func(b *backlog) bool { return f.mustTake(b, m) })
+}
+
 // mayTake reports whether a backlog can have taken a message.
 func (f *facts) mayTake(b *backlog, m *message) bool {
 	within := f.storing(m)

@@ -39,12 +39,15 @@ const (
 	slowHandlers     feature = "slow-handlers"
 	failingHandlers  feature = "failing-handlers"
 	crashingHandlers feature = "crashing-handlers"
+	exchanges        feature = "exchanges" // with bound queues
+	exclusiveQueues  feature = "exclusive-queues"
 )
 
 var allFeatures = []feature{
 	queues, sharing, patterns, selectors, limits, expiry, delays, groups, priority, lastValue, deduplication, transactions,
 	largeMessages, deadLetters, redelivery, lateCreation, edits, seeks, undelete, requests, directTraffic, forwarding,
 	promptRejection, permissions, policyChanges, membership, slowHandlers, failingHandlers, crashingHandlers,
+	exchanges, exclusiveQueues,
 }
 
 // random is a generator for one goroutine.

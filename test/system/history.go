@@ -22,6 +22,7 @@ type history struct {
 	statuses   []status
 	faults     []*fault
 	calls      []*call
+	claims     []*claim
 	links      int // how many have been numbered
 
 	calmed   moment // when the last fault had been repaired

@@ -135,6 +135,11 @@ func (a actor) change(b *backlog, kind changeKind) {
 	var request adminRequest
 	switch kind {
 	case edit:
+		if b.isBound {
+			request, c.definition = a.toggleBinding(b)
+			c.details = fmt.Sprint(c.definition)
+			break
+		}
 		c.definition = a.plan.newDefinition(a.random, b.flow)
 		c.details = fmt.Sprint(c.definition)
 		request = ignoring((*admin.Client).EditSubscription, admin.EditSubscriptionRequest{
@@ -172,8 +177,11 @@ func (a actor) restore(b *backlog) {
 }
 
 func (a actor) create(b *backlog) {
-	// The checker judges refusals.
-	_ = a.perform(&change{kind: create, backlog: b, definition: b.first}, unlessActive(b, b.createRequest()))
+	request := unlessActive(b, b.createRequest())
+	if b.isBound {
+		request = a.createBound(b)
+	}
+	_ = a.perform(&change{kind: create, backlog: b, definition: b.first}, request) // the checker judges refusals
 }
 
 // unlessActive returns a request whose refusal counts as success if the backlog exists, as it does after a lost response.

@@ -28,6 +28,7 @@ type plan struct {
 type flow struct {
 	namespace   string
 	isQueue     bool
+	isExchange  bool // its topics are the routing keys of an exchange
 	deadLetters bool
 	hasTTL      bool // some of its messages expire
 	isForwarded bool // the site forwards it
@@ -40,6 +41,7 @@ type backlog struct {
 	flow      *flow  // nil for a dead-letter queue
 	isQueue   bool
 	isShared  bool
+	isBound   bool // it is a queue that is bound to its flow's exchange, and so a shared subscription
 	first     definition
 	limits    model.Limits
 	consumers int
@@ -101,8 +103,14 @@ func (f *flow) addresses() []string {
 	return []string{f.namespace + ".a", f.namespace + ".b"}
 }
 
+// hasQueueName reports whether clients and operators know a backlog as a queue.
+func (b *backlog) hasQueueName() bool { return b.isQueue || b.isBound }
+
+// boundQueues returns the pattern of the names of the queues that are bound to a flow's exchange.
+func (f *flow) boundQueues() string { return f.exchange() + "-bound.#" }
+
 func (b *backlog) ref() admin.SubscriptionRef {
-	if b.isQueue {
+	if b.hasQueueName() {
 		return admin.SubscriptionRef{Name: b.name, Owner: admin.QueueOwner}
 	}
 	return admin.SubscriptionRef{Name: b.name, Owner: b.owner}
@@ -147,6 +155,9 @@ func newPlan(r random, prefix string, features []feature, faults []FaultKind) *p
 		f.isQueue = i > 0 && p.maybe(r, queues, 60)
 		f.hasTTL = p.maybe(r, expiry, 50)
 		f.isForwarded = i == 0 && p.uses(forwarding)
+		if f.isExchange = i > 0 && !f.isQueue && p.maybe(r, exchanges, 80); f.isExchange {
+			f.namespace = model.ExchangeAddress(f.namespace, "key")
+		}
 		p.flows = append(p.flows, f)
 		p.addBacklogs(r, f)
 	}
@@ -171,7 +182,7 @@ func (p *plan) backlog(name string) *backlog {
 
 // deadLetterQueue returns the address to which a backlog's dead letters move.
 func (p *plan) deadLetterQueue(b *backlog) string {
-	if b.isQueue {
+	if b.hasQueueName() {
 		return p.deadLetterNamespace() + ".queue:" + b.name
 	}
 	return p.deadLetterNamespace() + "." + b.owner
@@ -191,6 +202,12 @@ func (p *plan) addBacklogs(r random, f *flow) {
 	}
 	for i := range 1 + r.IntN(3) {
 		b := &backlog{name: fmt.Sprint(f.namespace, "-sub", i), flow: f, isShared: p.maybe(r, sharing, 40), first: p.newDefinition(r, f)}
+		if f.isExchange && (i == 0 || r.chance(50)) {
+			address := pick(r, append(f.addresses(), f.pattern()))
+			name := strings.Replace(f.boundQueues(), "#", fmt.Sprint(i), 1)
+			p.addBacklog(r, &backlog{name: name, flow: f, isShared: true, isBound: true, first: definition{addresses: []string{address}}})
+			continue
+		}
 		// A forwarding rule waits while the hub has no subscription, so the first one exists from the start.
 		if i > 0 && p.maybe(r, lateCreation, 60) {
 			b.creation = oneOf(r, lateByOperator, lateByConsumer)
@@ -264,7 +281,7 @@ func (p *plan) newLimits(r random, b *backlog) (l model.Limits) {
 }
 
 func (p *plan) newChanges(r random, b *backlog) (kinds []changeKind) {
-	if !b.isQueue && p.maybe(r, edits, 50) {
+	if b.isBound || (!b.isQueue && p.maybe(r, edits, 50)) {
 		kinds = append(kinds, edit)
 	}
 	if b.limits.MaxMessages > 0 && p.maybe(r, edits, 50) {
@@ -273,7 +290,7 @@ func (p *plan) newChanges(r random, b *backlog) (kinds []changeKind) {
 	if p.maybe(r, seeks, 40) {
 		kinds = append(kinds, seek)
 	}
-	if !b.isQueue && p.maybe(r, undelete, 40) {
+	if !b.hasQueueName() && p.maybe(r, undelete, 40) {
 		kinds = append(kinds, deletion)
 	}
 	if p.maybe(r, redelivery, 70) {
@@ -307,6 +324,11 @@ func (p *plan) policy(vary *random) model.Policy {
 			rule.DeadLetterExpired = true
 		}
 		rules = append(rules, rule)
+		if f.isExchange {
+			// A bound queue has the limits and the dead-letter queue of its name.
+			rule.Pattern, rule.RetainAgeMS = f.boundQueues(), 0
+			rules = append(rules, rule)
+		}
 	}
 	return model.Policy{Rules: rules}
 }
@@ -317,6 +339,16 @@ func (p *plan) readable(revoked *flow) []string {
 	for _, f := range p.flows {
 		if f != revoked {
 			all = append(all, f.pattern())
+		}
+	}
+	return append(all, p.manageable()...)
+}
+
+// manageable returns the patterns of the bound queues. They stay readable, so that only the bindings keep a user from a flow.
+func (p *plan) manageable() (all []string) {
+	for _, f := range p.flows {
+		if f.isExchange {
+			all = append(all, f.boundQueues())
 		}
 	}
 	return all

@@ -82,6 +82,9 @@ func (p *publisher) attach(ctx context.Context, c *client) (*endpointtest.Sender
 			attach.Target.Capabilities = []amqp.Symbol{"queue"}
 		}
 	}
+	if p.flow.isExchange && p.chance(50) {
+		attach.Target.Address = "/" + p.address // as RabbitMQ's clients spell it
+	}
 	if p.producer != "" {
 		attach.Properties = map[amqp.Symbol]any{"posthouse:producer": p.producer}
 	}

@@ -110,6 +110,7 @@ func (a actor) conduct(faults int) {
 		a.awaitHealth(func(admin.Cluster) bool { return true })
 	})
 	step("the last work of publishers and operators", drainTime, producing.Wait)
+	step("the end of the exclusive queue", drainTime, a.awaitUnclaimed)
 	step("draining", drainLimit, a.drain)
 	a.history.drained = a.history.now()
 	relent()
@@ -160,6 +161,11 @@ func (a actor) startProducers(group *sync.WaitGroup) {
 			a.start(group, func(a actor) { a.changePermissions(user) })
 		}
 	}
+	if p.uses(exclusiveQueues) {
+		for range 2 {
+			a.start(group, func(a actor) { a.claimQueue(a.calm) })
+		}
+	}
 	if p.uses(policyChanges) {
 		a.start(group, actor.changePolicy)
 	}
@@ -194,12 +200,20 @@ func (a actor) setUp() {
 		role := admin.CreateRoleRequest{Name: user, Receive: p.readable(nil), Create: p.readable(nil)}
 		if user == p.sender() {
 			role = admin.CreateRoleRequest{Name: user, Send: everything, Receive: everything, Forward: everything}
+			role.Create, role.CreateQueue = []string{model.ExchangePrefix + "#"}, append(p.manageable(), p.exclusiveQueue())
 		} else {
 			role.Send = []string{p.prefix + "results.#"}
+			role.CreateQueue = append(p.manageable(), model.ExchangePrefix+"#")
 		}
 		for _, request := range userRequests(role) {
 			a.must("add "+user, request)
 		}
+	}
+	if p.uses(exchanges) {
+		// The sender changes the bindings of the owners' queues, whose own permissions come and go.
+		roles := []string{p.sender(), "operator"}
+		a.must("make the sender an operator",
+			ignoring((*admin.Client).UpdateUser, admin.UpdateUserRequest{NameRef: admin.NameRef{Name: p.sender()}, Roles: &roles}))
 	}
 	for _, b := range p.backlogs {
 		if b.creation == atStart && !b.holdsDeadLetters() {
