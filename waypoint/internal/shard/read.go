@@ -182,7 +182,8 @@ func (m *Machine) Subs() []uint64 {
 
 func (c *cursor) describe() Cursor {
 	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Payer: c.payer, Name: c.name, Limits: c.limits,
-		BoundQueue: c.boundQueue, Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark, PriorityMarks: c.priorities.marks(),
+		BoundQueue: c.boundQueue,
+		Gen:        c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark, PriorityMarks: c.priorities.marks(),
 		Start: c.start, Floor: c.floor, Ranges: c.ranges.len(),
 		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, LostSince: c.lostSince, Status: c.status,
 		Gap: c.gap.describe(c.unknownGap), GapTotals: c.gap.totals, AckedAt: c.ackedAt,
