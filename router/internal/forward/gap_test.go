@@ -26,6 +26,10 @@ func TestG06DirectMessagesAndGapsAddUp(t *testing.T) {
 			plainly, byPattern := attach(address), attach(address+"/#")
 			selective := attach(address, goamqp.NewSelectorFilter("even = TRUE"))
 			fast := Receiver(t, n[at], address, published)
+			Eventually(t, "its credit has arrived", func() bool {
+				subscribers := n[at].Forwarder.Table.Find(address).Targets().Subscribers
+				return subscribers[len(subscribers)-1].Link.Credit() > 0
+			})
 
 			s := Sender(t, n[at], address, nil)
 			for i := range published {
