@@ -71,14 +71,15 @@ func (r *report) chart() []byte {
 				text(x, y, textClass, label)
 				fmt.Fprintf(&body, "<rect x=\"%d\" y=\"%d\" width=\"%d\" height=\"13\" rx=\"2\" class=%q/>\n",
 					x+labelWidth, y-11, width, barClass)
-				text(x+labelWidth+width+6, y, textClass, value)
+				text(x+labelWidth+width+6, y, textClass, strings.TrimSpace(value+" "+r.mode(row.name, s.name)))
 			}
 			bottom = max(bottom, y+4)
 		}
 	}
 	text(margin, bottom+24, "note", r.Setup)
 	text(margin, bottom+39, "note", strings.Join(r.Systems, ", ")+". Each panel has its own scale.")
-	width, height := margin+columns*panelWidth, bottom+39+margin
+	text(margin, bottom+54, "note", "async, batch: the faster of two modes of NATS in that panel, asynchronous or fast batch publishing.")
+	width, height := margin+columns*panelWidth, bottom+54+margin
 	return fmt.Appendf(nil, `<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" viewBox="0 0 %[1]d %[2]d">
 <title>Posthouse compared with NATS and RabbitMQ</title>
 %s

@@ -29,6 +29,8 @@ type row struct {
 	targets []target
 	setup   setup
 	repeat  int // runs per round, if more than one
+
+	pipelined bool // the row measures a publisher with a window of stored messages, for which NATS has two modes
 }
 
 // setup is how a row's cluster differs from the default one. RabbitMQ has only the default.
@@ -83,47 +85,47 @@ func allRows() []row {
 	return []row{
 		{
 			name: "publish/128B/json", title: "Publish 128 B, JSON",
-			size: 128, bodies: json, kinds: kinds, run: publishOnly,
-			targets: faster(3),
+			size: 128, bodies: json, kinds: kinds, run: publishOnly, pipelined: true,
+			targets: slices.Concat(faster(3), fasterThanNoFsync(1)),
 		},
 		{
 			name: "publish/128B/random", title: "Publish 128 B, random bytes",
-			size: 128, bodies: random, kinds: kinds, run: publishOnly,
-			targets: faster(3),
+			size: 128, bodies: random, kinds: kinds, run: publishOnly, pipelined: true,
+			targets: slices.Concat(faster(3), fasterThanNoFsync(1)),
 		},
 		{
 			name: "publish/1KiB/json", title: "Publish 1 KiB, JSON",
-			size: kib, bodies: json, kinds: kinds, run: publishOnly,
+			size: kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true,
 			targets: slices.Concat(faster(2.5), fasterThanNoFsync(1.2)),
 		},
 		{
 			name: "publish/1KiB/random", title: "Publish 1 KiB, random bytes",
-			size: kib, bodies: random, kinds: kinds, run: publishOnly,
+			size: kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true,
 			targets: slices.Concat(faster(2.5), fasterThanNoFsync(1.2)),
 		},
 		{
 			name: "publish/16KiB/json", title: "Publish 16 KiB, JSON",
-			size: 16 * kib, bodies: json, kinds: kinds, run: publishOnly,
+			size: 16 * kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true,
 			targets: slices.Concat(faster(1.5), fasterThanNoFsync(1)),
 		},
 		{
 			name: "publish/16KiB/random", title: "Publish 16 KiB, random bytes",
-			size: 16 * kib, bodies: random, kinds: kinds, run: publishOnly,
+			size: 16 * kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true,
 			targets: slices.Concat(faster(1.5), fasterThanNoFsync(1)),
 		},
 		{
 			name: "consume/1KiB/1-sub", title: "Publish and consume 1 KiB, 1 subscriber",
-			size: kib, bodies: json, kinds: kinds, run: consume(1),
+			size: kib, bodies: json, kinds: kinds, run: consume(1), pipelined: true,
 			targets: faster(2.5),
 		},
 		{
 			name: "consume/1KiB/10-subs", title: "Publish and consume 1 KiB, 10 subscribers",
-			size: kib, bodies: json, kinds: kinds, run: consume(10),
+			size: kib, bodies: json, kinds: kinds, run: consume(10), pipelined: true,
 			targets: faster(5),
 		},
 		{
 			name: "consume/1KiB/tls", title: "Publish and consume 1 KiB, TLS and a login",
-			size: kib, bodies: json, kinds: withBothNATS, run: consume(1), setup: setup{secure: true},
+			size: kib, bodies: json, kinds: withBothNATS, run: consume(1), pipelined: true, setup: setup{secure: true},
 			targets: faster(2.5),
 		},
 		{
@@ -144,7 +146,7 @@ func allRows() []row {
 		{
 			name: "direct/128B/remote/presettled", title: "Forward 128 B to another node, pre-settled",
 			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1}.run,
-			targets: fasterThanNoFsync(0.7),
+			targets: fasterThanNoFsync(1),
 		},
 		{
 			name: "direct/128B/remote/unsettled", title: "Forward 128 B to another node, unsettled",
@@ -173,7 +175,7 @@ func allRows() []row {
 		},
 		{
 			name: "sustained/1KiB", title: "Publish 1 KiB, sustained",
-			size: kib, bodies: json, kinds: withNATSFsync, run: sustained,
+			size: kib, bodies: json, kinds: withNATSFsync, run: sustained, pipelined: true,
 			targets: []target{{p999, kindNATSFsync, 1}, {written, "", 4}},
 		},
 		{
@@ -187,6 +189,25 @@ func allRows() []row {
 // participants returns those of the systems that run the row.
 func (r row) participants(systems []*system) []*system {
 	return slices.DeleteFunc(slices.Clone(systems), func(s *system) bool { return !slices.Contains(r.kinds, s.kind) })
+}
+
+// contenders returns the participants. In a pipelined row, each kind of NATS appears once for each mode.
+func (r row) contenders(o *options, systems []*system) (contenders []*system) {
+	// A batch needs a window of two, because its first message is only confirmed when the second is sent.
+	canBatch := r.pipelined && o.window > 1
+	for _, s := range r.participants(systems) {
+		isNATS := s.kind == kindNATS || s.kind == kindNATSFsync
+		if !isNATS || !canBatch {
+			contenders = append(contenders, s)
+			continue
+		}
+		for _, mode := range []string{modeAsync, modeBatch} {
+			variant := *s
+			variant.mode = mode
+			contenders = append(contenders, &variant)
+		}
+	}
+	return contenders
 }
 
 // publishOnly publishes to a durable subscription that has no subscriber.
@@ -278,6 +299,7 @@ func idle(l *load, length time.Duration) (sample, error) {
 type result struct {
 	Row     string   `json:"row"`
 	System  string   `json:"system"`
+	Mode    string   `json:"mode,omitempty"` // the better mode of NATS in a pipelined row
 	Median  sample   `json:"median"`
 	Samples []sample `json:"samples"`
 	Error   string   `json:"error,omitempty"` // if set, the median is missing
@@ -288,7 +310,7 @@ func compare(o *options, systems []*system) (*report, error) {
 	rep := newReport(o, systems)
 	done, total := 0, 0
 	for _, r := range allRows() {
-		if n := len(r.participants(systems)); n > 0 && o.run.MatchString(r.name) {
+		if n := len(r.contenders(o, systems)); n > 0 && o.run.MatchString(r.name) {
 			rep.rows = append(rep.rows, r)
 			total += n * r.runs(o)
 		}
@@ -302,13 +324,14 @@ func compare(o *options, systems []*system) (*report, error) {
 		}
 	}
 	for _, r := range rep.rows {
-		bodies, systems := r.bodies(r.size), r.participants(systems)
+		bodies, systems := r.bodies(r.size), r.contenders(o, systems)
 		results := make([]result, len(systems))
 		for round := range r.runs(o) {
 			for turn := range systems {
 				i := (round + turn) % len(systems)
 				res := &results[i]
-				res.Row, res.System = r.name, systems[i].name
+				res.Row, res.System, res.Mode = r.name, systems[i].name, systems[i].mode
+				label := withMode(res.System, res.Mode)
 				var s sample
 				err := systems[i].withLoad(o, r.setup, fmt.Sprintf("%s.%d", r.name, round+1), bodies, func(l *load) (err error) {
 					s, err = r.run(l, o.length)
@@ -317,18 +340,18 @@ func compare(o *options, systems []*system) (*report, error) {
 				done++
 				if err != nil {
 					res.Error = err.Error()
-					progress("%d/%d %s, %s: FAILED: %v", done, total, r.name, res.System, err)
+					progress("%d/%d %s, %s: FAILED: %v", done, total, r.name, label, err)
 					continue
 				}
 				res.Samples = append(res.Samples, s)
-				progress("%d/%d %s, %s: %s", done, total, r.name, res.System, s.summary())
+				progress("%d/%d %s, %s: %s", done, total, r.name, label, s.summary())
 			}
 		}
 		for _, res := range results {
 			if res.Error == "" {
 				res.Median = medians(res.Samples)
 			}
-			rep.Results = append(rep.Results, res)
+			rep.add(res)
 		}
 	}
 	rep.addRatios()

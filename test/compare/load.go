@@ -34,6 +34,11 @@ type cluster interface {
 	verify(subscription, published, acknowledged int) error
 }
 
+// flusher is a cluster whose publisher may have to ask for the confirmation of its last messages.
+type flusher interface {
+	flush(ctx context.Context) error
+}
+
 // sendFunc sends a message without waiting for its outcome. The body is never modified.
 type sendFunc func(body []byte) error
 
@@ -146,6 +151,11 @@ func (l *load) publishWith(connect connectFunc, limit int, length time.Duration)
 	}
 	if err != nil {
 		return n, err
+	}
+	if f, ok := l.cluster.(flusher); ok {
+		if err := f.flush(l.ctx); err != nil {
+			return n, err
+		}
 	}
 	return n, l.waitFor("confirmed", &confirmed, n)
 }

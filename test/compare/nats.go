@@ -19,6 +19,8 @@ type natsCluster struct {
 	servers
 	ports    [3]int
 	window   int
+	mode     string     // publisher uses PublishAsync unless this is modeBatch
+	batch    *natsBatch // set by batchPublisher
 	stream   jetstream.Stream
 	follower int // the node that clients connect to
 }
@@ -105,6 +107,7 @@ func (n *natsCluster) createTopic(subscriptions int) error {
 		defer cancel()
 		n.stream, err = js.CreateStream(ctx, jetstream.StreamConfig{
 			Name: "bench", Subjects: []string{topic}, Storage: jetstream.FileStorage, Replicas: 3,
+			AllowBatchPublish: n.mode == modeBatch,
 		})
 		return err
 	})
@@ -175,6 +178,9 @@ func (n *natsCluster) verify(subscription, published, acknowledged int) error {
 }
 
 func (n *natsCluster) publisher(_ context.Context, confirm func(error)) (sendFunc, error) {
+	if n.mode == modeBatch {
+		return n.batchPublisher(confirm)
+	}
 	js, err := n.connect(
 		jetstream.WithPublishAsyncMaxPending(2*n.window), // never reached, because load enforces the window
 		jetstream.WithPublishAsyncAckHandler(func(jetstream.JetStream, *nats.Msg, *jetstream.PubAck) { confirm(nil) }),

@@ -43,13 +43,42 @@ func newReport(o *options, systems []*system) *report {
 	return r
 }
 
+// find returns a system's result in a row, or nil if it has none.
+func (r *report) find(row, system string) *result {
+	i := slices.IndexFunc(r.Results, func(res result) bool { return res.Row == row && res.System == system })
+	if i < 0 {
+		return nil
+	}
+	return &r.Results[i]
+}
+
+// add adds a result. Of a system's modes in a row, it keeps the one with the higher median rate.
+func (r *report) add(res result) {
+	switch other := r.find(res.Row, res.System); {
+	case other == nil:
+		r.Results = append(r.Results, res)
+	case other.Error != "":
+		// A failure stays in the report, because the mode that failed may be the faster one.
+	case res.Error != "" || res.Median.Rate > other.Median.Rate:
+		*other = res
+	}
+}
+
+// mode returns the mode of a system's result in a row, if it has one.
+func (r *report) mode(row, system string) string {
+	if res := r.find(row, system); res != nil {
+		return res.Mode
+	}
+	return ""
+}
+
 // median returns a system's medians in a row, unless it did not run the row or failed.
 func (r *report) median(row, system string) (sample, bool) {
-	i := slices.IndexFunc(r.Results, func(res result) bool { return res.Row == row && res.System == system })
-	if i < 0 || r.Results[i].Error != "" {
+	res := r.find(row, system)
+	if res == nil || res.Error != "" {
 		return sample{}, false
 	}
-	return r.Results[i].Median, true
+	return res.Median, true
 }
 
 func (r *report) addRatios() {
@@ -79,6 +108,7 @@ func (r *report) addRatios() {
 const legend = `
 range: the slowest and fastest run. Latency is from publish to confirmation. CPU: 100% is one core.
 us/msg: the nodes' CPU time per message. RSS: the peak of the largest node. written: per payload byte, by all nodes.
+(async), (batch): the faster of two modes of NATS in that row, asynchronous or fast batch publishing.
 `
 
 func (r *report) print(out io.Writer) {
@@ -99,8 +129,9 @@ func (r *report) print(out io.Writer) {
 			lastRow = res.Row
 			fmt.Fprint(w, res.Row)
 		}
+		label := withMode(res.System, res.Mode)
 		if res.Error != "" {
-			fmt.Fprintf(w, "\t%s\tFAILED\t\t\t\t\t\t\t\t\t\n", res.System)
+			fmt.Fprintf(w, "\t%s\tFAILED\t\t\t\t\t\t\t\t\t\n", label)
 			continue
 		}
 		m, low, high := res.Median, math.Inf(1), 0.0
@@ -111,7 +142,7 @@ func (r *report) print(out io.Writer) {
 		if low < high {
 			spread = fmt.Sprintf("%+.0f%% %+.0f%%", 100*(low/m.Rate-1), 100*(high/m.Rate-1))
 		}
-		fmt.Fprintf(w, "\t%s\t%s\t%s", res.System, number(m.Rate), spread)
+		fmt.Fprintf(w, "\t%s\t%s\t%s", label, number(m.Rate), spread)
 		for _, v := range []float64{m.P50, m.P99, m.P999, m.ServerCPU, m.ClientCPU, m.Cost, m.RSS, m.Written} {
 			fmt.Fprint(w, "\t", number(v))
 		}
@@ -124,8 +155,9 @@ func (r *report) print(out io.Writer) {
 	}
 	for _, x := range r.Ratios {
 		verdict := map[bool]string{true: "met", false: "MISSED"}[x.Met]
+		against := withMode(x.Against, r.mode(x.Row, x.Against))
 		fmt.Fprintf(w, "%s\t%s\t%s\t%s\t%.2f\t%s\t%s\n",
-			x.Row, x.Metric, x.System, cmp.Or(x.Against, "-"), x.Value, x.Target, verdict)
+			x.Row, x.Metric, x.System, cmp.Or(against, "-"), x.Value, x.Target, verdict)
 	}
 	w.Flush()
 }

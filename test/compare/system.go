@@ -14,7 +14,16 @@ import (
 type system struct {
 	name, kind, version string
 	binary              string
+	mode                string  // how NATS publishes in a pipelined row; otherwise empty
 	rabbit              *rabbit // kept between measurements, because it takes long to start
+}
+
+// withMode returns a system's name, followed by its mode if it has one.
+func withMode(name, mode string) string {
+	if mode == "" {
+		return name
+	}
+	return name + " (" + mode + ")"
 }
 
 // findSystems builds or locates the selected systems.
@@ -97,7 +106,7 @@ func (s *system) start(o *options, base servers) (cluster, error) {
 		s.rabbit = &rabbit{servers: base, window: o.window}
 		return s.rabbit, s.rabbit.start()
 	default:
-		n := &natsCluster{servers: base, window: o.window}
+		n := &natsCluster{servers: base, window: o.window, mode: s.mode}
 		return n, n.start(s.binary, s.kind == kindNATSFsync)
 	}
 }
