@@ -75,7 +75,7 @@ func Divide(total int64, shardCount int) Budgets {
 		Reads:         min(scale(5.5, 29), shards*16*mib),
 		// Meta has a log too. A follower with room for fewer than three commands reads them back from disk to apply them.
 		Log:       (shards + 1) * clamp(scale(1, 4), 1*mib, 4*mib),
-		Memtables: clamp(scale(4, 16), 16*mib, 64*mib),
+		Memtables: 16 * mib, // larger ones take memory, and store no faster
 		Blocks:    clamp(scale(1, 4), 2*mib, 16*mib),
 	}
 	// Large nodes serve fleets, whose subscriptions are many and mostly idle. With this, one user can have 50,000 in 4 GiB.
@@ -96,10 +96,10 @@ func HeapLimit(total int64) int64 { return total - max(total/8, 56*mib) }
 // Garbage returns the most garbage that a node with a small live heap accumulates between two collections. It is not a
 // budget, because it gives way at HeapLimit.
 //
-// More is not always faster: it saves collections, but payloads are then copied into memory that is new or has left the
-// CPU's caches. A node with much memory usually has more cores, which allocate faster, so it gets more.
+// More has not been faster: it saves collections, but payloads are then copied into memory that is new or has left the
+// CPU's caches. A node with a larger live heap, such as one that serves a fleet, may have as much garbage as that.
 func Garbage(total int64) int64 {
-	useful := clamp(total/32, 32*mib, 256*mib)
+	const useful = 32 * mib
 	affordable := (total - program) / 8
 	return min(useful, affordable)
 }
