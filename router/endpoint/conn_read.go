@@ -41,8 +41,9 @@ type reader struct {
 	waitingSince time.Time
 	place        time.Time // see nextFrame.place
 
-	bytes uint64 // not yet added to Conn.stats
-	reads uint64 // see Delivery.Read
+	bytes   uint64 // not yet added to Conn.stats
+	reads   uint64 // see Delivery.Read
+	stretch uint64 // see markMore
 
 	handling   []event
 	tapScratch []*Tap

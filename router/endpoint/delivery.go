@@ -26,6 +26,9 @@ type Delivery struct {
 	// Read is how many times the connection has read its socket. Deliveries with the same value had all arrived before
 	// the Handler got the first of them.
 	Read uint64
+	// More reports that this delivery is settled, and that the Handler gets another settled one of the same link before it gets any
+	// other kind of event. All of them are whole, and have no State.
+	More bool
 }
 
 // A DeliveryRef identifies an unsettled incoming delivery. It is comparable, and the zero value identifies no delivery.
@@ -77,6 +80,8 @@ type Outgoing struct {
 	// HoldSettle applies when the peer sends an outcome without settling (rcv-settle-mode second). If it is set, the
 	// engine reports a non-final Outcome and waits for [Sender.Settle]. Otherwise the engine settles immediately.
 	HoldSettle bool
+	// Messages, if not 0, is how many messages the delivery counts as in Handler.Dropped.
+	Messages uint8
 	// Cookie is an application value that is returned in each Outcome.
 	Cookie any
 	// CookieSize is the bytes that Cookie keeps in memory. They are charged to the Budget until the delivery is settled.

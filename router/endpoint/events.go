@@ -12,6 +12,7 @@ type event struct {
 	aborted bool
 	revoked bool
 	second  bool
+	more    bool // see Delivery.More
 	format  uint32
 	session *Session
 	link    *link
@@ -65,13 +66,14 @@ func (c *Conn) takeEventsLocked() {
 
 // handleEvents calls the Handler for the events moved by takeEventsLocked. The reader calls it without the lock.
 func (c *Conn) handleEvents() {
+	c.markMore()
 	for i := range c.rd.handling {
 		e := &c.rd.handling[i]
 		switch e.kind {
 		case evDelivered:
 			d := &c.rd.delivery
 			*d = Delivery{Ref: DeliveryRef{e.in, e.gen}, Message: e.message, Tag: e.tag,
-				Format: e.format, Settled: e.final, SettleSecond: e.second, State: e.state, Read: c.rd.reads}
+				Format: e.format, Settled: e.final, SettleSecond: e.second, State: e.state, Read: c.rd.reads, More: e.more}
 			if e.extra != nil {
 				d.Stream = e.extra.stream
 			}
@@ -97,6 +99,20 @@ func (c *Conn) handleEvents() {
 	c.rd.handling = c.rd.handling[:0]
 	if cap(c.rd.handling) > 4096 {
 		c.rd.handling = nil
+	}
+}
+
+// markMore sets event.more. It goes backwards, and numbers the stretches of settled deliveries that no other event interrupts.
+func (c *Conn) markMore() {
+	c.rd.stretch++
+	for i := len(c.rd.handling) - 1; i >= 0; i-- {
+		e := &c.rd.handling[i]
+		if isPlain := e.kind == evDelivered && e.final && e.state == nil && e.extra == nil; !isPlain {
+			c.rd.stretch++
+			continue
+		}
+		e.more = e.link.rcv.stretch == c.rd.stretch
+		e.link.rcv.stretch = c.rd.stretch
 	}
 }
 

@@ -143,6 +143,19 @@ func CopyMessage(payload []byte, budget *Budget) *Message {
 	return m
 }
 
+// CopyPart is CopyMessage for a part of m, with the budget of m.
+func (m *Message) CopyPart(part []byte) *Message { return CopyMessage(part, m.budget) }
+
+// NewGrowingMessage returns an empty Message for Append, with one reference. It is charged to budget, which may be nil.
+func NewGrowingMessage(budget *Budget) *Message { return allocMessage(1<<10, budget) }
+
+// Append adds header and payload to a Message that only the caller references. It returns m, or a larger replacement.
+func (m *Message) Append(header, payload []byte) *Message {
+	m = m.grow(len(header)+len(payload), maxPooled)
+	m.data = append(append(m.data, header...), payload...)
+	return m
+}
+
 // sliceMessage returns a message that aliases payload, which must be a slice of ch.
 func sliceMessage(payload []byte, ch *chunk, budget *Budget) *Message {
 	ch.retainForMessage(budget)

@@ -11,6 +11,8 @@ import (
 type Receiver struct {
 	link
 
+	stretch uint64 // the last one in which markMore has seen a delivery; owned by the reader
+
 	count           uint32 // delivery-count (2.6.7)
 	limit           uint32 // desired delivery-limit: count plus credit
 	announced       uint32 // delivery-limit in the last flow sent

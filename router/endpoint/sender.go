@@ -216,6 +216,27 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	c := s.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	return s.sendLocked(o, b)
+}
+
+// SendSettled is like Send for several pre-settled deliveries, whose payloads are slices of m. It stops at the first error, and
+// returns how many it has queued.
+func (s *Sender) SendSettled(m *Message, payloads [][]byte, b *Batch) (sent int) {
+	c := s.session.conn
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	o := Outgoing{Message: m, Settled: true}
+	for i, payload := range payloads {
+		o.Tail = payload
+		if _, err := s.sendLocked(&o, b); err != nil {
+			return i
+		}
+	}
+	return len(payloads)
+}
+
+func (s *Sender) sendLocked(o *Outgoing, b *Batch) (SendRef, error) {
+	c := s.session.conn
 	switch {
 	case !s.usableLocked():
 		return SendRef{}, ErrClosed

@@ -21,6 +21,7 @@ type outDelivery struct {
 	revoked       bool   // state replaces whatever outcome the peer sends
 	aborted       bool   // the next frame is an aborted transfer
 	cookieRecords uint16 // Outgoing.CookieSize, in records
+	messages      uint8  // see Outgoing.Messages
 	format        uint32
 	sent          int // bytes of prefix and tail written
 	prefix        []byte
@@ -38,6 +39,7 @@ type outDelivery struct {
 func (s *Sender) adoptLocked(d *outDelivery, o *Outgoing) {
 	d.sender = s
 	d.format = o.Format
+	d.messages = max(o.Messages, 1)
 	d.cookie = o.Cookie
 	d.holdSettle = o.HoldSettle
 	d.state = o.State
@@ -189,7 +191,7 @@ func (s *Sender) loseDeliveriesLocked() {
 		case !d.settled && !d.started, d.tracked:
 			lost(d)
 		case d.presettled && !d.aborted:
-			dropped++
+			dropped += int(d.messages)
 		}
 		c.out.queued--
 		s.freeLocked(d)

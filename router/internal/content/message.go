@@ -62,6 +62,13 @@ func (m *Message) Share() Message {
 	}
 }
 
+// CopyPart returns one message of a run, in a buffer of its own that is charged like the run's. Scan must be called next.
+func (m *Message) CopyPart(message []byte) Message {
+	part := New(m.buffer.CopyPart(message), m.format)
+	part.trusted = m.trusted
+	return part
+}
+
 // Clear drops everything that refers to the bytes, and returns the buffer, which the caller must release. It writes to m.
 func (m *Message) Clear() *endpoint.Message {
 	buffer := m.buffer

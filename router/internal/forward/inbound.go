@@ -1,6 +1,7 @@
 package forward
 
 import (
+	"errors"
 	"fmt"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -48,6 +49,22 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 		d.Refuse(delivery.Rejected, delivery.ErrMalformed(err), b)
 		return
 	}
+	in.distribute(d, b)
+	in.open.Add(d)
+	d.Unpin()
+}
+
+// distribute checks a copy, passes it on, and ends the distributor's part.
+func (in *Inbound) distribute(d *delivery.Delivery, b *endpoint.Batch) {
+	if d.IsRun() && !in.isTrusted() {
+		// No later router checks the messages, so they travel on one by one.
+		if !d.IsSettled() {
+			d.Pace(nil)
+		}
+		d.Split(b, func(m *delivery.Delivery) { in.distribute(m, b) })
+		d.Distributed(b)
+		return
+	}
 	if err := in.authorize(d); err != nil {
 		d.Refuse(delivery.Rejected, in.denials.Deny(in.guard, auth.Actor{Via: auth.ViaRouter, Router: in.from}, err), b)
 		return
@@ -56,8 +73,6 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 		d.Throttle(in.link.Session())
 	}
 	in.table.DistributeCopy(d, table.Arrival{Router: in.from, Path: in.label.Path, Bulk: in.bulk}, b)
-	in.open.Add(d)
-	d.Unpin()
 }
 
 // parse applies the label of a copy to d, and scans the message.
@@ -80,8 +95,21 @@ func (in *Inbound) parse(d *delivery.Delivery) error {
 		d.OnEnqueue = true
 		d.Presettled = label.Presettled
 	}
+	if label.Run {
+		return parseRun(d, label)
+	}
 	var s amqp.Sections
 	return d.Scan(&s)
+}
+
+func parseRun(d *delivery.Delivery, label *wire.Label) (err error) {
+	isPlain := d.OnEnqueue && d.Presettled && d.Content.Format() == wire.FormatAMQP
+	isToTopic := !d.Marker && label.Path != wire.NoPath
+	if !isPlain || !isToTopic || d.IsStream() {
+		return errors.New("a run between routers must have presettled messages to a topic")
+	}
+	d.Run, err = wire.CountRun(d.Content.Encoded())
+	return err
 }
 
 func (in *Inbound) isTrusted() bool { return in.from == "" || in.guard.Trusts(in.from) }

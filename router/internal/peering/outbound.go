@@ -92,7 +92,11 @@ func (out *outbound) attach(c *endpoint.Conn) error {
 			return err
 		}
 	}
-	direct, err := n.peers.fwd.Neighbors.Open(s, n.name)
+	version, err := wire.Negotiate(c.Remote())
+	if err != nil {
+		return err
+	}
+	direct, err := n.peers.fwd.Neighbors.Open(s, n.name, version)
 	n.mu.Lock()
 	out.direct = direct
 	n.mu.Unlock()

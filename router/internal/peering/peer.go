@@ -178,7 +178,7 @@ func (p *peer) traffic() (messages, bytes uint64) {
 		bytes += source.conn.Stats().BytesOut
 	}
 	if direct != nil && out != nil {
-		messages = direct.Deliveries()
+		messages = direct.Messages()
 	}
 	return messages, bytes
 }

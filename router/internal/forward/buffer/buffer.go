@@ -17,7 +17,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// Window bounds the copies that may wait for one receiver: their number, their total size, and how long each waits.
+// Window bounds the copies that may wait for one receiver: their number, their total size, and how long each waits. Each message of
+// a run counts as a copy.
 type Window struct {
 	Copies  int
 	Bytes   int64
@@ -35,6 +36,9 @@ type Copy struct {
 	Expires  bool   // it holds up its publisher, and is dropped after Window.Timeout
 	Copied   bool   // in a temporary queue: consumers at other routers have it too
 
+	Messages uint8 // still to be sent; 1 unless it is a run
+	Sent     uint8 // the messages of a run that have been sent
+
 	size  int64 // what it counts against the window
 	since time.Time
 }
@@ -46,8 +50,8 @@ type Config struct {
 	Memory *UserMemory
 	// ForRouter exempts the buffer from the bounds that keep clients from taking the last memory.
 	ForRouter bool
-	// Dropped is called for each copy that the buffer drops.
-	Dropped func(*delivery.Delivery, delivery.Cause, *endpoint.Batch)
+	// Dropped is called for each copy that the buffer drops. For a client's run it may be called twice, with some messages each time.
+	Dropped func(d *delivery.Delivery, messages int, cause delivery.Cause, b *endpoint.Batch)
 }
 
 // Buffer is a list of copies, ordered by Copy.Seq. It holds a reference to each.
@@ -73,6 +77,9 @@ type usage struct {
 
 // Len returns the number of copies.
 func (q *Buffer) Len() int { return len(q.copies) - q.head }
+
+// Messages returns the number of messages in the copies.
+func (q *Buffer) Messages() int { return q.counted.copies + q.paced.copies }
 
 // Copies returns the copies, oldest first. The result is valid until the buffer changes.
 func (q *Buffer) Copies() []Copy { return q.copies[q.head:] }
@@ -103,14 +110,15 @@ func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 		// One more share is left for the small messages in between.
 		size = min(size, q.Window.Bytes/(minCopies+1))
 	}
-	return Copy{Delivery: d, Seq: q.lastSeq, size: size}
+	return Copy{Delivery: d, Seq: q.lastSeq, Messages: uint8(d.Messages()), size: size}
 }
 
 // Fits reports whether c can be counted within the given part of the window: 1 for all of it, 2 for half. A single copy may exceed
 // the bytes of the whole window, so that no message is too large to wait.
 func (q *Buffer) Fits(c *Copy, divisor int) bool {
 	isAlone := q.counted.copies == 0 && divisor == 1
-	return isAlone || (q.counted.copies < q.Window.Copies/divisor && q.counted.bytes+c.size <= q.Window.Bytes/int64(divisor))
+	fitsByNumber := q.counted.copies+int(c.Messages) <= q.Window.Copies/divisor
+	return isAlone || (fitsByNumber && q.counted.bytes+c.size <= q.Window.Bytes/int64(divisor))
 }
 
 // Add appends c or drops it. c.Paced asks for pacing, which may have ended already. An idle receiver gets less memory.
@@ -118,18 +126,28 @@ func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
 	// Credit bounds paced copies only for each publisher. Under memory pressure, their total is bounded too.
 	tooMuchPaced := !q.ForRouter && q.paced.bytes > q.Window.Bytes && q.Memory.IsLow()
 	if q.Memory.Exhausted() || tooMuchPaced {
-		q.Dropped(c.Delivery, delivery.DropMemory, b)
+		q.Dropped(c.Delivery, int(c.Messages), delivery.DropMemory, b)
 		return
 	}
 	c.Paced = c.Paced && c.Delivery.AddWaiter()
 	if !c.Paced {
+		q.trim(&c, b)
 		if cause := q.refusal(&c, idle); cause != delivery.NotDropped {
-			q.Dropped(c.Delivery, cause, b)
+			q.Dropped(c.Delivery, int(c.Messages), cause, b)
 			return
 		}
 	}
 	q.hold(c.Delivery)
 	q.insert(q.Len(), c)
+}
+
+// trim drops the last messages of a client's run, if the window has room for only some. A router gets a run whole or not at all.
+func (q *Buffer) trim(c *Copy, b *endpoint.Batch) {
+	room := q.Window.Copies - q.counted.copies
+	if excess := int(c.Messages) - room; excess > 0 && room > 0 && !q.ForRouter {
+		c.Messages = uint8(room)
+		q.Dropped(c.Delivery, excess, delivery.DropWindow, b)
+	}
 }
 
 // refusal returns the cause why c cannot be counted.
@@ -157,8 +175,17 @@ func (q *Buffer) Remove(i int, b *endpoint.Batch) {
 	q.release(&c, b)
 }
 
+// ReplaceFirst replaces the first copy by what is left of it, after some messages of its run have been sent.
+func (q *Buffer) ReplaceFirst(left Copy) {
+	first := &q.copies[q.head]
+	q.count(first, -1)
+	*first = left
+	q.count(first, 1)
+	q.stalled = time.Now()
+}
+
 // Trickle returns the credit of the oldest paced copy, if it fits into the given part of the window (see Fits). The owner calls it
-// for each message that a client consumes, so that publishers keep moving while the client works through its prefetch.
+// for each copy that a client consumes, so that publishers keep moving while the client works through its prefetch.
 func (q *Buffer) Trickle(divisor int, b *endpoint.Batch) {
 	if q.paced.copies == 0 || q.counted.copies >= q.Window.Copies/divisor {
 		return
@@ -196,6 +223,9 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 	for _, c := range q.Copies() {
 		cause := delivery.NotDropped
 		if c.Paced && (c.Seq <= rules.UnpaceUpTo || !c.Delivery.IsPaced()) {
+			q.count(&c, -1)
+			q.trim(&c, b)
+			q.count(&c, 1)
 			if cause = q.refusal(&c, rules.Idle); cause == delivery.NotDropped {
 				q.unpace(&c, b)
 			}
@@ -211,13 +241,13 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 			continue
 		}
 		q.release(&c, b)
-		q.Dropped(c.Delivery, cause, b)
+		q.Dropped(c.Delivery, int(c.Messages), cause, b)
 	}
 	clear(q.copies[len(remaining):])
 	q.copies = remaining
 	q.head = 0
 	// A sweep visits every copy. Raising the thresholds in proportion keeps its cost per added copy constant.
-	q.sweepAt = usage{q.paced.copies + len(remaining)/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.Window.Bytes/8}
+	q.sweepAt = usage{q.paced.copies + q.Messages()/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.Window.Bytes/8}
 }
 
 // RestartTimeouts keeps the time until now from expiring copies, because the receiver is not at fault.
@@ -279,7 +309,7 @@ func (q *Buffer) count(c *Copy, delta int) {
 	if c.Paced {
 		u = &q.paced
 	}
-	u.copies += delta
+	u.copies += delta * int(c.Messages)
 	u.bytes += int64(delta) * c.size
 	if c.Expires {
 		q.expiring += delta

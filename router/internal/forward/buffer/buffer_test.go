@@ -25,7 +25,9 @@ func newFixture() *fixture {
 	q := &fixture{pool: endpoint.NewBudget(1 << 20)}
 	q.Config = Config{
 		Window: window, Memory: NewMemoryMonitor(q.pool, func() {}).Of(q.pool.For("receiver")),
-		Dropped: func(_ *delivery.Delivery, cause delivery.Cause, _ *endpoint.Batch) { q.drops = append(q.drops, cause) },
+		Dropped: func(_ *delivery.Delivery, _ int, cause delivery.Cause, _ *endpoint.Batch) {
+			q.drops = append(q.drops, cause)
+		},
 	}
 	return q
 }

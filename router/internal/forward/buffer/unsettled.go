@@ -46,7 +46,7 @@ func (u *Unsettled) Settle(outcome amqp.DeliveryState) (givenBack bool) {
 // Return puts a copy back in its place, or drops it if its bytes are gone. It was admitted before, so the window does not apply.
 func (q *Buffer) Return(u Unsettled, b *endpoint.Batch) {
 	if !u.retained {
-		q.Dropped(u.Delivery, delivery.DropWindow, b)
+		q.Dropped(u.Delivery, 1, delivery.DropWindow, b)
 		return
 	}
 	q.unsettled -= u.size

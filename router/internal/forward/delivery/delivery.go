@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Delivery is one message between its origin and any number of receivers.
+// Delivery is one message, or a run of them, between its origin and any number of receivers.
 //
 // Its distributor is the goroutine that makes the copies. That is the one that has read the message, unless the message had to
 // wait for admission, a commit or its delay.
@@ -53,6 +53,7 @@ type Envelope struct {
 	Publisher uint32 // see wire.Label.Publisher
 	Priority  endpoint.Priority
 	CallPart  CallPart
+	Run       uint8 // the number of messages in a run (run.go); 0 for a single message
 
 	Presettled bool // the publisher sent it settled, whatever the last hop did
 	OnEnqueue  bool // it is accepted when a copy is enqueued, and receivers' outcomes do not count (pacing.go)

@@ -62,7 +62,7 @@ func (m *Metrics) Lose(d *Delivery, cause Cause, copies int, b *endpoint.Batch) 
 		return
 	}
 	if !d.Marker {
-		m.Dropped(cause, copies)
+		m.Dropped(cause, copies*d.Messages())
 	}
 	d.Record(Released, b)
 }

@@ -226,6 +226,10 @@ func (d *Delivery) finishAndUnlock(b *endpoint.Batch) {
 func (d *Delivery) advanceAndUnlock(b *endpoint.Batch) {
 	o := &d.outcome
 	pacingEnded := d.pacing.advance(o, b)
+	if messages := d.pacing.split; pacingEnded && messages != nil {
+		d.pacing.split = nil
+		defer messages.markTaken(b) // after the unlock
+	}
 	d.updateThrottleLocked()
 	isFirst := !o.reported && d.isOutcomeReadyLocked()
 	o.reported = o.reported || isFirst

@@ -43,14 +43,16 @@ type pacing struct {
 
 	lateTakers atomic.Int32 // see AddLateTaker
 
-	charged  bool // pacer counts the message
-	withheld bool // its outcome has not returned its credit
-	deferred bool // the publisher is answered when pacing ends
+	charged  bool  // pacer counts the message
+	withheld bool  // its outcome has not returned its credit
+	deferred bool  // the publisher is answered when pacing ends
+	credit   uint8 // one unit for each message
 
 	waiters   int    // copies that wait for active receivers
 	pacer     *Pacer // of the publisher; nil for a copy from another router, and once pacing has ended
 	size      int64
 	throttled *endpoint.Session // see Throttle
+	split     *pacedMessages    // for a run
 }
 
 // Pace starts pacing. The distributor calls it before it makes copies. p is nil for a copy from another router. A stream has its
@@ -59,6 +61,7 @@ func (d *Delivery) Pace(p *Pacer) {
 	if d.OnEnqueue && d.stream == nil && !d.Taken() {
 		d.mu.Lock()
 		d.pacing.pacer = p
+		d.pacing.credit = uint8(d.Messages())
 		d.pacing.size = int64(d.Content.Size())
 		d.pacing.on.Store(true)
 		d.mu.Unlock()
@@ -146,7 +149,7 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 		// needs none. A copy from another router has no pacer: its publisher's router withholds the credit.
 		if o.routed && !p.charged && p.pacer != nil {
 			p.charged = true
-			p.deferred = p.pacer.charge(p.size)
+			p.deferred = p.pacer.charge(int(p.credit), p.size)
 		}
 		return false
 	}
@@ -154,11 +157,11 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	if p.charged {
 		p.charged = false
 		p.deferred = false
-		p.pacer.refund(p.size)
+		p.pacer.refund(int(p.credit), p.size)
 	}
 	if p.withheld {
 		p.withheld = false
-		p.pacer.Link.Grant(1, b)
+		p.pacer.Link.Grant(uint32(p.credit), b)
 	}
 	p.pacer = nil
 	return true
@@ -169,7 +172,7 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 func (p *pacing) withholdCredit() {
 	if p.charged && !p.withheld {
 		p.withheld = true
-		p.pacer.Link.Withhold(1)
+		p.pacer.Link.Withhold(uint32(p.credit))
 	}
 }
 
@@ -211,11 +214,11 @@ type Pacer struct {
 	throttled bool
 }
 
-// charge counts a message and reports whether the byte limit is exceeded.
-func (p *Pacer) charge(size int64) (exceeded bool) {
+// charge counts messages of a total size, and reports whether the byte limit is exceeded.
+func (p *Pacer) charge(messages int, size int64) (exceeded bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.messages++
+	p.messages += messages
 	p.bytes += size
 	if p.MayThrottle && !p.throttled && p.bytes > 4*p.Limit {
 		p.throttled = true
@@ -225,10 +228,10 @@ func (p *Pacer) charge(size int64) (exceeded bool) {
 }
 
 // refund undoes charge.
-func (p *Pacer) refund(size int64) {
+func (p *Pacer) refund(messages int, size int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.messages--
+	p.messages -= messages
 	p.bytes -= size
 	// The threshold is below that of charge, so the session window does not open and close with each message.
 	if p.throttled && p.bytes <= 3*p.Limit {

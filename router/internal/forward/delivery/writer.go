@@ -13,6 +13,8 @@ import (
 type Writer struct {
 	Link    *endpoint.Sender
 	Metrics *Metrics
+	// Messages counts those that Send has put on the link.
+	Messages uint64
 
 	streams []StreamCopy
 	frames  uint64    // Link.FramesWritten at the last check
@@ -55,6 +57,7 @@ func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (e
 		return endpoint.SendRef{}, Withdrawn
 	}
 	out.Message = d.Content.Buffer()
+	out.Messages = d.Run
 	if d.stream != nil {
 		out.Tap = d.stream.in.Tap(int64(len(out.Message.Bytes())-len(out.Tail)), 0)
 		if out.Tap == nil {
@@ -72,7 +75,8 @@ func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (e
 		return ref, statusOf(err)
 	}
 	if !d.Marker {
-		w.Metrics.Sent.Inc()
+		w.Metrics.Sent.Add(float64(d.Messages()))
+		w.Messages += uint64(d.Messages())
 	}
 	for i := range w.streams {
 		c := &w.streams[i]

@@ -45,6 +45,20 @@ func (r *Router) NewMessage(name string, size int) *Message {
 	return m
 }
 
+// NewRun is like NewMessage for a run of small, presettled messages.
+func (r *Router) NewRun(names ...string) *Message {
+	payload := endpoint.NewGrowingMessage(r.Budget)
+	for _, name := range names {
+		message := Encode(name, 0)
+		header := wire.RunHeader(message)
+		payload = payload.Append(header[:], message)
+	}
+	m := &Message{t: r.t}
+	envelope := delivery.Envelope{Address: "news", Priority: endpoint.PriorityNormal, Presettled: true, Run: uint8(len(names))}
+	m.Delivery = delivery.NewLocal(m, envelope, content.New(payload, wire.FormatAMQP))
+	return m
+}
+
 // Paced makes m a topic's message that holds credit, and returns it.
 func (m *Message) Paced() *Message {
 	m.OnEnqueue = true

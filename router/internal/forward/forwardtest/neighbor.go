@@ -6,6 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/storage/protocol"
 )
 
 // Neighbor is another router. Its lanes have no credit until it grants some.
@@ -16,7 +17,12 @@ type Neighbor struct {
 
 // NewNeighbor connects another router.
 func (r *Router) NewNeighbor(node string) *Neighbor {
-	h := &neighborHandler{router: r, node: node}
+	return r.NewNeighborWithVersion(node, protocol.Version)
+}
+
+// NewNeighborWithVersion is NewNeighbor for a router with another protocol version.
+func (r *Router) NewNeighborWithVersion(node string, version uint8) *Neighbor {
+	h := &neighborHandler{router: r, node: node, version: version}
 	peer := r.connect(h)
 	r.Table.SetPeerLink(node, h.link)
 	return &Neighbor{Peer: peer, Link: h.link}
@@ -56,9 +62,10 @@ func (n *Neighbor) Offer(m *Message) *Message {
 
 type neighborHandler struct {
 	endpoint.BaseHandler
-	router *Router
-	node   string
-	link   *neighbor.Link
+	router  *Router
+	node    string
+	version uint8
+	link    *neighbor.Link
 }
 
 func (h *neighborHandler) Begun(s *endpoint.Session) {
@@ -66,7 +73,7 @@ func (h *neighborHandler) Begun(s *endpoint.Session) {
 		return // the session is a lane's
 	}
 	var err error
-	if h.link, err = h.router.Neighbors.Open(s, h.node); err != nil {
+	if h.link, err = h.router.Neighbors.Open(s, h.node, h.version); err != nil {
 		h.router.t.Error(err)
 	}
 }

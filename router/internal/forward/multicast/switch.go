@@ -153,8 +153,8 @@ func (sw *pathSwitch) hold(d *delivery.Delivery, b *endpoint.Batch) {
 	sw.held.Add(sw.held.NewCopy(d), false, b)
 }
 
-func (sw *pathSwitch) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoint.Batch) {
-	sw.paths.cfg.Metrics.Dropped(cause, 1)
+func (sw *pathSwitch) drop(d *delivery.Delivery, messages int, cause delivery.Cause, b *endpoint.Batch) {
+	sw.paths.cfg.Metrics.Dropped(cause, messages)
 	d.Finish(delivery.Released, nil, b)
 }
 

@@ -44,9 +44,10 @@ type Link struct {
 	Node string // the receiving router
 	Edge bool   // it is an edge that is attached to this router
 
-	set    *Set
-	conn   *endpoint.Conn
-	shared []*lane // by wire.ClassIndex, or one for an edge
+	set       *Set
+	conn      *endpoint.Conn
+	takesRuns bool
+	shared    []*lane // by wire.ClassIndex, or one for an edge
 
 	mu        sync.Mutex
 	bulk      bulkLanes
@@ -69,7 +70,7 @@ type lane struct {
 
 func (set *Set) newLane(link *endpoint.Sender) *lane {
 	x := &lane{writer: delivery.Writer{Link: link, Metrics: set.Metrics}}
-	x.buffer.Config = buffer.Config{Window: set.Window, Memory: set.Memory, ForRouter: true, Dropped: set.drop}
+	x.buffer.Config = buffer.Config{Window: set.Window, Memory: set.Memory, ForRouter: true, Dropped: set.dropMessages}
 	return x
 }
 
@@ -81,16 +82,20 @@ func (x *lane) unwritten() int {
 
 // drop counts a copy and ends its part. The publisher of a presettled message learns nothing else about the loss.
 func (set *Set) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoint.Batch) {
+	set.dropMessages(d, d.Messages(), cause, b)
+}
+
+func (set *Set) dropMessages(d *delivery.Delivery, messages int, cause delivery.Cause, b *endpoint.Batch) {
 	if !d.Marker {
-		set.Metrics.Dropped(cause, 1)
+		set.Metrics.Dropped(cause, messages)
 	}
 	d.Finish(delivery.Released, nil, b)
 }
 
-// Open attaches the shared lanes to another interior router. The one with normal priority uses the given session. Open must be
-// called on the connection's reader goroutine.
-func (set *Set) Open(session *endpoint.Session, node string) (*Link, error) {
-	l := &Link{Node: node, set: set, conn: session.Conn()}
+// Open attaches the shared lanes to another interior router. The one with normal priority uses the given session. version is the
+// protocol version of the connection. Open must be called on the connection's reader goroutine.
+func (set *Set) Open(session *endpoint.Session, node string, version uint8) (*Link, error) {
+	l := &Link{Node: node, set: set, conn: session.Conn(), takesRuns: version >= wire.RunsVersion}
 	for class := endpoint.PriorityLow; class <= endpoint.PriorityHigh; class++ {
 		s := session
 		if class != endpoint.PriorityNormal {
@@ -154,6 +159,13 @@ func (l *Link) lanesLocked(yield func(*lane) bool) {
 
 // Offer sends, buffers or drops a copy. The caller holds a reference to d. path is wire.Label.Path.
 func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
+	if d.IsRun() && !l.takesRuns {
+		d.Split(b, func(m *delivery.Delivery) {
+			l.Offer(m, path, b)
+			m.Distributed(b)
+		})
+		return
+	}
 	l.mu.Lock()
 	if successor := l.successor; successor != nil {
 		// The caller found l before HandOver.
@@ -316,12 +328,12 @@ func (l *Link) IsBusy() bool {
 	return false
 }
 
-// Deliveries returns the number of copies that the current lanes have written.
-func (l *Link) Deliveries() (n uint64) {
+// Messages returns the number of messages that the current lanes have sent.
+func (l *Link) Messages() (n uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for x := range l.lanesLocked {
-		n += x.writer.Link.Deliveries()
+		n += x.writer.Messages
 	}
 	return n
 }

@@ -21,6 +21,11 @@ func (l *Link) sendLocked(x *lane, d *delivery.Delivery, path string, b *endpoin
 	if x.paused || l.bulk.awaitsFlush[d] {
 		return false, false
 	}
+	if d.IsRun() && !l.takesRuns {
+		// It was buffered before HandOver, and the other router has been rolled back since.
+		l.set.drop(d, delivery.DropNoPath, b)
+		return true, false
+	}
 	head, tail := d.Content.ForClient()
 	out := endpoint.Outgoing{Settled: presettles(d), Format: wire.FormatLabeled, Prefix: l.prefixLocked(d, path, head), Tail: tail}
 	if !out.Settled {
@@ -32,7 +37,7 @@ func (l *Link) sendLocked(x *lane, d *delivery.Delivery, path string, b *endpoin
 	case status == delivery.Withdrawn:
 		d.Finish(delivery.Released, nil, b)
 	case status == delivery.TooLarge:
-		l.set.Metrics.Dropped(delivery.DropSize, 1)
+		l.set.Metrics.Dropped(delivery.DropSize, d.Messages())
 		d.Finish(delivery.Rejected, delivery.ErrTooLarge, b)
 	case !out.Settled && d.Track(l, x.writer.Link, ref, d.Balancer() != nil, b):
 		return true, true
@@ -49,7 +54,7 @@ const maxCachedPrefix = 1024
 func (l *Link) prefixLocked(d *delivery.Delivery, path string, head []byte) []byte {
 	label := wire.Label{
 		Address: d.Address, Path: path, User: uint64(d.User), Publisher: d.Publisher, Format: d.Content.Format(),
-		Priority: d.Priority, ToQueue: d.ToQueue, OnEnqueue: d.OnEnqueue, Presettled: d.Presettled,
+		Priority: d.Priority, ToQueue: d.ToQueue, OnEnqueue: d.OnEnqueue, Presettled: d.Presettled, Run: d.IsRun(),
 	}
 	prefix := append(label.Append(l.prefix[:0]), head...)
 	if cap(prefix) <= maxCachedPrefix {
@@ -89,7 +94,7 @@ func (l *Link) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	default:
 		if d.OnEnqueue && out.Lost && !out.Aborted {
 			// The publisher may get accepted because of another copy, so only the metric shows this loss.
-			l.Dropped(1)
+			l.Dropped(d.Messages())
 		}
 		d.FinishCopy(l, outcomeOf(out), b)
 	}

@@ -70,7 +70,9 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 	}
 	state, kind := result.State(), result.Kind
 	if kind == delivery.NoReceiver {
-		r.countUnrouted()
+		for range m.Messages() {
+			r.countUnrouted()
+		}
 		// The policy (unrouted) does not apply to temporary and anycast addresses.
 		if !r.address.IsTemporary() && r.address.Balancer() == nil && r.p.manager.store.Unrouted(r.address.Name) == store.UnroutedAccept {
 			state = amqp.Accepted{}
@@ -125,7 +127,7 @@ func (m *message) abandon(how delivery.Abandonment, b *endpoint.Batch) {
 
 // sendOutcome sends the outcome of a message to the client. If refund is set, it also returns the message's credit.
 func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind delivery.Kind, refund bool, b *endpoint.Batch) {
-	p.manager.metrics.outcomes[kind].Inc()
+	p.manager.metrics.outcomes[kind].Add(float64(m.Messages()))
 	if kind != delivery.Accepted {
 		p.calls.Failed(m.CallPart)
 	}
@@ -144,7 +146,7 @@ func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind deliv
 		p.reportRoutingError(m, state)
 	}
 	if refund {
-		p.link.Grant(1, b)
+		p.link.Grant(uint32(m.Messages()), b)
 	}
 }
 

@@ -59,6 +59,7 @@ type Publisher struct {
 	awaiting     map[endpoint.DeliveryRef]bool
 	settledEarly map[endpoint.DeliveryRef]struct{}
 
+	run      openRun
 	open     delivery.Index
 	pacer    delivery.Pacer
 	retained atomic.Int32 // messages in open transactions and anycast backlogs, and streamed ones whose bytes are needed
@@ -199,9 +200,10 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 // Delivered validates and routes a message. posting is that of its transaction, or nil. It runs on the connection's reader goroutine.
 // A new check of a message must also be added to isPlain.
 func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
-	if p.takeShortcut(in, b) {
+	if p.joinRun(in, b) {
 		return
 	}
+	p.sendRun(b) // this message must not overtake it
 	m := p.newMessage(in)
 	m.posting = posting
 	defer m.endRead()

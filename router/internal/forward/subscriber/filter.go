@@ -26,6 +26,10 @@ func (f *messageFilter) passes(s *Subscriber) (passes bool, work time.Duration) 
 	if s.opts.NoLocal != 0 && s.opts.NoLocal == f.d.Conn {
 		return false, visitWork
 	}
+	if f.d.IsRun() && !s.takesRuns {
+		// The run would have been split for this client, so that has attached since the run's messages arrived.
+		return false, visitWork
+	}
 	if !s.HasSelector() {
 		return true, 0
 	}

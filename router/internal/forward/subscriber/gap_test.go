@@ -3,7 +3,6 @@ package subscriber_test
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/forwardtest"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -33,9 +32,6 @@ func TestG06GapWaitsForAMessageThatHasRoomForIt(t *testing.T) {
 		c := r.SubscribeWith("news", forwardtest.ReceiverOptions{Credit: 10, MaxMessageSize: 1000})
 		r.Distribute("news", r.NewMessage("too large", 2000).Paced())
 		r.Distribute("news", r.NewMessage("just fits", 950).Paced())
-		plain := endpoint.NewMessage(forwardtest.Encode("presettled", 0), r.Budget)
-		defer plain.Release()
-		forwardtest.Equal(t, "takes the shortcut, which cannot annotate", c.Subscriber.SendSettled(plain, nil), false)
 		r.Publish("news", "small")
 		got := c.Want("just fits", "small")
 		forwardtest.Equal(t, "annotations of the large message", got[0].Annotations, "")

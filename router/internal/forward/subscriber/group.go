@@ -25,8 +25,11 @@ import (
 //
 // Limiting the subscribers of an address instead would refuse large audiences that harm no one.
 
-// copyWork is the estimated time to give one subscriber a copy.
-const copyWork = time.Microsecond
+// The estimated times to give one subscriber a copy, and each further message of a run.
+const (
+	copyWork       = time.Microsecond
+	runMessageWork = copyWork / 10
+)
 
 // Allowances for the subscribers of one user.
 const (
@@ -167,7 +170,7 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 		selected, selectorWork := filter.passes(s)
 		work += selectorWork
 		if selected {
-			work += copyWork
+			work += copyWork + runMessageWork*time.Duration(d.Messages()-1)
 			offered = true
 			s.offer(d, b)
 		} else {

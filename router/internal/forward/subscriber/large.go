@@ -64,7 +64,7 @@ func (s *Subscriber) checkLargeLocked(now time.Time) {
 func (s *Subscriber) abortIfSlowLocked(streams []delivery.StreamCopy, now time.Time) {
 	s.slow.ticks++
 	// Publishers do not wait for every subscriber, so the buffer may not last for the full time.
-	bufferIsFilling := !s.buffer.Fits(&buffer.Copy{}, 4)
+	bufferIsFilling := !s.buffer.Fits(&buffer.Copy{Messages: 1}, 4)
 	if s.slow.ticks < maxSlowTicks && !bufferIsFilling {
 		return
 	}

@@ -19,7 +19,7 @@ func (s *Subscriber) TrySend(d *delivery.Delivery, b *endpoint.Batch) (sent, uns
 	if s.opts.Calls.Refuses(d.CallPart) || !s.buffer.Memory.MayHold(d.Content.Buffer()) {
 		return false, false
 	}
-	return s.TrySendCopy(&buffer.Copy{Delivery: d}, nil, b)
+	return s.TrySendCopy(&buffer.Copy{Delivery: d, Messages: 1}, nil, b)
 }
 
 // TrySendCopy is like TrySend for a copy from the caller's buffer. If it is unsettled, receipt gets its outcome.
@@ -30,26 +30,6 @@ func (s *Subscriber) TrySendCopy(c *buffer.Copy, receipt Receipt, b *endpoint.Ba
 		return false, false
 	}
 	return s.sendLocked(c, receipt, b)
-}
-
-// SendSettled sends a presettled topic message that has no Delivery. It returns false unless the client takes it settled, unfiltered
-// and now.
-func (s *Subscriber) SendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
-	if s.mode == amqp.SenderUnsettled || s.HasSelector() || s.opts.NoLocal != 0 || !s.buffer.Memory.MayHold(m) {
-		return false
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	behindOthers := s.buffer.Len() > 0 || s.readsLarge || s.group.jobs.Load() > 0
-	if s.closed || behindOthers || s.hasGapLocked() {
-		return false
-	}
-	if _, err := s.Link.Send(&endpoint.Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, b); err != nil {
-		return false
-	}
-	s.set.Metrics.Sent.Inc()
-	s.touchLocked()
-	return true
 }
 
 // Capacity returns how many more copies the client can take now, up to limit.
@@ -70,8 +50,11 @@ func (s *Subscriber) presettles(d *delivery.Delivery) bool {
 // sendLocked sends a copy. done is false if the copy must wait, and true if it was sent or has ended unsent.
 func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Batch) (done, unsettled bool) {
 	d := c.Delivery
+	if d.IsRun() {
+		return s.sendRunLocked(c, b), false
+	}
 	if s.slow.bars(d) {
-		s.drop(d, delivery.DropSlowPublisher, b)
+		s.drop(d, 1, delivery.DropSlowPublisher, b)
 		return true, false
 	}
 	out := endpoint.Outgoing{Settled: s.presettles(d), Format: d.Content.Format()}
@@ -91,7 +74,7 @@ func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Bat
 		finish(d, delivery.Released, nil, b)
 		return true, false
 	case delivery.TooLarge:
-		s.countUnsent(d, delivery.DropSize)
+		s.countUnsent(d, 1, delivery.DropSize)
 		finish(d, delivery.Rejected, delivery.ErrTooLarge, b)
 		return true, false
 	}

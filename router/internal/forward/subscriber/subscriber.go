@@ -37,12 +37,13 @@ type Options struct {
 type Subscriber struct {
 	Link *endpoint.Sender
 
-	set      *Set
-	opts     Options
-	mode     amqp.SenderSettleMode
-	wildcard bool // the client has subscribed to a pattern, so each copy names its address
-	observer bool // the pattern begins with a wildcard, so the client has no part in pacing
-	activity Activity
+	set       *Set
+	opts      Options
+	mode      amqp.SenderSettleMode
+	wildcard  bool // the client has subscribed to a pattern, so each copy names its address
+	observer  bool // the pattern begins with a wildcard, so the client has no part in pacing
+	takesRuns bool
+	activity  Activity
 
 	mu           sync.Mutex
 	membership   // set by Group.Add
@@ -66,6 +67,7 @@ func (set *Set) New(link *endpoint.Sender, opts Options) *Subscriber {
 		wildcard: model.IsPattern(opts.Source.Address), observer: model.BeginsWithWildcard(opts.Source.Address),
 		writer: delivery.Writer{Link: link, Metrics: set.Metrics},
 	}
+	s.takesRuns = takesRuns(s)
 	s.buffer.Config = buffer.Config{Window: set.Window, Memory: set.Memory.Of(link.Conn().Budget()), Dropped: s.drop}
 	return s
 }
@@ -85,7 +87,7 @@ func (s *Subscriber) offer(d *delivery.Delivery, b *endpoint.Batch) {
 	case s.closed:
 		finish(d, delivery.Released, nil, b)
 	case d.IsStream() && s.writer.IsStalled():
-		s.drop(d, delivery.DropTime, b)
+		s.drop(d, 1, delivery.DropTime, b)
 	case s.buffer.Len() == 0 && s.buffer.Memory.MayHold(d.Content.Buffer()) && s.sendOwnLocked(&c, b):
 		// The copy has overtaken no other, and the client's user has memory for it.
 		s.buffer.EndStall()
@@ -104,10 +106,10 @@ func (s *Subscriber) enqueueLocked(c buffer.Copy, b *endpoint.Batch) {
 	switch {
 	case idle && s.buffer.Memory.Crowded():
 		// An idle subscriber stops buffering early, which leaves the memory to the active ones.
-		s.drop(d, delivery.DropMemory, b)
+		s.drop(d, int(c.Messages), delivery.DropMemory, b)
 	case idle && d.IsStream() && !s.buffer.IsMoving(time.Now()):
 		// The client has taken nothing for a whole timeout. Each stream would cost its publisher another.
-		s.drop(d, delivery.DropTime, b)
+		s.drop(d, 1, delivery.DropTime, b)
 	default:
 		c.Paced = active && !s.observer
 		c.Expires = !d.OnEnqueue || d.IsStream()
@@ -130,7 +132,11 @@ const trickleDivisor = 2
 func (s *Subscriber) flushLocked(b *endpoint.Batch) {
 	for s.buffer.Len() > 0 {
 		c := s.buffer.Copies()[0]
+		before := c.Messages
 		if !s.sendOwnLocked(&c, b) {
+			if c.Messages < before {
+				s.buffer.ReplaceFirst(c)
+			}
 			return
 		}
 		s.buffer.Remove(0, b)
@@ -191,21 +197,21 @@ func finish(d *delivery.Delivery, kind delivery.Kind, err *amqp.Error, b *endpoi
 	}
 }
 
-func (s *Subscriber) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoint.Batch) {
-	s.countUnsent(d, cause)
+func (s *Subscriber) drop(d *delivery.Delivery, messages int, cause delivery.Cause, b *endpoint.Batch) {
+	s.countUnsent(d, messages, cause)
 	finish(d, delivery.Released, nil, b)
 }
 
-// countUnsent counts a dropped copy of d. Only an end-to-end message may still be returned to its publisher.
-func (s *Subscriber) countUnsent(d *delivery.Delivery, cause delivery.Cause) {
+// countUnsent counts dropped messages of d. Only an end-to-end message may still be returned to its publisher.
+func (s *Subscriber) countUnsent(d *delivery.Delivery, messages int, cause delivery.Cause) {
 	if d.Balancer() != nil {
 		// An anycast message goes to another consumer or back to its publisher, so it leaves no gap.
 		s.set.Metrics.Dropped(cause, 1)
 		return
 	}
-	s.countDropped(cause, 1)
+	s.countDropped(cause, messages)
 	if d.OnEnqueue {
-		s.gap.certain++
+		s.gap.certain += uint64(messages)
 	}
 }
 
@@ -240,5 +246,7 @@ func (s *Subscriber) Status() Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.countGroupDropsLocked()
-	return Status{Waiting: s.buffer.Len(), Dropped: s.dropped, StalledSince: s.buffer.StalledSince(), TooManyUnsettled: s.tooManyUnsettledLocked()}
+	return Status{
+		Waiting: s.buffer.Messages(), Dropped: s.dropped, StalledSince: s.buffer.StalledSince(), TooManyUnsettled: s.tooManyUnsettledLocked(),
+	}
 }

@@ -184,8 +184,8 @@ func (w *worker) expire(job *fanoutJob, now int64, b *endpoint.Batch) bool {
 // drop counts a copy for each remaining member. That is an upper bound, because their selectors are not evaluated.
 func (w *worker) drop(job *fanoutJob, cause delivery.Cause, b *endpoint.Batch) {
 	copies := len(job.group.between(job.first, job.last))
-	w.set.Metrics.Dropped(cause, copies)
-	job.group.dropped.Add(1)
+	w.set.Metrics.Dropped(cause, copies*job.d.Messages())
+	job.group.dropped.Add(uint64(job.d.Messages()))
 	job.finish(delivery.Released, b)
 }
 

@@ -28,6 +28,10 @@ func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Add
 		t.mu.Unlock()
 		return nil, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "cannot receive from %.200q: %v", name, err)
 	}
+	a.count(s, 1)
+	if !s.TakesRuns() && a.withoutRuns == 1 {
+		t.routeLocked(a) // before the group has the subscriber, which could otherwise get one message and then miss a run
+	}
 	g.Add(s)
 	a.subscribers = append(a.subscribers, s) // earlier snapshots end before the new element
 	t.consumersChangedLocked(a)
@@ -35,6 +39,24 @@ func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Add
 	a.notifyBalancer()
 	return a, nil
 }
+
+// count adds a subscriber to the counts of an address (1) or removes it (-1). Table.mu is held.
+func (a *Address) count(s *subscriber.Subscriber, delta int) {
+	if !s.TakesRuns() {
+		a.withoutRuns += delta
+	}
+	if s.HasSelector() {
+		a.selective += delta
+	}
+}
+
+// interestSelective is what a router announces for a topic or pattern instead of 1, if a receiver may take only some messages.
+// Publishers then form no runs. A run that is taken only in part keeps all its credit, so a slow subscriber could set the pace
+// of a fast one that has a selector (G9).
+const interestSelective = 2
+
+// hasSelectiveRouter reports whether another router has announced interestSelective for a topic or pattern. Table.mu is held.
+func (a *Address) hasSelectiveRouter() bool { return len(a.remoteConsumers) > 0 }
 
 // groupLocked returns a user's group at an address, creating it if necessary.
 func (t *Table) groupLocked(a *Address, userName string) (*subscriber.Group, error) {
@@ -63,6 +85,7 @@ func (t *Table) Unsubscribe(a *Address, s *subscriber.Subscriber) {
 		return
 	}
 	a.subscribers = syncutil.Without(a.subscribers, s)
+	a.count(s, -1)
 	u := t.users[s.User().Name()]
 	if g := u.groups[a]; g.Remove(s) {
 		a.groups = syncutil.Without(a.groups, g)
@@ -104,10 +127,13 @@ func (a *Address) localConsumers() int { return len(a.subscribers) + len(a.edges
 func (t *Table) consumersChangedLocked(a *Address) {
 	t.routeLocked(a)
 	consumers := uint64(min(a.localConsumers(), 1))
-	if a.TempOwner == t.cfg.Node {
+	switch {
+	case a.TempOwner == t.cfg.Node:
 		consumers = 0 // other routers route a temporary address by its name
-	} else if a.balancer != nil && consumers > 0 {
+	case a.balancer != nil && consumers > 0:
 		consumers = anycastInterest(a.localConsumers(), t.leaving)
+	case !a.IsTemporary() && a.selective+len(a.edges) > 0: // an edge does not say whether its clients have selectors
+		consumers = interestSelective
 	}
 	if consumers != a.announced {
 		a.announced = consumers
@@ -116,7 +142,7 @@ func (t *Table) consumersChangedLocked(a *Address) {
 }
 
 // SetRemoteInterest records the approximate number of consumers of an address at another router. 0 removes its
-// interest. The value is 1 unless the address is anycast, and may then be interestLeaving (anycastInterest).
+// interest. The value is 1 or interestSelective, unless the address is anycast (anycastInterest).
 func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	interested := consumers > 0
 	t.mu.Lock()

@@ -42,6 +42,12 @@ type Source struct {
 func (t *Table) Distribute(d *delivery.Delivery, a *Address, from Source, b *endpoint.Batch) {
 	d.Address = a.Name
 	targets := a.Targets().of(d) // one snapshot, because the policy may change concurrently
+	if targets.balancer != nil && d.IsRun() {
+		// The address has become anycast since the run began.
+		d.Split(b, func(m *delivery.Delivery) { targets.balancer.Offer(m, b) })
+		d.Distributed(b)
+		return
+	}
 	if targets.balancer != nil {
 		targets.balancer.Offer(d, b)
 		return
@@ -126,14 +132,10 @@ func (t *Targets) of(d *delivery.Delivery) *Targets {
 
 func (t *Targets) hasLocal() bool { return len(t.Subscribers)+len(t.Edges)+len(t.patterns()) > 0 }
 
-// SoleSubscriber returns the subscriber of a topic that has no other receiver at any router, or nil.
-func (t *Targets) SoleSubscriber() *subscriber.Subscriber {
+// TakesRuns reports whether all local receivers take a run as it is, and no other router objects to runs.
+func (t *Targets) TakesRuns() bool {
 	isTopic := t.balancer == nil && t.queue == nil
-	isLocal := len(t.Edges)+len(t.Peers) == 0 && t.audience.IsEmpty()
-	if isTopic && isLocal && len(t.Subscribers) == 1 && !t.HasWildcards() {
-		return t.Subscribers[0]
-	}
-	return nil
+	return isTopic && !t.avoidsRuns && len(t.Edges)+len(t.patterns()) == 0
 }
 
 // all yields t, and then the targets of its patterns.
@@ -150,6 +152,13 @@ func (t *Targets) all(yield func(*Targets) bool) {
 
 // offerLocally gives a copy to the subscribers and attached edges.
 func (t *Targets) offerLocally(d *delivery.Delivery, from Source, b *endpoint.Batch) {
+	if d.IsRun() && !t.TakesRuns() {
+		d.Split(b, func(m *delivery.Delivery) {
+			t.offerLocally(m, from, b)
+			m.Distributed(b)
+		})
+		return
+	}
 	// The publisher of an end-to-end message waits for a consumer's outcome, so a temporary queue does not take it.
 	queued := t.queue != nil && d.OnEnqueue && t.queue.Offer(d, b)
 	fanout := subscriber.Fanout{Delivery: d, Reader: from.Reader}

@@ -80,6 +80,8 @@ type Address struct {
 	// Guarded by Table.mu.
 	refs            int // publishers, consumers and interested routers
 	subscribers     []*subscriber.Subscriber
+	withoutRuns     int // subscribers that take no runs
+	selective       int // subscribers with a selector
 	groups          []*subscriber.Group
 	edges           []*neighbor.Link
 	balancer        Balancer
@@ -107,6 +109,8 @@ type Targets struct {
 	groups   []*subscriber.Group // Subscribers, by user
 	audience multicast.Audience  // the other routers, for multicast
 	matches  *matches            // nil in Address.exact
+
+	avoidsRuns bool // one of Subscribers takes no runs, or another router has announced interestSelective
 }
 
 // New returns an empty table. Connect must be called next.
@@ -201,6 +205,7 @@ func (t *Table) releaseLocked(a *Address) {
 // routeLocked recomputes the exact targets of an address.
 func (t *Table) routeLocked(a *Address) {
 	targets := &Targets{Subscribers: slices.Clip(a.subscribers), Edges: slices.Clip(a.edges), groups: a.groups, balancer: a.balancer, queue: a.queue}
+	targets.avoidsRuns = a.withoutRuns > 0 || a.hasSelectiveRouter()
 	switch {
 	case a.balancer != nil:
 		t.routeAnycastLocked(a, targets)

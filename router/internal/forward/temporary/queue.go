@@ -75,7 +75,11 @@ func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endp
 	return q
 }
 
-func (q *Queue) dropLocked(_ *delivery.Delivery, cause delivery.Cause, _ *endpoint.Batch) {
+func (q *Queue) dropLocked(_ *delivery.Delivery, _ int, cause delivery.Cause, _ *endpoint.Batch) {
+	q.countDroppedLocked(cause) // a queue holds no runs
+}
+
+func (q *Queue) countDroppedLocked(cause delivery.Cause) {
 	q.dropped++
 	q.subscribers.Metrics.Dropped(cause, 1)
 }
@@ -111,12 +115,12 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 	active := q.subscribers.IsActive(&q.activity)
 	if !active && q.dispatchesInlineLocked() && q.messages.Memory.Crowded() {
 		// No consumer takes messages, so the memory is left to active receivers.
-		q.dropLocked(m.Delivery, delivery.DropMemory, b)
+		q.countDroppedLocked(delivery.DropMemory)
 		return
 	}
 	if m.Delivery.IsStream() && !q.messages.IsMoving(time.Now()) && !slices.ContainsFunc(q.consumers, (*Consumer).hasCredit) {
 		// The consumers have taken nothing for a whole timeout. Each stream would cost its publisher another.
-		q.dropLocked(m.Delivery, delivery.DropTime, b)
+		q.countDroppedLocked(delivery.DropTime)
 		return
 	}
 	if q.messages.NeedsSweep() {
@@ -127,7 +131,7 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 	m.Expires = m.Delivery.IsStream()
 	// If one message must go, it is not the new one while an older one has been skipped, as a late reply is by a selector.
 	for !m.Paced && !q.messages.Fits(&m, 1) && q.messages.Copies()[0].Seq <= q.skipped {
-		q.dropLocked(nil, delivery.DropWindow, b)
+		q.countDroppedLocked(delivery.DropWindow)
 		q.messages.Remove(0, b)
 	}
 	q.messages.Add(m, false, b)
@@ -351,7 +355,7 @@ func (c *Consumer) skipLocked(i int, b *endpoint.Batch) {
 	mayTake := func(other *Consumer) bool { return other.passed < m.Seq }
 	if m.Delivery.IsStream() && !slices.ContainsFunc(q.consumers, mayTake) {
 		// Its publisher must not wait for a consumer that has yet to attach.
-		q.dropLocked(m.Delivery, delivery.DropWindow, b)
+		q.countDroppedLocked(delivery.DropWindow)
 		q.messages.Remove(i, b)
 	}
 }
@@ -402,7 +406,7 @@ func (r *receipt) Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Bat
 	defer q.mu.Unlock()
 	if modified, ok := outcome.(amqp.Modified); ok && modified.UndeliverableHere {
 		// The queue usually has no other consumer, so keeping the message would only fill it.
-		q.dropLocked(m.Delivery, delivery.DropFailures, b)
+		q.countDroppedLocked(delivery.DropFailures)
 	}
 	switch givenBack := m.Settle(outcome); {
 	case !givenBack || q.closed:

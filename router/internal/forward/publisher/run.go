@@ -1,0 +1,97 @@
+package publisher
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// maxRunBytes is the size at which a run is full. With its last message and its label, it still fits into half a read buffer.
+const maxRunBytes = 28 << 10
+
+// openRun is the run that a link's next message may join (see package delivery). It is owned by the connection's reader goroutine.
+// No message waits in it: it exists only while a further message of the link has already been read.
+type openRun struct {
+	payload  *endpoint.Message // nil if there is no run
+	messages uint8
+	priority endpoint.Priority
+}
+
+// joinRun adds a message to the link's run, and sends that unless more may join. If it returns false, it has done nothing.
+func (p *Publisher) joinRun(in *endpoint.Delivery, b *endpoint.Batch) bool {
+	run, message := &p.run, in.Message.Bytes()
+	// A delivery state means that the message may belong to a transaction.
+	isSimple := in.Settled && in.Stream == nil && in.State == nil && in.Format == wire.FormatAMQP && len(message) <= wire.MaxRunMessageLen
+	isOpen := run.payload != nil
+	if !isSimple || !(isOpen || p.mayBeginRun(in)) {
+		return false
+	}
+	var s amqp.Sections
+	if !p.isPlain(&s, message) {
+		return false
+	}
+	priority := p.route.priority
+	if p.route.perMessagePriority {
+		header, _ := s.Header() // isPlain has checked it
+		priority = header.Priority
+	}
+	if class := priorityClass(priority); class != run.priority {
+		p.sendRun(b)
+		run.priority = class
+	}
+	if run.payload == nil {
+		run.payload = endpoint.NewGrowingMessage(p.memory.Budget)
+	}
+	header := wire.RunHeader(message)
+	run.payload = run.payload.Append(header[:], message)
+	run.messages++
+	isFull := run.messages == wire.MaxRunMessages || len(run.payload.Bytes()) >= maxRunBytes
+	if isFull || !in.More {
+		p.sendRun(b)
+	}
+	return true
+}
+
+// mayBeginRun reports whether the link, its address and its receivers allow a run that begins with a message.
+func (p *Publisher) mayBeginRun(in *endpoint.Delivery) bool {
+	r := p.route
+	if !in.More || r == nil || !r.isAdmitted(in.Read) {
+		return false
+	}
+	needsOwnDelivery := p.sender.tagsMessages || p.producer != nil || r.dedup.All || r.endToEnd
+	// A temporary or anycast address has no type. A run that this router would split at once saves nothing.
+	return !needsOwnDelivery && r.typed && r.address.Targets().TakesRuns()
+}
+
+// sendRun distributes the link's run, if it has one.
+func (p *Publisher) sendRun(b *endpoint.Batch) {
+	run := p.run
+	if run.payload == nil {
+		return
+	}
+	p.run = openRun{priority: run.priority}
+	m := p.newMessage(&endpoint.Delivery{Message: run.payload, Settled: true})
+	run.payload.Release()
+	m.route = p.route
+	m.Run = run.messages
+	m.Priority = run.priority
+	m.OnEnqueue = true
+	m.admitted(false)
+	p.route.distribute(m, b)
+	m.passedThrough = true
+	m.endRead()
+}
+
+// isPlain scans a small message into s, and reports whether it is valid, is authorized, and reaches subscribers unchanged and at once.
+func (p *Publisher) isPlain(s *amqp.Sections, payload []byte) bool {
+	if len(payload) == 0 || amqp.CheckMessage(payload, true) != nil || content.ScanHead(s, payload) != nil {
+		return false
+	}
+	delay, err := s.Delay()
+	isDue := err == nil && delay == amqp.Delay{}
+	isUnchanged := !s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(s) == nil
+	isAuthorized := p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(s) == nil
+	return isDue && isUnchanged && isAuthorized && delivery.CallPartOf(s) == delivery.NoCall
+}

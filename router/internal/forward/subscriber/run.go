@@ -1,0 +1,62 @@
+package subscriber
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/forward/buffer"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// TakesRuns reports whether the client gets each message of a run, settled and unchanged. The result never changes.
+func (s *Subscriber) TakesRuns() bool { return s.takesRuns }
+
+func takesRuns(s *Subscriber) bool {
+	attach := s.Link.Remote()
+	mayBeTooLarge := attach.MaxMessageSize != 0 && attach.MaxMessageSize < wire.MaxRunMessageLen
+	return s.mode != amqp.SenderUnsettled && !s.HasSelector() && !s.wildcard && !mayBeTooLarge
+}
+
+// sendRunLocked sends the messages of a run for as long as the link takes them. It updates c, and reports whether none is left.
+func (s *Subscriber) sendRunLocked(c *buffer.Copy, b *endpoint.Batch) (done bool) {
+	d := c.Delivery
+	var payloads [wire.MaxRunMessages][]byte
+	rest := d.Content.Encoded()
+	for i := range c.Sent + c.Messages {
+		payloads[i], rest = wire.CutRun(rest)
+	}
+	messages := payloads[c.Sent:][:c.Messages]
+	sent := 0
+	if s.hasGapLocked() && s.sendWithGapLocked(d.Content.Buffer(), messages[0], b) {
+		sent++
+	}
+	sent += s.Link.SendSettled(d.Content.Buffer(), messages[sent:], b)
+	if sent == 0 {
+		return false
+	}
+	c.Sent += uint8(sent)
+	c.Messages -= uint8(sent)
+	s.set.Metrics.Sent.Add(float64(sent))
+	s.touchLocked()
+	if c.Sent == d.Run { // the buffer may have dropped the last messages
+		s.markTaken(d, b)
+	}
+	return c.Messages == 0
+}
+
+// sendWithGapLocked sends one message of a run with the report of the gap. If it returns false, it has sent nothing.
+func (s *Subscriber) sendWithGapLocked(run *endpoint.Message, message []byte, b *endpoint.Batch) bool {
+	if s.Link.Credit() == 0 {
+		return false // the head would be encoded in vain
+	}
+	out := endpoint.Outgoing{Message: run, Settled: true}
+	head, tail := content.RunMessageWithGap(message, s.gap.annotation(s.opts.Source.Address, s.dropped))
+	if !s.replaceHead(&out, head, tail) {
+		return false
+	}
+	if _, err := s.Link.Send(&out, b); err != nil {
+		return false
+	}
+	s.gap = gap{}
+	return true
+}
