@@ -1070,6 +1070,12 @@ var mutants = []mutant{
 		assertion: `has not kept it after a drop|has erased kept messages`,
 	},
 	{
+		name: "system-run-begins-again-with-new-credit", guarantee: "G05",
+		edits: []edit{{"router/internal/forward/subscriber/run.go", `messages := payloads[c.Sent:][:c.Messages]`, `messages := payloads[:c.Messages]`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `has got the presettled message`,
+	},
+	{
 		name: "system-binding-replaces-the-others", guarantee: "G02",
 		edits: []edit{{"router/common/model/exchange.go", `if element != "" && !IsUnbound(element) {`, `if element == "" && false {`}},
 		pkg:   systemPkg, test: systemTest,

@@ -41,13 +41,14 @@ const (
 	crashingHandlers feature = "crashing-handlers"
 	exchanges        feature = "exchanges" // with bound queues
 	exclusiveQueues  feature = "exclusive-queues"
+	runs             feature = "runs" // bursts of presettled, direct messages
 )
 
 var allFeatures = []feature{
 	queues, sharing, patterns, selectors, limits, expiry, delays, groups, priority, lastValue, deduplication, transactions,
 	largeMessages, deadLetters, redelivery, lateCreation, edits, seeks, undelete, requests, directTraffic, forwarding,
 	promptRejection, permissions, policyChanges, membership, slowHandlers, failingHandlers, crashingHandlers,
-	exchanges, exclusiveQueues,
+	exchanges, exclusiveQueues, runs,
 }
 
 // random is a generator for one goroutine.

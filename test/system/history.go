@@ -23,6 +23,7 @@ type history struct {
 	faults     []*fault
 	calls      []*call
 	claims     []*claim
+	telemetry  []*telemetryLink
 	links      int // how many have been numbered
 
 	calmed   moment // when the last fault had been repaired

@@ -183,6 +183,14 @@ func (a actor) startConsumers(ctx context.Context, group *sync.WaitGroup) {
 			a.start(group, func(a actor) { a.subscribeDirectly(ctx, f) })
 		}
 	}
+	if a.plan.uses(runs) {
+		for range 2 {
+			a.start(group, func(a actor) { a.publishTelemetry(ctx) })
+		}
+		for range 3 {
+			a.start(group, func(a actor) { a.readTelemetry(ctx) })
+		}
+	}
 	if a.plan.uses(requests) {
 		for range 2 {
 			a.start(group, func(a actor) { a.respond(ctx) })
