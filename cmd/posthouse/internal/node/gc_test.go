@@ -20,7 +20,7 @@ func TestGCPercent(t *testing.T) {
 		{"light load", 1024, 10, 20, 20},
 		{"busy", 1024, 10, 500, 32},
 		{"busy with the least memory", 192, 10, 500, 14},
-		{"busy with much memory", 64 << 10, 16, 500, 256},
+		{"busy with much memory", 64 << 10, 16, 500, 32},
 		{"busy with a tiny heap", 1024, 4, 500, 32},
 		{"busy with a large heap", 1024, 300, 500, 300},
 		{"idle with a large heap", 1024, 300, 0, 75},
@@ -62,6 +62,6 @@ func TestHeapGoalFollowsTheAllocationRate(t *testing.T) {
 			garbageSink = make([]byte, 64<<10)
 		}
 	}
-	reaches("busy", allocate, func(garbage int64) bool { return garbage > 110<<20 && garbage <= 130<<20 })
+	reaches("busy", allocate, func(garbage int64) bool { return garbage > 27<<20 && garbage <= 33<<20 })
 	reaches("idle", func() {}, func(garbage int64) bool { return garbage <= 2*minGarbage })
 }

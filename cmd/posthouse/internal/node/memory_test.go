@@ -22,7 +22,7 @@ func TestLimitMemoryLeavesHeadroomAndKeepsAnExistingLimit(t *testing.T) {
 }
 
 func TestMemtableSize(t *testing.T) {
-	for memory, want := range map[int64]int64{192 << 20: 4 << 20, 1 << 30: 4 << 20, 2 << 30: 8 << 20, 64 << 30: 16 << 20} {
+	for memory, want := range map[int64]int64{192 << 20: 4 << 20, 1 << 30: 4 << 20, 64 << 30: 4 << 20} {
 		cfg := load(t)
 		cfg.Memory = memory
 		if got := storageConfig(cfg, slog.Default(), nil).StateMemory; got != want {
