@@ -6,6 +6,7 @@ import "github.com/posthouse/posthouse/router/common/account"
 type deliveryRecords struct {
 	outInUse     int // outDelivery records
 	bytesDelta   int // change in their memory not yet applied to the Budget
+	count        int // charged records, including those in bytesDelta
 	freeIn       freeList[inDelivery]
 	freeOut      freeList[outDelivery]
 	freePrefixes freeList[Message]
@@ -43,7 +44,11 @@ const recordChargeStep = 16 << 10
 // chargeRecordsLocked charges n delivery records. A negative n releases them.
 func (c *Conn) chargeRecordsLocked(n int) {
 	c.records.bytesDelta += n * recordSize
-	if c.records.bytesDelta >= recordChargeStep || c.records.bytesDelta <= -recordChargeStep {
+	c.records.count += n
+	isFullStep := c.records.bytesDelta >= recordChargeStep || c.records.bytesDelta <= -recordChargeStep
+	// Otherwise each idle connection could stay charged with part of a step.
+	wasLast := c.records.count == 0 && c.records.bytesDelta != 0
+	if isFullStep || wasLast {
 		c.flushRecordChargeLocked()
 	}
 }

@@ -430,7 +430,7 @@ func userDeletions(user string) []adminRequest {
 
 // idleAccounts has the highest values of some metrics at a node without clients and backlogs (G7).
 var idleAccounts = map[string]float64{
-	"posthouse_router_payload_bytes":  16 << 10, // a connection between nodes charges its delivery records in such steps
+	"posthouse_router_payload_bytes":  16 << 10, // nodes keep exchanging a few messages
 	"posthouse_client_delivery_bytes": 0,
 	"posthouse_router_user_held":      0,
 }
