@@ -35,7 +35,7 @@ var composites = []struct {
 	{"target", "address durable expiry-policy timeout dynamic dynamic-node-properties capabilities",
 		fullAttach().Target.append(nil), inAttach(6)},
 	{"coordinator", "capabilities", (&Coordinator{Capabilities: []Symbol{"a"}}).append(nil), inAttach(6)},
-	{"error", "condition description info", (&Error{"a", "b", map[Symbol]any{"c": 1}}).append(nil), inClose},
+	{"error", "*condition description info", (&Error{"a", "b", map[Symbol]any{"c": 1}}).append(nil), inClose},
 	{"received", "*section-number *section-offset", AppendState(nil, Received{1, 2}), decodeState},
 	{"rejected", "error", AppendState(nil, Rejected{&Error{Condition: "a"}}), decodeState},
 	{"modified", "delivery-failed undeliverable-here message-annotations",

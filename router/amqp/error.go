@@ -72,7 +72,11 @@ func (f *fields) error(field string) *Error {
 	g.typ = "error"
 	// The condition is mandatory, but Spring rejects messages without one. Closing its connection would stop the consumer.
 	e.Condition = ErrCondInternalError
-	if g.has("condition") {
+	readsCondition := g.must
+	if f.typ == "rejected" {
+		readsCondition = g.has
+	}
+	if readsCondition("condition") {
 		e.Condition = g.symbol()
 	}
 	e.Description = g.stringOr("description")
