@@ -181,13 +181,13 @@ groups:
           summary: "A certificate of {{ $labels.instance }} expires within 14 days, or has expired."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
 
-      - alert: PosthouseCRLExpired
-        expr: max by (job) (posthouse_cluster_conditions{kind="crl-expired"}) > 0
+      - alert: PosthouseCRLStale
+        expr: max by (job) (posthouse_cluster_conditions{kind="crl-stale"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A certificate revocation list of {{ $labels.job }} has expired."
-          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecrlexpired
+          summary: "A certificate revocation list of {{ $labels.job }} has expired, or was refused."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecrlstale
 
       - alert: PosthouseIssuerKeysStale
         expr: max by (job, issuer) (posthouse_auth_issuer_keys_age_seconds) > 900

@@ -350,16 +350,16 @@ tests:
   - name: a CRL expires at minute 6
     interval: 1m
     input_series:
-      - {series: 'posthouse_cluster_conditions{job="posthouse", instance="a", kind="crl-expired", severity="warning"}', values: 0x5 1x15}
+      - {series: 'posthouse_cluster_conditions{job="posthouse", instance="a", kind="crl-stale", severity="warning"}', values: 0x5 1x15}
     alert_rule_test:
-      - {alertname: PosthouseCRLExpired, eval_time: 10m, exp_alerts: []}
-      - alertname: PosthouseCRLExpired
+      - {alertname: PosthouseCRLStale, eval_time: 10m, exp_alerts: []}
+      - alertname: PosthouseCRLStale
         eval_time: 18m
         exp_alerts:
           - exp_labels: {severity: warning, job: posthouse}
             exp_annotations:
-              summary: A certificate revocation list of posthouse has expired.
-              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecrlexpired
+              summary: A certificate revocation list of posthouse has expired, or was refused.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecrlstale
 
   - name: an issuer stops responding
     interval: 1m

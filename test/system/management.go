@@ -50,7 +50,7 @@ func (a actor) managing(user string, requests ...managementRequest) adminRequest
 			return err
 		}
 		defer c.Abort()
-		// A request that its client has given up may still take effect, and perform waits only for the faults.
+		// A request that times out may still take effect later, which the checker cannot know. So it outlasts every outage.
 		c.Timeout = 2 * maxOutage
 		return c.manage(ctx, requests...)
 	}

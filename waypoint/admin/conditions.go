@@ -53,7 +53,7 @@ const (
 
 	DiskLow             ConditionKind = "disk-low"
 	CertificateExpiring ConditionKind = "certificate-expiring"
-	CRLExpired          ConditionKind = "crl-expired"
+	CRLStale            ConditionKind = "crl-stale"
 	Dropping            ConditionKind = "dropping"
 	RuleStalled         ConditionKind = "rule-stalled"
 	MetricsOmitted      ConditionKind = "metrics-omitted"
@@ -84,7 +84,7 @@ var ConditionKinds = []Condition{
 
 	{Kind: DiskLow, Severity: SeverityWarning, Remedy: remedyDisk},
 	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
-	{Kind: CRLExpired, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl; the log says if it is refused"},
+	{Kind: CRLStale, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl"},
 	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check its consumers and limits; `posthouse top` lists the fullest subscriptions"},
 	{Kind: RuleStalled, Severity: SeverityWarning, Remedy: "`posthouse broker ls` has the details"},
 	{Kind: MetricsOmitted, Severity: SeverityWarning, Remedy: "raise the setting metrics.max-backlogs"},

@@ -86,6 +86,14 @@ type Subscription struct {
 	Error string `json:"error,omitempty" doc:"Why the shard's statistics are missing. The counters are then zero."`
 }
 
+// Source returns Address for display. It differs for a bound queue whose last binding has been removed.
+func (s *Subscription) Source() string {
+	if model.IsUnbound(s.Address) {
+		return "(no bindings)"
+	}
+	return s.Address
+}
+
 // Used returns the largest fraction of max-messages, max-bytes or max-age that the backlog has reached.
 func (s *Subscription) Used() float64 {
 	_, share := s.nearestLimit()

@@ -24,6 +24,7 @@ type CRLFile struct {
 	name    string
 	trust   *Set // its CAs sign the CRLs
 	current atomic.Pointer[loadedCRLs]
+	refusal atomic.Pointer[error] // the result of the latest reload
 }
 
 type loadedCRLs struct {
@@ -54,6 +55,7 @@ func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
 // reload reads the file, and uses it if it has changed. After an error the previous CRLs stay in use. Calls must not
 // overlap.
 func (f *CRLFile) reload() (changed bool, err error) {
+	defer f.refusal.Store(&err)
 	content, err := readFile(f.name)
 	if err != nil {
 		return false, err
@@ -216,6 +218,9 @@ func (f *CRLFile) Check(chains [][]*x509.Certificate) error {
 	}
 	return nil
 }
+
+// Refusal returns why the file is not in use, or nil if it is.
+func (f *CRLFile) Refusal() error { return *f.refusal.Load() }
 
 // Expired describes each CRL in use whose successor was due before now.
 func (f *CRLFile) Expired(now time.Time) (descriptions []string) {

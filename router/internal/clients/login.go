@@ -85,8 +85,8 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 	return a
 }
 
-// checkHolder returns an error unless c is a certificate of the user. If any certificate would do, then whoever has one
-// could use the stolen password of every other user.
+// checkHolder returns an error unless c is a certificate of the user. Otherwise a client with any valid
+// certificate could use the stolen password of another user.
 func (srv *Server) checkHolder(c *x509.Certificate, user string) error {
 	if c == nil {
 		return errors.New("amqp.tls.require demands a client certificate; present one at amqp.tls.listen or amqp.websocket.listen")

@@ -198,6 +198,10 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	if !in.Replace {
 		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
 	}
+	if err := s.limitsKind().checkExpiry(s.OperatorLimits, operator); err != nil {
+		q.fail(err)
+		return
+	}
 	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.limitsKind())
 	// Limits that were requested earlier may stay capped. Only those in this request must be within the caps.
 	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !rpc.Limits(in.Limits).IsSet(a.Limit) })

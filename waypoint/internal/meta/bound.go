@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 
@@ -88,9 +89,13 @@ func checkBindings(policy *model.Policy, list string) error {
 		makesPartAQueue := func(r model.Rule) bool {
 			return r.IsQueue() && model.Overlap(r.Pattern, element) && !model.Match(r.Pattern, element)
 		}
-		if policy.For(element).IsQueue() || slices.ContainsFunc(policy.Rules, makesPartAQueue) {
-			return rpc.Errorf(amqp.ErrCondNotAllowed, "the binding %.300q needs topics, but the policy makes one a queue; "+
-				"give all of %s# the type: topic", element, model.ExchangePrefix)
+		rule := policy.For(element)
+		if i := slices.IndexFunc(policy.Rules, makesPartAQueue); i >= 0 {
+			rule = &policy.Rules[i]
+		}
+		if rule.IsQueue() {
+			return rpc.Errorf(amqp.ErrCondNotAllowed, "the binding %.300q needs topics, but the policy's rule %q makes one a queue; "+
+				"give all of %s# the type: topic", element, cmp.Or(rule.Pattern, "default"), model.ExchangePrefix)
 		}
 	}
 	return nil
@@ -113,15 +118,20 @@ func CheckBindable(policy *model.Policy, address string) error {
 // checkBoundQueues refuses a prepared policy that needs the name or the bindings of a bound queue for something else.
 func (as *adminService) checkBoundQueues(policy *model.Policy) error {
 	for _, s := range as.machine.subsWhere(func(s *Subscription) bool { return s.Identity.Bound && !s.State.ended() }) {
-		if err := CheckBindable(policy, s.queueAddress()); err != nil {
-			return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q is bound to an exchange, which is impossible if %v; "+
-				"use another address, or remove the queue first", s.Name(), err)
-		}
-		if err := checkBindings(policy, s.Address); err != nil {
+		if err := CheckBoundQueue(policy, s.Name(), s.Address); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// CheckBoundQueue refuses a prepared policy that needs the name or the list of one bound queue for something else.
+func CheckBoundQueue(policy *model.Policy, name, list string) error {
+	if err := CheckBindable(policy, model.QueueAddress(name)); err != nil {
+		return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q is bound to an exchange, which is impossible if %v; "+
+			"use another address, or remove the queue first", name, err)
+	}
+	return checkBindings(policy, list)
 }
 
 // endUnboundQueue ends the cursor of the queue that the bound queue s replaces, and then calls done. If that is in use or

@@ -393,7 +393,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscription) {
 	policy, _ := ls.machine.Policy()
 	client := rpc.Limits(o.in.Limits).Or(s.ClientLimits)
-	wanted, _ := policy.Resolve(s.Address, s.OperatorLimits.Or(client))
+	wanted, _ := resolveFor(policy, s.Address, s.OperatorLimits.Or(client), s.limitsKind())
 	limits, ok := ls.lifecycle.planLimits(q, s, s.OperatorLimits.Or(client), wanted, func() { ls.continueOpen(q, o) })
 	if !ok {
 		return

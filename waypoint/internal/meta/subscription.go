@@ -213,10 +213,6 @@ func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
 	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue {
 		return 0, false
 	}
-	if s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0 {
-		// An operator's expires-after promises to remove a queue only if it is empty. A client's x-expires does not.
-		return 0, false
-	}
 	if s.Identity.Volatile {
 		// A non-durable subscription ends with its last link, whatever its terminus says.
 		return s.DetachedAt, true

@@ -265,6 +265,14 @@ func (p *plan) scheduleBrokerRules(rules []model.BrokerRule, changes []*admin.Ch
 	if len(changes) > 0 && meta.CheckPolicy(p.policy) == nil { // otherwise planPolicy has reported it
 		p.check(wholeSection(admin.SectionBrokerRules), meta.CheckPolicy(&next))
 	}
+	if len(changes) > 0 && len(p.result.Problems) == 0 {
+		// Meta checks the same, but only after the earlier stages have been applied.
+		for _, s := range p.subs {
+			if s.Bound && s.State != meta.Removing.String() {
+				p.check(wholeSection(admin.SectionBrokerRules), meta.CheckBoundQueue(&next, s.Name, s.Address))
+			}
+		}
+	}
 	for _, c := range changes {
 		i, err := findBrokerRule(p.policy, c.Name)
 		if err != nil {

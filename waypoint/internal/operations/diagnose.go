@@ -174,6 +174,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		if s.Count > 0 {
 			return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s", count, i.Address, i.Selector)
 		}
+		if i.Bound {
+			return fmt.Sprintf("no message has matched a binding in %s; check its bindings and the routing keys", elapsed(i.CreatedAt))
+		}
 		what, check := "nothing", "the address"
 		if i.Selector != "" { // Count starts at 0 with each leader, so other messages may have been published.
 			what, check = "nothing that matches "+i.Selector, "the address and the selector"

@@ -45,7 +45,7 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 		v.admin.translate(ctx, &err)
 		// With an ID, a conflict would reveal the name of another user's subscription.
 		ambiguous := ref.ID == 0 && errors.Is(err, admin.ErrConflict)
-		// Whoever has bound a queue, its consumers may see it.
+		// The consumers of a bound queue may see it, although another user may own it.
 		consumesBound := s.Bound && v.visible(admin.QueueOwner, model.QueueAddress(s.Name)) && v.visible(admin.QueueOwner, s.Address)
 		switch {
 		case err == nil && (v.visible(s.Owner, s.Address) || consumesBound):

@@ -193,7 +193,7 @@ func TestG18ExpiredCRLIsReportedAndStillApplies(t *testing.T) {
 	t.Parallel()
 	n := startCertNode(t)
 	isReported := func() bool {
-		return slices.ContainsFunc(n.certConditions(), func(c admin.Condition) bool { return c.Kind == admin.CRLExpired })
+		return slices.ContainsFunc(n.certConditions(), func(c admin.Condition) bool { return c.Kind == admin.CRLStale })
 	}
 	n.writeCRL(time.Now().Add(-time.Minute), "alice")
 	n.ReloadCertificates()
@@ -202,6 +202,27 @@ func TestG18ExpiredCRLIsReportedAndStillApplies(t *testing.T) {
 	}
 	n.wantRefused(n.as("alice"), goamqp.SASLTypeExternal(""))
 	n.connected(n.as("bob"), goamqp.SASLTypeExternal(""))
+
+	n.writeCRL(time.Now().Add(time.Hour), "alice")
+	n.ReloadCertificates()
+	if isReported() {
+		t.Errorf("got the conditions %v", n.certConditions())
+	}
+}
+
+func TestG18RefusedCRLIsReportedUntilItIsReplaced(t *testing.T) {
+	t.Parallel()
+	n := startCertNode(t)
+	isReported := func() bool {
+		return slices.ContainsFunc(n.certConditions(), func(c admin.Condition) bool { return strings.Contains(c.Message, "refused its CRL") })
+	}
+	if err := os.WriteFile(n.cfg.AMQP.TLS.CRL, []byte("<html>not found</html>"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	n.ReloadCertificates()
+	if !isReported() {
+		t.Errorf("got the conditions %v", n.certConditions())
+	}
 
 	n.writeCRL(time.Now().Add(time.Hour), "alice")
 	n.ReloadCertificates()

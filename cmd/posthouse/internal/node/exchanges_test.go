@@ -11,6 +11,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -154,7 +155,7 @@ func TestG11PolicyCannotStrandABoundQueue(t *testing.T) {
 	m := newManager(connect(t, n))
 	m.declareExchange("jobs", "fanout")
 	m.bindNew("jobs", "audit")
-	m.want("POST /bindings", binding("jobs", "audit", ""), "400", "type: topic")
+	m.want("POST /bindings", binding("jobs", "audit", ""), "400", `rule "exchanges/jobs/urgent"`)
 	m.want("POST /bindings", binding("amq.direct", "audit", "a"), "204", "")
 	m.want("PUT /queues/exchanges%2Famq.direct%2Fb", plainQueue, "400", "topics of exchanges")
 	for rule, want := range map[string]string{
@@ -165,6 +166,30 @@ func TestG11PolicyCannotStrandABoundQueue(t *testing.T) {
 		if _, err := n.trySetPolicy("policies: ["+rule+"]", false); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %q", rule, err, want)
 		}
+	}
+}
+
+func TestG18PreviewsKnowWhatABoundQueueAllows(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	newManager(connect(t, n)).bindNew("amq.fanout", "audit", "")
+	for manifest, want := range map[string]string{
+		`queues: [{address: audit, expires-after: 1m}]`: "only if its client has declared it with x-expires",
+		"brokers: [{name: old, urls: ['amqp://127.0.0.1:1']}]\n" +
+			"broker-rules: [{name: feed, broker: old, mode: in, address: audit}]": "a broker rule uses it",
+	} {
+		if result, _ := n.tryApply(manifest, true); !strings.Contains(fmt.Sprint(result.Problems), want) {
+			t.Errorf("%s: got %+v, want the problem %q", manifest, result, want)
+		}
+	}
+	request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: "audit"}, Limits: model.Limits{ExpiresAfterMS: 1}}
+	if _, err := n.client().SetLimits(t.Context(), request); err == nil || !strings.Contains(err.Error(), "x-expires") {
+		t.Errorf("expires-after: got %v, want a refusal", err)
+	}
+
+	change, err := n.trySetPolicy(`default: {expires-after: 1s}`, false)
+	if err != nil || len(change.Subscriptions) > 0 {
+		t.Errorf("a default expires-after changes %+v, %v; want nothing", change.Subscriptions, err)
 	}
 }
 

@@ -19,15 +19,22 @@ import (
 // apply sends the text of a manifest, which must be valid.
 func (r *testNode) apply(text string, dryRun bool) admin.ApplyResult {
 	r.t.Helper()
+	result, err := r.tryApply(text, dryRun)
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	return result
+}
+
+// tryApply is like apply, but returns the cluster's refusal.
+func (r *testNode) tryApply(text string, dryRun bool) (admin.ApplyResult, error) {
+	r.t.Helper()
 	file, err := manifest.Read("manifest", []byte(text), "")
 	if err != nil || !file.Valid() {
 		r.t.Fatalf("%s is invalid: %v", text, err)
 	}
 	result, err := r.client().Apply(r.t.Context(), admin.ApplyRequest{Manifest: file.Manifest, DryRun: dryRun})
-	if err := cmp.Or(err, result.Err()); err != nil {
-		r.t.Fatal(err)
-	}
-	return result
+	return result, cmp.Or(err, result.Err())
 }
 
 // trySetPolicy replaces the policy with the one in the text of a manifest.

@@ -111,7 +111,7 @@ func (n *Node) certSets() map[string]*certs.Set {
 	return sets
 }
 
-// certConditions describes the certificates in use that have expired or soon will, and the CRLs that have expired.
+// certConditions describes the certificates in use that have expired or soon will, and the CRLs that are stale.
 func (n *Node) certConditions() (conditions []admin.Condition) {
 	byExpiry := map[int64][]string{} // one file often serves all sections
 	for section, set := range n.certSets() {
@@ -131,7 +131,10 @@ func (n *Node) certConditions() (conditions []admin.Condition) {
 	}
 	if n.clientCRLs != nil {
 		for _, expired := range n.clientCRLs.Expired(time.Now()) {
-			conditions = append(conditions, admin.CRLExpired.Newf("%s, so node %s misses later revocations", expired, n.cfg.Node))
+			conditions = append(conditions, admin.CRLStale.Newf("%s, so node %s misses later revocations", expired, n.cfg.Node))
+		}
+		if err := n.clientCRLs.Refusal(); err != nil {
+			conditions = append(conditions, admin.CRLStale.Newf("node %s has refused its CRL file, and misses its revocations: %v", n.cfg.Node, err))
 		}
 	}
 	return conditions

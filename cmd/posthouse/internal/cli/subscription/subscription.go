@@ -115,7 +115,7 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "STATE",
 		"BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
 	for _, s := range all {
-		t.Row(s.Name, s.Owner, shortList(s.Address), s.State, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
+		t.Row(s.Name, s.Owner, shortList(s.Source()), s.State, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
 			ifKnown(&s, config.FormatSize(int64(s.Bytes))), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge,
 			ifKnown(&s, lossText(&s)), output.AttachmentText(&s), output.ReasonsText(s.BlockedReasons))
 	}
@@ -281,7 +281,7 @@ const continued = " "
 func printSubscription(w io.Writer, s admin.Subscription) { printDetails(w, s, false) }
 
 func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
-	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Address)
+	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Source())
 	t := output.NewTable(w, "  owner", s.Owner)
 	if s.Creator != "" {
 		t.Row("  charged to", s.Creator)
