@@ -35,6 +35,11 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	if err := checkStorable(policy, in.Address); err != nil {
 		return err
 	}
+	if s.Bound {
+		if err := checkBindings(policy, in.Address); err != nil {
+			return err
+		}
+	}
 	if namespace := policy.Namespace(s.Address); policy.Namespace(in.Address) != namespace {
 		return refuse("address: %.200q is outside the namespace %q, which has the backlog of %q; create another subscription for it",
 			in.Address, namespace, s.Name)

@@ -161,6 +161,8 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, created, s.ID) })
 	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
 		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, created, s.ID) })
+	case s.adoptsExpiry(in):
+		qs.recordExpiry(q, s, retry)
 	default:
 		response := &pb.OpenQueueResponse{
 			Sub: s.ID, Name: s.Name(), Limits: s.Limits.Encode(), Shard: qs.machine.Shard(address), Loss: s.loss().Proto(),

@@ -157,6 +157,7 @@ func TestG11PolicyCannotStrandABoundQueue(t *testing.T) {
 	m.bindNew("jobs", "audit")
 	m.want("POST /bindings", binding("jobs", "audit", ""), "400", `rule "exchanges/jobs/urgent"`)
 	m.want("POST /bindings", binding("amq.direct", "audit", "a"), "204", "")
+	m.want("POST /bindings", binding("jobs", "audit", ""), "400", `rule "exchanges/jobs/urgent"`) // also as a later binding
 	m.want("PUT /queues/exchanges%2Famq.direct%2Fb", plainQueue, "400", "topics of exchanges")
 	for rule, want := range map[string]string{
 		`{pattern: audit, type: topic}`:                                               "makes its name a topic",
@@ -190,6 +191,21 @@ func TestG18PreviewsKnowWhatABoundQueueAllows(t *testing.T) {
 	change, err := n.trySetPolicy(`default: {expires-after: 1s}`, false)
 	if err != nil || len(change.Subscriptions) > 0 {
 		t.Errorf("a default expires-after changes %+v, %v; want nothing", change.Subscriptions, err)
+	}
+}
+
+func TestBoundQueueKeepsAnExpiryThatAnOperatorSetFirst(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	n.apply(`queues: [{address: audit, expires-after: 1h}]`, false)
+	m := newManager(connect(t, n))
+	expiring := map[string]any{"durable": true, "arguments": map[string]any{"x-expires": time.Hour.Milliseconds()}}
+	m.want("PUT /queues/audit", expiring, "200", "")
+	m.want("POST /bindings", binding("amq.fanout", "audit", ""), "204", "")
+	m.want("PUT /queues/audit", expiring, "200", "")
+	var bound admin.Subscription
+	if n.call(http.MethodGet, subscriptionURL("audit"), "", &bound); bound.Limits.ExpiresAfter() != time.Hour {
+		t.Errorf("the bound queue expires after %v, want 1h", bound.Limits.ExpiresAfter())
 	}
 }
 
