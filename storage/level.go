@@ -13,7 +13,7 @@ const ExchangesLevel = 2
 
 // FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for
 // files, commands and records. "Changing a format" in CONTRIBUTING.md explains how to add one.
-const FeatureLevel = ExchangesLevel + extraFeatureLevels
+const FeatureLevel = ExchangesLevel
 
 // ErrNewer is wrapped by every error for data in a format that this build does not support. The data is intact, and a
 // newer build can read it.

@@ -69,6 +69,8 @@ jobs:
       POSTHOUSE_TEST_SEED: ${{ inputs.seed }}
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the step upgrade builds the previous release
       - run: $RUN_IN_DEBIAN bash .ci/run soak install ${{ matrix.step }}
       - name: Save the inputs that fuzzing found, and the histories and logs of random tests
         if: failure()

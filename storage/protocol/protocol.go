@@ -8,7 +8,7 @@ package protocol
 import "fmt"
 
 // Version is the newest version that this build supports. Raise it by one for each minor release.
-const Version = 2 + extraVersions
+const Version = 2
 
 // Range is an inclusive range of versions. The zero Range, of a peer that states none, matches no build.
 type Range struct {

@@ -164,24 +164,31 @@ func (a actor) chooseNode(members []string) string {
 	return pick(a.random, slices.Concat(members, members, others))
 }
 
+// begin injects and records a fault whose node has been claimed. end repairs it, and releases the node.
+func (a actor) begin(f *fault) (end func()) {
+	f.period = period{a.history.now(), never}
+	details, repair := a.system.Inject(f.kind, f.node, a.random.fork().Rand)
+	f.details = details
+	a.history.record(func() { a.history.faults = append(a.history.faults, f) })
+	return func() {
+		repair()
+		a.history.record(func() { f.ended = a.history.now() })
+		a.nemesis.release(f)
+	}
+}
+
 // inject begins faults, and repairs them in the background.
 func (a actor) inject(faults []*fault) {
-	var repairs []func()
+	var ends []func()
 	for _, f := range faults {
-		f.period = period{a.history.now(), never}
-		details, repair := a.system.Inject(f.kind, f.node, a.random.fork().Rand)
-		f.details = details
-		a.history.record(func() { a.history.faults = append(a.history.faults, f) })
-		repairs = append(repairs, repair)
+		ends = append(ends, a.begin(f))
 	}
 	length := a.faultLength(len(faults))
 	background := a.fork()
 	a.nemesis.working.Go(func() {
 		time.Sleep(length)
-		for i, f := range faults {
-			repairs[i]()
-			a.history.record(func() { f.ended = a.history.now() })
-			a.nemesis.release(f)
+		for _, end := range ends {
+			end()
 		}
 		<-a.nemesis.active
 		if faults[0].kind == Damage {

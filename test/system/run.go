@@ -29,6 +29,10 @@ type Options struct {
 	Faults int // how many to inject; faults that begin together at several nodes count as one
 	// Everything turns on all features and kinds of fault, instead of a random subset.
 	Everything bool
+	// BaseLevel leaves out the features that need a feature level above the first.
+	BaseLevel bool
+	// Maintain, if set, takes the place of the random faults. The workload goes on until it returns.
+	Maintain func(Maintenance)
 }
 
 // run is the state that the actors share.
@@ -53,6 +57,9 @@ func Run(system System, o Options) *Report {
 	if o.Everything {
 		features, faults = allFeatures, faultKinds
 	}
+	if o.BaseLevel {
+		features = slices.DeleteFunc(slices.Clone(features), func(f feature) bool { return f == exchanges || f == exclusiveQueues })
+	}
 	if !slices.Contains(faults, Kill) && len(faults) < 3 {
 		faults = append(faults, Kill) // every system supports it
 	}
@@ -60,7 +67,7 @@ func Run(system System, o Options) *Report {
 		system: system, plan: newPlan(r, fmt.Sprint("s", o.Seed), features, faults),
 		history: &history{start: time.Now()}, nemesis: newNemesis(),
 	}
-	actor{state, r}.conduct(o.Faults)
+	actor{state, r}.conduct(o)
 	for _, exit := range system.Exits() {
 		state.history.problems = slices.Insert(state.history.problems, 0, "G15: "+exit) // it explains the others
 	}
@@ -68,7 +75,7 @@ func Run(system System, o Options) *Report {
 }
 
 // conduct takes the steps of a run.
-func (a actor) conduct(faults int) {
+func (a actor) conduct(o Options) {
 	ctx, abandon := context.WithCancel(context.Background())
 	defer abandon()
 	calm, calmDown := context.WithCancel(ctx)
@@ -101,7 +108,11 @@ func (a actor) conduct(faults int) {
 	a.startProducers(&producing)
 	a.start(&producing, actor.watchComparisons)
 	a.startConsumers(consume, &consuming)
-	a.injectFaults(faults)
+	if o.Maintain != nil {
+		step("the maintenance", maintenanceTime, func() { o.Maintain(Maintenance{a}) })
+	} else {
+		a.injectFaults(o.Faults)
+	}
 	a.history.calmed = a.history.now()
 	calmDown()
 

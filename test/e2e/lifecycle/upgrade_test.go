@@ -23,9 +23,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-const oldLevel, newLevel = storage.FeatureLevel, storage.FeatureLevel + 1
+const oldLevel, newLevel = storage.FeatureLevel - 1, storage.FeatureLevel
 
-// upgrade is a cluster under load whose nodes switch between this build and one that supports a further feature level.
+// upgrade is a cluster under load whose nodes switch between the previous release and this build.
 type upgrade struct {
 	*actor.Scenario
 	t            *testing.T
@@ -38,8 +38,8 @@ type upgrade struct {
 // the router has a publisher and a subscriber whose connections must never break.
 func beginUpgrade(t *testing.T) *upgrade {
 	testenv.SoakOnly(t)
-	u := &upgrade{t: t, older: cluster.Binary(t), newer: cluster.Binary(t, "posthouse_next_level")}
-	u.Scenario = begin(t, cluster.Options{Routers: []cluster.Router{{Name: "r", To: []string{"a", "b", "c"}}}})
+	u := &upgrade{t: t, older: cluster.PreviousBinary(t), newer: cluster.Binary(t)}
+	u.Scenario = begin(t, cluster.Options{Previous: true, Routers: []cluster.Router{{Name: "r", To: []string{"a", "b", "c"}}}})
 	nodes, router := u.Cluster.Nodes, u.Cluster.Routers[0]
 	addresses := u.AddressPerShard("orders", 3)
 	for i, address := range addresses {

@@ -48,7 +48,7 @@ func TestNothingIsLostOrGrowsInALongRun(t *testing.T) {
 	}
 	dir := cmp.Or(*results, t.ArtifactDir())
 	must(t, os.MkdirAll(dir, 0o755))
-	p := startProcesses(t, testenv.Seed())
+	p := startProcesses(t, testenv.Seed(), current)
 	defer p.saveLogs(dir)
 	defer plot(t, dir)
 	sampler := newSampler(t, p.node(survivor), dir)

@@ -24,9 +24,21 @@ import (
 // With little memory the caches are small, so they are full early in an endurance run.
 const settings = system.Settings + "memory: 256MiB\n"
 
+// release is a build of Posthouse.
+type release string
+
+const (
+	previous release = "previous"
+	current  release = "current"
+)
+
+// faultsTag is the build tag that lets a test drive a node's disk and clock.
+const faultsTag = "posthouse_faults"
+
 // processes is a system.System of real processes, with TLS and logins.
 type processes struct {
 	t       testing.TB
+	first   release        // with which the nodes start
 	sockets string         // the directory of the sockets for disk and clock faults
 	roots   *x509.CertPool // the CAs of the hub and the site
 	network *network
@@ -45,9 +57,11 @@ func (anyGoroutine) Fatal(args ...any)                 { panic(fmt.Sprint(args..
 func (anyGoroutine) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 
 // startProcesses returns when all nodes are ready. The seed chooses the edge's uplinks.
-func startProcesses(test *testing.T, seed uint64) *processes {
+func startProcesses(test *testing.T, seed uint64, first release) *processes {
 	t := anyGoroutine{test}
-	p := &processes{t: t, sockets: t.TempDir(), roots: x509.NewCertPool(), network: newNetwork(t), nodes: map[string]*cluster.Node{}}
+	p := &processes{
+		t: t, first: first, sockets: t.TempDir(), roots: x509.NewCertPool(), network: newNetwork(t), nodes: map[string]*cluster.Node{},
+	}
 	uplinks := []string{system.FirstMember, "b"}
 	if seed%2 == 0 {
 		uplinks = []string{system.Router, system.FirstMember}
@@ -78,16 +92,21 @@ func startProcesses(test *testing.T, seed uint64) *processes {
 	return p
 }
 
-// options describes a cluster with a new CA. name is what the run calls its nodes.
-func (p *processes) options(name string) cluster.Options {
+// newCA returns the directory of a new CA, which the workload's clients trust.
+func (p *processes) newCA() string {
 	ca := p.t.TempDir()
 	_, err := certs.InitCA(ca, "test", 2*cluster.CertificateValidity)
 	must(p.t, err)
 	pem, err := os.ReadFile(filepath.Join(ca, "ca.crt"))
 	must(p.t, err)
 	p.roots.AppendCertsFromPEM(pem)
+	return ca
+}
+
+// options describes a cluster with a new CA. name is what the run calls its nodes.
+func (p *processes) options(name string) cluster.Options {
 	return cluster.Options{
-		CA: ca, AMQPS: true, Tags: []string{"posthouse_faults"}, Config: settings,
+		CA: p.newCA(), AMQPS: true, Tags: []string{faultsTag}, Previous: p.first == previous, Config: settings,
 		Env: map[string]string{
 			"POSTHOUSE_TEST_FAULTS":            filepath.Join(p.sockets, name),
 			"POSTHOUSE_TEST_REDIRECTS":         p.network.redirects(name),

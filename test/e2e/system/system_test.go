@@ -30,7 +30,7 @@ func TestEveryFeatureKeepsTheGuaranteesAmongProcesses(t *testing.T) {
 	testenv.SoakOnly(t)
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
-			p := startProcesses(t, seed)
+			p := startProcesses(t, seed, current)
 			report := system.Run(p, system.Options{Seed: seed, Faults: *faults})
 			mustPass(t, p, report, t.ArtifactDir())
 		})

@@ -56,6 +56,38 @@ func Binary(t testing.TB, tags ...string) string {
 	return path
 }
 
+// PreviousRelease is the commit or tag from which users upgrade to this build; see test/compat/README.md.
+const PreviousRelease = "ff873f68dc2807b3a90bea8eb969edc6fe29c61e"
+
+// PreviousBinary is like Binary, but builds PreviousRelease. It needs Git, and a clone with that commit.
+func PreviousBinary(t testing.TB, tags ...string) string {
+	t.Helper()
+	buildMu.Lock()
+	defer buildMu.Unlock()
+	list := strings.Join(tags, ",")
+	key := "previous-" + list
+	if path := built[key]; path != "" {
+		return path
+	}
+	source := t.TempDir()
+	archive := filepath.Join(source, "source.tar")
+	path := filepath.Join(os.TempDir(), fmt.Sprintf("posthouse-test-%d-%s", os.Getpid(), key))
+	for _, args := range [][]string{
+		{"git", "-C", testenv.Root(), "archive", "--output", archive, PreviousRelease},
+		{"tar", "--extract", "--file", archive, "--directory", source},
+		// With -trimpath, the build cache does not depend on the temporary directory.
+		{"go", "-C", source, "build", "-trimpath", "-buildvcs=false", "-tags", list, "-o", path, "./cmd/posthouse"},
+	} {
+		cmd := exec.Command(args[0], args[1:]...)
+		cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Fatalf("build the previous release: %s: %v\n%s", args[0], err, out)
+		}
+	}
+	built[key] = path
+	return path
+}
+
 // lock takes an exclusive lock on a file, waiting if necessary. Closing the file releases the lock.
 func lock(t testing.TB, path string) *os.File {
 	t.Helper()
@@ -74,7 +106,7 @@ func lock(t testing.TB, path string) *os.File {
 	return f
 }
 
-// RemoveBinaries removes the files that Binary created. Call it from TestMain.
+// RemoveBinaries removes the files that Binary and PreviousBinary created. Call it from TestMain.
 func RemoveBinaries() {
 	buildMu.Lock()
 	defer buildMu.Unlock()

@@ -19,6 +19,7 @@ import (
 type Options struct {
 	Nodes     int               // default 3
 	Tags      []string          // build tags of the binary
+	Previous  bool              // the nodes start with PreviousBinary
 	Config    string            // top-level YAML appended to every node's configuration
 	Env       map[string]string // added to every process's environment; $NODE expands to its name
 	Proxies   bool              // nodes reach each other through proxies
@@ -96,7 +97,11 @@ type Cluster struct {
 // is printed.
 func Start(t testing.TB, o Options) *Cluster {
 	t.Helper()
-	binary := Binary(t, o.Tags...)
+	build := Binary
+	if o.Previous {
+		build = PreviousBinary
+	}
+	binary := build(t, o.Tags...)
 	if o.Nodes == 0 {
 		o.Nodes = 3
 	}

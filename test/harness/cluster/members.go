@@ -25,6 +25,9 @@ func (c *Cluster) NewNode(name string) *Node {
 	return n
 }
 
+// SetBinary sets the executable of the nodes that NewNode adds.
+func (c *Cluster) SetBinary(path string) { c.binary = path }
+
 // Retire kills a node if it is running, and removes it from c.Nodes. That changes the indexes of the nodes after it.
 // The node keeps its files, and a test may start it again.
 func (c *Cluster) Retire(n *Node) {

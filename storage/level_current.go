@@ -1,5 +1,0 @@
-//go:build !posthouse_next_level
-
-package storage
-
-const extraFeatureLevels = 0
