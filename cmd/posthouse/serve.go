@@ -98,13 +98,14 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	slog.SetDefault(log) // for libraries that use the standard log package
 	fatal := func(msg string, err error) {
 		log.ErrorContext(loglimit.Keep(), "fatal error: "+msg, "error", node.WithRemedy(err))
+		logqueue.KeepFatalError(cfg.Data, fmt.Errorf("%s: %w", msg, err))
 		code := exit.Fatal
 		if errors.Is(err, storage.ErrNewer) {
 			code = exit.Newer
 		} else if node.DiskIsSound(err) {
 			code = exit.Failed
 		}
-		flushAndExit(stderr, code) // no orderly shutdown: nothing more may be written to the disk
+		flushAndExit(stderr, code) // no orderly shutdown: no more data may be written to the disk
 	}
 	cfg.OpenFiles = node.OpenFileLimit()
 	node.FitMemory(cfg, log)
@@ -138,6 +139,12 @@ func runNode(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.C
 			return exit.With(exit.Config, err)
 		}
 		return err
+	}
+	// Only now does the data directory exist, and belong to this process.
+	if report, err := logqueue.KeepCrashes(cfg.Data); err != nil {
+		log.Warn("cannot keep crash reports in the data directory; they go only to standard error", "error", err)
+	} else if report != "" {
+		log.Warn("this node crashed before this start; `posthouse support-bundle` includes the report", "report", report)
 	}
 	defer context.AfterFunc(hurry, n.SkipDrain)()
 	closed := make(chan struct{})

@@ -10,7 +10,9 @@ import (
 	"io"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/test/harness/cluster"
@@ -60,6 +62,30 @@ func TestSupportBundleHasNoSecretsOrBodies(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+func TestSupportBundleHasTheLastCrash(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1})
+	n := c.Nodes[0]
+	if err := syscall.Kill(n.PID(), syscall.SIGABRT); err != nil {
+		t.Fatal(err)
+	}
+	if n.WaitExit(time.Minute) == nil {
+		t.Fatal("the node has not crashed")
+	}
+	n.Start()
+	c.WaitReady(time.Minute)
+	wantContains(t, n.Log(), "this node crashed")
+	n.Kill() // a further restart keeps the report
+	n.Start()
+	c.WaitReady(time.Minute)
+
+	log := supportBundle(t, n)["nodes/a/log.txt"]
+	wantContains(t, log, "--- last crash", "SIGABRT", "main.serve(...)", "--- log since the last start")
+	if strings.Contains(log, "this node crashed") {
+		t.Error("the second restart reports the crash as new")
 	}
 }
 

@@ -3,14 +3,26 @@ package cli
 import (
 	"fmt"
 	"runtime"
+	"runtime/debug"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
-// Version is set at link time (-X) for releases.
-var Version = "0.1.0-dev"
+// Version is the binary's version. A release sets it at link time (-X). Otherwise it is what the go command has recorded.
+var Version string
+
+func init() {
+	if Version != "" {
+		return
+	}
+	Version = "0.1.0-dev" // for `go run`, and a build outside a repository
+	if info, ok := debug.ReadBuildInfo(); ok && strings.HasPrefix(info.Main.Version, "v") {
+		Version = info.Main.Version
+	}
+}
 
 func versionLine() string {
 	return fmt.Sprintf("posthouse %s (%s, %s/%s)", Version, runtime.Version(), runtime.GOOS, runtime.GOARCH)

@@ -2,6 +2,7 @@ package logqueue
 
 import (
 	"bytes"
+	"slices"
 	"sync"
 )
 
@@ -14,8 +15,15 @@ var privateMarks = []string{" part=audit", `"part":"audit"`, " level=DEBUG", `"l
 
 // Tail keeps the last 1 MiB of a log. It is safe for concurrent use.
 type Tail struct {
-	mu   sync.Mutex
-	text []byte
+	mu      sync.Mutex
+	preface []byte // precedes text, and is never cut off
+	text    []byte
+}
+
+func (t *Tail) setPreface(preface []byte) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.preface = preface
 }
 
 // Write adds a line, unless it has one of privateMarks.
@@ -38,5 +46,5 @@ func (t *Tail) Write(line []byte) (int, error) {
 func (t *Tail) Bytes() []byte {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return bytes.Clone(t.text)
+	return slices.Concat(t.preface, t.text)
 }

@@ -305,7 +305,11 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	case s.Shared:
 		t.Row("  type", "shared")
 	}
-	t.Row("  state", s.State)
+	if isSuspended := s.Overflowing != nil && s.Limits.Overflow == model.OverflowSuspend; isSuspended {
+		t.Row("  state", s.State+", but suspended by a limit")
+	} else {
+		t.Row("  state", s.State)
+	}
 	t.Row("  created", s.Created.Local().Format(time.DateTime))
 	t.Row("  namespace", human.Namespace(s.Namespace))
 	t.Row("  shard", s.Shard)
