@@ -8,6 +8,8 @@ env:
   - REPOSITORY=ghcr.io/posthouse/posthouse
   # `make packages` sets this, and then needs only Go.
   - PACKAGES_ONLY={{ envOrDefault "PACKAGES_ONLY" "false" }}
+  # The release workflow sets "Name <address>"; see "Before the first release" in CONTRIBUTING.md.
+  - MAINTAINER={{ envOrDefault "MAINTAINER" "The Posthouse authors" }}
 
 snapshot:
   # dpkg, rpm, Docker, Helm and pip all accept this form. It sorts after the last release and after earlier snapshots.
@@ -36,8 +38,7 @@ archives:
     builds_info: {owner: root, group: root, mode: 0o755}
     files:
       - {src: LICENSE, info: &text {owner: root, group: root, mode: 0o644}}
-      - {src: README.md, info: *text}
-      - {src: CHANGELOG.md, info: *text}
+      - {src: deploy/packages/generated/*.md, strip_parent: true, info: *text}
       - {src: deploy/packages/generated/THIRD_PARTY_LICENSES, strip_parent: true, info: *text}
       - {src: deploy/packages/generated/man/*, dst: man, info: *text}
       - {src: deploy/packages/generated/completions/*, dst: completions, info: *text}
@@ -57,7 +58,7 @@ nfpms:
     release: "1"
     section: net
     priority: optional
-    maintainer: The Posthouse authors
+    maintainer: "{{ .Env.MAINTAINER }}"
     homepage: https://github.com/posthouse/posthouse
     license: Apache-2.0
     description: |-
@@ -77,7 +78,8 @@ nfpms:
       - {src: deploy/packages/generated/completions/posthouse.zsh, dst: /usr/share/zsh/site-functions/_posthouse, packager: rpm}
       - {src: deploy/prometheus/*.yaml, dst: /usr/share/posthouse/prometheus/, file_info: *text}
       - {src: deploy/grafana/*.json, dst: /usr/share/posthouse/grafana/, file_info: *text}
-      - {src: LICENSE, dst: /usr/share/doc/posthouse/copyright, file_info: *text, packager: deb}
+      - {src: deploy/packages/copyright, dst: /usr/share/doc/posthouse/copyright, file_info: *text, packager: deb}
+      - {src: deploy/packages/generated/changelog*.gz, dst: /usr/share/doc/posthouse/, packager: deb}
       - {src: LICENSE, dst: /usr/share/licenses/posthouse/LICENSE, type: license, file_info: *text, packager: rpm}
       - {src: deploy/packages/generated/THIRD_PARTY_LICENSES, dst: /usr/share/doc/posthouse/THIRD_PARTY_LICENSES, packager: deb}
       - src: deploy/packages/generated/THIRD_PARTY_LICENSES
@@ -88,6 +90,9 @@ nfpms:
       postinstall: deploy/packages/scripts/postinstall
       preremove: deploy/packages/scripts/preremove
       postremove: deploy/packages/scripts/postremove
+    deb:
+      lintian_overrides:
+        - statically-linked-binary # on purpose: one package serves every distribution
     # The dependencies provide useradd and /bin/kill.
     overrides:
       deb:
@@ -116,6 +121,20 @@ docker_manifests:
   - name_template: "{{ .Env.REPOSITORY }}:latest"
     image_templates: *images
     skip_push: auto # for a prerelease
+
+# Each binary gets a CycloneDX list of the modules that the linker has recorded in it.
+sboms:
+  - artifacts: binary
+    documents: ["posthouse_{{ .Version }}_{{ .Os }}_{{ .Arch }}.cdx.json"]
+    cmd: "{{ .Env.CYCLONEDX }}"
+    args: [bin, -json, -std, -version, "v{{ .Version }}", -output, $document, $artifact]
+
+# Cosign signs without a key, as the release workflow. The checksums cover every other download.
+signs:
+  - artifacts: checksum
+    cmd: cosign
+    signature: ${artifact}.sigstore.json
+    args: [sign-blob, --yes, "--bundle=${signature}", "${artifact}"]
 
 checksum:
   name_template: checksums.txt

@@ -40,14 +40,17 @@ up: ## three nodes with TLS and logins, in Docker Compose
 
 # GoReleaser has its own module, and takes some minutes to compile the first time. It replaces ./dist.
 # The umask lets the image's user run the binary.
-GORELEASER = umask 022 && goreleaser=$$(CGO_ENABLED=0 go -C deploy/packages/tools tool -n goreleaser) && "$$goreleaser" release --clean
+TOOL = CGO_ENABLED=0 go -C deploy/packages/tools tool -n
+GORELEASER = umask 022 && goreleaser=$$($(TOOL) goreleaser) && "$$goreleaser" release --clean
+WITH_SBOM = CYCLONEDX=$$($(TOOL) cyclonedx-gomod) && export CYCLONEDX &&
 
 .PHONY: packages snapshot release
 packages: export PACKAGES_ONLY = true
 packages: ## deb and rpm for amd64 and arm64, in ./dist
-	$(GORELEASER) --snapshot --skip=archive,docker
+	$(GORELEASER) --snapshot --skip=archive,docker,sbom,sign
 snapshot: ## a whole release in ./dist, not published; needs Docker, and Python with pip, setuptools and wheel
-	$(GORELEASER) --snapshot
+	$(WITH_SBOM) $(GORELEASER) --snapshot --skip=sign
 	cp deploy/packages/generated/*.whl dist
 release: ## build and publish the tagged commit; the release workflow runs this
-	$(GORELEASER)
+	@test -n "$$MAINTAINER" || { echo 'set MAINTAINER to "Name <address>"; see "Before the first release" in CONTRIBUTING.md' >&2; exit 2; }
+	$(WITH_SBOM) $(GORELEASER)

@@ -15,6 +15,7 @@ jobs:
     permissions:
       contents: write
       packages: write
+      id-token: write # Cosign signs with this workflow's identity
     steps:
       - uses: actions/checkout@v4
         with:
@@ -24,10 +25,12 @@ jobs:
           go-version: "1.26"
           check-latest: true
           cache: false # a release uses nothing that another workflow has written
+      - uses: sigstore/cosign-installer@v4.0.0
       - run: sudo apt-get update && sudo apt-get install -y python3-pip python3-setuptools python3-wheel
       - name: Build and publish
         env:
           GITHUB_TOKEN: ${{ github.token }}
+          MAINTAINER: ${{ vars.PACKAGE_MAINTAINER }}
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$GITHUB_TOKEN"
           make release

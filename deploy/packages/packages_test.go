@@ -26,6 +26,7 @@ func TestPackages(t *testing.T) {
 	rpm := s.rpm(runtime.GOARCH)
 
 	t.Run("contents", func(t *testing.T) { testContents(t, s) })
+	t.Run("lintian", func(t *testing.T) { run(t, "lintian", "--allow-root", "--fail-on", "error", filepath.Join(dist, deb)) })
 	t.Run("unit and documentation", func(t *testing.T) {
 		m := boot(t, dist)
 		m.run("dpkg --install " + deb)

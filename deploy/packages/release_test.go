@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -33,6 +34,7 @@ type snapshot struct {
 // buildSnapshot runs a target of the Makefile, which replaces the repository's directory dist.
 func buildSnapshot(t *testing.T, target string) snapshot {
 	t.Helper()
+	t.Setenv("MAINTAINER", "Package Test <test@example.org>") // lintian demands an address
 	run(t, "make", "-C", testenv.Root(), target, "PYTHON="+python)
 	dir := filepath.Join(testenv.Root(), "dist")
 	var metadata struct{ Version string }
@@ -52,6 +54,10 @@ func (s snapshot) deb(arch string) string {
 
 func (s snapshot) rpm(arch string) string {
 	return fmt.Sprintf("posthouse-%s-1.%s.rpm", s.version, architectures[arch].rpm)
+}
+
+func (s snapshot) sbom(system, arch string) string {
+	return fmt.Sprintf("posthouse_%s_%s_%s.cdx.json", s.version, system, arch)
 }
 
 func (s snapshot) chart() string { return "posthouse-" + s.version + ".tgz" }
@@ -86,6 +92,8 @@ func TestRelease(t *testing.T) {
 				checkBinary(t, filepath.Join(dir, "posthouse"), system, arch, dir)
 				checkContains(t, read(t, dir, "LICENSE"), "Apache License")
 				checkContains(t, read(t, dir, "completions/posthouse.zsh"), "#compdef posthouse")
+				checkSBOM(t, read(t, s.dir, s.sbom(system, arch)), filepath.Join(dir, "posthouse"))
+				checkLinks(t, read(t, dir, "README.md")+read(t, dir, "CHANGELOG.md"))
 				run(t, "gzip", "--test", filepath.Join(dir, "man/posthouse-serve.1.gz"))
 			})
 		}
@@ -116,7 +124,7 @@ func testChecksums(t *testing.T, s snapshot) {
 	for arch := range architectures {
 		want = append(want, s.deb(arch), s.rpm(arch))
 		for _, system := range systems {
-			want = append(want, s.archive(system, arch))
+			want = append(want, s.archive(system, arch), s.sbom(system, arch))
 		}
 	}
 	t.Chdir(s.dir)
@@ -158,6 +166,31 @@ func checkBinary(t *testing.T, binary, system, arch, licenses string) {
 	checkContains(t, text, "standard library: LICENSE", ": NOTICE", "Mozilla Public License")
 	for _, module := range info.Deps {
 		checkContains(t, text, module.Path+" "+module.Version+": ")
+	}
+}
+
+// checkSBOM checks that an SBOM names every module that the linker recorded in a binary.
+func checkSBOM(t *testing.T, sbom, binary string) {
+	t.Helper()
+	info, err := buildinfo.ReadFile(binary)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, module := range info.Deps {
+		checkContains(t, sbom, `"name": "`+module.Path+`"`, `"version": "`+module.Version+`"`)
+	}
+}
+
+// checkLinks checks that each link of a Markdown text works outside the repository.
+func checkLinks(t *testing.T, text string) {
+	t.Helper()
+	inRepository := regexp.MustCompile(`^https://github.com/posthouse/posthouse/blob/\w+/([^#]+)`)
+	for _, link := range regexp.MustCompile(`\]\(([^)#][^)]*)\)`).FindAllStringSubmatch(text, -1) {
+		if file := inRepository.FindStringSubmatch(link[1]); file != nil {
+			read(t, testenv.Root(), file[1])
+		} else if !strings.HasPrefix(link[1], "https://") {
+			t.Errorf("the link to %s is relative", link[1])
+		}
 	}
 }
 
