@@ -60,12 +60,13 @@ type language struct {
 
 var inGo = language{usesPython: func(string) bool { return false }}
 
-func TestTheREADMEsSubscriberHasAtMost25Lines(t *testing.T) {
-	m := programBlock.FindStringSubmatch(read(t, "README.md"))
-	if m == nil {
-		t.Fatal("the README has no program")
+func TestADurableSubscriberHasAtMost25Lines(t *testing.T) {
+	programs := programBlock.FindAllStringSubmatch(read(t, "deploy/docs/clients/go.md"), -1)
+	i := slices.IndexFunc(programs, func(m []string) bool { return m[1] == "billing/main.go" })
+	if i < 0 {
+		t.Fatal("the Go client's page has no subscriber")
 	}
-	source := m[2] // addPrograms checks that it is formatted
+	source := programs[i][2] // addPrograms checks that it is formatted
 	if lines := strings.Count(source, "\n"); lines > 25 {
 		t.Errorf("the subscriber has %d lines, want at most 25", lines)
 	}

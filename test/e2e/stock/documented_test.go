@@ -34,7 +34,7 @@ type consumer struct {
 }
 
 var consumers = []consumer{
-	{program: program{"README.md", "billing/main.go"}, work: `fmt.Printf(`, body: "d.Body"},
+	{program: program{guides + "go.md", "billing/main.go"}, work: `fmt.Printf(`, body: "d.Body"},
 	{program: program{printed, "subscribe/main.go"}, work: `fmt.Printf(`, body: "d.Body"},
 	{program: program{printed, "subscribe.py"}, work: `print(`, body: "body", crashes: true},
 	{program: program{guides + "go-amqp.md", "subscribe/main.go"}, work: `fmt.Printf("received`, body: "m.GetData()"},
