@@ -74,25 +74,6 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 	}
 }
 
-// adoptsExpiry reports whether a client declares an x-expires that s so far has only from an operator or the policy.
-func (s *Subscription) adoptsExpiry(in *pb.OpenQueueRequest) bool {
-	mayDefine := in.Declare && in.User != "" && in.AutoCreate && s.autoCreated()
-	declared := rpc.Limits(in.Limits).ExpiresAfter()
-	return mayDefine && s.ClientLimits.ExpiresAfterMS == 0 && declared > 0 && declared == s.Limits.ExpiresAfter()
-}
-
-// recordExpiry makes a queue's expires-after its client's x-expires too, so that it outlasts the first binding. It then calls retry.
-func (qs *queueService) recordExpiry(q *request, s *Subscription, retry func()) {
-	client := s.ClientLimits
-	client.ExpiresAfterMS = s.Limits.ExpiresAfterMS
-	limits, ok := qs.lifecycle.planLimits(q, s, s.OperatorLimits.Or(client), s.Limits, retry)
-	if !ok {
-		return
-	}
-	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: client.Encode(), Limits: limits.Encode()}
-	qs.lifecycle.changeLimits(s, limits, set, func(outcome) { retry() })
-}
-
 // renew restarts the expiry of a bound queue. As at RabbitMQ, a client can keep one by declaring it again.
 func (a *applyContext) renew(o *pb.MetaRenew) outcome {
 	if s := a.subs[o.Id]; s != nil && s.State == Active && s.DetachedAt != 0 {
@@ -137,7 +118,11 @@ func CheckBindable(policy *model.Policy, address string) error {
 // checkBoundQueues refuses a prepared policy that needs the name or the bindings of a bound queue for something else.
 func (as *adminService) checkBoundQueues(policy *model.Policy) error {
 	for _, s := range as.machine.subsWhere(func(s *Subscription) bool { return s.Identity.Bound && !s.State.ended() }) {
-		if err := CheckBoundQueue(policy, s.Name(), s.Address); err != nil {
+		list := s.Address
+		if s.Pending != nil {
+			list = s.Pending.Address // a binding is being added or removed
+		}
+		if err := CheckBoundQueue(policy, s.Name(), list); err != nil {
 			return err
 		}
 	}

@@ -77,7 +77,7 @@ func limitsKindOf(s *pb.SubscriptionInfo) limitsKind {
 func (k limitsKind) checkExpiry(before, after model.Limits) error {
 	setsExpiry := after.ExpiresAfter() > 0 && after.ExpiresAfterMS != before.ExpiresAfterMS
 	if k.permanent && setsExpiry {
-		return rpc.Errorf(amqp.ErrCondNotAllowed, "expires-after: the bound queue %q expires only if its client has declared it with "+
+		return rpc.Errorf(amqp.ErrCondNotAllowed, "expires-after: the bound queue %q expires only if a client has created it with "+
 			"x-expires; limit its messages with max-age, or remove it with `posthouse queue rm`", k.queue)
 	}
 	return nil
@@ -161,8 +161,6 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, created, s.ID) })
 	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
 		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, created, s.ID) })
-	case s.adoptsExpiry(in):
-		qs.recordExpiry(q, s, retry)
 	default:
 		response := &pb.OpenQueueResponse{
 			Sub: s.ID, Name: s.Name(), Limits: s.Limits.Encode(), Shard: qs.machine.Shard(address), Loss: s.loss().Proto(),

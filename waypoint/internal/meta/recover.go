@@ -404,7 +404,7 @@ func (m *Machine) Census() (users, subscriptions, queues int) {
 	for _, s := range m.subs {
 		switch {
 		case s.State.ended() || s.isHistory():
-		case s.Identity.Queue:
+		case hasQueueName(s.Identity):
 			queues++
 		default:
 			subscriptions++

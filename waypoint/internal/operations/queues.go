@@ -160,10 +160,12 @@ func (c clientQueues) Get(ctx context.Context, q store.QueueRequest) (store.Queu
 // describe returns a queue, unless it contradicts the wanted limits.
 func (c clientQueues) describe(ctx context.Context, address string, wanted model.Limits) (store.QueueInfo, *amqp.Error) {
 	s, err := c.find(ctx, address)
-	if err == nil {
-		err = checkQueueLimits(address, wanted, rpc.Limits(s.Limits), rpc.Limits(s.ClientLimits))
-	}
 	if err != nil {
+		return store.QueueInfo{}, c.toAMQP(ctx, err)
+	}
+	// An operator's expires-after is not in force once the queue is bound. A declaration that has agreed with it must stay valid.
+	declared := rpc.Limits(s.ClientLimits).Or(model.Limits{ExpiresAfterMS: rpc.Limits(s.OperatorLimits).ExpiresAfterMS})
+	if err := checkQueueLimits(address, wanted, rpc.Limits(s.Limits), declared); err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
 	return store.QueueInfo{

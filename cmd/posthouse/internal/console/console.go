@@ -146,7 +146,8 @@ type request struct {
 	User         string // empty on the login page
 	Person       string // who has signed in as User through an issuer, or empty
 	CanLogOut    bool
-	CSRF         string // the token that each form must return
+	CSRF         string            // the token that each form must return
+	permissions  *auth.Permissions // nil on the login page
 	level        auth.Level
 	Cluster      admin.Cluster
 	ClusterError error

@@ -33,13 +33,11 @@ func (r *request) findings(s *admin.Subscription) (all []finding) {
 	return all
 }
 
-// peekLevel returns the least level with which the user may read the messages of s.
-func (r *request) peekLevel(s *admin.Subscription) auth.Level {
-	// Without the role monitor, a user sees only backlogs that it may read.
-	if s.Owner == r.User || !r.Monitor() {
-		return auth.LoggedIn
-	}
-	return auth.Operator
+// MayPeek reports whether the user may read the messages of s. Templates use it to hide links; the API enforces it.
+func (r *request) MayPeek(s *admin.Subscription) bool {
+	// Without the role monitor, a user sees only its own subscriptions and queues.
+	isOwn := s.Owner == r.User || !r.Monitor()
+	return (isOwn || r.Operator()) && r.permissions.Check(auth.Receive, s.Address) == nil
 }
 
 func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []remedy {
@@ -50,9 +48,9 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 	limits := remedy{Label: "Change the limits", URL: "#limits", level: auth.Operator}
 	clients := open("Show the clients", pageURL("connections", "address", s.Address))
 	var view []remedy
-	if reason.Seq != 0 {
+	if reason.Seq != 0 && r.MayPeek(s) {
 		url := pageURL("message", "name", s.Name, "id", s.ID, "seq", reason.Seq)
-		view = []remedy{{Label: fmt.Sprint("View message ", reason.Seq), URL: url, level: r.peekLevel(s)}}
+		view = []remedy{{Label: fmt.Sprint("View message ", reason.Seq), URL: url, level: auth.LoggedIn}}
 	}
 	switch reason.Reason {
 	case "paused":

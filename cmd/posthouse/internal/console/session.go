@@ -156,7 +156,9 @@ func (c *console) withLogin(p *page, serve func(*request)) http.HandlerFunc {
 			http.Redirect(w, hr, pageURL("login", "next", r.With(), "unsent", unsent), http.StatusSeeOther)
 			return
 		}
-		r.api, r.level = c.Client(login, hr.RemoteAddr), c.Guard.User(r.User).Level
+		r.api = c.Client(login, hr.RemoteAddr)
+		r.permissions = c.Guard.User(r.User)
+		r.level = r.permissions.Level
 		c.Admit(w, hr, r.User, func(w http.ResponseWriter, hr *http.Request) {
 			r.w = w
 			r.http = hr

@@ -178,7 +178,7 @@ func loadSubscription(r *request) (any, error) {
 	}
 	slices.SortStableFunc(p.Drops, func(a, b dropCause) int { return cmp.Compare(b.Messages, a.Messages) })
 	p.Findings = r.findings(&s)
-	p.MayPeek = r.level >= r.peekLevel(&s)
+	p.MayPeek = r.MayPeek(&s)
 	p.Resumable = slices.ContainsFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
 		return b.Reason == "paused" || b.Reason == "suspended"
 	})

@@ -175,7 +175,7 @@ func TestG18PreviewsKnowWhatABoundQueueAllows(t *testing.T) {
 	n := start(t)
 	newManager(connect(t, n)).bindNew("amq.fanout", "audit", "")
 	for manifest, want := range map[string]string{
-		`queues: [{address: audit, expires-after: 1m}]`: "only if its client has declared it with x-expires",
+		`queues: [{address: audit, expires-after: 1m}]`: "only if a client has created it with x-expires",
 		"brokers: [{name: old, urls: ['amqp://127.0.0.1:1']}]\n" +
 			"broker-rules: [{name: feed, broker: old, mode: in, address: audit}]": "a broker rule uses it",
 	} {
@@ -194,7 +194,8 @@ func TestG18PreviewsKnowWhatABoundQueueAllows(t *testing.T) {
 	}
 }
 
-func TestBoundQueueKeepsAnExpiryThatAnOperatorSetFirst(t *testing.T) {
+// An operator's expires-after removes only an empty queue, and no client can change that.
+func TestG01OperatorsQueueDoesNotExpireOnceItIsBound(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	n.apply(`queues: [{address: audit, expires-after: 1h}]`, false)
@@ -204,8 +205,8 @@ func TestBoundQueueKeepsAnExpiryThatAnOperatorSetFirst(t *testing.T) {
 	m.want("POST /bindings", binding("amq.fanout", "audit", ""), "204", "")
 	m.want("PUT /queues/audit", expiring, "200", "")
 	var bound admin.Subscription
-	if n.call(http.MethodGet, subscriptionURL("audit"), "", &bound); bound.Limits.ExpiresAfter() != time.Hour {
-		t.Errorf("the bound queue expires after %v, want 1h", bound.Limits.ExpiresAfter())
+	if n.call(http.MethodGet, subscriptionURL("audit"), "", &bound); bound.Limits.ExpiresAfter() != 0 {
+		t.Errorf("the bound queue expires after %v, want never", bound.Limits.ExpiresAfter())
 	}
 }
 
