@@ -126,7 +126,7 @@ docker_manifests:
 sboms:
   - artifacts: binary
     documents: ["posthouse_{{ .Version }}_{{ .Os }}_{{ .Arch }}.cdx.json"]
-    cmd: "{{ .Env.CYCLONEDX }}"
+    cmd: cyclonedx-gomod # the Makefile puts it into PATH
     args: [bin, -json, -std, -version, "v{{ .Version }}", -output, $document, $artifact]
 
 # Cosign signs without a key, as the release workflow. The checksums cover every other download.

@@ -42,7 +42,7 @@ up: ## three nodes with TLS and logins, in Docker Compose
 # The umask lets the image's user run the binary.
 TOOL = CGO_ENABLED=0 go -C deploy/packages/tools tool -n
 GORELEASER = umask 022 && goreleaser=$$($(TOOL) goreleaser) && "$$goreleaser" release --clean
-WITH_SBOM = CYCLONEDX=$$($(TOOL) cyclonedx-gomod) && export CYCLONEDX &&
+WITH_SBOM = cyclonedx=$$($(TOOL) cyclonedx-gomod) && PATH=$$(dirname "$$cyclonedx"):$$PATH &&
 
 .PHONY: packages snapshot release
 packages: export PACKAGES_ONLY = true
