@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -29,8 +30,8 @@ type Options struct {
 	Faults int // how many to inject; faults that begin together at several nodes count as one
 	// Everything turns on all features and kinds of fault, instead of a random subset.
 	Everything bool
-	// BaseLevel leaves out the features that need a feature level above the first.
-	BaseLevel bool
+	// FeatureLevel, unless it is 0, leaves out the features that need a higher one.
+	FeatureLevel uint32
 	// Maintain, if set, takes the place of the random faults. The workload goes on until it returns.
 	Maintain func(Maintenance)
 }
@@ -57,7 +58,7 @@ func Run(system System, o Options) *Report {
 	if o.Everything {
 		features, faults = allFeatures, faultKinds
 	}
-	if o.BaseLevel {
+	if o.FeatureLevel != 0 && o.FeatureLevel < storage.ExchangesLevel {
 		features = slices.DeleteFunc(slices.Clone(features), func(f feature) bool { return f == exchanges || f == exclusiveQueues })
 	}
 	if !slices.Contains(faults, Kill) && len(faults) < 3 {

@@ -55,7 +55,7 @@ func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
 // reload reads the file, and uses it if it has changed. After an error the previous CRLs stay in use. Calls must not
 // overlap.
 func (f *CRLFile) reload() (changed bool, err error) {
-	defer f.refusal.Store(&err)
+	defer func() { f.refusal.Store(&err) }()
 	content, err := readFile(f.name)
 	if err != nil {
 		return false, err

@@ -23,7 +23,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-const oldLevel, newLevel = storage.FeatureLevel - 1, storage.FeatureLevel
+const oldLevel, newLevel = cluster.PreviousFeatureLevel, storage.FeatureLevel
 
 // upgrade is a cluster under load whose nodes switch between the previous release and this build.
 type upgrade struct {
@@ -126,6 +126,10 @@ func (u *upgrade) end() {
 
 // An upgrade can be rolled back until the operator finishes it. Afterwards the older build is refused without harm.
 func TestG12UpgradeCanBeRolledBackUntilItIsFinished(t *testing.T) {
+	if oldLevel == newLevel {
+		t.Log("this build adds no feature level, so there is nothing to finish; test/e2e/system rolls it back")
+		return
+	}
 	u := beginUpgrade(t)
 	a, b, c := u.Cluster.Nodes[0], u.Cluster.Nodes[1], u.Cluster.Nodes[2]
 

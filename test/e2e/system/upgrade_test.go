@@ -27,7 +27,8 @@ const (
 type upgrade struct {
 	*processes
 	binaries map[release]string
-	backup   string // the path of a backup that the previous release has made
+	users    []string // as of the backup
+	backup   string   // the path of a backup that the previous release has made
 }
 
 func TestG12UpgradeFromThePreviousReleaseKeepsTheGuarantees(t *testing.T) {
@@ -38,7 +39,7 @@ func TestG12UpgradeFromThePreviousReleaseKeepsTheGuarantees(t *testing.T) {
 		processes: startProcesses(t, seed, previous),
 		backup:    filepath.Join(t.TempDir(), "cluster.backup"),
 	}
-	upgrading := system.Options{Seed: seed, Everything: true, BaseLevel: true, Maintain: u.perform}
+	upgrading := system.Options{Seed: seed, Everything: true, FeatureLevel: cluster.PreviousFeatureLevel, Maintain: u.perform}
 	mustPass(t, u.processes, system.Run(u, upgrading), t.ArtifactDir())
 
 	t.Log("use the new features among faults")
@@ -54,6 +55,9 @@ func TestG12UpgradeFromThePreviousReleaseKeepsTheGuarantees(t *testing.T) {
 	n.Start()
 	restored.WaitReady(patience)
 	u.readArchive(n)
+	if got := u.userNames(n); len(got) < 2 || !slices.Equal(got, u.users) {
+		t.Errorf("the restored cluster has the users %q, want %q", got, u.users)
+	}
 }
 
 // perform upgrades, rolls back, upgrades again and finishes.
@@ -63,10 +67,11 @@ func (u *upgrade) perform(m system.Maintenance) {
 	u.client(a, archiveLines(), "pub", archiveName, "--lines")
 	time.Sleep(5 * time.Second) // so that the backup has some of the workload's state
 	u.command(a, "backup", "create", u.backup)
+	u.users = u.userNames(a)
 
 	members, others := []string{"a", "b", "c"}, []string{system.Router, system.Edge, system.Site}
 	u.roll(m, current, slices.Concat(members, others))
-	u.wantLevel(a, storage.BaseFeatureLevel)
+	u.wantLevel(a, cluster.PreviousFeatureLevel)
 	// The members go first again, so that newer routers meet older members too.
 	u.roll(m, previous, slices.Concat([]string{"c", "a", "b"}, others))
 
@@ -101,6 +106,17 @@ func (u *upgrade) wantLevel(n *cluster.Node, want uint32) {
 	if !hasLevel {
 		u.t.Errorf("the cluster of node %s does not have feature level %d", n.Name, want)
 	}
+}
+
+func (u *upgrade) userNames(n *cluster.Node) (names []string) {
+	users, err := n.API().Users(u.t.Context())
+	if err != nil {
+		u.t.Error(err)
+	}
+	for _, user := range users {
+		names = append(names, user.Name)
+	}
+	return names
 }
 
 // archiveLines returns the bodies of the archive's messages, one in each line.

@@ -56,8 +56,11 @@ func Binary(t testing.TB, tags ...string) string {
 	return path
 }
 
-// PreviousRelease is the commit or tag from which users upgrade to this build; see test/compat/README.md.
-const PreviousRelease = "ff873f68dc2807b3a90bea8eb969edc6fe29c61e"
+// The commit or tag from which users upgrade to this build, and its storage.FeatureLevel; see test/compat/README.md.
+const (
+	PreviousRelease      = "ff873f68dc2807b3a90bea8eb969edc6fe29c61e"
+	PreviousFeatureLevel = 1
+)
 
 // PreviousBinary is like Binary, but builds PreviousRelease. It needs Git, and a clone with that commit.
 func PreviousBinary(t testing.TB, tags ...string) string {

@@ -35,8 +35,13 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	if err := checkStorable(policy, in.Address); err != nil {
 		return err
 	}
-	if s.Bound {
-		if err := checkBindings(policy, in.Address); err != nil {
+	for element := range model.Elements(in.Address) {
+		// Unbinding must always be possible, so only new bindings count.
+		isNew := !model.IsUnbound(element) && !model.AnyElement(s.Address, func(old string) bool { return old == element })
+		if !s.Bound || !isNew {
+			continue
+		}
+		if err := checkBindings(policy, element); err != nil {
 			return err
 		}
 	}

@@ -51,17 +51,17 @@ func (s *Subscription) isRetiring() bool {
 type limitsKind struct {
 	queue       string // the address whose rule applies to a queue, bound or not; empty for a subscription
 	autoCreated bool
-	// permanent is set for a bound queue without x-expires. An operator's expires-after promises to remove a queue only if
-	// it is empty, and meta cannot tell that of a bound one. A client's x-expires does not promise it.
-	permanent bool
+	// neverExpires is set for a bound queue without x-expires. An operator's expires-after may remove only an empty queue,
+	// and meta cannot tell whether a bound one is empty.
+	neverExpires bool
 }
 
 func (s *Subscription) limitsKind() limitsKind {
 	if !hasQueueName(s.Identity) {
 		return limitsKind{}
 	}
-	permanent := s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0
-	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated(), permanent: permanent}
+	neverExpires := s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0
+	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated(), neverExpires: neverExpires}
 }
 
 // limitsKindOf is Subscription.limitsKind.
@@ -69,14 +69,14 @@ func limitsKindOf(s *pb.SubscriptionInfo) limitsKind {
 	if !s.HasQueueName() {
 		return limitsKind{}
 	}
-	permanent := s.Bound && rpc.Limits(s.ClientLimits).ExpiresAfterMS == 0
-	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated, permanent: permanent}
+	neverExpires := s.Bound && rpc.Limits(s.ClientLimits).ExpiresAfterMS == 0
+	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated, neverExpires: neverExpires}
 }
 
 // checkExpiry refuses a change of an operator's limits that sets an expires-after which would have no effect.
 func (k limitsKind) checkExpiry(before, after model.Limits) error {
 	setsExpiry := after.ExpiresAfter() > 0 && after.ExpiresAfterMS != before.ExpiresAfterMS
-	if k.permanent && setsExpiry {
+	if k.neverExpires && setsExpiry {
 		return rpc.Errorf(amqp.ErrCondNotAllowed, "expires-after: the bound queue %q expires only if a client has created it with "+
 			"x-expires; limit its messages with max-age, or remove it with `posthouse queue rm`", k.queue)
 	}
@@ -345,7 +345,7 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits, ki
 	}
 	limits, adjusted := policy.ResolveQueue(kind.queue, requested)
 	expiryUnset := limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0
-	if kind.permanent {
+	if kind.neverExpires {
 		limits.ExpiresAfterMS = model.Unlimited
 	} else if !kind.autoCreated && expiryUnset {
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())

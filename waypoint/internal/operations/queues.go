@@ -163,9 +163,11 @@ func (c clientQueues) describe(ctx context.Context, address string, wanted model
 	if err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
-	// An operator's expires-after is not in force once the queue is bound. A declaration that has agreed with it must stay valid.
-	declared := rpc.Limits(s.ClientLimits).Or(model.Limits{ExpiresAfterMS: rpc.Limits(s.OperatorLimits).ExpiresAfterMS})
-	if err := checkQueueLimits(address, wanted, rpc.Limits(s.Limits), declared); err != nil {
+	if isOperators := s.Creator == model.QueueOwner; s.Bound && isOperators {
+		// The operator's or the policy's expires-after has ended with the first binding. A declaration that agreed with it stays valid.
+		wanted.ExpiresAfterMS = 0
+	}
+	if err := checkQueueLimits(address, wanted, rpc.Limits(s.Limits), rpc.Limits(s.ClientLimits)); err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
 	return store.QueueInfo{

@@ -20,8 +20,11 @@ const (
 // maxCrashBytes bounds the part of a report that a Tail keeps. A report begins with its cause, and may then list every goroutine.
 const maxCrashBytes = 256 << 10
 
-// callArguments matches the arguments in a stack trace, which can be words of a key or a message.
-var callArguments = regexp.MustCompile(`(?m)\([{}0-9a-fx?_., ]+\)$`)
+// The arguments of calls and the registers can hold words of a key or a message.
+var (
+	callArguments = regexp.MustCompile(`(?m)\([{}0-9a-fx?_., ]+\)$`)
+	registers     = regexp.MustCompile(`(?m)^\w+ +0x[0-9a-f]+\n`)
+)
 
 // KeepCrashes makes the runtime report a crash to a file in dir, besides standard error. It puts the last report in dir at the
 // beginning of Recent. If that is the previous process's report, it returns its path.
@@ -45,7 +48,7 @@ func KeepCrashes(dir string) (newReport string, err error) {
 }
 
 // KeepFatalError records the error with which the process is about to exit, as the report of a crash. It does nothing
-// unless KeepCrashes has been called for dir. The disk may have failed, so it ignores errors, and waits at most a second.
+// if no process has called KeepCrashes for dir. The disk may have failed, so it ignores errors, and waits at most a second.
 func KeepFatalError(dir string, fatal error) {
 	done := make(chan struct{})
 	go func() {
@@ -76,7 +79,9 @@ func readCrash(path string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	report = report[:bytes.LastIndexByte(report, '\n')+1] // callArguments would miss a partial line
-	return fmt.Appendf(nil, "--- last crash, at %s\n%s--- log since the last start\n",
-		info.ModTime().UTC().Format(time.RFC3339), callArguments.ReplaceAll(report, []byte("(...)"))), nil
+	report = report[:bytes.LastIndexByte(report, '\n')+1] // the patterns would miss a partial line
+	report = callArguments.ReplaceAll(report, []byte("(...)"))
+	report = registers.ReplaceAll(report, nil)
+	crashed := info.ModTime().UTC().Format(time.RFC3339)
+	return fmt.Appendf(nil, "--- last crash, at %s\n%s--- log since the last start\n", crashed, report), nil
 }

@@ -134,7 +134,7 @@ func (n *Node) certConditions() (conditions []admin.Condition) {
 			conditions = append(conditions, admin.CRLStale.Newf("%s, so node %s misses later revocations", expired, n.cfg.Node))
 		}
 		if err := n.clientCRLs.Refusal(); err != nil {
-			conditions = append(conditions, admin.CRLStale.Newf("node %s has refused its CRL file, and misses its revocations: %v", n.cfg.Node, err))
+			conditions = append(conditions, admin.CRLStale.Newf("node %s has refused its CRL file, and uses the previous lists: %v", n.cfg.Node, err))
 		}
 	}
 	return conditions

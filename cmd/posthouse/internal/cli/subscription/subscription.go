@@ -305,11 +305,11 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	case s.Shared:
 		t.Row("  type", "shared")
 	}
-	if isSuspended := s.Overflowing != nil && s.Limits.Overflow == model.OverflowSuspend; isSuspended {
-		t.Row("  state", s.State+", but suspended by a limit")
-	} else {
-		t.Row("  state", s.State)
+	state := s.State
+	if s.Overflowing != nil && s.Limits.Overflow == model.OverflowSuspend {
+		state += ", but suspended by a limit"
 	}
+	t.Row("  state", state)
 	t.Row("  created", s.Created.Local().Format(time.DateTime))
 	t.Row("  namespace", human.Namespace(s.Namespace))
 	t.Row("  shard", s.Shard)
