@@ -149,6 +149,12 @@ func TestG13ConsolePermitsOnlyWhatTheAPIPermits(t *testing.T) {
 	stranger := addUser(t, c, "site-operator", everything("elsewhere"), "operator")
 	v := visit(t, n).logIn(stranger)
 	v.get("messages"+query).want(http.StatusForbidden, "may not receive from")
+	for visitor, mayPeek := range map[*visitor]bool{operator: true, monitor: false, v: false} {
+		page := visitor.get("subscription"+query).want(http.StatusOK, address).body
+		if strings.Contains(page, ">Peek</a>") != mayPeek {
+			t.Errorf("want the link to the messages only if the user may read them (%t):\n%s", mayPeek, page)
+		}
+	}
 	v.post("publish", publish...).want(http.StatusForbidden, "may not send to")
 	v.post("users", "action", "add-user", "name", "mallory").want(http.StatusForbidden, "requires the role administrator")
 	if _, err := apiAs(n, stranger).Publish(deadline(t), admin.PublishRequest{Address: address}); !errors.Is(err, admin.ErrForbidden) {

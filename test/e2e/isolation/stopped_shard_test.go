@@ -117,8 +117,14 @@ func TestG15ShardWithoutQuorumStopsOnlyItsOwnAddresses(t *testing.T) {
 
 // planOutage chooses the namespaces, and returns the members that store stoppedShard.
 func planOutage(t *testing.T, c *cluster.Cluster) (o *outage, holders []*cluster.Node) {
-	view, err := c.Nodes[0].API().Cluster(t.Context())
-	must(t, err)
+	// A new cluster starts with every shard on every member, and then removes the surplus.
+	var view admin.Cluster
+	isUnsettled := func(g admin.Group) bool { return len(g.Voters) != len(g.Placement) }
+	cluster.Eventually(t, time.Minute, func() bool {
+		var err error
+		view, err = c.Nodes[0].API().Cluster(t.Context())
+		return err == nil && len(view.Moves) == 0 && !slices.ContainsFunc(view.Groups[1:], isUnsettled)
+	}, func() string { return fmt.Sprintf("the replicas are not in their places: %+v", view.Groups) })
 	voters := view.Groups[stoppedShard].Voters
 	for _, name := range voters {
 		holders = append(holders, c.Named(name))

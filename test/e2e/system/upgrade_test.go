@@ -9,12 +9,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/test/system"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // The workload's backlogs are short. So a further one, which the previous release writes, stays unread through the upgrade.
@@ -65,7 +65,7 @@ func (u *upgrade) perform(m system.Maintenance) {
 	a := u.node(system.FirstMember)
 	u.command(a, "subscription", "create", archiveName, archiveName, "--owner", cluster.AdminUser)
 	u.client(a, archiveLines(), "pub", archiveName, "--lines")
-	time.Sleep(5 * time.Second) // so that the backup has some of the workload's state
+	u.awaitWorkload(a) // so that the backup has some of its state
 	u.command(a, "backup", "create", u.backup)
 	u.users = u.userNames(a)
 
@@ -95,6 +95,18 @@ func (u *upgrade) roll(m system.Maintenance, to release, nodes []string) {
 		if slices.Contains(u.Members(), name) {
 			m.CompareReplicas()
 		}
+	}
+}
+
+// awaitWorkload waits until the workload has both acknowledged messages and a backlog in one subscription.
+func (u *upgrade) awaitWorkload(n *cluster.Node) {
+	isInUse := func(s admin.Subscription) bool { return s.Acknowledged > 0 && s.Messages > 0 }
+	hasBegun := eventually(func() bool {
+		all, err := n.API().Subscriptions(u.t.Context(), admin.ListSubscriptionsRequest{})
+		return err == nil && slices.ContainsFunc(all, isInUse)
+	})
+	if !hasBegun {
+		u.t.Error("no subscription of the workload has a backlog")
 	}
 }
 

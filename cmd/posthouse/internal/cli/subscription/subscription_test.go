@@ -12,6 +12,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+func TestShowNamesAMissingBindingAndASuspension(t *testing.T) {
+	overflowing := &admin.OverflowState{Cause: "max-messages"}
+	for want, s := range map[string]admin.Subscription{
+		"audit on (no bindings)\n":           {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
+		"active, but suspended by a limit\n": {State: "active", Overflowing: overflowing, Limits: model.Limits{Overflow: model.OverflowSuspend}},
+		"active\n":                           {State: "active", Overflowing: overflowing, Limits: model.Limits{Overflow: model.OverflowDropNewest}},
+	} {
+		var got strings.Builder
+		printSubscription(&got, s)
+		if !strings.Contains(got.String(), want) {
+			t.Errorf("want %q in:\n%s", want, &got)
+		}
+	}
+}
+
 func TestSubscriptionCommands(t *testing.T) {
 	s := admin.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456,
 		Bytes:    3 << 20,
