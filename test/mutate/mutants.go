@@ -1088,6 +1088,12 @@ var mutants = []mutant{
 		assertion: `the exclusive queue has outlived its connection`,
 	},
 	{
+		name: "system-bound-queue-expires-with-messages", guarantee: "G01",
+		edits: []edit{{"waypoint/internal/meta/bound.go", `return s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0`, `return false`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `has expired with an accepted message`,
+	},
+	{
 		name: "system-departed-client-takes-over", guarantee: "G16",
 		edits: []edit{{"waypoint/internal/meta/takeover.go", `return in.MayDisplace == attachID(s.ID, s.Gen)`, `return true`}},
 		pkg:   systemPkg, test: systemTest,

@@ -64,6 +64,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 	c.directMessagesArriveOnce()
 	c.directGapsAddUp()
 	c.exclusiveQueuesAreNotInherited()
+	c.onlyEmptyQueuesExpire()
 	c.requestsAreAnswered(isComplete)
 	c.telemetryArrivesInOrder(isComplete)
 	return c.report

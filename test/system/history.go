@@ -23,6 +23,7 @@ type history struct {
 	faults     []*fault
 	calls      []*call
 	claims     []*claim
+	expiring   []*expiringQueue
 	telemetry  []*telemetryLink
 	links      int // how many have been numbered
 

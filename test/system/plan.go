@@ -307,6 +307,7 @@ func (p *plan) policy(vary *random) model.Policy {
 	rules := []model.Rule{
 		{Pattern: p.deadLetterNamespace() + ".#", Type: model.Queue},
 		{Pattern: p.serviceAddress(), Distribution: model.Balanced},
+		{Pattern: p.expiringName("#"), Defaults: model.Limits{ExpiresAfterMS: uint64(queueExpiry.Milliseconds())}},
 	}
 	for _, f := range p.flows {
 		rule := model.Rule{Pattern: f.pattern(), AllowReject: true}

@@ -129,6 +129,7 @@ func (a actor) conduct(o Options) {
 	step("the report of gaps", drainLimit, a.flushGaps)
 	a.history.reported = a.history.now()
 	step("the redelivery of dropped messages", drainLimit, a.redeliverAll)
+	step("the expiry of unused queues", drainTime, a.awaitExpiry)
 	step("the comparison of the replicas", drainTime, a.compareReplicas)
 	stopConsuming()
 	a.nemesis.working.Wait()
@@ -178,6 +179,9 @@ func (a actor) startProducers(group *sync.WaitGroup) {
 			a.start(group, func(a actor) { a.claimQueue(a.calm) })
 		}
 	}
+	if p.uses(exchanges) {
+		a.start(group, actor.raceExpiry)
+	}
 	if p.uses(policyChanges) {
 		a.start(group, actor.changePolicy)
 	}
@@ -220,7 +224,8 @@ func (a actor) setUp() {
 		role := admin.CreateRoleRequest{Name: user, Receive: p.readable(nil), Create: p.readable(nil)}
 		if user == p.sender() {
 			role = admin.CreateRoleRequest{Name: user, Send: everything, Receive: everything, Forward: everything}
-			role.Create, role.CreateQueue = []string{model.ExchangePrefix + "#"}, append(p.manageable(), p.exclusiveQueue())
+			role.Create = []string{model.ExchangePrefix + "#"}
+			role.CreateQueue = append(p.manageable(), p.exclusiveQueue(), p.expiringName("#"))
 		} else {
 			role.Send = []string{p.prefix + "results.#"}
 			role.CreateQueue = append(p.manageable(), model.ExchangePrefix+"#")

@@ -99,7 +99,7 @@ func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 		q.fail(stopped)
 	case replacement != nil:
 		as.lifecycle.await(replacement.ID, q, retry)
-	case s.State == Creating || s.Pending != nil:
+	case s.State == Creating || s.Pending != nil || s.Retiring:
 		as.lifecycle.await(s.ID, q, retry)
 	case rebinds && s.Revision.GetVersion() != in.BaseVersion:
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q has just been edited; check it, and try again", s.Name()))

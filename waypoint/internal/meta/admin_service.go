@@ -193,14 +193,15 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		q.fail(rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
 		return
 	}
+	if s.Retiring && s.Identity.Bound {
+		// Its cursor may have ended already, and then a longer expires-after would not keep it.
+		as.lifecycle.await(s.ID, q, func() { as.setLimits(q, in) })
+		return
+	}
 	policy, _ := as.machine.Policy()
 	operator := rpc.Limits(in.Limits)
 	if !in.Replace {
 		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
-	}
-	if err := s.limitsKind().checkExpiry(s.OperatorLimits, operator); err != nil {
-		q.fail(err)
-		return
 	}
 	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.limitsKind())
 	// Limits that were requested earlier may stay capped. Only those in this request must be within the caps.

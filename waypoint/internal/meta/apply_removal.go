@@ -28,6 +28,11 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		// The entry's time decides, not the proposer's clock, so all replicas agree.
 		return outcome{code: codeTooEarly}
 	}
+	if s.expiresOnlyIfEmpty() {
+		// A message may have arrived since the leader checked, so the shard decides; see lifecycle.retire.
+		a.update(o.Id, func(s *Subscription) { s.Retiring = true })
+		return outcome{}
+	}
 	a.startRemoving(o.Id, "expired: no link was attached within its terminus timeout or expires-after")
 	return outcome{}
 }

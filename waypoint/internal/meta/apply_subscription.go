@@ -69,7 +69,7 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 		a.update(o.Id, func(s *Subscription) { s.Retiring = false })
 	}
 	if s.HasInterest {
-		// The operation is a repetition, or an auto-created queue has kept its interest while it was retiring.
+		// The operation is a repetition, or an auto-created or bound queue has kept its interest while retiring.
 		return outcome{}
 	}
 	var epoch uint64

@@ -74,9 +74,24 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 	}
 }
 
+// expiresOnlyIfEmpty reports whether s is a bound queue that no client has created with x-expires. As at RabbitMQ, x-expires
+// also removes the messages. An operator's expires-after never does that to a queue.
+func (s *Subscription) expiresOnlyIfEmpty() bool {
+	return s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0
+}
+
+// ExpiresOnlyIfEmpty is Subscription.expiresOnlyIfEmpty.
+func ExpiresOnlyIfEmpty(s *pb.SubscriptionInfo) bool {
+	return s.Bound && rpc.Limits(s.ClientLimits).ExpiresAfterMS == 0
+}
+
 // renew restarts the expiry of a bound queue. As at RabbitMQ, a client can keep one by declaring it again.
 func (a *applyContext) renew(o *pb.MetaRenew) outcome {
-	if s := a.subs[o.Id]; s != nil && s.State == Active && s.DetachedAt != 0 {
+	s := a.subs[o.Id]
+	if s == nil || s.State != Active || s.Retiring {
+		return outcome{code: codeStale}
+	}
+	if s.DetachedAt != 0 {
 		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.FirstDetachedAt = a.time, 0 })
 	}
 	return outcome{}

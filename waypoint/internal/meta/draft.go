@@ -52,9 +52,6 @@ func (d *Draft) SetLimits(s *pb.SubscriptionInfo, operator model.Limits) error {
 	held := d.used[user]
 	caps := d.policy.CapsFor(user)
 	limits := d.Resolve(s, operator)
-	if err := limitsKindOf(s).checkExpiry(rpc.Limits(s.OperatorLimits), operator); err != nil {
-		return err
-	}
 	if err := CheckPriority(operator, limits, s.Shared || s.Queue); err != nil {
 		return err
 	}

@@ -25,9 +25,8 @@ type expirer struct {
 // expireSubscriptions proposes to remove the subscriptions that have had no link for too long. The time of the entry
 // decides whether they are removed, not this node's clock.
 func (ex *expirer) expireSubscriptions(now time.Time) {
-	atLostRouters := map[uint32][]uint64{} // by shard
 	elapsed := ex.cfg.Group.Now()
-	var shared []*Subscription
+	var shared, unconfirmed []*Subscription
 	for _, id := range ex.machine.expired(elapsed, ex.cfg.Group.Timeline()) {
 		s := ex.machine.sub(id)
 		mayBeJoining := s.DetachEvent == routerLost && elapsed < s.DetachedAt+joinGrace.Milliseconds()
@@ -37,18 +36,21 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 		if now.Sub(ex.loop.Started()) < leaderGrace(s) {
 			continue // the subscriber may have been unable to attach for lack of a leader
 		}
-		if !ex.takeDeletionTurn(s) {
+		isAudited := !s.expiresOnlyIfEmpty() // as for any queue, an expiry that drops nothing is only logged
+		if isAudited && !ex.takeDeletionTurn(s) {
 			continue // a client can make subscriptions expire at will, so in a flood they wait for a later tick
 		}
 		ex.pending[id] = struct{}{}
 		switch {
+		case s.expiresOnlyIfEmpty():
+			// Asking first saves the entries that would retire a queue with messages, and return it to service.
+			unconfirmed = append(unconfirmed, s)
 		case s.Identity.Shared:
 			// Only the shard knows the links, so it must confirm that there are none.
 			shared = append(shared, s)
 		case s.DetachEvent == routerLost:
 			// The detach is only presumed. The router may still reach the shard and serve its consumer.
-			shard := ex.machine.Shard(s.Address)
-			atLostRouters[shard] = append(atLostRouters[shard], id)
+			unconfirmed = append(unconfirmed, s)
 		default:
 			ex.expire(id, 0)
 		}
@@ -56,9 +58,9 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 	for shard, subs := range ex.checker.byShard(shared) {
 		ex.expireShared(shard, subs)
 	}
-	for shard, ids := range atLostRouters {
-		for chunk := range slices.Chunk(ids, maxOpsPerCall) {
-			ex.loop.Go(func() { ex.expireUnlinked(shard, chunk) })
+	for shard, subs := range ex.checker.byShard(unconfirmed) {
+		for chunk := range slices.Chunk(subs, maxOpsPerCall) {
+			ex.loop.Go(func() { ex.expireIfConfirmed(shard, chunk) })
 		}
 	}
 }
@@ -76,11 +78,17 @@ func (ex *expirer) expireShared(shard uint32, subs []*Subscription) {
 	})
 }
 
-// expire proposes the removal. gen is the generation at which a shared subscription was unused.
+// expire proposes the expiry. gen is the generation at which a shared subscription was unused.
 func (ex *expirer) expire(id, gen uint64) {
 	ex.proposer.add(&pb.MetaExpire{Id: id, Gen: gen}, func(out outcome) {
+		s := ex.machine.sub(id)
+		if s != nil && s.Retiring {
+			// It stays pending for recheckInterval, because it is still overdue if it returns to service.
+			ex.lifecycle.advance(id)
+			return
+		}
 		delete(ex.pending, id)
-		if s := ex.machine.sub(id); out.code == codeOK && s != nil {
+		if out.code == codeOK && s != nil {
 			ex.audit(s, "durable subscription expired")
 			ex.lifecycle.advance(id)
 		}
@@ -91,17 +99,23 @@ func (ex *expirer) expire(id, gen uint64) {
 // the shard means nothing.
 const joinGrace = 10 * time.Second
 
-// recheckInterval is how long the expirer skips a subscription whose shard had a link for it or did not respond.
+// recheckInterval is how long the expirer skips a subscription whose shard found it in use or did not respond.
 const recheckInterval = time.Minute
 
-// expireUnlinked expires those subscriptions of lost routers for which the shard has no link either. A router that
-// cannot reach meta may still be serving its consumers. It blocks, so it must not run on the loop's goroutine.
-func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
+// expireIfConfirmed expires those subscriptions for which the shard has neither a link, nor messages that keep them.
+// It blocks, so it must not run on the loop's goroutine.
+func (ex *expirer) expireIfConfirmed(shard uint32, subs []*Subscription) {
+	var ids []uint64
+	for _, s := range subs {
+		ids = append(ids, s.ID)
+	}
 	stats, err := ex.cursorStats(shard, ids)
 	ex.loop.Post(func() {
-		for _, id := range ids {
-			if err == nil && stats[id].GetRouter() == "" {
-				ex.expire(id, 0)
+		for _, s := range subs {
+			hasLink := stats[s.ID].GetRouter() != ""
+			isKept := s.expiresOnlyIfEmpty() && stats[s.ID].HasMessages()
+			if err == nil && !hasLink && !isKept {
+				ex.expire(s.ID, s.Gen)
 			}
 		}
 	})

@@ -102,8 +102,9 @@ func (lc *lifecycle) advance(id uint64) {
 				})
 			})
 		})
-	case s.Pending != nil && s.State != Removing:
+	case s.Pending != nil && s.State != Removing && !s.isRetiring():
 		// A deleted subscription continues too, because it still stores messages and may be restored.
+		// A retiring queue waits, because its cursor may have ended already.
 		lc.whenEpochAcked(t, s, func() { lc.rebind(t, s) })
 	case s.State == Deleted:
 		// No step is left until it is purged or restored.

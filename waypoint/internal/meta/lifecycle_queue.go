@@ -33,9 +33,9 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 			switch {
 			case busy == nil:
 				// The shard found the queue idle, and has ended its cursor.
-				lc.log.Info("removing an unused queue", "address", s.Address, "id", s.ID)
+				lc.log.Info("removing an unused queue", "address", s.queueAddress(), "id", s.ID)
 				lc.commitStep(t, s.ID, lc.queueRemoval(s, removedAsUnused))
-			case lc.machine.allowsQueue(s):
+			case s.Identity.Bound || lc.machine.allowsQueue(s):
 				// The queue is in use and allowed, so it returns to service.
 				delete(lc.orphans, s.ID)
 				lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: s.ShardLimitsVersion})

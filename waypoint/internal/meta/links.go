@@ -159,8 +159,8 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 			return
 		}
 		ls.create(q, o, nil)
-	case current.State == Creating:
-		// Links attach only to an active subscription (G2). The creation may also fail and free the name.
+	case current.State == Creating, current.Retiring:
+		// Links attach only to a subscription that is in service (G2). Its next step may also free the name.
 		ls.await(q, o, current.ID)
 	case !current.servesSharing(o.in):
 		q.fail(errSharing(current))

@@ -44,24 +44,20 @@ func (s *Subscription) IsDefinedByClient() bool {
 
 // isRetiring reports whether s is a queue that will be removed, or put back into service if it is still in use.
 func (s *Subscription) isRetiring() bool {
-	return s.Identity.Queue && s.State == Active && (!s.HasInterest || s.Retiring)
+	return hasQueueName(s.Identity) && s.State == Active && (!s.HasInterest || s.Retiring)
 }
 
 // limitsKind selects the built-in limits of a subscription.
 type limitsKind struct {
 	queue       string // the address whose rule applies to a queue, bound or not; empty for a subscription
 	autoCreated bool
-	// neverExpires is set for a bound queue without x-expires. An operator's expires-after may remove only an empty queue,
-	// and meta cannot tell whether a bound one is empty.
-	neverExpires bool
 }
 
 func (s *Subscription) limitsKind() limitsKind {
 	if !hasQueueName(s.Identity) {
 		return limitsKind{}
 	}
-	neverExpires := s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0
-	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated(), neverExpires: neverExpires}
+	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated()}
 }
 
 // limitsKindOf is Subscription.limitsKind.
@@ -69,18 +65,7 @@ func limitsKindOf(s *pb.SubscriptionInfo) limitsKind {
 	if !s.HasQueueName() {
 		return limitsKind{}
 	}
-	neverExpires := s.Bound && rpc.Limits(s.ClientLimits).ExpiresAfterMS == 0
-	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated, neverExpires: neverExpires}
-}
-
-// checkExpiry refuses a change of an operator's limits that sets an expires-after which would have no effect.
-func (k limitsKind) checkExpiry(before, after model.Limits) error {
-	setsExpiry := after.ExpiresAfter() > 0 && after.ExpiresAfterMS != before.ExpiresAfterMS
-	if k.neverExpires && setsExpiry {
-		return rpc.Errorf(amqp.ErrCondNotAllowed, "expires-after: the bound queue %q expires only if a client has created it with "+
-			"x-expires; limit its messages with max-age, or remove it with `posthouse queue rm`", k.queue)
-	}
-	return nil
+	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated}
 }
 
 // queueAllowedBy reports whether the queue s may stay in service under policy.
@@ -167,7 +152,13 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 			AckedLoss: s.AckedLoss.Proto(), Created: s.ID == created, Bound: s.Identity.Bound, Claim: s.Identity.Claim,
 		}
 		if _, expires := s.expiresAt(nil); expires && in.Declare {
-			qs.proposer.add(&pb.MetaRenew{Id: s.ID}, func(outcome) { q.respond(response) })
+			qs.proposer.add(&pb.MetaRenew{Id: s.ID}, func(out outcome) {
+				if out.code != codeOK {
+					retry() // the expiry came first
+					return
+				}
+				q.respond(response)
+			})
 			return
 		}
 		q.respond(response)
@@ -345,9 +336,7 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits, ki
 	}
 	limits, adjusted := policy.ResolveQueue(kind.queue, requested)
 	expiryUnset := limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0
-	if kind.neverExpires {
-		limits.ExpiresAfterMS = model.Unlimited
-	} else if !kind.autoCreated && expiryUnset {
+	if !kind.autoCreated && expiryUnset {
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
 	}
 	return limits, adjusted

@@ -67,7 +67,7 @@ type Subscription struct {
 	Epoch          uint64
 	ActivatedIndex uint64 // the entry that made it Active, or 0
 
-	// Retiring marks an auto-created queue that is to be removed if its shard finds it unused. It keeps its interest.
+	// Retiring marks an auto-created or bound queue that is to be removed if its shard finds it unused. It keeps its interest.
 	Retiring bool
 
 	Gen        uint64   // generation of the latest link, or 0

@@ -209,8 +209,9 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		}
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
 		c.Lowers = current.LoweredBy(limits)
+		mayHaveMessages := s.Stats == nil || s.Stats.HasMessages()
 		// A subscription that expires loses its whole backlog. For the others, only the shard can count the drops.
-		if c.Expires = wouldExpire(s, limits); c.Expires && s.Stats != nil {
+		if c.Expires = wouldExpire(s, limits, mayHaveMessages); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
 			toCount[s.Shard] = append(toCount[s.Shard], dropQuery{len(changes), s.Id, limits})

@@ -61,8 +61,8 @@ func lastingLimits(policy *model.Policy, address string, limits model.Limits) mo
 // The latter lets an application start after an operator has overridden one of its limits.
 func checkQueueLimits(address string, wanted, inForce, declared model.Limits) error {
 	conflict := func(name, has, wants string) error {
-		return admin.Errorf(admin.ErrConflict, "the queue %q exists with %s %s, not %s; change it with `posthouse subscription set`",
-			address, name, has, wants)
+		return admin.Errorf(admin.ErrConflict, "the queue %q exists with %s %s, not %s; omit that limit, or change it with "+
+			"`posthouse queue set`", address, name, has, wants)
 	}
 	for _, f := range model.LimitFields() {
 		if n := *f.At(&wanted); n != 0 && n != *f.At(&inForce) && n != *f.At(&declared) {
@@ -162,10 +162,6 @@ func (c clientQueues) describe(ctx context.Context, address string, wanted model
 	s, err := c.find(ctx, address)
 	if err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
-	}
-	if isOperators := s.Creator == model.QueueOwner; s.Bound && isOperators {
-		// The operator's or the policy's expires-after has ended with the first binding. A declaration that agreed with it stays valid.
-		wanted.ExpiresAfterMS = 0
 	}
 	if err := checkQueueLimits(address, wanted, rpc.Limits(s.Limits), rpc.Limits(s.ClientLimits)); err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)

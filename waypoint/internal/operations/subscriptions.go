@@ -189,9 +189,10 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	if len(resp.Results) != 1 {
 		return p, fmt.Errorf("shard %d returned %d results for one subscription", after.Shard, len(resp.Results))
 	}
+	hasMessages := before.Messages > 0 || before.Kept.Messages > 0
 	p = admin.LimitsPreview{
 		Name: before.Name, Before: before.Limits, After: rpc.Limits(after.Limits).Bounds(),
-		Expires: wouldExpire(after, rpc.Limits(after.Limits)), Drops: map[string]admin.Amount{},
+		Expires: wouldExpire(after, rpc.Limits(after.Limits), hasMessages), Drops: map[string]admin.Amount{},
 	}
 	remaining := admin.Amount{Messages: before.Messages, Bytes: before.Bytes}
 	for cause, amount := range resp.Results[0].Causes {
@@ -205,8 +206,11 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	return p, nil
 }
 
-// wouldExpire reports whether a subscription has had no subscriber for longer than l allows.
-func wouldExpire(i *pb.SubscriptionInfo, l model.Limits) bool {
+// wouldExpire reports whether l would remove a subscription because it has had no subscriber for too long.
+func wouldExpire(i *pb.SubscriptionInfo, l model.Limits, hasMessages bool) bool {
+	if hasMessages && meta.ExpiresOnlyIfEmpty(i) {
+		return false
+	}
 	idle := time.Now().UnixMilli() - i.DetachedAt
 	return i.DetachedAt != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
 }

@@ -2000,6 +2000,7 @@ func (x *MetaRevision) GetWasExclusive() bool {
 }
 
 // MetaExpire starts removing a subscription if, at the entry's time, it has had no link for longer than it may.
+// A bound queue without x-expires only starts to retire.
 type MetaExpire struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`

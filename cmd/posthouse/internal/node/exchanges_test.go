@@ -174,39 +174,49 @@ func TestG18PreviewsKnowWhatABoundQueueAllows(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	newManager(connect(t, n)).bindNew("amq.fanout", "audit", "")
-	for manifest, want := range map[string]string{
-		`queues: [{address: audit, expires-after: 1m}]`: "only if a client has created it with x-expires",
-		"brokers: [{name: old, urls: ['amqp://127.0.0.1:1']}]\n" +
-			"broker-rules: [{name: feed, broker: old, mode: in, address: audit}]": "a broker rule uses it",
-	} {
-		if result, _ := n.tryApply(manifest, true); !strings.Contains(fmt.Sprint(result.Problems), want) {
-			t.Errorf("%s: got %+v, want the problem %q", manifest, result, want)
-		}
-	}
-	request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: "audit"}, Limits: model.Limits{ExpiresAfterMS: 1}}
-	if _, err := n.client().SetLimits(t.Context(), request); err == nil || !strings.Contains(err.Error(), "x-expires") {
-		t.Errorf("expires-after: got %v, want a refusal", err)
-	}
-
-	change, err := n.trySetPolicy(`default: {expires-after: 1s}`, false)
-	if err != nil || len(change.Subscriptions) > 0 {
-		t.Errorf("a default expires-after changes %+v, %v; want nothing", change.Subscriptions, err)
+	manifest := "brokers: [{name: old, urls: ['amqp://127.0.0.1:1']}]\n" +
+		"broker-rules: [{name: feed, broker: old, mode: in, address: audit}]"
+	const want = "a broker rule uses it"
+	if result, _ := n.tryApply(manifest, true); !strings.Contains(fmt.Sprint(result.Problems), want) {
+		t.Errorf("got %+v, want the problem %q", result, want)
 	}
 }
 
-// An operator's expires-after removes only an empty queue, and no client can change that.
-func TestG01OperatorsQueueDoesNotExpireOnceItIsBound(t *testing.T) {
+// An operator's expires-after removes only an empty queue. No client can end that limit, or extend it to the messages.
+func TestG01BoundQueueExpiresWithMessagesOnlyIfItsCreatorAsked(t *testing.T) {
 	t.Parallel()
 	n := start(t)
-	n.apply(`queues: [{address: audit, expires-after: 1h}]`, false)
+	n.apply(`queues: [{address: filled, expires-after: 1h}, {address: empty, expires-after: 1h}]`, false)
 	m := newManager(connect(t, n))
 	expiring := map[string]any{"durable": true, "arguments": map[string]any{"x-expires": time.Hour.Milliseconds()}}
-	m.want("PUT /queues/audit", expiring, "200", "")
-	m.want("POST /bindings", binding("amq.fanout", "audit", ""), "204", "")
-	m.want("PUT /queues/audit", expiring, "200", "")
-	var bound admin.Subscription
-	if n.call(http.MethodGet, subscriptionURL("audit"), "", &bound); bound.Limits.ExpiresAfter() != 0 {
-		t.Errorf("the bound queue expires after %v, want never", bound.Limits.ExpiresAfter())
+	names := []string{"filled", "empty", "clients"}
+	for _, name := range names {
+		m.want("PUT /queues/"+name, expiring, "20", "")
+		m.want("POST /bindings", binding("amq.direct", name, name), "204", "")
+		m.want("PUT /queues/"+name, expiring, "200", "")
+	}
+	m.route("amq.direct", "filled", true)
+	m.route("amq.direct", "clients", true)
+
+	for _, name := range names {
+		request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, Limits: model.Limits{ExpiresAfterMS: 1}}
+		waitFor(t, "a true preview for "+name, func() bool {
+			preview, err := n.client().PreviewLimits(t.Context(), request)
+			return err == nil && preview.Expires == (name != "filled")
+		})
+		// The queue may expire before the response describes it.
+		if _, err := n.client().SetLimits(t.Context(), request); err != nil && name == "filled" {
+			t.Fatal(err)
+		}
+	}
+	m.awaitNoQueue(n, "empty")
+	m.awaitNoQueue(n, "clients")
+	m.route("amq.direct", "empty", false)
+	m.bindNew("amq.direct", "empty", "again")
+
+	var filled admin.Subscription
+	if n.call(http.MethodGet, subscriptionURL("filled"), "", &filled); filled.Messages != 1 {
+		t.Errorf("the operator's queue has %d messages, want 1", filled.Messages)
 	}
 }
 

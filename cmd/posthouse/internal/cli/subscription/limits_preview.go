@@ -43,7 +43,8 @@ func limitsLosses(p admin.LimitsPreview) []string {
 func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
 	printEdit(w, admin.SubscriptionEdit{Name: p.Name, Changes: human.LimitChanges(p.Before, p.After), DryRun: true})
 	if p.Expires {
-		fmt.Fprintln(w, "would remove the subscription, which has had no subscriber for", model.FormatDuration(p.After.ExpiresAfter()))
+		fmt.Fprintf(w, "would remove %s, which has had no subscriber for %s, with %s\n",
+			human.Escape(p.Name), model.FormatDuration(p.After.ExpiresAfter()), human.Plural(totalDrops(p).Messages, "message"))
 		return
 	}
 	if len(p.Drops) == 0 && !p.Before.StartsLastValue(p.After) {

@@ -78,7 +78,7 @@ func TestSubscriptionCommands(t *testing.T) {
 			Want: []string{"billing would change (dry run)\n  max-messages: 200,000 -> 5\n",
 				"would drop 123,451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
 		"would end": {Args: []string{"set", "billing", "--expires-after", "30d", "--dry-run"},
-			Want: []string{"which has had no subscriber for 30d"}},
+			Want: []string{"which has had no subscriber for 30d, with 0 messages"}},
 		"resume": {Args: []string{"resume", "billing", "--owner", "bob"}, Want: []string{"billing: resumed"}},
 		"create": {Args: []string{"create", "billing", "orders", "--max-bytes", "1GiB"},
 			Want: []string{"billing on orders", "warning: max-bytes is none"}},
