@@ -83,6 +83,8 @@ type Subscription struct {
 	Deleted      *time.Time `json:"deleted,omitempty" doc:"When it was deleted."`
 	DeletedUntil *time.Time `json:"deletedUntil,omitempty" doc:"Until when it can be undeleted."`
 
+	ExpiresOnlyIfEmpty bool `json:"expiresOnlyIfEmpty,omitempty" doc:"It is a queue that expires-after does not remove while it has messages."`
+
 	Error string `json:"error,omitempty" doc:"Why the shard's statistics are missing. The counters are then zero."`
 }
 

@@ -4148,6 +4148,9 @@ components:
         exclusiveNode:
           description: For an exclusive queue, the node of the connection that it ends with.
           type: string
+        expiresOnlyIfEmpty:
+          description: It is a queue that expires-after does not remove while it has messages.
+          type: boolean
         forecast:
           $ref: "#/components/schemas/Forecast"
           description: Recent rates. Absent until they are measured.

@@ -340,7 +340,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
 		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State,
 		Namespace: i.Namespace, Shard: i.Shard, Queue: i.Queue, Shared: i.Shared, NonDurable: i.Volatile,
-		Bound: i.Bound, ExclusiveNode: i.Claim.GetRouter(),
+		Bound: i.Bound, ExclusiveNode: i.Claim.GetRouter(), ExpiresOnlyIfEmpty: i.Queue || meta.ExpiresOnlyIfEmpty(i),
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, Creator: i.Creator, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),

@@ -215,8 +215,8 @@ func TestG01BoundQueueExpiresWithMessagesOnlyIfItsCreatorAsked(t *testing.T) {
 	m.bindNew("amq.direct", "empty", "again")
 
 	var filled admin.Subscription
-	if n.call(http.MethodGet, subscriptionURL("filled"), "", &filled); filled.Messages != 1 {
-		t.Errorf("the operator's queue has %d messages, want 1", filled.Messages)
+	if n.call(http.MethodGet, subscriptionURL("filled"), "", &filled); filled.Messages != 1 || !filled.ExpiresOnlyIfEmpty {
+		t.Errorf("the operator's queue is %+v, want one message that keeps it from expiring", filled)
 	}
 }
 

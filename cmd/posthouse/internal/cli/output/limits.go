@@ -25,11 +25,11 @@ func WarnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) 
 }
 
 // LimitLines returns a line with the main limits, and a line for each other limit that is set. With all it omits none.
-func LimitLines(l model.Limits, isQueue, all bool) []string {
+func LimitLines(l model.Limits, expiresOnlyIfEmpty, all bool) []string {
 	var main, others []string
 	for _, limit := range human.Limits(l) {
 		text := limit.Name + " " + limit.Value
-		if isQueue && limit.Name == "expires-after" && limit.IsSet {
+		if expiresOnlyIfEmpty && limit.Name == "expires-after" && limit.IsSet {
 			text += " (only while empty and unused)"
 		}
 		if limit.IsMain {

@@ -364,7 +364,7 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 		t.Row("  overflowing", overflowText(&s))
 	}
 	label = "  limits"
-	for _, line := range output.LimitLines(s.Limits, s.Queue, allLimits) {
+	for _, line := range output.LimitLines(s.Limits, s.ExpiresOnlyIfEmpty, allLimits) {
 		t.Row(label, line)
 		label = continued
 	}
