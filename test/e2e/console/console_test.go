@@ -294,6 +294,7 @@ func TestAdministratorEditsUsersAndPolicyButMonitorCannot(t *testing.T) {
 	logIn(cluster.AdminUser, cluster.AdminPassword)
 	b.fill("#role [name=name]", "orders")
 	b.fill("#role [name=send]", "orders.#\nrefunds")
+	b.fill("#role [name=receive]", "orders.#") // which a redelivery needs
 	b.click("Add role")
 	b.see("#roles", "send: orders.#, refunds")
 	b.fill("#user [name=name]", "eve")
