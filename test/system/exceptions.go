@@ -56,6 +56,7 @@ const (
 	raisedLocally exception = "a node that was frozen or cut off raises delivery-count on its own"
 	repeatedGap   exception = "an edge can repeat a gap report after an ack-timeout"
 	reachedDirect exception = "a rejected message may have reached non-durable subscribers"
+	lostUnrouted  exception = "a fault can make the outcome of a message that nothing takes accepted, instead of released"
 	everyCopy     exception = "non-durable subscribers get every copy"
 )
 
@@ -476,6 +477,16 @@ func (f *facts) isolatedSince(node string, until time.Duration) time.Duration {
 		}
 	}
 	return since
+}
+
+// expiryException returns why the message of a queue may have been accepted although the queue had expired before it arrived.
+func (f *facts) expiryException(q *expiringQueue) exception {
+	// Its router must have missed the removal of the queue, and then have lost the shard's result. That takes time.
+	wasHeldUp := q.sent.ended-q.sent.began > 100*time.Millisecond
+	if wasHeldUp && len(f.disturbances(q.sent)) > 0 {
+		return lostUnrouted
+	}
+	return none
 }
 
 // changeException returns why an operator's request may have been refused.

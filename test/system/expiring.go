@@ -17,8 +17,9 @@ const queueExpiry = 2 * time.Second
 // expiringQueue is a bound queue without consumers, to which one message is published at about the time when it expires.
 type expiringQueue struct {
 	name       string // also its binding key
-	isAccepted bool   // the outcome of the message
-	isGone     bool   // after the faults
+	sent       period // from the transfer of the message to its outcome
+	isAccepted bool
+	isGone     bool // after the faults
 }
 
 // expiringName returns the name of an expiring queue, or for "#" the pattern of all.
@@ -54,7 +55,9 @@ func (a actor) bindAndPublish(ctx context.Context, c *client, q *expiringQueue) 
 		return err
 	}
 	sleep(ctx, a.between(queueExpiry-time.Second, queueExpiry+time.Second))
+	q.sent.began = a.history.now()
 	state, err := out.Transfer(ctx, endpoint.Outgoing{Tail: (&amqp.Message{Value: q.name}).Append(nil)})
+	q.sent.ended = a.history.now()
 	q.isAccepted = state == (amqp.Accepted{})
 	return err
 }
@@ -77,8 +80,8 @@ func (a actor) awaitExpiry() {
 // G1: an operator's expires-after removes no queue that has a message.
 func (c checker) onlyEmptyQueuesExpire() {
 	for _, q := range c.expiring {
-		if q.isAccepted && q.isGone {
-			c.violation(fmt.Sprintf("G1: the queue %s has expired with an accepted message", q.name))
+		if q.isAccepted && q.isGone && !c.allows(c.expiryException(q)) {
+			c.violation(fmt.Sprintf("G1: the queue %s has expired with an accepted message, sent %v", q.name, q.sent))
 		}
 	}
 }

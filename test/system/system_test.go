@@ -53,6 +53,7 @@ func TestEveryFeatureKeepsTheGuaranteesAmongFaults(t *testing.T) {
 			}
 			hasFailed.Store(true)
 			t.Error(report)
+			save(t, "report.txt", report.String())
 			save(t, "history.txt", report.Details())
 			save(t, "nodes.log", log.String())
 		})
