@@ -1094,6 +1094,12 @@ var mutants = []mutant{
 		assertion: `has expired with an accepted message`,
 	},
 	{
+		name: "system-binding-detaches-early-worker", guarantee: "G16",
+		edits: []edit{{"router/internal/clients/durable.go", `err != nil && err.Condition == store.CondQueueBound`, `false`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `early worker of .* got no message`,
+	},
+	{
 		name: "system-departed-client-takes-over", guarantee: "G16",
 		edits: []edit{{"waypoint/internal/meta/takeover.go", `return in.MayDisplace == attachID(s.ID, s.Gen)`, `return true`}},
 		pkg:   systemPkg, test: systemTest,

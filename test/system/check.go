@@ -65,6 +65,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 	c.directGapsAddUp()
 	c.exclusiveQueuesAreNotInherited()
 	c.onlyEmptyQueuesExpire()
+	c.workersOutlastTheFirstBinding()
 	c.requestsAreAnswered(isComplete)
 	c.telemetryArrivesInOrder(isComplete)
 	return c.report

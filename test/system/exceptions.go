@@ -57,6 +57,7 @@ const (
 	repeatedGap   exception = "an edge can repeat a gap report after an ack-timeout"
 	reachedDirect exception = "a rejected message may have reached non-durable subscribers"
 	lostUnrouted  exception = "a fault can make the outcome of a message that nothing takes accepted, instead of released"
+	notMoved      exception = "a fault can hold up the first binding of a queue, or detach its consumers"
 	everyCopy     exception = "non-durable subscribers get every copy"
 )
 
@@ -485,6 +486,14 @@ func (f *facts) expiryException(q *expiringQueue) exception {
 	wasHeldUp := q.sent.ended-q.sent.began > 100*time.Millisecond
 	if wasHeldUp && len(f.disturbances(q.sent)) > 0 {
 		return lostUnrouted
+	}
+	return none
+}
+
+// workerException returns why a worker that attached before the first binding may not have got a message.
+func (f *facts) workerException(q *expiringQueue) exception {
+	if len(f.disturbances(q.used)) > 0 {
+		return notMoved
 	}
 	return none
 }

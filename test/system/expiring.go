@@ -8,18 +8,24 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // queueExpiry is the policy's expires-after for the expiring queues.
 const queueExpiry = 2 * time.Second
 
-// expiringQueue is a bound queue without consumers, to which one message is published at about the time when it expires.
+// expiringQueue is a bound queue to which one message is published at about the time when it expires. Some have a worker,
+// which attaches before the binding, and leaves without settling the message.
 type expiringQueue struct {
 	name       string // also its binding key
 	sent       period // from the transfer of the message to its outcome
 	isAccepted bool
 	isGone     bool // after the faults
+
+	hasWorker bool
+	used      period // from the declaration to the last step
+	err       error  // why a step failed
 }
 
 // expiringName returns the name of an expiring queue, or for "#" the pattern of all.
@@ -27,19 +33,28 @@ func (p *plan) expiringName(suffix string) string { return p.prefix + "expiring.
 
 // raceExpiry uses one expiring queue after another, until the faults end.
 func (a actor) raceExpiry() {
-	var queues []*expiringQueue
 	a.repeat(a.calm, func() {
-		c, err := a.connect(a.calm, a.plan.sender(), pick(a.random, a.system.Members()), nil)
-		if err != nil {
-			return
-		}
-		defer c.Abort()
-		q := &expiringQueue{name: a.plan.expiringName(fmt.Sprint(len(queues)))}
-		queues = append(queues, q)
-		_ = a.bindAndPublish(a.calm, c, q) // a fault or the expiry may end it at any step
+		a.useExpiringQueue(a.calm, a.chance(25))
 		sleep(a.calm, queueExpiry)
 	})
-	a.history.record(func() { a.history.expiring = queues })
+}
+
+func (a actor) useExpiringQueue(ctx context.Context, hasWorker bool) {
+	c, err := a.connect(ctx, a.plan.sender(), pick(a.random, a.system.Members()), nil)
+	if err != nil {
+		return
+	}
+	defer c.Abort()
+	q := &expiringQueue{hasWorker: hasWorker}
+	a.history.record(func() {
+		q.name = a.plan.expiringName(fmt.Sprint(len(a.history.expiring)))
+		a.history.expiring = append(a.history.expiring, q)
+	})
+	q.used.began = a.history.now()
+	if err := a.bindAndPublish(ctx, c, q); ctx.Err() == nil {
+		q.err = err // a fault or the expiry may end it at any step
+	}
+	q.used.ended = a.history.now()
 }
 
 func (a actor) bindAndPublish(ctx context.Context, c *client, q *expiringQueue) error {
@@ -47,7 +62,18 @@ func (a actor) bindAndPublish(ctx context.Context, c *client, q *expiringQueue) 
 	bind := managementRequest{"POST", "/bindings", amqp.Map{
 		{Key: "source", Value: "amq.direct"}, {Key: "destination_queue", Value: q.name}, {Key: "binding_key", Value: q.name},
 	}}
-	if err := c.manage(ctx, declare, bind); err != nil {
+	m, err := c.Management(ctx)
+	if err == nil {
+		err = sendRequests(ctx, m, declare)
+	}
+	var worker *endpointtest.Receiver
+	if err == nil && q.hasWorker {
+		worker, err = c.Receiver(ctx, endpointtest.Queue(q.name), 1)
+	}
+	if err != nil {
+		return err
+	}
+	if err := sendRequests(ctx, m, bind); err != nil {
 		return err
 	}
 	out, err := c.Sender(ctx, "/exchanges/amq.direct/"+q.name)
@@ -59,11 +85,17 @@ func (a actor) bindAndPublish(ctx context.Context, c *client, q *expiringQueue) 
 	state, err := out.Transfer(ctx, endpoint.Outgoing{Tail: (&amqp.Message{Value: q.name}).Append(nil)})
 	q.sent.ended = a.history.now()
 	q.isAccepted = state == (amqp.Accepted{})
+	if err == nil && q.hasWorker {
+		_, err = worker.Receive(ctx)
+	}
 	return err
 }
 
 // awaitExpiry waits until each expiring queue is gone or has a message.
 func (a actor) awaitExpiry() {
+	if a.plan.uses(exchanges) {
+		a.useExpiringQueue(a.ctx, true) // faults may have excused all earlier workers
+	}
 	for _, q := range a.history.expiring {
 		a.poll(func() error {
 			ref := admin.SubscriptionRef{Name: q.name, Owner: admin.QueueOwner}
@@ -82,6 +114,15 @@ func (c checker) onlyEmptyQueuesExpire() {
 	for _, q := range c.expiring {
 		if q.isAccepted && q.isGone && !c.allows(c.expiryException(q)) {
 			c.violation(fmt.Sprintf("G1: the queue %s has expired with an accepted message, sent %v", q.name, q.sent))
+		}
+	}
+}
+
+// G16: the worker of a new queue does not prevent its first binding, and gets the messages of that.
+func (c checker) workersOutlastTheFirstBinding() {
+	for _, q := range c.expiring {
+		if q.hasWorker && q.err != nil && !c.allows(c.workerException(q)) {
+			c.violation(fmt.Sprintf("G16: the early worker of %s got no message within %v: %v", q.name, q.used, q.err))
 		}
 	}
 }

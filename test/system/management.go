@@ -30,6 +30,11 @@ func (c *client) manage(ctx context.Context, requests ...managementRequest) erro
 	if err != nil {
 		return err
 	}
+	return sendRequests(ctx, m, requests...)
+}
+
+// sendRequests is manage for links that are attached already.
+func sendRequests(ctx context.Context, m endpointtest.Management, requests ...managementRequest) error {
 	for _, r := range requests {
 		status, reply, err := m.Request(ctx, r.method, r.path, r.body)
 		if err != nil {

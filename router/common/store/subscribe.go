@@ -218,6 +218,10 @@ type Consumer interface {
 	Ended(*amqp.Error)
 }
 
+// CondQueueBound ends or refuses the links of a queue that has got its first binding. They have had no delivery, and
+// can subscribe again.
+const CondQueueBound amqp.Symbol = "posthouse:queue-bound"
+
 // Subscription is the store's side of a subscriber link. Its methods never block, and may be called from within the
 // Consumer's.
 type Subscription interface {

@@ -59,7 +59,9 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if watchesQuorum(l, req.address) {
 		return h.server.quorum.attach(l.(*endpoint.Sender), &h.work)
 	}
-	create := req.expects == store.QueueType && h.permissionsOf(l).Check(auth.CreateQueue, req.address) == nil
+	// RabbitMQ's clients expect a refusal for a missing queue. One without arguments would contradict a later declaration.
+	mustDeclare := management.IsRabbitMQClient(l.Conn())
+	create := req.expects == store.QueueType && !mustDeclare && h.permissionsOf(l).Check(auth.CreateQueue, req.address) == nil
 	sender, clientReceives := l.(*endpoint.Sender)
 	durable := clientReceives && req.Source != nil && isDurable(req.Attach)
 	needsExistingQueue := req.address != "" && !create && (req.expects == store.QueueType || req.hasComma)
@@ -75,6 +77,9 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
 			return publisher.ErrNotTopic(req.address)
 		case !queue && !create && req.expects == store.QueueType && req.address != "":
+			if mustDeclare {
+				return publisher.ErrNotDeclared(req.address)
+			}
 			return h.deny(l, publisher.ErrNoCreate(req.address))
 		case !queue && req.hasComma:
 			return naming.ErrComma(req.address)

@@ -45,6 +45,7 @@ type durableLink struct {
 	mu           sync.Mutex
 	sub          store.Subscription // nil before subscribe, and after the link has ended
 	attached     bool
+	hasMoved     bool // it was attached before joinBoundQueue
 	ended        bool
 	blocked      bool                              // the link is about to end because of an oversized message, and sends nothing more
 	name         string                            // of the subscription, once attached
@@ -119,7 +120,12 @@ func (d *durableLink) subscribe() {
 
 // Attached accepts the link with the subscription's actual source and limits.
 func (d *durableLink) Attached(info store.SubscriptionInfo) {
-	if d.direct != nil { // the link was accepted while its address was a topic
+	d.followEdit(info.Address, info.StoredAddresses, info.Properties)
+	hasMoved := d.wasAttached()
+	if hasMoved {
+		d.link.SetFlowProperties(info.Properties, nil) // another consumer may be the active one now
+	}
+	if d.direct != nil || hasMoved { // the link was accepted for a topic, or for the queue before its first binding
 		d.mu.Lock()
 		d.attached = !d.ended
 		d.name = info.Name
@@ -127,7 +133,6 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 		d.credit()
 		return
 	}
-	d.followEdit(info.Address, info.StoredAddresses, info.Properties)
 	response := d.link.AttachResponse()
 	source := info.Source
 	if response.Source != nil && response.Source.Address != "" {
@@ -173,6 +178,10 @@ func (d *durableLink) Refused(err *amqp.Error) {
 
 // Ended closes the link. It always sets closed, because some clients handle no other kind of detach.
 func (d *durableLink) Ended(err *amqp.Error) {
+	if err != nil && err.Condition == store.CondQueueBound {
+		d.joinBoundQueue()
+		return
+	}
 	d.end()
 	isGone := err != nil && (err.Condition == amqp.ErrCondResourceDeleted || err.Condition == amqp.ErrCondNotFound)
 	if isGone && d.claim.IsHeld() {
@@ -203,7 +212,7 @@ func (d *durableLink) end() {
 func (d *durableLink) wasAttached() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.attached
+	return d.attached || d.hasMoved
 }
 
 func (d *durableLink) subscription() store.Subscription {

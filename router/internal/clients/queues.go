@@ -55,6 +55,16 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	return nil
 }
 
+// joinBoundQueue moves a receiver to the bound queue that has replaced its own. The client notices nothing.
+func (d *durableLink) joinBoundQueue() {
+	d.mu.Lock()
+	d.sub = nil
+	d.hasMoved = d.hasMoved || d.attached
+	d.attached = false
+	d.mu.Unlock()
+	d.subscribe()
+}
+
 // detachUnlessQueue detaches a receiver whose address is no longer a queue.
 func (d *durableLink) detachUnlessQueue() {
 	if d.server.store.Distribution(d.request.Source.Address) != store.Queue {

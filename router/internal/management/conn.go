@@ -30,6 +30,9 @@ func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
 	}
 }
 
+// IsRabbitMQClient reports whether the client of an open connection was written for RabbitMQ; see ExtendOpen.
+func IsRabbitMQClient(c *endpoint.Conn) bool { return namesVirtualHost(c.Remote()) }
+
 func namesVirtualHost(open *amqp.Open) bool { return strings.HasPrefix(open.Hostname, "vhost:") }
 
 // CapabilityDirectReply on a dynamic source asks for RabbitMQ's direct reply-to. That is a temporary address, but clients

@@ -231,8 +231,12 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 		}
 	}
 	isEmpty := func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 && cur.Recoverable.Messages == 0 }
-	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 })
+	isIdle := func(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 }
+	// The links of a new queue can move to another one, because they cannot hold a delivery.
+	isNew := func(cur *shard.Cursor) bool { return cur.End == cur.Start && cur.Seeks == 0 && isEmpty(cur) }
+	deleteIf(req.EndIdle, isIdle)
 	deleteIf(req.EndEmpty, isEmpty)
+	deleteIf(req.EndUnbound, func(cur *shard.Cursor) bool { return isIdle(cur) || isNew(cur) })
 	for _, update := range req.Limits {
 		// collectSettings also adds a rename, or a change of the removed flag, to the batch.
 		b.Cmd.SetLimits = append(b.Cmd.SetLimits, shard.SetLimits{Sub: update.Sub, Limits: c.collectSettings(b, update)})
@@ -266,6 +270,13 @@ func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model
 
 // applied notifies the other components of the batch's changes and answers its requests.
 func (c *control) applied(b *batch.Batch, res *shard.Result) {
+	for _, u := range c.proposedUpdates {
+		for _, sub := range u.request.EndUnbound {
+			if _, exists := c.machine.Cursor(sub); !exists {
+				c.links.queueReplaced(sub) // before onDeleted, which would end the links for good
+			}
+		}
+	}
 	for i := range c.proposedDeletes {
 		c.onDeleted(&c.proposedDeletes[i])
 	}

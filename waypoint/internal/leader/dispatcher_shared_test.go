@@ -298,6 +298,7 @@ func TestIdleSubscriptionIsReportedAndEndsOnlyIfStillIdle(t *testing.T) {
 		a := ts.connect("a", 1)
 		a.send(&pb.ReattachDone{})
 		a.publish("backlog", "one")
+		ts.pause(ts.subscribeShared("paused", limits), rpc.UntilResumed)
 		idle := func(want ...uint64) {
 			t.Helper()
 			ts.wait()

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -94,12 +95,19 @@ func (iq *idleQueues) expired(now time.Time) (subs []uint64) {
 	iq.nextExpiry = time.Time{}
 	for sub, q := range iq.idle {
 		iq.schedule(q)
-		if q.expiresAfter > 0 && now.Sub(q.since) >= q.expiresAfter {
+		isOverdue := q.expiresAfter > 0 && now.Sub(q.since) >= q.expiresAfter
+		if isOverdue && !iq.isPaused(sub) {
 			subs = append(subs, sub)
 		}
 	}
 	slices.Sort(subs)
 	return subs
+}
+
+// isPaused reports whether an operator has paused a queue. If it expired, its next use would create it without the pause.
+func (iq *idleQueues) isPaused(sub uint64) bool {
+	cur, _ := iq.machine.Cursor(sub)
+	return inspect.PauseEnd(iq.cfg.Raft, cur.Status) != 0
 }
 
 func (iq *idleQueues) remove(sub uint64) { delete(iq.idle, sub) }

@@ -6,6 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/queue"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -438,7 +439,7 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 		if c := lm.dispatcher.find(op.Sub); c != nil {
 			c.status = op.Status
 			if c.status.Removed {
-				lm.closeAll(c) // outcomes that are queued already still count
+				lm.closeAll(c, amqp.ErrCondResourceDeleted, textDeleted) // outcomes that are queued already still count
 			}
 			lm.dispatcher.changed(c)
 		}
@@ -544,10 +545,10 @@ func (lm *linkManager) closeWithError(l *link, condition amqp.Symbol, descriptio
 }
 
 // closeAll ends the links of a subscription that was removed.
-func (lm *linkManager) closeAll(c *cursor) {
+func (lm *linkManager) closeAll(c *cursor, condition amqp.Symbol, description string) {
 	for _, m := range c.members {
 		if m.link != nil {
-			lm.closeWithError(m.link, amqp.ErrCondResourceDeleted, textDeleted)
+			lm.closeWithError(m.link, condition, description)
 		}
 	}
 }
@@ -559,9 +560,16 @@ func (lm *linkManager) sessionClosed(s *session) {
 	s.links.stalled = nil
 }
 
+// queueReplaced tells the routers to move the links of a deleted queue to the bound one that takes its name.
+func (lm *linkManager) queueReplaced(sub uint64) {
+	if c := lm.dispatcher.find(sub); c != nil {
+		lm.closeAll(c, store.CondQueueBound, "the queue has got its first binding; attach again")
+	}
+}
+
 func (lm *linkManager) cursorDeleted(sub uint64) {
 	if c := lm.dispatcher.find(sub); c != nil {
-		lm.closeAll(c)
+		lm.closeAll(c, amqp.ErrCondResourceDeleted, textDeleted)
 		lm.holders.remove(c)
 		lm.dispatcher.remove(c)
 	}

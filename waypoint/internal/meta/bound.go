@@ -75,7 +75,7 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 }
 
 // expiresOnlyIfEmpty reports whether s is a bound queue that no client has created with x-expires. As at RabbitMQ, x-expires
-// also removes the messages. An operator's expires-after never does that to a queue.
+// also removes the messages. An operator's expires-after can change when that happens, but never causes it.
 func (s *Subscription) expiresOnlyIfEmpty() bool {
 	return s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0
 }
@@ -161,12 +161,12 @@ func (lc *lifecycle) endUnboundQueue(t *task, s, queue *Subscription, done func(
 		lc.refuseStart(t, s, rpc.Errorf(amqp.ErrCondNotFound, "the queue %q has just been deleted; declare it again", s.Name()))
 		return
 	}
-	lc.callShard(t, queue, &pb.UpdateCursorsRequest{EndIdle: []uint64{queue.ID}}, func(inUse *rpc.Error) {
+	lc.callShard(t, queue, &pb.UpdateCursorsRequest{EndUnbound: []uint64{queue.ID}}, func(inUse *rpc.Error) {
 		if inUse == nil {
 			done()
 			return
 		}
-		lc.refuseStart(t, s, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the queue %q has messages, consumers or recoverable drops, "+
+		lc.refuseStart(t, s, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the queue %q has messages or recoverable drops, or is in use, "+
 			"so it cannot get its first binding; bind a new queue, or delete this one and declare it again", s.Name()))
 	})
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // expirer removes subscriptions that have had no link for too long, and purges deleted ones that can no longer be restored.
@@ -102,7 +103,7 @@ const joinGrace = 10 * time.Second
 // recheckInterval is how long the expirer skips a subscription whose shard found it in use or did not respond.
 const recheckInterval = time.Minute
 
-// expireIfConfirmed expires those subscriptions for which the shard has neither a link, nor messages that keep them.
+// expireIfConfirmed expires those subscriptions for which the shard has no link, unless messages or a pause keep them.
 // It blocks, so it must not run on the loop's goroutine.
 func (ex *expirer) expireIfConfirmed(shard uint32, subs []*Subscription) {
 	var ids []uint64
@@ -112,8 +113,8 @@ func (ex *expirer) expireIfConfirmed(shard uint32, subs []*Subscription) {
 	stats, err := ex.cursorStats(shard, ids)
 	ex.loop.Post(func() {
 		for _, s := range subs {
-			hasLink := stats[s.ID].GetRouter() != ""
-			isKept := s.expiresOnlyIfEmpty() && stats[s.ID].HasMessages()
+			hasLink := stats[s.ID].GetRouter() != "" || stats[s.ID].GetLinks() > 0
+			isKept := s.expiresOnlyIfEmpty() && (stats[s.ID].HasMessages() || rpc.IsPaused(stats[s.ID]))
 			if err == nil && !hasLink && !isKept {
 				ex.expire(s.ID, s.Gen)
 			}

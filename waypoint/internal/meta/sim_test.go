@@ -406,7 +406,7 @@ func (s *simShards) change(ctx context.Context, shard uint32, c *pb.UpdateCursor
 	if len(c.EndEmpty) > 0 && s.onEmpty != nil {
 		s.onEmpty()
 	}
-	for _, id := range slices.Concat(c.EndIdle, c.EndEmpty) {
+	for _, id := range slices.Concat(c.EndIdle, c.EndEmpty, c.EndUnbound) {
 		if _, is := s.cursors[id]; is && s.busy[id] {
 			refused = append(refused, &pb.CursorRefusal{Sub: id, Error: &pb.RequestError{Condition: "amqp:resource-locked"}})
 		} else {

@@ -140,9 +140,7 @@ func (c clientQueues) bindFirst(ctx context.Context, queue *pb.SubscriptionInfo,
 	policy.Prepare()
 	var reason string
 	switch err := meta.CheckBindable(&policy.Policy, queue.Address); {
-	case queue.Stats.Links > 0:
-		reason = "it has consumers; bind it before they attach"
-	case isPaused(queue):
+	case rpc.IsPaused(queue.Stats):
 		reason = "it is paused; ask an operator to resume it"
 	case err != nil:
 		reason = err.Error() + "; omit the binding, or bind another queue"

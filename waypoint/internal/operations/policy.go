@@ -57,7 +57,8 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.volume()),
 		Discarding: beginToDiscard(from, to),
 	}
-	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to))
+	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to),
+		declarationWarnings(from, to, all))
 	for i := range all {
 		s := all[i]
 		if s.State == meta.Removing.String() {
@@ -173,6 +174,34 @@ func (a *Admin) deadLetterWarnings(p *model.Policy) (warnings []string) {
 	return warnings
 }
 
+// declarationWarnings describes the caps of the next policy that newly forbid what clients have declared for their queues.
+// Those clients notice nothing until a queue has to be created again. Each cap gets one warning.
+func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo) (warnings []string) {
+	warned := map[string]bool{}
+	for _, s := range all {
+		if !s.HasQueueName() {
+			continue
+		}
+		address, declared := model.QueueAddress(s.Name), rpc.Limits(s.ClientLimits)
+		highest, _ := current.ResolveQueue(address, model.Limits{MaxMessages: model.Unlimited})
+		if declared.MaxBytes != 0 && declared.MaxMessages >= highest.MaxMessages {
+			declared.MaxMessages = 0 // meta has added the cap to a declaration of bytes alone, and would add the next one
+		}
+		_, before := current.ResolveQueue(address, declared)
+		_, after := next.ResolveQueue(address, declared)
+		for _, refusal := range after {
+			key := refusal.Limit + refusal.Reason
+			wasRefused := slices.ContainsFunc(before, func(old model.Adjustment) bool { return old.Limit == refusal.Limit })
+			if !warned[key] && !wasRefused {
+				warned[key] = true
+				warnings = append(warnings, fmt.Sprintf("clients may be unable to declare queues such as %q again once those expire or are "+
+					"deleted, because %s; change the clients' arguments, or allow them", s.Name, refusal))
+			}
+		}
+	}
+	return warnings
+}
+
 // deadLetterChange reports where the pending dead letters of s go under the next policy. Its Messages is 0 if there are
 // none or their destination stays the same.
 func deadLetterChange(s *pb.SubscriptionInfo, current, next *model.Policy) (c admin.DeadLetterChange) {
@@ -209,9 +238,9 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		}
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
 		c.Lowers = current.LoweredBy(limits)
-		mayHaveMessages := s.Stats == nil || s.Stats.HasMessages()
+		mayBeKept := s.Stats == nil || s.Stats.HasMessages() || rpc.IsPaused(s.Stats)
 		// A subscription that expires loses its whole backlog. For the others, only the shard can count the drops.
-		if c.Expires = wouldExpire(s, limits, mayHaveMessages); c.Expires && s.Stats != nil {
+		if c.Expires = wouldExpire(s, limits, mayBeKept); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
 			toCount[s.Shard] = append(toCount[s.Shard], dropQuery{len(changes), s.Id, limits})

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -179,7 +178,7 @@ func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, 
 	if err != nil {
 		return 0, c.toAMQP(ctx, err)
 	}
-	if isPaused(s) && !c.isOperator(q.User) {
+	if rpc.IsPaused(s.Stats) && !c.isOperator(q.User) {
 		return 0, errNeedsOperator("purging", q.Address, "it is paused")
 	}
 	// As at RabbitMQ, other consumers keep their unacknowledged work. Only an operator may erase messages.
@@ -194,7 +193,7 @@ func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64,
 	}
 	switch {
 	case c.isOperator(q.User), s.Claim != nil: // its connection could also end an exclusive queue by closing
-	case isPaused(s):
+	case rpc.IsPaused(s.Stats):
 		return 0, errNeedsOperator("deleting", q.Address, "it is paused")
 	case s.Creator == "" || s.Creator == model.QueueOwner || isConfigured(s):
 		// A user could otherwise escape an operator's limits by declaring the queue again.
@@ -208,11 +207,6 @@ func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64,
 
 func (c clientQueues) isOperator(user string) bool {
 	return c.admin.cfg.Guard.User(user).Level >= auth.Operator
-}
-
-// isPaused reports whether an operator has paused a queue, so that its users cannot consume the messages.
-func isPaused(s *pb.SubscriptionInfo) bool {
-	return slices.ContainsFunc(s.Stats.Stalls, func(stall *pb.Stall) bool { return stall.Reason == rpc.StallPaused })
 }
 
 func errNeedsOperator(action, address, reason string) *amqp.Error {

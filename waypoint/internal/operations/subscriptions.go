@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"time"
 
@@ -189,10 +190,11 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	if len(resp.Results) != 1 {
 		return p, fmt.Errorf("shard %d returned %d results for one subscription", after.Shard, len(resp.Results))
 	}
-	hasMessages := before.Messages > 0 || before.Kept.Messages > 0
+	isPaused := slices.ContainsFunc(before.BlockedReasons, func(b admin.BlockedReason) bool { return b.Reason == rpc.StallPaused })
+	isKept := before.Messages > 0 || before.Kept.Messages > 0 || isPaused
 	p = admin.LimitsPreview{
 		Name: before.Name, Before: before.Limits, After: rpc.Limits(after.Limits).Bounds(),
-		Expires: wouldExpire(after, rpc.Limits(after.Limits), hasMessages), Drops: map[string]admin.Amount{},
+		Expires: wouldExpire(after, rpc.Limits(after.Limits), isKept), Drops: map[string]admin.Amount{},
 	}
 	remaining := admin.Amount{Messages: before.Messages, Bytes: before.Bytes}
 	for cause, amount := range resp.Results[0].Causes {
@@ -207,8 +209,12 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 }
 
 // wouldExpire reports whether l would remove a subscription because it has had no subscriber for too long.
-func wouldExpire(i *pb.SubscriptionInfo, l model.Limits, hasMessages bool) bool {
-	if hasMessages && meta.ExpiresOnlyIfEmpty(i) {
+// isKept means that it has messages or is paused, which keeps most bound queues from expiring.
+func wouldExpire(i *pb.SubscriptionInfo, l model.Limits, isKept bool) bool {
+	if i.Queue {
+		return false // only its shard knows since when it is idle, and its expiry loses neither messages nor bindings
+	}
+	if isKept && meta.ExpiresOnlyIfEmpty(i) {
 		return false
 	}
 	idle := time.Now().UnixMilli() - i.DetachedAt

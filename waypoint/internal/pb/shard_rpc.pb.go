@@ -44,8 +44,11 @@ type UpdateCursorsRequest struct {
 	// number, so a delayed one cannot undo its successors. It is 0 in an operator's request, which is always applied.
 	Number         uint64                 `protobuf:"varint,7,opt,name=number,proto3" json:"number,omitempty"`
 	ReportReplaced []*ShardReportReplaced `protobuf:"bytes,8,rep,name=report_replaced,json=reportReplaced,proto3" json:"report_replaced,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// end_unbound lists queues that bound ones replace. It is like end_idle, but a queue that has never had a message may have
+	// links, which are told to attach again. It needs feature level 2.
+	EndUnbound    []uint64 `protobuf:"varint,9,rep,packed,name=end_unbound,json=endUnbound,proto3" json:"end_unbound,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateCursorsRequest) Reset() {
@@ -130,6 +133,13 @@ func (x *UpdateCursorsRequest) GetNumber() uint64 {
 func (x *UpdateCursorsRequest) GetReportReplaced() []*ShardReportReplaced {
 	if x != nil {
 		return x.ReportReplaced
+	}
+	return nil
+}
+
+func (x *UpdateCursorsRequest) GetEndUnbound() []uint64 {
+	if x != nil {
+		return x.EndUnbound
 	}
 	return nil
 }
@@ -3150,7 +3160,7 @@ var File_shard_rpc_proto protoreflect.FileDescriptor
 
 const file_shard_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0fshard_rpc.proto\x12\tposthouse\x1a\vdrops.proto\x1a\fpacket.proto\x1a\vshard.proto\"\xb8\x02\n" +
+	"\x0fshard_rpc.proto\x12\tposthouse\x1a\vdrops.proto\x1a\fpacket.proto\x1a\vshard.proto\"\xd9\x02\n" +
 	"\x14UpdateCursorsRequest\x12,\n" +
 	"\x05start\x18\x01 \x03(\v2\x16.posthouse.StartCursorR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x03(\x04R\x03end\x12/\n" +
@@ -3159,7 +3169,9 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\tend_empty\x18\x05 \x03(\x04R\bendEmpty\x12\x16\n" +
 	"\x06resume\x18\x06 \x03(\x04R\x06resume\x12\x16\n" +
 	"\x06number\x18\a \x01(\x04R\x06number\x12G\n" +
-	"\x0freport_replaced\x18\b \x03(\v2\x1e.posthouse.ShardReportReplacedR\x0ereportReplaced\"\xcf\x01\n" +
+	"\x0freport_replaced\x18\b \x03(\v2\x1e.posthouse.ShardReportReplacedR\x0ereportReplaced\x12\x1f\n" +
+	"\vend_unbound\x18\t \x03(\x04R\n" +
+	"endUnbound\"\xcf\x01\n" +
 	"\vStartCursor\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +

@@ -1,5 +1,11 @@
 package rpc
 
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
 // Values of pb.Stall.Reason, with the fields that each one uses. They appear in the admin API and in metrics.
 const (
 	StallPaused         = "paused"          // an operator has paused delivery until Until
@@ -47,4 +53,9 @@ var StallReasons = []string{
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 	StallTransaction,
 	StallUnselected, StallReserved, StallSlowConsumer,
+}
+
+// IsPaused reports whether an operator has paused a cursor. stats may be nil.
+func IsPaused(stats *pb.CursorStats) bool {
+	return slices.ContainsFunc(stats.GetStalls(), func(stall *pb.Stall) bool { return stall.Reason == StallPaused })
 }

@@ -318,14 +318,15 @@ func (s *subscription) checkSameShard(shard uint32) error {
 // openBoundLink attaches a receiver to a bound queue, as to any shared subscription that it knows only by name. So its user
 // must also be allowed to receive from the addresses of the bindings (G13).
 func (s *subscription) openBoundLink(ctx context.Context, name string) error {
+	if s.shard != nil {
+		// The link was reopened, and could not change its shard. A new one takes its place.
+		return amqp.Errorf(store.CondQueueBound, "the queue %q is now bound; attach again", name)
+	}
 	r, err := s.requestOpen(ctx, &pb.OpenRequest{
 		Identity: &pb.Identity{Owner: s.req.Owner, Name: name, Bound: true}, KeepSelector: true,
 		Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation,
 	})
 	if err != nil {
-		return err
-	}
-	if err := s.checkSameShard(r.Shards[0]); err != nil {
 		return err
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Address: r.Address, Source: *s.req.Source}

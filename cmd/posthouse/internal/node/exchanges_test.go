@@ -129,7 +129,7 @@ func TestG11BindingsThatDoNotFitAreRefused(t *testing.T) {
 	m.want("POST /bindings", binding("events", "filled", "a"), "409", "has messages")
 	m.route("events", "a", false)
 	m.expect(m.receiver("/queues/filled"), "kept")
-	m.want("POST /bindings", binding("events", "filled", "a"), "409", "has consumers")
+	m.want("POST /bindings", binding("events", "filled", "a"), "409", "is in use")
 
 	// A bound queue keeps the policy of its name.
 	m.bindNew("events", "bound", "a")
@@ -186,10 +186,10 @@ func TestG18PreviewsKnowWhatABoundQueueAllows(t *testing.T) {
 func TestG01BoundQueueExpiresWithMessagesOnlyIfItsCreatorAsked(t *testing.T) {
 	t.Parallel()
 	n := start(t)
-	n.apply(`queues: [{address: filled, expires-after: 1h}, {address: empty, expires-after: 1h}]`, false)
+	n.apply(`queues: [{address: filled, expires-after: 1h}, {address: empty, expires-after: 1h}, {address: paused, expires-after: 1h}]`, false)
 	m := newManager(connect(t, n))
 	expiring := map[string]any{"durable": true, "arguments": map[string]any{"x-expires": time.Hour.Milliseconds()}}
-	names := []string{"filled", "empty", "clients"}
+	names := []string{"filled", "paused", "empty", "clients"}
 	for _, name := range names {
 		m.want("PUT /queues/"+name, expiring, "20", "")
 		m.want("POST /bindings", binding("amq.direct", name, name), "204", "")
@@ -197,15 +197,19 @@ func TestG01BoundQueueExpiresWithMessagesOnlyIfItsCreatorAsked(t *testing.T) {
 	}
 	m.route("amq.direct", "filled", true)
 	m.route("amq.direct", "clients", true)
+	if _, err := n.client().Pause(t.Context(), admin.PauseRequest{SubscriptionRef: admin.SubscriptionRef{Name: "paused"}}); err != nil {
+		t.Fatal(err)
+	}
 
 	for _, name := range names {
+		stays := name == "filled" || name == "paused"
 		request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, Limits: model.Limits{ExpiresAfterMS: 1}}
 		waitFor(t, "a true preview for "+name, func() bool {
 			preview, err := n.client().PreviewLimits(t.Context(), request)
-			return err == nil && preview.Expires == (name != "filled")
+			return err == nil && preview.Expires != stays
 		})
 		// The queue may expire before the response describes it.
-		if _, err := n.client().SetLimits(t.Context(), request); err != nil && name == "filled" {
+		if _, err := n.client().SetLimits(t.Context(), request); err != nil && stays {
 			t.Fatal(err)
 		}
 	}
@@ -213,10 +217,54 @@ func TestG01BoundQueueExpiresWithMessagesOnlyIfItsCreatorAsked(t *testing.T) {
 	m.awaitNoQueue(n, "clients")
 	m.route("amq.direct", "empty", false)
 	m.bindNew("amq.direct", "empty", "again")
+	m.route("amq.direct", "paused", true)
 
 	var filled admin.Subscription
 	if n.call(http.MethodGet, subscriptionURL("filled"), "", &filled); filled.Messages != 1 || !filled.ExpiresOnlyIfEmpty {
 		t.Errorf("the operator's queue is %+v, want one message that keeps it from expiring", filled)
+	}
+}
+
+func TestG16ConsumerOfANewQueueOutlastsItsFirstBinding(t *testing.T) {
+	t.Parallel()
+	m := newManager(connect(t, start(t)))
+	for name, declaration := range map[string]map[string]any{"jobs": plainQueue, "replies": exclusiveQueue} {
+		m.want("PUT /queues/"+name, declaration, "201", "")
+		early := m.receiver("/queues/" + name)
+		m.want("POST /bindings", binding("amq.direct", name, name), "204", "")
+		m.route("amq.direct", name, true)
+		m.expect(early, name)
+	}
+}
+
+func TestG18PreviewRemovesNoQueueWithMessages(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	m := newManager(connect(t, n))
+	m.send(m.sender("/queues/jobs"), message("kept"))
+	waitFor(t, "the queue to be older than the limit", func() bool {
+		var s admin.Subscription
+		n.call(http.MethodGet, subscriptionURL("jobs"), "", &s)
+		return time.Since(s.Created) > 50*time.Millisecond
+	})
+	request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: "jobs"}, Limits: model.Limits{ExpiresAfterMS: 1}}
+	if preview, err := n.client().PreviewLimits(t.Context(), request); err != nil || preview.Expires {
+		t.Errorf("got %+v and %v, want no expiry", preview, err)
+	}
+}
+
+func TestG18PreviewWarnsOfACapThatForbidsADeclaration(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	m := newManager(connect(t, n))
+	expiring := map[string]any{"durable": true, "arguments": map[string]any{"x-expires": time.Hour.Milliseconds()}}
+	m.want("PUT /queues/app.a", expiring, "201", "")
+	m.want("PUT /queues/app.b", expiring, "201", "")
+	for limit, want := range map[string]int{"1h": 0, "30m": 1} {
+		warnings := n.apply(`policies: [{pattern: "app.#", expires-after: `+limit+`}]`, true).Effect.Warnings
+		if got := strings.Count(fmt.Sprint(warnings), "unable to declare"); got != want {
+			t.Errorf("a cap of %s has the warnings %q, want %d about declarations", limit, warnings, want)
+		}
 	}
 }
 
@@ -268,6 +316,13 @@ func TestG13BoundQueueNeedsThePermissionsOfItsBindings(t *testing.T) {
 	owner := managerWith(t, n, admin.CreateRoleRequest{Name: "owner", Send: all, Receive: all, Create: all, CreateQueue: all})
 	app := managerWith(t, n, admin.CreateRoleRequest{Name: "app", Receive: own, Create: own, CreateQueue: own})
 	rival := managerWith(t, n, admin.CreateRoleRequest{Name: "rival", Receive: all, CreateQueue: all})
+
+	// Even with create-queue, a client of RabbitMQ must declare a queue before it attaches.
+	_, missing := app.NewReceiver(app.ctx, "/queues/app.news", nil)
+	wantCondition(t, "receiving from a missing queue", missing, goamqp.ErrCondNotFound)
+	stray := message("stray")
+	stray.Properties = &goamqp.MessageProperties{To: new("/queues/app.news")}
+	wantCondition(t, "sending to a missing queue", owner.sender("").Send(owner.ctx, stray, nil), goamqp.ErrCondNotFound)
 
 	app.want("PUT /exchanges/events", map[string]any{"type": "topic"}, "403", "create-queue")
 	owner.declareExchange("events", "topic")

@@ -22,6 +22,7 @@ type publisherAccess struct {
 	permissions *auth.Permissions
 	userID      delivery.UserID // of permissions.User
 	noCreate    bool            // the link's address may not be auto-created as a queue
+	mustDeclare bool            // see Options.MustDeclare
 	denials     DenialLog
 }
 
@@ -54,6 +55,11 @@ func CheckSend(p *auth.Permissions, address string) error {
 // ErrNoCreate returns the denial for a client that expects a queue which does not exist, and may not create it.
 func ErrNoCreate(address string) error {
 	return fmt.Errorf("the queue %.200q does not exist, and creating it requires the create-queue permission there", address)
+}
+
+// ErrNotDeclared returns the refusal for a client that expects a queue which does not exist, and must declare it.
+func ErrNotDeclared(address string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotFound, "no queue %.200q; declare it first, or run `posthouse queue create`", address)
 }
 
 // CheckUserID returns an error if a message names a user (3.2.4) that its sender may not act as. s holds the sections of

@@ -79,6 +79,8 @@ type Options struct {
 	WaitsInOutage bool
 	// CreditIsRevocable is set for a client that is known to tolerate the withdrawal of credit.
 	CreditIsRevocable bool
+	// MustDeclare keeps the link's messages from auto-creating queues, whatever its permissions.
+	MustDeclare bool
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
 	// Conn is the number of the link's connection at this router, for subscriber.Options.NoLocal.
@@ -99,6 +101,7 @@ func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 		p.withdrawn = make(chan struct{})
 	}
 	p.access.actor = opts.Actor
+	p.access.mustDeclare = opts.MustDeclare
 	p.outage.waits = opts.WaitsInOutage && !p.sender.retries
 	p.outage.creditIsRevocable = opts.CreditIsRevocable
 	p.calls = opts.Calls

@@ -4,6 +4,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
 // CheckNewQueue returns an error if an address that is not a queue has non-durable subscribers by its exact name, at any
@@ -25,6 +27,19 @@ func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 func (r *route) isSurelyNoQueue() bool {
 	mgr := r.p.manager
 	return mgr.uplink == nil && mgr.store.PartitionedFor() == 0 && mgr.store.Distribution(r.address.Name) != store.Queue
+}
+
+// refuseMissingQueue rejects a message that may not create the queue that it needs.
+func (r *route) refuseMissingQueue(m *message, b *endpoint.Batch) {
+	if !r.p.access.mustDeclare {
+		r.p.deny(m, ErrNoCreate(r.address.Name), b)
+		return
+	}
+	err := ErrNotDeclared(r.address.Name)
+	if r.p.relay == nil {
+		err.Condition = amqp.ErrCondResourceDeleted // the queue existed at the attach; this also ends a presettled link
+	}
+	m.Refuse(delivery.Rejected, err, b)
 }
 
 // admitToQueue returns the store's admission for a message that needs a queue, and has a missing one created for its

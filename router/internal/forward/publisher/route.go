@@ -58,9 +58,10 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 		// A temporary or anycast address is neither a topic nor a queue, so it meets any expectation.
 		m.expects = store.AnyType
 	}
+	m.noCreate = m.noCreate || r.p.access.mustDeclare
 	needsExistingQueue := m.noCreate && m.toQueue()
 	if needsExistingQueue && r.isSurelyNoQueue() {
-		r.p.deny(m, ErrNoCreate(r.address.Name), b)
+		r.refuseMissingQueue(m, b)
 		return
 	}
 	if m.Content.Format() == wire.FormatAMQP {
