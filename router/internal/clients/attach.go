@@ -59,8 +59,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if watchesQuorum(l, req.address) {
 		return h.server.quorum.attach(l.(*endpoint.Sender), &h.work)
 	}
-	// RabbitMQ's clients expect a refusal for a missing queue. One without arguments would contradict a later declaration.
-	mustDeclare := management.IsRabbitMQClient(l.Conn())
+	mustDeclare := h.server.management.MustDeclare(l.Conn())
 	create := req.expects == store.QueueType && !mustDeclare && h.permissionsOf(l).Check(auth.CreateQueue, req.address) == nil
 	sender, clientReceives := l.(*endpoint.Sender)
 	durable := clientReceives && req.Source != nil && isDurable(req.Attach)

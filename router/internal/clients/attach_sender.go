@@ -4,7 +4,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward/publisher"
-	"github.com/posthouse/posthouse/router/internal/management"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -47,7 +46,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	opts := publisher.Options{
 		Address: target.Address, Expects: remote.expects, Producer: producer, Sender: sender,
 		Actor: h.actor(l.Conn()), Conn: h.entry.number, Calls: &h.work.calls, WaitsInOutage: h.waits,
-		CreditIsRevocable: isQpidJMS(l.Conn().Remote()), MustDeclare: management.IsRabbitMQClient(l.Conn()),
+		CreditIsRevocable: isQpidJMS(l.Conn().Remote()), MustDeclare: h.server.management.MustDeclare(l.Conn()),
 	}
 	if h.edge != nil {
 		opts.Sender = publisher.EdgeSender(h.edge)

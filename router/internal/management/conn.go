@@ -30,8 +30,11 @@ func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
 	}
 }
 
-// IsRabbitMQClient reports whether the client of an open connection was written for RabbitMQ; see ExtendOpen.
-func IsRabbitMQClient(c *endpoint.Conn) bool { return namesVirtualHost(c.Remote()) }
+// MustDeclare reports whether the links of an open connection create no queues. RabbitMQ's clients expect that, and a queue
+// without arguments would contradict their later declaration. It does not apply where they cannot declare.
+func (s *Service) MustDeclare(c *endpoint.Conn) bool {
+	return namesVirtualHost(c.Remote()) && s.cfg.isMember()
+}
 
 func namesVirtualHost(open *amqp.Open) bool { return strings.HasPrefix(open.Hostname, "vhost:") }
 

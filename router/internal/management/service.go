@@ -132,9 +132,11 @@ func (r *request) String() string { return fmt.Sprintf("%.20s %.1000s", r.method
 
 const queuesPath = "/queues/"
 
+func (c *Config) isMember() bool { return c.Queues != nil && c.Guard.Trusts(c.Node) }
+
 // execute returns the body of the reply, which is nil if there is none.
 func (r *request) execute(ctx context.Context) (amqp.Map, *amqp.Error) {
-	if r.cfg.Queues == nil || !r.cfg.Guard.Trusts(r.cfg.Node) {
+	if !r.cfg.isMember() {
 		return nil, unsupportedf("node %s is not a cluster member, so it cannot manage queues and exchanges; connect to a member, "+
 			"or omit the request, since a link to /queues/NAME creates its queue", r.cfg.Node)
 	}
