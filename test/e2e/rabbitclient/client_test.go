@@ -153,7 +153,13 @@ func purgesAndDeletes(t *testing.T, a app) {
 // calls makes a request with each kind of reply address, which a responder at another node answers.
 func calls(t *testing.T, client, server app) {
 	server.declare(&rmq.QuorumQueueSpecification{Name: "echo"})
+	// The library expects a reply only once Publish has returned, and discards one that it reads earlier.
+	published := make(chan struct{}, 1)
 	echo := func(_ context.Context, m *amqp.Message) (*amqp.Message, error) {
+		select {
+		case <-published:
+		case <-server.ctx.Done():
+		}
 		return rmq.NewMessage(m.GetData()), nil
 	}
 	responder, err := server.NewResponder(server.ctx, rmq.ResponderOptions{RequestQueue: "echo", Handler: echo})
@@ -165,6 +171,7 @@ func calls(t *testing.T, client, server app) {
 		client.must(err)
 		replies, err := requester.Publish(client.ctx, requester.Message([]byte("ping")))
 		client.must(err)
+		published <- struct{}{}
 		if reply := <-replies; reply == nil || string(reply.GetData()) != "ping" {
 			t.Errorf("with the strategy %v, the reply is %v", strategy, reply)
 		}
