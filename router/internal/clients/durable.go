@@ -121,7 +121,9 @@ func (d *durableLink) subscribe() {
 // Attached accepts the link with the subscription's actual source and limits.
 func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	d.followEdit(info.Address, info.StoredAddresses, info.Properties)
-	hasMoved := d.wasAttached()
+	d.mu.Lock()
+	hasMoved := d.hasMoved
+	d.mu.Unlock()
 	if hasMoved {
 		d.link.SetFlowProperties(info.Properties, nil) // another consumer may be the active one now
 	}
@@ -208,7 +210,7 @@ func (d *durableLink) end() {
 	}
 }
 
-// wasAttached reports whether the store has accepted the link.
+// wasAttached reports whether the store has ever accepted the link.
 func (d *durableLink) wasAttached() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -82,11 +82,13 @@ func (h *clientConn) closeIfWaiting(cause *amqp.Error) {
 	}
 }
 
-// WaitsForRecovery reports whether a client in mode second waits for an outcome to be committed, without a timeout.
+// WaitsForRecovery reports whether the link waits without a timeout: for an outcome in mode second to be committed, or to join
+// the bound queue that has replaced its own.
 func (d *durableLink) WaitsForRecovery() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.request.WaitsInOutage && len(d.second) > 0
+	isMoving := d.hasMoved && !d.attached && !d.ended
+	return d.request.WaitsInOutage && (len(d.second) > 0 || isMoving)
 }
 
 // retryInOutage subscribes again later if the store's refusal is due to an outage that the link waits for, and reports whether so.

@@ -489,6 +489,24 @@ func TestG16LongPartitionClosesOnlyTheConnectionsThatWait(t *testing.T) {
 	})
 }
 
+func TestG16LongPartitionClosesAConsumerThatWaitsForItsBoundQueue(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		st, sub := storeAdmitting(admitDurable)
+		session := Session(t, Start(t, WithStore(st))[0])
+		worker, err := session.NewReceiver(Background(t), "orders", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		refuseSubscribers(st)
+		sub.Consumer.Ended(&amqp.Error{Condition: store.CondQueueBound})
+		st.Partitioned.Store(true)
+
+		_, err = worker.Receive(Background(t), nil)
+		WantForcedClose(t, err)
+	})
+}
+
 func TestG16MessageThatTheStoreFailsClosesItsConnection(t *testing.T) {
 	atMemberAndEdge(t, func(t *testing.T, connect func(*FakeStore) *Router) {
 		st := &FakeStore{Admission: admitDurable, OnPublish: func(p store.Publish) {
