@@ -355,6 +355,27 @@ func TestG01UnselectedMessageToANewAddressWaitsAtADisconnectedEdge(t *testing.T)
 	})
 }
 
+// To the publisher of an exchange, released means that no queue is bound to the key.
+func TestG16DisconnectedEdgeReleasesNoMessageToANewTopic(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		st, _ := storeAdmitting(admitDurable)
+		st.Release = map[string]bool{"readings": true}
+		e, cut := startCuttableEdgeOf(t, st)
+		cut(true)
+		time.Sleep(5 * time.Second)
+		receiveAlarms(t, e, "readings")
+		s := Sender(t, e, "readings", &goamqp.SenderOptions{TargetCapabilities: []string{"topic"}})
+		receipts := postMessages(t, s, 3, 0)
+		time.Sleep(2 * time.Minute)
+		cut(false)
+
+		wantReceiptsAccepted(t, receipts)
+		if len(st.Published) != 3 {
+			t.Errorf("the store has %d of 3 accepted messages", len(st.Published))
+		}
+	})
+}
+
 // For three seconds after it has lost its uplink, an edge expects another.
 func TestG16UnselectedMessageWaitsWhileAnEdgeReconnects(t *testing.T) {
 	Simulate(t, func(t *testing.T) {

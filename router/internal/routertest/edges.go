@@ -21,6 +21,7 @@ import (
 type fakePolicies struct {
 	store.NoStore
 	Distributions map[string]store.Distribution
+	Release       map[string]bool
 	AllEndToEnd   bool
 	AllReject     bool
 }
@@ -28,6 +29,14 @@ type fakePolicies struct {
 // Distribution implements router.Policies.
 func (p fakePolicies) Distribution(address string) store.Distribution {
 	return p.Distributions[address]
+}
+
+// Unrouted implements router.Policies.
+func (p fakePolicies) Unrouted(address string) store.Unrouted {
+	if p.Release[address] {
+		return store.UnroutedRelease
+	}
+	return store.UnroutedAccept
 }
 
 // EndToEnd implements router.Policies.

@@ -136,7 +136,7 @@ func (s *FakeStore) Subscribe(r store.SubscribeRequest, c store.Consumer) store.
 func (s *FakeStore) Policies() []byte {
 	s.Mu.Lock()
 	defer s.Mu.Unlock()
-	b, _ := json.Marshal(fakePolicies{Distributions: s.Distributions, AllEndToEnd: s.IsEndToEnd, AllReject: s.OutageRejects})
+	b, _ := json.Marshal(fakePolicies{Distributions: s.Distributions, Release: s.Release, AllEndToEnd: s.IsEndToEnd, AllReject: s.OutageRejects})
 	return b
 }
 

@@ -122,17 +122,24 @@ func (r *route) awaitsUplink(m *message, a store.Admission) bool {
 	return r.mayAwaitUplink(m, a) && !r.address.HasSubscriber(m.Delivery) && !r.skipsUnselected(m, a)
 }
 
-// skipsUnselected reports whether a disconnected edge accepts a message although none of its local subscribers selects it.
+// skipsUnselected reports whether a disconnected edge settles a message although none of its local subscribers selects it.
 // Waiting would hold up the later messages that they do select (G9).
 func (r *route) skipsUnselected(m *message, a store.Admission) bool {
 	isUnselected := func() bool { return r.address.HasSubscriber(nil) && !r.address.HasSubscriber(m.Delivery) }
-	return r.mayAwaitUplink(m, a) && r.isForTopic(m) && isUnselected()
+	return r.mayAwaitUplink(m, a) && r.maySkip(m) && isUnselected()
 }
 
-// isForTopic reports whether a disconnected edge knows that m is not for a queue: its publisher has asked for a topic, or
-// the interior router has said that the address is not stored. A queue's message must wait, or no one would ever get it.
-func (r *route) isForTopic(m *message) bool {
-	return m.expects == store.TopicType || r.p.manager.uplink.WasDirect(r.address.Name)
+// maySkip reports whether a disconnected edge knows enough to settle m although no one has received it.
+func (r *route) maySkip(m *message) bool {
+	mgr := r.p.manager
+	switch {
+	case mgr.uplink.WasDirect(r.address.Name):
+		return true // the interior router has said that the address is not stored
+	case m.expects != store.TopicType:
+		return false // it may be for a queue, and then no one would ever get it
+	}
+	// The outcome released would tell the publisher that nothing subscribes, which the edge cannot know.
+	return mgr.store.Unrouted(r.address.Name) == store.UnroutedAccept
 }
 
 // skipsStranded is like skipsUnselected, for a message that the uplink took before it noticed its loss, and has never sent.
@@ -141,7 +148,7 @@ func (r *route) skipsStranded(m *message, result *delivery.Result) bool {
 	uplink := r.p.manager.uplink
 	isStranded := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
 	isCounted := isStranded && !uplink.NeedsInterior(r.address.Name)
-	return isCounted && waitsForRecovery(m) && r.isForTopic(m) && r.address.HasSubscriber(nil)
+	return isCounted && waitsForRecovery(m) && r.maySkip(m) && r.address.HasSubscriber(nil)
 }
 
 func (r *route) mayAwaitUplink(m *message, a store.Admission) bool {
