@@ -153,11 +153,29 @@ func withTB(f func(t testing.TB) error) (err error) {
 	r := testing.Benchmark(func(b *testing.B) {
 		if !ran {
 			ran = true
-			err = f(b)
+			err = f(printingTB{b})
 		}
 	})
 	if !ran || (r.N == 0 && err == nil) {
 		err = errors.New("cannot run the nodes (see above)")
 	}
 	return err
+}
+
+// printingTB prints the failures that the cluster harness reports, because testing.Benchmark discards them.
+type printingTB struct{ testing.TB }
+
+func (t printingTB) Errorf(format string, args ...any) {
+	fmt.Fprintf(os.Stderr, format+"\n", args...)
+	t.Fail()
+}
+
+func (t printingTB) Fatalf(format string, args ...any) {
+	t.Errorf(format, args...)
+	t.FailNow()
+}
+
+func (t printingTB) Fatal(args ...any) {
+	fmt.Fprintln(os.Stderr, args...)
+	t.FailNow()
 }

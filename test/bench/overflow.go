@@ -42,7 +42,7 @@ func overflowCost(t testing.TB, o options) error {
 func startBaseline(t testing.TB, binary string) []*cluster.Node {
 	config := highLimits
 	if binary == "" {
-		config += "    keep-dropped: off\n"
+		config += "    default-keep-dropped: off\n" // continues the last rule
 	}
 	c := cluster.Start(t, cluster.Options{OnDisk: true, Config: config, Stopped: true})
 	for _, n := range c.Nodes {

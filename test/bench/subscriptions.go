@@ -17,7 +17,9 @@ import (
 
 const highLimits = `
 policies:
-  - {default-max-messages: 5000000, default-max-bytes: 20GiB, default-max-in-flight: 5000}
+  - default-max-messages: 5000000
+    default-max-bytes: 20GiB
+    default-max-in-flight: 5000
 `
 
 // startBalanced starts three nodes, and waits until no leader is going to move during a measurement.
