@@ -62,7 +62,7 @@ type Config struct {
 	ExportIdle        time.Duration // an unused Export is closed after this time; default 1 min
 
 	ScrubInterval time.Duration // how often all data is verified, starting at Open. Zero disables scrubbing.
-	ScrubRate     int64         // maximum bytes per second that a scrub reads; default 64 MiB
+	ScrubRate     int64         // maximum bytes per second that scrubs and Export.Hash read; default 64 MiB
 }
 
 const defaultFullSpace = 256 << 20

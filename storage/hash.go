@@ -13,8 +13,8 @@ import (
 // hashLen is the number of bytes of a SHA-256 that Export.Hash returns. It guards against accidents only.
 const hashLen = 8
 
-// minKeyCost is the number of bytes that a key counts at least towards Config.ScrubRate. Most keys are short, and the time
-// to hash them depends on their number. Counted by their size, they would keep a core busy at the default rate.
+// minKeyCost is the least that a key counts towards Config.ScrubRate, in bytes. Most keys are short, and the time to hash
+// them depends on their number. Counted by their size, they would keep a core busy at the default rate.
 const minKeyCost = 256
 
 // Hash returns a hash of the caller's keys and values, in hexadecimal. Replicas that have applied the same entries have the
@@ -34,7 +34,12 @@ func (e *Export) Hash(ctx context.Context, progress func(read int64)) (string, e
 		next = part.next
 		read += int64(part.size)
 		progress(read)
-		if err := e.s.scrubLimiter.WaitN(ctx, min(part.cost, scrubBurst)); err != nil {
+		cost := part.cost
+		if e.s.Space().Level >= SpaceLow {
+			// The export keeps obsolete files, and publishers need their space. To finish soon is worth the CPU time.
+			cost = part.size
+		}
+		if err := e.s.scrubLimiter.WaitN(ctx, min(cost, scrubBurst)); err != nil {
 			return "", err
 		}
 	}

@@ -60,15 +60,18 @@ func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluste
 	if err != nil {
 		return admin.Cluster{}, err
 	}
-	var progress []string
+	var lastLines []string
+	var lastRead int64
 	progressAt := time.Now()
 	return watcher.watch(ctx, 0, 0, func(view admin.Cluster) (lines []string, _ error) {
 		if view.Version < change.Version {
 			lines = append(lines, "starting the comparison")
 		}
+		var read int64 // the lines round it, so they can stay the same for minutes
 		for _, g := range view.Groups {
 			for _, r := range g.Replicas {
 				if r.Comparing && r.Problem == "" {
+					read += r.HashedBytes
 					lines = append(lines, fmt.Sprintf("%s: comparing %s, which has read %s", g.Name, r.Node, config.FormatSize(r.HashedBytes)))
 				}
 			}
@@ -76,8 +79,9 @@ func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluste
 		if view.Health == string(admin.NoQuorum) {
 			return nil, errors.New(view.Conditions[0].String())
 		}
-		if !slices.Equal(lines, progress) {
-			progress = lines
+		if hasProgressed := read != lastRead || !slices.Equal(lines, lastLines); hasProgressed {
+			lastLines = lines
+			lastRead = read
 			progressAt = time.Now()
 		} else if time.Since(progressAt) > compareStall && len(lines) > 0 {
 			return nil, fmt.Errorf("the comparison has made no progress for %v; see `posthouse cluster status`:\n  %s",
