@@ -101,10 +101,7 @@ func (n *natsCluster) createTopic(subscriptions int) error {
 	if err != nil {
 		return err
 	}
-	// Until JetStream has elected its leader, requests fail or get no response.
-	err = n.await(timeout, func() (err error) {
-		ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
-		defer cancel()
+	err = n.create(func(ctx context.Context) (err error) {
 		n.stream, err = js.CreateStream(ctx, jetstream.StreamConfig{
 			Name: "bench", Subjects: []string{topic}, Storage: jetstream.FileStorage, Replicas: 3,
 			AllowBatchPublish: n.mode == modeBatch,
@@ -119,15 +116,28 @@ func (n *natsCluster) createTopic(subscriptions int) error {
 		})
 	}
 	for i := 0; i < subscriptions && err == nil; i++ {
-		_, err = n.stream.CreateConsumer(context.Background(), jetstream.ConsumerConfig{
-			Durable: subscriptionName(i), AckPolicy: jetstream.AckExplicitPolicy,
-			MaxAckPending: prefetch, AckWait: time.Hour,
+		err = n.create(func(ctx context.Context) error {
+			_, err := n.stream.CreateConsumer(ctx, jetstream.ConsumerConfig{
+				Durable: subscriptionName(i), AckPolicy: jetstream.AckExplicitPolicy,
+				MaxAckPending: prefetch, AckWait: time.Hour,
+			})
+			return err
 		})
 	}
 	if err != nil {
 		return err
 	}
 	return n.awaitRoute()
+}
+
+// create repeats an idempotent request until it succeeds. In a cluster that has just started, requests can fail or get no
+// response, also after an earlier one has succeeded.
+func (n *natsCluster) create(request func(context.Context) error) error {
+	return n.await(timeout, func() error {
+		ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
+		defer cancel()
+		return request(ctx)
+	})
 }
 
 // awaitRoute waits until publishes at the clients' node reach the stream. It sends a message that the stream refuses.
