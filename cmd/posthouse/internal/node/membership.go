@@ -131,7 +131,8 @@ func (m *membership) reportMismatch(committed raft.Roster) {
 
 // describeMismatch says how cluster.nodes differs from a Roster, with the remedies. It returns "" if they agree.
 func describeMismatch(cfg *config.Config, roster raft.Roster) string {
-	if roster.Version == 0 {
+	if len(roster.Nodes) == 0 {
+		// The cluster has not formed yet. After a restore, such a Roster has a version already.
 		return ""
 	}
 	addresses := func(p raft.Peer) string {

@@ -35,6 +35,7 @@ func TestMismatchIsLoggedOncePerChange(t *testing.T) {
 		nodes []raft.Peer
 		want  string
 	}{
+		{nil, ""}, // restored from a backup, and waiting for b
 		{[]raft.Peer{a, b}, ""},
 		{[]raft.Peer{a, b, peer("d", "h")}, "add name=d,raft=h:1,router=h:2 there, or run `posthouse cluster remove d`"},
 		{[]raft.Peer{a}, "delete it from cluster.nodes, or run `posthouse cluster add b=HOST`"},
