@@ -22,6 +22,10 @@ import (
 // MinMemory is the lowest valid value of Config.Memory.
 const MinMemory = 192 << 20
 
+// minScrubRate is the lowest valid value of Disk.ScrubRate. Far below it, a comparison pauses for so long between two
+// reads that the store takes it for abandoned.
+const minScrubRate = 1 << 20
+
 // MaxDrain is the highest valid value of AMQP.Drain.
 const MaxDrain = time.Hour
 
@@ -276,6 +280,10 @@ func (c *Config) validate() *validationError {
 	if c.Disk.Low > c.Disk.Warn {
 		return keys{"disk.low", "disk.warn"}.errorf("%s is above disk.warn (%s), so publishers would be throttled without a warning; "+
 			"raise disk.warn or lower disk.low", FormatSize(c.Disk.Low), FormatSize(c.Disk.Warn))
+	}
+	if c.Disk.ScrubRate < minScrubRate {
+		return keys{"disk.scrub-rate"}.errorf("%s is too slow for scans to finish; use at least %s",
+			FormatSize(c.Disk.ScrubRate), FormatSize(minScrubRate))
 	}
 	if c.AMQP.MaxFrameSize < 512 || c.AMQP.MaxFrameSize > 1<<30 {
 		return keys{"amqp.max-frame-size"}.errorf("%d is not between 512 (the AMQP minimum) and 1GiB; 64KiB is typical",

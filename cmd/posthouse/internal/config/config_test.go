@@ -198,6 +198,7 @@ func TestInvalidSettingsAreLocatedAndExplained(t *testing.T) {
 			want: []string{"node.yaml:1:24: amqp.max-frame-size: 100 is not", "512", "64KiB"}},
 		"no idle timeout": {text: "amqp: {idle-timeout: 0s}\n", want: []string{"amqp.idle-timeout", `"0s" must be greater than zero`}},
 		"no reserve":      {text: "disk: {reserve: 0}\n", want: []string{"disk.reserve", `"0" must be greater than zero`}},
+		"slow scrub":      {text: "disk: {scrub-rate: 4KiB}\n", want: []string{"disk.scrub-rate: 4KiB is too slow", "at least 1MiB"}},
 		"one session":     {text: "amqp: {max-sessions: 1}\n", want: []string{"amqp.max-sessions: 1 is not between 2 and 65536"}},
 		"many sessions":   {text: "amqp: {max-sessions: 100000}\n", want: []string{"amqp.max-sessions: 100000 is not between"}},
 		"one link":        {text: "amqp: {max-links: 1}\n", want: []string{"amqp.max-links: 1 is not between 2 and"}},

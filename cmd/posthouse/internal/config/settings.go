@@ -190,6 +190,6 @@ func (t *table) resourceSettings(c *Config) {
 	t.value("disk.scrub", "24h", "interval between scans for corruption", duration(&d.Scrub)).
 		detail("A scan also runs after each start. A node that finds corruption logs its location and exits.",
 			"The replicas are compared as often. 0s turns both off.")
-	t.value("disk.scrub-rate", "64MiB", "bytes per second read by a scan", size(&d.ScrubRate)).
+	t.value("disk.scrub-rate", "64MiB", "bytes per second read by a scan, at least 1MiB", size(&d.ScrubRate)).
 		detail("A comparison of the replicas shares it. There, each record counts as at least 256 bytes, unless disk space is low.")
 }
