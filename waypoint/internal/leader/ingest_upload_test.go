@@ -159,6 +159,34 @@ func TestFirstPartReachesLimit(t *testing.T) {
 	})
 }
 
+// The size of a streamed message is known only at its publish. If it exceeds max-bytes, it costs no other message.
+func TestG06OversizedUploadCostsOnlyItself(t *testing.T) {
+	for overflow, answer := range map[model.Overflow]string{
+		model.OverflowDropOldest: "ack through 2",
+		model.OverflowSuspend:    "ack through 2",
+		model.OverflowReject:     "ack through 2 refused 2(size s1 1268/1000)",
+	} {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("news", model.Limits{MaxBytes: 1000, Overflow: overflow})
+			p := ts.connect("r1", 1)
+			p.publishN("news", 1, 10)
+			p.sendPart(1, 0, 600)
+			p.sendPart(1, 600, 600)
+			p.receive()
+			p.publishHead(1, 1200, "head")
+			p.want(answer)
+			p.publishN("news", 1, 10)
+			p.want("ack through 3")
+			if backlog := ts.cursor(sub).Backlog; backlog != shard.Size(10).Add(shard.Size(10)) {
+				t.Errorf("%v: the backlog is %v, want the two small messages", overflow, backlog)
+			}
+			if n, _ := ts.machine.UploadUsage(); n != 0 {
+				t.Errorf("%v: %d uploads remain, want none", overflow, n)
+			}
+		})
+	}
+}
+
 // ActiveUploads aborts all other uploads, including those with parts that are queued or in flight.
 func TestUnlistedUploadsAreAborted(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {

@@ -98,7 +98,7 @@ func TestFullTopicRefusesUntilTheLowMark(t *testing.T) {
 		p.receive()
 		p.publishN("big", 1, 2000)
 		p.publishN("big", 1, 100)
-		p.want("ack through 133 refused 133(limit s2 0/1000)", "ack through 134")
+		p.want("ack through 133 refused 133(size s2 2064/1000)", "ack through 134")
 		// Removing the last subscription ends the refusal.
 		p.publishN("big", 10, 100)
 		p.receive()

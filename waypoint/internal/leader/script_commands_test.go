@@ -230,7 +230,10 @@ func (s *script) publish(c *command) {
 			m.ApplicationProperties = amqp.Map{{Key: "last_value_key", Value: key}}
 		}
 		item := rpc.PublishItem{StreamSeq: router.n, Address: address, Payload: m.Append(nil)}
-		if size > 0 {
+		if size > 0 && len(keys) > 0 {
+			m.Value = fmt.Sprintf("%-*s", size, m.Value) // the key needs a well-formed message, so size is that of the body
+			item.Payload = m.Append(nil)
+		} else if size > 0 {
 			item.Payload = fmt.Appendf(nil, "%-*d", size, router.n)[:size]
 		}
 		if target := at(targets, i); target != "" {

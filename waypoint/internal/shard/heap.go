@@ -6,6 +6,7 @@ type heapOrder int
 const (
 	byMessages heapOrder = iota // the topic's message total above which the cursor exceeds max-messages
 	byBytes                     // the topic's byte total above which the cursor exceeds max-bytes
+	byMaxBytes                  // the size above which the cursor drops a message on arrival; see cursor.largestMessage
 	byFloor                     // the seq of the floor
 	byAge                       // the earliest time at which the oldest message may exceed max-age
 	byExpiry                    // the time of the next check for expired messages

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"math"
 	"slices"
+
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // Overflowing returns the sorted IDs of the topic's subscriptions that would exceed max-messages or max-bytes if the
@@ -21,6 +23,36 @@ func (m *Machine) Overflowing(topic uint64, at Totals) []uint64 {
 	t.heaps[byBytes].below(at.Bytes, add)
 	slices.Sort(subs)
 	return slices.Compact(subs)
+}
+
+// largestMessage returns the size above which a new message is dropped for c alone, or 0 if there is no such size.
+func (c *cursor) largestMessage() uint64 {
+	switch {
+	case c.limits.Overflow == model.OverflowReject:
+		// The leader refuses the message instead.
+		return 0
+	case c.isHistory():
+		// A history cannot report a gap, so it must lose its oldest messages first. Otherwise a replay would be incomplete.
+		return 0
+	}
+	return c.sizeLimits().MaxBytes
+}
+
+// TooSmallFor returns the topic's subscriptions that must drop a message of the given size because it would not fit even
+// into an empty backlog, each with the cause of the drop. Its cost depends only on the number of results.
+func (m *Machine) TooSmallFor(topic, bytes uint64) map[uint64]model.Cause {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	causes := map[uint64]model.Cause{}
+	if t := m.topicsByID[topic]; t != nil {
+		t.heaps[byMaxBytes].below(bytes, func(c *cursor) {
+			causes[c.sub] = model.CauseDisk
+			if c.limits.MaxBytes != 0 && bytes > c.limits.MaxBytes {
+				causes[c.sub] = model.CauseMaxBytes
+			}
+		})
+	}
+	return causes
 }
 
 // QueueOn returns the subscription that is the queue at an address. There is at most one, and it has no selector.

@@ -112,8 +112,13 @@ func (m *Machine) eachCursor(subs []uint64, fn func(*cursor)) {
 
 func (t *topic) describe() Topic {
 	hole, _ := t.holes.last()
+	var largestMessage uint64
+	if c := t.heaps[byMaxBytes].top(); c != nil {
+		largestMessage = c.largestMessage()
+	}
 	return Topic{ID: t.id, View: t.view, Head: t.head, Trimmed: t.trimmed, Floor: t.floor(), Stored: t.stored(),
-		Cursors: len(t.cursors), Holes: t.holes.len(), Contiguous: t.contiguousAfter(), LastHole: max(hole.Through, t.trimmed.Seq)}
+		Cursors: len(t.cursors), Holes: t.holes.len(), Contiguous: t.contiguousAfter(), LastHole: max(hole.Through, t.trimmed.Seq),
+		LargestMessage: largestMessage}
 }
 
 // Cursor returns a subscription's cursor.

@@ -105,6 +105,11 @@ func (t *topic) updateHeaps(c *cursor) {
 	}
 	t.setThreshold(c, byMessages, c.limits.MaxMessages, c.settledTotals.Messages)
 	t.setThreshold(c, byBytes, c.sizeLimits().MaxBytes, c.settledTotals.Bytes)
+	if size := c.largestMessage(); size != 0 {
+		t.heaps[byMaxBytes].set(c, size)
+	} else {
+		t.heaps[byMaxBytes].remove(c)
+	}
 }
 
 // setThreshold keys c by the topic total above which it exceeds a limit: its settled total plus the limit.

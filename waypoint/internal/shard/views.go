@@ -51,6 +51,8 @@ type Topic struct {
 
 	Contiguous uint64 // every message after this seq is stored, apart from redelivered copies
 	LastHole   uint64 // the seq at which the last hole ends, or the trimmed position
+
+	LargestMessage uint64 // Machine.TooSmallFor finds no subscription up to this size; 0 if it finds none at any size
 }
 
 // Cursor is a snapshot of a subscription's state. Times are elapsed milliseconds.

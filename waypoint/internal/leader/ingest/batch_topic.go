@@ -13,23 +13,24 @@ import (
 // batchTopic is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
 type batchTopic struct {
 	limiter.TopicAppend
-	view        shard.View
-	cursors     int
-	topic       Topic          // nil until the batch stores something in it
-	selector    *topicSelector // nil until it is needed
-	offered     shard.Totals   // of all publishes that match it, whether or not they are admitted
-	recordBytes uint64         // the part of added that is not payload
-	refusal     *pb.Refusal    // of all publishes, because a subscription has reached its limit
-	shareUsed   uint64         // the largest backlog to which ingest.diskShare applies, in bytes
-	hasShare    bool           // there is such a backlog
-	near        limiter.Near
-	quotas      []quota // for near.Reject
-	slackQuotas []quota // the rest of near.Reject; see splitQuotas
-	hasTargeted bool    // a publish for only some subscriptions is offered
-	firstOffer  int     // the index in ingest.proposedPublishes of the first publish or part that is offered
-	keys        batchKeys
-	ageLimit    *shard.AgeLimit // nil until it is needed; see ingest.ageLimitFor
-	withRoom    *shard.Cursor   // the subscription that had room for the last message from a broker; see admitFromBroker
+	view           shard.View
+	cursors        int
+	largestMessage uint64         // see shard.Topic.LargestMessage
+	topic          Topic          // nil until the batch stores something in it
+	selector       *topicSelector // nil until it is needed
+	offered        shard.Totals   // of all publishes that match it, whether or not they are admitted
+	recordBytes    uint64         // the part of added that is not payload
+	refusal        *pb.Refusal    // of all publishes, because a subscription has reached its limit
+	shareUsed      uint64         // the largest backlog to which ingest.diskShare applies, in bytes
+	hasShare       bool           // there is such a backlog
+	near           limiter.Near
+	quotas         []quota // for near.Reject
+	slackQuotas    []quota // the rest of near.Reject; see splitQuotas
+	hasTargeted    bool    // a publish for only some subscriptions is offered
+	firstOffer     int     // the index in ingest.proposedPublishes of the first publish or part that is offered
+	keys           batchKeys
+	ageLimit       *shard.AgeLimit // nil until it is needed; see ingest.ageLimitFor
+	withRoom       *shard.Cursor   // the subscription that had room for the last message from a broker; see admitFromBroker
 
 	byName     map[subscriptionName]uint64 // its subscriptions; nil until offerEcho needs them
 	ruleQuotas map[uint64]*quota           // by subscription with last-value; nil until hasRoom needs them
@@ -100,6 +101,7 @@ func (in *Ingest) addTopic(topics batchTopics, stored *shard.Topic) *batchTopic 
 	t := topics[stored.View]
 	if t == nil {
 		t = &batchTopic{TopicAppend: limiter.TopicAppend{ID: stored.ID, Head: stored.Head}, view: stored.View, cursors: stored.Cursors}
+		t.largestMessage = stored.LargestMessage
 		topics[stored.View] = t
 		in.proposedTopics = append(in.proposedTopics, t)
 	}

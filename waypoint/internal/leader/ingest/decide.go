@@ -57,6 +57,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	if p.isForwarded() && refusal == nil {
 		duplicate, refusal = in.checkOrigin(p, &op)
 	}
+	tooLarge := in.checkSize(p, p.into, targetSub)
 	switch {
 	case !p.decided && ((item.ToQueue && in.queueOn(p.topic) == 0) || (item.NoLease && !p.topic.hasSubscription())):
 		// The router relied on a queue that no longer exists. Or it has no lease, so its table may be stale, and only a
@@ -79,6 +80,9 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	case !p.complete:
 		in.cfg.Log.Error("a publish refers to an incomplete upload", "router", p.stream.Router, "address", op.Address, "upload", op.Upload)
 		refusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
+	case tooLarge != nil:
+		// This also applies to a streamed message, whose size was unknown when its first part was admitted.
+		refusal = tooLarge
 	case p.exceedsShare(in.diskShare):
 		refusal = in.diskShare.Refusal()
 	case op.Upload != 0 && p.stream != nil:
@@ -161,7 +165,7 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 		t.Messages = append(t.Messages, m)
 		target := in.recipients(p, t, targetSub)
 		target.At = m.Range()
-		if target.Sub != 0 || len(target.Except) > 0 {
+		if target.Sub != 0 || len(target.Except) > 0 || len(target.NoRoom) > 0 {
 			t.Targeted = append(t.Targeted, target)
 		}
 		for i := range t.quotas {
@@ -182,6 +186,23 @@ func (p *publish) exceedsShare(s *disk.Share) bool {
 	})
 }
 
+// checkSize returns a refusal if p alone exceeds the max-bytes of a recipient with overflow reject, and otherwise nil.
+// Unlike the refusals of checkLimits, this one is final, and does not make the topic refuse other messages.
+func (in *Ingest) checkSize(p *publish, topics []*batchTopic, targetSub uint64) *pb.Refusal {
+	for _, t := range topics {
+		size := p.sizeIn(t).Bytes
+		for _, q := range t.quotas {
+			if q.cur.Limits.MaxBytes == 0 || size <= q.cur.Limits.MaxBytes {
+				continue
+			}
+			if target := in.recipients(p, t, targetSub); target.IsFor(q.cur.Sub) {
+				return sizeRefusal(q.cur, size)
+			}
+		}
+	}
+	return nil
+}
+
 // checkLimits returns the refusal of the first of topics that cannot take p, or nil. If targetSub is not 0, only
 // that subscription's quota applies.
 func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64) *pb.Refusal {
@@ -196,11 +217,6 @@ func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 			q := &t.quotas[i]
 			if !target.IsFor(q.cur.Sub) {
 				continue
-			}
-			// A forwarding rule would wait for room forever. The first part of an upload may be a rule's too.
-			neverFits := q.cur.Limits.MaxBytes != 0 && p.sizeIn(t).Bytes > q.cur.Limits.MaxBytes
-			if neverFits && (p.isForwarded() || p.isFirstPart) {
-				return sizeRefusal(q.cur, p.sizeIn(t).Bytes)
 			}
 			if refusal := in.checkQuota(q, p, p.sizeIn(t)); refusal != nil {
 				q.reached = true
@@ -223,18 +239,13 @@ func checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
 }
 
 // checkMovedSize refuses a dead letter or a requeued message that alone exceeds the max-bytes of its destination.
-// Storing it would drop it at once, with the whole backlog. Refused, it stays where it is until an operator raises the
-// limit.
+// Storing it would drop it at once. Refused, it stays where it is until an operator raises the limit.
 func (in *Ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 	if targetSub == 0 {
 		targetSub = in.queueOn(p.topic)
 	}
 	cur, ok := in.cfg.Machine.Cursor(targetSub)
 	if !ok || cur.Limits.MaxBytes == 0 {
-		return nil
-	}
-	if cur.Limits.Overflow == model.OverflowReject && p.item.Upload != 0 {
-		// Such a subscription keeps a large message whose first part fits, so it must also take it back.
 		return nil
 	}
 	size := p.sizeIn(p.topic.find(cur.Topic)).Bytes

@@ -13,17 +13,16 @@ const senderQuantum = 64 << 10
 
 // publish is one publish in a batch.
 type publish struct {
-	stream      *Stream    // nil unless it is an item of a publish stream
-	part        *batchPart // set, instead of the fields after item, if it is a transaction's part
-	item        rpc.PublishItem
-	topic       *batchTopic   // the address's topic without a selector
-	into        []*batchTopic // the topics that store it
-	payer       string        // the user that is charged for it
-	deferred    bool          // its publisher has used up its turn; it has no topic
-	complete    bool          // false if it refers to an upload that is not completely stored
-	denied      bool          // its router may not publish it
-	isFirstPart bool          // it stands for an upload whose head has yet to come
-	decided     bool          // its transaction has committed, so nothing refuses it
+	stream   *Stream    // nil unless it is an item of a publish stream
+	part     *batchPart // set, instead of the fields after item, if it is a transaction's part
+	item     rpc.PublishItem
+	topic    *batchTopic   // the address's topic without a selector
+	into     []*batchTopic // the topics that store it
+	payer    string        // the user that is charged for it
+	deferred bool          // its publisher has used up its turn; it has no topic
+	complete bool          // false if it refers to an upload that is not completely stored
+	denied   bool          // its router may not publish it
+	decided  bool          // its transaction has committed, so nothing refuses it
 
 	receiversDecide bool // it is from a broker, and only a non-durable receiver can justify taking it
 }

@@ -22,12 +22,25 @@ func (p *publish) isDeadLetterCopy(t *batchTopic) bool {
 	return p.item.DeadLetterOf != 0 && t.view.Address != p.item.Address
 }
 
+// tooSmallFor returns the subscriptions of t that drop p because it can never fit their backlogs, with the causes.
+func (in *Ingest) tooSmallFor(p *publish, t *batchTopic) map[uint64]model.Cause {
+	size := p.sizeIn(t).Bytes
+	if t.largestMessage == 0 || size <= t.largestMessage {
+		return nil
+	}
+	return in.cfg.Machine.TooSmallFor(t.ID, size)
+}
+
 // recipients returns which subscriptions of t get p, if it is the next message there. The result has no position.
 func (in *Ingest) recipients(p *publish, t *batchTopic, targetSub uint64) limiter.TargetedMessage {
+	target := limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t), NoRoom: in.tooSmallFor(p, t)}
 	if !p.isDeadLetterCopy(t) {
-		return limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t)}
+		return target
 	}
-	target := limiter.TargetedMessage{Sub: targetSub, Except: []uint64{p.item.DeadLetterOf}, NoRoom: map[uint64]model.Cause{}}
+	target.Except = []uint64{p.item.DeadLetterOf}
+	if target.NoRoom == nil {
+		target.NoRoom = map[uint64]model.Cause{}
+	}
 	for _, q := range t.quotas {
 		if !target.IsFor(q.cur.Sub) || !in.cfg.IsStuck(q.cur.Sub) {
 			continue

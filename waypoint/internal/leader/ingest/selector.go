@@ -33,6 +33,12 @@ func (in *Ingest) match(p *publish) {
 	if drops > 0 && in.parseValueKey(p) != (model.Digest{}) {
 		in.work += work.Times(drops, work.Record)
 	}
+	// A message that is too large for some subscriptions costs a drop in each of them, and a check in all the others.
+	for _, t := range p.into {
+		if tooSmall := len(in.tooSmallFor(p, t)); tooSmall > 0 {
+			in.work += work.Times(tooSmall, work.Record) + work.Times(t.cursors, work.Recipient)
+		}
+	}
 }
 
 // offer counts a matched publish toward its topics. Call it before the publish or its part joins proposedPublishes.

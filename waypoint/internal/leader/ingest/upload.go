@@ -17,6 +17,7 @@ import (
 // stored, so a new leader can continue it.
 //
 // The leader checks limits at the first part, except for subscriptions with selectors, which it checks at the publish.
+// Only the publish has the final size, so the leader also checks there that the message alone does not exceed a max-bytes.
 // An upload ends when it is published or refused, when its router stops listing it, or when its stream is deleted.
 
 // upload holds the queued parts of one large message.
@@ -207,10 +208,13 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 	}
 	// The final size is unknown, so only this part has to fit. The other topics are checked with the head, which comes last.
 	stored, _ := in.cfg.Machine.FindTopic(shard.Unfiltered(part.Address))
-	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}, isFirstPart: true}
+	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
 	t := &batchTopic{TopicAppend: limiter.TopicAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}
 	t.offered = p.sizeIn(t)
 	in.loadLimits(b, t)
+	if refusal := in.checkSize(p, t.asSlice(), 0); refusal != nil {
+		return refusal
+	}
 	refusal := in.checkLimits(p, t.asSlice(), 0)
 	in.reportQuotas(t)
 	return refusal

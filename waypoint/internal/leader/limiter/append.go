@@ -1,7 +1,6 @@
 package limiter
 
 import (
-	"cmp"
 	"slices"
 	"sort"
 
@@ -124,9 +123,16 @@ func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
 			if m.IsFor(sub) {
 				continue
 			}
-			cause := cmp.Or(m.NoRoom[sub], model.CauseElsewhere)
+			entersBacklog := m.At.Through <= end
+			cause := model.CauseElsewhere
+			if m.isAddressedTo(sub) {
+				if !entersBacklog {
+					continue // the suspension counts the message as missed
+				}
+				cause = m.NoRoom[sub]
+			}
 			byCause[cause] = shard.AppendRange(byCause[cause], m.At)
-			if m.At.Through <= end {
+			if entersBacklog {
 				inBacklog = shard.AppendRange(inBacklog, m.At)
 			}
 		}

@@ -86,6 +86,9 @@ type DeadLetters interface {
 //     count as dropped and cost nothing. drop-newest resumes at the low mark, and suspend when an operator says so.
 //   - reject: ingest refuses the publishes; see package pressure.
 //
+// A message that alone exceeds max-bytes causes no overflow. Ingest refuses it under reject, and otherwise makes it a
+// TargetedMessage, so that the subscription drops only that message.
+//
 // Suspensions are in the state machine, so they survive a leader change.
 type Limiter struct {
 	cfg Config
@@ -111,21 +114,23 @@ type TopicAppend struct {
 	Targeted []TargetedMessage
 }
 
-// TargetedMessage is a message for only some subscriptions: a requeued message, or a dead letter or forwarded message
-// that must not return. The topic stores it like any other, and the same batch drops it from the other subscriptions.
-// Only those in NoRoom report a gap.
+// TargetedMessage is a message for only some subscriptions: a requeued message, a dead letter or forwarded message that
+// must not return, or a message that is too large for some backlogs. The topic stores it like any other, and the same
+// batch drops it from the other subscriptions. Only the addressees in NoRoom report a gap.
 type TargetedMessage struct {
 	Sub    uint64 // the only subscription that gets it; 0 for all but Except
 	Except []uint64
-	NoRoom map[uint64]model.Cause // the subscriptions that lose it to a limit
+	NoRoom map[uint64]model.Cause // the subscriptions that lose it to a limit, if it is addressed to them
 	At     shard.Range
 }
 
 // IsFor reports whether a subscription gets the message.
 func (m *TargetedMessage) IsFor(sub uint64) bool {
-	if m.NoRoom[sub] != 0 {
-		return false
-	}
+	return m.isAddressedTo(sub) && m.NoRoom[sub] == 0
+}
+
+// isAddressedTo reports whether a subscription would get the message if it had room.
+func (m *TargetedMessage) isAddressedTo(sub uint64) bool {
 	if m.Sub != 0 {
 		return m.Sub == sub
 	}
@@ -415,7 +420,7 @@ func (r *Limiter) suspendApplied(sub uint64) {
 		r.cfg.Log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
 			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
 	}
-	r.MaybeResume(sub) // a single message above the limit suspends even an empty backlog
+	r.MaybeResume(sub) // a large message can suspend a backlog that is below the low mark
 }
 
 // DropRequested returns the drops for a skip or a purge. They may include messages in flight, whose outcomes are then

@@ -36,6 +36,7 @@ const (
 	Record      = 4 * time.Microsecond  // writing a record: a message or its key in a view, a drop, or a settlement
 	ViewLookup  = 300 * time.Nanosecond // finding one view of an address
 	Segment     = 40 * time.Nanosecond  // comparing a segment of an address with one of a pattern
+	Recipient   = 40 * time.Nanosecond  // checking whether a subscription gets a message that others drop
 	KeyCopy     = 200 * time.Nanosecond // saving a deduplication key of the batch, for the rollback of a transaction
 	listByte    = 4 * time.Nanosecond   // scanning or hashing a byte of a view's address list
 	addressByte = 16 * time.Nanosecond  // matching and storing a byte of a long address, in one view
