@@ -17,6 +17,7 @@ func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 		boundQueue: cur.BoundQueue, members: map[memberKey]*member{},
 		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
+	c.expiryChecked = true // the limiter also checks a backlog that has no cursor yet
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
 	c.core = dispatch.New(dispatch.Config{
