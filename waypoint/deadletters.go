@@ -41,6 +41,12 @@ func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause
 	}
 }
 
+// IsDeadLetterAddress reports whether the policy in the local replica of meta sends dead letters to address.
+func (m deadLetterPublisher) IsDeadLetterAddress(address string) bool {
+	policy, _ := m.w.meta.machine.Policy()
+	return policy != nil && policy.IsDeadLetterAddress(address)
+}
+
 // CheckDeadLetter keeps a user from reading an address through the dead letters of a backlog that it has set up (G13).
 func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error {
 	guard := m.w.cfg.Guard

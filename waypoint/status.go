@@ -72,16 +72,17 @@ func (w *Waypoint) Status() (s Status) {
 
 // Conditions returns those that concern the shards which this node leads. It may visit all their subscriptions.
 func (w *Waypoint) Conditions() (conditions []admin.Condition) {
-	var dropping, suspended []string
+	var dropping, suspended, rejecting []string
 	var outOfMemory []uint32
 	omitted := 0
 	for _, s := range w.shards {
 		if !s.group.Leadership().Leader {
 			continue
 		}
-		droppingHere, suspendedHere := s.leader.Dropping(time.Minute)
+		droppingHere, suspendedHere := s.leader.Dropping()
 		dropping = append(dropping, droppingHere...)
 		suspended = append(suspended, suspendedHere...)
+		rejecting = append(rejecting, s.leader.Rejecting()...)
 		omitted += s.leader.OmittedBacklogs()
 		if s.memory.Level() == rpc.LevelFull {
 			outOfMemory = append(outOfMemory, s.group.ID())
@@ -98,6 +99,9 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 		c := admin.Dropping.Newf("%s reached a limit, and new messages are dropped", subscriptionsHave(suspended))
 		conditions = append(conditions, c.WithRemedy("consume the backlog or raise the limits; "+
 			"with the overflow suspend, then run `posthouse subscription resume NAME`"))
+	}
+	if len(rejecting) > 0 {
+		conditions = append(conditions, admin.Rejecting.Newf("%s reached a limit, and publishes are rejected", subscriptionsHave(rejecting)))
 	}
 	if omitted > 0 {
 		conditions = append(conditions, admin.MetricsOmitted.Newf("node %s exports no metrics for %d of its backlogs", w.cfg.Raft.Name(), omitted))

@@ -55,6 +55,7 @@ const (
 	CertificateExpiring ConditionKind = "certificate-expiring"
 	CRLStale            ConditionKind = "crl-stale"
 	Dropping            ConditionKind = "dropping"
+	Rejecting           ConditionKind = "rejecting"
 	RuleStalled         ConditionKind = "rule-stalled"
 	MetricsOmitted      ConditionKind = "metrics-omitted"
 	NodeDrained         ConditionKind = "node-drained"
@@ -86,6 +87,7 @@ var ConditionKinds = []Condition{
 	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
 	{Kind: CRLStale, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl"},
 	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check its consumers and limits; `posthouse top` lists the fullest subscriptions"},
+	{Kind: Rejecting, Severity: SeverityWarning, Remedy: "consume the backlog or raise the limits; see `posthouse subscription ls --risk`"},
 	{Kind: RuleStalled, Severity: SeverityWarning, Remedy: "`posthouse broker ls` has the details"},
 	{Kind: MetricsOmitted, Severity: SeverityWarning, Remedy: "raise the setting metrics.max-backlogs"},
 	{Kind: NodeDrained, Severity: SeverityWarning, Remedy: "`posthouse cluster resume` returns it to service"},

@@ -17,7 +17,7 @@ type SearchRequest struct {
 }
 
 // Search returns a page of the subscriptions and queues that match, in the requested order. The order "risk" starts with
-// the backlogs that will reach a limit within a day, soonest first, and continues with the fullest.
+// the backlogs that are at a limit or will reach one within a day, soonest first, and continues with the fullest.
 func (c *Client) Search(ctx context.Context, req SearchRequest) (SearchResult, error) {
 	return call[SearchResult](ctx, c, http.MethodGet, PathSearch, req)
 }
@@ -70,10 +70,6 @@ func (s *Subscription) Summary() SubscriptionSummary {
 	}
 	if f := s.Forecast; f != nil {
 		out.In, out.Out, out.Limit, out.LimitSeconds = f.In.Messages, f.Out.Messages, f.Limit, seconds(f.LimitIn)
-	}
-	if limit, share := s.nearestLimit(); share >= 1 { // the forecast ignores a full backlog that does not grow
-		out.Limit = limit.String()
-		out.LimitSeconds = 0
 	}
 	if len(s.BlockedReasons) > 0 {
 		out.Blocked = s.BlockedReasons[0].Reason

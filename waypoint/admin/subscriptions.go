@@ -73,9 +73,9 @@ type Subscription struct {
 	DroppedFrom    uint64 `json:"droppedFrom,omitempty" doc:"Lower bound of the positions in the drop log."`
 	DroppedThrough uint64 `json:"droppedThrough,omitempty" doc:"Upper bound of the positions in the drop log."`
 
-	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"Why no messages flow, most important first."`
+	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"What a limit is doing, then why no messages flow."`
 	Overflowing    *OverflowState  `json:"overflowing,omitempty" doc:"Present while a limit keeps new messages out."`
-	Forecast       *Forecast       `json:"forecast,omitempty" doc:"Recent rates. Absent until they are measured."`
+	Forecast       *Forecast       `json:"forecast,omitempty" doc:"Recent rates. Absent until they are measured or a limit is reached."`
 	LimitDrops     *LimitDrops     `json:"limitDrops,omitempty" doc:"The part of dropped that backlog limits caused."`
 	PartitionLoss  *PartitionLoss  `json:"partitionLoss,omitempty" doc:"Messages it may have missed in a partition."`
 
@@ -97,15 +97,10 @@ func (s *Subscription) Source() string {
 }
 
 // Used returns the largest fraction of max-messages, max-bytes or max-age that the backlog has reached.
-func (s *Subscription) Used() float64 {
-	_, share := s.nearestLimit()
-	return share
-}
-
-func (s *Subscription) nearestLimit() (limit model.Cause, share float64) {
-	consider := func(cause model.Cause, used, bound uint64) {
-		if bound > 0 && float64(used)/float64(bound) > share {
-			limit, share = cause, float64(used)/float64(bound)
+func (s *Subscription) Used() (share float64) {
+	consider := func(used, bound uint64) {
+		if bound > 0 {
+			share = max(share, float64(used)/float64(bound))
 		}
 	}
 	oldest, _ := time.ParseDuration(s.OldestAge)
@@ -113,11 +108,11 @@ func (s *Subscription) nearestLimit() (limit model.Cause, share float64) {
 	if s.Limits.Overflow != model.OverflowReject {
 		counted -= min(counted, s.InFlight)
 	}
-	consider(model.CauseMaxMessages, counted, s.Limits.MaxMessages)
-	consider(model.CauseMaxBytes, s.Bytes, s.Limits.MaxBytes)
-	consider(model.CauseDisk, s.Bytes, s.DiskLimit)
-	consider(model.CauseMaxAge, uint64(oldest), uint64(s.Limits.MaxAge()))
-	return limit, share
+	consider(counted, s.Limits.MaxMessages)
+	consider(s.Bytes, s.Limits.MaxBytes)
+	consider(s.Bytes, s.DiskLimit)
+	consider(uint64(oldest), uint64(s.Limits.MaxAge()))
+	return share
 }
 
 // OverflowState describes a subscription that has reached a limit with the overflow policy drop-newest or suspend, and
@@ -133,8 +128,8 @@ type Forecast struct {
 	Window  string `json:"window" doc:"The measured period: a minute, or less after a leader change."`
 	In      Rate   `json:"in" doc:"Rate of publishing."`
 	Out     Rate   `json:"out" doc:"Rate of settlement and expiry."`
-	Limit   string `json:"limit,omitempty" doc:"The first limit that will drop messages. Absent if none will."`
-	LimitIn string `json:"limitIn,omitempty" doc:"Time until that limit is reached."`
+	Limit   string `json:"limit,omitempty" doc:"The limit that the backlog has reached, or will reach first. Absent if there is none."`
+	LimitIn string `json:"limitIn,omitempty" doc:"Time until that limit is reached; 0s if it has been reached."`
 }
 
 // Rate is a throughput.
@@ -332,7 +327,7 @@ type Diagnosis struct {
 	Client  *ClientInfo     `json:"client,omitempty" doc:"The attached subscriber."`
 }
 
-// BlockedReason is one reason why no messages flow to a subscriber, or why its publishers are rejected.
+// BlockedReason is one reason why no messages flow to a subscriber, or says that its backlog is at a limit.
 type BlockedReason struct {
 	Reason string     `json:"reason" doc:"A name such as paused or consumer-busy. The why operation lists them all."`
 	Text   string     `json:"text" doc:"The reason in words."`

@@ -1754,10 +1754,10 @@ components:
           $ref: "#/components/schemas/Rate"
           description: Rate of publishing.
         limit:
-          description: The first limit that will drop messages. Absent if none will.
+          description: The limit that the backlog has reached, or will reach first. Absent if there is none.
           type: string
         limitIn:
-          description: Time until that limit is reached.
+          description: Time until that limit is reached; 0s if it has been reached.
           type: string
         out:
           $ref: "#/components/schemas/Rate"
@@ -4069,7 +4069,7 @@ components:
           description: It is a queue that a client or an operator created, not the policy.
           type: boolean
         blockedReasons:
-          description: Why no messages flow, most important first.
+          description: What a limit is doing, then why no messages flow.
           items:
             $ref: "#/components/schemas/BlockedReason"
           type:
@@ -4153,7 +4153,7 @@ components:
           type: boolean
         forecast:
           $ref: "#/components/schemas/Forecast"
-          description: Recent rates. Absent until they are measured.
+          description: Recent rates. Absent until they are measured or a limit is reached.
         generation:
           description: Increases with each link that attaches to it.
           format: int64
@@ -4733,12 +4733,16 @@ info:
 
     `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for `broker` and the last two.
     The command line does not list `empty` and `no-messages-yet` as blocked, unless the selector has recently rejected messages.
+    A backlog at a limit has exactly one of the first four reasons, and that reason is always listed first.
 
     | reason | meaning |
     |---|---|
+    | `suspended` | The overflow policy `suspend` has suspended it. It stores nothing new until it is resumed. |
+    | `rejecting` | Publishes are rejected, because the backlog is at its limit. |
+    | `dropping` | A limit has dropped messages within the last minute, and the backlog has not recovered. Deliveries continue. |
+    | `full` | The backlog has no room for another message, but has not dropped any recently. Deliveries continue. |
     | `broker` | A broker rule that the subscription feeds, or that fills it, is down, blocked or disabled. Only members report this. |
     | `paused` | An operator has paused the subscription. |
-    | `suspended` | The overflow policy `suspend` has suspended it. It stores nothing new until it is resumed. |
     | `poison` | A message has failed at least three times. |
     | `empty` | There is nothing to deliver. |
     | `no-messages-yet` | No matching message has ever arrived. Check the address and the selector. |
@@ -4758,7 +4762,6 @@ info:
     | `slow-reader` | The delivery buffer of the client's node is full. |
     | `dead-letters` | Dead letters wait in the backlog, because their queue is full or has no quorum. |
     | `transaction` | Messages are locked by a transaction that waits for the decision of another shard. |
-    | `rejecting` | Publishes are rejected, because the backlog is at its limit. |
     | `disk` | The disks are short, so the backlog may not grow. Deliveries continue. |
     | `not-a-queue` | The policy no longer makes the address a queue. Its backlog is frozen. |
     | `no-quorum` | The shard or meta has no leader. |

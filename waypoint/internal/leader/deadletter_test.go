@@ -460,3 +460,5 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 		}
 	})
 }
+
+func (*fakeMover) IsDeadLetterAddress(string) bool { return false }

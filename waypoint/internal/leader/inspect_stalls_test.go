@@ -75,7 +75,7 @@ func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 		ts.sleep(model.SlowAck)
 		want("unacknowledged #1 3/3, slow-consumer #1 3/0")
 		p.publish("news", "6", "7", "8", "9", "10", "11")
-		want("unacknowledged #1 3/3, slow-consumer #1 3/0, rejecting #0 10/10")
+		want("rejecting #0 10/10, unacknowledged #1 3/3, slow-consumer #1 3/0")
 		c.accept(sub, 1, d[1:]...)
 		d = append(d[:1], c.deliveries()...)
 		want("unacknowledged #1 3/3, slow-consumer #1 3/0")
@@ -237,5 +237,29 @@ func TestUnacknowledgedStallDoesNotHideDelayedMessages(t *testing.T) {
 		if showStalls(got) != "unacknowledged #1 1/0, delayed #2 1/0" || got[0].Detail != rpc.DetailPartial || got[0].Router != "a" {
 			t.Errorf("got stalls %v", got)
 		}
+	})
+}
+
+func TestG18SubscriptionIsRejectingUntilItFallsToTheLowMark(t *testing.T) {
+	withShard(t, func(c *Config) { c.Registerer = prometheus.NewRegistry() }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 20, Overflow: model.OverflowReject})
+		want := func(names string) {
+			t.Helper()
+			ts.sleep(2 * stallInterval)
+			if got := strings.Join(ts.leader.Rejecting(), " "); got != names {
+				t.Fatalf("got the rejecting subscriptions %q, want %q", got, names)
+			}
+		}
+		publisher, consumer := ts.connect("r1", 1), ts.connect("r2", 1)
+		publisher.publish("news", strings.Split(strings.Repeat("x", 19), "")...)
+		want("")
+		publisher.publish("news", "the last that fits")
+		want("s1")
+		consumer.attach(sub, 1, 2)
+		deliveries := consumer.deliveries()
+		consumer.accept(sub, 1, deliveries[0])
+		want("s1")
+		consumer.accept(sub, 1, deliveries[1])
+		want("")
 	})
 }

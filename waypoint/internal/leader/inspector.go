@@ -243,8 +243,8 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	reply(response, nil)
 }
 
-// stalls returns the reasons why a subscription gets no messages or refuses publishers, the most specific first. It
-// returns none if messages flow or are about to.
+// stalls returns the state of a backlog that is at a limit, followed by the reasons why the subscription gets no
+// messages, the most specific first. It returns none if the backlog has room, and messages flow or are about to.
 func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	c := in.dispatcher.find(cur.Sub)
 	unmatched := in.ingest.Unmatched(cur.Topic)
@@ -268,10 +268,8 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	if s, ok := in.deadLetters.stall(cur.Sub); ok {
 		stalls = slices.Insert(stalls, 0, s)
 	}
-	if s, ok := in.backpressure.Stall(cur); ok {
-		stalls = append(stalls, s)
-	}
-	return stalls
+	counted, _ := in.limiter.Counted(cur)
+	return append(inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, in.backpressure.IsRefusing(cur)), stalls...)
 }
 
 // publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.

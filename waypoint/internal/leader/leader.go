@@ -37,7 +37,7 @@ func New(cfg Config) (*Leader, error) {
 	cfg.DispatchBudget.AddReplica(cfg.Machine)
 	l.metrics = metrics.New(metrics.Config{
 		Shard: cfg.Shard, Machine: cfg.Machine, Raft: cfg.Raft, Rates: &l.rates, Registerer: cfg.Registerer, Log: l.log,
-		DedupBound: newDedupGauge(&cfg), MaxSeries: cfg.MaxSeries,
+		DedupBound: newDedupGauge(&cfg), MaxSeries: cfg.MaxSeries, IsDeadLetterAddress: cfg.Mover.IsDeadLetterAddress,
 	})
 	l.reader = message.NewReader(cfg.Machine, message.ReaderGoroutines, cfg.TestHook)
 	l.searcher = message.NewReader(cfg.Machine, 1, cfg.TestHook)
@@ -60,11 +60,11 @@ func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 // Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
 func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 
-// Dropping returns the names of the subscriptions that have dropped messages at a limit within a period, and of those that
-// are suspended instead. It reads the state machine, so it includes the drops under earlier leaders.
-func (l *Leader) Dropping(period time.Duration) (recent, suspended []string) {
+// Dropping returns the names of the subscriptions that have dropped messages at a limit within inspect.DropPeriod, and of
+// those that are suspended instead. It reads the state machine, so it includes the drops under earlier leaders.
+func (l *Leader) Dropping() (recent, suspended []string) {
 	for _, drop := range l.cfg.Machine.LimitDrops() {
-		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < period.Milliseconds()
+		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < inspect.DropPeriod.Milliseconds()
 		if !isRecent && !drop.Suspended {
 			continue
 		}
@@ -79,6 +79,9 @@ func (l *Leader) Dropping(period time.Duration) (recent, suspended []string) {
 	}
 	return recent, suspended
 }
+
+// Rejecting returns the names of the subscriptions that are full and reject publishes.
+func (l *Leader) Rejecting() []string { return l.metrics.Rejecting() }
 
 // OmittedBacklogs returns metrics.Metrics.OmittedBacklogs.
 func (l *Leader) OmittedBacklogs() int { return l.metrics.OmittedBacklogs() }

@@ -72,10 +72,11 @@ func TestG06Scripts(t *testing.T) { runScripts(t, "g06_") }
 func TestG14Scripts(t *testing.T) { runScripts(t, "g14_") }
 func TestG16Scripts(t *testing.T) { runScripts(t, "g16_") }
 func TestG17Scripts(t *testing.T) { runScripts(t, "g17_") }
+func TestG18Scripts(t *testing.T) { runScripts(t, "g18_") }
 
 var (
 	// guaranteePrefix has only the guarantees with a test above, so that TestScripts runs the scripts of any other.
-	guaranteePrefix = regexp.MustCompile(`^g(03|04|06|14|16|17)_`)
+	guaranteePrefix = regexp.MustCompile(`^g(03|04|06|14|16|17|18)_`)
 	variantsLine    = regexp.MustCompile(`(?m)^variants (.*)$`)
 )
 

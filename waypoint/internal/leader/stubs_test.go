@@ -57,6 +57,8 @@ func withStubs(c Config) Config {
 // noMover is a Mover for which no address has a dead-letter address.
 type noMover struct{}
 
+func (noMover) IsDeadLetterAddress(string) bool { return false }
+
 func (noMover) DeadLetterAddress(string, model.Cause) string { return "" }
 
 func (noMover) CheckDeadLetter(*shard.Cursor, string, string, model.Cause) error { return nil }

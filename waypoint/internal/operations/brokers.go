@@ -290,8 +290,8 @@ func holdsUp(rule *model.BrokerRule, s *admin.Subscription) bool {
 	return rule.IsFedBy(s.Owner, s.Name) || (s.Messages == 0 && rule.Fills(s.Address))
 }
 
-// explain adds the rules that hold up s to its blocked reasons. They come first, because reasons such as no-consumer and empty
-// are only their symptoms.
+// explain adds the rules that hold up s to its blocked reasons. Reasons such as no-consumer and empty are only their
+// symptoms.
 func (problems brokerProblems) explain(s *admin.Subscription) {
 	for i := range problems {
 		if rule := &problems[i]; s.Error == "" && s.Deleted == nil && holdsUp(&rule.BrokerRule, s) {
@@ -299,7 +299,7 @@ func (problems brokerProblems) explain(s *admin.Subscription) {
 			if rule.Disabled {
 				reason.Command = "posthouse broker rule enable " + rule.Name
 			}
-			s.BlockedReasons = slices.Insert(s.BlockedReasons, 0, reason)
+			s.BlockedReasons = insertRootCause(s.BlockedReasons, reason)
 		}
 	}
 }

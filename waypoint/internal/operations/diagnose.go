@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -92,23 +93,14 @@ func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 
 // blockedReasons lists the reasons that meta and the shard's leader report for a subscription.
 func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
-	if i.QueueDisabled {
-		list = append(list, admin.BlockedReason{
-			Reason: rpc.StallNotQueue, Command: "posthouse subscription rm --now",
-			Text: fmt.Sprintf("%q is no longer a queue: make it one again in the policy, or delete its backlog", i.Address),
-		})
-	}
-	if i.Stats == nil {
-		if i.ShardUnreachable {
-			text := i.StatsError
-			if namesShard := strings.HasPrefix(text, rpc.GroupName(i.Shard)); !namesShard {
-				text = fmt.Sprintf("shard %d has no leader: %s", i.Shard, text)
-			}
-			list = append(list, admin.BlockedReason{Reason: rpc.StallNoQuorum, Text: text})
+	if i.Stats == nil && i.ShardUnreachable {
+		text := i.StatsError
+		if namesShard := strings.HasPrefix(text, rpc.GroupName(i.Shard)); !namesShard {
+			text = fmt.Sprintf("shard %d has no leader: %s", i.Shard, text)
 		}
-		return list
+		list = append(list, admin.BlockedReason{Reason: rpc.StallNoQuorum, Text: text})
 	}
-	for _, s := range i.Stats.Stalls {
+	for _, s := range i.Stats.GetStalls() {
 		r := admin.BlockedReason{Reason: s.Reason, Text: stallText(i, s), Seq: s.Seq, Since: optionalTime(s.Since)}
 		r.Command = stallCommand(s)
 		if s.Reason == rpc.StallNoMessagesYet {
@@ -119,12 +111,26 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 		}
 		list = append(list, r)
 	}
-	if limit := i.Stats.DiskLimit; limit > 0 {
+	if limit := i.Stats.GetDiskLimit(); limit > 0 {
 		list = append(list, admin.BlockedReason{Reason: rpc.StallDisk, Text: fmt.Sprintf(
 			"the disks are short and this backlog is among the largest, so %s applies at %d bytes: consume or purge it, or add disk space",
 			rpc.Limits(i.Limits).Enforced().Overflow, limit)})
 	}
+	if i.QueueDisabled {
+		list = insertRootCause(list, admin.BlockedReason{
+			Reason: rpc.StallNotQueue, Command: "posthouse subscription rm --now",
+			Text: fmt.Sprintf("%q is no longer a queue: make it one again in the policy, or delete its backlog", i.Address),
+		})
+	}
 	return list
+}
+
+// insertRootCause puts a reason before the reasons that are only its symptoms. The state of a backlog at its limit stays first.
+func insertRootCause(list []admin.BlockedReason, cause admin.BlockedReason) []admin.BlockedReason {
+	if len(list) > 0 && rpc.IsLimitStall(list[0].Reason) {
+		return slices.Insert(list, 1, cause)
+	}
+	return slices.Insert(list, 0, cause)
 }
 
 // stallCommand returns the command for the remedy that stallText ends with, or "".
@@ -247,9 +253,23 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return fmt.Sprintf("transactions have locked %s; the oldest (%d) has waited %s for the decision of shard %s",
 			count, s.Seq, elapsed(s.Since), s.Detail)
 	case rpc.StallRefusing:
-		return fmt.Sprintf("publishes are rejected: the backlog is at its limit (%d of %d)", s.Count, s.Limit)
+		return fmt.Sprintf("publishes are rejected: the backlog is at its limit (%s, %d of %d); %s",
+			s.Detail, s.Count, s.Limit, limitRemedy(s))
+	case rpc.StallDropping:
+		return fmt.Sprintf("messages are being dropped: the backlog is at its limit (%s); %s", s.Detail, limitRemedy(s))
+	case rpc.StallFull:
+		return fmt.Sprintf("the backlog is full (%s, %d of %d), so another message will cause a drop; %s",
+			s.Detail, s.Count, s.Limit, limitRemedy(s))
 	}
 	return s.Reason
+}
+
+// limitRemedy returns the remedy for a stall at a limit.
+func limitRemedy(s *pb.Stall) string {
+	if s.Detail == model.CauseDisk.String() {
+		return "consume faster, or add disk space"
+	}
+	return "consume faster, or raise " + s.Detail
 }
 
 // reservedText describes a stall with the reason rpc.StallReserved.

@@ -10,6 +10,9 @@ import (
 const (
 	StallPaused         = "paused"          // an operator has paused delivery until Until
 	StallSuspended      = "suspended"       // a limit has suspended the subscription, which has dropped Count messages since
+	StallRefusing       = "rejecting"       // the backlog uses Count of Limit, so publishes are rejected
+	StallDropping       = "dropping"        // a limit is dropping messages
+	StallFull           = "full"            // the backlog uses Count of Limit, so another message will cause a drop
 	StallPoison         = "poison"          // message Seq has failed Count times
 	StallEmpty          = "empty"           // there is nothing to deliver
 	StallNoMessagesYet  = "no-messages-yet" // no message has ever matched; the selector has recently rejected Count
@@ -25,7 +28,6 @@ const (
 	StallAwaitingRouter = "awaiting-router" // a router has not yet reported its unacknowledged deliveries to a new leader
 	StallSlowReader     = "slow-reader"     // the delivery buffer of the consumer's node is full
 	StallSlowConsumer   = "slow-consumer"   // a consumer at Router holds Count messages, and Seq has been its oldest since Since
-	StallRefusing       = "rejecting"       // the backlog is at its limit, so publishes are rejected
 	StallDeadLetters    = "dead-letters"    // the dead-letter address has refused Count messages since Since, because of Detail
 	StallBackoff        = "backoff"         // Count messages wait for their redelivery delay: the next, Seq, until Until
 	StallDelayed        = "delayed"         // Count messages are delayed: the next, Seq, until Until
@@ -52,7 +54,21 @@ var StallReasons = []string{
 	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMessagesYet, StallNoConsumer, StallConsumerBusy, StallUnacked, StallHeld, StallMemory,
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 	StallTransaction,
-	StallUnselected, StallReserved, StallSlowConsumer,
+	StallUnselected, StallReserved, StallSlowConsumer, StallDropping, StallFull,
+}
+
+// IsLimitStall reports whether a reason says that a backlog is at a limit. A subscription has at most one such stall.
+// That stall comes first, and its Detail is the name of the limit's model.Cause.
+func IsLimitStall(reason string) bool {
+	return reason == StallSuspended || reason == StallRefusing || reason == StallDropping || reason == StallFull
+}
+
+// ReachedLimit returns the name of the limit that a backlog with these stalls has reached, or "".
+func ReachedLimit(stalls []*pb.Stall) string {
+	if len(stalls) == 0 || !IsLimitStall(stalls[0].Reason) {
+		return ""
+	}
+	return stalls[0].Detail
 }
 
 // IsPaused reports whether an operator has paused a cursor. stats may be nil.

@@ -40,6 +40,20 @@ func Excess(l model.Limits, backlog Totals) (over Totals) {
 	return over
 }
 
+// NearestSizeLimit returns the size limit of which the counted part of the backlog uses the largest fraction, or zeros if
+// the subscription has no size limit.
+func (c *Cursor) NearestSizeLimit(counted Totals) (limit model.Cause, used, bound uint64) {
+	l := c.SizeLimits()
+	bytesAreNearer := float64(counted.Bytes)*float64(l.MaxMessages) > float64(counted.Messages)*float64(l.MaxBytes)
+	switch {
+	case l.MaxBytes > 0 && (l.MaxMessages == 0 || bytesAreNearer):
+		return c.BytesCause(), counted.Bytes, l.MaxBytes
+	case l.MaxMessages > 0:
+		return model.CauseMaxMessages, counted.Messages, l.MaxMessages
+	}
+	return 0, 0, 0
+}
+
 // SuspendsAtLimit reports whether a full subscription retains its backlog and skips new messages.
 func SuspendsAtLimit(l model.Limits) bool {
 	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend

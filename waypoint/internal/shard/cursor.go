@@ -30,8 +30,9 @@ type cursor struct {
 	failed          failedMessages
 	annotationBytes uint64 // the sum over failed
 	gap             gap
-	drops           *DropLog // nil until its first drop or suspension
-	limitDropAt     int64    // see LimitDrop.At; derived from drops, and not stored
+	drops           *DropLog   // nil until its first drop or suspension
+	limitDropAt     int64      // see LimitDrop.At; derived from drops, and not stored
+	lastLimitDrop   timedCause // see Machine.LastLimitDrop; derived like limitDropAt
 	unknownGap      unknownGap
 	status          SubscriptionStatus
 

@@ -13,11 +13,30 @@ type LimitDrop struct {
 	Suspended bool  // it drops every new message, under the overflow drop-newest or suspend
 }
 
-// noteDrop keeps c.limitDropAt up to date.
+// noteDrop keeps c.limitDropAt and c.lastLimitDrop up to date.
 func (c *cursor) noteDrop(cause model.Cause, time int64) {
 	if cause.IsLimit() || cause == model.CauseMaxDeliveries {
 		c.limitDropAt = max(c.limitDropAt, time)
 	}
+	if cause.IsLimit() && time >= c.lastLimitDrop.at {
+		c.lastLimitDrop = timedCause{cause, time}
+	}
+}
+
+// timedCause is the cause of a drop, and its elapsed time in milliseconds.
+type timedCause struct {
+	cause model.Cause
+	at    int64
+}
+
+// LastLimitDrop returns the cause and the elapsed time of a subscription's latest drop at a limit of its backlog, or zeros.
+func (m *Machine) LastLimitDrop(sub uint64) (cause model.Cause, at int64) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if c := m.cursors[sub]; c != nil {
+		return c.lastLimitDrop.cause, c.lastLimitDrop.at
+	}
+	return 0, 0
 }
 
 // LimitDrops returns an entry for each subscription that has dropped messages at a limit, or is suspended. Like Topics, it

@@ -167,3 +167,12 @@ func TestSplitMessage(t *testing.T) {
 		}
 	}
 }
+
+func TestBacklogAtALimitIsNotFlowing(t *testing.T) {
+	for reason, level := range map[string]string{"dropping": "bad", "rejecting": "bad", "suspended": "bad", "full": "warn"} {
+		got := statusOfSubscription(admin.SubscriptionSummary{Blocked: reason, Consumers: 1, In: 250, Out: 10})
+		if want := (badge{reason, level}); got != want {
+			t.Errorf("got %v, want %v", got, want)
+		}
+	}
+}

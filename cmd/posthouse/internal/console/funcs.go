@@ -42,6 +42,7 @@ var templateFuncs = template.FuncMap{
 	"stalled": func(l admin.Link) bool { return l.Stalled != nil && time.Since(l.Stalled.Since) >= admin.MinStall },
 	"status":  statusOfSubscription,
 
+	"limitState":      human.LimitState,
 	"selectorWarning": selector.Warning,
 }
 
@@ -145,8 +146,8 @@ func statusOfSubscription(s admin.SubscriptionSummary) badge {
 		return badge{"flowing", "good"}
 	case s.Blocked == "empty", s.Blocked == "no-messages-yet", s.Blocked == "delayed":
 		return badge{s.Blocked, "quiet"}
-	case s.Blocked == "suspended", s.Blocked == "rejecting", s.Blocked == "poison", s.Blocked == "not-a-queue",
-		s.Blocked == admin.ReasonBroker:
+	case s.Blocked == "suspended", s.Blocked == "rejecting", s.Blocked == "dropping", s.Blocked == "poison",
+		s.Blocked == "not-a-queue", s.Blocked == admin.ReasonBroker:
 		return badge{s.Blocked, "bad"}
 	}
 	return badge{s.Blocked, "warn"}

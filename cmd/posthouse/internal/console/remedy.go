@@ -62,7 +62,9 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 		return append(view, skip, limits)
 	case "too-large", "unselected":
 		return append(view, skip)
-	case "rejecting", "disk":
+	case "dropping":
+		return []remedy{limits, clients}
+	case "rejecting", "full", "disk":
 		return []remedy{limits, action("Purge…", "purge")}
 	case "consumer-busy", "unacknowledged", "reserved", "slow-reader", "slow-consumer", "parked":
 		return append(view, clients)

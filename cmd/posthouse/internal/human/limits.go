@@ -50,3 +50,15 @@ func LimitChanges(before, after model.Limits) (changes []admin.FieldChange) {
 	}
 	return changes
 }
+
+// LimitState describes a backlog by its first blocked reason. It returns "" unless the backlog is at a limit.
+func LimitState(reason string) string {
+	return limitStates[reason]
+}
+
+var limitStates = map[string]string{
+	"suspended": "suspended by a limit",
+	"rejecting": "full and rejecting publishes",
+	"dropping":  "dropping messages at a limit",
+	"full":      "full",
+}

@@ -12,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	dto "github.com/prometheus/client_model/go"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -100,5 +101,53 @@ func TestStoringASelectorWithAStringInDoubleQuotesWarns(t *testing.T) {
 	edit, err := api.EditSubscription(t.Context(), admin.EditSubscriptionRequest{SubscriptionRef: ref, Selector: new(`region = "us"`)})
 	if !strings.Contains(edit.Warning, "write 'us'") {
 		t.Errorf("edit: %q, %v", edit.Warning, err)
+	}
+}
+
+func TestG18FullQueueSaysSoFirstAndRaisesACondition(t *testing.T) {
+	t.Parallel()
+	api := start(t).client()
+	if _, err := api.CreateQueue(t.Context(), admin.CreateQueueRequest{Address: "jobs", Limits: model.Limits{MaxMessages: 1}}); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := api.Publish(t.Context(), admin.PublishRequest{Address: "jobs"}); err != nil {
+		t.Fatal(err)
+	}
+	s, err := api.Subscription(t.Context(), admin.SubscriptionRef{Name: "jobs"})
+	if got := s.Summary(); got.Blocked != "rejecting" || got.Limit != "max-messages" || got.LimitSeconds != 0 {
+		t.Errorf("got %+v, %v; want a queue that rejects at max-messages", got, err)
+	}
+	cluster, err := api.ClusterDetails(t.Context())
+	namesQueue := func(c admin.Condition) bool {
+		return c.Kind == admin.Rejecting && strings.Contains(c.Message, `"jobs"`)
+	}
+	if !slices.ContainsFunc(cluster.Warnings(), namesQueue) {
+		t.Errorf("got the conditions %v, %v; want a warning about the queue", cluster.Conditions, err)
+	}
+}
+
+// The alert PosthouseQueueHasNoConsumers relies on this metric.
+func TestWorkQueueMetricLeavesOutDeadLetterQueuesAndSubscriptions(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=jobs,type=queue,dead-letter-address=failed", "--policies", "pattern=failed,type=queue")
+	api := n.client()
+	if _, err := api.CreateSubscription(t.Context(), admin.CreateSubscriptionRequest{Name: "billing", Address: "orders"}); err != nil {
+		t.Fatal(err)
+	}
+	for _, address := range []string{"jobs", "failed", "orders"} {
+		if _, err := api.Publish(t.Context(), admin.PublishRequest{Address: address}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	families, err := n.metrics.Gather()
+	if err != nil {
+		t.Fatal(err)
+	}
+	i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == "posthouse_leader_subscription_work_queue" })
+	if i < 0 {
+		t.Fatal("the metric is missing")
+	}
+	if series := families[i].Metric; len(series) != 1 || !strings.Contains(series[0].String(), `"jobs"`) {
+		t.Errorf("got the series %v, want only that of jobs", series)
 	}
 }

@@ -340,8 +340,8 @@ func Reportable(cur *shard.Cursor) bool {
 func (a *Alarms) nearestLimit(cur *shard.Cursor) (name string, limit, used uint64) {
 	l := cur.SizeLimits()
 	backlog, _ := a.cfg.Counted(cur)
-	messagesAreNearer := l.MaxMessages > 0 &&
-		(l.MaxBytes == 0 || float64(backlog.Messages)/float64(l.MaxMessages) >= float64(backlog.Bytes)/float64(l.MaxBytes))
+	nearest, _, _ := cur.NearestSizeLimit(backlog)
+	messagesAreNearer := nearest == model.CauseMaxMessages
 	// The backlog may have drained since it was full.
 	drops := a.dropped[cur.Sub]
 	if byMessages, byBytes := drops[model.CauseMaxMessages], drops[cur.BytesCause()]; byMessages != byBytes {

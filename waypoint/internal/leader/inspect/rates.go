@@ -117,9 +117,6 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 // nextLimit returns the limit that a backlog reaches first and the time until then, or 0 if it is not approaching any.
 // stuck means that the oldest message has stayed for the whole rate window, even if others were acknowledged.
 func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
-	if cur.SuspendCause != 0 {
-		return cur.SuspendCause, 0
-	}
 	fallsBehind := oldest >= minLag && f.Out.Messages < .9*f.In.Messages
 	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight && !fallsBehind {
 		// The subscriber keeps up: the whole backlog may be in flight, and its size only fluctuates.

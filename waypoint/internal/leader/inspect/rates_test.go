@@ -17,7 +17,6 @@ func TestNextLimit(t *testing.T) {
 		in, out         *pb.Rate
 		oldest          time.Duration
 		stuck           bool
-		cut             model.Cause
 		limit           model.Cause
 		left            time.Duration
 	}{
@@ -42,10 +41,9 @@ func TestNextLimit(t *testing.T) {
 		"age, single message": {messages: 1, bytes: 100, in: &pb.Rate{Messages: 10},
 			out: &pb.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
 		"at the limit":       {messages: 1001, bytes: 1000, in: &pb.Rate{Messages: 1}, limit: model.CauseMaxMessages},
-		"suspended":          {messages: 10, cut: model.CauseSuspended, limit: model.CauseSuspended},
 		"beyond the horizon": {messages: 10, in: &pb.Rate{Messages: 1e-7}},
 	} {
-		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, SuspendCause: test.cut}
+		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}}
 		limit, left := nextLimit(&cur, &pb.Forecast{In: cmp.Or(test.in, new(pb.Rate)), Out: cmp.Or(test.out, new(pb.Rate))},
 			test.oldest, test.stuck)
 		if limit != test.limit || (left-test.left).Abs() > time.Second {

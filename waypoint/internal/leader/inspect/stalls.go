@@ -7,34 +7,31 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// DetachedStalls returns the stalls of a subscription without a link. It is safe to call off the loop.
+// DetachedStalls returns the stalls of a subscription without a link, apart from LimitStalls. It is safe to call off the loop.
 func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
-	stalls := operatorStalls(cur, clock)
+	stalls := pauseStalls(cur, clock)
 	if cur.Backlog.Messages == 0 {
 		return append(stalls, emptyStall(cur, unmatched))
 	}
 	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoConsumer})
 }
 
-// AttachedStalls returns those stalls of a subscription with a link that follow from the state machine.
+// AttachedStalls returns those stalls of a subscription with a link that follow from the state machine, apart from
+// LimitStalls.
 func AttachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
-	stalls := append(operatorStalls(cur, clock), poisonStalls(m, cur)...)
+	stalls := append(pauseStalls(cur, clock), poisonStalls(m, cur)...)
 	if cur.Backlog.Messages == 0 {
 		stalls = append(stalls, emptyStall(cur, unmatched))
 	}
 	return stalls
 }
 
-// operatorStalls returns the stalls that hold with or without a link: a pause and a suspension.
-func operatorStalls(cur *shard.Cursor, clock clustertime.Clock) (stalls []*pb.Stall) {
+// pauseStalls returns a stall if an operator has paused the subscription.
+func pauseStalls(cur *shard.Cursor, clock clustertime.Clock) []*pb.Stall {
 	if until := PauseEnd(clock, cur.Status); until != 0 {
-		stalls = append(stalls, &pb.Stall{Reason: rpc.StallPaused, Until: until})
+		return []*pb.Stall{{Reason: rpc.StallPaused, Until: until}}
 	}
-	if cur.AwaitsResume() {
-		since := clock.Timeline().Wall(cur.SuspendedAt)
-		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
-	}
-	return stalls
+	return nil
 }
 
 // PoisonThreshold is the number of failed deliveries from which a message is reported as poison.

@@ -5,12 +5,14 @@
 package inspect
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -26,7 +28,7 @@ func NewReader(m *shard.Machine, clock clustertime.Clock, rates *Rates) *Reader 
 	return &Reader{machine: m, clock: clock, rates: rates}
 }
 
-// AddStats fills in the statistics that come from the state machine. It runs off the loop.
+// AddStats fills in the statistics that come from the state machine. It runs off the loop, and s.Stalls must be set.
 func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	clock := r.clock
 	s.Messages = cur.Backlog.Messages
@@ -75,6 +77,12 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	lost := LostToLimits(cur)
 	s.Lost = &pb.Amount{Messages: lost.Messages, Bytes: lost.Bytes}
 	s.Forecast = r.rates.Forecast(cur, time.Now(), time.Duration(s.OldestMs)*time.Millisecond)
+	if limit := rpc.ReachedLimit(s.Stalls); limit != "" {
+		// The rates cannot show this, because a backlog at its limit does not grow.
+		s.Forecast = cmp.Or(s.Forecast, new(pb.Forecast))
+		s.Forecast.Limit = limit
+		s.Forecast.RemainingMs = 0
+	}
 	return err
 }
 

@@ -23,6 +23,8 @@ type backlogCollector struct {
 	metrics  *Metrics
 	selector seriesSelector
 
+	isDeadLetterAddress func(string) bool
+
 	messages, bytes, retained, kept, stalled, omitted *prometheus.Desc   // totals over all subscriptions
 	perSubscription                                   []*prometheus.Desc // parallel to subscriptionMetrics
 	slowConsumer                                      *prometheus.Desc
@@ -67,6 +69,8 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Status.DiskLimit)) }},
 	{"limit_age_seconds", "The max-age limit; absent if unlimited.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return ifSet(b.Limits.MaxAge().Seconds()) }},
+	{"work_queue", "1 for a queue, bound or not; absent for dead-letter queues and for subscriptions.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return 1, b.isWorkQueue }},
 }
 
 func always(v uint64) (float64, bool)     { return float64(v), true }
@@ -80,7 +84,7 @@ func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *back
 		return desc("subscription_"+name, help, append([]string{"id", "owner", "subscription", "address"}, extra...)...)
 	}
 	b := &backlogCollector{
-		machine: cfg.Machine, clock: cfg.Raft, metrics: m,
+		machine: cfg.Machine, clock: cfg.Raft, metrics: m, isDeadLetterAddress: cfg.IsDeadLetterAddress,
 		selector: seriesSelector{machine: cfg.Machine, clock: cfg.Raft, rates: cfg.Rates, maxSeries: cmp.Or(cfg.MaxSeries, defaultMaxSeries)},
 		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
 		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
@@ -168,6 +172,12 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 	for i := range labels {
 		labels[i] = strings.ToValidUTF8(labels[i], "?") // MustNewConstMetric panics on invalid UTF-8
 	}
+	stalls := b.stallsOf(&x.Cursor)
+	if rpc.ReachedLimit(stalls) != "" {
+		x.approaching = true
+		x.timeToLimit = 0
+	}
+	x.isWorkQueue = x.BoundQueue != "" || (x.IsQueue() && !b.isDeadLetterAddress(x.Address))
 	for i, m := range subscriptionMetrics {
 		if v, ok := m.value(x); ok {
 			ch <- prometheus.MustNewConstMetric(b.perSubscription[i], m.kind, v, labels...)
@@ -179,7 +189,7 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 				append(labels, model.Cause(cause).String())...)
 		}
 	}
-	for _, stall := range b.stallsOf(&x.Cursor) {
+	for _, stall := range stalls {
 		ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
 		if stall.Reason == rpc.StallSlowConsumer {
 			seconds := float64(clustertime.WallNow(b.clock)-stall.Since) / 1000
@@ -197,11 +207,13 @@ func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if list, ok := b.diagnosed(cur.Sub); ok {
 		return list
 	}
+	// The inspector diagnoses every subscription that has messages in flight, or that makes its topic refuse.
+	stalls := inspect.LimitStalls(b.machine, cur, b.clock, cur.Backlog, false)
 	if b.metrics.hasLink(cur.Sub) {
 		// It was idle at the last diagnosis.
-		return inspect.AttachedStalls(b.machine, cur, b.clock, 0)
+		return append(stalls, inspect.AttachedStalls(b.machine, cur, b.clock, 0)...)
 	}
-	return inspect.DetachedStalls(b.machine, cur, b.clock, 0)
+	return append(stalls, inspect.DetachedStalls(b.machine, cur, b.clock, 0)...)
 }
 
 // diagnosed returns the stalls that the inspector has last found, or false if it has left the subscription out.

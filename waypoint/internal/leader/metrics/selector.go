@@ -48,6 +48,7 @@ type backlog struct {
 	shard.Cursor
 	observation
 	pinned      uint64
+	isWorkQueue bool          // it is a queue, but not a dead-letter queue
 	oldestAge   time.Duration // valid if hasAge is set
 	hasAge      bool
 	approaching bool          // the backlog is approaching a limit

@@ -18,6 +18,8 @@ type Mover interface {
 	// DeadLetterAddress returns where a subscription on address sends the messages that it drops for cause, or "" if it
 	// discards them. model.DeadLetterQueue turns the result into the address of a queue. It must not block.
 	DeadLetterAddress(address string, cause model.Cause) string
+	// IsDeadLetterAddress reports whether the policy sends dead letters to address. It must not block.
+	IsDeadLetterAddress(address string) bool
 	// CheckDeadLetter returns ErrDenied if a subscription must not move a message of address to the dead-letter
 	// address to. Any other error means that this cannot be decided yet. It must not block.
 	CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error

@@ -299,14 +299,10 @@ func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 	}
 }
 
-// Stall describes the refusal that a subscription causes, if there is one.
-func (p *Backpressure) Stall(cur *shard.Cursor) (*pb.Stall, bool) {
+// IsRefusing reports whether a subscription makes its topic refuse.
+func (p *Backpressure) IsRefusing(cur *shard.Cursor) bool {
 	t := p.byTopic[cur.Topic]
-	if t == nil || t.refusals[cur.Sub] == nil {
-		return nil, false
-	}
-	refusal := t.refusals[cur.Sub]
-	return &pb.Stall{Reason: rpc.StallRefusing, Count: refusal.Used, Limit: refusal.Limit}, true
+	return t != nil && t.refusals[cur.Sub] != nil
 }
 
 // RefusingSubs yields the subscriptions that make their topic refuse.

@@ -35,7 +35,7 @@ func ReasonsText(list []admin.BlockedReason) string {
 	return strings.Join(names, ",")
 }
 
-// IsAtRisk reports whether s will reach a limit at the current rates.
+// IsAtRisk reports whether s is at a limit, or will reach one at the current rates.
 func IsAtRisk(s *admin.Subscription) bool { return s.Forecast != nil && s.Forecast.Limit != "" }
 
 // LimitIn returns the time until s reaches a limit. s must be at risk.

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// atRisk returns the subscriptions that will reach a limit at the current rates, soonest first.
+// atRisk returns the subscriptions that are at a limit or will reach one at the current rates, soonest first.
 func atRisk(all []admin.Subscription) []admin.Subscription {
 	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return !output.IsAtRisk(&s) })
 	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(output.LimitIn(&a), output.LimitIn(&b)) })
@@ -26,12 +26,12 @@ func printRisk(w io.Writer, all []admin.Subscription) {
 		fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
 		return
 	}
-	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE")
+	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE", "BLOCKED")
 	for i := range all {
 		s := &all[i]
 		t.Row(s.Name, s.Owner, s.Address, s.Forecast.Limit, output.TimeToLimitText(s.Forecast), human.Count(s.Messages),
 			config.FormatSize(int64(s.Bytes)), human.Rate(s.Forecast.In.Messages), human.Rate(s.Forecast.Out.Messages),
-			human.Count(output.LimitDrops(s).Messages), timeText(output.LimitDrops(s).Since))
+			human.Count(output.LimitDrops(s).Messages), timeText(output.LimitDrops(s).Since), output.ReasonsText(s.BlockedReasons))
 	}
 	t.Flush()
 }

@@ -106,7 +106,7 @@ subscriptions, and the queues that it may receive from.`,
 		},
 	}
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
-	cmd.Flags().BoolVar(&risk, "risk", false, "list subscriptions that will reach a limit at the current rates, soonest first")
+	cmd.Flags().BoolVar(&risk, "risk", false, "list subscriptions that are at a limit or will reach one, soonest first")
 	cmd.Flags().StringVar(&idleFlag, "idle", "", "list subscriptions without a subscriber for at least `DURATION`, longest first")
 	return cmd
 }
@@ -306,8 +306,8 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 		t.Row("  type", "shared")
 	}
 	state := s.State
-	if s.Overflowing != nil && s.Limits.Overflow == model.OverflowSuspend {
-		state += ", but suspended by a limit"
+	if atLimit := human.LimitState(s.Summary().Blocked); atLimit != "" {
+		state += ", but " + atLimit
 	}
 	t.Row("  state", state)
 	t.Row("  created", s.Created.Local().Format(time.DateTime))

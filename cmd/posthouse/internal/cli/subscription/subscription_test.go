@@ -12,12 +12,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func TestShowNamesAMissingBindingAndASuspension(t *testing.T) {
-	overflowing := &admin.OverflowState{Cause: "max-messages"}
+func TestShowNamesAMissingBindingAndTheStateAtALimit(t *testing.T) {
+	blockedBy := func(reason string) admin.Subscription {
+		return admin.Subscription{State: "active", BlockedReasons: []admin.BlockedReason{{Reason: reason}}}
+	}
 	for want, s := range map[string]admin.Subscription{
-		"audit on (no bindings)\n":           {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
-		"active, but suspended by a limit\n": {State: "active", Overflowing: overflowing, Limits: model.Limits{Overflow: model.OverflowSuspend}},
-		"active\n":                           {State: "active", Overflowing: overflowing, Limits: model.Limits{Overflow: model.OverflowDropNewest}},
+		"audit on (no bindings)\n":                   {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
+		"active, but suspended by a limit\n":         blockedBy("suspended"),
+		"active, but full and rejecting publishes\n": blockedBy("rejecting"),
+		"active, but dropping messages at a limit\n": blockedBy("dropping"),
+		"active, but full\n":                         blockedBy("full"),
+		"active\n":                                   blockedBy("no-consumer"),
 	} {
 		var got strings.Builder
 		printSubscription(&got, s)
