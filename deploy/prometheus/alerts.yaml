@@ -253,6 +253,21 @@ groups:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} is full and rejects publishes."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionrejecting
 
+      # The rule looks back only while the shard has no leader, so that a worker that attaches briefly restarts the 15 minutes.
+      - alert: PosthouseQueueHasNoConsumers
+        expr: |
+          max by (job, id, owner, subscription, address) (
+            posthouse_leader_subscription_stalled{reason="no-consumer"}
+            or last_over_time(posthouse_leader_subscription_stalled{reason="no-consumer"}[5m])
+              unless on (job, shard) posthouse_leader_leading == 1
+          )
+          and on (job, id) last_over_time(posthouse_leader_subscription_work_queue[5m])
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.subscription }} has a backlog and no consumers."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousequeuehasnoconsumers
+
       - alert: PosthouseSubscriptionStuck
         expr: |
           max by (job, id, owner, subscription, address) (

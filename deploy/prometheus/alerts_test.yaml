@@ -514,6 +514,40 @@ tests:
               summary: Subscription jobs of bob is full and rejects publishes.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionrejecting
 
+  - name: queue 1 has no worker across a leader change until minute 20, 2 is no work queue, and a worker visits 3 every ten minutes
+    interval: 1m
+    input_series:
+      - series: posthouse_leader_leading{job="p",instance="a",shard="1"}
+        values: 1x7 stale
+      - series: posthouse_leader_subscription_work_queue{job="p",instance="a",shard="1",id="1",subscription="jobs"}
+        values: 1x7 stale
+      - series: posthouse_leader_subscription_stalled{job="p",instance="a",shard="1",id="1",subscription="jobs",reason="no-consumer"}
+        values: 1x7 stale
+      - series: posthouse_leader_leading{job="p",instance="b",shard="1"}
+        values: 0x9 1x15
+      - series: posthouse_leader_subscription_work_queue{job="p",instance="b",shard="1",id="1",subscription="jobs"}
+        values: _x10 1x15
+      - series: posthouse_leader_subscription_stalled{job="p",instance="b",shard="1",id="1",subscription="jobs",reason="no-consumer"}
+        values: _x10 1x9 stale
+      - series: posthouse_leader_leading{job="p",instance="c",shard="2"}
+        values: 1x25
+      - series: posthouse_leader_subscription_stalled{job="p",instance="c",shard="2",id="2",reason="no-consumer"}
+        values: 1x25
+      - series: posthouse_leader_subscription_work_queue{job="p",instance="c",shard="2",id="3"}
+        values: 1x25
+      - series: posthouse_leader_subscription_stalled{job="p",instance="c",shard="2",id="3",reason="no-consumer"}
+        values: 1x8 stale 1x8 stale 1x5
+    alert_rule_test:
+      - {alertname: PosthouseQueueHasNoConsumers, eval_time: 14m, exp_alerts: []}
+      - alertname: PosthouseQueueHasNoConsumers
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, id: 1, subscription: jobs}
+            exp_annotations:
+              summary: Queue jobs has a backlog and no consumers.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousequeuehasnoconsumers
+      - {alertname: PosthouseQueueHasNoConsumers, eval_time: 20m, exp_alerts: []}
+
   - name: 1 is stuck across a leader change, 2 is behind but progresses, 3 has no consumer, 4 is idle, and 5 only waits
     interval: 1m
     input_series:
