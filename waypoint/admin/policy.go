@@ -54,7 +54,7 @@ type PolicyChange struct {
 	Retention      []RetentionChange  `json:"retention,omitempty" doc:"Retained messages that are deleted."`
 	MayPurge       []string           `json:"mayPurge,omitempty" doc:"Deleted subscriptions with a backlog, for which their owners' caps leave no room."`
 	UnknownUsers   []string           `json:"unknownUsers,omitempty" doc:"Names that have caps in the policy, but are not users."`
-	Warnings       []string           `json:"warnings,omitempty" doc:"Limits that exceed the disk volume or a cap, and shared dead-letter queues."`
+	Warnings       []string           `json:"warnings,omitempty" doc:"Likely mistakes, such as a max-age that also expires jobs."`
 }
 
 // PolicyDifference is the change to one rule.
@@ -138,7 +138,7 @@ type Explanation struct {
 type ExplainedField struct {
 	Name   string `json:"name" doc:"Field name, as in a manifest."`
 	Value  string `json:"value" doc:"The effective value."`
-	Source string `json:"source" enum:"rule,default,built in,broker rule" doc:"Where the value comes from."`
+	Source string `json:"source" enum:"rule,default,built in,broker rule,dead-letter queue" doc:"Where the value comes from."`
 }
 
 // Usage reports how much of their caps the users' subscriptions take. The user nearest to a cap comes first.

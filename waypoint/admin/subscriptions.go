@@ -35,7 +35,7 @@ type Subscription struct {
 	Created    time.Time    `json:"created" doc:"Creation time."`
 	Limits     model.Limits `json:"limits" doc:"The limits in force."`
 	DiskLimit  uint64       `json:"diskLimit,omitempty" doc:"Size at which a shortage of disk space holds the backlog."`
-	Warning    string       `json:"warning,omitempty" doc:"Present with durablePattern, or if max-bytes exceeds the disk volume."`
+	Warning    string       `json:"warning,omitempty" doc:"Notes such as a request that a cap lowers, or a max-bytes above the disk volume."`
 
 	DurablePattern string `json:"durablePattern,omitempty" doc:"A durable subscription's pattern that matches this undeclared queue."`
 

@@ -58,6 +58,38 @@ func TestClientKnowsEveryLimitOfTheServer(t *testing.T) {
 	}
 }
 
+func TestG18LoweredLimitsAreLoggedOnce(t *testing.T) {
+	c := connectToScript(t, func(uint16, *amqp.Flow) []byte { return nil })
+	defer c.Close()
+	var logged strings.Builder
+	log := slog.New(slog.NewTextHandler(&logged, nil))
+
+	// The script grants the limits that the link requests, so the consumer is then made to have asked for others.
+	granted := Limits{MaxAge: time.Hour, MaxMessages: 100, MaxBytes: 1000, AckTimeout: time.Second, Overflow: DropOldest}
+	attached, err := c.Subscribe(t.Context(), Subscription{Address: "orders", Durable: "billing", Limits: granted})
+	if err != nil {
+		t.Fatal(err)
+	}
+	consumer := &Consumer{client: &Client{options: Options{Logger: log}}}
+	consumer.newest.Store(attached.newest.Load())
+	consumer.subscription.Limits = Limits{
+		MaxAge: Unlimited, MaxMessages: 500, // lowered
+		MaxBytes: 10, MaxDeliveries: 3, // raised
+		AckTimeout: time.Second + time.Microsecond, // rounded
+	}
+	consumer.logLoweredLimits(Limits{})
+	consumer.logLoweredLimits(consumer.Limits()) // as after a failover
+
+	for _, want := range []string{
+		`limit=max-age requested=none granted=1h0m0s remedy="raise max-age in the policy`,
+		"limit=max-messages requested=500 granted=100",
+	} {
+		if got := logged.String(); !strings.Contains(got, want) || strings.Count(got, "\n") != 2 {
+			t.Errorf("want two lines, one with %q:\n%s", want, got)
+		}
+	}
+}
+
 func TestGapDescribesItsCauses(t *testing.T) {
 	for want, g := range map[string]Gap{
 		"1 message lost (max-age)":                      {Messages: 1, Causes: map[Cause]uint64{CauseMaxAge: 1}},

@@ -79,8 +79,9 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 	consumer.gaps.keepsAll = s.hasOtherConsumers() || s.isReplay()
 	if granted := consumer.Limits().Overflow; s.Limits.Overflow != "" && granted != s.Limits.Overflow {
 		c.options.Logger.Warn("posthouse: an operator has set another overflow mode than the requested one",
-			"subscription", s.Durable, "overflow", granted)
+			"subscription", s.Durable, "overflow", granted, "requested", s.Limits.Overflow)
 	}
+	consumer.logLoweredLimits(Limits{})
 	go consumer.keepAttached(l)
 	if err := c.adopt(consumer); err != nil {
 		consumer.Close()
@@ -115,6 +116,22 @@ func startNotice(properties map[string]any) string {
 
 // Limits returns the limits that were in effect when the consumer last attached. They are zero if nothing is stored for it.
 func (c *Consumer) Limits() Limits { return limitsOf(c.newest.Load().receiver.Properties()) }
+
+// logLoweredLimits logs each limit that is lower than requested. It skips a limit that had the same value on the previous
+// link, so that a failover does not repeat the warning.
+func (c *Consumer) logLoweredLimits(previous Limits) {
+	current := c.Limits()
+	grantedFields, previousFields := current.fields(), previous.fields()
+	for i, requested := range c.subscription.Limits.fields() {
+		granted := grantedFields[i]
+		if !granted.isBelow(requested) || *granted.value == *previousFields[i].value {
+			continue
+		}
+		c.client.options.Logger.Warn("posthouse: a limit is lower than requested",
+			"subscription", c.subscription.Durable, "limit", granted.property, "requested", requested.text(), "granted", granted.text(),
+			"remedy", "raise "+granted.property+" in the policy, unless an operator has set this limit on the subscription")
+	}
+}
 
 // StartNotice says why the consumer did not begin at [Subscription.Start]: the subscription existed already, or the history
 // begins later. It is empty if the consumer did.
@@ -158,7 +175,9 @@ func (c *Consumer) keepAttached(l *link) {
 				"subscription", c.subscription.Durable)
 			c.recreated.Store(true)
 		}
+		previous := c.Limits()
 		c.newest.Store(l)
+		c.logLoweredLimits(previous)
 		select {
 		case c.attached <- struct{}{}:
 		default:

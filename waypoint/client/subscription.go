@@ -35,7 +35,7 @@ type Subscription struct {
 	// existing durable subscription keeps its selector.
 	Selector string
 	// Limits bounds a durable subscription. The operator's settings take precedence, and the policy can lower the limits;
-	// [Consumer.Limits] has the effective ones. A queue's limits are set only by the operator and the policy.
+	// the client logs that, and [Consumer.Limits] has the effective ones. A queue's limits are set only by the operator and the policy.
 	// Subscribing fails if the policy forbids the overflow mode.
 	Limits Limits
 	// RefuseLowerLimits makes subscribing fail if Limits would lower a limit of an existing subscription, which can drop its
@@ -258,6 +258,26 @@ type limitField struct {
 
 // switchUnit is the unit of a Switch, whose property is a boolean.
 const switchUnit = 0
+
+// isBelow reports whether the granted limit f is a lower bound than the requested one. It compares them at the resolution
+// of the link property.
+func (f limitField) isBelow(requested limitField) bool {
+	if f.unit == switchUnit || *f.value == Unlimited {
+		return false
+	}
+	return *requested.value == Unlimited || *f.value/f.unit < *requested.value/f.unit
+}
+
+// text formats the value of a limit that is not a Switch.
+func (f limitField) text() string {
+	switch {
+	case *f.value == Unlimited:
+		return "none"
+	case f.unit == int64(time.Millisecond):
+		return time.Duration(*f.value).String()
+	}
+	return strconv.FormatInt(*f.value, 10)
+}
 
 func (l *Limits) fields() []limitField {
 	const ms = int64(time.Millisecond)

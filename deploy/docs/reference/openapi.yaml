@@ -1562,6 +1562,7 @@ components:
             - default
             - built in
             - broker rule
+            - dead-letter queue
           type: string
         value:
           description: The effective value.
@@ -3301,7 +3302,7 @@ components:
           description: The version now in force.
           type: string
         warnings:
-          description: Limits that exceed the disk volume or a cap, and shared dead-letter queues.
+          description: Likely mistakes, such as a max-age that also expires jobs.
           items:
             type: string
           type:
@@ -4263,7 +4264,7 @@ components:
           minimum: 0
           type: integer
         warning:
-          description: Present with durablePattern, or if max-bytes exceeds the disk volume.
+          description: Notes such as a request that a cap lowers, or a max-bytes above the disk volume.
           type: string
       required:
         - id

@@ -99,9 +99,8 @@ func (p *Policy) checkDeadLetterAddresses() error {
 func (p *Policy) checkDeadLetterRule(r *Rule) error {
 	to := r.deadLetterAddress(false)
 	reserved := p.DeadLetterAddressOfQueue(r.Pattern)
-	if strings.HasSuffix(reserved, UserVariable) && (!r.IsQueue() || to != "") {
-		return fmt.Errorf("its addresses are the dead-letter queues of %q; set type: queue and no dead-letter-address, "+
-			"or choose another prefix for them", reserved)
+	if strings.HasSuffix(reserved, UserVariable) && !r.IsQueue() {
+		return fmt.Errorf("its addresses are the dead-letter queues of %q; set type: queue, or choose another prefix for them", reserved)
 	}
 	if to == "" {
 		return nil
@@ -121,6 +120,24 @@ func (p *Policy) checkDeadLetterRule(r *Rule) error {
 		outer := to[:end] + UserVariable
 		if outer != to && p.DeadLetterAddressOfQueue(outer) == outer {
 			return fmt.Errorf("dead-letter-address: %q could be a user's queue under %q; choose another prefix for one of them", to, outer)
+		}
+	}
+	return nil
+}
+
+// CheckDeadLetterChains refuses a rule that gives a dead-letter queue a dead-letter address of its own. Such an address
+// would be ignored. One that the queue only inherits, from a wider pattern or from the default rule, is allowed.
+//
+// This is not part of Check, because a cluster that has stored such a rule must still start and work.
+func (p *Policy) CheckDeadLetterChains() error {
+	prepared := *p
+	prepared.Prepare()
+	for _, r := range p.Rules {
+		if to := r.deadLetterAddress(false); to != "" && prepared.IsDeadLetterAddress(r.Pattern) {
+			return fmt.Errorf("%s: dead-letter-address: %q is not allowed, because the policy also sends dead letters to %q, and "+
+				"dead-letter queues do not chain; remove the field, or give the dead-letter queue another prefix or name; "+
+				"to retry failed messages after a delay, set default-redelivery-delay for the address that they come from",
+				r.name(), to, r.Pattern)
 		}
 	}
 	return nil

@@ -1,6 +1,7 @@
 package model
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"testing"
@@ -39,7 +40,7 @@ func TestDeadLetterQueuesOfUsersOverlapWithNothing(t *testing.T) {
 		{Pattern: "a.#", Type: Queue, DeadLetterAddress: "a.${user}"}: "another prefix",
 	} {
 		p := &Policy{Default: Rule{DeadLetterAddress: "failed.${user}"}, Rules: []Rule{{Pattern: "failed.#", Type: Queue}, rule}}
-		if err := p.Check(); err == nil || !strings.Contains(err.Error(), want) {
+		if err := cmp.Or(p.Check(), p.CheckDeadLetterChains()); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s to %q: got %v, want an error with %q", rule.Pattern, rule.DeadLetterAddress, err, want)
 		}
 	}
@@ -56,5 +57,31 @@ func TestSharedDeadLetterAddresses(t *testing.T) {
 	}}
 	if got, want := p.SharedDeadLetterAddresses(), []string{"default", "topic", "two", "wildcard"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestG18DeadLetterQueuesDoNotChain(t *testing.T) {
+	queue := func(pattern, deadLetters string) Rule {
+		return Rule{Pattern: pattern, Type: Queue, DeadLetterAddress: deadLetters}
+	}
+	for name, test := range map[string]struct {
+		policy  Policy
+		refused bool
+	}{
+		"retry loop":       {Policy{Rules: []Rule{queue("work", "retry"), queue("retry", "work")}}, true},
+		"chain":            {Policy{Rules: []Rule{queue("mail", "failed"), queue("failed", "parked"), queue("parked", "")}}, true},
+		"to itself":        {Policy{Rules: []Rule{queue("work", "work")}}, true},
+		"queues of users":  {Policy{Rules: []Rule{queue("work", "failed.${user}"), queue("failed.#", "parked"), queue("parked", "")}}, true},
+		"from a pattern":   {Policy{Rules: []Rule{queue("jobs.#", "jobs.failed")}}, false},
+		"from the default": {Policy{Default: Rule{DeadLetterAddress: "failed"}, Rules: []Rule{queue("failed", "")}}, false},
+		"turned off":       {Policy{Rules: []Rule{queue("work", "failed"), queue("failed", NoDeadLetterAddress)}}, false},
+	} {
+		err := test.policy.CheckDeadLetterChains()
+		if (err != nil) != test.refused || (err != nil && !strings.Contains(err.Error(), "redelivery-delay")) {
+			t.Errorf("%s: got %v; want a refusal that names redelivery-delay: %v", name, err, test.refused)
+		}
+		if _, err := DecodePolicy(test.policy.Encode()); err != nil {
+			t.Errorf("%s: a stored policy cannot be read: %v", name, err)
+		}
 	}
 }

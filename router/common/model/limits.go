@@ -78,7 +78,7 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.MaxBytes },
 	},
 	{
-		Name: "max-age", number: 3, Unit: Millis, Default: 7 * dayMS, Cap: 90 * dayMS,
+		Name: "max-age", number: 3, Unit: Millis, Default: 7 * dayMS, Cap: Unlimited,
 		Usage: "age of the oldest message",
 		At:    func(l *Limits) *uint64 { return &l.MaxAgeMS },
 	},

@@ -67,7 +67,6 @@ func (p *Policy) ResolveQueue(address string, requested Limits) (effective Limit
 func (p *Policy) BuiltinQueueRule(address string) Rule {
 	r := builtin
 	r.Defaults.MaxAgeMS = Unlimited
-	r.Caps.MaxAgeMS = Unlimited
 	// A dead-letter queue keeps drop-oldest, so that an unread one does not stop its sources.
 	if !p.IsDeadLetterAddress(address) {
 		r.Defaults.Overflow = OverflowReject
@@ -93,7 +92,8 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 		*f.At(&effective) = min(*f.At(&effective), limit)
 		if *f.At(&requested) > limit {
 			granted := f.Get(&caps)
-			adjusted = append(adjusted, Adjustment{f.Name, f.Get(&requested), granted, "the " + rule.name() + " caps it at " + granted})
+			reason := fmt.Sprintf("the %s caps it at %s; %s", rule.name(), granted, capRemedy(f.Name, limit))
+			adjusted = append(adjusted, Adjustment{f.Name, f.Get(&requested), granted, reason})
 		}
 	}
 	if requested.Overflow == OverflowReject && !rule.AllowReject && defaults.Overflow != OverflowReject {
@@ -102,6 +102,42 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
 	}
 	return effective, adjusted
+}
+
+// capRemedy tells an operator how to raise the cap that holds the named limit at the value granted.
+func capRemedy(name string, granted uint64) string {
+	if name == "max-in-flight" && granted == maxInFlight {
+		return "no policy can raise this cap"
+	}
+	return fmt.Sprintf("to allow more, raise %s in the policy for the address (`posthouse apply`)", name)
+}
+
+// LoweredRequest describes a limit for which a subscription has less than was requested, because of a cap.
+type LoweredRequest struct {
+	Limit     string // the limit's name
+	Requested string
+	Granted   string
+	Remedy    string // names the policy field that raises the cap
+}
+
+func (r LoweredRequest) String() string {
+	return fmt.Sprintf("a cap lowers %s from the requested %s to %s; %s", r.Limit, r.Requested, r.Granted, r.Remedy)
+}
+
+// LoweredRequests compares the limits that were requested for a subscription with the effective limits that it was granted.
+func LoweredRequests(requested, granted Limits) (lowered []LoweredRequest) {
+	for _, f := range limitFields {
+		if *f.At(&requested) <= *f.At(&granted) {
+			continue
+		}
+		remedy := capRemedy(f.Name, *f.At(&granted))
+		if f.Name == "max-bytes" {
+			// This is the only limit that a user's caps can lower too.
+			remedy += ", or the user's total max-bytes under users"
+		}
+		lowered = append(lowered, LoweredRequest{f.Name, f.Get(&requested), f.Get(&granted), remedy})
+	}
+	return lowered
 }
 
 // capsOf returns the caps that apply under a rule. fallback supplies those that the operator has not set.

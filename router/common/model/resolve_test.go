@@ -78,8 +78,39 @@ func TestEmptyPolicyStillBoundsSubscriptions(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 	got, _ = (&Policy{}).Resolve("x", Limits{MaxMessages: Unlimited, MaxBytes: Unlimited, MaxAgeMS: Unlimited})
-	if got.MaxMessages == Unlimited || got.MaxBytes == Unlimited || got.MaxAgeMS == Unlimited {
-		t.Errorf("got %+v, want every backlog limit bounded", got)
+	if got.MaxMessages == Unlimited || got.MaxBytes == Unlimited {
+		t.Errorf("got %+v, want max-messages and max-bytes bounded", got)
+	}
+}
+
+func TestG18MaxAgeHasNoBuiltInCap(t *testing.T) {
+	for requested, want := range map[uint64]time.Duration{
+		365 * dayMS:   365 * 24 * time.Hour,
+		1 << 62:       maxDuration, // would overflow a time.Duration
+		Unlimited - 1: maxDuration,
+		Unlimited:     0,
+	} {
+		got, adjusted := (&Policy{}).Resolve("audit", Limits{MaxAgeMS: requested})
+		if got.MaxAgeMS != requested || got.MaxAge() != want || adjusted != nil {
+			t.Errorf("a request for %d ms got %d ms (%v) and %v, want it granted as %v", requested, got.MaxAgeMS, got.MaxAge(), adjusted, want)
+		}
+	}
+}
+
+func TestG18RefusalsAndLoweredRequestsNameThePolicyField(t *testing.T) {
+	p := &Policy{Default: Rule{Caps: Limits{MaxAgeMS: dayMS, MaxInFlight: Unlimited}}}
+	for requested, remedy := range map[Limits]string{
+		{MaxAgeMS: 2 * dayMS}:    "raise max-age in the policy",
+		{MaxMessages: Unlimited}: "raise max-messages in the policy",
+		{MaxInFlight: Unlimited}: "no policy can raise this cap",
+	} {
+		granted, refusals := p.Resolve("audit", requested)
+		if len(refusals) != 1 || !strings.Contains(refusals[0].String(), remedy) {
+			t.Errorf("got the refusals %v, want one with %q", refusals, remedy)
+		}
+		if lowered := LoweredRequests(requested, granted); len(lowered) != 1 || !strings.Contains(lowered[0].String(), remedy) {
+			t.Errorf("got the lowered requests %v, want one with %q", lowered, remedy)
+		}
 	}
 }
 
@@ -141,20 +172,20 @@ func TestLoweredByLeavesOutLimitsThatOnlyPace(t *testing.T) {
 }
 
 func TestG18DefaultRaisesTheBuiltInCap(t *testing.T) {
-	const year = 365 * dayMS
+	const many = 50_000_000
 	p := &Policy{Rules: []Rule{
-		{Pattern: "audit", Defaults: Limits{MaxAgeMS: year}},
-		{Pattern: "ledger", Defaults: Limits{MaxAgeMS: Unlimited}},
+		{Pattern: "audit", Defaults: Limits{MaxMessages: many}},
+		{Pattern: "ledger", Defaults: Limits{MaxMessages: Unlimited}},
 	}}
 	p.Prepare()
-	for address, want := range map[string]uint64{"audit": year, "ledger": Unlimited, "audit,news": year, "news": 7 * dayMS} {
-		if got, _ := p.Resolve(address, Limits{}); got.MaxAgeMS != want {
-			t.Errorf("%s: got the max-age %d ms, want %d", address, got.MaxAgeMS, want)
+	for address, want := range map[string]uint64{"audit": many, "ledger": Unlimited, "audit,news": many, "news": 100_000} {
+		if got, _ := p.Resolve(address, Limits{}); got.MaxMessages != want {
+			t.Errorf("%s: got the max-messages %d, want %d", address, got.MaxMessages, want)
 		}
 	}
-	for address, want := range map[string]uint64{"audit": year, "news": 90 * dayMS} {
-		if got, adjusted := p.Resolve(address, Limits{MaxAgeMS: 2 * year}); got.MaxAgeMS != want || len(adjusted) != 1 {
-			t.Errorf("%s: a request for two years got %d ms and %v, want %d and an adjustment", address, got.MaxAgeMS, adjusted, want)
+	for address, want := range map[string]uint64{"audit": many, "news": 10_000_000} {
+		if got, adjusted := p.Resolve(address, Limits{MaxMessages: 2 * many}); got.MaxMessages != want || len(adjusted) != 1 {
+			t.Errorf("%s: a request for twice the default got %d and %v, want %d and an adjustment", address, got.MaxMessages, adjusted, want)
 		}
 	}
 	if lowered := p.LoweredDefaults(); lowered != nil {

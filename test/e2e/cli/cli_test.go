@@ -464,9 +464,10 @@ func TestIneffectiveFlagsAreReported(t *testing.T) {
 	wantFailure(t, a, cluster.ExitUsage, []string{"only one of"}, "subscription", "ls", "--risk", "--deleted")
 
 	out, err := exec.Command(cluster.Binary(t), "sub", address, "--url", "amqp://"+a.AMQP, "--durable", name, "--idle", "1ms",
-		"--max-age", "900d", "--max-messages", "7", "--overflow", "suspend").CombinedOutput()
+		"--max-age", "900d", "--keep-dropped", "30d", "--max-messages", "7", "--overflow", "suspend").CombinedOutput()
 	if err != nil || strings.Count(string(out), "warning") != 1 {
 		t.Errorf("sub with one limit above its cap printed %q, error %v; want one warning", out, err)
 	}
-	wantContains(t, string(out), "warning: max-age is 90d")
+	wantContains(t, string(out), "warning: keep-dropped is 7d instead of 30d", "raise the cap keep-dropped in the policy")
+	wantContains(t, showSubscription(t, a, name).Warning, "a cap lowers keep-dropped from the requested 30d to 7d")
 }

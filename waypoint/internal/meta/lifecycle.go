@@ -278,9 +278,25 @@ func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, do
 	lc.proposer.add(o, func(out outcome) {
 		delete(lc.changing, s.ID)
 		release()
+		lc.logLoweredRequests(s.ID, loweredRequests(s.Identity, s.requested(), s.Limits))
 		lc.advance(s.ID)
 		done(out)
 	})
+}
+
+// logLoweredRequests logs the requested limits of a subscription that a cap has lowered, except for those in known.
+// It is called only when limits are committed, so a link that attaches again with the same request logs nothing.
+func (lc *lifecycle) logLoweredRequests(id uint64, known []model.LoweredRequest) {
+	s := lc.machine.sub(id)
+	if s == nil {
+		return
+	}
+	for _, r := range loweredRequests(s.Identity, s.requested(), s.Limits) {
+		if !slices.Contains(known, r) {
+			lc.log.Warn("a cap lowers a requested limit", "subscription", s.Name(), "user", s.payer(), "address", s.Address,
+				"limit", r.Limit, "requested", r.Requested, "granted", r.Granted, "remedy", r.Remedy)
+		}
+	}
 }
 
 // await is like park, and also makes sure that the subscription takes a step.
@@ -299,6 +315,7 @@ func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
 		release(out)
 		if out.code == codeOK {
 			lc.created[out.id] = true
+			lc.logLoweredRequests(out.id, nil)
 			lc.advance(out.id)
 		}
 		done(out)

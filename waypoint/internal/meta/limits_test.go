@@ -1,8 +1,10 @@
 package meta
 
 import (
+	"log/slog"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -23,6 +25,84 @@ func TestOverCapErrorNamesTheCap(t *testing.T) {
 			t.Errorf("%q does not contain %q", err.Description, want)
 		}
 	}
+}
+
+func TestG18LoweredRequestIsLoggedOnce(t *testing.T) {
+	var mu sync.Mutex
+	var logged strings.Builder
+	config := func(c *Config) {
+		c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) {
+			mu.Lock()
+			defer mu.Unlock()
+			logged.Write(b)
+		}), nil))
+	}
+	inCluster(t, 1, config, func(t *testing.T, c *cluster) {
+		setCap := func(maxMessages uint64) {
+			c.setPolicy(model.Policy{
+				Default:    model.Rule{Caps: model.Limits{MaxMessages: maxMessages}},
+				UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxBytes: 2 << 30}},
+			})
+		}
+		attach := func(requested model.Limits) (id uint64) {
+			t.Helper()
+			in := attachRequest("billing", "orders", c.routers[0])
+			in.Limits = requested.Encode()
+			out, err := callMeta[*pb.OpenResponse](c.sim, c.client, in)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return out.Sub
+		}
+		wantLoggedOnce := func(text string) {
+			t.Helper()
+			mu.Lock()
+			defer mu.Unlock()
+			if n := strings.Count(logged.String(), text); n != 1 {
+				t.Errorf("%q is in the log %d times, want once:\n%s", text, n, &logged)
+			}
+		}
+		setCap(100)
+		id := attach(model.Limits{MaxMessages: 500})
+		attach(model.Limits{MaxMessages: 500})
+		attach(model.Limits{MaxMessages: 500, MaxBytes: 3 << 30})
+		wantLoggedOnce(`limit=max-messages requested=500 granted=100 remedy="to allow more, raise max-messages in the policy`)
+		wantLoggedOnce("limit=max-bytes requested=3GiB granted=2GiB")
+
+		setCap(50)
+		c.until("the limits follow the policy", func() bool { return c.machine().sub(id).Limits.MaxMessages == 50 })
+		attach(model.Limits{MaxMessages: 500})
+		wantLoggedOnce("limit=max-messages requested=500 granted=50 ")
+		wantLoggedOnce("limit=max-bytes")
+	})
+}
+
+func TestNonDurableSubscriptionsReportOnlyWhatACapHasLowered(t *testing.T) {
+	granted := model.Limits{MaxMessages: 100, KeepDroppedMS: model.Off}.Encode()
+	reader := &pb.SubscriptionInfo{Volatile: true, Limits: granted, RequestedLimits: model.Limits{MaxMessages: model.Unlimited}.Encode()}
+	if got := LoweredRequests(reader); got != nil {
+		t.Errorf("reader: got %v, want nothing", got)
+	}
+	requested := model.Limits{MaxMessages: 500, KeepDroppedMS: 60_000}.Encode()
+	shared := &pb.SubscriptionInfo{Volatile: true, Shared: true, Limits: granted, RequestedLimits: requested}
+	if got := LoweredRequests(shared); len(got) != 1 || got[0].Limit != "max-messages" {
+		t.Errorf("shared subscription: got %v, want only max-messages", got)
+	}
+}
+
+func TestStoredDeadLetterChainBlocksOnlyChangesOfAddressRules(t *testing.T) {
+	policy := model.Policy{Rules: []model.Rule{
+		{Pattern: "work", Type: model.Queue, DeadLetterAddress: "retry"},
+		{Pattern: "retry", Type: model.Queue, DeadLetterAddress: "work"},
+	}}
+	stored := policy
+	inCluster(t, 1, func(c *Config) { c.Seed.Policy = stored }, func(t *testing.T, c *cluster) {
+		policy.DefaultUser.MaxSubscriptions = 10
+		c.setPolicy(policy)
+
+		policy.Default.Unrouted = model.UnroutedRelease
+		wantRefused(t, send(c.sim, c.client, &pb.SetPolicyRequest{Policy: policy.Encode()}), amqp.ErrCondInvalidField, "redelivery-delay")
+	})
 }
 
 func TestG11ForbiddenOverflowModeIsRefused(t *testing.T) {

@@ -45,6 +45,19 @@ func PolicyConflict(inForce, base string) *rpc.Error {
 		"then apply again with the current version or without one", inForce, base)
 }
 
+// checkDeadLetterChains refuses address rules that chain dead-letter queues, unless the same rules are in force already.
+// A chain that an earlier version has stored must not block other changes, such as disabling a broker rule.
+func (as *adminService) checkDeadLetterChains(policy *model.Policy) error {
+	current, _ := as.machine.Policy()
+	if policy.Default == current.Default && slices.Equal(policy.Rules, current.Rules) {
+		return nil
+	}
+	if err := policy.CheckDeadLetterChains(); err != nil {
+		return rpc.Errorf(amqp.ErrCondInvalidField, "%v", err)
+	}
+	return nil
+}
+
 // checkStranded refuses a policy that makes an address anycast while it has durable subscriptions, which would silently
 // stop receiving messages. Queues are exempt, because retireUndeclaredQueues handles them.
 func (as *adminService) checkStranded(policy *model.Policy) error {
@@ -89,7 +102,7 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		as.respondWhenInForce(q, encoded, nil)
 		return
 	}
-	if err := cmp.Or(as.checkStranded(policy), as.checkBoundQueues(policy)); err != nil {
+	if err := cmp.Or(as.checkDeadLetterChains(policy), as.checkStranded(policy), as.checkBoundQueues(policy)); err != nil {
 		q.fail(err)
 		return
 	}

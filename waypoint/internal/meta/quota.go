@@ -155,3 +155,19 @@ func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 	limits, _ := resolveFor(policy, s.Address, s.requested(), s.limitsKind())
 	return ql.capLimits(s, limits)
 }
+
+// LoweredRequests returns the requested limits of a subscription that a cap, of its address or of its user, has lowered.
+func LoweredRequests(s *pb.SubscriptionInfo) []model.LoweredRequest {
+	return loweredRequests(&pb.Identity{Volatile: s.Volatile, Shared: s.Shared}, rpc.Limits(s.RequestedLimits), rpc.Limits(s.Limits))
+}
+
+func loweredRequests(i *pb.Identity, requested, granted model.Limits) []model.LoweredRequest {
+	if isReader(i) {
+		// The router requests the highest limits on a reader's behalf, so the request need not be the client's.
+		return nil
+	}
+	if i.Volatile {
+		requested.KeepDroppedMS = 0 // turned off by restrictVolatile, and not by a cap
+	}
+	return model.LoweredRequests(requested, granted)
+}

@@ -58,6 +58,46 @@ func TestExplainNamesTheRuleThatSetsTheNamespace(t *testing.T) {
 	}
 }
 
+func TestG18ExplainShowsNoDeadLetterAddressForADeadLetterQueue(t *testing.T) {
+	for name, p := range map[string]*model.Policy{
+		"pattern": {Rules: []model.Rule{{Pattern: "jobs.#", Type: model.Queue, DeadLetterAddress: "jobs.failed", DeadLetterExpired: true}}},
+		"default": {Default: model.Rule{DeadLetterAddress: "jobs.failed"}, Rules: []model.Rule{{Pattern: "jobs.#", Type: model.Queue}}},
+	} {
+		p.Prepare()
+		fields := explain(p, "jobs.failed").Fields
+		for field, value := range map[string]string{"dead-letter-address": "none", "dead-letter-expired": "false"} {
+			if want := (admin.ExplainedField{Name: field, Value: value, Source: "dead-letter queue"}); !slices.Contains(fields, want) {
+				t.Errorf("%s: got %v, want %v among them", name, fields, want)
+			}
+		}
+		if e := explain(p, "jobs.mail"); !slices.ContainsFunc(e.Fields, func(f admin.ExplainedField) bool { return f.Value == "jobs.failed" }) {
+			t.Errorf("%s: an ordinary queue has no dead-letter address: %v", name, e.Fields)
+		}
+	}
+}
+
+func TestG18MaxAgeThatAlsoExpiresJobsIsReported(t *testing.T) {
+	age := model.Limits{MaxAgeMS: 60_000}
+	p := &model.Policy{Default: model.Rule{Defaults: age}, Rules: []model.Rule{
+		{Pattern: "untyped.#", Defaults: age},
+		{Pattern: "capped.#", Caps: age},
+		{Pattern: "inherits.#"},
+		{Pattern: "ageless.#", Defaults: model.Limits{MaxAgeMS: model.Unlimited}},
+		{Pattern: "topics.#", Type: model.Topic, Defaults: age},
+		{Pattern: "multicast.#", Distribution: model.Multicast, Defaults: age},
+		{Pattern: "queues.#", Type: model.Queue, Defaults: age},
+	}}
+	p.Prepare()
+	var got []string
+	for _, warning := range queueAgeWarnings(p) {
+		subject, _, _ := strings.Cut(warning, " also applies to queues")
+		got = append(got, subject)
+	}
+	if want := []string{"default: default-max-age 1m", "untyped.#: default-max-age 1m", "capped.#: max-age 1m"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 // An idle queue expires after a day by default, while a subscription on the same address never does.
 func TestExplainShowsSeparateLimitsForAQueue(t *testing.T) {
 	p := &model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue, Defaults: model.Limits{MaxMessages: 7}}}}

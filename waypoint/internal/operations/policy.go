@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -58,7 +59,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		Discarding: beginToDiscard(from, to),
 	}
 	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to),
-		declarationWarnings(from, to, all))
+		queueAgeWarnings(to), declarationWarnings(from, to, all))
 	for i := range all {
 		s := all[i]
 		if s.State == meta.Removing.String() {
@@ -146,6 +147,29 @@ func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 		check(&rule, "max-bytes", rule.Defaults.MaxBytes)
 		if history, ok := rule.Retention(); ok {
 			check(&rule, "retain-bytes", history.MaxBytes)
+		}
+	}
+	return warnings
+}
+
+// queueAgeWarnings describes the rules of a prepared policy that give queues a max-age, although they are not rules for
+// queues. Operators write such a rule for subscriptions, and do not expect it to expire jobs.
+func queueAgeWarnings(p *model.Policy) (warnings []string) {
+	for _, rule := range append([]model.Rule{p.Default}, p.Rules...) {
+		isDefault := rule.Pattern == "" // every rule for queues inherits from it
+		mayCoverQueues := isDefault || p.For(rule.Pattern).AllowsQueue()
+		if rule.IsQueue() || !mayCoverQueues {
+			continue
+		}
+		field, age := "default-max-age", rule.Defaults.MaxAgeMS
+		if age == 0 {
+			// A cap has the same effect, because it lowers a queue's built-in default, which is none.
+			field, age = "max-age", rule.Caps.MaxAgeMS
+		}
+		if model.Bound(age) != 0 {
+			warnings = append(warnings, fmt.Sprintf("%s: %s %s also applies to queues, including those created later, and expires their "+
+				"waiting jobs; if it is meant only for subscriptions, set it in a rule with type: topic",
+				cmp.Or(rule.Pattern, "default"), field, model.Millis.Format(age)))
 		}
 	}
 	return warnings
@@ -413,6 +437,11 @@ func explain(p *model.Policy, address string) admin.Explanation {
 		if p.Brokered(address) != "" && (f.Name == "type" || f.Name == "distribution") && field.Value != string(model.Closest) {
 			field.Value = cmp.Or(f.Get(effective), f.Unset)
 			field.Source = "broker rule"
+		}
+		// A dead letter is never dead-lettered again, whatever its queue inherits.
+		if strings.HasPrefix(f.Name, "dead-letter-") && p.IsDeadLetterAddress(address) {
+			field.Value = f.Unset
+			field.Source = "dead-letter queue"
 		}
 		if f.Name == "retain-bytes" && retaining.Pattern != "" && retaining.RetainBytes == 0 {
 			field.Value = model.Bytes.Format(model.DefaultRetainBytes)

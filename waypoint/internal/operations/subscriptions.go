@@ -367,6 +367,9 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		s.DurablePattern = i.DurablePattern
 		s.Warning = patternWarning(i.Address, i.DurablePattern)
 	}
+	for _, lowered := range meta.LoweredRequests(i) {
+		s.Warning = joinWarnings(s.Warning, lowered.String())
+	}
 	x := i.Stats
 	if x == nil {
 		return s

@@ -225,6 +225,12 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
+	// Only a node without data can seed a cluster with its configured policy. Any other must start even if that has a chain.
+	if isNew := len(n.store.Groups()) == 0; isNew {
+		if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
+			return fmt.Errorf("policies: %w", err)
+		}
+	}
 	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: Peers(cfg), Listener: n.raftListener, Dial: n.dialRaft, Clock: n.host.Now,
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal,
 		Authenticated: n.nodeCerts != nil,

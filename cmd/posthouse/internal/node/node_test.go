@@ -388,6 +388,23 @@ func TestInvalidInitialPolicyIsRefused(t *testing.T) {
 	}
 }
 
+func TestConfiguredDeadLetterChainStopsOnlyANewNode(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t, "--policies", "pattern=work,type=queue,dead-letter-address=retry",
+		"--policies", "pattern=retry,type=queue,dead-letter-address=work")
+	if _, err := Check(cfg); err == nil || !strings.Contains(err.Error(), "do not chain") {
+		t.Errorf("Check returned %v, want an error about the chain", err)
+	}
+	_, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), func(msg string, err error) { t.Error(msg, err) })
+	if err == nil || !strings.Contains(err.Error(), "do not chain") {
+		t.Fatalf("Open returned %v, want an error about the chain", err)
+	}
+
+	// The subtest stops its node when it ends, and leaves the data.
+	t.Run("form a cluster", func(t *testing.T) { start(t, "--data", cfg.Data) })
+	startConfig(t, cfg)
+}
+
 func TestPortInUseIsReportedWithItsSetting(t *testing.T) {
 	t.Parallel()
 	n := start(t)

@@ -37,9 +37,11 @@ A field that a rule omits comes from "default", and then from the built-in defau
 
 // policyExample is the example in the help text. A test checks that it is valid.
 const policyExample = `  default:
-    default-max-age: 3d          # for subscriptions that request none
+    max-bytes: 20GiB             # the maximum for any subscription or queue
   policies:
     - pattern: "orders/#"
+      type: topic
+      default-max-age: 3d        # for subscriptions that request none
       max-messages: 1000000      # the maximum that a subscription may request
       allow-reject: true
     - pattern: "jobs/*"

@@ -11,16 +11,21 @@ import (
 
 // WarnIgnoredLimits names each requested limit that a subscription does not have.
 func WarnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) {
-	warn := func(name, value string) {
-		fmt.Fprintf(w, "warning: %s is %s, because %s; see `subscription set`\n", name, value, reason)
+	warn := func(name, value, wanted, remedy string) {
+		fmt.Fprintf(w, "warning: %s is %s instead of %s, because %s; %s\n", name, value, wanted, reason, remedy)
 	}
+	const set = "use `subscription set`"
 	for _, f := range model.LimitFields() {
 		if want, have := *f.At(&requested), *f.At(&got); want != 0 && model.Bound(want) != model.Bound(have) {
-			warn(f.Name, human.LimitOf(f, have))
+			remedy := set
+			if f.HasCap() && have != 0 && have < want {
+				remedy += ", or raise the cap " + f.Name + " in the policy"
+			}
+			warn(f.Name, human.LimitOf(f, have), human.LimitOf(f, want), remedy)
 		}
 	}
 	if requested.Overflow != 0 && requested.Overflow != got.Overflow {
-		warn("overflow", got.Overflow.String())
+		warn("overflow", got.Overflow.String(), requested.Overflow.String(), set)
 	}
 }
 
