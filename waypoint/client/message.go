@@ -55,6 +55,9 @@ type Message struct {
 	// Base, if set, supplies the parts of an AMQP message that have no field here, such as its annotations. The
 	// fields above override it. Its contents must not change until the publish has its outcome. Its message-id acts like ID.
 	Base *goamqp.Message
+	// Verbatim, if set, is a whole encoded AMQP message, which a [Publisher] sends unchanged instead of the fields above. Only ID
+	// still applies, and only if the message has no message-id. The bytes must not change until the publish has its outcome.
+	Verbatim []byte
 }
 
 const (
@@ -73,6 +76,8 @@ type outgoing struct {
 	// body is the copy of Message.Body, or nil if the body belongs to Message.Base. It is pooled, because a new buffer for
 	// each message lowers the rate by about 5% at 16 KiB.
 	body []byte
+	// verbatimBytes is the size of a message that is sent from Message.Verbatim, and otherwise 0.
+	verbatimBytes int
 }
 
 // recycle returns the body to the pool. Nothing may use the message afterwards.
@@ -83,6 +88,9 @@ func (o *outgoing) recycle() { pool.Put(o.body) }
 func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
 	if err := m.validate(); err != nil {
 		return nil, err
+	}
+	if m.Verbatim != nil {
+		return m.verbatimToAMQP(ids)
 	}
 	out := &outgoing{header: goamqp.MessageHeader{Durable: true, Priority: defaultPriority}}
 	if m.Base != nil {

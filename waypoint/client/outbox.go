@@ -109,7 +109,7 @@ func newOutbox(address string, window int, timeout time.Duration, outage func() 
 // add appends a message, which then belongs to the outbox, and blocks while the window is full. Unless isAsync is set, the
 // caller must abandon the message when it stops waiting.
 func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, error) {
-	size := 0
+	size := m.verbatimBytes
 	for _, section := range m.Data {
 		size += len(section)
 	}

@@ -6,6 +6,7 @@ package client
 // only once.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,14 +25,17 @@ type PublisherOptions struct {
 	// Window is the most messages that can be without an outcome. The default is 1,000. Their bodies are also limited to
 	// 64 MiB in all, or to one message.
 	Window int
+	// Producer is the name under which the cluster deduplicates the messages by their IDs. The default is [Options.Name].
+	Producer string
 }
 
 // Publisher sends messages to one address, in order. It is safe for concurrent use.
 type Publisher struct {
-	client  *Client
-	address string // empty for an anonymous link, whose messages name their addresses
-	isQueue bool
-	outbox  *outbox
+	client   *Client
+	address  string // empty for an anonymous link, whose messages name their addresses
+	isQueue  bool
+	producer string
+	outbox   *outbox
 
 	// ctx ends when the publisher or its client stops.
 	ctx    context.Context
@@ -66,6 +70,9 @@ func (c *Client) addressed(address string, m Message) (*outgoing, error) {
 	if err := checkText("the address", address); err != nil {
 		return nil, err
 	}
+	if m.Verbatim != nil {
+		return nil, errors.New("Message.Verbatim cannot be given an address; send it with a Publisher")
+	}
 	out, err := m.toAMQP(&c.ids)
 	if err != nil {
 		return nil, err
@@ -98,7 +105,7 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 	case o.Window < 0:
 		return nil, fmt.Errorf("PublisherOptions.Window is %d; use a positive number, or 0 for the default", o.Window)
 	}
-	if err := checkText("the address", address); err != nil {
+	if err := cmp.Or(checkText("the address", address), checkText("PublisherOptions.Producer", o.Producer)); err != nil {
 		return nil, err
 	}
 	ctx, cancel := c.withTimeout(ctx)
@@ -119,7 +126,7 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 
 // newPublisher returns a publisher that sends nothing until its method run is started.
 func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
-	p := &Publisher{client: c, address: address, isQueue: o.Queue}
+	p := &Publisher{client: c, address: address, isQueue: o.Queue, producer: cmp.Or(o.Producer, c.options.Name)}
 	p.outbox = newOutbox(address, o.Window, c.options.Timeout, c.outage)
 	p.ctx, p.cancel = context.WithCancelCause(c.ctx)
 	p.close = sync.OnceValue(p.flushAndStop)
@@ -247,7 +254,7 @@ func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, 
 func (p *Publisher) open(l *link) error {
 	o := goamqp.SenderOptions{SettlementMode: new(goamqp.SenderSettleModeUnsettled)}
 	if !p.anycast.Load() {
-		o.Properties = map[string]any{propProducer: p.client.options.Name}
+		o.Properties = map[string]any{propProducer: p.producer}
 	}
 	if p.isQueue {
 		o.TargetCapabilities = []string{capabilityQueue}

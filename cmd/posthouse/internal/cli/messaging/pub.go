@@ -29,6 +29,7 @@ type pub struct {
 	size       string
 	file       string
 	lines      bool
+	importFile string
 	window     int
 	durable    bool
 	priority   int
@@ -43,13 +44,16 @@ type pub struct {
 	dedup dedupTracker // used with --producer
 }
 
+// messageFlags are the flags that set parts of a message.
+var messageFlags = []string{"property", "subject", "ttl", "delay", "priority", "group-id", "durable"}
+
 func newPub(env *command.Env) *cobra.Command {
 	p := &pub{connector: connector{Env: env}}
 	cmd := &cobra.Command{
 		Use:     "pub ADDRESS [BODY]",
 		Aliases: []string{"publish"},
 		Short:   "Publish messages",
-		Long: `Publish BODY once or --count times, or publish a file, or each line of standard input.
+		Long: `Publish BODY once or --count times, or publish a file, each line of standard input, or an exported backlog.
 
 The command waits for every outcome. "Accepted" means that each queue or durable subscription on ADDRESS has the message on a
 quorum of disks. Exits with 3 if a message was refused or its outcome is unknown. With text output and access to the admin API
@@ -60,7 +64,11 @@ durable subscriptions store each only once; other receivers can get a second cop
 
 With --producer you can also rerun the command safely, at any node, within the address's deduplication window (by default
 10 minutes and 100,000 messages). Beyond the window, it tells you which --from to rerun with. Message IDs then derive from
-each message's number and content, so use another producer name to publish the same messages again.`,
+each message's number and content, so use another producer name to publish the same messages again.
+
+--import reads the output of "posthouse subscription export" or "posthouse queue export", and publishes the messages in order,
+with their original content and properties. It stops at the first line that is invalid or not accepted, and tells you how
+to continue. Up to --window later messages may have been sent by then.`,
 		Example: `  posthouse pub orders 'order 4711'
   posthouse pub orders --count 100000 --size 1KiB --window 1000
   tail -f app.log | posthouse pub logs --lines
@@ -68,6 +76,7 @@ each message's number and content, so use another producer name to publish the s
   posthouse pub reminders 'call back' --delay 2h
   posthouse pub temperatures 21.5 --property last_value_key=kitchen
   posthouse pub orders --lines --producer import-7 < orders.txt   # safe to rerun
+  posthouse queue export jobs | posthouse pub jobs-v2 --import -
   posthouse pub orders 'order 4711' --trace frames`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error { return p.run(cmd, args) },
@@ -77,6 +86,7 @@ each message's number and content, so use another producer name to publish the s
 	f.StringVar(&p.size, "size", "", "publish random bytes of this size, such as 128B or 1KiB")
 	f.StringVarP(&p.file, "file", "f", "", "publish the content of this file; - reads standard input")
 	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message")
+	f.StringVar(&p.importFile, "import", "", "publish the messages of this export file; - reads standard input")
 
 	f.StringArrayVarP(&p.properties, "property", "p", nil, "application property as KEY=VALUE (repeatable)")
 	f.StringVar(&p.subject, "subject", "", "message subject")
@@ -85,10 +95,10 @@ each message's number and content, so use another producer name to publish the s
 	f.IntVar(&p.priority, "priority", 4, "from 0 to 9; higher ones go first where priority-delivery is on")
 	f.StringVar(&p.groupID, "group-id", "", "message group; the messages of a group go to one consumer, in order")
 	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
-	command.GroupFlags(f, "Message", "property", "subject", "ttl", "delay", "priority", "group-id", "durable")
+	command.GroupFlags(f, "Message", messageFlags...)
 
 	f.StringVar(&p.producer, "producer", "", "producer name, which makes it safe to rerun the command")
-	f.IntVar(&p.from, "from", 1, "with --producer, the number of the first message to publish")
+	f.IntVar(&p.from, "from", 1, "with --producer or --import, the number of the first message to publish")
 	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
 	p.frames.addFlags(f)
 	command.GroupFlags(f, "Sending", "producer", "from", "window", "trace")
@@ -96,6 +106,9 @@ each message's number and content, so use another producer name to publish the s
 }
 
 func (p *pub) run(cmd *cobra.Command, args []string) error {
+	if cmd.Flags().Changed("import") {
+		return p.runImport(cmd, args)
+	}
 	next, total, err := p.source(args, output.Stdin(cmd))
 	if err != nil {
 		return err
@@ -117,7 +130,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 			return err
 		}
 	} else if cmd.Flags().Changed("from") {
-		return exit.Usagef("--from requires --producer")
+		return exit.Usagef("--from requires --producer or --import")
 	}
 	containerID := cmp.Or(p.producer, rand.Text())
 	c, err := p.connect(cmd, containerID, true)
@@ -137,6 +150,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	}
 	pipe := pipeline{publisher: publisher, window: p.window, bar: output.Progress(cmd.ErrOrStderr(), total, "publishing")}
 	result, err := pipe.run(cmd.Context(), next)
+	pipe.bar.Finish()
 	if err != nil {
 		return err
 	}
@@ -187,7 +201,7 @@ func (p *pub) source(args []string, stdin io.Reader) (func() (client.Message, er
 		}
 	}
 	if given != 1 {
-		return nil, 0, exit.Usagef("pass exactly one of BODY, --size, --file and --lines")
+		return nil, 0, exit.Usagef("pass exactly one of BODY, --size, --file, --lines and --import")
 	}
 	if p.lines {
 		return p.lineSource(template, stdin), -1, nil

@@ -29,18 +29,20 @@ type pipeline struct {
 	publisher *client.Publisher
 	window    int
 	bar       *progressbar.ProgressBar
+	// stopsAtFailure makes the pipeline send no more messages once any message has failed.
+	stopsAtFailure bool
 
 	pending []*client.Receipt // not counted yet, oldest first
 	result  pubResult
-	stopped bool // a message has failed in a way that the following ones would too
+	stopped bool // no more messages are sent, because of a failure
 }
 
 // interruptGrace is how long pub waits for outstanding outcomes after an interrupt.
 const interruptGrace = 2 * time.Second
 
 // run publishes the messages of next until they end or ctx does, and waits for the outcomes. An error is that of next.
+// The result includes the earlier calls of run.
 func (p *pipeline) run(ctx context.Context, next func() (client.Message, error)) (*pubResult, error) {
-	defer p.bar.Finish()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(interruptGrace, p.publisher.Abort) })()
 	start := time.Now()
 	for !p.stopped {
@@ -54,7 +56,7 @@ func (p *pipeline) run(ctx context.Context, next func() (client.Message, error))
 		p.publish(ctx, m)
 	}
 	p.collect(0)
-	p.result.Seconds = time.Since(start).Seconds()
+	p.result.Seconds += time.Since(start).Seconds()
 	return &p.result, nil
 }
 
@@ -118,7 +120,11 @@ func (p *pipeline) count(err error) {
 			r.Error = "interrupted while waiting for credit or an outcome"
 		}
 	}
+	if p.stopsAtFailure {
+		p.stopped = true
+	}
 	if wasAbandoned || isForbidden {
+		// The following messages would fail in the same way.
 		p.stopped = true
 		p.publisher.Abort()
 	}

@@ -29,7 +29,8 @@ func newExport(env *command.Env, sel *selection) *cobra.Command {
 Deliveries are not affected.
 
 Each line has the fields of "posthouse sub --output json", and in "encoded" the complete AMQP message in base64. To continue
-an interrupted export, pass the last line's "sequence" plus one to --at.`,
+an interrupted export, pass the last line's "sequence" plus one to --at. "posthouse pub --import" publishes the
+exported messages again.`,
 		Example: "  posthouse subscription export billing > billing.jsonl",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -1,0 +1,69 @@
+//go:build e2e
+
+package cli
+
+import (
+	"bytes"
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// TestImportReproducesTheExportedMessages imports messages that are easy to damage, and compares a new export with them.
+// The first attempt stops at a message that is too large for the queue, and the second continues as the error advises.
+func TestImportReproducesTheExportedMessages(t *testing.T) {
+	t.Parallel()
+	node := shared.For(t).Nodes[0]
+	queue := unique("jobs")
+	run(t, node, "queue", "create", queue, "--max-bytes", "1MiB")
+
+	withID := func(id any) *amqp.Properties { return &amqp.Properties{MessageID: id, Subject: "job"} }
+	header := amqp.DefaultHeader()
+	header.Priority = 7
+	messages := []amqp.Message{
+		{Header: &header, Properties: withID(uint64(1)), Value: amqp.Map{{Key: amqp.Symbol("size"), Value: int16(3)}}},
+		{Properties: withID(uint64(1)), Value: "another message with the same ID"},
+		{Properties: withID("large"), Data: [][]byte{bytes.Repeat([]byte{0xff, 0}, 1<<20)}},
+		{Properties: withID("large"), ApplicationProperties: amqp.Map{{Key: "kind", Value: amqp.Symbol("empty")}}},
+	}
+	var export bytes.Buffer
+	for _, m := range messages {
+		// The node removes its own annotations, which an exported dead letter has.
+		m.MessageAnnotations = amqp.Map{{Key: amqp.Symbol("x-opt-posthouse-dead-letter"), Value: amqp.Map{}}}
+		_ = json.NewEncoder(&export).Encode(map[string]any{"encoded": m.Append(nil)})
+	}
+	file := filepath.Join(t.TempDir(), "jobs.jsonl")
+	if err := os.WriteFile(file, export.Bytes(), 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	wantFailure(t, node, 3, []string{"line 3: ", "larger than the max-bytes", "Imported 2 messages", "--producer p --from 3"},
+		"pub", queue, "--import", file, "--producer", "p")
+	run(t, node, "queue", "set", queue, "--max-bytes", "10MiB")
+	run(t, node, "pub", queue, "--import", file, "--producer", "p", "--from", "3")
+	run(t, node, "pub", queue, "--import", file, "--producer", "p") // stores nothing
+
+	var stored []amqp.Sections
+	for line := range strings.Lines(run(t, node, "queue", "export", queue)) {
+		var exported struct{ Encoded []byte }
+		decode(t, line, &exported)
+		var sections amqp.Sections
+		if err := sections.Scan(exported.Encoded); err != nil {
+			t.Fatal(err)
+		}
+		stored = append(stored, sections)
+	}
+	if len(stored) != len(messages) {
+		t.Fatalf("the queue has %d messages, want %d", len(stored), len(messages))
+	}
+	for i, m := range messages {
+		got := append(bytes.Clone(stored[i].Bytes(amqp.SectionHeader)), stored[i].Tail()...)
+		if want := m.Append(nil); !bytes.Equal(got, want) || bytes.Contains(stored[i].Payload(), []byte(amqp.ReservedPrefix)) {
+			t.Errorf("message %d is %.200x, want %.200x", i+1, stored[i].Payload(), want)
+		}
+	}
+}
