@@ -11,6 +11,10 @@ const BaseFeatureLevel = 1
 // ExchangesLevel is the feature level that adds exchanges, bound queues and exclusive queues.
 const ExchangesLevel = 2
 
+// ForkInheritanceLevel is the feature level from which an edited subscription that moves to a topic of its own keeps its
+// deduplication keys.
+const ForkInheritanceLevel = 2
+
 // FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for
 // files, commands and records. "Changing a format" in CONTRIBUTING.md explains how to add one.
 const FeatureLevel = ExchangesLevel

@@ -54,6 +54,36 @@ func TestG03RebindKeepsTheBacklogAndItsLink(t *testing.T) {
 	}
 }
 
+// atNewestLevel configures a shard whose cluster has finished its upgrade.
+func atNewestLevel(c *Config) { c.FeatureLevel = func() uint32 { return pb.FeatureLevel } }
+
+// The first of two subscriptions on one topic moves to a fork when it is edited. It must still recognize a resent message
+// once the original topic no longer does.
+func TestG04RebindKeepsDeduplicationKeys(t *testing.T) {
+	for name, leave := range map[string]func(ts *testShard, other uint64){
+		"the other subscription is edited":  func(ts *testShard, other uint64) { ts.rebind(other, "shop.refunds", "") },
+		"the other subscription is deleted": (*testShard).unsubscribe,
+	} {
+		t.Run(name, func(t *testing.T) {
+			withShard(t, atNewestLevel, func(t *testing.T, ts *testShard) {
+				sub := ts.subscribe("shop.orders", model.Limits{})
+				other := ts.subscribe("shop.orders", model.Limits{})
+				p := ts.connect("r1", 1)
+				p.publishKeyed("shop.orders", "p", tenMinutes, "1", "2")
+				ts.rebind(sub, "shop.*", "")
+				leave(ts, other)
+
+				p.publishKeyed("shop.orders", "p", tenMinutes, "1", "2", "3")
+				ts.wantPending(sub, span(1, 3))
+				ts.restart()
+				p = ts.reconnect(p)
+				p.publishKeyed("shop.orders", "p", tenMinutes, "1", "2", "3", "4")
+				ts.wantPending(sub, span(1, 4))
+			})
+		})
+	}
+}
+
 func TestG14RebindWakesAnIdleConsumerForTheNewAddress(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("shop.orders", model.Limits{})

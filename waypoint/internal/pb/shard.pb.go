@@ -2228,7 +2228,9 @@ type ShardTopicRecord struct {
 	AllAddresses []byte                 `protobuf:"bytes,8,opt,name=all_addresses,json=allAddresses,proto3" json:"all_addresses,omitempty"`
 	Since        uint64                 `protobuf:"varint,9,opt,name=since,proto3" json:"since,omitempty"`
 	Fork         *ShardTopicRecord_Fork `protobuf:"bytes,10,opt,name=fork,proto3" json:"fork,omitempty"`
-	MinVersion   uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	// The ID of the topic's set of deduplication keys, if the topic began as a fork; see keySet in shard/dedup.go. Needs level 2.
+	KeySet     uint64 `protobuf:"varint,11,opt,name=key_set,json=keySet,proto3" json:"key_set,omitempty"`
+	MinVersion uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	// See topic in shard/topic.go. Absent unless sub is set.
 	EarlierEnd    *ShardPosition `protobuf:"bytes,101,opt,name=earlier_end,json=earlierEnd,proto3" json:"earlier_end,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2333,6 +2335,13 @@ func (x *ShardTopicRecord) GetFork() *ShardTopicRecord_Fork {
 		return x.Fork
 	}
 	return nil
+}
+
+func (x *ShardTopicRecord) GetKeySet() uint64 {
+	if x != nil {
+		return x.KeySet
+	}
+	return 0
 }
 
 func (x *ShardTopicRecord) GetMinVersion() uint32 {
@@ -3003,7 +3012,8 @@ func (x *ShardPartsRecord) GetMinVersion() uint32 {
 // ShardDedupPageRecord describes a page of message IDs that one producer has published to a topic.
 type ShardDedupPageRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The ID of the key set, which is that of the topic that created the set. Forks of that topic can outlive it.
+	Topic uint64 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// A 16-byte digest.
 	Producer       []byte `protobuf:"bytes,2,opt,name=producer,proto3" json:"producer,omitempty"`
 	WindowMillis   uint64 `protobuf:"varint,3,opt,name=window_millis,json=windowMillis,proto3" json:"window_millis,omitempty"`
@@ -3857,7 +3867,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12#\n" +
 	"\rlast_recovery\x18\a \x01(\x04R\flastRecovery\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xd8\x04\n" +
+	"minVersion\"\xf1\x04\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
@@ -3869,7 +3879,8 @@ const file_shard_proto_rawDesc = "" +
 	"\rall_addresses\x18\b \x01(\fR\fallAddresses\x12\x14\n" +
 	"\x05since\x18\t \x01(\x04R\x05since\x124\n" +
 	"\x04fork\x18\n" +
-	" \x01(\v2 .posthouse.ShardTopicRecord.ForkR\x04fork\x12\x1f\n" +
+	" \x01(\v2 .posthouse.ShardTopicRecord.ForkR\x04fork\x12\x17\n" +
+	"\akey_set\x18\v \x01(\x04R\x06keySet\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x129\n" +
 	"\vearlier_end\x18e \x01(\v2\x18.posthouse.ShardPositionR\n" +

@@ -96,7 +96,7 @@ func (ac *applyContext) removeTopic(topic *topic) {
 		ac.deleteReferences(keyMessage, topic.id, 0, ^uint64(0))
 	}
 	ac.deleteTails(topic, 0, ^uint64(0))
-	ac.deleteDedupPages(topic)
+	ac.releaseKeys(topic)
 }
 
 func (ac *applyContext) setLimits(x SetLimits) {

@@ -11,12 +11,15 @@ import (
 func (ac *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWindow) {
 	m, seq := ac.m, topic.head.Seq
 	var page *dedupPage
-	if p := topic.producers[k.Producer]; p != nil && window == (DedupWindow{}) {
+	if p := topic.keys.producers[k.Producer]; p != nil {
 		page = p.pages[len(p.pages)-1]
-	} else {
+	}
+	// The leader decides for each topic, so all topics that share a keySet ask for a new page at once. One page is enough.
+	justStarted := page != nil && topic.keys.topics > 1 && page.number > ac.lastBefore.dedupPage
+	if page == nil || (window != (DedupWindow{}) && !justStarted) {
 		m.last.dedupPage++
-		page = m.Dedup.addPage(topic, m.last.dedupPage, k.Producer, k.User, window)
-		ac.setProto(&pb.ShardDedupPageRecord{MinVersion: pb.BaseVersion, Topic: topic.id, Producer: k.Producer[:],
+		page = m.Dedup.addPage(topic.keys, m.last.dedupPage, k.Producer, k.User, window)
+		ac.setProto(&pb.ShardDedupPageRecord{MinVersion: pb.BaseVersion, Topic: topic.keys.id, Producer: k.Producer[:],
 			WindowMillis: window.Millis, WindowMessages: window.Messages, User: k.User}, keyDedupPage, page.number)
 	}
 	m.Dedup.addID(page, k.ID, seq, m.time)
@@ -28,10 +31,10 @@ func (ac *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWi
 // isDuplicate reports whether the topic has stored a message with key k for a subscription that still exists. Apply
 // verifies this because the leader may have matched a publish in the same command, whose outcome it could not know.
 func (t *topic) isDuplicate(k *DedupKey) bool {
-	if t == nil || k == nil || t.producers[k.Producer] == nil {
+	if t == nil || k == nil || t.keys.producers[k.Producer] == nil {
 		return false
 	}
-	return slices.ContainsFunc(t.producers[k.Producer].pages, func(page *dedupPage) bool {
+	return slices.ContainsFunc(t.keys.producers[k.Producer].pages, func(page *dedupPage) bool {
 		return page.contains(k.ID, t.firstStart)
 	})
 }
@@ -46,9 +49,13 @@ func (ac *applyContext) deletePage(page *dedupPage) {
 	ac.deleteAll(keyDedupEntry, page.number)
 }
 
-// deleteDedupPages deletes all dedup pages of a topic.
-func (ac *applyContext) deleteDedupPages(topic *topic) {
-	for _, p := range topic.producers {
+// releaseKeys deletes the dedup pages of a deleted topic, unless another topic shares them.
+func (ac *applyContext) releaseKeys(topic *topic) {
+	topic.keys.topics--
+	if topic.keys.topics > 0 {
+		return
+	}
+	for _, p := range topic.keys.producers {
 		// Iterate over a copy, because deletePage modifies p.pages.
 		for _, page := range slices.Clone(p.pages) {
 			ac.deletePage(page)

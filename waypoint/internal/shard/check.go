@@ -169,8 +169,13 @@ func (s *publishStream) check(last counters) error {
 
 func (d *DedupIndex) check() error {
 	bytes, pages := int64(0), 0
+	checked := map[*keySet]bool{}
 	for _, t := range d.m.topics {
-		for id, p := range t.producers {
+		if checked[t.keys] {
+			continue
+		}
+		checked[t.keys] = true
+		for id, p := range t.keys.producers {
 			if p.id != id || len(p.pages) == 0 {
 				return fmt.Errorf("producer %x of topic %d has %d pages and ID %x", id, t.id, len(p.pages), p.id)
 			}

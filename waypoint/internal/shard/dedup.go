@@ -14,7 +14,7 @@ import (
 // DedupIndex remembers the IDs of recently stored messages, so that a message is stored once even if its producer
 // resends it after an unknown outcome.
 //
-// Every replica records an ID in the same entry that stores the message. The IDs of one producer and topic are grouped
+// Every replica records an ID in the same entry that stores the message. The IDs of one producer and keySet are grouped
 // into pages, so that one range deletion forgets thousands of them. In exchange, an ID may be remembered for up to one
 // page beyond its window. The leader looks up IDs, and decides when to start a page and which pages to delete.
 //
@@ -53,10 +53,25 @@ const (
 // DedupBytes estimates the memory needed to remember the given number of message IDs.
 func DedupBytes(messages uint64) int64 { return int64(messages) * dedupEntryBytes }
 
-// producer holds the dedup pages of one producer in one topic.
+// keySet holds the message IDs of a topic. A fork (see rebind.go) shares the set of the topic that it was made from, so an
+// edited subscription still recognizes the messages that were stored before the edit. Copying the IDs instead would stall
+// the shard for a large set, and the memory for the copy could evict other IDs.
+type keySet struct {
+	id        uint64                     // of the topic that created the set, which may have been deleted since
+	topics    int                        // how many topics use the set
+	producers map[model.Digest]*producer // allocated on first use
+}
+
+// shareKeys makes a new topic use an existing set instead of its own.
+func (t *topic) shareKeys(keys *keySet) {
+	t.keys = keys
+	keys.topics++
+}
+
+// producer holds the dedup pages of one producer in one keySet.
 type producer struct {
 	id    model.Digest
-	topic *topic
+	keys  *keySet
 	pages []*dedupPage // oldest first; never empty
 }
 
@@ -83,14 +98,14 @@ func Ordinal(id model.Digest) uint64 {
 }
 
 // addPage starts a page, and creates the producer if necessary.
-func (d *DedupIndex) addPage(t *topic, number uint64, producerID model.Digest, user string, window DedupWindow) *dedupPage {
-	p := t.producers[producerID]
+func (d *DedupIndex) addPage(keys *keySet, number uint64, producerID model.Digest, user string, window DedupWindow) *dedupPage {
+	p := keys.producers[producerID]
 	if p == nil {
-		if t.producers == nil {
-			t.producers = make(map[model.Digest]*producer)
+		if keys.producers == nil {
+			keys.producers = make(map[model.Digest]*producer)
 		}
-		p = &producer{id: producerID, topic: t}
-		t.producers[producerID] = p
+		p = &producer{id: producerID, keys: keys}
+		keys.producers[producerID] = p
 	}
 	page := &dedupPage{number: number, producer: p, user: user, window: window, seqs: make(map[model.Digest]uint32)}
 	p.pages = append(p.pages, page)
@@ -122,7 +137,7 @@ func (d *DedupIndex) removePage(page *dedupPage) {
 	p := page.producer
 	p.pages = slices.DeleteFunc(p.pages, func(o *dedupPage) bool { return o == page })
 	if len(p.pages) == 0 {
-		delete(p.topic.producers, p.id)
+		delete(p.keys.producers, p.id)
 	}
 }
 
@@ -156,10 +171,10 @@ func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
 	t := d.m.topicsByID[topic]
-	if t == nil || t.producers[k.Producer] == nil {
+	if t == nil || t.keys.producers[k.Producer] == nil {
 		return false, 0
 	}
-	pages := t.producers[k.Producer].pages
+	pages := t.keys.producers[k.Producer].pages
 	last := pages[len(pages)-1]
 	total := 0
 	for _, page := range slices.Backward(pages) {
@@ -190,10 +205,10 @@ func (d *DedupIndex) Superseded(topic uint64, k *DedupKey) bool {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
 	t := d.m.topicsByID[topic]
-	if t == nil || t.producers[k.Producer] == nil {
+	if t == nil || t.keys.producers[k.Producer] == nil {
 		return false
 	}
-	return slices.ContainsFunc(t.producers[k.Producer].pages, func(page *dedupPage) bool {
+	return slices.ContainsFunc(t.keys.producers[k.Producer].pages, func(page *dedupPage) bool {
 		return page.highest > n && page.highestAt > t.firstStart
 	})
 }

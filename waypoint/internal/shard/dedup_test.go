@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"maps"
@@ -293,7 +294,7 @@ func TestDedupPagesGrow(t *testing.T) {
 		binary.BigEndian.PutUint64(key.ID[:], n)
 		_, page := r.Dedup.Find(r.topicID("a"), &key, window, r.now, nil)
 		if page == 0 {
-			page = r.Dedup.addPage(r.topics[Unfiltered("a")], n+1, key.Producer, "", window).number
+			page = r.Dedup.addPage(r.topics[Unfiltered("a")].keys, n+1, key.Producer, "", window).number
 		}
 		r.Dedup.addID(r.Dedup.pages[page], key.ID, n+1, r.now)
 	}
@@ -315,11 +316,19 @@ func TestPublishWithoutKeyWritesNoDedupRecords(t *testing.T) {
 
 // modelPage is the model of a dedup page.
 type modelPage struct {
-	topic    *modelTopic
+	keySet   uint64
 	producer model.Digest
 	window   DedupWindow
 	last     int64
 	ids      map[model.Digest]uint64 // seq by ID
+}
+
+// keySet returns the ID of the topic that created the set of keys that t uses.
+func (t *modelTopic) keySet() uint64 { return cmp.Or(t.forkOf, t.id) }
+
+// topicsUsing returns the topics that use a set of keys.
+func (m *reference) topicsUsing(keySet uint64) []*modelTopic {
+	return slices.DeleteFunc(slices.Collect(maps.Values(m.topics)), func(t *modelTopic) bool { return t.keySet() != keySet })
 }
 
 func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now int64) {
@@ -328,12 +337,15 @@ func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now
 	}
 	var into *modelPage
 	for _, number := range slices.Sorted(maps.Keys(m.pages)) {
-		if page := m.pages[number]; page.topic == t && page.producer == k.Producer {
+		if page := m.pages[number]; page.keySet == t.keySet() && page.producer == k.Producer {
 			into = page
+			if number > m.pageBefore && len(m.topicsUsing(page.keySet)) > 1 {
+				window = DedupWindow{} // topics that share their keys start one page per command
+			}
 		}
 	}
 	if into == nil || window != (DedupWindow{}) {
-		into = &modelPage{topic: t, producer: k.Producer, window: window, ids: make(map[model.Digest]uint64)}
+		into = &modelPage{keySet: t.keySet(), producer: k.Producer, window: window, ids: make(map[model.Digest]uint64)}
 		m.page++
 		m.pages[m.page] = into
 	}
@@ -349,7 +361,7 @@ func (m *reference) received(t *modelTopic, seq uint64) bool {
 // isDuplicate reports whether a page has the key, regardless of its window.
 func (m *reference) isDuplicate(t *modelTopic, k *DedupKey) bool {
 	for _, page := range m.pages {
-		if k != nil && page.topic == t && page.producer == k.Producer && page.ids[k.ID] != 0 && m.received(t, page.ids[k.ID]) {
+		if k != nil && page.keySet == t.keySet() && page.producer == k.Producer && page.ids[k.ID] != 0 && m.received(t, page.ids[k.ID]) {
 			return true
 		}
 	}
@@ -381,10 +393,13 @@ func (h *history) compareProducers() {
 	n := 0
 	for _, page := range h.model.pages {
 		n += len(page.ids)
+		topics := h.model.topicsUsing(page.keySet)
 		for id, seq := range page.ids {
-			found, _ := h.a.Dedup.Find(page.topic.id, &DedupKey{Producer: page.producer, ID: id}, page.window, h.a.now, nil)
-			if over := h.a.now-page.last >= int64(page.window.Millis); !found && !over && h.model.received(page.topic, seq) {
-				h.t.Fatalf("ID %x of producer %x not found in %v", id, page.producer, page.topic.view)
+			for _, t := range topics {
+				found, _ := h.a.Dedup.Find(t.id, &DedupKey{Producer: page.producer, ID: id}, page.window, h.a.now, nil)
+				if over := h.a.now-page.last >= int64(page.window.Millis); !found && !over && h.model.received(t, seq) {
+					h.t.Fatalf("ID %x of producer %x not found in %v", id, page.producer, t.view)
+				}
 			}
 		}
 	}

@@ -115,6 +115,10 @@ func (c *countingBatch) DeleteRange(lower, upper []byte) {
 // do appends a command to the log, applies it and runs Check.
 func (r *replica) do(c Command) *Result {
 	r.t.Helper()
+	if len(c.Rebind) > 0 {
+		// What a fork inherits depends on the level.
+		return r.doBytes(c.EncodeAt(nil, storage.ForkInheritanceLevel))
+	}
 	return r.doBytes(c.Encode(nil))
 }
 
@@ -171,8 +175,8 @@ func (r *replica) memory() string {
 	fmt.Fprintf(&b, "part references %v\n", r.partRefs)
 	for _, number := range slices.Sorted(maps.Keys(r.Dedup.pages)) {
 		page := r.Dedup.pages[number]
-		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, page.producer.id,
-			page.producer.topic.id, page.window, page.first, page.last, page.seqs)
+		fmt.Fprintf(&b, "page %d of %x in set %d of %d topics: window %v, from %d to %d: %v\n", number, page.producer.id,
+			page.producer.keys.id, page.producer.keys.topics, page.window, page.first, page.last, page.seqs)
 	}
 	for c := range r.Cursors() {
 		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, slices.Collect(r.cursors[c.Sub].ranges.from(0)), r.failed(c.Sub),

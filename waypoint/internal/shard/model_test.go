@@ -10,21 +10,23 @@ import (
 
 // reference is a naive model of a shard. It records the outcome of every message for every cursor.
 type reference struct {
-	now      int64
-	page     uint64 // the last dedup page
-	seq      uint64
-	topicID  uint64
-	streamID uint64
-	topics   map[View]*modelTopic
-	cursors  map[uint64]*modelCursor
-	streams  map[uint64]*modelStream
-	pages    map[uint64]*modelPage
+	now        int64
+	page       uint64 // the last dedup page
+	pageBefore uint64 // page before the current command
+	seq        uint64
+	topicID    uint64
+	streamID   uint64
+	topics     map[View]*modelTopic
+	cursors    map[uint64]*modelCursor
+	streams    map[uint64]*modelStream
+	pages      map[uint64]*modelPage
 
 	modelTransactions
 }
 
 type modelTopic struct {
 	id       uint64
+	forkOf   uint64 // the topic that this one was forked from, or 0
 	view     View
 	created  uint64 // the shard's last seq when the topic was created
 	begin    uint64 // created, or the seq to which the topic was extended backward
@@ -121,6 +123,7 @@ func newModel() *reference {
 
 // apply applies a command. Its ranges must be consistent, but may overlap settled messages.
 func (m *reference) apply(c *Command, index uint64, now int64) {
+	m.pageBefore = m.page
 	m.now = now
 	for _, x := range c.OpenStream {
 		m.stream(streamOwner{x.Router, x.Incarnation}).active = now
@@ -310,7 +313,7 @@ func (m *reference) deleteCursor(sub uint64) {
 	delete(m.cursors, sub)
 	if len(m.cursorsOf(k.topic)) == 0 {
 		delete(m.topics, k.topic.view)
-		maps.DeleteFunc(m.pages, func(_ uint64, page *modelPage) bool { return page.topic == k.topic })
+		maps.DeleteFunc(m.pages, func(_ uint64, page *modelPage) bool { return len(m.topicsUsing(page.keySet)) == 0 })
 	}
 }
 

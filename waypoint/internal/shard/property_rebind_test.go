@@ -46,6 +46,7 @@ func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Topic) {
 	} else {
 		pending := k.pending()
 		t := *k.topic
+		t.forkOf = t.id
 		t.id = actual.ID
 		t.messages = slices.Clone(t.messages)
 		for i := range t.messages {

@@ -238,6 +238,9 @@ func (ac *applyContext) finishFork(item int, c *cursor, view View) {
 	t.prependedAt = old.prependedAt
 	t.brokenThrough = old.brokenThrough
 	t.lastExpiring = old.lastExpiring
+	if ac.m.last.level >= storage.ForkInheritanceLevel {
+		t.shareKeys(old.keys)
+	}
 	for hole := range old.holes.from(0) {
 		ac.holesOf(t).add(hole)
 	}

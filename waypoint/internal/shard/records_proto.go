@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
@@ -52,6 +53,10 @@ func (t *topic) record() *pb.ShardTopicRecord {
 		AllAddresses: []byte(t.view.AllAddresses), Since: t.view.Since}
 	if t.view.Sub != 0 {
 		r.EarlierEnd = t.earlierEnd.proto()
+	}
+	if t.keys.id != t.id {
+		r.KeySet = t.keys.id
+		r.MinVersion = storage.ForkInheritanceLevel
 	}
 	if f := t.fork; f != nil {
 		r.Fork = &pb.ShardTopicRecord_Fork{Sub: f.sub, Id: f.id, Begin: f.begin.proto(), Through: f.through}

@@ -15,7 +15,7 @@ func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.reset()
-	r := restorer{m: m, partRefs: make(map[uint64]int)}
+	r := restorer{m: m, partRefs: make(map[uint64]int), keySets: map[uint64]*keySet{}}
 	if err := r.run(); err != nil {
 		m.reset()
 		return fmt.Errorf("restore shard state: %w", err)
@@ -27,8 +27,9 @@ func (m *Machine) Restore() error {
 // restorer holds the state of one call to Restore.
 type restorer struct {
 	m        *Machine
-	cursors  []*cursor      // in order of subscription ID
-	partRefs map[uint64]int // number of messages that refer to each parts ID
+	cursors  []*cursor          // in order of subscription ID
+	partRefs map[uint64]int     // number of messages that refer to each parts ID
+	keySets  map[uint64]*keySet // by ID
 }
 
 // recordFunc receives the two numbers of a key, and its value.
@@ -157,6 +158,11 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	if f := record.Fork; f != nil {
 		t.fork = &fork{sub: f.Sub, id: f.Id, begin: positionFromProto(f.Begin), through: f.Through}
 	}
+	t.keys.id = cmp.Or(record.KeySet, id)
+	if shared := r.keySets[t.keys.id]; shared != nil {
+		t.shareKeys(shared)
+	}
+	r.keySets[t.keys.id] = t.keys
 	r.m.addTopic(t)
 	return nil
 }
@@ -305,15 +311,15 @@ func (r *restorer) dedupPage(number, _ uint64, value []byte) error {
 	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
-	t := r.m.topicsByID[record.Topic]
+	keys := r.keySets[record.Topic]
 	switch {
-	case t == nil:
+	case keys == nil:
 		return errOrphan
 	case len(record.Producer) != len(model.Digest{}):
 		return recordError(codec.ErrRange)
 	}
 	window := DedupWindow{Millis: record.WindowMillis, Messages: record.WindowMessages}
-	r.m.Dedup.addPage(t, number, model.Digest(record.Producer), record.User, window)
+	r.m.Dedup.addPage(keys, number, model.Digest(record.Producer), record.User, window)
 	return nil
 }
 

@@ -30,7 +30,7 @@ type topic struct {
 	fork       *fork    // nil unless one of its cursors is being rebound
 	earlierEnd Position // no message of an earlier view, and no copy of one, is after it
 
-	producers map[model.Digest]*producer // allocated on first use
+	keys *keySet // for deduplication; never nil
 
 	// For ExpiryTracker.
 	parked       [numExpiryRules]parkedCursors
@@ -41,7 +41,7 @@ type topic struct {
 }
 
 func newTopic(id uint64, view View, begin Position) *topic {
-	t := &topic{id: id, head: begin, trimmed: begin}
+	t := &topic{id: id, head: begin, trimmed: begin, keys: &keySet{id: id, topics: 1}}
 	t.setView(view)
 	for o := range t.heaps {
 		t.heaps[o].order = heapOrder(o)
