@@ -12,7 +12,7 @@ const BaseFeatureLevel = 1
 const ExchangesLevel = 2
 
 // ForkInheritanceLevel is the feature level from which an edited subscription that moves to a topic of its own keeps its
-// deduplication keys.
+// deduplication keys, and the room that prepared transactions have reserved.
 const ForkInheritanceLevel = 2
 
 // FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for

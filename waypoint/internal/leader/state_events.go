@@ -51,6 +51,7 @@ func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
 	t.view = after.View
 	s.dispatcher.moveTo(after.Sub, t)
 	s.ingest.ForgetSelector(after.Topic)
+	s.transactions.Rebound()
 	s.backpressure.Rebound(before, after)
 	s.diskLimits.Update(after)
 	s.limitsChanged(after)

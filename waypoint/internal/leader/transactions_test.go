@@ -48,7 +48,11 @@ func (f *fakeShards) start(committed bool) {
 // messages.
 func withTransactions(t *testing.T, in, out model.Limits, test func(t *testing.T, x *txnTest)) {
 	x := &txnTest{shards: new(fakeShards), mover: new(fakeMover)}
-	withShard(t, func(c *Config) { c.Shards, c.ShardCount, c.Mover = x.shards, 3, x.mover }, func(t *testing.T, ts *testShard) {
+	configure := func(c *Config) {
+		c.Shards, c.ShardCount, c.Mover = x.shards, 3, x.mover
+		c.FeatureLevel = func() uint32 { return pb.FeatureLevel }
+	}
+	withShard(t, configure, func(t *testing.T, ts *testShard) {
 		x.testShard = ts
 		ts.subscribe("in", in)
 		ts.subscribe("out", out)
@@ -399,4 +403,30 @@ func TestG06TransactionAcknowledgesItsReports(t *testing.T) {
 			t.Errorf("%d drops are unreported after the commit", n)
 		}
 	})
+}
+
+// An edit moves a subscription that shares its topic to a fork. The room that a prepared part has reserved stays reserved
+// there, also for a new leader, until the part ends.
+func TestG06RebindKeepsReservations(t *testing.T) {
+	for _, commits := range []bool{true, false} {
+		withTransactions(t, model.Limits{}, model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}, func(t *testing.T, x *txnTest) {
+			const out = 2
+			x.subscribe("out", model.Limits{})
+			id := x.prepare(part(nil, "a", "b"), 0)
+			x.rebind(out, "out,more", "")
+			x.a.commit(part(nil, "c", "d"), model.ReasonLimit)
+
+			x.restart()
+			x.a = x.reconnect(x.a)
+			x.a.commit(part(nil, "c", "d"), model.ReasonLimit)
+
+			x.finish(id, commits)
+			if commits {
+				x.a.commit(part(nil, "c"), 0)
+			} else {
+				x.a.commit(part(nil, "c", "d", "e"), 0)
+			}
+			x.wantBacklogs(3, 3)
+		})
+	}
 }

@@ -240,6 +240,7 @@ func (ac *applyContext) finishFork(item int, c *cursor, view View) {
 	t.lastExpiring = old.lastExpiring
 	if ac.m.last.level >= storage.ForkInheritanceLevel {
 		t.shareKeys(old.keys)
+		ac.copyReservations(old, t)
 	}
 	for hole := range old.holes.from(0) {
 		ac.holesOf(t).add(hole)

@@ -6,6 +6,8 @@ import (
 	"maps"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -273,6 +275,25 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 	}
 	m.Transactions.prepared[TransactionIDFromProto(p.Transaction.Id)] = PreparedPart{record, parts.id}
 	ac.setProto(record, keyPrepared, parts.id)
+}
+
+// copyReservations makes the prepared parts reserve in a fork what they have reserved in the original topic, because the
+// commit will store their messages in both.
+func (ac *applyContext) copyReservations(original, fork *topic) {
+	prepared := ac.m.Transactions.prepared
+	for id, p := range prepared {
+		i := slices.IndexFunc(p.Transaction.Reservations, func(r *pb.ShardReservation) bool { return r.Topic == original.id })
+		if i < 0 {
+			continue
+		}
+		reserved := p.Transaction.Reservations[i]
+		record := proto.CloneOf(p.ShardPreparedRecord) // the leader may be reading the old record
+		// The copy lists no publishes, because a commit after a Rebind matches them again; see ReboundSince.
+		copied := &pb.ShardReservation{Topic: fork.id, Messages: reserved.Messages, Bytes: reserved.Bytes}
+		record.Transaction.Reservations = append(record.Transaction.Reservations, copied)
+		prepared[id] = PreparedPart{record, p.parts}
+		ac.setProto(record, keyPrepared, p.parts)
+	}
 }
 
 // takePrepared deletes a prepared part and returns it, if there is one. The caller must store or delete its tails.

@@ -76,6 +76,9 @@ type preparedPart struct {
 	decided   bool      // it is being read, or is in transactions.committing or in a batch
 	publishes []rpc.PublishItem
 	waiters   []replyFunc // requests to commit it
+
+	// reservations are counted in Transactions.reserved. Unlike those of the embedded record, they follow a rebind.
+	reservations []*pb.ShardReservation
 }
 
 // transactionEnd is an operation, and the request that waits for it, if any.
@@ -117,8 +120,30 @@ func (t *Transactions) add(stored shard.PreparedPart) {
 	p := &preparedPart{PreparedPart: stored, id: shard.TransactionIDFromProto(stored.Transaction.Id), since: time.Now()}
 	t.prepared[p.id] = p
 	t.PreparedBytes.Add(p.Transaction.User, p.bytes())
-	for _, r := range p.Transaction.Reservations {
+	t.setReservations(p, p.Transaction.Reservations)
+}
+
+// setReservations replaces what a part counts toward the limits of its topics.
+func (t *Transactions) setReservations(p *preparedPart, reservations []*pb.ShardReservation) {
+	for _, r := range p.reservations {
+		t.reserved[r.Topic] = t.reserved[r.Topic].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
+		if t.Reserved(r.Topic).Messages == 0 {
+			delete(t.reserved, r.Topic)
+		}
+	}
+	p.reservations = reservations
+	for _, r := range p.reservations {
 		t.reserved[r.Topic] = t.reserved[r.Topic].Add(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
+	}
+}
+
+// Rebound reloads the reservations after a rebind, which copies them if it moves a subscription to another topic.
+func (t *Transactions) Rebound() {
+	for id, p := range t.prepared {
+		// The command of the rebind may also have aborted the part. Applied then removes it.
+		if stored, ok := t.cfg.Machine.Transactions.Prepared(id); ok {
+			t.setReservations(p, stored.Transaction.Reservations)
+		}
 	}
 }
 
@@ -126,12 +151,7 @@ func (t *Transactions) add(stored shard.PreparedPart) {
 func (t *Transactions) remove(p *preparedPart, committed bool) {
 	delete(t.prepared, p.id)
 	t.PreparedBytes.Add(p.Transaction.User, -p.bytes())
-	for _, r := range p.Transaction.Reservations {
-		t.reserved[r.Topic] = t.reserved[r.Topic].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
-		if t.Reserved(r.Topic).Messages == 0 {
-			delete(t.reserved, r.Topic)
-		}
-	}
+	t.setReservations(p, nil)
 	t.settlements.Release(p.Transaction.Settlements, committed)
 	t.cfg.Metrics.TransactionEnded(committed)
 	p.answer(nil)
