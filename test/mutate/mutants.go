@@ -19,6 +19,12 @@ const (
 	systemTest = "TestEveryFeatureKeepsTheGuaranteesAmongFaults"
 )
 
+// The fixed scenario for retention is part of the gate. It must find its mutants in a single run.
+const (
+	retentionTest = "TestG06RetentionIsExact"
+	limiterFile   = "waypoint/internal/leader/limiter/limiter.go"
+)
+
 // scriptDiffers returns the assertion that a block of the named datadriven script has produced the wrong output. The
 // block's commands come between its position and the complaint.
 func scriptDiffers(script string) string { return script + `:\d+:\n(.*\n){1,12}.*expected:` }
@@ -1149,5 +1155,50 @@ var mutants = []mutant{
 		edits: []edit{{"waypoint/deadletters.go", `return move.ErrDenied`, `_ = move.ErrDenied`}},
 		pkg:   systemPkg, test: systemTest,
 		assertion: `has got a message that was published after`,
+	},
+	{
+		name: "system-edit-forgets-deduplication-keys", guarantee: "G05",
+		edits: []edit{{"waypoint/internal/shard/rebind.go", `t.shareKeys(old.keys)`, ``}},
+		pkg:   systemPkg, test: "TestG05EditsKeepDeduplicationKeys",
+		assertion: `has stored a message twice`,
+	},
+	{
+		name: "retention-drops-the-whole-backlog", guarantee: "G06",
+		edits: []edit{{limiterFile, `shard.Totals{Messages: need.Messages})`, `shard.Totals{Messages: backlog.Messages})`}},
+		pkg:   systemPkg, test: retentionTest,
+		assertion: `has dropped more messages than its limit requires`,
+	},
+	{
+		name: "retention-drops-a-tenth-of-the-backlog", guarantee: "G06",
+		edits: []edit{{limiterFile, `shard.Totals{Messages: need.Messages})`, `shard.Totals{Messages: max(need.Messages, backlog.Messages/10)})`}},
+		pkg:   systemPkg, test: retentionTest,
+		assertion: `has dropped more messages than its limit requires`,
+	},
+	{
+		name: "retention-doubles-max-messages", guarantee: "G06",
+		edits: []edit{{limiterFile, `	drop := (*eviction).dropOldest`, `need.Messages -= min(need.Messages, cur.Limits.MaxMessages); drop := (*eviction).dropOldest`}},
+		pkg:   systemPkg, test: retentionTest,
+		assertion: `exceeds max-messages, and may have only`,
+	},
+	{
+		name: "retention-drop-oldest-drops-the-newest", guarantee: "G06",
+		edits: []edit{{limiterFile, `drop := (*eviction).dropOldest`, `drop := (*eviction).dropNewest`}},
+		pkg:   systemPkg, test: retentionTest,
+		assertion: `has dropped a newer message`,
+	},
+	{
+		name: "retention-expires-at-a-quarter-of-max-age", guarantee: "G06",
+		edits: []edit{
+			{"waypoint/internal/leader/limiter/expiry.go", `max(cur.Limits.MaxAge().Milliseconds(), 1)`, `max(cur.Limits.MaxAge().Milliseconds()/4, 1)`},
+			{"waypoint/internal/shard/expiries.go", `max(c.limits.MaxAge().Milliseconds(), 1)`, `max(c.limits.MaxAge().Milliseconds()/4, 1)`},
+		},
+		pkg: systemPkg, test: retentionTest,
+		assertion: `has dropped messages before its max-age`,
+	},
+	{
+		name: "retention-gap-counts-a-run-as-one-message", guarantee: "G06",
+		edits: []edit{{"router/internal/forward/subscriber/subscriber.go", `s.countUnsent(d, messages, cause)`, `s.countUnsent(d, 1, cause)`}},
+		pkg:   systemPkg, test: retentionTest,
+		assertion: `the messages and gaps of a subscriber at \w+ add up to`,
 	},
 }

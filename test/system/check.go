@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -28,6 +27,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 			c.acceptedMessagesAreHandled(b)
 			c.dropsAreReported(b)
 			c.gapsCoverTheCounters(b)
+			c.gapsStayWithinTheCounters(b)
 			c.seeksReplay(b)
 			c.rejectedMessagesMove(b)
 		}
@@ -35,10 +35,12 @@ func check(seed uint64, p *plan, h *history) *Report {
 		c.orderHolds(b)
 		c.redeliveriesAreMarked(b)
 		c.gapsAreTrue(b)
+		c.retentionHolds(b)
 		c.windowHolds(b)
 		c.keptMessagesStay(b)
 		c.failuresAreBounded(b)
 		c.acceptedMessagesStayGone(b)
+		c.confirmedOutcomesAreFinal(b)
 		c.groupsHaveOneHolder(b)
 		c.retriesGoFirst(b)
 		c.higherPrioritiesGoFirst(b)
@@ -46,13 +48,20 @@ func check(seed uint64, p *plan, h *history) *Report {
 	}
 	for _, d := range h.deliveries {
 		c.deliveryIsDue(d)
+		c.deliveryIsWithinMaxAge(d)
 		c.permissionFollowsTheMessage(d)
 	}
 	for _, m := range h.messages {
 		c.outageRejectsNothing(m)
 	}
-	for _, s := range h.statuses {
-		c.limitsHold(s)
+	for _, probe := range h.probes {
+		c.probeFollowsTheModel(probe)
+	}
+	for _, link := range c.linksOf[nil] {
+		c.directMessagesAddUp(link)
+	}
+	for _, link := range h.telemetry {
+		c.telemetryAddsUp(link)
 	}
 	for _, end := range h.linkEnds {
 		c.linksLast(end)
@@ -108,9 +117,14 @@ func (c checker) acceptedMessagesAreHandled(b *backlog) {
 // G6: the gaps count at least the messages that consumers have neither accepted nor rejected.
 func (c checker) dropsAreReported(b *backlog) {
 	var missed []*message
+	supersessions := c.supersessions(b)
 	for _, m := range c.owed(b) {
 		isMissed := m.sent.began < c.drained && !c.wasSettled(b, m, c.reported, accepted, rejected)
-		if isMissed && !c.allows(c.silenceException(b, m)) {
+		switch {
+		case !isMissed:
+		case supersessions > 0 && c.mayBeSuperseded(b, m) && c.allows(superseded):
+			supersessions--
+		case !c.allows(c.silenceException(b, m)):
 			missed = append(missed, m)
 		}
 	}
@@ -136,8 +150,8 @@ func (c checker) gapsCoverTheCounters(b *backlog) {
 			total = max(total, d.gap.total)
 		}
 	}
-	for _, s := range c.statuses {
-		isUnreported := s.backlog == b && s.at < c.drained && s.Dropped-s.Causes["rejected"] > total
+	for _, s := range c.statusesOf[b] {
+		isUnreported := s.at < c.drained && s.Dropped-s.Causes["rejected"] > total
 		if isUnreported && !c.allows(c.counterException(b)) {
 			c.violation(fmt.Sprintf("G6: the gaps of %s report only %d of these drops:\n    %v", b.name, total, s))
 			return
@@ -148,9 +162,9 @@ func (c checker) gapsCoverTheCounters(b *backlog) {
 // G17: a message that is kept stays, until it is redelivered.
 func (c checker) keptMessagesStay(b *backlog) {
 	var previous status
-	for _, s := range c.statuses {
-		if s.backlog != b {
-			continue
+	for _, s := range c.statusesOf[b] {
+		if s.asked < previous.at {
+			continue // two overlapping requests may have been served in either order
 		}
 		hasShrunk := s.ID == previous.ID && s.Kept.Messages+s.Redelivered < previous.Kept.Messages+previous.Redelivered
 		if hasShrunk && !c.allows(c.erasureException(b, period{previous.asked, s.at})) {
@@ -167,6 +181,9 @@ func (c checker) gapsAreTrue(b *backlog) {
 		if d.gap == nil {
 			continue
 		}
+		if !d.gap.isConsistent() {
+			c.violation(fmt.Sprintf("G6: the causes or ranges of a gap of %s contradict its size", b.name), d.message)
+		}
 		for cause := range d.gap.causes {
 			if !c.canDrop(b, cause, period{0, d.at}) {
 				c.violation(fmt.Sprintf("G6: %s reports a drop for %s, which cannot apply", b.name, cause), d.message)
@@ -174,47 +191,24 @@ func (c checker) gapsAreTrue(b *backlog) {
 		}
 		// The total counts each drop once.
 		sums[d.link] += d.gap.messages
-		if sums[d.link] > max(d.gap.total, totals[d.link]) && !c.allows(repeatedGapException(d)) {
+		if sums[d.link] > max(d.gap.total, totals[d.link]) && !c.allows(c.repeatedGapException(d)) {
 			c.violation(fmt.Sprintf("G6: %s has reported a drop twice on one link", b.name), d.message)
 		}
 		totals[d.link] = max(totals[d.link], d.gap.total)
 	}
 }
 
-// canDrop reports whether a backlog can have dropped a message for a cause; see reference/amqp.md.
-func (c checker) canDrop(b *backlog, cause string, within period) bool {
-	l := b.limits
-	// A deleted subscription rejects no publisher.
-	overflowDrops := l.Overflow != model.OverflowReject || c.changed(b, deletion, within)
-	switch cause {
-	case "max-messages":
-		return l.MaxMessages > 0 && overflowDrops
-	case "max-bytes":
-		return l.MaxBytes > 0 && overflowDrops
-	case "max-age":
-		return l.MaxAgeMS > 0
-	case "max-deliveries":
-		return l.MaxDeliveries > 0
-	case "suspended":
-		return l.Overflow == model.OverflowSuspend
-	case "expired":
-		return b.mayExpire()
-	case "disk":
-		return c.quorumMayLackSpace(within)
-	case "limit-in-flight":
-		return slices.ContainsFunc([]string{"max-messages", "max-bytes", "max-age", "expired", "disk"}, func(limit string) bool {
-			return c.canDrop(b, limit, within)
-		})
-	case "operator":
-		return c.changed(b, purge, within)
-	case "seek":
-		return c.changed(b, seek, within)
-	case "partitioned":
-		return len(c.disturbances(within)) > 0
-	case "upstream":
-		return b.flow.isForwarded && (b.flow.hasTTL || c.refusesLargeMessages(b.flow))
+// isConsistent reports whether the causes and the ranges of a gap each account for its messages.
+func (g *gap) isConsistent() bool {
+	var byCause, byRange uint64
+	for _, messages := range g.causes {
+		byCause += messages
 	}
-	return false
+	for _, r := range g.ranges {
+		byRange += r.messages
+	}
+	// Messages that bypassed the subscription have no sequence numbers.
+	return byCause == g.messages && byRange == g.messages-g.causes["partitioned"]
 }
 
 // G5, and deduplication: a message has one place in a backlog, and each of its drops makes at most one dead letter.
@@ -334,37 +328,6 @@ func (c checker) windowHolds(b *backlog) {
 			c.violation(fmt.Sprintf("G6: %s exceeds max-in-flight", b.name), d.message, window[0].message)
 			return
 		}
-	}
-}
-
-// G6: a backlog exceeds its limits by at most one batch, and by what its consumers have room for.
-func (c checker) limitsHold(s status) {
-	b := s.backlog
-	if s.at > c.reported {
-		return // the operator has raised the limits
-	}
-	maxMessages := b.limits.MaxMessages
-	for _, change := range c.changesOf[b] {
-		maxMessages = max(maxMessages, change.maxMessages)
-	}
-	const batch = 2 * maxBurst
-	// A link that its client has left can have credit until its node notices that.
-	windows := max(s.Consumers, 1) * maxPrefetch
-	if b.limits.Overflow == model.OverflowReject && !c.changed(b, deletion, period{0, s.at}) {
-		windows = 0
-	}
-	hasTooMany := maxMessages > 0 && s.Messages > maxMessages+batch+windows
-	const largestRecord = 1 << 10
-	batchBytes := uint64(batch * largestRecord)
-	if c.plan.uses(largeMessages) {
-		batchBytes += maxBody
-	}
-	isTooLarge := b.limits.MaxBytes > 0 && s.Bytes > b.limits.MaxBytes+batchBytes
-	if isTooLarge || (hasTooMany && !c.allows(c.excessException(s))) {
-		c.violation(fmt.Sprintf("G6: at %.3f %s exceeds its limits, with %d messages of %d bytes", s.at.Seconds(), b.name, s.Messages, s.Bytes))
-	}
-	if s.Enqueued != s.Acknowledged+s.Dropped+s.Superseded+s.Messages {
-		c.violation(fmt.Sprintf("G6: at %.3f the counters of %s do not add up: %+v", s.at.Seconds(), b.name, s.Subscription))
 	}
 }
 
@@ -525,7 +488,7 @@ func (c checker) directMessagesArriveOnce() {
 	seen := map[arrival]bool{}
 	for _, d := range c.deliveriesAt[nil] {
 		key := arrival{d.message, d.link}
-		if seen[key] && !c.allows(directCopyException(d.message)) {
+		if seen[key] && !c.allows(c.directCopyException(d.message)) {
 			c.violation("G5: a non-durable subscriber has got a message twice", d.message)
 		}
 		seen[key] = true

@@ -40,6 +40,29 @@ func (c checker) acceptedMessagesStayGone(b *backlog) {
 	}
 }
 
+// G4: once the node has confirmed that a message was accepted or rejected, no link gets that message again.
+func (c checker) confirmedOutcomesAreFinal(b *backlog) {
+	confirmed := map[uint64]*delivery{} // by sequence number
+	requests := 0
+	for _, d := range c.deliveriesAt[b] {
+		first := confirmed[d.sequence]
+		if first != nil && d.at > first.confirmed && !c.allows(c.turnException(d, period{d.at, d.at})) {
+			c.violation(fmt.Sprintf("G4: %s has repeated a message whose outcome was confirmed", b.name), d.message)
+		}
+		if d.confirmed > 0 {
+			confirmed[d.sequence] = d
+		}
+		if d.wantsConfirmation && d.outcome == accepted && !c.isDisturbed(period{d.at, d.settled}) {
+			requests++
+		}
+	}
+	// A single outcome may have come after its delivery was dropped or taken back, but not all of many.
+	const many = 20
+	if requests >= many && len(confirmed) == 0 {
+		c.violation(fmt.Sprintf("G4: %s has confirmed none of %d outcomes", b.name, requests))
+	}
+}
+
 // G3: only one consumer at a time has unsettled messages of a group.
 func (c checker) groupsHaveOneHolder(b *backlog) {
 	unsettled := map[string][]*delivery{} // by group
@@ -149,17 +172,28 @@ func (c checker) seeksReplay(b *backlog) {
 	}
 }
 
-// Rejected messages move to the dead-letter queue. A single rejection may not have reached the leader, but many have.
+// Rejected messages move to the dead-letter queue. An unconfirmed rejection may not have reached the leader, but one of many has.
 func (c checker) rejectedMessagesMove(b *backlog) {
-	const many = 10
-	rejections := 0
-	for _, d := range c.deliveriesAt[b] {
-		if d.outcome == rejected {
-			rejections++
-		}
+	if !b.flow.deadLetters {
+		return
 	}
-	hasMoved := slices.ContainsFunc(c.deliveries, func(d *delivery) bool { return d.deadLetter != nil && c.source(d) == b })
-	if b.flow.deadLetters && rejections >= many && !hasMoved && !c.allows(c.moveException(b)) {
-		c.violation(fmt.Sprintf("%s has no dead letter after %d rejections", b.name, rejections))
+	const many = 10
+	unmoved := 0
+	for _, d := range c.deliveriesAt[b] {
+		hasMoved := slices.ContainsFunc(c.deliveriesOf[d.message], func(other *delivery) bool {
+			return other.deadLetter != nil && c.source(other) == b
+		})
+		switch {
+		case d.outcome != rejected:
+		case hasMoved:
+			unmoved = 0
+		case c.allows(c.moveException(d)):
+		case d.confirmed > 0:
+			c.violation(fmt.Sprintf("%s has no dead letter for a confirmed rejection", b.name), d.message)
+		default:
+			if unmoved++; unmoved == many {
+				c.violation(fmt.Sprintf("%s has no dead letter after %d rejections", b.name, many), d.message)
+			}
+		}
 	}
 }

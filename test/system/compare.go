@@ -10,12 +10,24 @@ import (
 
 // No fault may make replicas differ, or seem to (G18). The simulated nodes compare them every few seconds.
 
-// watchComparisons checks the verdicts until the faults end. Each lasts until the next round.
-func (a actor) watchComparisons() {
-	for sleep(a.calm, 3*time.Second) {
-		if _, isEqual := a.checkReplicas(); !isEqual {
+// watchCluster checks the verdicts until the faults end. Each lasts until the next round. It also records elections.
+func (a actor) watchCluster() {
+	var terms []uint64
+	for sleep(a.calm, 2*time.Second) {
+		view, isEqual := a.checkReplicas()
+		if !isEqual {
 			return
 		}
+		previous := terms
+		terms = mapped(view.Groups, func(g admin.Group) uint64 { return g.Term })
+		h := a.history
+		h.record(func() {
+			if len(terms) > 0 && slices.Equal(terms, previous) {
+				h.stableLeaders[len(h.stableLeaders)-1].ended = h.now()
+			} else {
+				h.stableLeaders = append(h.stableLeaders, period{h.now(), h.now()})
+			}
+		})
 	}
 }
 

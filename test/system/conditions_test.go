@@ -52,6 +52,7 @@ var conditionCases = []conditionCase{
 	{admin.Dropping, admin.Healthy, overflow(model.OverflowDropOldest)},
 	{admin.Dropping, admin.Healthy, overflow(model.OverflowDropNewest)},
 	{admin.Dropping, admin.Healthy, overflow(model.OverflowSuspend)},
+	{admin.Rejecting, admin.Healthy, overflow(model.OverflowReject)},
 	{admin.RuleStalled, admin.Healthy, func(t *testing.T, s *simulation) func() {
 		send := func(request adminRequest) {
 			if err := request(t.Context(), s.Admin(FirstMember)); err != nil {
@@ -126,10 +127,16 @@ func must[Request, Response any](t *testing.T, s *simulation, call func(*admin.C
 // overflow returns a fault in which a subscription without a consumer gets more messages than it may keep.
 func overflow(mode model.Overflow) func(*testing.T, *simulation) func() {
 	return func(t *testing.T, s *simulation) func() {
+		policy := model.Policy{Rules: []model.Rule{{Pattern: "orders", AllowReject: true}}}
+		must(t, s, (*admin.Client).SetPolicy, admin.SetPolicyRequest{Policy: admin.PolicyDocument{Policy: policy}})
 		must(t, s, (*admin.Client).CreateSubscription, admin.CreateSubscriptionRequest{
 			Name: "billing", Owner: "admin", Address: "orders", Limits: model.Limits{MaxMessages: 1, Overflow: mode},
 		})
-		for range 3 {
+		messages := 3
+		if mode == model.OverflowReject {
+			messages = 1 // a further publish would fail
+		}
+		for range messages {
 			must(t, s, (*admin.Client).Publish, admin.PublishRequest{Address: "orders"})
 		}
 		// The next leader, whichever it is, has to find the drops in its data.

@@ -22,8 +22,9 @@ var errCrash = errors.New("the handler has crashed")
 // consumer handles the messages of one backlog. It moves between nodes, and is sometimes away so that limits are reached.
 type consumer struct {
 	actor
-	backlog     *backlog
-	hasAttached bool
+	backlog           *backlog
+	hasAttached       bool
+	wantsConfirmation bool // its present link has the receiver settle mode second
 }
 
 // job is a message in a consumer's prefetch buffer.
@@ -48,7 +49,10 @@ func (k *consumer) work(ctx context.Context) {
 		}
 		k.useConnection(ctx, c)
 		c.Abort()
-		if k.chance(25) {
+		switch {
+		case k.backlog.isOftenAway:
+			sleep(k.calm, k.between(10*time.Second, 14*time.Second))
+		case k.chance(25):
 			sleep(k.calm, k.between(time.Second, 8*time.Second))
 		}
 	})
@@ -62,7 +66,7 @@ func (k *consumer) useConnection(ctx context.Context, c *client) {
 			c.noteLinkEnd(end)
 			return
 		}
-		if k.chance(40) || !sleep(ctx, k.between(0, 2*time.Second)) {
+		if k.backlog.isOftenAway || k.chance(40) || !sleep(ctx, k.between(0, 2*time.Second)) {
 			c.Close()
 			return
 		}
@@ -81,11 +85,14 @@ func (k *consumer) useLink(ctx context.Context, c *client) error {
 			return k.handleInTransaction(ctx, c, results, first, more)
 		}
 	}
-	in, err := k.attach(ctx, c)
+	link := k.history.openLink(&consumerLink{backlog: k.backlog, node: c.node, credit: 1 + k.IntN(maxPrefetch)})
+	defer k.history.stamp(&link.ended)
+	k.wantsConfirmation = !k.backlog.isTransacted && k.plan.maybe(k.random, confirmations, 50)
+	in, err := k.attach(ctx, c, link)
 	if err != nil {
 		return err
 	}
-	jobs, stop := c.prefetch(ctx, in, k.backlog, definition{})
+	jobs, stop := c.prefetch(ctx, in, link)
 	defer stop()
 	leave := time.After(k.between(time.Second, 15*time.Second))
 	for {
@@ -115,7 +122,7 @@ func awaitDetach(ctx context.Context, in *endpointtest.Receiver, patience time.D
 	return err
 }
 
-func (k *consumer) attach(ctx context.Context, c *client) (*endpointtest.Receiver, error) {
+func (k *consumer) attach(ctx context.Context, c *client, link *consumerLink) (*endpointtest.Receiver, error) {
 	b := k.backlog
 	attach := endpointtest.Queue(b.name)
 	if !b.hasQueueName() {
@@ -129,11 +136,14 @@ func (k *consumer) attach(ctx context.Context, c *client) (*endpointtest.Receive
 	}
 	attach.Target = &amqp.Target{}
 	attach.SndSettleMode = amqp.SenderUnsettled
+	if k.wantsConfirmation {
+		attach.RcvSettleMode = amqp.ReceiverSecond
+	}
 	var creation *change
 	if b.creation == lateByConsumer && !k.hasAttached {
 		creation = k.history.begin(&change{kind: create, backlog: b, definition: b.first})
 	}
-	in, err := c.StartReceiver(attach, endpointtest.ReceiverOptions{Credit: uint32(1 + k.IntN(maxPrefetch))})
+	in, err := c.StartReceiver(attach, endpointtest.ReceiverOptions{Credit: uint32(link.credit)})
 	if err == nil {
 		_, err = in.Attached(ctx)
 	}
@@ -152,9 +162,9 @@ func selecting(attach amqp.Attach, d definition) amqp.Attach {
 }
 
 // prefetch records a link's messages as they arrive, and passes them on. It closes jobs when the link has ended or ctx is
-// done. stop records those that have arrived, and no more. The link has either a backlog or a definition.
-func (c *client) prefetch(ctx context.Context, in *endpointtest.Receiver, b *backlog, asked definition) (jobs <-chan job, stop func()) {
-	link := c.history.newLink()
+// done. stop records those that have arrived, and no more.
+func (c *client) prefetch(ctx context.Context, in *endpointtest.Receiver, link *consumerLink) (jobs <-chan job, stop func()) {
+	c.history.stamp(&link.ready)
 	buffer := make(chan job, maxPrefetch)
 	ctx, cancel := context.WithCancel(ctx)
 	var receiving sync.WaitGroup
@@ -167,12 +177,12 @@ func (c *client) prefetch(ctx context.Context, in *endpointtest.Receiver, b *bac
 			} else if err != nil {
 				return
 			}
-			d := &delivery{backlog: b, asked: asked, user: c.user, node: c.node, link: link}
+			d := &delivery{backlog: link.backlog, asked: link.asked, user: c.user, node: c.node, link: link.number}
 			c.history.arrived(d, got.Message)
 			select {
 			case buffer <- job{got, in.Link, d}:
 			default:
-				c.history.problem("link %d at %s has more messages than credit", link, c.node)
+				c.history.problem("link %d at %s has more messages than credit", link.number, c.node)
 			}
 		}
 	})
@@ -210,14 +220,22 @@ var deliveryStates = map[outcome]amqp.DeliveryState{
 	failed:   amqp.Modified{DeliveryFailed: true},
 }
 
-func (k *consumer) handle(_ context.Context, j job, _ <-chan job) error {
+func (k *consumer) handle(ctx context.Context, j job, _ <-chan job) error {
 	result, err := k.process(j)
 	if err != nil {
 		return err
 	}
 	k.history.settle(j.delivery, result, nil)
-	j.Settle(deliveryStates[result])
-	return nil
+	if !k.wantsConfirmation {
+		j.Settle(deliveryStates[result])
+		return nil
+	}
+	k.history.record(func() { j.delivery.wantsConfirmation = true })
+	isConfirmed, err := j.Confirm(ctx, deliveryStates[result])
+	if isConfirmed && (result == accepted || result == rejected) {
+		k.history.stamp(&j.delivery.confirmed)
+	}
+	return err
 }
 
 // settle records the outcome that a consumer is about to send.
@@ -283,6 +301,7 @@ func (a actor) subscribeDirectly(ctx context.Context, f *flow) {
 		d := a.plan.newDefinition(a.random, f)
 		d.addresses = d.addresses[:1]
 		attach := amqp.Attach{Source: &amqp.Source{Address: d.address()}, Target: &amqp.Target{}, SndSettleMode: amqp.SenderUnsettled}
+		link := a.history.openLink(&consumerLink{asked: d, node: c.node, credit: maxPrefetch})
 		in, err := c.StartReceiver(selecting(attach, d), endpointtest.ReceiverOptions{Credit: maxPrefetch})
 		if err == nil {
 			_, err = in.Attached(ctx)
@@ -293,12 +312,13 @@ func (a actor) subscribeDirectly(ctx context.Context, f *flow) {
 		}
 		attached, leave := context.WithTimeout(ctx, a.between(time.Second, 20*time.Second))
 		defer leave()
-		jobs, stop := c.prefetch(attached, in, nil, d)
+		jobs, stop := c.prefetch(attached, in, link)
 		for j := range jobs {
 			j.Settle(amqp.Accepted{})
 			in.Link.Grant(1, nil)
 		}
 		stop()
+		a.history.stamp(&link.ended)
 		c.noteLinkEnd(end)
 	})
 }

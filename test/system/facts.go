@@ -3,6 +3,9 @@ package system
 import (
 	"cmp"
 	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/common/model"
 )
 
 // facts is what follows from a finished history, indexed for the checker.
@@ -13,6 +16,9 @@ type facts struct {
 	deliveriesOf  map[*message][]*delivery
 	deliveriesAt  map[*backlog][]*delivery
 	changesOf     map[*backlog][]*change
+	statusesOf    map[*backlog][]status // in the order of their answers
+	linksOf       map[*backlog][]*consumerLink
+	deliveriesOn  map[int][]*delivery   // by link
 	arrivals      map[int]period        // by link, from its first delivery to its last
 	seenCommitted map[*transaction]bool // one of its messages was delivered
 }
@@ -21,10 +27,18 @@ func newFacts(p *plan, h *history) *facts {
 	f := &facts{
 		history: h, plan: p, deliveriesOf: map[*message][]*delivery{}, deliveriesAt: map[*backlog][]*delivery{},
 		changesOf: map[*backlog][]*change{}, arrivals: map[int]period{}, seenCommitted: map[*transaction]bool{},
+		statusesOf: map[*backlog][]status{}, linksOf: map[*backlog][]*consumerLink{}, deliveriesOn: map[int][]*delivery{},
+	}
+	for _, s := range h.statuses {
+		f.statusesOf[s.backlog] = append(f.statusesOf[s.backlog], s)
+	}
+	for _, l := range h.consumerLinks {
+		f.linksOf[l.backlog] = append(f.linksOf[l.backlog], l)
 	}
 	for _, d := range h.deliveries {
 		f.deliveriesOf[d.message] = append(f.deliveriesOf[d.message], d)
 		f.deliveriesAt[d.backlog] = append(f.deliveriesAt[d.backlog], d)
+		f.deliveriesOn[d.link] = append(f.deliveriesOn[d.link], d)
 		f.arrivals[d.link] = period{cmp.Or(f.arrivals[d.link].began, d.at), d.at}
 		if d.message.txn != nil {
 			f.seenCommitted[d.message.txn] = true
@@ -62,7 +76,9 @@ func (m *message) isRefused() bool {
 
 // mayBeStoredLate reports whether later messages of a link may pass this one. A resend is on another link, and a site
 // forwards a delayed message when it is due.
-func (m *message) mayBeStoredLate() bool { return m.wasResent || (m.node == Site && m.delay > 0) }
+func (m *message) mayBeStoredLate() bool {
+	return m.wasResent || m.wasRepeated() || (m.node == Site && m.delay > 0)
+}
 
 func (f *facts) firstStoredDelivery(m *message) *delivery {
 	if i := slices.IndexFunc(f.deliveriesOf[m], func(d *delivery) bool { return d.backlog != nil }); i >= 0 {
@@ -83,6 +99,8 @@ func (f *facts) storing(m *message) period {
 	if d := f.firstStoredDelivery(m); d != nil {
 		p.ended = min(p.ended, d.at)
 	}
+	// The repetition is stored if the backlogs that took the first copy no longer take it, and another one now does.
+	p.ended = max(p.ended, m.repeated.ended)
 	return p
 }
 
@@ -170,13 +188,46 @@ func (f *facts) permissionChanges(user string, from *flow) []*change {
 }
 
 // disturbances returns the faults and the changes of members that can have had an effect within a period.
-func (f *facts) disturbances(within period) (all []*fault) {
-	for _, fault := range f.faults {
+func (h *history) disturbances(within period) (all []*fault) {
+	for _, fault := range h.faults {
 		if fault.extended(settleTime).overlaps(within) {
 			all = append(all, fault)
 		}
 	}
 	return all
+}
+
+func (h *history) isDisturbed(within period) bool { return len(h.disturbances(within)) > 0 }
+
+// mayHaveElected reports whether a group may have got a new leader within a period.
+func (h *history) mayHaveElected(within period) bool {
+	return !slices.ContainsFunc(h.stableLeaders, func(p period) bool { return p.contains(within.began) && p.contains(within.ended) })
+}
+
+// calmUntil returns when the first disturbance from a moment on begins. That is the moment itself if it is disturbed.
+func (h *history) calmUntil(from moment) moment {
+	if all := h.disturbances(period{from, never}); len(all) > 0 {
+		return max(from, all[0].began) // the faults are in the order of their beginnings
+	}
+	return never
+}
+
+// calmTime returns how much of a period was not disturbed.
+func (h *history) calmTime(within period) (calm time.Duration) {
+	from := within.began
+	for _, fault := range h.disturbances(within) {
+		calm += max(fault.began-from, 0)
+		from = max(from, fault.extended(settleTime).ended)
+	}
+	return calm + max(within.ended-from, 0)
+}
+
+// propagationTime returns how long a direct message, or the news of a subscriber, may take to reach any node without faults.
+func (h *history) propagationTime() time.Duration {
+	if h.hasVirtualTime {
+		return 50 * time.Millisecond
+	}
+	return transitTime
 }
 
 // mayHoldUp reports whether a fault can have kept a delivery or an outcome on its way within a period.
@@ -190,7 +241,7 @@ func (f *facts) mayHoldUp(within period) bool {
 // mayTakeBack reports whether a fault can have taken a delivery back within a period, without ending the client's link.
 func (f *facts) mayTakeBack(d *delivery, within period) bool {
 	// An edge attaches again when it changes its uplink.
-	return f.mayHoldUp(within) || (d.node == Edge && len(f.disturbances(within)) > 0)
+	return f.mayHoldUp(within) || (d.node == Edge && f.isDisturbed(within))
 }
 
 // source returns the backlog for which a delivery counts. A dead letter counts for the one that it came from.
@@ -214,4 +265,40 @@ func (f *facts) wasSettled(b *backlog, m *message, before moment, outcomes ...ou
 	return slices.ContainsFunc(f.deliveriesOf[m], func(d *delivery) bool {
 		return f.source(d) == b && d.at < before && slices.Contains(outcomes, f.settlement(d))
 	})
+}
+
+// canDrop reports whether a backlog can have dropped a message for a cause; see reference/amqp.md.
+func (f *facts) canDrop(b *backlog, cause string, within period) bool {
+	l := b.limits
+	// A deleted subscription rejects no publisher.
+	overflowDrops := b.overflow() != model.OverflowReject || f.changed(b, deletion, within)
+	switch cause {
+	case "max-messages":
+		return l.MaxMessages > 0 && overflowDrops
+	case "max-bytes":
+		return l.MaxBytes > 0 && overflowDrops
+	case "max-age":
+		return l.MaxAgeMS > 0
+	case "max-deliveries":
+		return l.MaxDeliveries > 0
+	case "suspended":
+		return l.Overflow == model.OverflowSuspend
+	case "expired":
+		return b.mayExpire()
+	case "disk":
+		return f.quorumMayLackSpace(within)
+	case "limit-in-flight":
+		return slices.ContainsFunc([]string{"max-messages", "max-bytes", "max-age", "expired", "disk"}, func(limit string) bool {
+			return f.canDrop(b, limit, within)
+		})
+	case "operator":
+		return f.changed(b, purge, within)
+	case "seek":
+		return f.changed(b, seek, within)
+	case "partitioned":
+		return f.isDisturbed(within)
+	case "upstream":
+		return b.flow.isForwarded && (b.flow.hasTTL || slices.ContainsFunc(f.messages, f.mayBeRefusedForGood))
+	}
+	return false
 }

@@ -41,15 +41,22 @@ const (
 	crashingHandlers feature = "crashing-handlers"
 	exchanges        feature = "exchanges" // with bound queues
 	exclusiveQueues  feature = "exclusive-queues"
-	runs             feature = "runs" // bursts of presettled, direct messages
+	runs             feature = "runs"              // bursts of presettled, direct messages
+	oversized        feature = "oversized"         // messages that are larger than a max-bytes
+	resends          feature = "resends"           // of messages that were accepted
+	confirmations    feature = "confirmations"     // consumers with the receiver settle mode second
+	fullDeadLetters  feature = "full-dead-letters" // dead-letter queues with a small limit
 )
 
 var allFeatures = []feature{
 	queues, sharing, patterns, selectors, limits, expiry, delays, groups, priority, lastValue, deduplication, transactions,
 	largeMessages, deadLetters, redelivery, lateCreation, edits, seeks, undelete, requests, directTraffic, forwarding,
 	promptRejection, permissions, policyChanges, membership, slowHandlers, failingHandlers, crashingHandlers,
-	exchanges, exclusiveQueues, runs,
+	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters,
 }
+
+// levelTwoFeatures need feature level 2, or a fix that was released with it.
+var levelTwoFeatures = []feature{exchanges, exclusiveQueues, oversized, resends}
 
 // random is a generator for one goroutine.
 type random struct{ *rand.Rand }

@@ -3,29 +3,37 @@ package system
 import (
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // history is what the clients and operators have done and seen. During a run, its records change only within record.
 type history struct {
-	start time.Time
-	mu    sync.Mutex
+	start          time.Time
+	hasVirtualTime bool // see Options
+	mu             sync.Mutex
 
-	messages   []*message // by id
-	deliveries []*delivery
-	linkEnds   []linkEnd
-	changes    []*change
-	statuses   []status
-	faults     []*fault
-	calls      []*call
-	claims     []*claim
-	expiring   []*expiringQueue
-	telemetry  []*telemetryLink
-	links      int // how many have been numbered
+	messages      []*message // by id
+	deliveries    []*delivery
+	linkEnds      []linkEnd
+	changes       []*change
+	statuses      []status
+	faults        []*fault
+	calls         []*call
+	claims        []*claim
+	expiring      []*expiringQueue
+	telemetry     []*telemetryLink
+	bursts        []telemetryBurst
+	consumerLinks []*consumerLink
+	probes        []*probe
+	// stableLeaders holds the periods in which no group has had an election. Leaders also move without a fault, for balance.
+	stableLeaders []period
+	links         int // how many have been numbered
 
 	calmed   moment // when the last fault had been repaired
 	drained  moment // when the backlogs were empty
@@ -44,6 +52,8 @@ const never moment = math.MaxInt64 / 2
 type period struct{ began, ended moment }
 
 func (p period) overlaps(other period) bool { return p.began <= other.ended && other.began <= p.ended }
+
+func (p period) contains(at moment) bool { return p.began <= at && at <= p.ended }
 
 // extended returns a period that ends later by d.
 func (p period) extended(d time.Duration) period { return period{p.began, min(p.ended+d, never)} }
@@ -84,6 +94,8 @@ type message struct {
 	node      string // of the last send
 	link      int    // of the first send
 	wasResent bool
+	// repeated is when its publisher sent it again after it had been accepted. It is zero if that never happened.
+	repeated  period
 	isPatient bool // its publisher waits for the end of an outage
 	outcome   outcome
 	refusal   *amqp.Error
@@ -94,11 +106,49 @@ type message struct {
 func (m *message) String() string {
 	text := fmt.Sprintf("message %d to %s (%s, %d bytes, group=%q key=%q ttl=%v delay=%v poison=%t) sent %v at %s on link %d, resent=%t: ",
 		m.id, m.address, m.color, m.size, m.group, m.key, m.ttl, m.delay, m.isPoison, m.sent, m.node, m.link, m.wasResent)
+	if m.wasRepeated() {
+		text += fmt.Sprintf("repeated %v, ", m.repeated)
+	}
 	if m.txn != nil {
 		return text + m.txn.String()
 	}
 	return text + fmt.Sprint(m.outcome, " ", m.refusal)
 }
+
+func (m *message) wasRepeated() bool { return m.repeated != period{} }
+
+// consumerLink is one link of a consumer or of a non-durable subscriber.
+type consumerLink struct {
+	number  int
+	backlog *backlog   // nil for a non-durable subscriber
+	asked   definition // by a non-durable subscriber
+	node    string
+	credit  int    // the most messages that it has asked for and not yet settled
+	period         // from the attach until the client has left it
+	ready   moment // when the attach was answered; never if it was not
+}
+
+func (l *consumerLink) String() string {
+	source := l.asked.address()
+	if l.backlog != nil {
+		source = l.backlog.name
+	}
+	return fmt.Sprintf("%v link %d from %s at %s, with a credit of %d", l.period, l.number, source, l.node, l.credit)
+}
+
+// openLink records a link that is about to be attached.
+func (h *history) openLink(l *consumerLink) *consumerLink {
+	l.number = h.newLink()
+	h.record(func() {
+		l.period = period{h.now(), never}
+		l.ready = never
+		h.consumerLinks = append(h.consumerLinks, l)
+	})
+	return l
+}
+
+// stamp sets a moment of the history to the present.
+func (h *history) stamp(at *moment) { h.record(func() { *at = h.now() }) }
 
 // transaction is accepted if it has committed, and rejected if it was rolled back or its commit was never sent.
 type transaction struct {
@@ -131,6 +181,9 @@ type delivery struct {
 	outcome outcome // that the consumer has sent; unknown for none
 	settled moment
 	txn     *transaction // in which it has sent that
+
+	wantsConfirmation bool   // its link has the receiver settle mode second
+	confirmed         moment // when the node confirmed that it was accepted or rejected; 0 if the node did not
 }
 
 func (d *delivery) String() string {
@@ -143,6 +196,9 @@ func (d *delivery) String() string {
 		d.outcome, d.settled.Seconds())
 	if d.txn != nil {
 		text += " " + d.txn.String()
+	}
+	if d.confirmed > 0 {
+		text += fmt.Sprintf(" confirmed at %.3f", d.confirmed.Seconds())
 	}
 	if d.deadLetter != nil {
 		text += fmt.Sprintf(" dead letter %+v", *d.deadLetter)
@@ -157,7 +213,22 @@ func (d *delivery) String() string {
 type gap struct {
 	messages, total uint64
 	causes          map[string]uint64
+	ranges          []gapRange
 	isUnknown       bool // more messages may be missing
+	isUpperBound    bool // fewer messages may be missing
+}
+
+func (d *delivery) gapRanges() []gapRange {
+	if d.gap == nil {
+		return nil
+	}
+	return d.gap.ranges
+}
+
+// gapRange says that some messages were dropped between two sequence numbers, mostly for one cause.
+type gapRange struct {
+	from, through, messages uint64
+	cause                   string
 }
 
 // deadLetter is the annotation x-opt-posthouse-dead-letter.
@@ -189,6 +260,7 @@ type change struct {
 	definition  definition    // after a creation or an edit
 	maxMessages uint64        // after setLimit
 	rewind      time.Duration // of a seek; 0 for one to the latest message
+	policy      model.Policy  // after setPolicy
 	details     string
 }
 
@@ -205,6 +277,16 @@ type status struct {
 	backlog   *backlog
 	asked, at moment
 	admin.Subscription
+}
+
+// oldestAge returns the age of the oldest message, or 0 if the backlog is empty.
+func (s status) oldestAge() time.Duration {
+	age, _ := time.ParseDuration(s.OldestAge) // it is empty without a message
+	return age
+}
+
+func (s status) isBlockedBy(reason string) bool {
+	return slices.ContainsFunc(s.BlockedReasons, func(r admin.BlockedReason) bool { return r.Reason == reason })
 }
 
 // fault is one fault at one node.
@@ -269,7 +351,7 @@ func (h *history) problem(format string, args ...any) {
 
 func (s status) String() string {
 	return fmt.Sprintf("%.3f %s: %d messages of %d bytes, %d in flight, %d enqueued, %d acknowledged, %d superseded, "+
-		"dropped %v, %d unreported, %d kept, %v",
+		"dropped %v, %d unreported, %d kept, oldest %s, %v",
 		s.at.Seconds(), s.Name, s.Messages, s.Bytes, s.InFlight, s.Enqueued, s.Acknowledged, s.Superseded,
-		s.Causes, s.Unreported, s.Kept.Messages, s.BlockedReasons)
+		s.Causes, s.Unreported, s.Kept.Messages, s.OldestAge, s.BlockedReasons)
 }

@@ -16,6 +16,11 @@ const (
 	minLargeBody = 1100 << 10
 	maxBody      = 2500 << 10
 	bodyOffsets  = 1 << 12
+	maxSmallBody = 620
+	// oversizedBody exceeds every small max-bytes, but a node does not stream it.
+	oversizedBody = 16 << 10
+	// messageOverhead bounds what a stored message has besides its body.
+	messageOverhead = 400
 )
 
 // bodies holds random bytes, of which each body is a slice.
@@ -29,7 +34,7 @@ func (m *message) body() []byte { return bodies()[m.id%bodyOffsets:][:m.size] }
 
 // newMessage returns a message that uses some of the run's features.
 func (p *plan) newMessage(r random, f *flow, address string) *message {
-	m := &message{flow: f, address: address, color: oneOf(r, red, blue), priority: amqp.DefaultPriority, size: 20 + r.IntN(600)}
+	m := &message{flow: f, address: address, color: oneOf(r, red, blue), priority: amqp.DefaultPriority, size: 20 + r.IntN(maxSmallBody-20)}
 	m.isPoison = p.maybe(r, failingHandlers, 2)
 	if p.maybe(r, groups, 60) {
 		m.group = fmt.Sprint("group-", r.IntN(4))
@@ -39,6 +44,9 @@ func (p *plan) newMessage(r random, f *flow, address string) *message {
 	}
 	if p.uses(priority) {
 		m.priority = uint8(r.IntN(10))
+	}
+	if p.maybe(r, oversized, 1.5) {
+		m.size = oversizedBody
 	}
 	if p.maybe(r, largeMessages, 0.5) {
 		m.size = minLargeBody + r.IntN(maxBody-minLargeBody)
@@ -95,9 +103,7 @@ func (h *history) arrived(d *delivery, got *amqp.Message) {
 		d.firstAcquirer = got.Header.FirstAcquirer
 		d.deliveryCount = got.Header.DeliveryCount
 	}
-	if report := field[amqp.Map](got.MessageAnnotations, "x-opt-posthouse-gap"); report != nil {
-		d.gap = decodeGap(report)
-	}
+	d.gap = gapOf(got)
 	if origin := field[amqp.Map](got.MessageAnnotations, "x-opt-posthouse-dead-letter"); origin != nil {
 		d.deadLetter = &deadLetter{text(origin, "subscription"), text(origin, "reason"), field[uint64](origin, "sequence")}
 	}
@@ -111,11 +117,21 @@ func (h *history) arrived(d *delivery, got *amqp.Message) {
 	}
 }
 
-func decodeGap(report amqp.Map) *gap {
+// gapOf returns the gap that a message reports, or nil.
+func gapOf(m *amqp.Message) *gap {
+	report := field[amqp.Map](m.MessageAnnotations, "x-opt-posthouse-gap")
+	if report == nil {
+		return nil
+	}
 	g := &gap{messages: field[uint64](report, "messages"), total: field[uint64](report, "total"), causes: map[string]uint64{}}
 	for _, cause := range field[amqp.Map](report, "causes") {
 		g.causes[fmt.Sprint(cause.Key)] = cause.Value.(uint64)
 	}
+	for _, item := range field[[]any](report, "ranges") {
+		r := item.(amqp.Map)
+		g.ranges = append(g.ranges, gapRange{field[uint64](r, "from"), field[uint64](r, "through"), field[uint64](r, "messages"), text(r, "cause")})
+	}
+	g.isUpperBound = field[bool](report, "upper-bound")
 	_, hasUnknownCause := report.Get("unknown-cause")
 	_, awaitsRouters := report.Get("partitioned-unknown")
 	g.isUnknown = hasUnknownCause || awaitsRouters

@@ -17,6 +17,10 @@ const (
 	maxFaults = 2
 	// settleTime is how long the effects of a fault may last after its repair.
 	settleTime = 5 * time.Second
+	// calmPeriod is the length of a pause between the faults. Many rules apply only while nothing is disturbed.
+	calmPeriod = time.Minute + settleTime
+	// faultsPerCalmPeriod is how many faults a run has for each calm period.
+	faultsPerCalmPeriod = 20
 )
 
 // nemesis injects faults, and changes the members.
@@ -104,6 +108,9 @@ func (a actor) injectFaults(count int) {
 	n := a.nemesis
 	// In some runs most faults are alone, so that no other fault excuses what they cause.
 	maxPause := oneOf(a.random, 2*time.Second, 2*time.Second, 2*time.Second, 12*time.Second)
+	// A calm period always follows some faults, so that it also shows what they have left behind.
+	isLongRun := count >= faultsPerCalmPeriod
+	untilCalm := count%faultsPerCalmPeriod + 1 + a.IntN(faultsPerCalmPeriod)
 	for count > 0 && sleep(a.ctx, a.between(0, maxPause)) {
 		if a.plan.maybe(a.random, membership, 10) && n.tryToRepair() {
 			n.working.Go(a.fork().changeMembers)
@@ -116,10 +123,30 @@ func (a actor) injectFaults(count int) {
 		}
 		count--
 		a.inject(faults)
+		if untilCalm--; untilCalm == 0 && isLongRun {
+			a.stayCalm()
+			untilCalm = faultsPerCalmPeriod
+		}
 	}
+	n.awaitRepairs()
+}
+
+// awaitRepairs waits until no fault is active.
+func (n *nemesis) awaitRepairs() {
 	for range maxFaults {
 		n.active <- struct{}{}
 	}
+	for range maxFaults {
+		<-n.active
+	}
+}
+
+// stayCalm lets the faults and the change of members end, and then injects nothing for a calm period.
+func (a actor) stayCalm() {
+	a.nemesis.awaitRepairs()
+	a.nemesis.repairing <- struct{}{}
+	<-a.nemesis.repairing
+	sleep(a.ctx, calmPeriod)
 }
 
 // chooseFaults returns faults of one kind that begin together, and has claimed their nodes.

@@ -115,6 +115,13 @@ func (a actor) tend(b *backlog) {
 	}
 }
 
+// watch records the status of a backlog often, so that the checker can tell how full the backlog was at each drop.
+func (a actor) watch(b *backlog) {
+	for sleep(a.calm, a.between(200*time.Millisecond, time.Second)) {
+		a.observe(b)
+	}
+}
+
 // observe records a backlog's status, if the member that it asks knows that.
 func (a actor) observe(b *backlog) (s admin.Subscription, err error) {
 	ctx, cancel := context.WithTimeout(a.ctx, minPatience)
@@ -229,7 +236,8 @@ func (a actor) changePermissions(user string) {
 
 func (a actor) changePolicy() {
 	for sleep(a.calm, a.between(time.Second, 10*time.Second)) {
-		_ = a.perform(&change{kind: setPolicy}, policyRequest(a.plan.policy(&a.random))) // the checker judges refusals
+		policy := a.plan.policy(&a.random)
+		_ = a.perform(&change{kind: setPolicy, policy: policy}, policyRequest(policy)) // the checker judges refusals
 	}
 }
 

@@ -22,6 +22,8 @@ type plan struct {
 	flows    []*flow
 	backlogs []*backlog
 	results  *flow // the queue to which transacted consumers send, or nil
+
+	deadLetterLimits model.Limits // of every dead-letter queue
 }
 
 // flow is a namespace with its publishers: some topics, or one queue.
@@ -47,6 +49,7 @@ type backlog struct {
 	consumers int
 
 	isTransacted bool // its consumers acknowledge in transactions
+	isOftenAway  bool // its consumers stay away after each link, for long enough that the limits are reached
 	creation     creation
 	changes      []changeKind // what its operator does
 }
@@ -121,6 +124,24 @@ func (b *backlog) holdsDeadLetters() bool { return b.flow == nil }
 // mayExpire reports whether a backlog can have messages with a time to live. Dead letters have none.
 func (b *backlog) mayExpire() bool { return b.flow != nil && b.flow.hasTTL }
 
+// overflow returns the overflow mode that is in force.
+func (b *backlog) overflow() model.Overflow {
+	switch {
+	case b.limits.Overflow != model.OverflowUnset:
+		return b.limits.Overflow
+	case b.hasQueueName() && !b.holdsDeadLetters():
+		return model.OverflowReject
+	}
+	return model.OverflowDropOldest
+}
+
+func (b *backlog) hasSizeLimit() bool { return b.limits.MaxMessages > 0 || b.limits.MaxBytes > 0 }
+
+// mayBeTooLarge reports whether a message may exceed the max-bytes of a backlog on its own.
+func (b *backlog) mayBeTooLarge(m *message) bool {
+	return b.limits.MaxBytes > 0 && uint64(m.size+messageOverhead) > b.limits.MaxBytes
+}
+
 func (b *backlog) isExclusive() bool { return !b.isQueue && !b.isShared }
 
 func (b *backlog) String() string {
@@ -165,12 +186,19 @@ func newPlan(r random, prefix string, features []feature, faults []FaultKind) *p
 		p.results = &flow{namespace: prefix + "results", isQueue: true}
 		p.addPlainQueue(p.results.addresses()[0], p.sender(), p.results)
 	}
+	if p.uses(fullDeadLetters) {
+		p.deadLetterLimits = model.Limits{MaxMessages: 1 + r.Uint64N(4), Overflow: oneOf(r, model.OverflowUnset, model.OverflowReject)}
+	}
+	p.addDeadLetterQueues()
+	return p
+}
+
+func (p *plan) addDeadLetterQueues() {
 	for _, b := range p.backlogs {
 		if b.flow.deadLetters && p.backlog(p.deadLetterQueue(b)) == nil {
-			p.addPlainQueue(p.deadLetterQueue(b), b.owner, nil)
+			p.addPlainQueue(p.deadLetterQueue(b), b.owner, nil).limits = p.deadLetterLimits
 		}
 	}
-	return p
 }
 
 func (p *plan) backlog(name string) *backlog {
@@ -189,9 +217,10 @@ func (p *plan) deadLetterQueue(b *backlog) string {
 }
 
 // addPlainQueue adds a queue without limits or changes.
-func (p *plan) addPlainQueue(address, reader string, f *flow) {
-	first := definition{addresses: []string{address}}
-	p.backlogs = append(p.backlogs, &backlog{name: address, owner: reader, flow: f, isQueue: true, first: first, consumers: 1})
+func (p *plan) addPlainQueue(address, reader string, f *flow) *backlog {
+	b := &backlog{name: address, owner: reader, flow: f, isQueue: true, first: definition{addresses: []string{address}}, consumers: 1}
+	p.backlogs = append(p.backlogs, b)
+	return b
 }
 
 func (p *plan) addBacklogs(r random, f *flow) {
@@ -202,6 +231,10 @@ func (p *plan) addBacklogs(r random, f *flow) {
 	}
 	for i := range 1 + r.IntN(3) {
 		b := &backlog{name: fmt.Sprint(f.namespace, "-sub", i), flow: f, isShared: p.maybe(r, sharing, 40), first: p.newDefinition(r, f)}
+		if i > 0 && r.chance(30) {
+			// Subscriptions with the same definition share their records and their deduplication keys, until one is edited.
+			b.first = p.backlogs[len(p.backlogs)-1].first
+		}
 		if f.isExchange && (i == 0 || r.chance(50)) {
 			address := pick(r, append(f.addresses(), f.pattern()))
 			name := strings.Replace(f.boundQueues(), "#", fmt.Sprint(i), 1)
@@ -232,6 +265,7 @@ func (p *plan) addBacklog(r random, b *backlog) {
 	p.backlogs = append(p.backlogs, b)
 	b.owner = pick(r, p.owners())
 	b.isTransacted = p.maybe(r, transactions, 50)
+	b.isOftenAway = r.chance(25)
 	b.consumers = 1
 	if !b.isExclusive() {
 		b.consumers += r.IntN(3)
@@ -247,10 +281,13 @@ func (p *plan) newLimits(r random, b *backlog) (l model.Limits) {
 	if p.maybe(r, limits, 60) {
 		l.Overflow = oneOf(r, model.OverflowDropOldest, model.OverflowDropOldest, model.OverflowDropNewest, model.OverflowSuspend,
 			model.OverflowReject)
-		if r.chance(70) {
+		switch {
+		case r.chance(65):
 			l.MaxMessages = 5 + r.Uint64N(30)
-		} else {
-			l.MaxBytes = 4<<10 + r.Uint64N(12<<10)
+		case p.uses(largeMessages) && !p.uses(oversized):
+			l.MaxBytes = maxBody + messageOverhead + r.Uint64N(maxBody) // every message fits
+		default:
+			l.MaxBytes = 4<<10 + r.Uint64N(oversizedBody-4<<10)
 		}
 	}
 	if p.maybe(r, limits, 40) {
@@ -305,7 +342,8 @@ func (p *plan) newChanges(r random, b *backlog) (kinds []changeKind) {
 // policy returns the cluster's policy. With a generator, it varies what an operator might change under load.
 func (p *plan) policy(vary *random) model.Policy {
 	rules := []model.Rule{
-		{Pattern: p.deadLetterNamespace() + ".#", Type: model.Queue},
+		{Pattern: p.deadLetterNamespace() + ".#", Type: model.Queue, Defaults: p.deadLetterLimits},
+		{Pattern: p.probeNamespace() + ".#", AllowReject: true},
 		{Pattern: p.serviceAddress(), Distribution: model.Balanced},
 		{Pattern: p.expiringName("#"), Defaults: model.Limits{ExpiresAfterMS: uint64(queueExpiry.Milliseconds())}},
 	}

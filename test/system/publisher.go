@@ -25,7 +25,12 @@ type publisher struct {
 
 	address   string
 	unsettled []*message
+	// recent holds the latest messages that were accepted. They are all within the window of deduplication.
+	recent []*message
 }
+
+// maxRecent bounds publisher.recent.
+const maxRecent = 60
 
 func (p *publisher) work(ctx context.Context) {
 	p.repeat(ctx, func() {
@@ -35,6 +40,9 @@ func (p *publisher) work(ctx context.Context) {
 		node := Site
 		if !p.isAtSite {
 			node = p.anyNode()
+		}
+		if len(p.unsettled) == 0 && len(p.recent) > 0 && p.plan.maybe(p.random, resends, 50) {
+			p.repeatAccepted(ctx, node)
 		}
 		p.connectAndSend(ctx, node)
 		if p.producer == "" {
@@ -63,7 +71,7 @@ func (p *publisher) connectAndSend(ctx context.Context, node string) {
 	defer c.Abort()
 	attached := p.history.now()
 	// The last burst gets its outcomes although ctx is done.
-	s, err := p.attach(context.WithoutCancel(ctx), c)
+	s, err := p.attach(context.WithoutCancel(ctx), c, p.address)
 	if err == nil {
 		err = p.sendBursts(ctx, c, s)
 	}
@@ -74,8 +82,45 @@ func (p *publisher) connectAndSend(ctx context.Context, node string) {
 	}
 }
 
-func (p *publisher) attach(ctx context.Context, c *client) (*endpointtest.Sender, error) {
-	attach := amqp.Attach{Source: &amqp.Source{}, Target: &amqp.Target{Address: p.address}}
+// repeatAccepted sends some accepted messages again, as a publisher does that has crashed before it could record their
+// outcomes. The outcomes of the repetitions do not matter, because the messages are stored already.
+func (p *publisher) repeatAccepted(ctx context.Context, node string) {
+	address := pick(p.random, p.recent).address
+	c, err := p.connect(ctx, p.plan.sender(), node, nil)
+	if err != nil {
+		return
+	}
+	defer c.Abort()
+	s, err := p.attach(ctx, c, address)
+	if err != nil {
+		return
+	}
+	for _, m := range p.recent {
+		if m.address != address || m.wasRepeated() || !p.chance(25) {
+			continue
+		}
+		p.history.record(func() { m.repeated = period{p.history.now(), never} })
+		if _, err := s.Transfer(ctx, endpoint.Outgoing{Tail: m.encode().Append(nil)}); err != nil {
+			return
+		}
+		if node != Site { // the site forwards the message at some later time
+			p.history.stamp(&m.repeated.ended)
+		}
+	}
+}
+
+// remember adds the messages that were accepted to publisher.recent.
+func (p *publisher) remember(messages []*message) {
+	for _, m := range messages {
+		if p.producer != "" && m.outcome == accepted {
+			p.recent = append(p.recent, m)
+		}
+	}
+	p.recent = p.recent[max(len(p.recent)-maxRecent, 0):]
+}
+
+func (p *publisher) attach(ctx context.Context, c *client, address string) (*endpointtest.Sender, error) {
+	attach := amqp.Attach{Source: &amqp.Source{}, Target: &amqp.Target{Address: address}}
 	if p.chance(50) {
 		attach.Target.Capabilities = []amqp.Symbol{"topic"}
 		if p.flow.isQueue {
@@ -83,7 +128,7 @@ func (p *publisher) attach(ctx context.Context, c *client) (*endpointtest.Sender
 		}
 	}
 	if p.flow.isExchange && p.chance(50) {
-		attach.Target.Address = "/" + p.address // as RabbitMQ's clients spell it
+		attach.Target.Address = "/" + address // as RabbitMQ's clients spell it
 	}
 	if p.producer != "" {
 		attach.Properties = map[amqp.Symbol]any{"posthouse:producer": p.producer}
@@ -103,6 +148,7 @@ func (p *publisher) sendBursts(ctx context.Context, c *client, s *endpointtest.S
 		}
 		err := c.sendAll(context.WithoutCancel(ctx), s, link, p.unsettled)
 		p.history.record(func() {
+			p.remember(p.unsettled)
 			p.unsettled = slices.DeleteFunc(p.unsettled, func(m *message) bool { return m.link != 0 && m.sent.ended != never })
 		})
 		// After a lost outcome, a resend on the same link would follow later messages.

@@ -18,6 +18,8 @@ type Report struct {
 	Exceptions map[string]int
 	// Faults counts the faults at single nodes, and Accepted the messages that publishers saw accepted.
 	Faults, Accepted int
+	// ProbeSteps counts the steps of probes whose results have matched the model.
+	ProbeSteps int
 
 	seed    uint64
 	plan    *plan
@@ -42,8 +44,10 @@ func newReport(seed uint64, p *plan, h *history) *Report {
 // Summary describes the run in one line.
 func (r *Report) Summary() string {
 	h := r.history
-	return fmt.Sprintf("seed %d: %d faults and %d changes in %.0f s, drained at %.0f s; %d of %d messages accepted, %d deliveries",
-		r.seed, r.Faults, len(h.changes), h.calmed.Seconds(), h.drained.Seconds(), r.Accepted, len(h.messages), len(h.deliveries))
+	return fmt.Sprintf("seed %d: %d faults and %d changes in %.0f s (%.0f s calm), drained at %.0f s; "+
+		"%d of %d messages accepted, %d deliveries, %d steps of probes",
+		r.seed, r.Faults, len(h.changes), h.calmed.Seconds(), h.calmTime(period{0, h.calmed}).Seconds(), h.drained.Seconds(),
+		r.Accepted, len(h.messages), len(h.deliveries), r.ProbeSteps)
 }
 
 // String returns the first violations, and what is needed to understand them. Times are seconds since the run's start.
@@ -66,6 +70,7 @@ func (r *Report) Details() string {
 		fmt.Fprintf(&b, "exception: %s: %d\n", name, r.Exceptions[name])
 	}
 	list(&b, "messages", r.history.messages)
+	list(&b, "links", r.history.consumerLinks)
 	list(&b, "deliveries", r.history.deliveries)
 	list(&b, "statuses", r.history.statuses)
 	return b.String()

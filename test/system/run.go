@@ -34,6 +34,9 @@ type Options struct {
 	FeatureLevel uint32
 	// Maintain, if set, takes the place of the random faults. The workload goes on until it returns.
 	Maintain func(Maintenance)
+	// HasVirtualTime says that only faults can delay the system, unlike on a busy machine. The run then uses probes, and
+	// the checker allows less time for a message to pass.
+	HasVirtualTime bool
 }
 
 // run is the state that the actors share.
@@ -59,15 +62,17 @@ func Run(system System, o Options) *Report {
 		features, faults = allFeatures, faultKinds
 	}
 	if o.FeatureLevel != 0 && o.FeatureLevel < storage.ExchangesLevel {
-		features = slices.DeleteFunc(slices.Clone(features), func(f feature) bool { return f == exchanges || f == exclusiveQueues })
+		features = slices.DeleteFunc(slices.Clone(features), func(f feature) bool { return slices.Contains(levelTwoFeatures, f) })
 	}
 	if !slices.Contains(faults, Kill) && len(faults) < 3 {
 		faults = append(faults, Kill) // every system supports it
 	}
-	state := &run{
-		system: system, plan: newPlan(r, fmt.Sprint("s", o.Seed), features, faults),
-		history: &history{start: time.Now()}, nemesis: newNemesis(),
-	}
+	return runPlan(system, newPlan(r, fmt.Sprint("s", o.Seed), features, faults), r, o)
+}
+
+// runPlan is Run for a given plan.
+func runPlan(system System, p *plan, r random, o Options) *Report {
+	state := &run{system: system, plan: p, history: &history{start: time.Now(), hasVirtualTime: o.HasVirtualTime}, nemesis: newNemesis()}
 	actor{state, r}.conduct(o)
 	for _, exit := range system.Exits() {
 		state.history.problems = slices.Insert(state.history.problems, 0, "G15: "+exit) // it explains the others
@@ -107,7 +112,7 @@ func (a actor) conduct(o Options) {
 	consume, stopConsuming := context.WithCancel(ctx)
 	defer stopConsuming()
 	a.startProducers(&producing)
-	a.start(&producing, actor.watchComparisons)
+	a.start(&producing, actor.watchCluster)
 	a.startConsumers(consume, &consuming)
 	if o.Maintain != nil {
 		step("the maintenance", maintenanceTime, func() { o.Maintain(Maintenance{a}) })
@@ -155,7 +160,7 @@ func (a actor) startProducers(group *sync.WaitGroup) {
 	for _, f := range p.flows {
 		for i := range 2 {
 			pub := &publisher{actor: a.fork(), flow: f, isAtSite: f.isForwarded && i == 0, isPatient: !p.maybe(a.random, promptRejection, 40)}
-			if p.maybe(a.random, deduplication, 70) {
+			if p.maybe(a.random, deduplication, 70) || p.uses(resends) {
 				pub.producer = fmt.Sprint("producer-", i)
 			}
 			group.Go(func() { pub.work(a.calm) })
@@ -168,6 +173,14 @@ func (a actor) startProducers(group *sync.WaitGroup) {
 	}
 	for _, b := range p.backlogs {
 		a.start(group, func(a actor) { a.tend(b) })
+		if b.hasSizeLimit() || b.limits.MaxAgeMS > 0 {
+			a.start(group, func(a actor) { a.watch(b) })
+		}
+	}
+	if a.history.hasVirtualTime {
+		for range concurrentProbes {
+			a.start(group, actor.runProbes)
+		}
 	}
 	if p.uses(permissions) {
 		for _, user := range p.owners() {
@@ -384,9 +397,6 @@ func (a actor) publishOne(f *flow, address string) {
 // redeliverAll gets back every dropped message that was kept.
 func (a actor) redeliverAll() {
 	for _, b := range a.plan.backlogs {
-		if b.holdsDeadLetters() {
-			continue
-		}
 		a.poll(func() error {
 			s, err := a.observe(b)
 			if err != nil || (s.Messages == 0 && s.Kept.Messages == 0) {

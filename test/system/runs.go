@@ -3,6 +3,7 @@ package system
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -19,14 +20,22 @@ type reading struct {
 	link   int64 // of the publisher
 	number int64 // on that link
 	gap    *gap
+	at     moment
+}
+
+// telemetryBurst is the messages that a publisher has sent in one write.
+type telemetryBurst struct {
+	link        int64
+	first, next int64 // their numbers are in [first, next)
+	at          moment
 }
 
 // telemetryLink is what one link of a subscriber has got.
 type telemetryLink struct {
 	node     string
 	onlyEven bool
+	attach   period // from the attach to its response
 	readings []reading
-	lastAt   moment
 }
 
 // publishTelemetry sends numbered bursts.
@@ -45,13 +54,19 @@ func (a actor) publishTelemetry(ctx context.Context) {
 		link, next := int64(a.history.newLink()), int64(0)
 		for bursts := 1 + a.IntN(30); bursts > 0 && out.Err() == nil && sleep(ctx, a.between(0, time.Second)); bursts-- {
 			var batch endpoint.Batch // one write, so that the node gets the burst in one read
+			first := next
 			for range min(1+a.Uint32N(100), out.Link.Credit()) {
 				m := &amqp.Message{Value: next, ApplicationProperties: amqp.Map{{Key: "link", Value: link}, {Key: "even", Value: next%2 == 0}}}
-				_, _ = out.Link.Send(&endpoint.Outgoing{Tail: m.Append(nil)}, &batch) // a direct message may be lost
-				next++
+				if _, err := out.Link.Send(&endpoint.Outgoing{Tail: m.Append(nil)}, &batch); err == nil {
+					next++
+				}
 			}
+			a.history.record(func() {
+				a.history.bursts = append(a.history.bursts, telemetryBurst{link, first, next, a.history.now()})
+			})
 			batch.Flush()
 		}
+		time.Sleep(transitTime) // the end of the connection would discard what is not yet written
 	})
 }
 
@@ -73,10 +88,15 @@ func (a actor) readTelemetry(ctx context.Context) {
 		case a.chance(15):
 			attach.SndSettleMode = amqp.SenderUnsettled
 		}
+		link.attach.began = a.history.now()
 		in, err := c.StartReceiver(attach, endpointtest.ReceiverOptions{Credit: oneOf[uint32](a.random, 10, 500), Replenish: true})
+		if err == nil {
+			_, err = in.Attached(ctx)
+		}
 		if err != nil {
 			return
 		}
+		link.attach.ended = a.history.now()
 		a.history.record(func() { a.history.telemetry = append(a.history.telemetry, link) })
 		attached, leave := context.WithTimeout(ctx, a.between(5*time.Second, 40*time.Second))
 		defer leave()
@@ -86,11 +106,8 @@ func (a actor) readTelemetry(ctx context.Context) {
 				return
 			}
 			m.Settle(amqp.Accepted{})
-			r := reading{link: field[int64](m.ApplicationProperties, "link"), number: m.Value.(int64)}
-			if report, ok := m.MessageAnnotations.Get("x-opt-posthouse-gap"); ok {
-				r.gap = decodeGap(report.(amqp.Map))
-			}
-			a.history.record(func() { link.readings, link.lastAt = append(link.readings, r), a.history.now() })
+			r := reading{link: field[int64](m.ApplicationProperties, "link"), number: m.Value.(int64), gap: gapOf(m.Message), at: a.history.now()}
+			a.history.record(func() { link.readings = append(link.readings, r) })
 			if a.chance(0.1) {
 				sleep(attached, a.between(0, 20*time.Second))
 			}
@@ -102,10 +119,10 @@ func (a actor) readTelemetry(ctx context.Context) {
 func (c checker) telemetryArrivesInOrder(isComplete bool) {
 	var lastAt moment
 	for _, link := range c.telemetry {
-		lastAt = max(lastAt, link.lastAt)
 		next := map[int64]int64{} // by the publisher's link
 		var dropped uint64
 		for _, r := range link.readings {
+			lastAt = max(lastAt, r.at)
 			if r.number < next[r.link] || (link.onlyEven && r.number%2 != 0) {
 				c.violation(fmt.Sprintf("G3, G5: a subscriber at %s has got the presettled message %d of link %d, but expected %d or later",
 					link.node, r.number, r.link, next[r.link]))
@@ -123,4 +140,48 @@ func (c checker) telemetryArrivesInOrder(isComplete bool) {
 	if isComplete && c.plan.uses(runs) && lastAt < c.calmed {
 		c.violation("G9: no presettled message has arrived after the faults")
 	}
+}
+
+// G6: without faults, the presettled messages that a subscriber gets and those that its gaps report are all that were sent.
+func (c checker) telemetryAddsUp(link *telemetryLink) {
+	margin := c.propagationTime()
+	calm := period{link.attach.began - margin, c.calmUntil(link.attach.began - margin)}
+	var last reading
+	var accounted int64
+	for _, r := range link.readings {
+		if r.at >= calm.ended {
+			break
+		}
+		last = r
+		accounted++
+		if r.gap != nil {
+			accounted += int64(r.gap.messages)
+		}
+	}
+	if accounted == 0 {
+		return
+	}
+	// The subscriber's buffer is a queue, and a gap is reported ahead of its hole. So by the last reading, all that was sent
+	// before that reading has been received or reported.
+	lastSent := c.bursts[slices.IndexFunc(c.bursts, func(b telemetryBurst) bool { return b.link == last.link && last.number < b.next })]
+	atLeast := c.telemetrySent(link, period{link.attach.ended + margin, lastSent.at - margin})
+	atMost := c.telemetrySent(link, period{calm.began, last.at})
+	if accounted < atLeast || accounted > atMost {
+		c.violation(fmt.Sprintf("G6: the messages and gaps of a subscriber at %s add up to %d within %v, but %d to %d were sent",
+			link.node, accounted, period{link.attach.began, last.at}, atLeast, atMost))
+	}
+}
+
+// telemetrySent returns how many messages that a link selects were sent within a period.
+func (h *history) telemetrySent(link *telemetryLink, within period) (count int64) {
+	for _, b := range h.bursts {
+		switch {
+		case !within.contains(b.at):
+		case link.onlyEven:
+			count += (b.next+1)/2 - (b.first+1)/2
+		default:
+			count += b.next - b.first
+		}
+	}
+	return count
 }

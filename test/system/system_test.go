@@ -23,6 +23,7 @@ var (
 	seeds      = flag.Int("seeds", 2, "how many seeds to run")
 	faults     = flag.Int("faults", 25, "how many faults to inject in each run")
 	everything = flag.Bool("everything", false, "use all features and kinds of fault, instead of a random subset")
+	keepGoing  = flag.Bool("keep-going", false, "run the remaining seeds after one has failed")
 	standstill = flag.Duration("standstill", time.Minute, "fail if a virtual second takes this long")
 	logLevel   = slog.LevelInfo
 )
@@ -39,25 +40,34 @@ func TestEveryFeatureKeepsTheGuaranteesAmongFaults(t *testing.T) {
 			if hasFailed.Load() {
 				t.Skip("another seed has failed")
 			}
-			var log logBuffer
-			var report *Report
-			inVirtualTime(t, &log, func(t *testing.T) {
-				s := startSimulation(t, seed, &log)
-				defer s.close()
-				report = Run(s, Options{Seed: seed, Faults: *faults, Everything: *everything})
+			report := simulate(t, seed, func(s System) *Report {
+				return Run(s, Options{Seed: seed, Faults: *faults, Everything: *everything, HasVirtualTime: true})
 			})
 			total.add(report)
-			if len(report.Violations) == 0 {
-				t.Log(report.Summary())
-				return
+			if len(report.Violations) > 0 && !*keepGoing {
+				hasFailed.Store(true)
 			}
-			hasFailed.Store(true)
-			t.Error(report)
-			save(t, "report.txt", report.String())
-			save(t, "history.txt", report.Details())
-			save(t, "nodes.log", log.String())
 		})
 	}
+}
+
+// simulate makes one run on a new simulated system. If the run breaks a guarantee, it fails the test and saves the evidence.
+func simulate(t *testing.T, seed uint64, run func(System) *Report) (report *Report) {
+	var log logBuffer
+	inVirtualTime(t, &log, func(t *testing.T) {
+		s := startSimulation(t, seed, &log)
+		defer s.close()
+		report = run(s)
+	})
+	if len(report.Violations) == 0 {
+		t.Log(report.Summary())
+		return report
+	}
+	t.Error(report)
+	save(t, "report.txt", report.String())
+	save(t, "history.txt", report.Details())
+	save(t, "nodes.log", log.String())
+	return report
 }
 
 // totals sums the reports of several seeds. Its list of exceptions shows one that is too wide, or no longer needed.

@@ -124,6 +124,15 @@ func (handler) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	r.Data().(*Receiver).delivered(r, d)
 }
 
+func (handler) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
+	if !settled {
+		return
+	}
+	if confirmation := r.Data().(*Receiver).takeConfirmation(ref); confirmation != nil {
+		confirmation <- state
+	}
+}
+
 func (handler) Drained(r *endpoint.Receiver) { r.Data().(*Receiver).drained.raise() }
 
 func (handler) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {

@@ -21,6 +21,7 @@ type Receiver struct {
 	mu             sync.Mutex
 	queue          []*Message // bounded by the credit
 	flowProperties map[amqp.Symbol]any
+	confirmations  map[endpoint.DeliveryRef]chan amqp.DeliveryState // for the calls of Message.Confirm that are waiting
 }
 
 // ReceiverOptions says how a [Receiver] gives credit and takes deliveries.
@@ -75,6 +76,7 @@ func (c *Client) Receiver(ctx context.Context, a amqp.Attach, prefetch int) (*Re
 // response, so many attaches can be in flight; [Receiver.Attached] does.
 func (c *Client) StartReceiver(a amqp.Attach, options ReceiverOptions) (r *Receiver, err error) {
 	r = &Receiver{link: c.newLink(&a), options: options, arrived: newSignal(), drained: newSignal()}
+	r.confirmations = map[endpoint.DeliveryRef]chan amqp.DeliveryState{}
 	if r.Link, err = c.Session.NewReceiver(a, options.Credit, r); err != nil {
 		return nil, err
 	}
@@ -152,4 +154,30 @@ func (r *Receiver) FlowProperty(name amqp.Symbol) any {
 // Settle settles the message. It returns false if its link has ended or the server has settled it.
 func (m *Message) Settle(state amqp.DeliveryState) bool {
 	return m.receiver.Link.Settle(m.ref, state, nil)
+}
+
+// Confirm sends an outcome on a link with the receiver settle mode second (2.6.12), and waits until the server has settled
+// the delivery. The outcome is confirmed unless the server settles with the state modified, or has settled the delivery before.
+func (m *Message) Confirm(ctx context.Context, outcome amqp.DeliveryState) (isConfirmed bool, err error) {
+	r := m.receiver
+	confirmation := make(chan amqp.DeliveryState, 1)
+	r.mu.Lock()
+	r.confirmations[m.ref] = confirmation
+	r.mu.Unlock()
+	defer r.takeConfirmation(m.ref)
+	if !m.Settle(outcome) {
+		return false, r.Err()
+	}
+	state, err := await(ctx, &r.link, confirmation)
+	_, isModified := state.(amqp.Modified)
+	return err == nil && !isModified, err
+}
+
+// takeConfirmation removes and returns the channel on which Message.Confirm waits for a delivery. It is nil if no call waits.
+func (r *Receiver) takeConfirmation(ref endpoint.DeliveryRef) chan<- amqp.DeliveryState {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	confirmation := r.confirmations[ref]
+	delete(r.confirmations, ref)
+	return confirmation
 }

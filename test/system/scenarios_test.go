@@ -1,0 +1,95 @@
+package system
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+// TestG06RetentionIsExact runs the workload on a fixed plan without faults, so that no exception for a fault applies. The plan
+// has a backlog for each limit and overflow mode. The mutants named retention-... show that this one run finds their bugs.
+func TestG06RetentionIsExact(t *testing.T) {
+	t.Parallel()
+	report := runWithoutFaults(t, retentionPlan(), time.Minute)
+	if t.Failed() {
+		return
+	}
+
+	// The rules prove nothing unless the limits were reached.
+	facts := newFacts(report.plan, report.history)
+	for _, b := range report.plan.backlogs {
+		statuses := facts.statusesOf[b]
+		hasDropped := statuses[len(statuses)-1].Dropped > 0
+		if b.overflow() != model.OverflowReject && !hasDropped {
+			t.Errorf("%s has never reached its limit", b.name)
+		}
+	}
+	if report.Exceptions[string(backlogIsFull)] == 0 {
+		t.Error("no backlog has rejected a message")
+	}
+	if report.ProbeSteps < 100 {
+		t.Errorf("only %d steps of the probes were compared with the model", report.ProbeSteps)
+	}
+}
+
+func retentionPlan() *plan {
+	p := &plan{prefix: "retention", features: []feature{limits, expiry, oversized, runs, confirmations}}
+	addFlow := func(limits ...model.Limits) {
+		f := &flow{namespace: fmt.Sprint(p.prefix, len(p.flows))}
+		p.flows = append(p.flows, f)
+		for i, l := range limits {
+			b := &backlog{
+				name: fmt.Sprint(f.namespace, "-sub", i), owner: p.owners()[0], flow: f, first: definition{addresses: f.addresses()},
+				limits: l, consumers: 1, isOftenAway: true,
+			}
+			if l.Overflow == model.OverflowSuspend {
+				b.changes = []changeKind{resume}
+			}
+			p.backlogs = append(p.backlogs, b)
+		}
+	}
+	// A tenth of these backlogs is several messages.
+	const maxMessages, maxBytes = 30, 12 << 10
+	addFlow(
+		model.Limits{Overflow: model.OverflowDropOldest, MaxMessages: maxMessages},
+		model.Limits{Overflow: model.OverflowDropOldest, MaxBytes: maxBytes},
+		model.Limits{Overflow: model.OverflowDropNewest, MaxMessages: maxMessages},
+		model.Limits{Overflow: model.OverflowDropNewest, MaxBytes: maxBytes},
+		model.Limits{Overflow: model.OverflowSuspend, MaxMessages: maxMessages},
+		model.Limits{MaxAgeMS: 4000},
+	)
+	// Each of these refuses the publishers of its flow.
+	addFlow(model.Limits{Overflow: model.OverflowReject, MaxMessages: maxMessages})
+	addFlow(model.Limits{Overflow: model.OverflowReject, MaxBytes: maxBytes})
+	return p
+}
+
+// TestG05EditsKeepDeduplicationKeys resends accepted messages while pairs of equal subscriptions are edited. Only the first
+// edit of a pair separates the two, so the random plans rarely have a resend at the right time.
+func TestG05EditsKeepDeduplicationKeys(t *testing.T) {
+	t.Parallel()
+	p := &plan{prefix: "edits", features: []feature{edits, selectors, resends}}
+	for i := range 8 {
+		f := &flow{namespace: fmt.Sprint(p.prefix, i)}
+		p.flows = append(p.flows, f)
+		for _, owner := range p.owners() {
+			p.backlogs = append(p.backlogs, &backlog{
+				name: f.namespace + "-" + owner, owner: owner, flow: f, first: definition{addresses: f.addresses()},
+				consumers: 1, changes: []changeKind{edit},
+			})
+		}
+	}
+	runWithoutFaults(t, p, 20*time.Second)
+}
+
+func runWithoutFaults(t *testing.T, p *plan, length time.Duration) *Report {
+	seed := testenv.Seed()
+	return simulate(t, seed, func(s System) *Report {
+		o := Options{Seed: seed, HasVirtualTime: true, Maintain: func(Maintenance) { time.Sleep(length) }}
+		return runPlan(s, p, random{rand.New(rand.NewPCG(seed, 0))}, o)
+	})
+}
