@@ -41,8 +41,8 @@ func main() {
 	group.SetLimit(3) // several tests detect their mutant by waiting for something that never happens
 	for _, m := range selected {
 		group.Go(func() error {
-			if m.pkg == systemPkg {
-				// The search uses every core for up to ten minutes.
+			if m.test == systemTest {
+				// The search uses every core for up to twenty minutes.
 				searching.Lock()
 				defer searching.Unlock()
 			}
@@ -104,8 +104,8 @@ func (m mutant) judge(control, mutated result) (string, error) {
 // run runs the mutant's test with the given overlay file, or on the unchanged sources if overlay is empty.
 func (m mutant) run(overlay string) result {
 	cmd := exec.Command("go", "test", "-tags=e2e", "-vet=off", "-json", "-count=1", "-timeout=5m", "-run=^"+m.test+"$", m.pkg)
-	if m.pkg == systemPkg && overlay != "" {
-		cmd.Args = append(cmd.Args, "-timeout=10m", "-seeds=1000") // it stops at the first failure
+	if m.test == systemTest && overlay != "" {
+		cmd.Args = append(cmd.Args, "-timeout=20m", "-seeds=1000") // it stops at the first failure
 	}
 	cmd.Dir = testenv.Root()
 	// GOFLAGS also reaches the server binary that an end-to-end test builds. The default seed and sizes apply even in

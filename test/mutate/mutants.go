@@ -13,7 +13,7 @@ type mutant struct {
 	assertion string // a regular expression for the test's failure message
 }
 
-// The random test of the whole system has no scenario for any mutant. It gets ten minutes to find one.
+// The random test of the whole system has no scenario for any mutant. It gets twenty minutes to find one.
 const (
 	systemPkg  = "./test/system"
 	systemTest = "TestEveryFeatureKeepsTheGuaranteesAmongFaults"
