@@ -23,6 +23,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 	// After a run that was given up, many messages are missing only because they still wait.
 	isComplete := len(h.problems) == 0
 	for _, b := range p.backlogs {
+		c.retentionHolds(b) // first, because a wrong drop also explains a lost message
 		if isComplete && !b.holdsDeadLetters() {
 			c.acceptedMessagesAreHandled(b)
 			c.dropsAreReported(b)
@@ -35,7 +36,6 @@ func check(seed uint64, p *plan, h *history) *Report {
 		c.orderHolds(b)
 		c.redeliveriesAreMarked(b)
 		c.gapsAreTrue(b)
-		c.retentionHolds(b)
 		c.windowHolds(b)
 		c.keptMessagesStay(b)
 		c.failuresAreBounded(b)

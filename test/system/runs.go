@@ -98,7 +98,11 @@ func (a actor) readTelemetry(ctx context.Context) {
 		}
 		link.attach.ended = a.history.now()
 		a.history.record(func() { a.history.telemetry = append(a.history.telemetry, link) })
-		attached, leave := context.WithTimeout(ctx, a.between(5*time.Second, 40*time.Second))
+		stay, stall := a.between(5*time.Second, 20*time.Second), time.Duration(0)
+		if a.chance(60) {
+			stall = a.between(10*time.Second, 20*time.Second) // long enough for the subscriber's buffer to overflow
+		}
+		attached, leave := context.WithTimeout(ctx, stay+stall)
 		defer leave()
 		for {
 			m, err := in.Receive(attached)
@@ -108,8 +112,9 @@ func (a actor) readTelemetry(ctx context.Context) {
 			m.Settle(amqp.Accepted{})
 			r := reading{link: field[int64](m.ApplicationProperties, "link"), number: m.Value.(int64), gap: gapOf(m.Message), at: a.history.now()}
 			a.history.record(func() { link.readings = append(link.readings, r) })
-			if a.chance(0.1) {
-				sleep(attached, a.between(0, 20*time.Second))
+			if stall > 0 && a.chance(1) {
+				sleep(attached, stall)
+				stall = 0
 			}
 		}
 	})

@@ -3,6 +3,7 @@ package system
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -30,6 +31,12 @@ func TestG06RetentionIsExact(t *testing.T) {
 	}
 	if report.Exceptions[string(backlogIsFull)] == 0 {
 		t.Error("no backlog has rejected a message")
+	}
+	hasOverflowed := func(link *telemetryLink) bool {
+		return slices.ContainsFunc(link.readings, func(r reading) bool { return r.gap != nil })
+	}
+	if !slices.ContainsFunc(report.history.telemetry, hasOverflowed) {
+		t.Error("no subscriber of presettled messages has got a gap")
 	}
 	if report.ProbeSteps < 100 {
 		t.Errorf("only %d steps of the probes were compared with the model", report.ProbeSteps)
