@@ -20,7 +20,12 @@ func (c checker) probeFollowsTheModel(p *probe) {
 	for i, step := range p.steps {
 		b.observed = step.arrivals
 		b.advance(step.acted.began)
-		isPredictable := !b.hasDeadlineNear(step.acted) && !(!b.isAttached && b.gaps.mayRepeat())
+		acting := step.acted
+		if step.action == doDetach {
+			acting = acting.extended(probeBeat) // the leader drops the excess at its next tick
+		}
+		mayRepeatGap := !b.isAttached && b.gaps.mayRepeat()
+		isPredictable := !b.hasDeadlineNear(acting) && !mayRepeatGap
 		if step.action == doGrant && !b.isAttached {
 			consumed = append(consumed, period{step.acted.began, never})
 		}
