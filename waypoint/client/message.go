@@ -55,8 +55,8 @@ type Message struct {
 	// Base, if set, supplies the parts of an AMQP message that have no field here, such as its annotations. The
 	// fields above override it. Its contents must not change until the publish has its outcome. Its message-id acts like ID.
 	Base *goamqp.Message
-	// Verbatim, if set, is a whole encoded AMQP message, which a [Publisher] sends unchanged instead of the fields above. Only ID
-	// still applies, and only if the message has no message-id. The bytes must not change until the publish has its outcome.
+	// Verbatim, if set, is a whole encoded AMQP message, which a [Publisher] sends unchanged instead of the fields above. It needs
+	// a message-id, unless [PublisherOptions.NoDeduplication] is set. The bytes must not change until the publish has its outcome.
 	Verbatim []byte
 }
 
@@ -90,7 +90,7 @@ func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
 		return nil, err
 	}
 	if m.Verbatim != nil {
-		return m.verbatimToAMQP(ids)
+		return m.verbatimToAMQP(), nil
 	}
 	out := &outgoing{header: goamqp.MessageHeader{Durable: true, Priority: defaultPriority}}
 	if m.Base != nil {

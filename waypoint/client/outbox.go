@@ -223,6 +223,19 @@ func (o *outbox) linkEnded(cause error) {
 	o.obstacle = cause
 }
 
+// countInDoubt returns the number of pending messages that were sent on an earlier link and got no outcome.
+func (o *outbox) countInDoubt() int {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	n := 0
+	for _, r := range o.snapshotLocked() {
+		if r.inDoubt {
+			n++
+		}
+	}
+	return n
+}
+
 // resendLater has a message sent again, on the next link or after a pause, because the node has rejected it for lack of a quorum.
 func (o *outbox) resendLater(r *Receipt, rejection *Error) {
 	o.mu.Lock()

@@ -3,10 +3,9 @@ package client
 // A Publisher hands each message to its outbox, which holds it until it has a result. One goroutine takes the messages from
 // there in order, and sends them on the current link. When the link ends, that goroutine attaches another and starts again
 // with the oldest message. The link names a producer and each message has an ID, so the cluster stores a resent message
-// only once.
+// only once. PublisherOptions.NoDeduplication turns that off.
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -25,17 +24,18 @@ type PublisherOptions struct {
 	// Window is the most messages that can be without an outcome. The default is 1,000. Their bodies are also limited to
 	// 64 MiB in all, or to one message.
 	Window int
-	// Producer is the name under which the cluster deduplicates the messages by their IDs. The default is [Options.Name].
-	Producer string
+	// NoDeduplication has every message stored, even if its ID is repeated or missing. A reconnect can then duplicate up to Window
+	// messages, and the client logs a warning. The publisher fails if the address's policy deduplicates all publishers.
+	NoDeduplication bool
 }
 
 // Publisher sends messages to one address, in order. It is safe for concurrent use.
 type Publisher struct {
-	client   *Client
-	address  string // empty for an anonymous link, whose messages name their addresses
-	isQueue  bool
-	producer string
-	outbox   *outbox
+	client  *Client
+	address string // empty for an anonymous link, whose messages name their addresses
+	isQueue bool
+	noDedup bool
+	outbox  *outbox
 
 	// ctx ends when the publisher or its client stops.
 	ctx    context.Context
@@ -105,7 +105,7 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 	case o.Window < 0:
 		return nil, fmt.Errorf("PublisherOptions.Window is %d; use a positive number, or 0 for the default", o.Window)
 	}
-	if err := cmp.Or(checkText("the address", address), checkText("PublisherOptions.Producer", o.Producer)); err != nil {
+	if err := checkText("the address", address); err != nil {
 		return nil, err
 	}
 	ctx, cancel := c.withTimeout(ctx)
@@ -126,7 +126,7 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 
 // newPublisher returns a publisher that sends nothing until its method run is started.
 func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
-	p := &Publisher{client: c, address: address, isQueue: o.Queue, producer: cmp.Or(o.Producer, c.options.Name)}
+	p := &Publisher{client: c, address: address, isQueue: o.Queue, noDedup: o.NoDeduplication}
 	p.outbox = newOutbox(address, o.Window, c.options.Timeout, c.outage)
 	p.ctx, p.cancel = context.WithCancelCause(c.ctx)
 	p.close = sync.OnceValue(p.flushAndStop)
@@ -223,7 +223,7 @@ type DedupWindow struct {
 	Messages uint64
 }
 
-// DedupWindow returns the window that the node has announced. It is zero if the address stores nothing.
+// DedupWindow returns the window that the node has announced. It is zero if the messages are not deduplicated.
 func (p *Publisher) DedupWindow() DedupWindow { return *p.dedupWindow.Load() }
 
 // Link properties of a sender.
@@ -248,13 +248,21 @@ func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, 
 	}
 	properties := l.sender.Properties()
 	p.dedupWindow.Store(&DedupWindow{Time: duration(properties[propProducerWindow]), Messages: unsigned(properties[propProducerMessages])})
+	if p.noDedup && p.DedupWindow() != (DedupWindow{}) {
+		// The node would accept a message with a repeated ID without storing it.
+		l.discard()
+		return nil, errAlwaysDeduplicated
+	}
 	return l, nil
 }
 
+var errAlwaysDeduplicated = errors.New(`the address's policy has "deduplicate: container", which would discard messages that repeat ` +
+	`an ID; set "deduplicate: producer" for the address, or publish to another address`)
+
 func (p *Publisher) open(l *link) error {
 	o := goamqp.SenderOptions{SettlementMode: new(goamqp.SenderSettleModeUnsettled)}
-	if !p.anycast.Load() {
-		o.Properties = map[string]any{propProducer: p.producer}
+	if !p.noDedup && !p.anycast.Load() {
+		o.Properties = map[string]any{propProducer: p.client.options.Name}
 	}
 	if p.isQueue {
 		o.TargetCapabilities = []string{capabilityQueue}
@@ -298,6 +306,9 @@ func (p *Publisher) sendOn(l *link) error {
 	context.AfterFunc(l.ctx, l.discard)
 	outcomesCtx, stopOutcomes := context.WithCancel(context.Background())
 	defer stopOutcomes()
+	if p.noDedup {
+		p.warnOfDuplicates()
+	}
 	var outcomes sync.WaitGroup
 	for {
 		r, m := p.outbox.beginSend(l)
@@ -331,6 +342,14 @@ func (p *Publisher) sendOn(l *link) error {
 	outcomes.Wait()
 	p.outbox.linkEnded(context.Cause(l.ctx))
 	return context.Cause(l.ctx)
+}
+
+// warnOfDuplicates logs how many of the messages for a new link may have been stored through an earlier link.
+func (p *Publisher) warnOfDuplicates() {
+	if n := p.outbox.countInDoubt(); n > 0 {
+		p.client.options.Logger.Warn("posthouse: resending messages that have no outcome; each may be stored twice",
+			"address", p.address, "messages", n)
+	}
 }
 
 // errModified is the error of a message whose direct consumer has failed it or was lost. That consumer may have seen it.

@@ -14,12 +14,12 @@ import (
 )
 
 // TestImportReproducesTheExportedMessages imports messages that are easy to damage, and compares a new export with them.
-// The first attempt stops at a message that is too large for the queue, and the second continues as the error advises.
+// The first attempt fails because the queue does not exist. The second stops at a message that is too large for the queue, and
+// the third continues as the error advises.
 func TestImportReproducesTheExportedMessages(t *testing.T) {
 	t.Parallel()
 	node := shared.For(t).Nodes[0]
 	queue := unique("jobs")
-	run(t, node, "queue", "create", queue, "--max-bytes", "1MiB")
 
 	withID := func(id any) *amqp.Properties { return &amqp.Properties{MessageID: id, Subject: "job"} }
 	header := amqp.DefaultHeader()
@@ -29,6 +29,8 @@ func TestImportReproducesTheExportedMessages(t *testing.T) {
 		{Properties: withID(uint64(1)), Value: "another message with the same ID"},
 		{Properties: withID("large"), Data: [][]byte{bytes.Repeat([]byte{0xff, 0}, 1<<20)}},
 		{Properties: withID("large"), ApplicationProperties: amqp.Map{{Key: "kind", Value: amqp.Symbol("empty")}}},
+		{Value: "a message without an ID"},
+		{Value: "a message without an ID"},
 	}
 	var export bytes.Buffer
 	for _, m := range messages {
@@ -41,11 +43,12 @@ func TestImportReproducesTheExportedMessages(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	wantFailure(t, node, 3, []string{"line 3: ", "larger than the max-bytes", "Imported 2 messages", "--producer p --from 3"},
-		"pub", queue, "--import", file, "--producer", "p")
+	wantFailure(t, node, 1, []string{"nothing was imported", "posthouse queue create " + queue}, "pub", queue, "--import", file)
+	run(t, node, "queue", "create", queue, "--max-bytes", "1MiB")
+	wantFailure(t, node, 3, []string{"line 3: ", "larger than the max-bytes", "Imported 2 messages", "rerun with --from 3"},
+		"pub", queue, "--import", file, "--window", "1")
 	run(t, node, "queue", "set", queue, "--max-bytes", "10MiB")
-	run(t, node, "pub", queue, "--import", file, "--producer", "p", "--from", "3")
-	run(t, node, "pub", queue, "--import", file, "--producer", "p") // stores nothing
+	run(t, node, "pub", queue, "--import", file, "--from", "3", "--output", "json")
 
 	var stored []amqp.Sections
 	for line := range strings.Lines(run(t, node, "queue", "export", queue)) {

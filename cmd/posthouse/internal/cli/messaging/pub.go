@@ -3,6 +3,7 @@ package messaging
 import (
 	"bufio"
 	"cmp"
+	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -68,7 +69,11 @@ each message's number and content, so use another producer name to publish the s
 
 --import reads the output of "posthouse subscription export" or "posthouse queue export", and publishes the messages in order,
 with their original content and properties. It stops at the first line that is invalid or not accepted, and tells you how
-to continue. Up to --window later messages may have been sent by then.`,
+to continue. Up to --window later messages may have been sent by then. An import is not deduplicated, because exported
+messages can share an ID. So a reconnect can duplicate up to --window messages, and the command warns when it resends any.
+
+An import fails before it sends anything if ADDRESS has no queue, subscription or subscriber. That check needs access to the
+admin API as a monitor. Without that access, write ADDRESS as /queues/NAME, which creates the queue if necessary.`,
 		Example: `  posthouse pub orders 'order 4711'
   posthouse pub orders --count 100000 --size 1KiB --window 1000
   tail -f app.log | posthouse pub logs --lines
@@ -76,7 +81,7 @@ to continue. Up to --window later messages may have been sent by then.`,
   posthouse pub reminders 'call back' --delay 2h
   posthouse pub temperatures 21.5 --property last_value_key=kitchen
   posthouse pub orders --lines --producer import-7 < orders.txt   # safe to rerun
-  posthouse queue export jobs | posthouse pub jobs-v2 --import -
+  posthouse pub jobs --import jobs.jsonl
   posthouse pub orders 'order 4711' --trace frames`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error { return p.run(cmd, args) },
@@ -106,10 +111,19 @@ to continue. Up to --window later messages may have been sent by then.`,
 }
 
 func (p *pub) run(cmd *cobra.Command, args []string) error {
-	if cmd.Flags().Changed("import") {
-		return p.runImport(cmd, args)
+	if err := p.checkImportFlags(cmd); err != nil {
+		return err
 	}
-	next, total, err := p.source(args, output.Stdin(cmd))
+	input := output.Stdin(cmd)
+	if p.isImport() && p.importFile != "-" {
+		file, err := os.Open(p.importFile)
+		if err != nil {
+			return err
+		}
+		defer file.Close()
+		input = file
+	}
+	next, total, err := p.source(args, input)
 	if err != nil {
 		return err
 	}
@@ -129,7 +143,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 		if next, err = p.withMessageIDs(next); err != nil {
 			return err
 		}
-	} else if cmd.Flags().Changed("from") {
+	} else if cmd.Flags().Changed("from") && !p.isImport() {
 		return exit.Usagef("--from requires --producer or --import")
 	}
 	containerID := cmp.Or(p.producer, rand.Text())
@@ -138,9 +152,14 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 		return err
 	}
 	defer c.Close()
-	publisher, err := c.NewPublisher(cmd.Context(), args[0], &client.PublisherOptions{Window: p.window})
+	publisher, err := c.NewPublisher(cmd.Context(), args[0], &client.PublisherOptions{Window: p.window, NoDeduplication: p.isImport()})
 	if err != nil {
 		return explainAttach(err)
+	}
+	if p.isImport() {
+		if err := p.requireReceiver(cmd.Context(), args[0], containerID); err != nil {
+			return err
+		}
 	}
 	if p.producer != "" {
 		p.dedup = dedupTracker{window: publisher.DedupWindow(), stderr: p.stderr}
@@ -148,14 +167,17 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 			fmt.Fprintf(p.stderr, "warning: --producer has no effect, because %s is not deduplicated\n", args[0])
 		}
 	}
-	pipe := pipeline{publisher: publisher, window: p.window, bar: output.Progress(cmd.ErrOrStderr(), total, "publishing")}
+	bar := output.Progress(cmd.ErrOrStderr(), total, "publishing")
+	pipe := pipeline{publisher: publisher, window: p.window, bar: bar, stopsAtFailure: p.isImport()}
 	result, err := pipe.run(cmd.Context(), next)
-	pipe.bar.Finish()
-	if err != nil {
+	advice := p.dedup.advice(p.from, result)
+	if p.isImport() {
+		advice = p.explainStop(result, cmp.Or(err, context.Cause(cmd.Context())))
+	} else if err != nil {
 		return err
 	}
 	warning, checked := p.hints.noReceiver(cmd.Context(), args[0], containerID)
-	if err := p.print(args[0], result, p.dedup.advice(p.from, result), checked); err != nil {
+	if err := p.print(args[0], result, advice, checked); err != nil {
 		return err
 	}
 	fmt.Fprint(p.stderr, warning)
@@ -195,13 +217,17 @@ func (p *pub) source(args []string, stdin io.Reader) (func() (client.Message, er
 		return nil, 0, err
 	}
 	given := 0
-	for _, is := range []bool{len(args) == 2, p.size != "", p.file != "", p.lines} {
+	for _, is := range []bool{len(args) == 2, p.size != "", p.file != "", p.lines, p.isImport()} {
 		if is {
 			given++
 		}
 	}
 	if given != 1 {
 		return nil, 0, exit.Usagef("pass exactly one of BODY, --size, --file, --lines and --import")
+	}
+	if p.isImport() {
+		next, err := p.importSource(stdin)
+		return next, -1, err
 	}
 	if p.lines {
 		return p.lineSource(template, stdin), -1, nil
@@ -244,12 +270,21 @@ func (p *pub) body(args []string, stdin io.Reader) ([]byte, error) {
 func (p *pub) lineSource(template func([]byte) client.Message, stdin io.Reader) func() (client.Message, error) {
 	lines := bufio.NewReader(stdin)
 	return func() (client.Message, error) {
-		line, err := lines.ReadBytes('\n')
-		if len(line) == 0 && err != nil {
+		line, err := readLine(lines)
+		if err != nil {
 			return client.Message{}, err
 		}
 		return template([]byte(strings.TrimRight(string(line), "\r\n"))), nil
 	}
+}
+
+// readLine returns the next line. The last line of the input needs no newline.
+func readLine(lines *bufio.Reader) ([]byte, error) {
+	line, err := lines.ReadBytes('\n')
+	if errors.Is(err, io.EOF) && len(line) > 0 {
+		return line, nil
+	}
+	return line, err
 }
 
 // template returns a function that builds a message from a body and the flags.

@@ -40,9 +40,10 @@ type pipeline struct {
 // interruptGrace is how long pub waits for outstanding outcomes after an interrupt.
 const interruptGrace = 2 * time.Second
 
-// run publishes the messages of next until they end or ctx does, and waits for the outcomes. An error is that of next.
-// The result includes the earlier calls of run.
+// run publishes the messages of next until they end or ctx does, and waits for the outcomes. An error is that of next,
+// and the result then covers the messages before the error.
 func (p *pipeline) run(ctx context.Context, next func() (client.Message, error)) (*pubResult, error) {
+	defer p.bar.Finish()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(interruptGrace, p.publisher.Abort) })()
 	start := time.Now()
 	for !p.stopped {
@@ -51,12 +52,13 @@ func (p *pipeline) run(ctx context.Context, next func() (client.Message, error))
 			break
 		}
 		if err != nil {
-			return nil, err
+			p.collect(0)
+			return &p.result, err
 		}
 		p.publish(ctx, m)
 	}
 	p.collect(0)
-	p.result.Seconds += time.Since(start).Seconds()
+	p.result.Seconds = time.Since(start).Seconds()
 	return &p.result, nil
 }
 

@@ -160,6 +160,7 @@ type connScript struct {
 	partitioned bool // refuse receivers, as a node without a quorum does on $quorum
 
 	dropsSubscriber bool // abort when a receiver grants credit
+	deduplicatesAll bool // announce a window even to a link that names no producer
 }
 
 // scriptedNode serves one connection per script. accepted stops the node and returns the IDs of the accepted messages.
@@ -204,7 +205,9 @@ func (m *scriptedLink) Attached(l endpoint.Link) {
 		return
 	}
 	answer := r.AttachResponse()
-	answer.Properties = map[amqp.Symbol]any{"posthouse:producer-window": uint64(600_000), "posthouse:producer-messages": uint64(50)}
+	if r.Remote().Properties["posthouse:producer"] != nil || m.deduplicatesAll {
+		answer.Properties = map[amqp.Symbol]any{"posthouse:producer-window": uint64(600_000), "posthouse:producer-messages": uint64(50)}
+	}
 	r.Accept(answer, m.credit)
 }
 
