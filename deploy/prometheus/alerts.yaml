@@ -279,7 +279,8 @@ groups:
           unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason=~"no-consumer|paused"}[2m])
           unless on (job, id) (
             last_over_time(posthouse_leader_subscription_stalled{reason="delayed"}[2m])
-            unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason!="delayed"}[2m])
+            unless on (job, id)
+              last_over_time(posthouse_leader_subscription_stalled{reason!~"delayed|full|dropping|rejecting|suspended"}[2m])
           )
         for: 5m
         labels: {severity: warning}

@@ -571,6 +571,7 @@ tests:
       - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="5"}', values: 0+60x25}
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="5"}', values: 0x25}
       - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="5",reason="delayed"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="5",reason="full"}', values: 1x25}
     alert_rule_test:
       - {alertname: PosthouseSubscriptionStuck, eval_time: 20m, exp_alerts: []}
       - alertname: PosthouseSubscriptionStuck

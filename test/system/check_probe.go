@@ -142,14 +142,19 @@ func limitStateOf(s admin.Subscription) string {
 // limitStates returns the states that the status may give after a step (G18); see deploy/docs/guides/limits.md.
 func (b *backlogModel) limitStates(step *probeStep) (possible []string) {
 	rejects := b.limits.Overflow == model.OverflowReject
+	const overhead = 64 // what max-bytes counts in addition to a message's size
+	emptyMessage := &entry{probeMessage: &probeMessage{size: overhead}}
 	hasJustOverflowed := slices.ContainsFunc(b.kept, func(e *entry) bool {
 		return e.cause == "max-messages" && e.droppedAt >= step.acted.began
 	})
 	switch {
 	case b.closedBy == "suspended":
 		return []string{"suspended"}
-	case rejects && (b.closedBy != "" || b.isFull()):
+	case rejects && (b.closedBy != "" || b.exceeded(emptyMessage) != ""):
 		return []string{"rejecting"}
+	case rejects && b.isFull():
+		// The state depends on whether the backlog has rejected a publish since it became full, which the model does not record.
+		possible = []string{"full", "rejecting"}
 	case b.closedBy != "", b.isFull() && hasJustOverflowed:
 		return []string{"dropping"}
 	case b.isFull():

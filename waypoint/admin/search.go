@@ -50,6 +50,7 @@ type SubscriptionSummary struct {
 	Dropped       uint64  `json:"dropped" doc:"Messages ever dropped."`
 	Consumers     uint64  `json:"consumers" doc:"Number of attached consumers."`
 	Blocked       string  `json:"blocked,omitempty" doc:"The name of its most important blocked reason."`
+	AllBlocked    string  `json:"-"` // the names of all its blocked reasons, for the node's search; not sent to clients
 	Unmatched     uint64  `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector has recently rejected."`
 	Error         string  `json:"error,omitempty" doc:"Why the shard's statistics are missing. The numbers are then zero."`
 }
@@ -70,6 +71,9 @@ func (s *Subscription) Summary() SubscriptionSummary {
 	}
 	if f := s.Forecast; f != nil {
 		out.In, out.Out, out.Limit, out.LimitSeconds = f.In.Messages, f.Out.Messages, f.Limit, seconds(f.LimitIn)
+	}
+	for _, r := range s.BlockedReasons {
+		out.AllBlocked += r.Reason + " "
 	}
 	if len(s.BlockedReasons) > 0 {
 		out.Blocked = s.BlockedReasons[0].Reason

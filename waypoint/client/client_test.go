@@ -58,34 +58,28 @@ func TestClientKnowsEveryLimitOfTheServer(t *testing.T) {
 	}
 }
 
-func TestG18LoweredLimitsAreLoggedOnce(t *testing.T) {
-	c := connectToScript(t, func(uint16, *amqp.Flow) []byte { return nil })
-	defer c.Close()
+func TestG18OverriddenLimitsAreLogged(t *testing.T) {
 	var logged strings.Builder
-	log := slog.New(slog.NewTextHandler(&logged, nil))
-
-	// The script grants the limits that the link requests, so the consumer is then made to have asked for others.
-	granted := Limits{MaxAge: time.Hour, MaxMessages: 100, MaxBytes: 1000, AckTimeout: time.Second, Overflow: DropOldest}
-	attached, err := c.Subscribe(t.Context(), Subscription{Address: "orders", Durable: "billing", Limits: granted})
-	if err != nil {
-		t.Fatal(err)
+	c := &Client{options: Options{Logger: slog.New(slog.NewTextHandler(&logged, nil))}}
+	requested := Limits{
+		MaxAge: Unlimited, KeepDropped: 30 * 24 * time.Hour, MaxMessages: 500, // lowered
+		MaxBytes: 10, LastValue: On, Overflow: Suspend, // set by an operator
+		AckTimeout: time.Second + time.Microsecond, // only rounded
 	}
-	consumer := &Consumer{client: &Client{options: Options{Logger: log}}}
-	consumer.newest.Store(attached.newest.Load())
-	consumer.subscription.Limits = Limits{
-		MaxAge: Unlimited, MaxMessages: 500, // lowered
-		MaxBytes: 10, MaxDeliveries: 3, // raised
-		AckTimeout: time.Second + time.Microsecond, // rounded
+	granted := Limits{
+		MaxAge: time.Hour, KeepDropped: 7 * 24 * time.Hour, MaxMessages: 100,
+		MaxBytes: 1000, LastValue: Off, Overflow: DropOldest,
+		AckTimeout: time.Second, MaxInFlight: 1000,
 	}
-	consumer.logLoweredLimits(Limits{})
-	consumer.logLoweredLimits(consumer.Limits()) // as after a failover
+	c.logOverriddenLimits(&Subscription{Durable: "billing", Limits: requested}, granted)
 
-	for _, want := range []string{
-		`limit=max-age requested=none granted=1h0m0s remedy="raise max-age in the policy`,
-		"limit=max-messages requested=500 granted=100",
-	} {
-		if got := logged.String(); !strings.Contains(got, want) || strings.Count(got, "\n") != 2 {
-			t.Errorf("want two lines, one with %q:\n%s", want, got)
+	lines := []string{
+		"max-age is 1h0m0s instead of none", "keep-dropped is 7d instead of 30d", "max-messages is 100 instead of 500",
+		"max-bytes is 1000 instead of 10", "last-value is false instead of true", "overflow is drop-oldest instead of suspend",
+	}
+	for _, want := range lines {
+		if got := logged.String(); !strings.Contains(got, want) || strings.Count(got, "\n") != len(lines) {
+			t.Errorf("want %d lines, one with %q:\n%s", len(lines), want, got)
 		}
 	}
 }

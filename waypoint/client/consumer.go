@@ -77,11 +77,7 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 	consumer.newest.Store(l)
 	consumer.reading = l
 	consumer.gaps.keepsAll = s.hasOtherConsumers() || s.isReplay()
-	if granted := consumer.Limits().Overflow; s.Limits.Overflow != "" && granted != s.Limits.Overflow {
-		c.options.Logger.Warn("posthouse: an operator has set another overflow mode than the requested one",
-			"subscription", s.Durable, "overflow", granted, "requested", s.Limits.Overflow)
-	}
-	consumer.logLoweredLimits(Limits{})
+	c.logOverriddenLimits(&s, consumer.Limits())
 	go consumer.keepAttached(l)
 	if err := c.adopt(consumer); err != nil {
 		consumer.Close()
@@ -117,19 +113,23 @@ func startNotice(properties map[string]any) string {
 // Limits returns the limits that were in effect when the consumer last attached. They are zero if nothing is stored for it.
 func (c *Consumer) Limits() Limits { return limitsOf(c.newest.Load().receiver.Properties()) }
 
-// logLoweredLimits logs each limit that is lower than requested. It skips a limit that had the same value on the previous
-// link, so that a failover does not repeat the warning.
-func (c *Consumer) logLoweredLimits(previous Limits) {
-	current := c.Limits()
-	grantedFields, previousFields := current.fields(), previous.fields()
-	for i, requested := range c.subscription.Limits.fields() {
-		granted := grantedFields[i]
-		if !granted.isBelow(requested) || *granted.value == *previousFields[i].value {
-			continue
+// logOverriddenLimits logs each limit that the subscription s has requested but was not granted.
+func (c *Client) logOverriddenLimits(s *Subscription, granted Limits) {
+	logIfDifferent := func(name, requested, granted string) {
+		if requested != granted {
+			c.options.Logger.Warn("posthouse: a requested limit was not granted", "subscription", s.Durable,
+				"limit", fmt.Sprintf("%s is %s instead of %s", name, granted, requested),
+				"remedy", "change "+name+" with `posthouse subscription set`, or in the policy if that caps it")
 		}
-		c.client.options.Logger.Warn("posthouse: a limit is lower than requested",
-			"subscription", c.subscription.Durable, "limit", granted.property, "requested", requested.text(), "granted", granted.text(),
-			"remedy", "raise "+granted.property+" in the policy, unless an operator has set this limit on the subscription")
+	}
+	grantedFields := granted.fields()
+	for i, requested := range s.Limits.fields() {
+		if *requested.value != 0 {
+			logIfDifferent(requested.property, requested.text(), grantedFields[i].text())
+		}
+	}
+	if s.Limits.Overflow != "" {
+		logIfDifferent("overflow", string(s.Limits.Overflow), string(granted.Overflow))
 	}
 }
 
@@ -175,9 +175,7 @@ func (c *Consumer) keepAttached(l *link) {
 				"subscription", c.subscription.Durable)
 			c.recreated.Store(true)
 		}
-		previous := c.Limits()
 		c.newest.Store(l)
-		c.logLoweredLimits(previous)
 		select {
 		case c.attached <- struct{}{}:
 		default:

@@ -53,7 +53,7 @@ type Options struct {
 	// default is 5 seconds, and the minimum 1 second.
 	IdleTimeout time.Duration
 
-	// Logger records failovers, limits that are lower than requested, and the errors of handlers. The default is slog.Default().
+	// Logger records failovers, limits that were not granted, and the errors of handlers. The default is slog.Default().
 	Logger *slog.Logger
 	// WrapConn, if set, is called with each new connection, and returns the one to use. It sees the bytes inside TLS,
 	// including the login. It may be called concurrently.

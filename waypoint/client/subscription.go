@@ -259,24 +259,21 @@ type limitField struct {
 // switchUnit is the unit of a Switch, whose property is a boolean.
 const switchUnit = 0
 
-// isBelow reports whether the granted limit f is a lower bound than the requested one. It compares them at the resolution
-// of the link property.
-func (f limitField) isBelow(requested limitField) bool {
-	if f.unit == switchUnit || *f.value == Unlimited {
-		return false
-	}
-	return *requested.value == Unlimited || *f.value/f.unit < *requested.value/f.unit
-}
-
-// text formats the value of a limit that is not a Switch.
+// text formats the value of a limit, at the resolution of its link property.
 func (f limitField) text() string {
+	const day = 24 * time.Hour
+	d := time.Duration(*f.value).Truncate(time.Millisecond)
 	switch {
+	case f.unit == switchUnit:
+		return strconv.FormatBool(Switch(*f.value) == On)
 	case *f.value == Unlimited:
 		return "none"
-	case f.unit == int64(time.Millisecond):
-		return time.Duration(*f.value).String()
+	case f.unit == 1:
+		return strconv.FormatInt(*f.value, 10)
+	case d%day == 0:
+		return fmt.Sprintf("%dd", d/day)
 	}
-	return strconv.FormatInt(*f.value, 10)
+	return d.String()
 }
 
 func (l *Limits) fields() []limitField {

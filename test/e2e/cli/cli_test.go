@@ -468,6 +468,6 @@ func TestIneffectiveFlagsAreReported(t *testing.T) {
 	if err != nil || strings.Count(string(out), "warning") != 1 {
 		t.Errorf("sub with one limit above its cap printed %q, error %v; want one warning", out, err)
 	}
-	wantContains(t, string(out), "warning: keep-dropped is 7d instead of 30d", "raise the cap keep-dropped in the policy")
+	wantContains(t, string(out), "keep-dropped is 7d instead of 30d", "in the policy if that caps it")
 	wantContains(t, showSubscription(t, a, name).Warning, "a cap lowers keep-dropped from the requested 30d to 7d")
 }

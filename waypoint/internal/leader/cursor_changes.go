@@ -17,7 +17,9 @@ func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 		boundQueue: cur.BoundQueue, members: map[memberKey]*member{},
 		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
-	c.expiryChecked = true // the limiter also checks a backlog that has no cursor yet
+	// The limiter may have checked the oldest message's TTL before this cursor existed. Without the flag, the first
+	// delivery would not schedule a new check, and an expired message behind the delivered one would stay in the backlog.
+	c.expiryChecked = true
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
 	c.core = dispatch.New(dispatch.Config{

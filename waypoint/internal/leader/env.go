@@ -3,6 +3,7 @@ package leader
 import (
 	"context"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
@@ -15,13 +16,14 @@ import (
 
 // env is what all components of one epoch share. Its fields never change.
 type env struct {
-	cfg     *Config
-	log     *slog.Logger
-	metrics *metrics.Metrics
-	machine *shard.Machine
-	reader  *message.Reader
-	rates   *inspect.Rates
-	epoch   *loop.Epoch
+	cfg      *Config
+	log      *slog.Logger
+	metrics  *metrics.Metrics
+	machine  *shard.Machine
+	reader   *message.Reader
+	rates    *inspect.Rates
+	refusing *atomic.Value // Leader.refusing
+	epoch    *loop.Epoch
 
 	// searcher runs the searches for urgent messages. They take far longer than a read, and reads hold the shard's read
 	// memory while they wait. So reads that waited behind searches would stall every backlog, whoever's turn it was (G15).

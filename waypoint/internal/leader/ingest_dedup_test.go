@@ -207,3 +207,21 @@ func TestDedupKeysExpire(t *testing.T) {
 		}
 	})
 }
+
+// A requeue is resent after a failover, and its first copy has filled the target.
+func TestG04RepeatedMoveIntoAFullTargetIsADuplicate(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 1, Overflow: model.OverflowDropNewest})
+		a := ts.connect("r1", 1)
+		a.receive()
+		key := &model.DedupKey{Producer: model.Digest{1}, ID: model.Digest{1}, Window: tenMinutes}
+		for range 2 {
+			a.n++
+			a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte("x"), Key: key, TargetSub: sub}}})
+			a.want(fmt.Sprint("ack through ", a.n))
+		}
+		if got := ts.backlog(sub); got != 1 {
+			t.Errorf("got backlog %d, want 1", got)
+		}
+	})
+}

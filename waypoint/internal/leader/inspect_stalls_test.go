@@ -241,7 +241,7 @@ func TestUnacknowledgedStallDoesNotHideDelayedMessages(t *testing.T) {
 }
 
 func TestG18SubscriptionIsRejectingUntilItFallsToTheLowMark(t *testing.T) {
-	withShard(t, func(c *Config) { c.Registerer = prometheus.NewRegistry() }, func(t *testing.T, ts *testShard) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 20, Overflow: model.OverflowReject})
 		want := func(names string) {
 			t.Helper()

@@ -39,13 +39,16 @@ type inspector struct {
 	diagnosed, sampled, charted            shard.ChangeReader
 }
 
-// stallInterval is how often the stalls for the metrics are diagnosed.
+// stallInterval is how often the stalls for the metrics and for Leader.Rejecting are diagnosed.
 const stallInterval = 2 * time.Second
 
 func (in *inspector) tick() {
 	now := in.epoch.Now()
-	if in.cfg.Registerer != nil && loop.Due(&in.nextDiagnosis, now, stallInterval) {
-		in.publishStalls()
+	if loop.Due(&in.nextDiagnosis, now, stallInterval) {
+		in.refusing.Store(in.backpressure.RefusingSubs())
+		if in.cfg.Registerer != nil {
+			in.publishStalls()
+		}
 	}
 	if loop.Due(&in.nextSample, now, inspect.SampleInterval) {
 		changed := in.machine.Changed(&in.sampled)
@@ -282,7 +285,7 @@ func (in *inspector) publishStalls() {
 	}
 	all := map[uint64][]*pb.Stall{}
 	for _, subs := range [...]iter.Seq[uint64]{
-		in.dispatcher.diagnosable, in.deadLetters.failing, in.backpressure.RefusingSubs, maps.Keys(in.dispatcher.locks),
+		in.dispatcher.diagnosable, in.deadLetters.failing, maps.Keys(in.backpressure.RefusingSubs()), maps.Keys(in.dispatcher.locks),
 	} {
 		for sub := range subs {
 			if cur, ok := in.machine.Cursor(sub); ok {

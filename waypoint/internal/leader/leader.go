@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
@@ -23,6 +24,7 @@ type Leader struct {
 	reader    *message.Reader
 	searcher  *message.Reader
 	rates     inspect.Rates
+	refusing  atomic.Value // the latest result of pressure.Backpressure.RefusingSubs, for use off the loop
 	loop      *loop.Loop
 	closeOnce sync.Once
 }
@@ -53,7 +55,7 @@ func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 	}
 	return newLeaderState(&env{
 		cfg: &l.cfg, log: l.log, metrics: l.metrics, machine: l.cfg.Machine, reader: l.reader, searcher: l.searcher, rates: &l.rates,
-		epoch: epoch, inheritedSeq: l.cfg.Machine.LastSeq(), inheritedTime: l.cfg.Raft.Now(),
+		refusing: &l.refusing, epoch: epoch, inheritedSeq: l.cfg.Machine.LastSeq(), inheritedTime: l.cfg.Raft.Now(),
 	})
 }
 
@@ -80,8 +82,16 @@ func (l *Leader) Dropping() (recent, suspended []string) {
 	return recent, suspended
 }
 
-// Rejecting returns the names of the subscriptions that are full and reject publishes.
-func (l *Leader) Rejecting() []string { return l.metrics.Rejecting() }
+// Rejecting returns the names of the subscriptions that are full and reject publishes. It visits all subscriptions.
+func (l *Leader) Rejecting() (names []string) {
+	refusing, _ := l.refusing.Load().(map[uint64]bool)
+	for cur := range l.cfg.Machine.CursorsExcept(func(uint64, bool) bool { return true }) {
+		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {
+			names = append(names, cur.Name)
+		}
+	}
+	return names
+}
 
 // OmittedBacklogs returns metrics.Metrics.OmittedBacklogs.
 func (l *Leader) OmittedBacklogs() int { return l.metrics.OmittedBacklogs() }

@@ -256,9 +256,12 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return fmt.Sprintf("publishes are rejected: the backlog is at its limit (%s, %d of %d); %s",
 			s.Detail, s.Count, s.Limit, limitRemedy(s))
 	case rpc.StallDropping:
-		return fmt.Sprintf("messages are being dropped: the backlog is at its limit (%s); %s", s.Detail, limitRemedy(s))
+		if i.Stats.GetSuspendCause() != "" {
+			return fmt.Sprintf("new messages are dropped: the backlog has reached its limit (%s); %s", s.Detail, limitRemedy(s))
+		}
+		return fmt.Sprintf("the backlog has dropped messages in the last minute (%s); if that continues, %s", s.Detail, limitRemedy(s))
 	case rpc.StallFull:
-		return fmt.Sprintf("the backlog is full (%s, %d of %d), so another message will cause a drop; %s",
+		return fmt.Sprintf("the backlog has no room for another message of its average size (%s, %d of %d); %s",
 			s.Detail, s.Count, s.Limit, limitRemedy(s))
 	}
 	return s.Reason

@@ -90,7 +90,7 @@ func (a *Admin) scanSummaries(ctx context.Context) (rows []summary, err error) {
 func containsAll(s *summary, words []string) bool {
 	for _, word := range words {
 		contains := func(text string) bool { return strings.Contains(strings.ToLower(text), word) }
-		if !contains(s.Name) && !contains(s.Address) && !contains(s.Owner) && !contains(s.Blocked) {
+		if !contains(s.Name) && !contains(s.Address) && !contains(s.Owner) && !contains(s.AllBlocked) {
 			return false
 		}
 	}

@@ -85,3 +85,12 @@ func TestSearchRefusesTooManyWords(t *testing.T) {
 		t.Errorf("above the bound: got %v, want a refusal", err)
 	}
 }
+
+func TestSearchMatchesEveryBlockedReason(t *testing.T) {
+	s := admin.Subscription{Name: "billing", BlockedReasons: []admin.BlockedReason{{Reason: "full"}, {Reason: "no-consumer"}}}
+	for word, want := range map[string]bool{"full": true, "no-consumer": true, "paused": false} {
+		if got := containsAll(new(s.Summary()), []string{word}); got != want {
+			t.Errorf("search for %s: got %t, want %t", word, got, want)
+		}
+	}
+}

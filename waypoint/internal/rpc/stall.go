@@ -11,8 +11,8 @@ const (
 	StallPaused         = "paused"          // an operator has paused delivery until Until
 	StallSuspended      = "suspended"       // a limit has suspended the subscription, which has dropped Count messages since
 	StallRefusing       = "rejecting"       // the backlog uses Count of Limit, so publishes are rejected
-	StallDropping       = "dropping"        // a limit is dropping messages
-	StallFull           = "full"            // the backlog uses Count of Limit, so another message will cause a drop
+	StallDropping       = "dropping"        // a limit is dropping messages, or has done so in the last minute
+	StallFull           = "full"            // the backlog uses Count of Limit, and has no room for a message of average size
 	StallPoison         = "poison"          // message Seq has failed Count times
 	StallEmpty          = "empty"           // there is nothing to deliver
 	StallNoMessagesYet  = "no-messages-yet" // no message has ever matched; the selector has recently rejected Count

@@ -14,9 +14,11 @@ func (ac *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWi
 	if p := topic.keys.producers[k.Producer]; p != nil {
 		page = p.pages[len(p.pages)-1]
 	}
-	// The leader decides for each topic, so all topics that share a keySet ask for a new page at once. One page is enough.
-	justStarted := page != nil && topic.keys.topics > 1 && page.number > ac.lastBefore.dedupPage
-	if page == nil || (window != (DedupWindow{}) && !justStarted) {
+	// The leader requests a new page for each topic separately, so all topics that share a keySet request one in the same
+	// command. Only the first request starts a page, and the other topics add their keys to that page.
+	startedInThisCommand := page != nil && topic.keys.topics > 1 && page.number > ac.lastBefore.dedupPage
+	needsNewPage := window != (DedupWindow{}) && !startedInThisCommand
+	if page == nil || needsNewPage {
 		m.last.dedupPage++
 		page = m.Dedup.addPage(topic.keys, m.last.dedupPage, k.Producer, k.User, window)
 		ac.setProto(&pb.ShardDedupPageRecord{MinVersion: pb.BaseVersion, Topic: topic.keys.id, Producer: k.Producer[:],

@@ -54,6 +54,12 @@ func (c *Cursor) NearestSizeLimit(counted Totals) (limit model.Cause, used, boun
 	return 0, 0, 0
 }
 
+// HasRoom reports whether the counted part of the backlog leaves room for another message of the backlog's average size.
+func (c *Cursor) HasRoom(counted Totals) bool {
+	average := Totals{Messages: 1, Bytes: c.Backlog.Bytes / max(c.Backlog.Messages, 1)}
+	return Excess(c.SizeLimits(), counted.Add(average)) == Totals{}
+}
+
 // SuspendsAtLimit reports whether a full subscription retains its backlog and skips new messages.
 func SuspendsAtLimit(l model.Limits) bool {
 	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend

@@ -46,9 +46,10 @@ func (m *Machine) TooSmallFor(topic, bytes uint64) map[uint64]model.Cause {
 	causes := map[uint64]model.Cause{}
 	if t := m.topicsByID[topic]; t != nil {
 		t.heaps[byMaxBytes].below(bytes, func(c *cursor) {
-			causes[c.sub] = model.CauseDisk
 			if c.limits.MaxBytes != 0 && bytes > c.limits.MaxBytes {
 				causes[c.sub] = model.CauseMaxBytes
+			} else {
+				causes[c.sub] = model.CauseDisk // the message would fit max-bytes, so only the lower disk limit excludes it
 			}
 		})
 	}

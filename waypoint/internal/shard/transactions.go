@@ -281,7 +281,9 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 // commit will store their messages in both.
 func (ac *applyContext) copyReservations(original, fork *topic) {
 	prepared := ac.m.Transactions.prepared
-	for id, p := range prepared {
+	// Map order would make the writes differ between replicas.
+	byParts := func(a, b PreparedPart) int { return cmp.Compare(a.parts, b.parts) }
+	for _, p := range slices.SortedFunc(maps.Values(prepared), byParts) {
 		i := slices.IndexFunc(p.Transaction.Reservations, func(r *pb.ShardReservation) bool { return r.Topic == original.id })
 		if i < 0 {
 			continue
@@ -291,7 +293,7 @@ func (ac *applyContext) copyReservations(original, fork *topic) {
 		// The copy lists no publishes, because a commit after a Rebind matches them again; see ReboundSince.
 		copied := &pb.ShardReservation{Topic: fork.id, Messages: reserved.Messages, Bytes: reserved.Bytes}
 		record.Transaction.Reservations = append(record.Transaction.Reservations, copied)
-		prepared[id] = PreparedPart{record, p.parts}
+		prepared[TransactionIDFromProto(record.Transaction.Id)] = PreparedPart{record, p.parts}
 		ac.setProto(record, keyPrepared, p.parts)
 	}
 }

@@ -52,7 +52,9 @@ type Topic struct {
 	Contiguous uint64 // every message after this seq is stored, apart from redelivered copies
 	LastHole   uint64 // the seq at which the last hole ends, or the trimmed position
 
-	LargestMessage uint64 // Machine.TooSmallFor finds no subscription up to this size; 0 if it finds none at any size
+	// LargestMessage is the lowest max-bytes among the subscriptions that drop an oversized message (see
+	// Machine.TooSmallFor). A message up to this size fits all of them. It is 0 if the topic has no such subscription.
+	LargestMessage uint64
 }
 
 // Cursor is a snapshot of a subscription's state. Times are elapsed milliseconds.

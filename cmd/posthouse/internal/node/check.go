@@ -25,9 +25,6 @@ func Check(cfg *config.Config) ([]string, error) {
 	if err := checkInitialPolicy(cfg); err != nil {
 		return nil, err
 	}
-	if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
-		return nil, fmt.Errorf("policies: %w", err)
-	}
 	summary := n.summary()
 	for _, c := range n.certConditions() {
 		summary = append(summary, c.Line())

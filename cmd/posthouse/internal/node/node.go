@@ -225,7 +225,8 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
-	// Only a node without data can seed a cluster with its configured policy. Any other must start even if that has a chain.
+	// Only a node without data can seed a cluster with its configured policy. A node with data must start even if the
+	// policy has a dead-letter chain, which earlier versions allowed. Check cannot see the data, so it allows chains too.
 	if isNew := len(n.store.Groups()) == 0; isNew {
 		if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
 			return fmt.Errorf("policies: %w", err)

@@ -392,8 +392,8 @@ func TestConfiguredDeadLetterChainStopsOnlyANewNode(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, "--policies", "pattern=work,type=queue,dead-letter-address=retry",
 		"--policies", "pattern=retry,type=queue,dead-letter-address=work")
-	if _, err := Check(cfg); err == nil || !strings.Contains(err.Error(), "do not chain") {
-		t.Errorf("Check returned %v, want an error about the chain", err)
+	if _, err := Check(cfg); err != nil {
+		t.Errorf("Check returned %v, which would block the upgrade of a cluster that has stored the chain", err)
 	}
 	_, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), func(msg string, err error) { t.Error(msg, err) })
 	if err == nil || !strings.Contains(err.Error(), "do not chain") {

@@ -68,7 +68,9 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	case len(p.into) == 0 && !duplicate:
 		op.Decision = shard.DecisionNoSubscribers
 	case duplicate:
-		op.Decision = shard.DecisionDuplicate // it is stored already, so limits and pressure do not apply
+		// The message is stored already, so limits and pressure do not apply, even if its target has become full since.
+		op.Decision = shard.DecisionDuplicate
+		refusal = nil
 	case p.decided:
 		// The transaction has committed, so the message is stored whatever the limits are now.
 	case op.Key != nil && in.superseded(p.into, op.Key):

@@ -87,7 +87,7 @@ func (in *Ingest) reportQuotas(t *batchTopic) {
 	}
 	for _, q := range slices.Concat(t.quotas, t.slackQuotas) {
 		if q.reached {
-			in.backpressure.LimitReached(q.cur.Sub)
+			in.backpressure.QuotaReached(q.cur)
 		}
 	}
 }

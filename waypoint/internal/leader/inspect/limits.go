@@ -1,6 +1,7 @@
 package inspect
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
@@ -17,54 +18,42 @@ const DropPeriod = time.Minute
 // suspended, rejecting, dropping or full. It returns nil if the backlog is within its limits. Every view of a
 // subscription takes that state from here, and shows it before any other stall.
 //
-// counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted). isRefusing means that
-// the topic refuses publishes on behalf of the subscription, which it does until the backlog has fallen to the low mark.
+// counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted). isRefusing is the
+// result of pressure.Backpressure.IsRefusing.
 func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, isRefusing bool) []*pb.Stall {
-	if cur.AwaitsResume() {
+	nearest, used, bound := cur.NearestSizeLimit(counted)
+	dropCause, droppedAt := m.LastLimitDrop(cur.Sub)
+	droppedRecently := dropCause != 0 && clustertime.Age(clock, droppedAt) < DropPeriod.Milliseconds()
+	switch {
+	case cur.AwaitsResume():
 		since := clock.Timeline().Wall(cur.SuspendedAt)
-		return []*pb.Stall{{Reason: rpc.StallSuspended, Detail: cur.SuspendCause.String(), Since: since, Count: cur.Missed.Messages}}
-	}
-	isFull := isRefusing || !hasRoom(cur, counted)
-	limit, used, bound := cur.NearestSizeLimit(counted)
-	switch dropsAt := droppingLimit(m, cur, clock, counted); {
-	case isFull && cur.Limits.Overflow == model.OverflowReject:
-		// This comes first although max-age may be dropping messages too, because it affects all users of the address.
-		return []*pb.Stall{{Reason: rpc.StallRefusing, Detail: limit.String(), Count: used, Limit: bound}}
-	case dropsAt != 0:
-		return []*pb.Stall{{Reason: rpc.StallDropping, Detail: dropsAt.String()}}
-	case isFull:
-		return []*pb.Stall{{Reason: rpc.StallFull, Detail: limit.String(), Count: used, Limit: bound}}
+		return []*pb.Stall{{Reason: rpc.StallSuspended, Detail: limitName(cur.SuspendCause, nearest), Since: since, Count: cur.Missed.Messages}}
+	case IsRejecting(cur, isRefusing):
+		// Rejected publishes affect every user of the address, so they matter more than drops at max-age.
+		return []*pb.Stall{{Reason: rpc.StallRefusing, Detail: nearest.String(), Count: used, Limit: bound}}
+	case cur.SuspendCause != 0:
+		// The overflow mode drop-newest is discarding every new message.
+		return []*pb.Stall{{Reason: rpc.StallDropping, Detail: limitName(cur.SuspendCause, nearest)}}
+	case droppedRecently:
+		return []*pb.Stall{{Reason: rpc.StallDropping, Detail: limitName(dropCause, nearest)}}
+	case !cur.HasRoom(counted):
+		return []*pb.Stall{{Reason: rpc.StallFull, Detail: nearest.String(), Count: used, Limit: bound}}
 	}
 	return nil
 }
 
-// droppingLimit returns the limit at which a subscription is dropping messages, or 0.
-//
-// An overloaded backlog does not stay exactly at its limit: each acknowledgement makes a little room, and drop-newest
-// stores again from the low mark. So a subscription counts as dropping for DropPeriod, unless it has clearly recovered.
-func droppingLimit(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals) model.Cause {
-	if cur.SuspendCause != 0 {
-		return cur.SuspendCause // drop-newest is discarding every new message
-	}
-	cause, at := m.LastLimitDrop(cur.Sub)
-	if cause == 0 || clustertime.Age(clock, at) >= DropPeriod.Milliseconds() {
-		return 0
-	}
-	if limit, used, bound := cur.NearestSizeLimit(counted); cause != model.CauseMaxAge && used > bound/2 {
-		return limit
-	}
-	// The cause in-flight does not say which limit dropped the message. The size limits were ruled out above.
-	mayBeAge := cause == model.CauseMaxAge || cause == model.CauseInFlight
-	// An empty backlog alone is no sign of recovery, because max-age may have emptied it.
-	hasCaughtUp := cur.Backlog.Messages == 0 && cur.AckedAt > at
-	if mayBeAge && cur.Limits.MaxAge() > 0 && !hasCaughtUp {
-		return model.CauseMaxAge
-	}
-	return 0
+// IsRejecting reports whether a subscription is refusing publishes already, or has no room even for an empty message.
+func IsRejecting(cur *shard.Cursor, isRefusing bool) bool {
+	emptyMessage := shard.Totals{Messages: 1, Bytes: shard.Overhead}
+	nothingFits := shard.Excess(cur.SizeLimits(), cur.Backlog.Add(emptyMessage)) != shard.Totals{}
+	return cur.Limits.Overflow == model.OverflowReject && (isRefusing || nothingFits)
 }
 
-// hasRoom reports whether a backlog can take another message of its average size.
-func hasRoom(cur *shard.Cursor, counted shard.Totals) bool {
-	average := shard.Totals{Messages: 1, Bytes: cur.Backlog.Bytes / max(cur.Backlog.Messages, 1)}
-	return shard.Excess(cur.SizeLimits(), counted.Add(average)) == shard.Totals{}
+// limitName returns the limit behind the cause of a drop. If the cause does not name a limit, the result is the nearest
+// size limit, provided that the subscription has one.
+func limitName(cause, nearest model.Cause) string {
+	if cause == model.CauseInFlight || cause == model.CauseSuspended {
+		return cmp.Or(nearest, cause).String()
+	}
+	return cause.String()
 }

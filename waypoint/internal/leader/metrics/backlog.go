@@ -207,7 +207,7 @@ func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if list, ok := b.diagnosed(cur.Sub); ok {
 		return list
 	}
-	// The inspector diagnoses every subscription that has messages in flight, or that makes its topic refuse.
+	// The inspector diagnoses every subscription that has messages in flight, or that is refusing publishes.
 	stalls := inspect.LimitStalls(b.machine, cur, b.clock, cur.Backlog, false)
 	if b.metrics.hasLink(cur.Sub) {
 		// It was idle at the last diagnosis.

@@ -17,7 +17,6 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -190,19 +189,6 @@ func (m *Metrics) Update(links, inFlight int) {
 
 // SetStalls takes ownership of the stalls, by subscription, that a scrape cannot derive from the state machine.
 func (m *Metrics) SetStalls(stalls map[uint64][]*pb.Stall) { m.stalls.Store(&stalls) }
-
-// Rejecting returns the names of the subscriptions that a scrape would report as rejecting now. It visits all subscriptions.
-func (m *Metrics) Rejecting() (names []string) {
-	for cur := range m.backlogs.machine.CursorsExcept(func(uint64, bool) bool { return true }) {
-		if cur.Limits.Overflow != model.OverflowReject {
-			continue
-		}
-		if stalls := m.backlogs.stallsOf(&cur); len(stalls) > 0 && stalls[0].Reason == rpc.StallRefusing {
-			names = append(names, cur.Name)
-		}
-	}
-	return names
-}
 
 // OmittedBacklogs returns how many non-empty backlogs a scrape would leave out now. It visits all subscriptions.
 func (m *Metrics) OmittedBacklogs() int {

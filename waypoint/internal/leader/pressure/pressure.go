@@ -6,6 +6,7 @@ package pressure
 
 import (
 	"log/slog"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -42,6 +43,10 @@ type Backpressure struct {
 	fullSince time.Time    // when that last became rpc.LevelFull
 	refusing  []*refusingTopic
 	byTopic   map[uint64]*refusingTopic
+
+	// refusingAlone has the full subscriptions that have refused a publish although their topic does not refuse: they
+	// have last-value, or their messages are so large that the backlog is full below the low mark.
+	refusingAlone map[uint64]bool
 }
 
 // refusingTopic is a topic that refuses publishes.
@@ -63,7 +68,7 @@ func (t *refusingTopic) refusal() *pb.Refusal {
 // New resumes the refusals of the previous leader. They follow the persisted alarm and not the backlog,
 // because a subscription between the low mark and the limit refuses only if it has reached the limit.
 func New(cfg Config, alarms *alarm.Alarms) *Backpressure {
-	p := &Backpressure{cfg: cfg, alarms: alarms, byTopic: map[uint64]*refusingTopic{}}
+	p := &Backpressure{cfg: cfg, alarms: alarms, byTopic: map[uint64]*refusingTopic{}, refusingAlone: map[uint64]bool{}}
 	for _, sub := range cfg.Machine.AtLimit() {
 		p.LimitReached(sub)
 	}
@@ -189,6 +194,14 @@ func (p *Backpressure) LimitReached(sub uint64) {
 	p.announce(t, refusal)
 }
 
+// QuotaReached is LimitReached for a subscription that has just refused a publish, or is exactly at a limit.
+func (p *Backpressure) QuotaReached(cur *shard.Cursor) {
+	p.LimitReached(cur.Sub)
+	if !p.IsRefusing(cur) {
+		p.refusingAlone[cur.Sub] = true
+	}
+}
+
 // LimitsChanged handles a subscription at its limit whose overflow has become reject, as a new leader would.
 func (p *Backpressure) LimitsChanged(cur *shard.Cursor) {
 	if p.alarms.AtLimit(cur.Sub) {
@@ -196,8 +209,13 @@ func (p *Backpressure) LimitsChanged(cur *shard.Cursor) {
 	}
 }
 
-// Update ends the refusals of subscriptions that have fallen to the low mark. It runs after each batch.
+// Update ends the refusals of subscriptions that have room again, or have fallen to the low mark. It runs after each batch.
 func (p *Backpressure) Update() {
+	for sub := range p.refusingAlone {
+		if cur, ok := p.cfg.Machine.Cursor(sub); !ok || cur.HasRoom(cur.Backlog) {
+			delete(p.refusingAlone, sub)
+		}
+	}
 	for i := 0; i < len(p.refusing); {
 		t := p.refusing[i]
 		for sub := range t.refusals {
@@ -299,21 +317,21 @@ func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 	}
 }
 
-// IsRefusing reports whether a subscription makes its topic refuse.
+// IsRefusing reports whether a subscription makes its topic refuse, or has refused a publish and is still full.
 func (p *Backpressure) IsRefusing(cur *shard.Cursor) bool {
 	t := p.byTopic[cur.Topic]
-	return t != nil && t.refusals[cur.Sub] != nil
+	return p.refusingAlone[cur.Sub] || (t != nil && t.refusals[cur.Sub] != nil)
 }
 
-// RefusingSubs yields the subscriptions that make their topic refuse.
-func (p *Backpressure) RefusingSubs(yield func(sub uint64) bool) {
+// RefusingSubs returns a new set of the subscriptions for which IsRefusing is true.
+func (p *Backpressure) RefusingSubs() map[uint64]bool {
+	subs := maps.Clone(p.refusingAlone)
 	for _, t := range p.refusing {
 		for sub := range t.refusals {
-			if !yield(sub) {
-				return
-			}
+			subs[sub] = true
 		}
 	}
+	return subs
 }
 
 // RefusalBytes returns the approximate encoded size of a refusal.

@@ -83,9 +83,6 @@ func (h noticeHandler) Handle(_ context.Context, r slog.Record) error {
 	}
 	var details []string
 	for attr := range r.Attrs {
-		if attr.Key == "requested" {
-			return nil // sub reports a limit that was not granted itself, in the units of its flags
-		}
 		details = append(details, strings.ReplaceAll(attr.Value.String(), "\n", "; "))
 	}
 	text := strings.TrimPrefix(r.Message, "posthouse: ")

@@ -160,7 +160,6 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		return explainAttach(err)
 	}
 	fmt.Fprint(s.stderr, s.hints.sameName(ctx, s.durable))
-	output.WarnIgnoredLimits(s.stderr, s.limits, modelLimits(consumer.Limits()), "an operator or the policy overrides it")
 	if notice := consumer.StartNotice(); notice != "" {
 		fmt.Fprintf(s.stderr, "warning: --since: %s\n", notice)
 	}

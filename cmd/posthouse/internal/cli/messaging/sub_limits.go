@@ -63,19 +63,6 @@ func clientLimits(l model.Limits) client.Limits {
 	return converted
 }
 
-// modelLimits is the inverse of clientLimits.
-func modelLimits(l client.Limits) (converted model.Limits) {
-	converted.Overflow, _ = model.ParseOverflow(string(l.Overflow))
-	for _, f := range model.LimitFields() {
-		name, unit := clientField(f)
-		*f.At(&converted) = model.Unlimited
-		if n := reflect.ValueOf(l).FieldByName(name).Int(); n != client.Unlimited {
-			*f.At(&converted) = uint64(n / unit)
-		}
-	}
-	return converted
-}
-
 // goLimits returns the Go source of each limit that is set, such as "MaxAge = 36 * time.Hour".
 func goLimits(l model.Limits) (assignments []string) {
 	for _, f := range model.LimitFields() {

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"io"
 	"math"
+	"reflect"
 	"strings"
 	"testing"
 
@@ -114,11 +115,12 @@ func TestIdleSubSucceedsOnceItHasReconnected(t *testing.T) {
 
 func TestEveryLimitSurvivesTheConversionToTheClient(t *testing.T) {
 	for _, f := range model.LimitFields() {
-		for _, value := range []uint64{0, 1500, model.Unlimited} {
-			want := model.Limits{}
-			*f.At(&want) = value
-			if got := modelLimits(clientLimits(want)); got != want {
-				t.Errorf("%s: got %+v, want %+v", f.Name, got, want)
+		name, unit := clientField(f)
+		for value, want := range map[uint64]int64{0: 0, 1500: 1500 * unit, model.Unlimited: client.Unlimited} {
+			var limits model.Limits
+			*f.At(&limits) = value
+			if got := reflect.ValueOf(clientLimits(limits)).FieldByName(name).Int(); got != want {
+				t.Errorf("%s: got %d, want %d", f.Name, got, want)
 			}
 		}
 	}

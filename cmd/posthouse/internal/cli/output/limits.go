@@ -10,9 +10,10 @@ import (
 )
 
 // WarnIgnoredLimits names each requested limit that a subscription does not have.
-func WarnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) {
+func WarnIgnoredLimits(w io.Writer, requested, got model.Limits) {
 	warn := func(name, value, wanted, remedy string) {
-		fmt.Fprintf(w, "warning: %s is %s instead of %s, because %s; %s\n", name, value, wanted, reason, remedy)
+		fmt.Fprintf(w, "warning: %s is %s instead of %s, because the subscription already existed or the policy caps it; %s\n",
+			name, value, wanted, remedy)
 	}
 	const set = "use `subscription set`"
 	for _, f := range model.LimitFields() {

@@ -196,7 +196,7 @@ one drop messages. The command then names them, and asks.`,
 		if err != nil {
 			return err
 		}
-		output.WarnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
+		output.WarnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits)
 		return output.Print(env.Out, s, printSubscription)
 	}
 	return cmd
