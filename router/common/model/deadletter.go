@@ -126,14 +126,21 @@ func (p *Policy) checkDeadLetterRule(r *Rule) error {
 }
 
 // CheckDeadLetterChains refuses a rule that gives a dead-letter queue a dead-letter address of its own. Such an address
-// would be ignored. One that the queue only inherits, from a wider pattern or from the default rule, is allowed.
+// would be ignored. One that the queue only inherits, from a wider pattern or from the default rule, is allowed,
+// unless two rules send dead letters to each other's addresses. That is RabbitMQ's retry loop, which would drop the messages.
 //
 // This is not part of Check, because a cluster that has stored such a rule must still start and work.
 func (p *Policy) CheckDeadLetterChains() error {
 	prepared := *p
 	prepared.Prepare()
 	for _, r := range p.Rules {
-		if to := r.deadLetterAddress(false); to != "" && prepared.IsDeadLetterAddress(r.Pattern) {
+		to := r.deadLetterAddress(false)
+		if to != "" && prepared.formsLoop(&r) {
+			return fmt.Errorf("%s: dead-letter-address: %q is not allowed, because its dead letters would lead back to %q, and "+
+				"dead-letter queues do not chain; to retry failed messages after a delay, set default-redelivery-delay instead",
+				r.name(), to, r.Pattern)
+		}
+		if to != "" && prepared.IsDeadLetterAddress(r.Pattern) {
 			return fmt.Errorf("%s: dead-letter-address: %q is not allowed, because the policy also sends dead letters to %q, and "+
 				"dead-letter queues do not chain; remove the field, or give the dead-letter queue another prefix or name; "+
 				"to retry failed messages after a delay, set default-redelivery-delay for the address that they come from",
@@ -141,4 +148,21 @@ func (p *Policy) CheckDeadLetterChains() error {
 		}
 	}
 	return nil
+}
+
+// formsLoop reports whether the dead-letter addresses lead from a rule through other rules back to the same rule. A rule that
+// covers its own dead-letter queue, such as "orders.#" with "orders.failed", forms no loop. The policy must be prepared.
+func (p *Policy) formsLoop(start *Rule) bool {
+	r := start
+	for hops := range len(p.Rules) {
+		to := r.deadLetterAddress(false)
+		// For fills in a rule with the default rule's address, which is no part of a loop that the operator has written.
+		if to == "" || to == p.Default.DeadLetterAddress {
+			return false
+		}
+		if r = p.For(deadLetterPattern(to)); r.Pattern == start.Pattern {
+			return hops > 0
+		}
+	}
+	return false
 }

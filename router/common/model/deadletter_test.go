@@ -69,6 +69,8 @@ func TestG18DeadLetterQueuesDoNotChain(t *testing.T) {
 		refused bool
 	}{
 		"retry loop":       {Policy{Rules: []Rule{queue("work", "retry"), queue("retry", "work")}}, true},
+		"loop of patterns": {Policy{Rules: []Rule{queue("work.#", "retry.jobs"), queue("retry.#", "work.jobs")}}, true},
+		"shared queue":     {Policy{Rules: []Rule{queue("work.#", "jobs.failed"), queue("jobs.#", "jobs.failed")}}, false},
 		"chain":            {Policy{Rules: []Rule{queue("mail", "failed"), queue("failed", "parked"), queue("parked", "")}}, true},
 		"to itself":        {Policy{Rules: []Rule{queue("work", "work")}}, true},
 		"queues of users":  {Policy{Rules: []Rule{queue("work", "failed.${user}"), queue("failed.#", "parked"), queue("parked", "")}}, true},

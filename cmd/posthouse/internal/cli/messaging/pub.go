@@ -42,7 +42,8 @@ type pub struct {
 	producer   string
 	from       int
 
-	dedup dedupTracker // used with --producer
+	dedup    dedupTracker // used with --producer
+	imported []uint64     // with --import, the "sequence" of each line that has been read
 }
 
 // messageFlags are the flags that set parts of a message.
@@ -103,7 +104,7 @@ admin API as a monitor. Without that access, write ADDRESS as /queues/NAME, whic
 	command.GroupFlags(f, "Message", messageFlags...)
 
 	f.StringVar(&p.producer, "producer", "", "producer name, which makes it safe to rerun the command")
-	f.IntVar(&p.from, "from", 1, "with --producer or --import, the number of the first message to publish")
+	f.IntVar(&p.from, "from", 1, "with --producer or --import FILE, the number of the first message to publish")
 	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
 	p.frames.addFlags(f)
 	command.GroupFlags(f, "Sending", "producer", "from", "window", "trace")

@@ -35,6 +35,11 @@ func (p *pub) checkImportFlags(cmd *cobra.Command) error {
 		return exit.Usagef("--import cannot be used with --producer, which would discard messages that repeat an ID; " +
 			"to continue an import, use --from")
 	}
+	if p.importFile == "-" && cmd.Flags().Changed("from") {
+		// A second export starts at another message if some have been consumed or have expired meanwhile.
+		return exit.Usagef("--from cannot be used with --import -, because it could skip messages that were never imported; " +
+			"continue the export with --at instead, or import a file")
+	}
 	for _, name := range append([]string{"count"}, messageFlags...) {
 		if cmd.Flags().Changed(name) {
 			return exit.Usagef("--import cannot be used with --%s, because it publishes the exported messages unchanged", name)
@@ -58,13 +63,17 @@ func (p *pub) importSource(input io.Reader) (func() (client.Message, error), err
 		if err != nil {
 			return client.Message{}, err
 		}
-		var exported struct{ Encoded []byte }
+		var exported struct {
+			Sequence uint64
+			Encoded  []byte
+		}
 		if err := json.Unmarshal(line, &exported); err != nil {
 			return client.Message{}, fmt.Errorf("not a line of `posthouse subscription export`: %w", err)
 		}
 		if len(exported.Encoded) == 0 {
 			return client.Message{}, errors.New("the field \"encoded\" is missing; use the output of `posthouse subscription export`")
 		}
+		p.imported = append(p.imported, exported.Sequence)
 		return client.Message{Verbatim: exported.Encoded}, nil
 	}, nil
 }
@@ -116,8 +125,13 @@ func (p *pub) explainStop(r *pubResult, inputErr error) string {
 	}
 	line := p.from + r.acceptedPrefix
 	r.Error = fmt.Sprintf("line %d: %s", line, r.Error)
-	advice := fmt.Sprintf("\nImported %s before that line. To continue, rerun with --from %d, or --from %d to skip the line.",
-		human.Plural(r.acceptedPrefix, "message"), line, line+1)
+	advice := fmt.Sprintf("\nImported %s before that line.", human.Plural(r.acceptedPrefix, "message"))
+	switch {
+	case p.importFile != "-":
+		advice += fmt.Sprintf(" To continue, rerun with --from %d, or --from %d to skip the line.", line, line+1)
+	case r.acceptedPrefix > 0:
+		advice += fmt.Sprintf(" To continue, repeat the export with --at %d, and import its output.", p.imported[r.acceptedPrefix-1]+1)
+	}
 	if mayBeStored := int(r.Accepted+r.Unknown) - r.acceptedPrefix; mayBeStored > 0 {
 		advice += fmt.Sprintf(" Up to %s from that line on may already be stored, and would then be stored twice.",
 			human.Plural(mayBeStored, "message"))

@@ -4,6 +4,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -16,9 +18,9 @@ import (
 // exportOf returns an export with one message for each ID.
 func exportOf(ids ...any) string {
 	var lines strings.Builder
-	for _, id := range ids {
+	for i, id := range ids {
 		m := amqp.Message{Properties: &amqp.Properties{MessageID: id}, Value: "body"}
-		_ = json.NewEncoder(&lines).Encode(map[string]any{"encoded": m.Append(nil)})
+		_ = json.NewEncoder(&lines).Encode(map[string]any{"sequence": 10 * (i + 1), "encoded": m.Append(nil)})
 	}
 	return lines.String()
 }
@@ -27,6 +29,14 @@ func exportOf(ids ...any) string {
 func runImport(url, input string, flags ...string) (code int, out, stderr string) {
 	args := append([]string{"pub", "/queues/jobs", "--import", "-", "--url", url}, flags...)
 	return posthouse.RunWithInput(strings.NewReader(input), args...)
+}
+
+func fileWith(t *testing.T, content string) (path string) {
+	path = filepath.Join(t.TempDir(), "export.jsonl")
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
 }
 
 func TestImportStopsAtABadLineAndSaysHowToContinue(t *testing.T) {
@@ -38,13 +48,13 @@ func TestImportStopsAtABadLineAndSaysHowToContinue(t *testing.T) {
 		input := exportOf("a", "b") + line + "\n" + strings.TrimSuffix(exportOf("c"), "\n")
 		url, accepted := scriptedNode(t, connScript{credit: 10, accepts: true})
 		code, out, stderr := runImport(url, input)
-		hasAdvice := strings.Contains(stderr, "Imported 2 messages before that line. To continue, rerun with --from 3")
+		hasAdvice := strings.Contains(stderr, "Imported 2 messages before that line. To continue, repeat the export with --at 21,")
 		if ids := accepted(); code != exit.Unsent || len(ids) != 2 || !strings.Contains(stderr, want) || !hasAdvice {
 			t.Errorf("%s: exit %d, and the node accepted %v: %s%s", line, code, ids, out, stderr)
 		}
 
 		url, accepted = scriptedNode(t, connScript{credit: 10, accepts: true})
-		code, out, stderr = runImport(url, input, "--from", "4")
+		code, out, stderr = runImport(url, "", "--import", fileWith(t, input), "--from", "4")
 		if ids := accepted(); code != 0 || fmt.Sprint(ids) != "map[c:true]" || stderr != "" {
 			t.Errorf("%s, skipped: exit %d, and the node accepted %v: %s%s", line, code, ids, out, stderr)
 		}
@@ -100,7 +110,7 @@ func TestImportRefusesArgumentsThatItCannotHonor(t *testing.T) {
 		"--ttl=1h":       "--import cannot be used with --ttl",
 		"--property=a=b": "--import cannot be used with --property",
 		"--producer=p":   "--import cannot be used with --producer",
-		"--from=3":       "3 is past the end of the input, which has 1 line",
+		"--from=3":       "--from cannot be used with --import -",
 	} {
 		code, _, stderr := runImport("amqp://127.0.0.1:1", exportOf("a"), extra)
 		if code != exit.Usage || !strings.Contains(stderr, want) {

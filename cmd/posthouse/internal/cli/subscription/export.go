@@ -26,7 +26,7 @@ func newExport(env *command.Env, sel *selection) *cobra.Command {
 		Use:   "export NAME",
 		Short: "Print a whole backlog as JSON lines without consuming it",
 		Long: `Print every message in the backlog of a subscription or queue, including those that are delayed or in flight.
-Deliveries are not affected.
+Deliveries are not affected. Messages that are published after the export has begun are left out.
 
 Each line has the fields of "posthouse sub --output json", and in "encoded" the complete AMQP message in base64. To continue
 an interrupted export, pass the last line's "sequence" plus one to --at. "posthouse pub --import" publishes the
@@ -51,6 +51,14 @@ exported messages again.`,
 
 // export prints a backlog, and returns the number of messages.
 func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out, stderr io.Writer) (exported int, err error) {
+	// The export ends at the present head. Otherwise it would never end while messages are published, as by its own import.
+	s, err := env.Admin.Subscription(ctx, req.SubscriptionRef)
+	if err != nil {
+		return 0, err
+	}
+	if s.Error != "" {
+		return 0, admin.Errorf(admin.ErrUnavailable, "%s", s.Error)
+	}
 	var encoded []byte
 	for {
 		page, err := env.Admin.Export(ctx, req)
@@ -58,6 +66,9 @@ func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out,
 			return exported, err
 		}
 		for _, part := range page.Parts {
+			if part.Seq > s.Head {
+				return exported, nil
+			}
 			if part.Offset == 0 {
 				encoded = nil // also drops the start of a message that has left the backlog since the last page
 			}
