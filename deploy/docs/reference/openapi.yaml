@@ -4740,8 +4740,8 @@ info:
     |---|---|
     | `suspended` | The overflow policy `suspend` has suspended it. It stores nothing new until it is resumed. |
     | `rejecting` | Publishes are rejected, because the backlog is at its limit. |
-    | `dropping` | A limit has dropped messages within the last minute, and the backlog has not recovered. Deliveries continue. |
-    | `full` | The backlog has no room for another message, but has not dropped any recently. Deliveries continue. |
+    | `dropping` | A limit has dropped messages in the last minute, or `drop-newest` is dropping new ones. Deliveries continue. |
+    | `full` | The backlog has no room for a message of its average size, but is not dropping or rejecting yet. Deliveries continue. |
     | `broker` | A broker rule that the subscription feeds, or that fills it, is down, blocked or disabled. Only members report this. |
     | `paused` | An operator has paused the subscription. |
     | `poison` | A message has failed at least three times. |

@@ -217,7 +217,8 @@ func TestG04RepeatedMoveIntoAFullTargetIsADuplicate(t *testing.T) {
 		key := &model.DedupKey{Producer: model.Digest{1}, ID: model.Digest{1}, Window: tenMinutes}
 		for range 2 {
 			a.n++
-			a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte("x"), Key: key, TargetSub: sub}}})
+			item := rpc.PublishItem{StreamSeq: a.n, Address: "news", Payload: []byte("x"), Key: key, TargetSub: sub}
+			a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{item}})
 			a.want(fmt.Sprint("ack through ", a.n))
 		}
 		if got := ts.backlog(sub); got != 1 {

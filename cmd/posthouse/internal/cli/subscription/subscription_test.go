@@ -17,12 +17,12 @@ func TestShowNamesAMissingBindingAndTheStateAtALimit(t *testing.T) {
 		return admin.Subscription{State: "active", BlockedReasons: []admin.BlockedReason{{Reason: reason}}}
 	}
 	for want, s := range map[string]admin.Subscription{
-		"audit on (no bindings)\n":                   {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
-		"active, but suspended by a limit\n":         blockedBy("suspended"),
-		"active, but full and rejecting publishes\n": blockedBy("rejecting"),
-		"active, but dropping messages at a limit\n": blockedBy("dropping"),
-		"active, but full\n":                         blockedBy("full"),
-		"active\n":                                   blockedBy("no-consumer"),
+		"audit on (no bindings)\n":                                               {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
+		"active, but suspended by a limit\n":                                     blockedBy("suspended"),
+		"active, but full and rejecting publishes\n":                             blockedBy("rejecting"),
+		"active, but dropping messages at a limit (now or in the last minute)\n": blockedBy("dropping"),
+		"active, but full\n":                                                     blockedBy("full"),
+		"active\n":                                                               blockedBy("no-consumer"),
 	} {
 		var got strings.Builder
 		printSubscription(&got, s)
