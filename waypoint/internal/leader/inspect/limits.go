@@ -24,6 +24,10 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	nearest, used, bound := cur.NearestSizeLimit(counted)
 	dropCause, droppedAt := m.LastLimitDrop(cur.Sub)
 	droppedRecently := dropCause != 0 && clustertime.Age(clock, droppedAt) < DropPeriod.Milliseconds()
+	if dropCause == model.CauseInFlight && cur.Limits.MaxAge() > 0 && used <= bound/2 {
+		// This cause does not say which limit has applied, but the backlog is far from its size limits.
+		dropCause = model.CauseMaxAge
+	}
 	switch {
 	case cur.AwaitsResume():
 		since := clock.Timeline().Wall(cur.SuspendedAt)
