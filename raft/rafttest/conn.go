@@ -78,6 +78,8 @@ func (c *conn) SetWriteDeadline(t time.Time) error {
 
 // pipe is one direction of a connection.
 type pipe struct {
+	route route // of its connection; guarded by Network.mu
+
 	mu            sync.Mutex
 	changed       *sync.Cond
 	parts         []part

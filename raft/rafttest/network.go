@@ -13,13 +13,17 @@ import (
 //
 // An address is a host's name, or host:port for a host with several listeners.
 type Network struct {
-	mu        sync.Mutex
-	links     map[[2]string]*link
-	listeners map[string]*listener
-	conns     map[*conn]struct{}
-	unplugged map[string]bool
-	delay     time.Duration
+	mu           sync.Mutex
+	links        map[[2]string]*link
+	listeners    map[string]*listener
+	conns        map[*conn]struct{}
+	unplugged    map[string]bool
+	blockedPorts map[route]bool
+	delay        time.Duration
 }
+
+// route stands for the connections that one host makes to one address.
+type route struct{ from, address string }
 
 // link is one direction between two hosts.
 type link struct {
@@ -34,7 +38,7 @@ type link struct {
 // NewNetwork returns a network with all links up.
 func NewNetwork() *Network {
 	return &Network{links: map[[2]string]*link{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{},
-		unplugged: map[string]bool{}}
+		unplugged: map[string]bool{}, blockedPorts: map[route]bool{}}
 }
 
 // blockedLocked reports whether the link is blocked or either host is unplugged.
@@ -74,10 +78,11 @@ func (n *Network) dial(ctx context.Context, from, address string) (net.Conn, err
 		n.mu.Lock()
 		out, back := n.linkLocked(from, to), n.linkLocked(to, from)
 		up := out.up
-		if !n.blockedLocked(out) {
+		mayLeave := !n.blockedLocked(out) && !n.blockedPorts[route{from, address}]
+		if mayLeave {
 			up = back.up
 		}
-		if !n.blockedLocked(out) && !n.blockedLocked(back) {
+		if mayLeave && !n.blockedLocked(back) {
 			break // keeps the lock
 		}
 		n.mu.Unlock()
@@ -93,6 +98,8 @@ func (n *Network) dial(ctx context.Context, from, address string) (net.Conn, err
 		return nil, fmt.Errorf("dial %s from %s: connection refused", address, from)
 	}
 	there, here := newPipe(n, from, to), newPipe(n, to, from)
+	there.route = route{from, address}
+	here.route = there.route
 	a := &conn{net: n, local: from, remote: to, localAddr: addr(source), remoteAddr: addr(address), in: here, out: there}
 	b := &conn{net: n, local: to, remote: from, localAddr: addr(address), remoteAddr: addr(source), in: there, out: here}
 	a.peer, b.peer = b, a
@@ -115,6 +122,17 @@ func (n *Network) Block(from, to string) { n.set(from, to, func(l *link) { l.blo
 
 // Unblock undoes Block.
 func (n *Network) Unblock(from, to string) { n.set(from, to, func(l *link) { l.blocked = false }) }
+
+// SetPortBlocked stops or restores the connections that a host makes to an address of the form host:port, as a rule of a
+// firewall does. The connections that the other host makes are not affected.
+func (n *Network) SetPortBlocked(from, address string, isBlocked bool) {
+	to, _, _ := net.SplitHostPort(address)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.blockedPorts[route{from, address}] = isBlocked
+	n.applyLocked(n.linkLocked(from, to))
+	n.applyLocked(n.linkLocked(to, from))
+}
 
 // Unplug stops all traffic to and from a host until Plug, regardless of its links. It simulates a power loss.
 func (n *Network) Unplug(host string) { n.setUnplugged(host, true) }
@@ -201,7 +219,7 @@ func (n *Network) applyLocked(l *link) {
 	}
 	for p := range l.pipes {
 		p.update(func() {
-			p.blocked = blocked
+			p.blocked = blocked || n.blockedPorts[p.route]
 			p.delay = l.delay
 			p.mtu = l.mtu
 		})

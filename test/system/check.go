@@ -54,6 +54,9 @@ func check(seed uint64, p *plan, h *history) *Report {
 	for _, m := range h.messages {
 		c.outageRejectsNothing(m)
 	}
+	for _, a := range h.audits {
+		c.statusIsTrue(a)
+	}
 	for _, probe := range h.probes {
 		c.probeFollowsTheModel(probe)
 	}

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// maxOutage is the length of the longest fault. It exceeds the 30 s after which nodes close connections that wait.
+	// maxOutage is the length of the longest fault, except for those that are held for audits. It exceeds the 30 s after which nodes close connections that wait.
 	maxOutage = 40 * time.Second
 	// maxFaults is how many faults can be active at once. One of them can cover several nodes.
 	maxFaults = 2
@@ -141,12 +141,16 @@ func (n *nemesis) awaitRepairs() {
 	}
 }
 
-// stayCalm lets the faults and the change of members end, and then injects nothing for a calm period.
+// stayCalm lets the faults and the change of members end, and then injects nothing for a calm period. If the system can be
+// audited, some long faults follow.
 func (a actor) stayCalm() {
 	a.nemesis.awaitRepairs()
 	a.nemesis.repairing <- struct{}{}
 	<-a.nemesis.repairing
 	sleep(a.ctx, calmPeriod)
+	if _, canBeAudited := a.system.(Oracle); canBeAudited {
+		a.holdRandomFaults()
+	}
 }
 
 // chooseFaults returns faults of one kind that begin together, and has claimed their nodes.

@@ -45,9 +45,9 @@ func newReport(seed uint64, p *plan, h *history) *Report {
 func (r *Report) Summary() string {
 	h := r.history
 	return fmt.Sprintf("seed %d: %d faults and %d changes in %.0f s (%.0f s calm), drained at %.0f s; "+
-		"%d of %d messages accepted, %d deliveries, %d steps of probes",
+		"%d of %d messages accepted, %d deliveries, %d steps of probes, %d audits",
 		r.seed, r.Faults, len(h.changes), h.calmed.Seconds(), h.calmTime(period{0, h.calmed}).Seconds(), h.drained.Seconds(),
-		r.Accepted, len(h.messages), len(h.deliveries), r.ProbeSteps)
+		r.Accepted, len(h.messages), len(h.deliveries), r.ProbeSteps, len(h.audits))
 }
 
 // String returns the first violations, and what is needed to understand them. Times are seconds since the run's start.

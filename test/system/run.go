@@ -113,6 +113,9 @@ func (a actor) conduct(o Options) {
 	defer stopConsuming()
 	a.startProducers(&producing)
 	a.start(&producing, actor.watchCluster)
+	if oracle, canBeAudited := a.system.(Oracle); canBeAudited {
+		a.start(&producing, func(a actor) { a.auditStatus(oracle) })
+	}
 	a.startConsumers(consume, &consuming)
 	if o.Maintain != nil {
 		step("the maintenance", maintenanceTime, func() { o.Maintain(Maintenance{a}) })

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // TestG06RetentionIsExact runs the workload on a fixed plan without faults, so that no exception for a fault applies. The plan
@@ -99,4 +100,36 @@ func runWithoutFaults(t *testing.T, p *plan, length time.Duration) *Report {
 		o := Options{Seed: seed, HasVirtualTime: true, Maintain: func(Maintenance) { time.Sleep(length) }}
 		return runPlan(s, p, random{rand.New(rand.NewPCG(seed, 0))}, o)
 	})
+}
+
+// TestG18StatusCountsOnlyMembersThatReachEachOther holds each failure of a link for an audit, with three and with five members.
+func TestG18StatusCountsOnlyMembersThatReachEachOther(t *testing.T) {
+	for _, members := range []int{3, 5} {
+		t.Run(fmt.Sprint(members, " members"), func(t *testing.T) {
+			t.Parallel()
+			seed := testenv.Seed()
+			report := simulate(t, seed, func(s System) *Report {
+				hold := func(m Maintenance) { holdBrokenLinks(m.actor, s.(*simulation), members) }
+				return runPlan(s, &plan{prefix: "links"}, random{rand.New(rand.NewPCG(seed, 0))}, Options{Seed: seed, Maintain: hold})
+			})
+			if audits := len(report.history.audits); audits < len(linkFailures) {
+				t.Errorf("the run has only %d audits", audits)
+			}
+		})
+	}
+}
+
+func holdBrokenLinks(a actor, s *simulation, members int) {
+	if members > len(s.Members()) {
+		growth := &fault{kind: memberChange, period: period{a.history.now(), never}}
+		a.history.record(func() { a.history.faults = append(a.history.faults, growth) })
+		a.requestMembers(admin.ChangeMembersRequest{Add: []admin.Peer{s.StartMember(), s.StartMember()}})
+		a.awaitHealth(func(view admin.Cluster) bool { return len(view.Nodes) == members && len(view.Moves) == 0 })
+		a.history.stamp(&growth.ended)
+	}
+	a.publishOne(new(flow), "links.greeting") // the check of idle nodes needs the metrics of a user
+	for _, how := range linkFailures {
+		s.linkFailures = []linkFailure{how}
+		a.holdFaults(BrokenLink, pick(a.random, s.Members()))
+	}
 }

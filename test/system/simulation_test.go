@@ -36,12 +36,17 @@ type simulation struct {
 	http    *http.Client
 	uplinks []string // of the edge
 	log     *logBuffer
+	// linkFailures are the ways in which a BrokenLink can fail. Only the goroutine that injects faults may change them.
+	linkFailures []linkFailure
 
 	mu       sync.Mutex
 	machines map[string]*machine
 	members  []string
 	blocks   map[[2]string]int // how many faults block each link
 	exits    []string
+	// These count the faults that keep one node from one port of another.
+	blockedRaft, blockedRouter map[[2]string]int
+	impaired                   map[string]FaultKind // the nodes that are down, frozen or without disk space
 }
 
 // logBuffer collects the logs of all nodes.
@@ -64,6 +69,10 @@ func (l *logBuffer) String() string {
 
 func startSimulation(t *testing.T, seed uint64, log *logBuffer) *simulation {
 	s := &simulation{t: t, log: log, network: rafttest.NewNetwork(), machines: map[string]*machine{}, blocks: map[[2]string]int{}}
+	s.blockedRaft = map[[2]string]int{}
+	s.blockedRouter = map[[2]string]int{}
+	s.linkFailures = linkFailures
+	s.impaired = map[string]FaultKind{}
 	s.network.DelayAll(linkDelay)
 	s.http = &http.Client{Transport: &http.Transport{
 		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
@@ -206,14 +215,55 @@ func (s *simulation) noteExit(node string, err error) {
 
 func (s *simulation) Supports(kind FaultKind, node string) bool {
 	if node == Router || node == Edge {
-		return !slices.Contains([]FaultKind{ShortDisk, SlowDisk, Damage, WrongClock}, kind)
+		return !slices.Contains([]FaultKind{ShortDisk, SlowDisk, Damage, WrongClock, BrokenLink}, kind)
 	}
 	// The site's clock is its quorum's.
-	return (node == Site && kind != WrongClock) || slices.Contains(s.Members(), node)
+	return (node == Site && kind != WrongClock && kind != BrokenLink) || slices.Contains(s.Members(), node)
+}
+
+func (s *simulation) Reality() Reality {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	r := Reality{BrokenLinks: map[[2]string]bool{}}
+	for _, member := range s.members {
+		switch s.impaired[member] {
+		case "":
+			r.Running = append(r.Running, member)
+		case ShortDisk:
+			r.Running = append(r.Running, member)
+			r.FullDisks = append(r.FullDisks, member)
+		}
+		for _, other := range s.members {
+			// TCP needs both directions, so a block in one direction stops the connections of both members.
+			if link := [2]string{member, other}; s.blocks[link] > 0 || s.blockedRaft[link] > 0 {
+				r.BrokenLinks[link] = true
+				r.BrokenLinks[[2]string{other, member}] = true
+			}
+		}
+	}
+	return r
+}
+
+// impair records for Reality that a node has a fault. The empty kind ends that.
+func (s *simulation) impair(node string, kind FaultKind) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.impaired[node] = kind
 }
 
 func (s *simulation) Inject(kind FaultKind, node string, rng *rand.Rand) (details string, repair func()) {
-	m, r := s.machine(node), random{rng}
+	if slices.Contains([]FaultKind{Kill, Stop, PowerLoss, Freeze, Damage}, kind) {
+		s.impair(node, kind)
+	}
+	details, undo := s.cause(kind, node, random{rng})
+	return details, func() {
+		s.impair(node, "")
+		undo()
+	}
+}
+
+func (s *simulation) cause(kind FaultKind, node string, r random) (details string, repair func()) {
+	m := s.machine(node)
 	others := slices.DeleteFunc(slices.Concat(s.Members(), []string{Router, Edge, Site}), func(name string) bool { return name == node })
 	switch kind {
 	case Kill:
@@ -240,6 +290,9 @@ func (s *simulation) Inject(kind FaultKind, node string, rng *rand.Rand) (detail
 		other := pick(r, others)
 		link := oneOf(r, [2]string{node, other}, [2]string{other, node})
 		return fmt.Sprintf("from %s to %s", link[0], link[1]), s.block(link)
+	case BrokenLink:
+		other := pick(r, slices.DeleteFunc(s.Members(), func(name string) bool { return name == node }))
+		return s.breakLink(node, other, pick(r, s.linkFailures))
 	case Latency:
 		latency := r.between(5*time.Millisecond, oneOf(r, 50*time.Millisecond, 400*time.Millisecond))
 		s.setLatency(m, latency)
@@ -250,6 +303,9 @@ func (s *simulation) Inject(kind FaultKind, node string, rng *rand.Rand) (detail
 		return offset.String(), func() { m.clock.Set(0) }
 	case ShortDisk:
 		free := oneOf[int64](r, 90, 60, 30)
+		if isFull := free < 32; isFull {
+			s.impair(node, kind)
+		}
 		m.disk.SetFree(free << 20)
 		return fmt.Sprint(free, " MiB free"), func() { m.disk.SetFree(diskSize) }
 	case SlowDisk:
@@ -260,6 +316,40 @@ func (s *simulation) Inject(kind FaultKind, node string, rng *rand.Rand) (detail
 		return "", func() { m.startDamaged(r) }
 	}
 	panic("unknown kind of fault: " + kind)
+}
+
+// linkFailure is a way in which the link between two members can fail.
+type linkFailure struct {
+	port     string // empty for all ports
+	isOneWay bool
+}
+
+var linkFailures = []linkFailure{{"", false}, {"", true}, {raftPort, false}, {raftPort, true}, {routerPort, false}}
+
+// breakLink separates two members.
+func (s *simulation) breakLink(from, to string, how linkFailure) (details string, repair func()) {
+	details = fmt.Sprintf("to %s %+v", to, how)
+	links := [][2]string{{from, to}}
+	if !how.isOneWay {
+		links = append(links, [2]string{to, from})
+	}
+	if how.port == "" {
+		return details, s.block(links...)
+	}
+	counts := s.blockedRaft
+	if how.port == routerPort {
+		counts = s.blockedRouter
+	}
+	change := func(by int) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		for _, link := range links {
+			counts[link] += by
+			s.network.SetPortBlocked(s.machines[link[0]].host, s.machines[link[1]].host+how.port, counts[link] > 0)
+		}
+	}
+	change(1)
+	return details, func() { change(-1) }
 }
 
 // block stops the traffic from the first node of each link to the second.

@@ -59,12 +59,14 @@ const (
 	Freeze          FaultKind = "freeze"
 	Partition       FaultKind = "partition"         // from all other nodes, but not from clients
 	OneWayPartition FaultKind = "one-way-partition" // to or from one other node
-	Latency         FaultKind = "latency"           // of its connections, below a second
-	WrongClock      FaultKind = "wrong-clock"
-	ShortDisk       FaultKind = "short-disk"
-	SlowDisk        FaultKind = "slow-disk"
+	// BrokenLink separates a member from one other member: completely, in one direction, or on one port.
+	BrokenLink FaultKind = "broken-link"
+	Latency    FaultKind = "latency" // of its connections, below a second
+	WrongClock FaultKind = "wrong-clock"
+	ShortDisk  FaultKind = "short-disk"
+	SlowDisk   FaultKind = "slow-disk"
 	// Damage stops the node and changes one of its files. If the node refuses to run then, it gets an empty disk.
 	Damage FaultKind = "damage"
 )
 
-var faultKinds = []FaultKind{Kill, Stop, PowerLoss, Freeze, Partition, OneWayPartition, Latency, WrongClock, ShortDisk, SlowDisk, Damage}
+var faultKinds = []FaultKind{Kill, Stop, PowerLoss, Freeze, Partition, OneWayPartition, BrokenLink, Latency, WrongClock, ShortDisk, SlowDisk, Damage}

@@ -22,7 +22,7 @@ const patience = 90 * time.Second
 func (p *processes) Supports(kind system.FaultKind, node string) bool {
 	isMember := slices.Contains(p.Members(), node)
 	switch kind {
-	case system.PowerLoss, system.Damage:
+	case system.PowerLoss, system.Damage, system.BrokenLink:
 		return false
 	case system.WrongClock:
 		return isMember // the site's clock is its quorum's
