@@ -152,3 +152,17 @@ func TestOnlyNewRulesWithEnoughRoomKeepPartOfAHistory(t *testing.T) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
+
+func TestG18ApplyWarnsOfAnIgnoredDeadLetterAddress(t *testing.T) {
+	p := &model.Policy{Rules: []model.Rule{
+		{Pattern: "work.#", Type: model.Queue, DeadLetterAddress: "retry.jobs"},
+		{Pattern: "retry.#", Type: model.Queue, DeadLetterAddress: "work.jobs"},
+		{Pattern: "work.jobs", Type: model.Queue}, // this rule breaks the loop, so the policy is valid
+		{Pattern: "mail.#", Type: model.Queue, DeadLetterAddress: "mail.failed"},
+	}}
+	p.Prepare()
+	const want = `retry.#: dead-letter-address "work.jobs" has no effect on "retry.jobs"`
+	if got := chainWarnings(p); len(got) != 1 || !strings.HasPrefix(got[0], want) {
+		t.Errorf("got %q, want only %q", got, want)
+	}
+}

@@ -59,7 +59,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		Discarding: beginToDiscard(from, to),
 	}
 	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to),
-		queueAgeWarnings(to), declarationWarnings(from, to, all))
+		queueAgeWarnings(to), chainWarnings(to), declarationWarnings(from, to, all))
 	for i := range all {
 		s := all[i]
 		if s.State == meta.Removing.String() {
@@ -171,6 +171,23 @@ func queueAgeWarnings(p *model.Policy) (warnings []string) {
 				"waiting jobs; if it is meant only for subscriptions, set it in a rule with type: topic",
 				cmp.Or(rule.Pattern, "default"), field, model.Millis.Format(age)))
 		}
+	}
+	return warnings
+}
+
+// chainWarnings describes the dead-letter queues of a prepared policy that a pattern gives another dead-letter address. The
+// policy is valid, but its author probably expects messages to move on, as in RabbitMQ.
+func chainWarnings(p *model.Policy) (warnings []string) {
+	for _, queue := range p.DeadLetterAddresses() {
+		rule := p.For(strings.Replace(queue, model.UserVariable, "#", 1))
+		next := rule.DeadLetterAddress
+		// An address from the default rule, or the queue's own name, was not written with this queue in mind.
+		if slices.Contains([]string{"", model.NoDeadLetterAddress, p.Default.DeadLetterAddress, queue}, next) {
+			continue
+		}
+		warnings = append(warnings, fmt.Sprintf("%s: dead-letter-address %q has no effect on %q, because that is a dead-letter queue, "+
+			"and drops the messages that fail or expire in it; to retry messages after a delay, set default-redelivery-delay instead",
+			rule.Pattern, next, queue))
 	}
 	return warnings
 }

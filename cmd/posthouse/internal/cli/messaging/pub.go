@@ -178,7 +178,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 		return err
 	}
 	warning, checked := p.hints.noReceiver(cmd.Context(), args[0], containerID)
-	if err := p.print(args[0], result, advice, checked); err != nil {
+	if err := p.print(args[0], result, advice, checked || p.isImport()); err != nil {
 		return err
 	}
 	fmt.Fprint(p.stderr, warning)

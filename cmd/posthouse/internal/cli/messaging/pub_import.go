@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"strings"
 
@@ -26,6 +27,12 @@ import (
 
 func (p *pub) isImport() bool { return p.importFile != "" }
 
+// importsFromPipe reports whether a second run may get another input, so that its lines have other numbers.
+func (p *pub) importsFromPipe() bool {
+	info, err := os.Stat(p.importFile) // opening the file reports an error
+	return p.importFile == "-" || (err == nil && !info.Mode().IsRegular())
+}
+
 // checkImportFlags refuses the flags that an import would ignore.
 func (p *pub) checkImportFlags(cmd *cobra.Command) error {
 	if !p.isImport() {
@@ -35,9 +42,9 @@ func (p *pub) checkImportFlags(cmd *cobra.Command) error {
 		return exit.Usagef("--import cannot be used with --producer, which would discard messages that repeat an ID; " +
 			"to continue an import, use --from")
 	}
-	if p.importFile == "-" && cmd.Flags().Changed("from") {
+	if p.importsFromPipe() && cmd.Flags().Changed("from") {
 		// A second export starts at another message if some have been consumed or have expired meanwhile.
-		return exit.Usagef("--from cannot be used with --import -, because it could skip messages that were never imported; " +
+		return exit.Usagef("--from cannot be used when the import reads a pipe, because it could skip messages that were never imported; " +
 			"continue the export with --at instead, or import a file")
 	}
 	for _, name := range append([]string{"count"}, messageFlags...) {
@@ -86,7 +93,7 @@ func (p *pub) requireReceiver(ctx context.Context, address, containerID string) 
 		return nil // the node attaches a publisher to this spelling only if the address is a queue
 	}
 	const unchecked = "nothing was imported: cannot check that %q has a queue or a subscriber, because %v; " +
-		"if it is a queue, write it as /queues/NAME, and otherwise pass --api and log in as a monitor"
+		"if it is a queue, write it as /queues/NAME, and otherwise pass both --url and --api, and log in as a monitor"
 	var api *admin.Client
 	if target := p.Server.AdminBeside(p.Target); target != nil {
 		api = openAsMonitor(ctx, target, p.Timeout)
@@ -106,6 +113,10 @@ func (p *pub) requireReceiver(ctx context.Context, address, containerID string) 
 		return nil
 	case found.ClusterError != "":
 		return fmt.Errorf(unchecked, address, found.ClusterError)
+	}
+	// A queue that the policy declares exists only from its first use on.
+	if policy, err := api.Explain(ctx, admin.ExplainRequest{Address: address}); err == nil && policy.QueueLimits != nil {
+		return nil
 	}
 	return fmt.Errorf("nothing was imported: %q has no queue, subscription or subscriber, so its messages would be discarded; "+
 		"check the spelling with `posthouse address ls`, or run `posthouse queue create %s`", address, address)
@@ -127,7 +138,7 @@ func (p *pub) explainStop(r *pubResult, inputErr error) string {
 	r.Error = fmt.Sprintf("line %d: %s", line, r.Error)
 	advice := fmt.Sprintf("\nImported %s before that line.", human.Plural(r.acceptedPrefix, "message"))
 	switch {
-	case p.importFile != "-":
+	case !p.importsFromPipe():
 		advice += fmt.Sprintf(" To continue, rerun with --from %d, or --from %d to skip the line.", line, line+1)
 	case r.acceptedPrefix > 0:
 		advice += fmt.Sprintf(" To continue, repeat the export with --at %d, and import its output.", p.imported[r.acceptedPrefix-1]+1)

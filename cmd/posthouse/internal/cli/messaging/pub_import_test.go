@@ -110,7 +110,7 @@ func TestImportRefusesArgumentsThatItCannotHonor(t *testing.T) {
 		"--ttl=1h":       "--import cannot be used with --ttl",
 		"--property=a=b": "--import cannot be used with --property",
 		"--producer=p":   "--import cannot be used with --producer",
-		"--from=3":       "--from cannot be used with --import -",
+		"--from=3":       "--from cannot be used when the import reads a pipe",
 	} {
 		code, _, stderr := runImport("amqp://127.0.0.1:1", exportOf("a"), extra)
 		if code != exit.Usage || !strings.Contains(stderr, want) {
