@@ -74,7 +74,12 @@ type Report struct {
 	CaughtUp bool   // see Group.CaughtUp
 	Problem  string // see Status.Problem
 	Size     int64  // disk space of the replica in bytes, or 0 if it is unknown
+
+	Links map[string]Link // from the member's node to the other members, by name; nil if it runs an earlier release
 }
+
+// Link describes one direction of the connection between two members.
+type Link = membership.Link
 
 // Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none.
 type Transfer = membership.Transfer

@@ -186,6 +186,7 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 		}
 		s.Groups = nil
 		s.Stalls = nil
+		s.Links = nil
 		s.GroupIDs = n.groupIDs()
 		if request.Membership.Member() && !request.Excluded {
 			// The requester belongs to a cluster, but this node does not list it. If that proves this directory to be
@@ -226,7 +227,7 @@ func (n *Node) status() *membership.NodeStatus {
 	s := &membership.NodeStatus{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
 		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(), SyncTime: n.syncTime(),
-		Features: n.cfg.Store.FeatureLevel(),
+		Features: n.cfg.Store.FeatureLevel(), Links: n.links(),
 		Excluded: n.excluded.Err() != nil, Zone: n.cfg.Zone, Replicas: n.cfg.Replicas, Shards: n.cfg.Shards,
 	}
 	s.LowSpace, _ = n.cfg.Store.WarnRange()

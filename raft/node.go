@@ -55,10 +55,11 @@ type Node struct {
 	rec        journal.Record // the journal's last synced record
 	observed   map[string]membership.Observations
 	groups     map[uint32]*Group
-	problem    string  // why this node cannot join the cluster, as last logged
-	unlisted   bool    // see JoinStatus.Unlisted
-	rolledBack bool    // a peer has reported that this directory was rolled back
-	stalls     []Stall // see ReportStalls
+	problem    string   // why this node cannot join the cluster, as last logged
+	unlisted   bool     // see JoinStatus.Unlisted
+	rolledBack bool     // a peer has reported that this directory was rolled back
+	stalls     []Stall  // see ReportStalls
+	routers    []string // see ReportRouters
 	closed     bool
 	done       chan struct{} // closed when Close has finished
 }

@@ -32,6 +32,30 @@ func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeou
 // isSteady reports whether a member has responded throughout the last StallTimeout.
 func isSteady(p peerset.State) bool { return p.Live && time.Since(p.Since) >= StallTimeout }
 
+// ReportRouters replaces the list of the members whose router port this node reaches, and takes ownership of members.
+// The list is initially empty. It affects only Report.Links.
+func (n *Node) ReportRouters(members []string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.routers = members
+}
+
+// links describes this node's connection to each other member.
+func (n *Node) links() map[string]Link {
+	n.mu.Lock()
+	routers := n.routers
+	n.mu.Unlock()
+	links := map[string]Link{}
+	for _, p := range n.peers.Members() {
+		link := Link{RaftLost: p.Last == nil || isLost(p), RouterLost: !slices.Contains(routers, p.Name)}
+		if p.Live {
+			link.Contact = time.Since(p.Since)
+		}
+		links[p.Name] = link
+	}
+	return links
+}
+
 // reach returns this replica's reach. It does not block.
 func (g *Group) reach() transport.Reach {
 	r := transport.Reach{CanLead: g.CaughtUp() && g.node.space().Level < storage.SpaceFull}

@@ -139,6 +139,7 @@ func (g *Group) Survey() []Report {
 			reports[i].Problem = own.Problem
 			reports[i].Transfer = own.Transfer
 			reports[i].Size = own.Size
+			reports[i].Links = g.node.links()
 		}
 	}
 	return reports
@@ -191,4 +192,5 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.Comparison = gs.Comparison
 	r.Problem = gs.Problem
 	r.FeatureLevel = p.Last.Features
+	r.Links = p.Last.Links
 }

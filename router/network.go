@@ -41,6 +41,9 @@ func (n Network) Send(node string, group uint32, packet []byte) bool {
 	return n.r.peers.SendPacket(n.Node(), node, group, packet)
 }
 
+// Direct reports whether packets reach another interior router without passing through a third one.
+func (n Network) Direct(node string) bool { return n.r.peers.Direct(node) }
+
 // Advertise announces to all nodes that this node serves address in the given term.
 func (n Network) Advertise(address string, term uint64) { n.r.peers.Advertise(address, term) }
 

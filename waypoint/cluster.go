@@ -110,7 +110,11 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 				WithRemedy("`posthouse cluster resume %s` returns it to service", p.Name))
 		}
 	}
-	c.Zones = zoneViews(roster, c.Groups)
+	broken := brokenLinks(groups[MetaGroup].Reports) // every member has a report in meta
+	for _, link := range broken {
+		c.AddConditions(link.condition())
+	}
+	c.Zones = zoneViews(roster, c.Groups, broken)
 	c.AddConditions(slices.Concat(diskConditions(roster, groups), zoneWarnings(roster), surplusWarnings(roster, c.Groups))...)
 	addsCapacity := roster.Placement != nil
 	if n := len(c.Nodes); n%2 == 0 && !c.Degraded && !addsCapacity {
@@ -199,7 +203,7 @@ func groupView(g Group) admin.Group {
 			}
 		}
 	}
-	healthy := 0
+	var healthy []string
 	for _, r := range g.Reports {
 		lag := last - min(last, r.LastIndex)
 		replica := admin.Replica{Node: r.Node, Voter: r.Voter, Live: r.Live, Applied: r.Applied, Lag: lag}
@@ -219,14 +223,15 @@ func groupView(g Group) admin.Group {
 		if r.Voter {
 			out.Voters = append(out.Voters, r.Node)
 			if r.Live && r.CaughtUp && replica.Problem == "" && !r.Comparison.Differs {
-				healthy++
+				healthy = append(healthy, r.Node)
 			}
 		}
 		out.Replicas = append(out.Replicas, replica)
 	}
-	out.FailuresTolerated = failuresTolerated(healthy, len(out.Voters))
 	if out.Leader == "" {
 		out.Problem = out.Name + " " + quorumProblem(out.Replicas)
+	} else {
+		out.FailuresTolerated = failuresTolerated(largestConnected(healthy, brokenLinks(g.Reports)), len(out.Voters))
 	}
 	return out
 }
@@ -374,11 +379,14 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 			change.Nodes = append(change.Nodes, admin.Peer{Name: p.Name, Raft: p.Address, Router: p.Router})
 		}
 	}
-	change.ToleratedAfter = toleratedAfterMoves(roster, func(p raft.Peer) bool {
+	hasNewAddress := func(node string) bool {
+		return slices.ContainsFunc(req.Move, func(to admin.Peer) bool { return to.Name == node })
+	}
+	broken := slices.DeleteFunc(brokenLinks(w.meta.group.Survey()), func(l brokenLink) bool { return l.connecting || hasNewAddress(l.to) })
+	change.ToleratedAfter = toleratedAfterMoves(roster, broken, func(p raft.Peer) bool {
 		m, _ := before.Member(p.Name)
-		hasNewAddress := slices.ContainsFunc(req.Move, func(to admin.Peer) bool { return to.Name == p.Name })
 		hasFailed := m.State == admin.MemberDown || m.State == admin.MemberRefused || m.State == admin.MemberDamaged
-		return hasNewAddress || !hasFailed
+		return hasNewAddress(p.Name) || !hasFailed
 	})
 	return change, nil
 }

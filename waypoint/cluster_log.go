@@ -96,6 +96,9 @@ func (l *clusterLog) sampleHealth(c admin.Cluster) {
 	if len(leaderless) > 0 {
 		attrs = append(attrs, "leaderless", groupNames(leaderless))
 	}
+	if i := slices.IndexFunc(c.Conditions, func(x admin.Condition) bool { return x.Kind == admin.LinkBroken }); i >= 0 {
+		attrs = append(attrs, "link", c.Conditions[i].Message)
+	}
 	attrs = append(attrs, "failures-tolerated", c.FailuresTolerated)
 	noQuorum, reported := slices.ContainsFunc(c.Groups, lacksQuorum), l.degradedFor > 0
 	if reported && c.Degraded {

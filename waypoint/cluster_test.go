@@ -66,7 +66,7 @@ func TestG12HealthReportsToleratedFailuresAndProblems(t *testing.T) {
 		{"a", "a b c:emptied", 0, admin.MemberJoining, "is not a voter yet in shard 1"},
 		{"a", "a b c d:joining e:joining", 1, admin.MemberJoining, "node e is not a voter yet"},
 		{"a", "a b c:leaving", 1, admin.MemberLeaving, "node c is being removed"},
-		{"", "a b c", 1, admin.MemberVoter, "shard 1 has no leader"},
+		{"", "a b c", 0, admin.MemberVoter, "shard 1 has no leader"},
 		{"", "a b:emptied c:emptied", 0, admin.MemberJoining, "posthouse cluster recover"},
 	} {
 		c := describeTestCluster(tc.leader, tc.members)

@@ -33,6 +33,10 @@ type monitor struct {
 	log    *slog.Logger
 	groups []*groupMonitor      // meta first
 	paths  map[string]pathState // by member
+
+	network Network
+	// routerGrace is how much longer each member's router counts as reached if no direct connection to it is seen.
+	routerGrace map[string]time.Duration
 }
 
 type pathState struct {
@@ -54,7 +58,7 @@ type groupMonitor struct {
 
 // startMonitor starts the monitor of a node that has replicas. stop waits for its goroutine.
 func (w *Waypoint) startMonitor() (stop func()) {
-	m := &monitor{raft: w.cfg.Raft, hub: w.hub, client: w.client, log: w.cfg.Logger.With("part", "monitor")}
+	m := &monitor{raft: w.cfg.Raft, hub: w.hub, client: w.client, network: w.cfg.Network, log: w.cfg.Logger.With("part", "monitor")}
 	m.groups = append(m.groups, &groupMonitor{group: w.meta.group, busy: w.meta.leader.Busy})
 	for _, s := range w.shards {
 		m.groups = append(m.groups, &groupMonitor{group: s.group, busy: s.leader.Busy})
@@ -64,6 +68,7 @@ func (w *Waypoint) startMonitor() (stop func()) {
 	return runUntilStopped(func(ctx context.Context) {
 		tick.Every(ctx, sampleInterval, func() {
 			m.raft.ReportStalls(append(m.samplePaths(), m.sampleGroups()...))
+			m.raft.ReportRouters(m.sampleRouters())
 			quorum.sample(w.QuorumProblem())
 			if w.JoinProblem() == "" && w.removalProblem() == "" { // quorumWatch reports these
 				var c admin.Cluster
@@ -101,6 +106,24 @@ func (m *monitor) samplePaths() (stalls []raft.Stall) {
 	}
 	m.paths = paths
 	return stalls
+}
+
+// sampleRouters returns the members to whose routers this node has had a working, direct connection within
+// raft.StallTimeout. A route through a third member does not count, because it would fail together with that member.
+func (m *monitor) sampleRouters() (reached []string) {
+	roster, _ := m.raft.Roster()
+	grace := map[string]time.Duration{}
+	for _, p := range roster.Nodes {
+		grace[p.Name] = m.routerGrace[p.Name] - sampleInterval
+		if m.network.Direct(p.Name) {
+			grace[p.Name] = raft.StallTimeout - m.paths[p.Name].silent
+		}
+		if grace[p.Name] > 0 {
+			reached = append(reached, p.Name)
+		}
+	}
+	m.routerGrace = grace
+	return reached
 }
 
 func (m *monitor) sampleGroups() (stalls []raft.Stall) {

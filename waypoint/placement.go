@@ -37,7 +37,7 @@ func nodesByZone(roster raft.Roster) map[string][]string {
 }
 
 // zoneViews returns the zones, each with the groups that could not do without it now.
-func zoneViews(roster raft.Roster, groups []admin.Group) (views []admin.Zone) {
+func zoneViews(roster raft.Roster, groups []admin.Group, broken []brokenLink) (views []admin.Zone) {
 	zones := map[string][]string{}
 	for _, p := range roster.Nodes {
 		if p.Zone != "" {
@@ -47,14 +47,14 @@ func zoneViews(roster raft.Roster, groups []admin.Group) (views []admin.Zone) {
 	for _, name := range slices.Sorted(maps.Keys(zones)) {
 		zone := admin.Zone{Name: name, Nodes: zones[name]}
 		for _, g := range groups {
-			survivors := 0
+			var survivors []string
 			for _, r := range g.Replicas {
-				isHealthyVoter := r.Voter && r.Live && !r.CatchingUp && r.Problem == ""
+				isHealthyVoter := r.Voter && r.Live && !r.CatchingUp && r.Problem == "" && !r.Differs
 				if isHealthyVoter && !slices.Contains(zone.Nodes, r.Node) {
-					survivors++
+					survivors = append(survivors, r.Node)
 				}
 			}
-			if survivors <= len(g.Voters)/2 {
+			if g.Leader == "" || largestConnected(survivors, broken) <= len(g.Voters)/2 {
 				zone.NeededBy = append(zone.NeededBy, g.ID)
 			}
 		}
@@ -116,30 +116,30 @@ func surplusWarnings(roster raft.Roster, groups []admin.Group) []admin.Condition
 // hasHalf reports whether at least half of the nodes that host a group are in the zone.
 func hasHalf(roster raft.Roster, group uint32, zone string) bool {
 	hosts, inZone := countHosts(roster, group, func(p raft.Peer) bool { return p.Zone == zone })
-	return 2*inZone >= hosts
+	return 2*len(inZone) >= hosts
 }
 
-// countHosts returns the number of nodes that host a group, and how many of them match.
-func countHosts(roster raft.Roster, group uint32, match func(raft.Peer) bool) (hosts, matching int) {
+// countHosts returns the number of nodes that host a group, and the names of those that match.
+func countHosts(roster raft.Roster, group uint32, match func(raft.Peer) bool) (hosts int, matching []string) {
 	for _, p := range roster.Nodes {
 		if !roster.Hosts(group, p.Name) {
 			continue
 		}
 		hosts++
 		if match(p) {
-			matching++
+			matching = append(matching, p.Name)
 		}
 	}
 	return hosts, matching
 }
 
 // toleratedAfterMoves returns how many more members can fail once all moves and removals have finished.
-func toleratedAfterMoves(roster raft.Roster, isHealthy func(raft.Peer) bool) int {
+func toleratedAfterMoves(roster raft.Roster, broken []brokenLink, isHealthy func(raft.Peer) bool) int {
 	final := roster.Final()
 	tolerated := len(final.Nodes)
 	for _, group := range append(slices.Collect(maps.Keys(final.Placement)), MetaGroup) {
 		voters, healthy := countHosts(final, group, isHealthy)
-		tolerated = min(tolerated, failuresTolerated(healthy, voters))
+		tolerated = min(tolerated, failuresTolerated(largestConnected(healthy, broken), voters))
 	}
 	return tolerated
 }

@@ -89,12 +89,12 @@ func TestZoneWarnings(t *testing.T) {
 func TestToleratedAfterMoves(t *testing.T) {
 	roster := placedRoster("a b c d e", "a b c d e")
 	allHealthy := func(raft.Peer) bool { return true }
-	if got := toleratedAfterMoves(roster, allHealthy); got != 2 {
+	if got := toleratedAfterMoves(roster, nil, allHealthy); got != 2 {
 		t.Errorf("five replicas tolerate %d failures, want 2", got)
 	}
 	roster.Planned = []raft.RosterMove{{Group: 1, From: "d"}, {Group: 1, From: "e"}}
 	for down, want := range map[string]int{"none": 1, "a": 0, "e": 1} {
-		if got := toleratedAfterMoves(roster, func(p raft.Peer) bool { return p.Name != down }); got != want {
+		if got := toleratedAfterMoves(roster, nil, func(p raft.Peer) bool { return p.Name != down }); got != want {
 			t.Errorf("with %s down, three replicas tolerate %d failures, want %d", down, got, want)
 		}
 	}

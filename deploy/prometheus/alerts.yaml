@@ -38,7 +38,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "A member of {{ $labels.job }} is down, damaged or behind."
+          summary: "A member of {{ $labels.job }} is down, damaged, behind or unreachable."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdegraded
 
       - alert: PosthouseReplicasDiffer

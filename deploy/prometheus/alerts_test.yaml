@@ -111,7 +111,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: posthouse}
             exp_annotations:
-              summary: A member of posthouse is down, damaged or behind.
+              summary: A member of posthouse is down, damaged, behind or unreachable.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdegraded
 
   - name: a comparison finds a replica that differs

@@ -171,7 +171,7 @@ type Group struct {
 	Problem  string    `json:"problem,omitempty" doc:"Why the group has no leader. Absent if it has one."`
 
 	Voters            []string `json:"voters" doc:"The nodes that vote in the group's Raft configuration, whether live or not."`
-	FailuresTolerated int      `json:"failuresTolerated" doc:"Live, intact and caught-up voters beyond a quorum."`
+	FailuresTolerated int      `json:"failuresTolerated" doc:"Healthy voters that all reach each other, beyond a quorum. 0 without a leader."`
 	PreferredLeader   string   `json:"preferredLeader,omitempty" doc:"The node that leads once the leaders are balanced."`
 
 	Placement []string `json:"placement,omitempty" doc:"The members that store it after the started moves. Absent if all members do."`

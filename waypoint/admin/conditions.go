@@ -47,6 +47,7 @@ const (
 	CannotStore        ConditionKind = "cannot-store"
 	CertificateExpired ConditionKind = "certificate-expired"
 
+	LinkBroken     ConditionKind = "link-broken"
 	NodeDown       ConditionKind = "node-down"
 	ReplicaDamaged ConditionKind = "replica-damaged"
 	NotReady       ConditionKind = "not-ready"
@@ -79,6 +80,7 @@ var ConditionKinds = []Condition{
 	{Kind: CannotStore, Severity: SeverityCritical, Remedy: remedyDisk},
 	{Kind: CertificateExpired, Severity: SeverityCritical, Remedy: remedyRenew},
 
+	{Kind: LinkBroken, Severity: SeverityDegraded, Remedy: "check the firewalls and the network between the two nodes"},
 	{Kind: NodeDown, Severity: SeverityDegraded, Remedy: "check the node and its network, or see `posthouse cluster replace --help`"},
 	{Kind: ReplicaDamaged, Severity: SeverityDegraded, Remedy: remedyLog},
 	{Kind: NotReady, Severity: SeverityDegraded, Remedy: "wait with `posthouse cluster status --wait 10m`; if it lasts, see the node's log"},

@@ -213,6 +213,14 @@ func (n *Node) Send(node string, group uint32, packet []byte) bool {
 	return true
 }
 
+// Direct implements rpc.Network. The fabric never routes through a third node.
+func (n *Node) Direct(node string) bool {
+	f := n.fabric
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.nodes[node] != nil && !f.pathLocked(direction{n.name, node}).partitioned
+}
+
 // Receive implements rpc.Network.
 func (n *Node) Receive(receive func(from string, packet []byte)) {
 	n.fabric.mu.Lock()

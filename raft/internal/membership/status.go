@@ -32,11 +32,23 @@ type NodeStatus struct {
 	Disowns     bool    `json:",omitempty"` // in a response: the responder disowns the requester's formation; see lineage.go
 	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
 
+	// Links describes the node's connection to each other member, by name. Earlier releases do not send it.
+	Links map[string]Link `json:",omitempty"`
+
 	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
 
 	RosterVersion uint64
 	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or a newer one
 	GroupIDs      []uint32 `json:",omitempty"` // in a brief response, instead of Groups
+}
+
+// Link describes one direction of the connection between two members: from the reporting node to a peer.
+type Link struct {
+	// Contact is how long the peer has responded on its Raft port without a break. It is 0 if the peer is not live.
+	Contact time.Duration `json:",omitempty"`
+	// RaftLost and RouterLost report that the peer's port has been unreachable for StallTimeout, or ever since the
+	// reporting node started.
+	RaftLost, RouterLost bool `json:",omitempty"`
 }
 
 // GroupStatus describes one replica in a status.

@@ -16,6 +16,8 @@ type Network interface {
 	// does not delay another. Packets on one link arrive in order and at most once. They may be lost when the route
 	// breaks.
 	Send(node string, group uint32, packet []byte) bool
+	// Direct reports whether there is a route to another node that passes through no third node. It never blocks.
+	Direct(node string) bool
 	// Receive sets the callback for incoming packets. It is called once, before any Send. The callback owns packet and
 	// must not block. It is called in order for each link, and possibly concurrently for different senders.
 	Receive(func(from string, packet []byte))

@@ -56,7 +56,8 @@ func newClusterStatus(env *command.Env) *cobra.Command {
 The output ends with the cluster's conditions, each with its severity and remedy. The exit code is:
 
   0  the cluster is healthy; there may be warnings
-  1  do not stop a node now: a member is down or not ready, a group has no leader, or another condition is critical
+  1  do not stop a node now: a member is down, is not ready or cannot reach another member, a group has no leader,
+     or another condition is critical
   5  messages cannot be stored, usually because the disks are full; a node may be stopped, as to enlarge its volume
 
 --wait waits only until a node may be stopped, and then exits with 0.
