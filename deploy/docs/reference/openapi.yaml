@@ -1836,7 +1836,7 @@ components:
           minimum: 0
           type: integer
         failuresTolerated:
-          description: Live, intact and caught-up voters beyond a quorum.
+          description: Healthy voters that all reach each other, beyond a quorum. 0 without a leader.
           format: int64
           type: integer
         id:
