@@ -143,8 +143,11 @@ func (s *Store) open() error {
 	if err := s.metrics.register(s.cfg.Registerer, s); err != nil {
 		return err
 	}
-	if err := s.watchPresence(); err != nil {
-		return err
+	// A dry run is nobody's copy, and its files move into memory when they are written.
+	if !s.cfg.DryRun {
+		if err := s.watchPresence(); err != nil {
+			return err
+		}
 	}
 	// From here on, corruption terminates the process. Until now a background job of Pebble could only record it.
 	s.fs.armed.Store(true)

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	iofs "io/fs"
+	"slices"
 	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -11,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Writes to open files go on succeeding after their directory was deleted, replaced or unmounted, although a restart will not
-// find them. They must not count as a copy (G1), so the Store checks that its path still leads to its files.
+// Writes to open files go on succeeding after the files or their directory were deleted, replaced or unmounted, although a
+// restart will not find them. They must not count as a copy (G1), so the Store checks that its path still leads to its files.
 
 // lockFile is the name of the file that pebble.LockDirectory creates.
 const lockFile = "LOCK"
@@ -31,11 +32,14 @@ func identify(fs vfs.FS, path string) (fileID, error) {
 	return fileID{}, nil
 }
 
-// watchPresence starts a goroutine that terminates the process once the data directory is no longer at its path.
+// watchPresence starts a goroutine that terminates the process once the data directory, or a file that a restart needs,
+// is no longer at its path.
 func (s *Store) watchPresence() error {
-	// The Store never replaces these. It keeps the lock file open, so no other file can get that inode.
+	// The Store never replaces these. It keeps the files open, so no other file can get their inodes. Pebble's lock file
+	// stands for the contents of the state directory; the scrub finds a single missing table.
 	known := map[string]fileID{}
-	for _, name := range []string{lockFile, disk.LogDir, disk.StateDir} {
+	stateLock := s.fs.PathJoin(disk.StateDir, lockFile)
+	for _, name := range []string{lockFile, disk.LogDir, disk.StateDir, stateLock, disk.Votes, disk.Watermarks} {
 		id, err := identify(s.space.fs, s.path(name))
 		if err != nil {
 			return err
@@ -46,13 +50,55 @@ func (s *Store) watchPresence() error {
 		for path, want := range known {
 			// Another error, such as a lack of memory, says nothing about the file.
 			id, err := identify(s.space.fs, path)
-			isGone := errors.Is(err, iofs.ErrNotExist) || (err == nil && id != want)
-			if isGone && !s.closing.Load() {
-				s.fatal("disk failure", fmt.Errorf("%s was deleted, replaced or unmounted while the node was running; "+
-					"put the data directory back and start the node, or start it with an empty one to copy the data from the other members", path))
+			if errors.Is(err, iofs.ErrNotExist) || (err == nil && id != want) {
+				s.failMissing(path)
 			}
 		}
+		s.checkLogFiles()
 	}
 	s.wg.Go(func() { s.every(s.cfg.SpaceInterval, check) })
 	return nil
+}
+
+// checkLogFiles terminates the process if a segment with entries, or the list that names the segment, has been deleted.
+func (s *Store) checkLogFiles() {
+	// Listing the directory is much cheaper than a Stat of every segment of a large backlog.
+	names, err := s.space.fs.List(s.path(disk.LogDir))
+	if err != nil {
+		return // the error says nothing about the files, and watchPresence checks the directory itself
+	}
+	slices.Sort(names)
+	isMissing := func(l *Log, suffix string) bool {
+		if _, found := slices.BinarySearch(names, groupFile(l.group, suffix)); found {
+			return false
+		}
+		// The file may have been created or replaced since the listing began.
+		_, err := s.space.fs.Stat(l.path(suffix))
+		return isNotExist(err)
+	}
+	for _, l := range s.openLogs() {
+		// An empty segment may have no file after a crash, and may not be in the list's file yet.
+		segments := slices.DeleteFunc(l.segments(), func(g segment) bool { return g.empty() })
+		if len(segments) > 0 && isMissing(l, disk.SegmentList) {
+			s.failMissing(l.path(disk.SegmentList))
+		}
+		for _, g := range segments {
+			if !isMissing(l, segmentSuffix(g.number)) {
+				continue
+			}
+			// The log may have deleted the segment itself, which it does only after removing the segment from the list.
+			if now, _ := l.segmentOf(g.first); now.number == g.number {
+				s.failMissing(l.segmentPath(g.number))
+			}
+		}
+	}
+}
+
+// failMissing terminates the process because path is gone, unless the Store is closing. It writes no damage record, so
+// that the operator can still put the file back.
+func (s *Store) failMissing(path string) {
+	if !s.closing.Load() {
+		s.fatal("disk failure", fmt.Errorf("%s was deleted, replaced or unmounted while the node was running; put it back and "+
+			"start the node, or start the node with an empty data directory to copy the data from the other members", path))
+	}
 }

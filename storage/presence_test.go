@@ -1,6 +1,7 @@
 package storage_test
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -10,6 +11,17 @@ import (
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
+
+// removeMatches returns a function that deletes the files in a data directory that match a pattern.
+func removeMatches(pattern string) func(dir string) error {
+	return func(dir string) error {
+		paths, err := filepath.Glob(filepath.Join(dir, pattern))
+		for _, path := range paths {
+			err = errors.Join(err, os.Remove(path))
+		}
+		return err
+	}
+}
 
 func TestG18MissingDataDirectoryIsFatal(t *testing.T) {
 	for name, lose := range map[string]func(dir string) error{
@@ -23,14 +35,26 @@ func TestG18MissingDataDirectoryIsFatal(t *testing.T) {
 			}
 			return os.Rename(dir+".lock", filepath.Join(dir, "LOCK"))
 		},
+		"log emptied":            removeMatches("log/*"),
+		"open segment deleted":   removeMatches("log/*2.seg"),
+		"sealed segment deleted": removeMatches("log/*1.seg"),
+		"segment list deleted":   removeMatches("log/*.list"),
+		"state emptied":          removeMatches("state/*"),
+		"votes deleted":          removeMatches("votes"),
+		"watermarks deleted":     removeMatches("watermarks"),
 	} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			dir, fatal := filepath.Join(t.TempDir(), "data"), storagetest.NewFatal()
 			// Only the check may use the disk meanwhile, or another failure could come first.
 			s := open(t, storage.Config{
 				Dir: dir, Cluster: "cluster", Node: "node", Fatal: fatal.Func, Reserve: -1,
 				SpaceInterval: 5 * time.Millisecond, WatermarkInterval: time.Hour, CollectInterval: time.Hour,
 			})
+			// Probe starts a second segment.
+			if err := errors.Join(s.Log(1).Append(entry(1)), s.Log(1).Probe(), s.Log(1).Append(entry(2))); err != nil {
+				t.Fatal(err)
+			}
 			time.Sleep(100 * time.Millisecond)
 			if err := s.Err(); err != nil {
 				t.Fatalf("with its directory in place: %v", err)
@@ -46,7 +70,7 @@ func TestG18MissingDataDirectoryIsFatal(t *testing.T) {
 			if err := fatal.Err(); !strings.Contains(err.Error(), "was deleted, replaced or unmounted") {
 				t.Errorf("got %v, want the cause and its remedy", err)
 			}
-			if err := s.Log(1).Append(entry(1)); err == nil {
+			if err := s.Log(1).Append(entry(3)); err == nil {
 				t.Error("a write still succeeds")
 			}
 		})
