@@ -110,8 +110,9 @@ func (g *Group) open() (*instance, error) {
 	inst.trans = inst.newTransport()
 	logs := raftstore.NewLog(g.log, inst.writes, g.sender.FirstNeeded, g.node.fatal)
 	inst.logs = inst.trans.PaceLog(logs)
+	stable := raftstore.NewStable(g.log, inst.writes, g.node.fatal)
 	g.reopening.fenced.Store(false)
-	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, raftstore.NewStable(g.log, inst.writes), g.snapshots, inst.trans)
+	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, stable, g.snapshots, inst.trans)
 	if err != nil {
 		inst.cancel()
 		_ = inst.trans.Close()

@@ -3,6 +3,7 @@ package raftstore
 import (
 	"errors"
 	"fmt"
+	"time"
 
 	hraft "github.com/hashicorp/raft"
 
@@ -14,17 +15,22 @@ import (
 // Raft writes a vote as two keys. A crash between them would pair the new term with an older candidate, whose next
 // request would be granted without a log check (hashicorp/raft#661). So the first key is buffered, and both are synced
 // as one record.
+//
+// Raft panics if it cannot store the current term, so that error is fatal here. If it cannot store a vote, Raft safely
+// withholds the vote. Reads come from memory and cannot fail.
 type Stable struct {
 	log      *storage.Log
 	writes   *Writes
 	voteTerm uint64 // owned by Raft's main goroutine
+	fatal    func(msg string, err error)
 }
 
 var _ hraft.StableStore = (*Stable)(nil)
 
 // NewStable returns the adapter for the term and vote of log. It must share writes with the log's adapter.
-func NewStable(log *storage.Log, writes *Writes) *Stable {
-	return &Stable{log: log, writes: writes}
+// fatal must not return.
+func NewStable(log *storage.Log, writes *Writes, fatal func(msg string, err error)) *Stable {
+	return &Stable{log: log, writes: writes, fatal: fatal}
 }
 
 const (
@@ -41,8 +47,14 @@ func (s *Stable) SetUint64(key []byte, val uint64) error {
 	switch string(key) {
 	case keyTerm:
 		s.writes.begin()
-		defer s.writes.end()
-		return s.log.SetTerm(val)
+		err := s.log.SetTerm(val)
+		s.writes.end()
+		if err != nil {
+			// The storage has failed or was closed, so the process is normally about to exit with the real cause.
+			time.Sleep(storageExitDelay)
+			s.fatal("store the current term", err)
+		}
+		return err
 	case keyVoteTerm:
 		s.voteTerm = val
 		return nil
