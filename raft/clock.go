@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -116,9 +117,10 @@ type groupClock struct {
 	writing  atomic.Bool                          // a clock entry is in flight
 	opening  atomic.Bool                          // the current epoch may have downtime to record, and is not announced yet
 
-	mu     sync.Mutex // serializes check
-	epoch  uint64     // the leadership epoch that agreed belongs to
-	agreed int64      // the latest elapsed time at which the wall clocks matched the timeline
+	mu       sync.Mutex // serializes check
+	epoch    uint64     // the leadership epoch that agreed and watching belong to
+	agreed   int64      // the latest elapsed time at which the wall clocks matched the timeline
+	watching bool       // the timeline has the downtime before this epoch, so any further jump is a step of the clocks
 }
 
 // Now returns the group's elapsed time in milliseconds. On the leader it is the time that a command proposed now would
@@ -137,6 +139,7 @@ func (c *groupClock) beginEpoch(term, n uint64) (epoch uint64) {
 	c.mu.Lock()
 	c.opening.Store(true)
 	c.agreed = c.elapsed.lead(wall)
+	c.watching = false
 	c.epoch = c.group.proposer.beginEpoch(term, n)
 	epoch = c.epoch
 	c.mu.Unlock()
@@ -170,12 +173,15 @@ func (c *groupClock) check() {
 	// Only the part of the skew that the pending jumps do not explain is new.
 	jump := skew - timeline.PendingSize()
 	if max(jump, -jump) > clustertime.Tolerance {
-		next := timeline.WithJump(clustertime.Jump{After: c.agreed, Size: jump, Seen: now})
+		roster, _ := g.node.Roster()
+		observed := c.watching && roster.FeatureLevel >= storage.ObservedJumpsLevel
+		next := timeline.WithJump(clustertime.Jump{After: c.agreed, Size: jump, Seen: now, Observed: observed})
 		g.logJump(slog.LevelWarn, "wall clock jumped or the group had no leader; expiry ignores a jump until it has lasted for the delay",
 			jump, "pending", millis(next.PendingSize()), "delay", g.cfg.ClockJumpDelay)
 		c.write(next, nil)
 		return
 	}
+	c.watching = true
 	if jump != 0 {
 		// A difference within the tolerance is drift, and needs no entry.
 		c.elapsed.slew(jump)

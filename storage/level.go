@@ -15,6 +15,9 @@ const ExchangesLevel = 2
 // deduplication keys, and the room that prepared transactions have reserved.
 const ForkInheritanceLevel = 2
 
+// ObservedJumpsLevel is the feature level from which a group's timeline tells a jump of the clocks from downtime.
+const ObservedJumpsLevel = 2
+
 // FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for
 // files, commands and records. "Changing a format" in CONTRIBUTING.md explains how to add one.
 const FeatureLevel = ExchangesLevel

@@ -33,6 +33,7 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 	}
 	describeCluster(c, w.transitions.smooth(time.Now(), roster, groups), groups, refusals)
 	c.Moves = moveViews(w.cfg.Raft.Moves(roster))
+	c.AddConditions(w.clockWarnings()...)
 	if roster.Version > 0 {
 		c.AddConditions(replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)
 	}
@@ -43,6 +44,25 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 	if text := w.cfg.Raft.SecondCluster(); text != "" {
 		c.AddConditions(admin.Configuration.Newf("%s", text).WithRemedy("the node's log has the details"))
 	}
+}
+
+// minReportedJump is the smallest jump of the clocks that is a condition. Time servers routinely make smaller corrections.
+const minReportedJump = 10 * time.Second
+
+// clockWarnings describes a forward jump of the clocks that has not taken effect yet.
+func (w *Waypoint) clockWarnings() []admin.Condition {
+	var jump time.Duration
+	for _, g := range w.raftGroups() {
+		// A replica that follows no leader would not learn that the jump was canceled or has taken effect.
+		if !g.Dormant() && g.Leadership().LeaderNode != "" {
+			jump = max(jump, time.Duration(g.Timeline().PendingAging())*time.Millisecond)
+		}
+	}
+	if jump < minReportedJump {
+		return nil
+	}
+	return []admin.Condition{admin.ClockJump.Newf("the clocks of a quorum have jumped forward by %v; five minutes after the jump, "+
+		"all stored messages become that much older and may expire", jump.Round(time.Second))}
 }
 
 // Leaving reports whether this node is a member that is being removed. It does not block.

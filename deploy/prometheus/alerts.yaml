@@ -48,6 +48,14 @@ groups:
           summary: "The replicas of {{ $labels.job }} have different states."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousereplicasdiffer
 
+      # The operator has only five minutes, so the rule does not wait.
+      - alert: PosthouseClockJump
+        expr: max by (job) (posthouse_cluster_conditions{kind="clock-jump"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The clocks of {{ $labels.job }} have jumped forward, and messages may expire within five minutes."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclockjump
+
       # A cluster in a single zone is not meant to survive its loss.
       - alert: PosthouseZoneLossNotTolerated
         expr: |

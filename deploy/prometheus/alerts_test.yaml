@@ -347,6 +347,21 @@ tests:
               summary: A certificate of a expires within 14 days, or has expired.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
 
+  - name: the clocks jump forward at minute 3, and are corrected at minute 6
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_cluster_conditions{job="posthouse", instance="a", kind="clock-jump", severity="warning"}', values: 0x2 1x2 0x2}
+    alert_rule_test:
+      - {alertname: PosthouseClockJump, eval_time: 2m, exp_alerts: []}
+      - alertname: PosthouseClockJump
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse}
+            exp_annotations:
+              summary: The clocks of posthouse have jumped forward, and messages may expire within five minutes.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclockjump
+      - {alertname: PosthouseClockJump, eval_time: 6m, exp_alerts: []}
+
   - name: a CRL expires at minute 6
     interval: 1m
     input_series:

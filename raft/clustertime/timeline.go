@@ -29,11 +29,13 @@ const (
 	unsetClock = 315532800000
 )
 
-// A Jump is a step of the quorum's wall clock. All fields are in milliseconds.
+// A Jump is a step of the quorum's wall clock. Times and sizes are in milliseconds.
 type Jump struct {
 	After int64 `json:"after"`          // the last elapsed time that is known to precede the jump
 	Size  int64 `json:"size"`           // negative for a backward jump
 	Seen  int64 `json:"seen,omitempty"` // of a pending jump: the elapsed time at which it was detected
+	// Observed is set on a pending jump that happened while a leader was watching the clocks, and so is not downtime.
+	Observed bool `json:"observed,omitempty"`
 }
 
 // A Reversal records that pending jumps were canceled. The clocks may have been right before the cancellation and wrong
@@ -139,6 +141,18 @@ func (t *Timeline) PendingSize() (sum int64) {
 	return sum
 }
 
+// PendingAging returns the milliseconds that the Observed pending jumps will add to ages if they last. That excludes
+// downtime, backward jumps, and the correction of clocks that were behind.
+func (t *Timeline) PendingAging() int64 {
+	next := t.clone()
+	for _, j := range next.Pending {
+		if j.Observed {
+			next.confirm(j)
+		}
+	}
+	return next.skipped(math.MinInt64) - t.skipped(math.MinInt64)
+}
+
 // Skew returns how far a wall-clock time is ahead of the effective wall-clock time at now.
 func (t *Timeline) Skew(wall, now int64) int64 { return wall - now - t.orZero().Offset }
 
@@ -175,6 +189,7 @@ func (t *Timeline) WithJump(j Jump) *Timeline {
 		// The list is full. Merge j into the newest jump, whose wait starts again.
 		next.Pending[n-1].Size += j.Size
 		next.Pending[n-1].Seen = j.Seen
+		next.Pending[n-1].Observed = next.Pending[n-1].Observed || j.Observed
 	}
 	return next
 }

@@ -144,3 +144,30 @@ func TestAgesAreNeverTooHighAfterManyJumps(t *testing.T) {
 		}
 	}
 }
+
+func TestG18PendingAgingCountsOnlyObservedForwardJumps(t *testing.T) {
+	for _, tc := range []struct {
+		name     string
+		earlier  []int64 // steps that no leader has observed
+		observed []int64
+		want     int64
+	}{
+		{"no jump", nil, nil, 0},
+		{"ahead", nil, []int64{hour}, hour},
+		{"downtime", []int64{hour}, nil, 0},
+		{"downtime, then ahead", []int64{hour}, []int64{2 * hour}, 2 * hour},
+		{"downtime, then ahead and back", []int64{hour}, []int64{2 * hour, -2 * hour}, 0},
+		{"ahead after a jump that has taken effect", []int64{hour, lasts}, []int64{2 * hour}, 2 * hour},
+		{"behind", nil, []int64{-hour}, 0},
+		{"behind for long, then corrected", []int64{-hour, lasts}, []int64{hour}, 0},
+	} {
+		timeline, now := play(start, tc.earlier...)
+		for _, size := range tc.observed {
+			now += 1000
+			timeline = timeline.WithJump(Jump{After: now - 1, Size: size, Seen: now, Observed: true})
+		}
+		if got := timeline.PendingAging(); got != tc.want {
+			t.Errorf("%s: got %d ms, want %d", tc.name, got, tc.want)
+		}
+	}
+}

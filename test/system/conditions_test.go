@@ -45,6 +45,24 @@ var conditionCases = []conditionCase{
 			repair()
 		}
 	}},
+	{admin.ClockJump, admin.Healthy, func(t *testing.T, s *simulation) func() {
+		// Downtime is a pending jump too, but must not raise the condition.
+		for _, name := range s.Members() {
+			s.machine(name).kill()
+		}
+		time.Sleep(time.Minute)
+		for _, name := range s.Members() {
+			s.machine(name).start()
+		}
+		awaitView(t, s, "downtime", func(view admin.Cluster) bool { return len(view.Conditions) == 0 })
+		time.Sleep(time.Second) // the leaders compare the clocks again
+		setClocks := func(offset time.Duration) {
+			s.machine("b").clock.Set(offset)
+			s.machine("c").clock.Set(offset)
+		}
+		setClocks(8 * 24 * time.Hour)
+		return func() { setClocks(0) }
+	}},
 	{admin.NodeDrained, admin.Healthy, func(t *testing.T, s *simulation) func() {
 		must(t, s, (*admin.Client).ChangeMembers, admin.ChangeMembersRequest{Drain: []string{"c"}})
 		return func() { must(t, s, (*admin.Client).ChangeMembers, admin.ChangeMembersRequest{Resume: []string{"c"}}) }

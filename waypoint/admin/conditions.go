@@ -51,6 +51,7 @@ const (
 	ReplicaDamaged ConditionKind = "replica-damaged"
 	NotReady       ConditionKind = "not-ready"
 
+	ClockJump           ConditionKind = "clock-jump"
 	DiskLow             ConditionKind = "disk-low"
 	CertificateExpiring ConditionKind = "certificate-expiring"
 	CRLStale            ConditionKind = "crl-stale"
@@ -83,6 +84,7 @@ var ConditionKinds = []Condition{
 	{Kind: ReplicaDamaged, Severity: SeverityDegraded, Remedy: remedyLog},
 	{Kind: NotReady, Severity: SeverityDegraded, Remedy: "wait with `posthouse cluster status --wait 10m`; if it lasts, see the node's log"},
 
+	{Kind: ClockJump, Severity: SeverityWarning, Remedy: "if the new time is wrong, correct the members' clocks now, or stop the members"},
 	{Kind: DiskLow, Severity: SeverityWarning, Remedy: remedyDisk},
 	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
 	{Kind: CRLStale, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl"},
