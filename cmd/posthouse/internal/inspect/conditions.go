@@ -30,7 +30,9 @@ type memberReport struct {
 func (s *Service) localReport(context.Context, none) (memberReport, error) {
 	r := memberReport{Status: s.Node(), Conditions: slices.Concat(s.cfg.Certificates(), s.cfg.Waypoint.Conditions())}
 	if mismatch := r.Status.ConfigMismatch; mismatch != "" {
-		r.Conditions = append(r.Conditions, admin.Configuration.Newf("node %s was started with another member list: %s", s.name, mismatch))
+		c := admin.Configuration.Newf("node %s was started with another member list: %s", s.name, mismatch)
+		r.Conditions = append(r.Conditions, c.WithRemedy("the node reads cluster.nodes only at startup, so after you have "+
+			"corrected the list, this warning stays until the node's next restart"))
 	}
 	return r, nil
 }

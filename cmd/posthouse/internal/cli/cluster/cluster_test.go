@@ -217,3 +217,16 @@ func TestG18StatusHasAnExitCodeForEachVerdict(t *testing.T) {
 		}
 	}
 }
+
+// A member reads cluster.nodes only at startup, so the status warns about it even after the operator has edited the file.
+func TestAddAnnouncesTheWarningThatLastsUntilARestart(t *testing.T) {
+	var change memberChange
+	change.Add = []admin.Peer{{Name: "d"}}
+	var afterInit strings.Builder
+	printAddedNodes(&afterInit, clusterFiles{Nodes: []member{{Name: "d"}}})
+	for _, steps := range []string{strings.Join(change.nextSteps(nil, true), "\n"), afterInit.String()} {
+		if !strings.Contains(steps, "shows a warning") || !strings.Contains(steps, "until it restarts") {
+			t.Errorf("the steps do not announce the warning:\n%s", steps)
+		}
+	}
+}

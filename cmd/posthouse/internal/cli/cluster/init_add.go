@@ -107,7 +107,8 @@ func printAddedNodes(w io.Writer, f clusterFiles) {
 		specs = append(specs, m.spec())
 	}
 	fmt.Fprintf(w, "  2. When they are running, add them to the cluster:\n       posthouse cluster add %s\n", strings.Join(specs, " "))
-	fmt.Fprint(w, "  3. Append them to cluster.nodes in the other members' files. That needs no restart:\n")
+	fmt.Fprint(w, "  3. Append them to cluster.nodes in the other members' files. `posthouse cluster status` shows a warning for\n"+
+		"     each member until it restarts with the new list. That restart can wait.\n")
 	for _, m := range f.Nodes {
 		fmt.Fprintf(w, "       %s\n", nodeEntry(m.node()))
 	}

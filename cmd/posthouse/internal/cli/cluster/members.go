@@ -268,8 +268,9 @@ func (m memberChange) nextSteps(members []admin.Peer, finished bool) (steps []st
 		steps = append(steps, fmt.Sprintf("Disable the service of %s. A removed node exits with 78, and you can delete its data directory.",
 			strings.Join(m.Remove, ", ")))
 	}
-	list := "Required: set cluster.nodes in each member's configuration to this list. No restart is needed, but a member\n" +
-		"  that starts with an old list and an empty data directory may form a separate cluster." + nodeList(members)
+	list := "Required: set cluster.nodes in each member's configuration to this list, because a member that starts with an\n" +
+		"  old list and an empty data directory may form a separate cluster. `posthouse cluster status` shows a warning for\n" +
+		"  each member until it restarts with the new list. That restart can wait." + nodeList(members)
 	return append(steps, list,
 		"Update the clients' URLs, load balancers and your contexts (`posthouse context ls`).",
 		"On routers and edges that connect to the cluster, update connectors.")
