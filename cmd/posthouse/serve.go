@@ -96,6 +96,7 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	defer limited.Flush()
 	log := slog.New(limited)
 	slog.SetDefault(log) // for libraries that use the standard log package
+	log.Info("Posthouse is starting", "version", cli.Version, "node", cfg.Node)
 	fatal := func(msg string, err error) {
 		log.ErrorContext(loglimit.Keep(), "fatal error: "+msg, "error", node.WithRemedy(err))
 		logqueue.KeepFatalError(cfg.Data, fmt.Errorf("%s: %w", msg, err))

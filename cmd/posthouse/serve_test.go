@@ -2,10 +2,13 @@ package main
 
 import (
 	"io"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
@@ -23,6 +26,18 @@ func runMain(t *testing.T, args ...string) (int, string) {
 func TestInvalidConfigurationExitsWithCode78(t *testing.T) {
 	if code, out := runMain(t, "serve", "--memory", "much"); code != 78 {
 		t.Errorf("exit code %d, want 78: %s", code, out)
+	}
+}
+
+// The line must also appear when the node cannot start, as here with an unusable data directory.
+func TestFirstLogLineNamesTheVersionAndTheNode(t *testing.T) {
+	var log strings.Builder
+	queue := logqueue.New(&log)
+	args := []string{"serve", "--node", "a", "--data", os.DevNull, "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0"}
+	command.Main(t.Context(), newRoot(t.Context(), queue), args, io.Discard)
+	queue.Flush(time.Minute)
+	if first, _, _ := strings.Cut(log.String(), "\n"); !strings.Contains(first, "version="+cli.Version+" node=a") {
+		t.Errorf("the first line is %q", first)
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // advertisedAddresses returns the addresses at which clients can reach this node, by URL scheme. The host comes from
@@ -50,4 +51,17 @@ func advertisedAddress(host, configured, listening string) string {
 		return ""
 	}
 	return net.JoinHostPort(host, port)
+}
+
+// consoleURL returns the URL of the web console. If admin.listen is a wildcard address, the URL is the one for this machine.
+func (n *Node) consoleURL() string {
+	scheme := "http"
+	if n.adminCerts != nil {
+		scheme = "https"
+	}
+	address := advertisedAddress("", n.cfg.Admin.Listen, n.AdminAddress())
+	if address == "" {
+		address = advertisedAddress("localhost", n.cfg.Admin.Listen, n.AdminAddress())
+	}
+	return scheme + "://" + address + admin.PathConsole
 }

@@ -5,6 +5,7 @@ import (
 	"net"
 	"testing"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
@@ -70,5 +71,23 @@ func TestOnlyReachableAddressesAreAdvertised(t *testing.T) {
 				t.Errorf("got %v, want %v", got, x.want)
 			}
 		})
+	}
+}
+
+func TestConsoleURL(t *testing.T) {
+	for _, tc := range []struct {
+		listen string
+		certs  *certs.Set
+		want   string
+	}{
+		{"127.0.0.1:0", nil, "http://127.0.0.1:7/console/"},
+		{"0.0.0.0:7", nil, "http://localhost:7/console/"},
+		{"a.example.com:7", new(certs.Set), "https://a.example.com:7/console/"},
+	} {
+		n := &Node{cfg: &config.Config{}, adminListener: &fakeListener{address: net.TCPAddr{Port: 7}}, adminCerts: tc.certs}
+		n.cfg.Admin.Listen = tc.listen
+		if got := n.consoleURL(); got != tc.want {
+			t.Errorf("listening at %s: got %q, want %q", tc.listen, got, tc.want)
+		}
 	}
 }

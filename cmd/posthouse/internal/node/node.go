@@ -333,7 +333,7 @@ func (n *Node) Run(ctx context.Context) error {
 	})
 	wg.Go(func() { n.certGroup.Watch(ctx, certPollInterval) })
 	attrs := []any{"node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
-		"amqp", n.AMQPAddress(), "admin", n.AdminAddress(), "data", n.cfg.Data}
+		"amqp", n.AMQPAddress(), "admin", n.AdminAddress(), "console", n.consoleURL(), "data", n.cfg.Data}
 	if n.tlsListener != nil {
 		attrs = append(attrs, "amqps", n.tlsListener.Addr().String())
 	}
