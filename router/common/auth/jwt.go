@@ -64,6 +64,8 @@ type signedToken struct {
 	claims     map[string]any
 	// requestDeadline ends a long API request, such as a trace. It is zero for connections and sessions: see Login.Lifetime.
 	requestDeadline time.Time
+	// consoleClient is the client ID for which the console has received this ID token. It is empty for other tokens.
+	consoleClient string
 }
 
 // OnUnknownKey sets the function that is called with an issuer's name when a token has a key that a fetch might find.
@@ -209,6 +211,8 @@ func (t *signedToken) revoked(s *State, u *User) error {
 	switch issuer := s.Issuers[t.issuerName]; {
 	case issuer == nil || issuer.URL != t.issuer.URL || issuer.Audience != t.issuer.Audience:
 		return fmt.Errorf("issuer %s has been removed, or its URL or audience has changed", t.issuerName)
+	case t.consoleClient != "" && (issuer.Console == nil || issuer.Console.ID != t.consoleClient):
+		return fmt.Errorf("the console-client of issuer %s has been removed or changed", t.issuerName)
 	case !t.isBoundTo(u):
 		return errors.New("the token no longer matches any of the user's logins")
 	case !slices.ContainsFunc(issuer.Keys, func(key jose.JSONWebKey) bool { return sameKey(key, t.key) }):

@@ -62,6 +62,7 @@ func (l *Login) IDToken(user, token, nonce string) error {
 		return err
 	}
 	l.identify(signed[0])
+	l.jwt.consoleClient = issuer.Console.ID
 	if err := l.jwt.checkIDToken(nonce); err != nil {
 		return err
 	}

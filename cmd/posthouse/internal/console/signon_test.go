@@ -31,7 +31,7 @@ type signOnFixture struct {
 }
 
 func newSignOnFixture(t *testing.T) *signOnFixture {
-	f := &signOnFixture{t: t, corp: issuer.Start(t), guard: auth.NewGuard(auth.Config{})}
+	f := &signOnFixture{t: t, corp: issuer.Start(t), guard: auth.NewGuard(auth.Config{Required: true})}
 	server := httptest.NewTLSServer(New(Config{
 		Node: "a", Guard: f.guard,
 		Client: func(*auth.Login, string) *admin.Client { return nil },
@@ -192,4 +192,33 @@ func TestSignOnHangsUpOnASilentIssuer(t *testing.T) {
 	f.check(conn.SetDeadline(time.Now().Add(2 * exchangeTimeout)))
 	_, err = io.ReadAll(conn)
 	f.check(err)
+}
+
+func TestG13SignOnSessionEndsWithTheConsoleClient(t *testing.T) {
+	for name, change := range map[string]func(*auth.Issuer){
+		"removed":  func(i *auth.Issuer) { i.Console = nil },
+		"replaced": func(i *auth.Issuer) { i.Console.ID = "another" },
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newSignOnFixture(t)
+			f.callBack(f.authorize("", nil), "ada as sre at node a")
+			withAccessToken := f.guard.Login(auth.ViaAdmin, "")
+			f.check(withAccessToken.Finish(withAccessToken.JWT("sre", f.corp.Sign(issuer.Claims{"sub": "bob", "groups": "sre"}))))
+
+			state, err := auth.Decode(f.guard.State().Encode())
+			f.check(err)
+			change(state.Issuers["corp"])
+			f.check(f.guard.Update(state.Encode(), true))
+
+			response, err := f.browser.Get(f.url + "/console/publish")
+			f.check(err)
+			defer response.Body.Close()
+			if page, _ := io.ReadAll(response.Body); strings.Contains(string(page), "ada as sre") {
+				t.Error("the session outlives the console client")
+			}
+			if err := withAccessToken.Revoked(); err != nil {
+				t.Errorf("a login that did not use the console client was revoked: %v", err)
+			}
+		})
+	}
 }
