@@ -73,11 +73,14 @@ func (r *Router) Bridges() []BridgeStatus { return r.bridges.Status() }
 // ListedAddress returns the name under which an address appears in listings. All temporary addresses of a node share one.
 func ListedAddress(address string) string { return naming.Listed(address) }
 
-// UnroutedEntry counts the messages of one user to one address that had no receiver.
-type UnroutedEntry = publisher.UnroutedEntry
+// DiscardEntry counts the messages of one user to one address that had no receiver, or that were refused.
+type DiscardEntry = publisher.DiscardEntry
 
 // Unrouted returns what this node remembers of its clients' messages that had no receiver, in no particular order.
-func (r *Router) Unrouted() []UnroutedEntry { return r.fwd.Publishers.Unrouted.Entries() }
+func (r *Router) Unrouted() []DiscardEntry { return r.fwd.Publishers.Unrouted.Entries() }
+
+// Refused returns what this node remembers of its clients' refused messages, in no particular order.
+func (r *Router) Refused() []DiscardEntry { return r.fwd.Publishers.Refused.Entries() }
 
 // ReachesPatterns reports whether wildcard subscribers can get the messages of a listed address. They get none of a
 // temporary, balanced or closest one.

@@ -404,5 +404,6 @@ func (noRouters) Cluster(context.Context) (admin.Cluster, error)    { return adm
 func (noRouters) Brokers(context.Context) (admin.BrokerList, error) { return admin.BrokerList{}, nil }
 
 func (noRouters) Subscriber(context.Context, *admin.Subscription) *admin.ClientInfo { return nil }
+func (noRouters) Refusals(context.Context, string) []admin.Refusal                  { return nil }
 func (noRouters) CheckNewQueue(string) error                                        { return nil }
 func (noRouters) CachedPolicy() (*model.Policy, *time.Time, error)                  { return nil, nil, nil }

@@ -82,10 +82,18 @@ type Address struct {
 	SubscriberLinks []Link                `json:"subscriberLinks,omitempty" doc:"A pattern's counters cover all its addresses."`
 	Backlogs        []SubscriptionSummary `json:"backlogs,omitempty" doc:"The queue and the durable subscriptions."`
 	UnroutedFrom    []UnroutedSource      `json:"unroutedFrom,omitempty" doc:"Who published the messages that had no receiver."`
+	Refusals        []Refusal             `json:"refusals,omitempty" doc:"Who published messages that were refused, most recent first."`
 	Omissions
 }
 
-// UnroutedSource counts the messages of one user at one node that had no receiver.
+// Refusal counts the refused messages of one user to one address at one node, until a day after the last one.
+type Refusal struct {
+	UnroutedSource
+	Address string `json:"address" doc:"Where the messages were sent."`
+	Error   string `json:"error" doc:"Why the last one was refused, up to 300 bytes."`
+}
+
+// UnroutedSource counts the messages of one user at one node that had no receiver, or that a Refusal describes.
 type UnroutedSource struct {
 	Node        string    `json:"node" doc:"The node that the publishers were connected to."`
 	User        string    `json:"user" doc:"Their user."`

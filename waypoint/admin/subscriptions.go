@@ -323,9 +323,12 @@ func (c *Client) Diagnose(ctx context.Context, ref SubscriptionRef) (Diagnosis, 
 type Diagnosis struct {
 	Name    string          `json:"name" doc:"Subscription name."`
 	Text    string          `json:"text" doc:"The whole diagnosis in one line."`
-	Reasons []BlockedReason `json:"reasons,omitempty" doc:"Most important first. Absent if messages flow."`
+	Reasons []BlockedReason `json:"reasons,omitempty" doc:"Most important first. Absent if messages flow and none was refused."`
 	Client  *ClientInfo     `json:"client,omitempty" doc:"The attached subscriber."`
 }
+
+// ReasonRefused is the BlockedReason of a Diagnosis that reports refused publishes. Other messages may still flow.
+const ReasonRefused = "refused"
 
 // BlockedReason is one reason why no messages flow to a subscriber, or says that its backlog is at a limit.
 type BlockedReason struct {

@@ -130,6 +130,13 @@ components:
         queue:
           description: The address has a queue.
           type: boolean
+        refusals:
+          description: Who published messages that were refused, most recent first.
+          items:
+            $ref: "#/components/schemas/Refusal"
+          type:
+            - array
+            - "null"
         subscriberLinks:
           description: A pattern's counters cover all its addresses.
           items:
@@ -1379,7 +1386,7 @@ components:
           description: Subscription name.
           type: string
         reasons:
-          description: Most important first. Absent if messages flow.
+          description: Most important first. Absent if messages flow and none was refused.
           items:
             $ref: "#/components/schemas/BlockedReason"
           type:
@@ -3566,6 +3573,46 @@ components:
         - messages
         - bytes
       type: object
+    Refusal:
+      properties:
+        address:
+          description: Where the messages were sent.
+          type: string
+        containerId:
+          description: The AMQP container ID of the last one, up to 96 bytes.
+          type: string
+        error:
+          description: Why the last one was refused, up to 300 bytes.
+          type: string
+        first:
+          description: When the first was published.
+          format: date-time
+          type: string
+        last:
+          description: When the last was published.
+          format: date-time
+          type: string
+        messages:
+          description: Number of messages.
+          format: int64
+          minimum: 0
+          type: integer
+        node:
+          description: The node that the publishers were connected to.
+          type: string
+        user:
+          description: Their user.
+          type: string
+      required:
+        - address
+        - error
+        - node
+        - user
+        - containerId
+        - messages
+        - first
+        - last
+      type: object
     Replica:
       properties:
         applied:
@@ -4732,7 +4779,7 @@ info:
 
     ## Blocked reasons
 
-    `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for `broker` and the last two.
+    `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for `broker` and the last three.
     The command line does not list `empty` and `no-messages-yet` as blocked, unless the selector has recently rejected messages.
     A backlog at a limit has exactly one of the first four reasons, and that reason is always listed first.
 
@@ -4766,6 +4813,7 @@ info:
     | `disk` | The disks are short, so the backlog may not grow. Deliveries continue. |
     | `not-a-queue` | The policy no longer makes the address a queue. Its backlog is frozen. |
     | `no-quorum` | The shard or meta has no leader. |
+    | `refused` | A message for the subscription was refused in the last day. Only the why operation reports this, also while other messages flow. |
 
     ## Message states
 
@@ -4919,7 +4967,7 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: The user lacks a role or permission, or a web page may have sent the request.
-      summary: Get the publishers, receivers and unrouted messages of an address
+      summary: Get the publishers, receivers, and unrouted or refused messages of an address
       tags:
         - address
       x-role: monitor

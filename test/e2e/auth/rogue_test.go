@@ -111,6 +111,7 @@ func (noRouters) Cluster(context.Context) (admin.Cluster, error) {
 func (noRouters) Brokers(context.Context) (admin.BrokerList, error) { return admin.BrokerList{}, nil }
 
 func (noRouters) Subscriber(context.Context, *admin.Subscription) *admin.ClientInfo { return nil }
+func (noRouters) Refusals(context.Context, string) []admin.Refusal                  { return nil }
 func (noRouters) CheckNewQueue(string) error                                        { return nil }
 func (noRouters) CachedPolicy() (*model.Policy, *time.Time, error)                  { return nil, nil, nil }
 

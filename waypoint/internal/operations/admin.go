@@ -73,6 +73,9 @@ type NodeView interface {
 	Cluster(ctx context.Context) (admin.Cluster, error)
 	// Subscriber returns the client that is attached to s, or nil if it cannot be found.
 	Subscriber(ctx context.Context, s *admin.Subscription) *admin.ClientInfo
+	// Refusals returns the refused messages that a receiver of source would have got, most recent first. It leaves out the
+	// nodes that do not respond.
+	Refusals(ctx context.Context, source string) []admin.Refusal
 	// Brokers returns the broker rules with the state of their bridges.
 	Brokers(ctx context.Context) (admin.BrokerList, error)
 	// CheckNewQueue returns an *admin.Error if the address may be a topic with non-durable subscribers.

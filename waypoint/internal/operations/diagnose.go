@@ -35,12 +35,32 @@ func (a *Admin) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (d admi
 		return a.diagnoseLocally(short, ref, "no response from meta's leader: "+err.Error())
 	}
 	a.explainBrokers(ctx, &s)
+	explainRefusals(&s, a.nodes.Refusals(ctx, s.Address))
 	d = admin.Diagnosis{Name: s.Name, Reasons: s.BlockedReasons}
 	if s.AttachedNode != "" {
 		d.Client = a.nodes.Subscriber(ctx, &s)
 	}
 	d.Text = diagnosisText(&s, d.Client)
 	return d, nil
+}
+
+// explainRefusals adds the most recent refusal to the reasons of a subscription, unless the subscription was created later.
+func explainRefusals(s *admin.Subscription, refusals []admin.Refusal) {
+	if len(refusals) == 0 || refusals[0].Last.Before(s.Created) {
+		return
+	}
+	r := refusals[0]
+	text := fmt.Sprintf("refused %s to %q, the last %s ago", countMessages(r.Messages), r.Address, elapsed(r.Last.UnixMilli()))
+	if r.User == "" {
+		text += ", from another user: ask an operator for the reason" // see OwnerView.refusals
+	} else {
+		text += fmt.Sprintf(", from user %s (container %q) at node %s: %s", r.User, r.ContainerID, r.Node, r.Error)
+	}
+	// The shard's leader knows only what it has stored, so its claim that nothing was published is wrong.
+	s.BlockedReasons = slices.DeleteFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
+		return b.Reason == rpc.StallNoMessagesYet && b.Unmatched == 0
+	})
+	s.BlockedReasons = append(s.BlockedReasons, admin.BlockedReason{Reason: admin.ReasonRefused, Text: text})
 }
 
 // diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be

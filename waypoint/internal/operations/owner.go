@@ -138,6 +138,7 @@ func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (adm
 	if err != nil {
 		return admin.Diagnosis{}, err
 	}
+	explainRefusals(&s, v.refusals(ctx, s.Address))
 	d := admin.Diagnosis{Name: s.Name, Reasons: s.BlockedReasons}
 	if s.AttachedNode != "" {
 		if client := v.admin.nodes.Subscriber(ctx, &s); client != nil && client.User == v.user.User {
@@ -146,6 +147,20 @@ func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (adm
 	}
 	d.Text = diagnosisText(&s, d.Client)
 	return d, nil
+}
+
+// refusals returns the refusals at the addresses that the user may receive from. Those of other users lack the publisher and
+// the error, which can quote the message or name another subscription.
+func (v OwnerView) refusals(ctx context.Context, source string) (visible []admin.Refusal) {
+	for _, r := range v.admin.nodes.Refusals(ctx, source) {
+		if r.User != v.user.User {
+			r = admin.Refusal{Address: r.Address, UnroutedSource: admin.UnroutedSource{Messages: r.Messages, Last: r.Last}}
+		}
+		if v.user.Check(auth.Receive, r.Address) == nil {
+			visible = append(visible, r)
+		}
+	}
+	return visible
 }
 
 // BacklogHistory returns the recent sizes of a visible backlog.

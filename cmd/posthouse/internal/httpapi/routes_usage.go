@@ -20,7 +20,7 @@ func addUsageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	})
 
 	route(api, "GET "+admin.PathAddress, auth.Monitor, operation{
-		id: "get-address", summary: "Get the publishers, receivers and unrouted messages of an address",
+		id: "get-address", summary: "Get the publishers, receivers, and unrouted or refused messages of an address",
 		description: "Each list has at most 100 entries, but the counts cover all. An unused address has counts of zero.",
 	}, func(ctx context.Context, ref admin.AddressRef) (admin.Address, error) {
 		return in.Address(ctx, a, ref)

@@ -24,6 +24,7 @@ func (s *Service) Address(ctx context.Context, cluster *waypoint.Admin, ref admi
 		out.PublisherLinks = firstRows(append(out.PublisherLinks, node.PublisherLinks...), compareLinks)
 		out.SubscriberLinks = firstRows(append(out.SubscriberLinks, node.SubscriberLinks...), compareLinks)
 		out.UnroutedFrom = firstRows(append(out.UnroutedFrom, node.UnroutedFrom...), compareSources)
+		out.Refusals = firstRows(append(out.Refusals, node.Refusals...), compareRefusals)
 	})
 
 	var subscriptions []admin.SubscriptionSummary
@@ -61,7 +62,7 @@ func (s *Service) receiversOf(address string) func(source string) bool {
 }
 
 // localAddress returns this node's part of an address.
-func (s *Service) localAddress(_ context.Context, address string) (out admin.Address, _ error) {
+func (s *Service) localAddress(ctx context.Context, address string) (out admin.Address, err error) {
 	addLink := func(links []admin.Link, use router.AddressUse) []admin.Link {
 		if len(links) == admin.MaxAddressRows {
 			return links
@@ -84,15 +85,37 @@ func (s *Service) localAddress(_ context.Context, address string) (out admin.Add
 			continue
 		}
 		addCounts(&out.AddressSummary, admin.AddressSummary{Unrouted: entry.Messages, LastUnrouted: entry.Last.UTC()})
-		out.UnroutedFrom = append(out.UnroutedFrom, admin.UnroutedSource{
-			Node: s.name, User: entry.User, ContainerID: truncate(entry.ContainerID),
-			Messages: entry.Messages, First: entry.First.UTC(), Last: entry.Last.UTC(),
-		})
+		out.UnroutedFrom = append(out.UnroutedFrom, s.sourceView(entry))
 	}
 	out.PublisherLinks = boundList(out.PublisherLinks).Rows
 	out.SubscriberLinks = boundList(out.SubscriberLinks).Rows
 	out.UnroutedFrom = firstRows(out.UnroutedFrom, compareSources)
-	return out, nil
+	out.Refusals, err = s.localRefusals(ctx, address)
+	return out, err
+}
+
+// Refusals implements waypoint.NodeView.
+func (s *Service) Refusals(ctx context.Context, source string) (all []admin.Refusal) {
+	callAll(ctx, s, opLocalRefusals, source, func(node []admin.Refusal) { all = firstRows(append(all, node...), compareRefusals) })
+	return all
+}
+
+// localRefusals returns this node's refusals of messages that a receiver of source, which may be a pattern, would have got.
+func (s *Service) localRefusals(_ context.Context, source string) (rows []admin.Refusal, _ error) {
+	for _, entry := range s.router.Refused() {
+		// An anonymous link's message may have had no valid address.
+		if entry.Address != "" && s.receiversOf(entry.Address)(source) {
+			rows = append(rows, admin.Refusal{UnroutedSource: s.sourceView(entry), Address: entry.Address, Error: truncate(entry.Reason)})
+		}
+	}
+	return firstRows(rows, compareRefusals), nil
+}
+
+func (s *Service) sourceView(entry router.DiscardEntry) admin.UnroutedSource {
+	return admin.UnroutedSource{
+		Node: s.name, User: entry.User, ContainerID: truncate(entry.ContainerID),
+		Messages: entry.Messages, First: entry.First.UTC(), Last: entry.Last.UTC(),
+	}
 }
 
 // firstRows sorts rows, and returns as many as an admin.Address may list.
@@ -104,6 +127,8 @@ func firstRows[Row any](rows []Row, compare func(a, b Row) int) []Row {
 func compareLinks(a, b admin.Link) int {
 	return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Connection, b.Connection))
 }
+
+func compareRefusals(a, b admin.Refusal) int { return b.Last.Compare(a.Last) }
 
 func compareSources(a, b admin.UnroutedSource) int {
 	return cmp.Or(cmp.Compare(b.Messages, a.Messages), cmp.Compare(a.User, b.User), cmp.Compare(a.Node, b.Node))

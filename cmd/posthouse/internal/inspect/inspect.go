@@ -97,6 +97,7 @@ const (
 	opLocalAccounts  = "local-accounts"
 	opLocalAddresses = "local-addresses"
 	opLocalAddress   = "local-address"
+	opLocalRefusals  = "local-refusals"
 
 	// An edge router does not know the topology, and sends these to its interior router.
 	opNetwork    = "network"
@@ -145,6 +146,7 @@ func newService(cfg Config) *Service {
 		opLocalAccounts:  handlerOf(s.localAccounts),
 		opLocalAddresses: handlerOf(s.localAddresses),
 		opLocalAddress:   handlerOf(s.localAddress),
+		opLocalRefusals:  handlerOf(s.localRefusals),
 	}
 	return s
 }

@@ -39,6 +39,7 @@ const (
 type Router struct {
 	*forward.Forwarder
 	Config forward.Config
+	Log    strings.Builder
 
 	t       *testing.T
 	metrics *prometheus.Registry
@@ -53,7 +54,7 @@ func New(t *testing.T) *Router {
 	r.Config = forward.Config{
 		Node: "a", LinkCredit: LinkCredit, Memory: 1 << 30, AddressMemory: 1 << 20, SubscriberWindow: window, NodeWindow: window,
 		ActiveTicks: subscriber.ActiveTicks, FlushTimeout: multicast.FlushTimeout,
-		Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler), Registerer: r.metrics,
+		Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.NewTextHandler(&r.Log, nil)), Registerer: r.metrics,
 	}
 	r.Forwarder = forward.New(r.Config)
 	r.network.topology.Store(topologyOf(t))

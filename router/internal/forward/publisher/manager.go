@@ -64,7 +64,9 @@ type Uplink interface {
 // Manager is what the publishers of one router share. Call SetStore before anything else.
 type Manager struct {
 	// Unrouted remembers where the messages without a receiver were sent.
-	Unrouted UnroutedLog
+	Unrouted DiscardLog
+	// Refused remembers where refused messages were sent, and why they were refused.
+	Refused DiscardLog
 
 	cfg     Config
 	store   store.Store
@@ -155,6 +157,7 @@ func (mgr *Manager) Tick(now time.Time) {
 		p.refundStuck(now)
 	}
 	mgr.Unrouted.Expire(now)
+	mgr.Refused.Expire(now)
 	mgr.sweepDeparted()
 }
 

@@ -26,6 +26,8 @@ type message struct {
 	released  atomic.Bool // see release
 	route     *route      // nil until the address is known and permitted
 
+	refusedAddress string // of a message that an anonymous link refuses before it has a route; see Refuse
+
 	// How the sender is answered.
 	ref          endpoint.DeliveryRef
 	posting      *Posting // its transaction, until the sender has the presumptive outcome; may be nil

@@ -24,6 +24,7 @@ func (m *message) Settle(result delivery.Result, b *endpoint.Batch) {
 		r.releaseSlot()
 		p.endUnknown(r.address.Name)
 	case r == nil:
+		p.recordRefusal(m.refusedAddress, result.Err)
 		p.sendOutcome(m, result.State(), result.Kind, true, b)
 	default:
 		r.settle(m, &result, b)
@@ -49,6 +50,7 @@ func (m *message) aborted(b *endpoint.Batch) {
 
 // settle applies the address's policy to the result of a message, and answers the sender.
 func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
+	rejectedByReceiver := result.Kind == delivery.Rejected && !result.Decided
 	if m.noQuorum != nil && result.Kind == delivery.NoReceiver {
 		// The message was admitted without a quorum only for a live subscriber, and none got it (admitPartitioned).
 		result.Kind = delivery.Rejected
@@ -84,6 +86,10 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 	}
 	if _, isAccepted := state.(amqp.Accepted); isAccepted && kind == delivery.NoReceiver && r.p.sender.reportsDiscards {
 		state = wire.StateDiscarded
+	}
+	// A receiver's rejection is not recorded, because it is the application's answer and may quote the message.
+	if _, err := delivery.KindOf(state); !rejectedByReceiver {
+		r.p.recordRefusal(r.address.Name, err)
 	}
 	r.p.sendOutcome(m, state, kind, r.releaseSlot(), b)
 }
@@ -205,5 +211,5 @@ func (p *Publisher) endUnknown(address string) {
 func (r *route) countUnrouted() {
 	r.p.manager.metrics.unrouted.Inc()
 	address, _ := model.CutWaypointOutput(r.address.Name)
-	r.p.manager.Unrouted.Add(naming.UserOf(r.p.link.Conn()), naming.Listed(address), r.p.containerID, time.Now())
+	r.p.manager.Unrouted.Add(naming.UserOf(r.p.link.Conn()), naming.Listed(address), r.p.containerID, "", time.Now())
 }

@@ -59,6 +59,8 @@ type Publisher struct {
 	awaiting     map[endpoint.DeliveryRef]bool
 	settledEarly map[endpoint.DeliveryRef]struct{}
 
+	loggedRefusal atomic.Bool // see recordRefusal
+
 	run      openRun
 	open     delivery.Index
 	pacer    delivery.Pacer
@@ -149,6 +151,9 @@ func (p *Publisher) Start() {
 func (p *Publisher) Close(how endpoint.Detached) {
 	mgr := p.manager
 	mgr.publishers.Remove(p)
+	if endedByBadMessage(how) {
+		p.recordRefusal("", how.Err)
+	}
 	if p.withdrawsWaitingMessages() {
 		close(p.withdrawn)
 	}
@@ -167,6 +172,15 @@ func (p *Publisher) Close(how endpoint.Detached) {
 	}
 	p.discardBlocked(how.Orderly, p.link.Conn().Batch())
 	p.depart()
+}
+
+// endedByBadMessage reports whether package endpoint has ended a link because a message exceeded max-message-size, or because a
+// later part of a stream was malformed. Such a message gets no outcome.
+func endedByBadMessage(how endpoint.Detached) bool {
+	if !how.Lost || !how.Local || how.Err == nil {
+		return false
+	}
+	return how.Err.Condition == amqp.ErrCondMessageSizeExceeded || how.Err.Condition == amqp.ErrCondDecodeError
 }
 
 // withdrawsWaitingMessages reports whether the messages that wait in the store are withdrawn when the link ends.

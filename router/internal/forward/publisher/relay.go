@@ -61,9 +61,11 @@ func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *end
 	}
 	if !taken {
 		// The address is stuck and has used its share of the window (windowShare). A direct message is released.
-		// One that was to be stored is rejected, so that its publisher gets an error.
+		// One that was to be stored is rejected, so that its publisher gets an error. So is a presettled one, whose only
+		// trace is the record of the refusal.
 		p.manager.cfg.Copies.Dropped(delivery.DropShare, 1)
-		if !r.mayBeStored() || (!m.toQueue() && p.manager.store.Admit(r.address.Name).Kind == store.Direct) {
+		isDirect := !r.mayBeStored() || (!m.toQueue() && p.manager.store.Admit(r.address.Name).Kind == store.Direct)
+		if isDirect && !m.IsSettled() {
 			m.Refuse(delivery.Released, nil, b)
 		} else {
 			m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,

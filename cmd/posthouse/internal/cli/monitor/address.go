@@ -76,8 +76,9 @@ func printAddresses(w io.Writer, list admin.AddressList, offset uint64) {
 func newAddressShow(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show ADDRESS",
-		Short: "Show the publishers, receivers and unrouted messages of an address",
-		Long: `Show the links, the queue and the durable subscriptions of an address, and who published messages that had no receiver.
+		Short: "Show the publishers, receivers, and unrouted or refused messages of an address",
+		Long: `Show the links, the queue and the durable subscriptions of an address, and who published messages that had no receiver
+or were refused. The nodes remember those until a day after the last one.
 
 A publisher with the address "(any)" has an anonymous link, and has recently used this address. The deliveries of such a link,
 or of a pattern, include those of its other addresses.
@@ -102,6 +103,14 @@ func printAddress(w io.Writer, a admin.Address) {
 		t := output.NewTable(w, "UNROUTED", "USER", "NODE", "LAST CONTAINER", "FIRST", "LAST")
 		for _, u := range a.UnroutedFrom {
 			t.Row(human.Count(u.Messages), u.User, u.Node, u.ContainerID, output.Ago(u.First)+" ago", output.Ago(u.Last)+" ago")
+		}
+		t.Flush()
+	}
+	if len(a.Refusals) > 0 {
+		fmt.Fprintln(w)
+		t := output.NewTable(w, "REFUSED", "ADDRESS", "USER", "NODE", "LAST CONTAINER", "LAST", "LAST ERROR")
+		for _, r := range a.Refusals {
+			t.Row(human.Count(r.Messages), r.Address, r.User, r.Node, r.ContainerID, output.Ago(r.Last)+" ago", r.Error)
 		}
 		t.Flush()
 	}

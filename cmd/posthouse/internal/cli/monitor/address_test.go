@@ -20,11 +20,12 @@ func TestAddressCommands(t *testing.T) {
 			AddressSummary: misspelled,
 			PublisherLinks: []admin.Link{{Role: admin.Publisher, Connection: "a/7"}},
 			UnroutedFrom:   []admin.UnroutedSource{{Node: "a", User: "alice", ContainerID: "shop\x1b", Messages: 1200, First: last, Last: last}},
+			Refusals:       []admin.Refusal{{Address: "ordres", Error: "malformed\x07"}},
 		},
 	})
 	posthouse.Step(t, "address ls ord --unrouted --api "+url, 0, "ordres", "1,200", "1m30s ago", "continue with --offset 1")
 	posthouse.Step(t, "address ls --api "+url, exit.Failed, "queues are missing: no quorum")
-	posthouse.Step(t, "address show ordres --api "+url, 0, "1,200 unrouted messages", `shop\x1b`, "a/7", "(any)")
+	posthouse.Step(t, "address show ordres --api "+url, 0, "1,200 unrouted messages", `shop\x1b`, `malformed\a`, "a/7", "(any)")
 	posthouse.Step(t, "address show ordres --output json --api "+url, 0, `"unrouted": 1200`)
 }
 

@@ -13,7 +13,7 @@ func newWhy(env *command.Env, sel *selection) *cobra.Command {
 		Short: "Explain why a subscriber is not receiving messages",
 		Long: `Explain in one line why a subscriber is not receiving messages, and name the client. The reasons include: no subscriber,
 no credit, too many unacknowledged messages, a message that keeps failing, publishers rejected at a limit, a shard without
-a quorum, a broker rule that is down or disabled, no publishers, and an empty backlog.`,
+a quorum, a broker rule that is down or disabled, refused messages, no publishers, and an empty backlog.`,
 		Example: "  posthouse subscription why billing\n  posthouse subscription why billing --output json | jq -r '.reasons[].reason'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

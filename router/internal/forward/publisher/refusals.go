@@ -1,0 +1,47 @@
+package publisher
+
+import (
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/forward/delivery"
+	"github.com/posthouse/posthouse/router/internal/naming"
+)
+
+// Refuse is delivery.Delivery.Refuse. On an anonymous link it first reads the message's address for recordRefusal, because
+// the payload is released before the outcome is known. Even a malformed message usually has readable properties.
+func (m *message) Refuse(kind delivery.Kind, err *amqp.Error, b *endpoint.Batch) {
+	var s amqp.Sections
+	lacksAddress := kind == delivery.Rejected && m.route == nil && m.publisher.relay != nil
+	if lacksAddress && content.ScanHead(&s, m.Content.Encoded()) == nil {
+		to, _ := s.To() // an unreadable address is empty, and so invalid
+		if target, invalid := parseTarget(string(to)); invalid == nil {
+			m.refusedAddress = target.Name
+		}
+	}
+	m.Delivery.Refuse(kind, err, b)
+}
+
+// recordRefusal tells operators that this router or the store has refused a message, because a presettled message has no
+// outcome, and many publishers ignore theirs. address matters only on an anonymous link, and is empty if it is unknown.
+// A nil err is ignored.
+//
+// Only a link's first refusal is logged. Package loglimit bounds the lines of a client that keeps attaching new links.
+func (p *Publisher) recordRefusal(address string, err *amqp.Error) {
+	if err == nil || p.sender.sharesLink {
+		return // an edge gets the outcome, and records the refusal with the name of its own client
+	}
+	if p.route != nil {
+		address = p.route.address.Name
+	}
+	user, listed := naming.UserOf(p.link.Conn()), naming.Listed(address)
+	reason := strings.ReplaceAll(err.Error(), address, listed) // the full name of a temporary address is a secret
+	p.manager.Refused.Add(user, listed, p.containerID, reason, time.Now())
+	if !p.loggedRefusal.Swap(true) {
+		p.manager.cfg.Logger.Warn("refused a message; further refusals on this link are not logged",
+			"address", listed, "user", user, "container", p.containerID, "error", reason)
+	}
+}
