@@ -1163,6 +1163,12 @@ var mutants = []mutant{
 		assertion: `has stored a message twice`,
 	},
 	{
+		name: "system-status-ignores-broken-links", guarantee: "G18",
+		edits: []edit{{"waypoint/cluster.go", `largestConnected(healthy, brokenLinks(g.Reports))`, `len(healthy)`}},
+		pkg:   systemPkg, test: "TestG18StatusCountsOnlyMembersThatReachEachOther",
+		assertion: `a member promises too much`,
+	},
+	{
 		name: "retention-drops-the-whole-backlog", guarantee: "G06",
 		edits: []edit{{limiterFile, `shard.Totals{Messages: need.Messages})`, `shard.Totals{Messages: backlog.Messages})`}},
 		pkg:   systemPkg, test: retentionTest,
