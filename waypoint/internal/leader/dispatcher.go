@@ -433,8 +433,12 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 // returned must be called for a delivery that comes back from its consumer.
 func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 	c.gaps.Returned(&e.GapTicket)
+	d.recheckExpiry(c, e)
+}
+
+// recheckExpiry schedules a check for a message that is no longer in flight, because the expiry scan skips those that are.
+func (d *dispatcher) recheckExpiry(c *cursor, e *dispatch.Entry) {
 	if e.Expiry() != (shard.Expiry{}) {
-		// The expiry scan skips messages in flight, so it has to look at this one again.
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
 }

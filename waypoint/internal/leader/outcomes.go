@@ -328,7 +328,13 @@ func (q *outcomeQueue) collectAnnotations(b *batch.Batch, c *cursor, seq uint64)
 // applied acknowledges the batch's outcomes, and calls move for each new dead letter.
 func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause)) {
 	for _, c := range q.proposed {
-		q.dispatcher.coreOf(c).Committed(q.queueAck)
+		q.dispatcher.coreOf(c).Committed(func(e *dispatch.Entry) {
+			q.queueAck(e)
+			if e.Outcome.Result == dispatch.Returned {
+				// A check for expiry has skipped the message if it ran while the outcome was being committed.
+				q.dispatcher.recheckExpiry(c, e)
+			}
+		})
 		if c.core.Queued() > 0 {
 			q.schedule(c)
 		}
