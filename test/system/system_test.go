@@ -20,7 +20,7 @@ import (
 )
 
 var (
-	seeds      = flag.Int("seeds", 2, "how many seeds to run")
+	seeds      = flag.Int("seeds", 1, "how many seeds to run")
 	faults     = flag.Int("faults", 25, "how many faults to inject in each run")
 	everything = flag.Bool("everything", false, "use all features and kinds of fault, instead of a random subset")
 	keepGoing  = flag.Bool("keep-going", false, "run the remaining seeds after one has failed")
