@@ -31,6 +31,12 @@ func (w *Waypoint) authorize(from string, m proto.Message) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondUnauthorizedAccess, "%v", err)
 }
 
+// isEdge implements rpc.Config.IsEdge. Until this node has the grants, it cannot tell an edge from an interior router.
+func (w *Waypoint) isEdge(router string) bool {
+	grant := w.cfg.Guard.Grant(router)
+	return w.cfg.Guard.State() != nil && grant != nil && !grant.Interior
+}
+
 // checkRequest checks a request from a router that is limited by a grant. The shard leaders check the publishes and links
 // within a session.
 func (w *Waypoint) checkRequest(from string, m proto.Message) error {

@@ -195,7 +195,8 @@ func Open(cfg Config) (*Waypoint, error) {
 func (w *Waypoint) open() (err error) {
 	cfg := &w.cfg
 	w.hub, err = rpc.Open(rpc.Config{
-		Network: cfg.Network, Authorize: w.authorize, TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "rpc"),
+		Network: cfg.Network, Authorize: w.authorize, IsEdge: w.isEdge,
+		TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "rpc"),
 	})
 	if err != nil {
 		return fmt.Errorf("start RPC: %w", err)

@@ -75,6 +75,10 @@ func (c *Conn) startTLS() error {
 	rd.w = 0
 	t := tls.Server(WithPrefix(c.socket, buffered), c.cfg.TLS)
 	if err := t.Handshake(); err != nil {
+		if _, holdsChain := errors.AsType[*tls.CertificateVerificationError](err); holdsChain {
+			// The decoded chain can be 75 times as large as what the peer sent, and must not stay while the socket lingers.
+			err = errors.New(err.Error())
+		}
 		return fmt.Errorf("%w: TLS: %w", ErrHandshake, err)
 	}
 	c.nc = t

@@ -4697,7 +4697,8 @@ info:
     - One leading `/` is stripped from every address. Escape a `/` in a subscription name as `%2F`.
     - A queue appears as a subscription of the user `$operator`, named after its address, with `"queue": true`.
     - Unknown or repeated parameters and unknown fields are rejected. A `DELETE` takes its options in the query string.
-      A body may have up to 64 KiB, or 8 MiB for a policy.
+      A body may have up to 64 KiB, or 8 MiB for a manifest. Without the role `administrator`, a manifest may have 256 KiB,
+      and any body 5,000 array elements and object members.
     - `dry-run` reports what a request would do and changes nothing. An operation that changes state and does not support
       `dry-run` rejects the request.
     - Every error has the body `{"condition": "amqp:not-found", "message": "..."}`.
@@ -5755,7 +5756,7 @@ paths:
         - manifest
       x-role: administrator
     post:
-      description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first change. Use `dry-run` to see which messages would be dropped. A monitor may make a dry run of a manifest that has only the policy."
+      description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first change. Use `dry-run` to see which messages would be dropped. A monitor may make a dry run of a manifest that has only the policy, in a body of up to 256 KiB and 5,000 JSON items."
       operationId: apply-manifest
       parameters:
         - description: Report the changes and their effect, and change nothing.

@@ -400,3 +400,24 @@ func FuzzKeySet(f *testing.F) {
 		}
 	})
 }
+
+func TestG07ForgedTokenMemory(t *testing.T) {
+	corp := issuer.New(t)
+	g := guardWith(t, Config{}, trusting(t, corp))
+	const room = MaxJWTBytes*3/4 - 200 // before base64
+	filled := func(item string) string { return "[" + strings.Repeat(item+",", room/(len(item)+1)) + item + "]" }
+	iss := fmt.Sprintf(`{"iss":%q`, corp.URL)
+	for name, token := range map[string]string{
+		"numbers in the header":      forge(`{"alg":"ES256","x":`+filled("0")+"}", iss+"}"),
+		"certificates in the header": forge(`{"alg":"ES256","x5c":`+filled(`""`)+"}", iss+"}"),
+		"objects in the claims":      forge(`{"alg":"ES256"}`, iss+`,"x":`+filled(`{"":0}`)+"}"),
+	} {
+		testenv.LimitMemory(t, name, 4<<20, 256<<10, func() any {
+			login, err := logInWithJWT(g, "", token)
+			if err == nil {
+				t.Errorf("%s: the token has logged in", name)
+			}
+			return login
+		})
+	}
+}

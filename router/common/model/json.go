@@ -85,3 +85,22 @@ func (f *LimitField) setJSON(l *Limits, raw json.RawMessage) error {
 	*f.At(l) = uint64(n)
 	return nil
 }
+
+// CountJSONItems returns an upper bound on the elements and members of all arrays and objects in a JSON text, without
+// allocating. An item of two bytes can decode into hundreds, so callers check the count before they decode untrusted text.
+func CountJSONItems(text []byte) (items int) {
+	inString := false
+	for i := 0; i < len(text); i++ {
+		switch text[i] {
+		case '\\':
+			i++ // an escaped quote does not end the string
+		case '"':
+			inString = !inString
+		case '[', '{', ',':
+			if !inString {
+				items++
+			}
+		}
+	}
+	return items
+}

@@ -274,7 +274,7 @@ func (ec *Conn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	switch r.Data() {
 	case wire.LinkEdge:
 		var msg wire.FromEdge
-		if err = wire.DecodeControl(d.Message.Bytes(), &msg); err == nil && ec.registered {
+		if err = wire.DecodeFromEdge(d.Message.Bytes(), &msg); err == nil && ec.registered {
 			ec.handleControl(&msg)
 		}
 	case wire.LinkWaypoint:

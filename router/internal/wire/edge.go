@@ -2,11 +2,14 @@ package wire
 
 import (
 	"encoding/binary"
+	"encoding/json"
+	"fmt"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
@@ -88,6 +91,28 @@ type FromEdge struct {
 	Deleted map[string]bool           `json:"deleted,omitempty"` // its temporary addresses that had links elsewhere, and are gone
 	// Resolve asks whether addresses are queues. A value that is not empty is the user for whom to auto-create the queue.
 	Resolve map[string]string `json:"resolve,omitempty"`
+}
+
+// Bounds of an encoded FromEdge. Each of its four maps holds one Chunk, which has up to 500 entries, and names that JSON can
+// escape to six times MaxNameBytes.
+const (
+	maxFromEdgeBytes = 8 << 20
+	maxFromEdgeItems = 4096
+)
+
+// DecodeFromEdge is DecodeControl for a message from an edge, which is not trusted. It checks the bounds before it decodes.
+func DecodeFromEdge(payload []byte, c *FromEdge) error {
+	if len(payload) > maxFromEdgeBytes {
+		return fmt.Errorf("the control message has %d bytes, and the limit is %d", len(payload), maxFromEdgeBytes)
+	}
+	content, _, _, err := DecodePacket(payload)
+	if err != nil {
+		return err
+	}
+	if items := model.CountJSONItems(content); items > maxFromEdgeItems {
+		return fmt.Errorf("the control message has %d items, and the limit is %d", items, maxFromEdgeItems)
+	}
+	return json.Unmarshal(content, c)
 }
 
 // ToEdge is a control message to an edge.

@@ -21,6 +21,8 @@ type Config struct {
 	Logger  *slog.Logger
 	// Authorize, if set, is called with each request and each Hello. Its error refuses the request or the session.
 	Authorize func(from string, m proto.Message) *Error
+	// IsEdge, if set, reports whether a node is an edge router that is not trusted. Its packets have a lower limit.
+	IsEdge func(node string) bool
 	// Now returns the current time. The default is time.Now.
 	Now func() time.Time
 	// TimeScale divides pingInterval, sessionTimeout, stopTimeout and maxBackoff. It is for tests. Zero means 1.

@@ -187,3 +187,23 @@ func parseMessages(b []byte) ([]Message, error) {
 	}
 	return messages, nil
 }
+
+// isResult reports whether a packet, which must have a header, holds only a successful pb.Response. Such a packet does not
+// expand when it is decoded, because the result stays encoded.
+func isResult(packet []byte) bool {
+	const fieldResponse, fieldType, fieldBody = 17, 1, 2
+	b := packet[headerSize:]
+	field, _, tagSize := protowire.ConsumeTag(b)
+	if field != fieldResponse {
+		return false
+	}
+	response, size := protowire.ConsumeBytes(b[tagSize:])
+	for len(response) > 0 {
+		field, _, n := protowire.ConsumeField(response)
+		if field != fieldType && field != fieldBody {
+			return false // also if the field is malformed
+		}
+		response = response[n:]
+	}
+	return tagSize+size == len(b)
+}

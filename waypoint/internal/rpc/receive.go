@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"errors"
+	"fmt"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -9,6 +10,12 @@ import (
 
 // receive is the network's callback for an incoming packet.
 func (h *Hub) receive(from string, packet []byte) {
+	if len(packet) > BatchBytes && h.cfg.IsEdge != nil && h.cfg.IsEdge(from) && !isResult(packet) {
+		// A message of two bytes can decode into hundreds. An edge opens no sessions and its requests are small, so only its
+		// results, such as the list of its connections, need a large packet.
+		h.rejectPacket(from, header{}, fmt.Errorf("%w: an edge has sent %d bytes that are not a result", ErrMalformed, len(packet)))
+		return
+	}
 	hd, messages, err := parsePacket(packet)
 	switch {
 	case err != nil:

@@ -45,6 +45,10 @@ const (
 
 	maxBody         = 64 << 10
 	maxManifestBody = 8 << 20
+
+	// These bound the body of any request by a caller who is not an administrator. They leave room for a policy of 1,000 rules.
+	maxUserBody      = 256 << 10
+	maxUserBodyItems = 5000
 )
 
 // Config holds the services behind the admin listener.
@@ -330,9 +334,17 @@ func readBody(ctx context.Context, limit int64) ([]byte, error) {
 
 // decodeBody decodes an optional JSON body into req, whose top-level JSON names are fields.
 func decodeBody(ctx context.Context, req any, fields []string, limit int64) error {
+	isAdministrator := callerOf(ctx).permissions.Level >= auth.Administrator
+	if !isAdministrator {
+		limit = min(limit, maxUserBody)
+	}
 	body, err := readBody(ctx, limit)
 	if err != nil {
 		return err
+	}
+	if items := model.CountJSONItems(body); !isAdministrator && items > maxUserBodyItems {
+		return admin.Errorf(admin.ErrInvalid, "the request body has %d JSON items; more than %d require the role %s",
+			items, maxUserBodyItems, auth.Administrator)
 	}
 	if !utf8.Valid(body) { // encoding/json would replace the invalid bytes
 		return admin.Errorf(admin.ErrInvalid, "the request body is not valid UTF-8")

@@ -25,7 +25,7 @@ func addManifestRoutes(api *server, a *waypoint.Admin) {
 		description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the " +
 			"request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first " +
 			"change. Use `dry-run` to see which messages would be dropped. A monitor may make a dry run of a manifest " +
-			"that has only the policy.",
+			"that has only the policy, in a body of up to 256 KiB and 5,000 JSON items.",
 		openToMonitors: true,
 	}, func(ctx context.Context, req admin.ApplyRequest) (admin.ApplyResult, error) {
 		caller := callerOf(ctx)

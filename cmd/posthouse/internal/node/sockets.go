@@ -152,7 +152,9 @@ type socket struct {
 	queue  *acceptQueue // nil unless a client listener has accepted it
 	busy   atomic.Bool  // it counts in queue.busy
 
-	received int // bytes; it stops counting beyond largeHandshakeBytes, and belongs to the goroutine that reads
+	// These belong to the goroutine that reads.
+	received int           // bytes; it stops counting beyond largeHandshakeBytes
+	chain    *pendingChain // set from a TLS ClientHello until the peer's chain is verified
 
 	// Guarded by pools.mu.
 	isLarge bool // its handshake is or was large
@@ -165,7 +167,14 @@ type socket struct {
 }
 
 // Read implements net.Conn. It must not be called concurrently.
-func (c *socket) Read(p []byte) (n int, err error) {
+func (c *socket) Read(p []byte) (int, error) {
+	if c.chain != nil {
+		return c.readChain(p)
+	}
+	return c.read(p)
+}
+
+func (c *socket) read(p []byte) (n int, err error) {
 	if !c.talked.Load() {
 		c.setBusy(false)
 	}

@@ -47,7 +47,7 @@ func (n *Node) setUpTLS() (err error) {
 		if n.adminCerts, err = certs.Load(certs.Files(t)); err != nil {
 			return fmt.Errorf("admin.tls: %w", err)
 		}
-		n.adminListener = tls.NewListener(n.adminListener, n.adminCerts.Server())
+		n.adminListener = tls.NewListener(n.adminListener, boundHandshakes(n.adminCerts.Server()))
 	}
 	if err := n.loadNodeCerts(); err != nil {
 		return err
@@ -57,9 +57,9 @@ func (n *Node) setUpTLS() (err error) {
 		return nil
 	}
 	if n.raftListener != nil {
-		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(n.members.raftCertificates)}
+		n.raftListener = abruptListener{n.raftListener, boundHandshakes(n.nodeCerts.NodeServer(n.members.raftCertificates))}
 	}
-	server := n.nodeCerts.NodeServer(anyNode)
+	server := boundHandshakes(n.nodeCerts.NodeServer(anyNode))
 	if n.routerListener != nil {
 		n.routerListener = tls.NewListener(n.routerListener, server)
 	}
@@ -156,9 +156,9 @@ func (n *Node) clientTLS() *tls.Config {
 		return nil
 	}
 	if n.cfg.AMQP.TLS.RequiresCertificate() {
-		return n.clientCerts.MutualServer()
+		return boundHandshakes(n.clientCerts.MutualServer())
 	}
-	return n.clientCerts.Server()
+	return boundHandshakes(n.clientCerts.Server())
 }
 
 // dialNode connects to another node's router port.

@@ -109,7 +109,8 @@ func newDiff(env *command.Env) *cobra.Command {
 		Use:   "diff -f FILE",
 		Short: "Show what apply would change",
 		Long: `Validate a manifest, and show field by field what "posthouse apply" would change, and what that would drop. A secret that
-differs is reported, but not shown. The command needs the role administrator, or monitor if the file has only the policy.
+differs is reported, but not shown. The command needs the role administrator, or monitor if the file has only the policy,
+with up to about 1,000 rules.
 
 Exits with 0 if nothing would change, 1 if something would, and 2 on an error.`,
 		Example: "  posthouse diff -f manifest.yaml\n  posthouse diff -f manifest.yaml --prune",

@@ -1,0 +1,149 @@
+package node
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"net"
+	"runtime"
+	"slices"
+)
+
+// Package tls accepts a ClientHello of 64 KiB and a certificate chain of 256 KiB. It decodes both before the peer has proved
+// that it has a key, and a certificate with many empty names is 75 times as large when decoded (G7). TLS 1.3 encrypts the
+// chain, so we cannot count the names before they are decoded. Instead we limit the bytes of a handshake, decode only a few
+// long chains at a time, and afterwards keep only the certificates that the CA vouches for.
+
+const (
+	// maxHelloBytes leaves room for post-quantum key shares and a session ticket.
+	maxHelloBytes = 6 << 10
+	// maxTicketBytes bounds a session ticket, which holds the client's chain and returns in the client's next ClientHello.
+	maxTicketBytes = 2 << 10
+	// maxTLSBytes bounds what a peer sends until its chain is verified. Four RSA-4096 certificates with 100 names take 9 KiB.
+	maxTLSBytes = 16 << 10
+	// shortTLSBytes is the size up to which a handshake needs no turn. It leaves room for a certificate of `cert issue`.
+	shortTLSBytes = 3 << 10
+	// maxTimestamps bounds the signed certificate timestamps (RFC 6962) that come with a chain.
+	maxTimestamps = 16
+)
+
+var errLongTLSHandshake = fmt.Errorf("the peer's TLS handshake is larger than %d bytes; use a shorter certificate chain", maxTLSBytes)
+
+// boundHandshakes adds these bounds to a server's configuration from package certs, and returns the configuration.
+func boundHandshakes(server *tls.Config) *tls.Config {
+	configFor := server.GetConfigForClient
+	turns := make(chan struct{}, runtime.GOMAXPROCS(0))
+	server.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		c := socketBeneath(hello.Conn)
+		if c == nil {
+			return configFor(hello) // no TCP listener has accepted the connection
+		}
+		if c.received > maxHelloBytes {
+			return nil, fmt.Errorf("the peer's TLS ClientHello is larger than %d bytes; offer fewer extensions", maxHelloBytes)
+		}
+		config, err := configFor(hello)
+		if err != nil {
+			return nil, err
+		}
+		c.chain = &pendingChain{turns: turns, handshake: hello.Context(), open: socketContext(hello.Context(), c)}
+		verify := config.VerifyConnection
+		config.VerifyConnection = func(state tls.ConnectionState) error { // also called if the peer has sent no certificate
+			c.chain.endTurn()
+			c.chain = nil
+			if n := len(state.SignedCertificateTimestamps); n > maxTimestamps {
+				return fmt.Errorf("the peer's certificate has %d timestamps; send at most %d", n, maxTimestamps)
+			}
+			releaseUnusedCertificates(state)
+			if verify == nil {
+				return nil
+			}
+			return verify(state)
+		}
+		config.WrapSession = func(state tls.ConnectionState, session *tls.SessionState) ([]byte, error) {
+			ticket, err := server.EncryptTicket(state, session)
+			if len(ticket) > maxTicketBytes {
+				// An error would fail this handshake. An invalid ticket only makes the next handshake a full one.
+				return []byte{0}, nil
+			}
+			return ticket, err
+		}
+		return config, nil
+	}
+	return server
+}
+
+// pendingChain makes the long handshakes of a listener take turns. A peer can make the verification of its chain slow, so
+// thousands of decoded chains would otherwise be in memory at once. A handshake never has a turn while it waits for its peer.
+type pendingChain struct {
+	turns     chan struct{}   // holds an element for each handshake that has a turn
+	handshake context.Context // ends with the handshake
+	open      context.Context // also ends when the socket is closed
+	keepTurn  func() bool     // stops the end of the handshake from ending the turn; nil without a turn
+}
+
+// takeTurn waits for a turn, if the socket has received enough to need one.
+func (p *pendingChain) takeTurn(received int) error {
+	if received <= shortTLSBytes {
+		return nil
+	}
+	select {
+	case p.turns <- struct{}{}:
+		p.keepTurn = context.AfterFunc(p.handshake, func() { <-p.turns })
+		return nil
+	case <-p.open.Done():
+		return net.ErrClosed
+	}
+}
+
+func (p *pendingChain) endTurn() {
+	if p.keepTurn != nil && p.keepTurn() {
+		<-p.turns
+	}
+	p.keepTurn = nil
+}
+
+// readChain is Read for a socket that has a pendingChain.
+func (c *socket) readChain(p []byte) (int, error) {
+	c.chain.endTurn()
+	if c.received >= maxTLSBytes {
+		return 0, errLongTLSHandshake
+	}
+	n, err := c.read(p[:min(len(p), maxTLSBytes-c.received)])
+	if err == nil {
+		err = c.chain.takeTurn(c.received)
+	}
+	if err != nil {
+		return 0, err // package tls would decode the bytes despite the error
+	}
+	return n, nil
+}
+
+// Write implements net.Conn.
+func (c *socket) Write(p []byte) (int, error) {
+	if c.chain == nil {
+		return c.TCPConn.Write(p)
+	}
+	hadTurn := c.chain.keepTurn != nil
+	c.chain.endTurn()
+	n, err := c.TCPConn.Write(p)
+	if err == nil && !hadTurn {
+		// This was the answer to the ClientHello. A peer can send its chain along with that, so no Read may follow.
+		err = c.chain.takeTurn(c.received)
+	}
+	return n, err
+}
+
+// releaseUnusedCertificates frees the decoded form of the certificates that are in none of the verified chains. Anyone can
+// append such certificates, and the connection would keep them until it closes. We cannot refuse them, because many clients
+// send a spare root or intermediate.
+//
+// This relies on PeerCertificates being the connection's own slice, which TestG07TLSHandshakeMemory checks.
+func releaseUnusedCertificates(state tls.ConnectionState) {
+	used := slices.Concat(state.VerifiedChains...)
+	for i, certificate := range state.PeerCertificates {
+		if !slices.ContainsFunc(used, certificate.Equal) {
+			state.PeerCertificates[i] = &x509.Certificate{Raw: certificate.Raw}
+		}
+	}
+}
