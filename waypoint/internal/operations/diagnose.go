@@ -56,11 +56,16 @@ func explainRefusals(s *admin.Subscription, refusals []admin.Refusal) {
 	} else {
 		text += fmt.Sprintf(", from user %s (container %q) at node %s: %s", r.User, r.ContainerID, r.Node, r.Error)
 	}
-	// The shard's leader knows only what it has stored, so its claim that nothing was published is wrong.
 	s.BlockedReasons = slices.DeleteFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
-		return b.Reason == rpc.StallNoMessagesYet && b.Unmatched == 0
+		return saysNothingWasPublished(b) || b.Reason == admin.ReasonRefused
 	})
 	s.BlockedReasons = append(s.BlockedReasons, admin.BlockedReason{Reason: admin.ReasonRefused, Text: text})
+}
+
+// saysNothingWasPublished reports whether a reason would be wrong if routers have refused messages. The shard's leader, which
+// gives the reason, knows only the messages that have reached it.
+func saysNothingWasPublished(b admin.BlockedReason) bool {
+	return b.Reason == rpc.StallNoMessagesYet && b.Unmatched == 0
 }
 
 // diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -33,6 +34,11 @@ func TestG11RefusalsOfPresettledMessagesOutlastTheirPublisher(t *testing.T) {
 			})
 			if !strings.Contains(d.Text, "max-bytes") || strings.Contains(d.Text, "nothing has been published") {
 				t.Errorf("got %q, want max-bytes as the only explanation", d.Text)
+			}
+			shown, err := n.client().Subscription(c.ctx, admin.SubscriptionRef{Name: queue})
+			isRefusal := func(r admin.BlockedReason) bool { return r.Reason == admin.ReasonRefused }
+			if err != nil || !slices.ContainsFunc(shown.BlockedReasons, isRefusal) {
+				t.Errorf("the queue has the reasons %+v and the error %v, want the refusal", shown.BlockedReasons, err)
 			}
 			address, err := n.client().Address(c.ctx, admin.AddressRef{Address: queue})
 			if err != nil || len(address.Refusals) != 1 {

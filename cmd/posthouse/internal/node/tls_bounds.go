@@ -1,9 +1,12 @@
 package node
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/asn1"
+	"errors"
 	"fmt"
 	"net"
 	"runtime"
@@ -13,7 +16,7 @@ import (
 // Package tls accepts a ClientHello of 64 KiB and a certificate chain of 256 KiB. It decodes both before the peer has proved
 // that it has a key, and a certificate with many empty names is 75 times as large when decoded (G7). TLS 1.3 encrypts the
 // chain, so we cannot count the names before they are decoded. Instead we limit the bytes of a handshake, decode only a few
-// long chains at a time, and afterwards keep only the certificates that the CA vouches for.
+// long chains at a time, and refuse a chain whose decoded form is large without the CA vouching for it.
 
 const (
 	// maxHelloBytes leaves room for post-quantum key shares and a session ticket.
@@ -24,6 +27,8 @@ const (
 	maxTLSBytes = 16 << 10
 	// shortTLSBytes is the size up to which a handshake needs no turn. It leaves room for a certificate of `cert issue`.
 	shortTLSBytes = 3 << 10
+	// maxSpareBytes bounds the decoded size of the certificates that the CA does not vouch for. An ordinary one takes 10 KiB.
+	maxSpareBytes = 48 << 10
 	// maxTimestamps bounds the signed certificate timestamps (RFC 6962) that come with a chain.
 	maxTimestamps = 16
 )
@@ -47,6 +52,7 @@ func boundHandshakes(server *tls.Config) *tls.Config {
 			return nil, err
 		}
 		c.chain = &pendingChain{turns: turns, handshake: hello.Context(), open: socketContext(hello.Context(), c)}
+		config.VerifyPeerCertificate = checkSpareCertificates
 		verify := config.VerifyConnection
 		config.VerifyConnection = func(state tls.ConnectionState) error { // also called if the peer has sent no certificate
 			c.chain.endTurn()
@@ -54,7 +60,6 @@ func boundHandshakes(server *tls.Config) *tls.Config {
 			if n := len(state.SignedCertificateTimestamps); n > maxTimestamps {
 				return fmt.Errorf("the peer's certificate has %d timestamps; send at most %d", n, maxTimestamps)
 			}
-			releaseUnusedCertificates(state)
 			if verify == nil {
 				return nil
 			}
@@ -134,16 +139,46 @@ func (c *socket) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// releaseUnusedCertificates frees the decoded form of the certificates that are in none of the verified chains. Anyone can
-// append such certificates, and the connection would keep them until it closes. We cannot refuse them, because many clients
-// send a spare root or intermediate.
+// checkSpareCertificates is a tls.Config.VerifyPeerCertificate. It bounds the certificates that are in none of the verified
+// chains. Anyone can append such certificates, and the connection keeps them decoded until it closes. We cannot refuse them all,
+// because many clients send a spare root or intermediate.
 //
-// This relies on PeerCertificates being the connection's own slice, which TestG07TLSHandshakeMemory checks.
-func releaseUnusedCertificates(state tls.ConnectionState) {
-	used := slices.Concat(state.VerifiedChains...)
-	for i, certificate := range state.PeerCertificates {
-		if !slices.ContainsFunc(used, certificate.Equal) {
-			state.PeerCertificates[i] = &x509.Certificate{Raw: certificate.Raw}
+// VerifyConnection would be too late for this check. In TLS 1.2 it is called only after the peer's next message, which an
+// attacker does not send.
+func checkSpareCertificates(sent [][]byte, verified [][]*x509.Certificate) error {
+	vouchedFor := slices.Concat(verified...)
+	size := 0
+	for _, der := range sent {
+		if !slices.ContainsFunc(vouchedFor, func(c *x509.Certificate) bool { return bytes.Equal(c.Raw, der) }) {
+			size += decodedSize(der)
 		}
 	}
+	if size > maxSpareBytes {
+		return errors.New("the peer has sent too many certificates or names that are not part of its chain; remove the spare certificates")
+	}
+	return nil
+}
+
+// decodedSize estimates the bytes that package x509 needs for a sequence of DER values, beyond the encoded bytes.
+func decodedSize(der []byte) (size int) {
+	const (
+		bytesPerValue   = 160 // a url.URL, which is the largest
+		bytesPerOIDByte = 16  // an int, with spare capacity
+	)
+	for len(der) > 0 {
+		var value asn1.RawValue
+		rest, err := asn1.Unmarshal(der, &value)
+		if err != nil {
+			break // these bytes are opaque, such as a key identifier
+		}
+		size += bytesPerValue
+		switch {
+		case value.IsCompound || value.Tag == asn1.TagOctetString: // an extension wraps its values in an octet string
+			size += decodedSize(value.Bytes)
+		case value.Tag == asn1.TagOID:
+			size += bytesPerOIDByte * len(value.Bytes)
+		}
+		der = rest
+	}
+	return size
 }

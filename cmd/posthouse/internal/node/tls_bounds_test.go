@@ -118,7 +118,8 @@ func TestG07TLSHandshakeMemory(t *testing.T) {
 		refusal string
 	}{
 		{"one certificate", p.as("alice"), ""},
-		{"the largest chain", p.padded(maxTLSBytes - 3<<10), ""},
+		{"the largest spare certificate", p.padded(500), ""},
+		{"the largest chain", p.padded(maxTLSBytes - 3<<10), "remove the spare certificates"},
 		{"a longer chain", p.padded(60 << 10), "shorter certificate chain"},
 		{"the largest hello", offering((maxHelloBytes - 2<<10) / 2), ""},
 		{"a longer hello", offering(30_000), "ClientHello is larger"},
