@@ -35,6 +35,8 @@ const (
 	replayed exception = "a seek replays messages"
 	// Could hide a seek that always fails. It covers only a seek into the past, and the error for limits only if there are some.
 	cannotSeek exception = "a seek fails if its position is not retained, or the backlog would exceed its limits"
+	// Could hide a seek that never waits for dead letters. It needs a fault, or dead-letter queues that the plan keeps full.
+	seekIsBlocked exception = "a seek is refused while dead letters or a transaction cannot finish"
 	// Could hide a seek that replays nothing after an edit. It covers only messages that a later definition does not take.
 	wasEdited exception = "a seek applies the present address and selector"
 	// Could hide a site that forwards out of order. It covers only messages that the backlog need not have taken.
@@ -820,6 +822,8 @@ func (f *facts) changeException(c *change) exception {
 		return alreadyDone
 	case c.kind == edit && slices.ContainsFunc(absences(f.permissionChanges(c.backlog.owner, c.backlog.flow), revoke, grant), c.overlaps):
 		return lostPermission
+	case c.kind == seek && errors.Is(c.err, admin.ErrConflict) && (f.plan.uses(fullDeadLetters) || f.isDisturbed(c.period)):
+		return seekIsBlocked
 	case c.rewind > 0 && errors.Is(c.err, admin.ErrConflict):
 		return cannotSeek
 	case c.rewind > 0 && errors.Is(c.err, admin.ErrLimitExceeded) && (c.backlog.hasSizeLimit() || f.quorumMayLackSpace(c.period)):

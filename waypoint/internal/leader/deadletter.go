@@ -405,6 +405,8 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 			d.dispatcher.release(c, c.find(m.Seq))
 			continue
 		}
+		// The dead-letter queue has had room, so a failure of the next message starts with the shortest backoff again.
+		s.backoff = 0
 		if !m.Discarded {
 			d.metrics.DeadLetters.WithLabelValues(m.Cause.String()).Inc()
 		}

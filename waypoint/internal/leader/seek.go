@@ -42,9 +42,9 @@ type seekJob struct {
 	response *pb.SeekResponse // set once it is proposed
 }
 
-// seekTimeout bounds a request, so that it does not take effect long after its caller has timed out. A retry continues
-// where the backfill has stopped.
-const seekTimeout = 5 * time.Second
+// seekTimeout bounds a request, so that it does not take effect long after its caller has timed out, and so that a refusal
+// arrives while the caller still waits. A retry continues where the backfill has stopped.
+const seekTimeout = rpc.AttemptTimeout - 2*time.Second
 
 // seek handles pb.SeekRequest.
 func (s *seeker) seek(req *pb.SeekRequest, reply replyFunc) {
@@ -119,11 +119,15 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 	}
 	c := s.links.openCursor(cur.Sub)
 	if reason := s.obstacle(b, c); reason != "" {
-		if s.epoch.Now().After(job.deadline) {
-			return rpc.Errorf("amqp:resource-locked", "subscription %q %s; pause it, and repeat when that has ended", cur.Name, reason)
+		if !s.epoch.Now().After(job.deadline) {
+			s.pending = append(s.pending, job)
+			return nil
 		}
-		s.pending = append(s.pending, job)
-		return nil
+		if stall, isStuck := s.deadLetters.stall(c.sub); isStuck {
+			// Pausing the subscription would not help.
+			return rpc.Errorf("amqp:resource-locked", "subscription %q cannot seek until its dead letters have been moved: %s", cur.Name, stall.Detail)
+		}
+		return rpc.Errorf("amqp:resource-locked", "subscription %q %s; pause it, and repeat when that has ended", cur.Name, reason)
 	}
 	// Dispatch stops until the seek is applied, so that Delivered covers every message that was sent before it.
 	s.dispatcher.marks.fence(b, c, 0)

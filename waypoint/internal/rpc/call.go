@@ -166,9 +166,9 @@ func (c LeaderCaller) attempt(ctx context.Context, node string, group uint32, re
 	return c.Hub.attempt(lasting, node, group, req)
 }
 
-// attempt calls one node. It stops waiting after attemptTimeout, or when the network learns of another leader.
+// attempt calls one node. It stops waiting after AttemptTimeout, or when the network learns of another leader.
 func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.Message) (proto.Message, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, attemptTimeout, errAttemptTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, AttemptTimeout, errAttemptTimeout)
 	defer cancel()
 	before, _ := h.Resolve(group)
 	callCtx, abort := context.WithCancelCause(ctx)

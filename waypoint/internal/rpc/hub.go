@@ -27,10 +27,12 @@ type Config struct {
 	TimeScale int
 }
 
+// AttemptTimeout is how long a call waits for one node before it retries. A later response never reaches the caller.
+const AttemptTimeout = 5 * time.Second
+
 const (
 	pingInterval   = time.Second     // how long a session may be idle before the client pings
 	sessionTimeout = 3 * time.Second // ends a session that has received nothing for this long
-	attemptTimeout = 5 * time.Second // how long a call waits for one node before it retries
 
 	// The bounds of the backoff between attempts to open a session or to call a leader.
 	minBackoff, maxBackoff = 50 * time.Millisecond, time.Second

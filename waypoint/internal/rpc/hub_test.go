@@ -487,7 +487,7 @@ func TestFailedCallReturnsTheErrorOfItsCause(t *testing.T) {
 	})
 }
 
-// A call to a deposed leader is retried as soon as the network knows the new one, without waiting for attemptTimeout.
+// A call to a deposed leader is retried as soon as the network knows the new one, without waiting for AttemptTimeout.
 func TestCallFollowsLeader(t *testing.T) {
 	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		a, b, c := w.hub("a"), w.hub("b"), w.hub("c")

@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -238,5 +239,18 @@ func TestDeadLetterLargerThanItsQueueIsNotMoved(t *testing.T) {
 	lab.reject()
 	if failure := lab.awaitMove(); !strings.Contains(failure, "--max-bytes") {
 		t.Fatalf("the move ended with %q, and the dead-letter queue is %+v", failure, lab.show("dead"))
+	}
+}
+
+func TestSeekNamesTheDeadLettersThatBlockIt(t *testing.T) {
+	t.Parallel()
+	lab := newDeadLetterLab(t, "", ",default-max-bytes=10000")
+	lab.must(lab.sender.Send(lab.ctx, lab.ofSize(largeBody, 10_000), nil))
+	lab.reject()
+	lab.awaitMove()
+
+	_, err := lab.node.client().Seek(lab.ctx, admin.SeekRequest{SubscriptionRef: admin.SubscriptionRef{Name: "jobs"}, To: "latest"})
+	if !errors.Is(err, admin.ErrConflict) || !strings.Contains(err.Error(), "--max-bytes") {
+		t.Fatalf("got %v, want a conflict that says how to make room for the dead letter", err)
 	}
 }
