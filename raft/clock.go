@@ -120,7 +120,7 @@ type groupClock struct {
 	mu       sync.Mutex // serializes check
 	epoch    uint64     // the leadership epoch that agreed and watching belong to
 	agreed   int64      // the latest elapsed time at which the wall clocks matched the timeline
-	watching bool       // the timeline has the downtime before this epoch, so any further jump is a step of the clocks
+	watching bool       // the downtime before this epoch has been recorded, so any further jump is a step of the clocks
 }
 
 // Now returns the group's elapsed time in milliseconds. On the leader it is the time that a command proposed now would

@@ -143,7 +143,7 @@ func (s *Store) open() error {
 	if err := s.metrics.register(s.cfg.Registerer, s); err != nil {
 		return err
 	}
-	// A dry run is nobody's copy, and its files move into memory when they are written.
+	// A dry run is not a replica that others rely on, and its files move into memory when they are written.
 	if !s.cfg.DryRun {
 		if err := s.watchPresence(); err != nil {
 			return err

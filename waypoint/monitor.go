@@ -116,6 +116,7 @@ func (m *monitor) sampleRouters() (reached []string) {
 	for _, p := range roster.Nodes {
 		grace[p.Name] = m.routerGrace[p.Name] - sampleInterval
 		if m.network.Direct(p.Name) {
+			// A connection that is open but silent has already used up a part of the grace.
 			grace[p.Name] = raft.StallTimeout - m.paths[p.Name].silent
 		}
 		if grace[p.Name] > 0 {

@@ -3,9 +3,11 @@ package waypoint
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -45,5 +47,12 @@ func (w *Waypoint) CallNode(ctx context.Context, node, op string, body []byte) (
 		return nil, errors.New("the node is still starting")
 	}
 	response, _ := result.(*pb.NodeQueryResponse)
+	if items := model.CountJSONItems(response.GetBody()); items > maxEdgeResponseItems && w.isEdge(node) {
+		return nil, fmt.Errorf("the edge's response has %d items, and the limit is %d", items, maxEdgeResponseItems)
+	}
 	return response.GetBody(), err
 }
+
+// maxEdgeResponseItems bounds the JSON items in the response of an edge, which is not trusted. The longest list that an edge
+// reports has 1 MiB, which is about 70,000 items.
+const maxEdgeResponseItems = 100_000

@@ -103,14 +103,15 @@ func (r Reality) areLinked(a, b string) bool { return !r.BrokenLinks[[2]string{a
 // hasBrokenLink reports whether two running members cannot reach each other.
 func (r Reality) hasBrokenLink() bool { return r.largestClique(r.Running) < len(r.Running) }
 
-// largestClique returns the size of the largest subset of members that all reach each other.
+// largestClique returns the size of the largest subset of members that all reach each other on both ports.
 func (r Reality) largestClique(members []string) (largest int) {
 	for subset := range uint(1) << len(members) {
 		isClique := true
 		for i, a := range members {
 			for j, b := range members[:i] {
 				hasBoth := subset>>i&1 == 1 && subset>>j&1 == 1
-				isClique = isClique && (!hasBoth || r.areLinked(a, b))
+				isBroken := !r.areLinked(a, b) || r.BrokenRouterLinks[[2]string{a, b}]
+				isClique = isClique && (!hasBoth || !isBroken)
 			}
 		}
 		if isClique {

@@ -103,23 +103,28 @@ func runWithoutFaults(t *testing.T, p *plan, length time.Duration) *Report {
 }
 
 // TestG18StatusCountsOnlyMembersThatReachEachOther holds each failure of a link for an audit, with three and with five members.
+// The gate has time for only some of the failures.
 func TestG18StatusCountsOnlyMembersThatReachEachOther(t *testing.T) {
-	for _, members := range []int{3, 5} {
+	t.Parallel()
+	for members, failures := range map[int][]linkFailure{
+		3: testenv.Size([]linkFailure{{}, {port: raftPort, isOneWay: true}, {port: routerPort, isOneWay: true}}, linkFailures),
+		5: testenv.Size([]linkFailure{{}}, linkFailures),
+	} {
 		t.Run(fmt.Sprint(members, " members"), func(t *testing.T) {
 			t.Parallel()
 			seed := testenv.Seed()
 			report := simulate(t, seed, func(s System) *Report {
-				hold := func(m Maintenance) { holdBrokenLinks(m.actor, s.(*simulation), members) }
+				hold := func(m Maintenance) { holdBrokenLinks(m.actor, s.(*simulation), members, failures) }
 				return runPlan(s, &plan{prefix: "links"}, random{rand.New(rand.NewPCG(seed, 0))}, Options{Seed: seed, Maintain: hold})
 			})
-			if audits := len(report.history.audits); audits < len(linkFailures) {
+			if audits := len(report.history.audits); audits < len(failures) {
 				t.Errorf("the run has only %d audits", audits)
 			}
 		})
 	}
 }
 
-func holdBrokenLinks(a actor, s *simulation, members int) {
+func holdBrokenLinks(a actor, s *simulation, members int, failures []linkFailure) {
 	if members > len(s.Members()) {
 		growth := &fault{kind: memberChange, period: period{a.history.now(), never}}
 		a.history.record(func() { a.history.faults = append(a.history.faults, growth) })
@@ -128,7 +133,7 @@ func holdBrokenLinks(a actor, s *simulation, members int) {
 		a.history.stamp(&growth.ended)
 	}
 	a.publishOne(new(flow), "links.greeting") // the check of idle nodes needs the metrics of a user
-	for _, how := range linkFailures {
+	for _, how := range failures {
 		s.linkFailures = []linkFailure{how}
 		a.holdFaults(BrokenLink, pick(a.random, s.Members()))
 	}

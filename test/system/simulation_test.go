@@ -224,7 +224,7 @@ func (s *simulation) Supports(kind FaultKind, node string) bool {
 func (s *simulation) Reality() Reality {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r := Reality{BrokenLinks: map[[2]string]bool{}}
+	r := Reality{BrokenLinks: map[[2]string]bool{}, BrokenRouterLinks: map[[2]string]bool{}}
 	for _, member := range s.members {
 		switch s.impaired[member] {
 		case "":
@@ -235,9 +235,14 @@ func (s *simulation) Reality() Reality {
 		}
 		for _, other := range s.members {
 			// TCP needs both directions, so a block in one direction stops the connections of both members.
-			if link := [2]string{member, other}; s.blocks[link] > 0 || s.blockedRaft[link] > 0 {
+			link, reverse := [2]string{member, other}, [2]string{other, member}
+			if s.blocks[link] > 0 || s.blockedRaft[link] > 0 {
 				r.BrokenLinks[link] = true
-				r.BrokenLinks[[2]string{other, member}] = true
+				r.BrokenLinks[reverse] = true
+			}
+			if s.blockedRouter[link] > 0 {
+				r.BrokenRouterLinks[link] = true
+				r.BrokenRouterLinks[reverse] = true
 			}
 		}
 	}
@@ -324,7 +329,7 @@ type linkFailure struct {
 	isOneWay bool
 }
 
-var linkFailures = []linkFailure{{"", false}, {"", true}, {raftPort, false}, {raftPort, true}, {routerPort, false}}
+var linkFailures = []linkFailure{{"", false}, {"", true}, {raftPort, false}, {raftPort, true}, {routerPort, false}, {routerPort, true}}
 
 // breakLink separates two members.
 func (s *simulation) breakLink(from, to string, how linkFailure) (details string, repair func()) {

@@ -36,6 +36,8 @@ type Reality struct {
 	FullDisks []string
 	// BrokenLinks holds the pairs of members, in both orders, of which at least one cannot reach the other's Raft port.
 	BrokenLinks map[[2]string]bool
+	// BrokenRouterLinks is the same for the router port. Such a link does not affect elections.
+	BrokenRouterLinks map[[2]string]bool
 }
 
 // audit is what the members have said at a time when the faults had not changed for auditDelay.
@@ -105,7 +107,8 @@ func (a actor) auditStatus(oracle Oracle) {
 }
 
 func (r Reality) equals(other Reality) bool {
-	return slices.Equal(r.Running, other.Running) && slices.Equal(r.FullDisks, other.FullDisks) && maps.Equal(r.BrokenLinks, other.BrokenLinks)
+	hasSameLinks := maps.Equal(r.BrokenLinks, other.BrokenLinks) && maps.Equal(r.BrokenRouterLinks, other.BrokenRouterLinks)
+	return hasSameLinks && slices.Equal(r.Running, other.Running) && slices.Equal(r.FullDisks, other.FullDisks)
 }
 
 // askMember returns what `posthouse cluster status` and a scrape of the metrics get from a member.

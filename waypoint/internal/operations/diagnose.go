@@ -56,16 +56,11 @@ func explainRefusals(s *admin.Subscription, refusals []admin.Refusal) {
 	} else {
 		text += fmt.Sprintf(", from user %s (container %q) at node %s: %s", r.User, r.ContainerID, r.Node, r.Error)
 	}
+	// The refusal is the reason why nothing has been stored, so the advice to check the address would mislead.
 	s.BlockedReasons = slices.DeleteFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
-		return saysNothingWasPublished(b) || b.Reason == admin.ReasonRefused
+		return b.Reason == rpc.StallNoMessagesYet && b.Unmatched == 0
 	})
 	s.BlockedReasons = append(s.BlockedReasons, admin.BlockedReason{Reason: admin.ReasonRefused, Text: text})
-}
-
-// saysNothingWasPublished reports whether a reason would be wrong if routers have refused messages. The shard's leader, which
-// gives the reason, knows only the messages that have reached it.
-func saysNothingWasPublished(b admin.BlockedReason) bool {
-	return b.Reason == rpc.StallNoMessagesYet && b.Unmatched == 0
 }
 
 // diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be
@@ -212,7 +207,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		if i.Selector != "" { // Count starts at 0 with each leader, so other messages may have been published.
 			what, check = "nothing that matches "+i.Selector, "the address and the selector"
 		}
-		text := fmt.Sprintf("%s has been published to %q since the subscription was created %s ago; check %s",
+		text := fmt.Sprintf("%s has been stored for %q since the subscription was created %s ago; check %s",
 			what, i.Address, elapsed(i.CreatedAt), check)
 		looksLikePattern := func(address string) bool { return strings.ContainsAny(address, "*#") && !model.IsPattern(address) }
 		if model.AnyElement(i.Address, looksLikePattern) {

@@ -128,12 +128,8 @@ func (v OwnerView) Subscription(ctx context.Context, ref admin.SubscriptionRef) 
 	if ref, err = v.resolve(ctx, ref); err != nil {
 		return s, err
 	}
-	s, err = v.admin.describe(ctx, ref)
-	s = v.redact(s)
-	if slices.ContainsFunc(s.BlockedReasons, saysNothingWasPublished) {
-		explainRefusals(&s, v.refusals(ctx, s.Address))
-	}
-	return s, err
+	s, err = v.admin.Subscription(ctx, ref)
+	return v.redact(s), err
 }
 
 // Diagnose explains why no messages flow. It names the client only if that belongs to the user.

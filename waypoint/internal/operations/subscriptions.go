@@ -38,16 +38,7 @@ func (a *Admin) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRe
 }
 
 // Subscription returns one subscription.
-func (a *Admin) Subscription(ctx context.Context, ref admin.SubscriptionRef) (admin.Subscription, error) {
-	s, err := a.describe(ctx, ref)
-	if slices.ContainsFunc(s.BlockedReasons, saysNothingWasPublished) {
-		explainRefusals(&s, a.nodes.Refusals(ctx, s.Address))
-	}
-	return s, err
-}
-
-// describe returns one subscription without asking the routers for refused messages, which only some callers may see.
-func (a *Admin) describe(ctx context.Context, ref admin.SubscriptionRef) (_ admin.Subscription, err error) {
+func (a *Admin) Subscription(ctx context.Context, ref admin.SubscriptionRef) (_ admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
 	defer cancel()
@@ -61,7 +52,7 @@ func (a *Admin) describe(ctx context.Context, ref admin.SubscriptionRef) (_ admi
 // BacklogHistory returns the recent sizes of a backlog. The last sample is the current size.
 func (a *Admin) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef) (samples []admin.BacklogSample, err error) {
 	defer a.translate(ctx, &err)
-	s, err := a.describe(ctx, ref)
+	s, err := a.Subscription(ctx, ref)
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -188,10 +189,12 @@ func parseMessages(b []byte) ([]Message, error) {
 	return messages, nil
 }
 
-// isResult reports whether a packet, which must have a header, holds only a successful pb.Response. Such a packet does not
-// expand when it is decoded, because the result stays encoded.
+// isResult reports whether a packet, which must have a header, holds only a pb.Response with a pb.NodeQueryResponse. Such a
+// packet does not expand when it is decoded, because the content of that response is a byte string.
 func isResult(packet []byte) bool {
 	const fieldResponse, fieldType, fieldBody = 17, 1, 2
+	typeName := string(proto.MessageName(new(pb.NodeQueryResponse)))
+	wantedType := protowire.AppendString(protowire.AppendTag(nil, fieldType, protowire.BytesType), typeName)
 	b := packet[headerSize:]
 	field, _, tagSize := protowire.ConsumeTag(b)
 	if field != fieldResponse {
@@ -200,7 +203,8 @@ func isResult(packet []byte) bool {
 	response, size := protowire.ConsumeBytes(b[tagSize:])
 	for len(response) > 0 {
 		field, _, n := protowire.ConsumeField(response)
-		if field != fieldType && field != fieldBody {
+		namesTheType := field == fieldType && bytes.Equal(response[:n], wantedType)
+		if !namesTheType && field != fieldBody {
 			return false // also if the field is malformed
 		}
 		response = response[n:]

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -23,12 +24,16 @@ func TestG07EdgePacketMemory(t *testing.T) {
 	}
 	callHeader := appendHeader(nil, header{dir: call})
 	const size = 1 << 20
-	result := encode(t, &pb.Response{Type: "result", Body: make([]byte, size)})[headerSize:]
+	resultOf := func(m proto.Message) []byte {
+		return encode(t, &pb.Response{Type: string(proto.MessageName(m)), Body: make([]byte, size)})[headerSize:]
+	}
+	result := resultOf(new(pb.NodeQueryResponse))
 	refusal := protowire.AppendBytes(protowire.AppendTag(nil, 3, protowire.BytesType), empty(3, size))
 	for name, messages := range map[string][]byte{
 		"many messages":            empty(17, size),
 		"a result before those":    slices.Concat(result, empty(17, size)),
 		"a refusal with many keys": protowire.AppendBytes(protowire.AppendTag(nil, 17, protowire.BytesType), refusal),
+		"a result that expands":    resultOf(new(pb.ListSubscriptionsResponse)),
 		"many publishes":           encode(t, &PublishBatch{Items: make([]PublishItem, size/6)})[headerSize:],
 	} {
 		packet := slices.Concat(callHeader, messages)

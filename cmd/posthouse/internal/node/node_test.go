@@ -234,7 +234,7 @@ func TestDiagnosisFollowsTheStateOfTheSubscription(t *testing.T) {
 			t.Errorf("%s: the subscription lists %+v, want %s", when, s.BlockedReasons, want)
 		}
 	}
-	wantReason("at first", "no-messages-yet", `nothing has been published to "orders" since`)
+	wantReason("at first", "no-messages-yet", `nothing has been stored for "orders" since`)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	session := n.dial(ctx, "billing-1")

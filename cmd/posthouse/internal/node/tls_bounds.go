@@ -81,10 +81,10 @@ func boundHandshakes(server *tls.Config) *tls.Config {
 // pendingChain makes the long handshakes of a listener take turns. A peer can make the verification of its chain slow, so
 // thousands of decoded chains would otherwise be in memory at once. A handshake never has a turn while it waits for its peer.
 type pendingChain struct {
-	turns     chan struct{}   // holds an element for each handshake that has a turn
-	handshake context.Context // ends with the handshake
-	open      context.Context // also ends when the socket is closed
-	keepTurn  func() bool     // stops the end of the handshake from ending the turn; nil without a turn
+	turns           chan struct{}   // holds an element for each handshake that has a turn
+	handshake       context.Context // ends with the handshake
+	open            context.Context // also ends when the socket is closed
+	stopAutoRelease func() bool     // cancels the release of the turn at the end of the handshake; nil without a turn
 }
 
 // takeTurn waits for a turn, if the socket has received enough to need one.
@@ -94,7 +94,7 @@ func (p *pendingChain) takeTurn(received int) error {
 	}
 	select {
 	case p.turns <- struct{}{}:
-		p.keepTurn = context.AfterFunc(p.handshake, func() { <-p.turns })
+		p.stopAutoRelease = context.AfterFunc(p.handshake, func() { <-p.turns })
 		return nil
 	case <-p.open.Done():
 		return net.ErrClosed
@@ -102,10 +102,10 @@ func (p *pendingChain) takeTurn(received int) error {
 }
 
 func (p *pendingChain) endTurn() {
-	if p.keepTurn != nil && p.keepTurn() {
+	if p.stopAutoRelease != nil && p.stopAutoRelease() {
 		<-p.turns
 	}
-	p.keepTurn = nil
+	p.stopAutoRelease = nil
 }
 
 // readChain is Read for a socket that has a pendingChain.
@@ -124,16 +124,17 @@ func (c *socket) readChain(p []byte) (int, error) {
 	return n, nil
 }
 
-// Write implements net.Conn.
+// Write implements net.Conn. A handshake gives up its turn while it writes, because a peer that does not read can block the write.
 func (c *socket) Write(p []byte) (int, error) {
 	if c.chain == nil {
 		return c.TCPConn.Write(p)
 	}
-	hadTurn := c.chain.keepTurn != nil
+	hadTurn := c.chain.stopAutoRelease != nil
 	c.chain.endTurn()
 	n, err := c.TCPConn.Write(p)
 	if err == nil && !hadTurn {
-		// This was the answer to the ClientHello. A peer can send its chain along with that, so no Read may follow.
+		// This was the response to the ClientHello. A TLS 1.2 peer can have sent its chain together with the hello. Package tls
+		// then decodes the chain from its buffer without another Read, so the turn must be taken here.
 		err = c.chain.takeTurn(c.received)
 	}
 	return n, err

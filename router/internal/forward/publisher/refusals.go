@@ -18,7 +18,10 @@ func (m *message) Refuse(kind delivery.Kind, err *amqp.Error, b *endpoint.Batch)
 	lacksAddress := kind == delivery.Rejected && m.route == nil && m.publisher.relay != nil
 	if lacksAddress && content.ScanHead(&s, m.Content.Encoded()) == nil {
 		to, _ := s.To() // an unreadable address is empty, and so invalid
-		if target, invalid := parseTarget(string(to)); invalid == nil {
+		target, invalid := parseTarget(string(to))
+		// A user who may not send to the address must not replace the refusals that its owner sees.
+		permissions := m.publisher.access.permissions
+		if invalid == nil && (permissions.Unlimited() || CheckSend(permissions, target.Name) == nil) {
 			m.refusedAddress = target.Name
 		}
 	}

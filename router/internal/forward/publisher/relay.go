@@ -61,11 +61,9 @@ func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *end
 	}
 	if !taken {
 		// The address is stuck and has used its share of the window (windowShare). A direct message is released.
-		// One that was to be stored is rejected, so that its publisher gets an error. So is a presettled one, whose only
-		// trace is the record of the refusal.
+		// One that was to be stored is rejected, so that its publisher gets an error.
 		p.manager.cfg.Copies.Dropped(delivery.DropShare, 1)
-		isDirect := !r.mayBeStored() || (!m.toQueue() && p.manager.store.Admit(r.address.Name).Kind == store.Direct)
-		if isDirect && !m.IsSettled() {
+		if !r.mayBeStored() || (!m.toQueue() && p.manager.store.Admit(r.address.Name).Kind == store.Direct) {
 			m.Refuse(delivery.Released, nil, b)
 		} else {
 			m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
