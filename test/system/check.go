@@ -72,6 +72,7 @@ func check(seed uint64, p *plan, h *history) *Report {
 	c.transactedWorkIsDoneOnce()
 	c.directMessagesArriveOnce()
 	c.directGapsAddUp()
+	c.metricsCountTheDrops()
 	c.exclusiveQueuesAreNotInherited()
 	c.onlyEmptyQueuesExpire()
 	c.workersOutlastTheFirstBinding()
@@ -200,15 +201,20 @@ func (c checker) gapsAreTrue(b *backlog) {
 
 // isConsistent reports whether the causes and the ranges of a gap each account for its messages.
 func (g *gap) isConsistent() bool {
-	var byCause, byRange uint64
-	for _, messages := range g.causes {
-		byCause += messages
-	}
+	var byRange uint64
 	for _, r := range g.ranges {
 		byRange += r.messages
 	}
 	// Messages that bypassed the subscription have no sequence numbers.
-	return byCause == g.messages && byRange == g.messages-g.causes["partitioned"]
+	return g.causesAddUp() && byRange == g.messages-g.causes["partitioned"]
+}
+
+func (g *gap) causesAddUp() bool {
+	var sum uint64
+	for _, messages := range g.causes {
+		sum += messages
+	}
+	return sum == g.messages
 }
 
 // G5, and deduplication: a message has one place in a backlog, and each of its drops makes at most one dead letter.
@@ -473,8 +479,8 @@ func (c checker) directGapsAddUp() {
 			continue
 		}
 		sums[d.link] += d.gap.messages
-		if sums[d.link] != d.gap.total {
-			c.violation("G6: the gaps of a non-durable subscriber do not add up to their total", d.message)
+		if sums[d.link] != d.gap.total || !d.gap.causesAddUp() {
+			c.violation("G6: the gaps of a non-durable subscriber, or their causes, do not add up to their total", d.message)
 		}
 	}
 }

@@ -118,7 +118,7 @@ func (b *backlogModel) compare(step *probeStep) (differences []string) {
 	listPeeked := func(m peeked) string { return listed(m.id, m.isInFlight, m.cause) }
 	expect("backlog", mapped(step.backlog, listPeeked), mapped(b.entries, listEntry))
 	expect("kept messages", mapped(step.kept, listPeeked), mapped(b.kept, listEntry))
-	expect("deliveries", mapped(step.arrivals, probeArrival.String), mapped(b.arrivals, expectedArrival.String))
+	expect("deliveries", mapped(step.arrivals, probeArrival.String), b.expectedArrivals(step.arrivals))
 	b.arrivals = nil
 	b.gaps.endStep()
 
@@ -213,15 +213,22 @@ func (a probeArrival) String() string {
 	return fmt.Sprintf("%d:gap(%d of %d, %v)", a.id, a.gap.messages, a.gap.total, a.gap.causes)
 }
 
-func (a expectedArrival) String() string {
-	arrival := probeArrival{id: a.entry.id}
-	if len(a.reported) > 0 {
-		arrival.gap = &gap{messages: uint64(len(a.reported)), total: a.total, causes: map[string]uint64{}}
-		for _, e := range a.reported {
-			arrival.gap.causes[e.cause]++
+// expectedArrivals describes the deliveries of the model. Causes that the product may estimate are taken from those observed.
+func (b *backlogModel) expectedArrivals(observed []probeArrival) (all []string) {
+	for i, a := range b.arrivals {
+		arrival := probeArrival{id: a.entry.id}
+		if len(a.reported) > 0 {
+			arrival.gap = &gap{messages: uint64(len(a.reported)), total: a.total, causes: map[string]uint64{}}
+			for _, e := range a.reported {
+				arrival.gap.causes[e.cause]++
+			}
+			if a.hasEstimatedCauses && i < len(observed) && observed[i].gap != nil && observed[i].gap.causesAddUp() {
+				arrival.gap.causes = observed[i].gap.causes
+			}
 		}
+		all = append(all, arrival.String())
 	}
-	return arrival.String()
+	return all
 }
 
 func mapped[T, U any](items []T, f func(T) U) (all []U) {

@@ -31,6 +31,7 @@ type history struct {
 	bursts        []telemetryBurst
 	consumerLinks []*consumerLink
 	probes        []*probe
+	dropSamples   []dropSample
 	// stableLeaders holds the periods in which no group has had an election. Leaders also move without a fault, for balance.
 	stableLeaders []period
 	links         int // how many have been numbered

@@ -52,6 +52,8 @@ type expectedArrival struct {
 	entry    *entry
 	reported []*entry // the drops that its gap counts
 	total    uint64   // of its gap
+	// hasEstimatedCauses is set if the gap may cover a part of a range that the product has merged from several causes.
+	hasEstimatedCauses bool
 }
 
 func newBacklogModel(limits model.Limits) *backlogModel {
@@ -191,6 +193,9 @@ func (b *backlogModel) close(limit string) {
 
 // settleDown does all that follows from a change: it enforces the limits, reopens the backlog, and delivers.
 func (b *backlogModel) settleDown() {
+	// The leader checks expiry and size limits at different times, so either may drop an expired message from a full backlog.
+	hasTwoCauses := b.exceeded() != "" && b.limits.Overflow != model.OverflowReject && slices.ContainsFunc(b.waiting(), b.hasExpired)
+	b.isUncertain = b.isUncertain || hasTwoCauses
 	b.expire()
 	b.enforceSizeLimits()
 	b.reopenAtLowMark()
@@ -283,9 +288,12 @@ func (b *backlogModel) hasExpired(e *entry) bool { return e.ttl > 0 && b.now >= 
 
 // expire applies max-age to all messages, and a time to live to the oldest message that waits.
 func (b *backlogModel) expire() {
+	hadWaitingMessages := len(b.waiting()) > 0
 	for _, e := range slices.Concat(b.waiting(), b.inFlight()) {
 		switch {
 		case b.isOverAge(e) && e.isInFlight:
+			// The messages of one step expire milliseconds apart, so the freed window may have let a later one through.
+			b.isUncertain = b.isUncertain || (b.credit > 0 && hadWaitingMessages)
 			b.drop(e, "limit-in-flight")
 		case b.isOverAge(e):
 			b.drop(e, "max-age")
@@ -431,6 +439,8 @@ func (b *backlogModel) redeliver(stored period) {
 type gapModel struct {
 	unacknowledged []*gapEntry // in the order dropped
 	acknowledged   uint64
+	// lastCleared is the value of acknowledged when the subscriber had last acknowledged every drop.
+	lastCleared uint64
 	// skipped holds the messages that a closed backlog has dropped. They come after all that the backlog holds, so they are
 	// reported once it takes messages again.
 	skipped []*entry
@@ -485,6 +495,8 @@ func (g *gapModel) deliver(e *entry, observed int) expectedArrival {
 			arrival.total = g.acknowledged + uint64(i) + 1
 		}
 	}
+	sinceCleared := int(g.acknowledged-g.lastCleared) + len(g.unacknowledged)
+	arrival.hasEstimatedCauses = sinceCleared > model.MaxGapRanges && len(arrival.reported) < sinceCleared
 	return arrival
 }
 
@@ -514,6 +526,9 @@ func (g *gapModel) accepted(e *entry) {
 	for len(g.unacknowledged) > 0 && g.unacknowledged[0].isAccepted {
 		g.unacknowledged = g.unacknowledged[1:]
 		g.acknowledged++
+	}
+	if len(g.unacknowledged) == 0 {
+		g.lastCleared = g.acknowledged
 	}
 }
 

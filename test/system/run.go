@@ -113,6 +113,7 @@ func (a actor) conduct(o Options) {
 	defer stopConsuming()
 	a.startProducers(&producing)
 	a.start(&producing, actor.watchCluster)
+	a.start(&producing, actor.sampleDrops)
 	a.startConsumers(consume, &consuming)
 	if o.Maintain != nil {
 		step("the maintenance", maintenanceTime, func() { o.Maintain(Maintenance{a}) })

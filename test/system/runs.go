@@ -25,6 +25,7 @@ type reading struct {
 
 // telemetryBurst is the messages that a publisher has sent in one write.
 type telemetryBurst struct {
+	node        string
 	link        int64
 	first, next int64 // their numbers are in [first, next)
 	at          moment
@@ -62,7 +63,7 @@ func (a actor) publishTelemetry(ctx context.Context) {
 				}
 			}
 			a.history.record(func() {
-				a.history.bursts = append(a.history.bursts, telemetryBurst{link, first, next, a.history.now()})
+				a.history.bursts = append(a.history.bursts, telemetryBurst{c.node, link, first, next, a.history.now()})
 			})
 			batch.Flush()
 		}
@@ -129,22 +130,42 @@ func (c checker) telemetryArrivesInOrder(isComplete bool) {
 		for _, r := range link.readings {
 			lastAt = max(lastAt, r.at)
 			if r.number < next[r.link] || (link.onlyEven && r.number%2 != 0) {
-				c.violation(fmt.Sprintf("G3, G5: a subscriber at %s has got the presettled message %d of link %d, but expected %d or later",
-					link.node, r.number, r.link, next[r.link]))
+				c.violation(fmt.Sprintf("G3, G5: a subscriber at %s has got the presettled message %d of link %d, but expected %d or later:%s",
+					link.node, r.number, r.link, next[r.link], c.describeTelemetry(link, r.link)))
 				break
 			}
 			next[r.link] = r.number + 1
 			if r.gap == nil {
 				continue
 			}
-			if dropped += r.gap.messages; dropped != r.gap.total {
-				c.violation("G6: the gaps of presettled messages do not add up to their total")
+			if dropped += r.gap.messages; dropped != r.gap.total || !r.gap.causesAddUp() {
+				c.violation("G6: the gaps of presettled messages, or their causes, do not add up to their total")
 			}
 		}
 	}
 	if isComplete && c.plan.uses(runs) && lastAt < c.calmed {
 		c.violation("G9: no presettled message has arrived after the faults")
 	}
+}
+
+// describeTelemetry lists the bursts of a publisher's link, and the ranges of them that a subscriber has got.
+func (h *history) describeTelemetry(subscriber *telemetryLink, publisher int64) (text string) {
+	for _, b := range h.bursts {
+		if b.link == publisher {
+			text += fmt.Sprintf("\n    %.3f sent %d to %d at %s", b.at.Seconds(), b.first, b.next-1, b.node)
+		}
+	}
+	previous := reading{number: -3}
+	for _, r := range subscriber.readings {
+		if r.link != publisher {
+			continue
+		}
+		if isNext := r.number > previous.number && r.number <= previous.number+2; !isNext {
+			text += fmt.Sprintf("\n    %.3f got %d, after %d at %.3f", r.at.Seconds(), r.number, previous.number, previous.at.Seconds())
+		}
+		previous = r
+	}
+	return text
 }
 
 // G6: without faults, the presettled messages that a subscriber gets and those that its gaps report are all that were sent.
