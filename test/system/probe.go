@@ -157,6 +157,8 @@ type prober struct {
 	consuming *client // nil while the probe has no consumer
 	in        *endpointtest.Receiver
 	unsettled []*endpointtest.Message
+	// hasAbandoned is set once a link has ended without an outcome for a delivery.
+	hasAbandoned bool
 }
 
 // runProbes runs one probe after another, until the faults end.
@@ -399,8 +401,9 @@ func (p *prober) predictableBatch() int {
 	case l.MaxBytes > 0 && (!dropsOldest || l.MaxMessages > 0 || p.consuming != nil):
 		// Which message is the first that does not fit, or which limit drops it, would depend on the batches.
 		return 1
-	case dropsOldest && p.consuming != nil && p.in.Link.Credit() > 0:
-		// A larger batch could drop the messages that a smaller one would have delivered.
+	case l.Overflow != model.OverflowReject && p.consuming != nil && p.in.Link.Credit() > 0:
+		// A larger batch could drop the messages that a smaller one would have delivered. The leader also may not know all of
+		// the credit yet, because a router passes on a small grant only when the earlier credit runs low.
 		return int(l.MaxMessages) + 1
 	}
 	return unlimited
@@ -541,8 +544,11 @@ func (p *prober) settle(step *probeStep, count int, result outcome) error {
 }
 
 func (p *prober) detach() error {
-	// If a link ends with several unsettled deliveries, each is retried alone. The model has no need for that.
-	if len(p.unsettled) > 1 {
+	// If a link ends with several unsettled deliveries, or repeatedly with the same one, each is retried alone. The model
+	// has no need for that.
+	if len(p.unsettled) == 1 && !p.hasAbandoned {
+		p.hasAbandoned = true
+	} else {
 		p.in.Link.SetCredit(0, nil)
 		time.Sleep(10 * time.Millisecond)
 		for _, got := range p.unsettled {

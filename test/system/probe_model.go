@@ -52,7 +52,8 @@ type expectedArrival struct {
 	entry    *entry
 	reported []*entry // the drops that its gap counts
 	total    uint64   // of its gap
-	// hasEstimatedCauses is set if the gap may cover a part of a range that the product has merged from several causes.
+	// hasEstimatedCauses is set if the gap covers only a part of the unacknowledged drops. The product does not record
+	// the order of the causes within a range, so it may estimate the causes of that part.
 	hasEstimatedCauses bool
 }
 
@@ -496,7 +497,7 @@ func (g *gapModel) deliver(e *entry, observed int) expectedArrival {
 		}
 	}
 	sinceCleared := int(g.acknowledged-g.lastCleared) + len(g.unacknowledged)
-	arrival.hasEstimatedCauses = sinceCleared > model.MaxGapRanges && len(arrival.reported) < sinceCleared
+	arrival.hasEstimatedCauses = len(arrival.reported) < sinceCleared
 	return arrival
 }
 
