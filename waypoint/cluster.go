@@ -121,7 +121,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 		own := slices.DeleteFunc(slices.Clone(c.Groups), func(g admin.Group) bool { return !dependsOn(roster, g.ID, p.Name) })
 		m.State, problems = memberState(p, m.Live, refusals[p.Name], own)
 		if m.State == admin.MemberBehind && m.Disk == storage.SpaceFull.String() {
-			problems[0] = problems[0].WithRemedy("its disk is full; free space or enlarge it, for which you may restart this node but no other")
+			problems[0] = problems[0].WithRemedy("its disk is full; %s", remedyOneFullDisk)
 		}
 		c.Nodes = append(c.Nodes, m)
 		c.AddConditions(problems...)
@@ -242,7 +242,9 @@ func groupView(g Group) admin.Group {
 		}
 		if r.Voter {
 			out.Voters = append(out.Voters, r.Node)
-			if r.Live && r.CaughtUp && replica.Problem == "" && !r.Comparison.Differs {
+			// A voter with a full disk still answers, but a quorum that needs it cannot store messages.
+			isIntact := replica.Problem == "" && !r.Comparison.Differs
+			if r.Live && r.CaughtUp && isIntact && r.DiskLevel < storage.SpaceFull {
 				healthy = append(healthy, r.Node)
 			}
 		}

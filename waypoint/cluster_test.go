@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -30,6 +31,8 @@ func describeTestCluster(leader, members string) (c admin.Cluster) {
 		switch condition {
 		case "joining":
 			r.Voter, r.CaughtUp = false, false
+		case "full":
+			r.DiskLevel = storage.SpaceFull
 		case "behind":
 			r.CaughtUp = false
 		case "damaged":
@@ -62,6 +65,8 @@ func TestG12HealthReportsToleratedFailuresAndProblems(t *testing.T) {
 		{"a", "a b c d:down e:down", 0, admin.MemberDown, "node d is down"},
 		{"a", "a b c:refused", 0, admin.MemberRefused, "[belongs to another cluster;"},
 		{"a", "a b c:behind", 0, admin.MemberBehind, "has not caught up yet in shard 1"},
+		{"a", "a b c:full", 0, admin.MemberVoter, "the disk of node c is full"},
+		{"a", "a b c d e:full", 1, admin.MemberVoter, "the disk of node e is full"},
 		{"a", "a b c:damaged", 0, admin.MemberDamaged, "shard 1 on c is damaged: checksum mismatch"},
 		{"a", "a b c:emptied", 0, admin.MemberJoining, "is not a voter yet in shard 1"},
 		{"a", "a b c d:joining e:joining", 1, admin.MemberJoining, "node e is not a voter yet"},

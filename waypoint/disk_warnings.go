@@ -10,15 +10,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
+const remedyOneFullDisk = "free space or enlarge it, for which you may restart this node but no other"
+
 // diskConditions describes the disks that are short of space, and what that does to the shards.
 func diskConditions(roster raft.Roster, groups []Group) []admin.Condition {
-	conditions := slices.Concat(
-		pressureConditions(groups, rpc.LevelFull, admin.CannotStore, "stopped"),
-		pressureConditions(groups, rpc.LevelLow, admin.DiskLow, "throttled"),
-	)
+	stopped := pressureConditions(groups, rpc.LevelFull, admin.CannotStore, "stopped")
+	conditions := slices.Concat(stopped, pressureConditions(groups, rpc.LevelLow, admin.DiskLow, "throttled"))
 	for _, p := range roster.Nodes {
 		if !p.Leaving {
-			conditions = append(conditions, memberDiskWarnings(roster, groups, p.Name)...)
+			conditions = append(conditions, memberDiskWarnings(roster, groups, p.Name, len(stopped) == 0)...)
 		}
 	}
 	return conditions
@@ -52,8 +52,9 @@ func pressureConditions(groups []Group, level rpc.Level, kind admin.ConditionKin
 }
 
 // memberDiskWarnings describes a member that has no room for what it has yet to copy, or whose disk is short of space.
-// A replica that is moving there does not count, because the move reports its own obstacle.
-func memberDiskWarnings(roster raft.Roster, groups []Group, node string) []admin.Condition {
+// A replica that is moving there does not count, because the move reports its own obstacle. canStore is false if full disks
+// have stopped the publishes to some shard.
+func memberDiskWarnings(roster raft.Roster, groups []Group, node string, canStore bool) []admin.Condition {
 	var disk raft.Report
 	var incomplete []uint32
 	var missing int64
@@ -76,6 +77,11 @@ func memberDiskWarnings(roster raft.Roster, groups []Group, node string) []admin
 		c := admin.DiskLow.Newf("node %s has too little disk space to catch up in %s, and needs about %dMiB free",
 			node, groupNames(incomplete), (needed+mib-1)/mib)
 		return []admin.Condition{c.WithRemedy("enlarge its volume, or run `posthouse cluster replace %s NEW=HOST`", node)}
+	case disk.DiskLevel == storage.SpaceFull && canStore:
+		// Stopping another member could stop all publishing. Once it has stopped anyway, restarts are allowed again, so that
+		// the volumes can be enlarged.
+		c := admin.NotReady.Newf("the disk of node %s is full, so it cannot take over from a member that fails", node)
+		return []admin.Condition{c.WithRemedy("%s", remedyOneFullDisk)}
 	case disk.DiskLevel == storage.SpaceFull:
 		c := admin.DiskLow.Newf("the disk of node %s is full, so its replicas may fall behind", node)
 		return []admin.Condition{c.WithRemedy("free some space, or enlarge its volume")}

@@ -27,7 +27,7 @@ func TestG10StatusWarnsOfShortDisks(t *testing.T) {
 		"ok small ok":        "",
 		"ok ok low":          "the disk of node c is running out of space",
 		"ok ok empty":        "",
-		"ok ok full":         "the disk of node c is full",
+		"ok full full":       "the disk of node c is full, so its replicas may fall behind",
 		"ok low low":         "publishes to shard 1 are throttled for lack of disk space on b, c;",
 		"full full full":     "publishes to shard 1 are stopped for lack of disk space on a, b, c;",
 		"ok down empty,full": "publishes to shard 1 are stopped for lack of disk space on c;",

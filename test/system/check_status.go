@@ -28,6 +28,8 @@ func (c checker) misstatement(reality Reality, faults []*fault, r memberReport) 
 		return f.isAtMember() && !slices.Contains([]FaultKind{Kill, Stop, PowerLoss, Freeze}, f.kind)
 	})
 	isCutOff := !slices.ContainsFunc(reality.Running, func(other string) bool { return reality.areLinked(r.member, other) && other != r.member })
+	hasStoppedMember := len(reality.Running) < len(r.view.Nodes)
+	hasUnneededFullDisk := len(reality.FullDisks) > 0 && canStore
 	switch {
 	case slices.Max(reported) > tolerated:
 		return fmt.Sprintf("a member promises too much, because only %d more failures are tolerated", tolerated)
@@ -39,7 +41,7 @@ func (c checker) misstatement(reality Reality, faults []*fault, r memberReport) 
 		return "a member does not report that it has no quorum"
 	case hasQuorum && !isCutOff && !canStore && !r.shows(admin.CannotStore) && !r.shows(admin.NoQuorum):
 		return "a member does not report that the disks are full"
-	case (reality.hasBrokenLink() || len(reality.Running) < len(r.view.Nodes)) && !r.isDegraded():
+	case (reality.hasBrokenLink() || hasStoppedMember || hasUnneededFullDisk) && !r.isDegraded():
 		return "a member does not report that the cluster is degraded"
 	case len(faults) == 0 && slices.ContainsFunc(r.view.Conditions, c.isFalseAlarm):
 		return "a member reports a condition although nothing is wrong"
@@ -88,12 +90,13 @@ func (r Reality) judge(groups []admin.Group) (tolerated int, hasQuorum, canStore
 	for _, g := range groups {
 		quorum := len(g.Voters)/2 + 1
 		running := slices.DeleteFunc(slices.Clone(g.Voters), func(voter string) bool { return !slices.Contains(r.Running, voter) })
-		tolerated = min(tolerated, max(r.largestClique(running)-quorum, 0))
+		withSpace := slices.DeleteFunc(slices.Clone(running), func(voter string) bool { return slices.Contains(r.FullDisks, voter) })
+		tolerated = min(tolerated, max(r.largestClique(withSpace)-quorum, 0))
 		// A leader needs links to its followers, but they need none to each other.
 		hasQuorum = hasQuorum && slices.ContainsFunc(running, func(leader string) bool {
 			return count(running, func(voter string) bool { return r.areLinked(leader, voter) }) >= quorum
 		})
-		canStore = canStore && count(running, func(voter string) bool { return !slices.Contains(r.FullDisks, voter) }) >= quorum
+		canStore = canStore && len(withSpace) >= quorum
 	}
 	return tolerated, hasQuorum, canStore
 }

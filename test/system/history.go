@@ -32,6 +32,7 @@ type history struct {
 	consumerLinks []*consumerLink
 	probes        []*probe
 	audits        []*audit
+	dropSamples   []dropSample
 	// stableLeaders holds the periods in which no group has had an election. Leaders also move without a fault, for balance.
 	stableLeaders []period
 	links         int // how many have been numbered

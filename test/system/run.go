@@ -116,6 +116,7 @@ func (a actor) conduct(o Options) {
 	if oracle, canBeAudited := a.system.(Oracle); canBeAudited {
 		a.start(&producing, func(a actor) { a.auditStatus(oracle) })
 	}
+	a.start(&producing, actor.sampleDrops)
 	a.startConsumers(consume, &consuming)
 	if o.Maintain != nil {
 		step("the maintenance", maintenanceTime, func() { o.Maintain(Maintenance{a}) })

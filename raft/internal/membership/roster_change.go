@@ -396,5 +396,12 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 	case slices.Contains(voters, gs.Replica) && !gs.CaughtUp:
 		return "has not caught up"
 	}
+	for _, peer := range k.next.staying() {
+		// A peer that is down is its own problem, and one that does not vote yet may still be connecting.
+		bothVote := includesNode(voters, name) && includesNode(voters, peer.Name)
+		if bothVote && k.live(peer.Name) != nil && s.Links[peer.Name].RaftLost {
+			return "cannot reach the Raft port of " + peer.Name
+		}
+	}
 	return ""
 }

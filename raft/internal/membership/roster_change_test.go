@@ -68,6 +68,10 @@ func TestRosterChangeIsAppliedOnlyIfValidAndSafe(t *testing.T) {
 			fault: func(s, _ *NodeStatus) { s.Groups[0].CaughtUp = false }},
 		{name: "other node full", roster: "a b c", voters: "abc", live: "abc", change: remove("c"), refused: "b has a full disk",
 			fault: func(s, _ *NodeStatus) { s.Level = storage.SpaceFull }},
+		{name: "the others are separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"),
+			refused: "b cannot reach the Raft port of a", fault: func(s, _ *NodeStatus) { s.Links = map[string]Link{"a": {RaftLost: true}} }},
+		{name: "the leaving node is separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"), want: "a b c-",
+			fault: func(s, _ *NodeStatus) { s.Links = map[string]Link{"c": {RaftLost: true}} }},
 
 		{name: "replace the only member", roster: "a", voters: "a", live: "a", want: "a- b",
 			change: RosterChange{Add: at("b", "b:1"), Remove: []string{"a"}}},

@@ -158,7 +158,7 @@ func (q *acceptQueue) full() bool {
 
 func (q *acceptQueue) fullLocked() bool {
 	// Beyond its first socket, the queue uses only descriptors that the handshake pool cannot.
-	return q.waiting.count > 0 && q.pool.descriptors() <= maxHandshakes
+	return q.waiting.count > 0 && q.pool.descriptors() <= q.pool.ceiling
 }
 
 // overdue returns the socket to close now, or nil, and resets the eviction timer. It scans all sources.

@@ -31,6 +31,7 @@ type descriptorBudget struct {
 	admin            int // for idle admin connections, and again for admin requests and metrics together
 	clientHandshakes int
 	peerHandshakes   int // for each of the Raft port and the router ports
+	handshakeCeiling int // see socketPool.ceiling; 0 means maxHandshakes
 }
 
 // adminRequests returns the size of the pool for running admin requests.
@@ -77,6 +78,7 @@ func divideDescriptors(cfg *config.Config, limit, nodes int) (descriptorBudget, 
 	}
 	rest := limit - fixed - b.store
 	b.admin = min(rest/16, 256)
+	b.handshakeCeiling = min(int(cfg.Memory/memoryPerHandshake), maxHandshakes)
 	b.clientHandshakes = min(rest/16, cfg.AMQP.MaxConnections/4+64, maxHandshakes)
 	b.peerHandshakes = min(rest/32, 256)
 	if others > 0 {

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"container/list"
 	"context"
 	"errors"
@@ -36,6 +37,8 @@ import (
 const (
 	// maxHandshakes bounds a handshake pool however many descriptors there are, because each socket costs memory.
 	maxHandshakes = 2048
+	// memoryPerHandshake lowers that bound for a node with less than 1 GiB. A stalled TLS handshake can retain 80 KiB.
+	memoryPerHandshake = 512 << 10
 	// A handshake is large once its socket has received largeHandshakeBytes, which leave room for a token and certificates.
 	// A peer can make TLS buffer 256 KiB, so a pool has only maxLargeHandshakes of them, and closes further ones (G7).
 	largeHandshakeBytes = 32 << 10
@@ -67,6 +70,7 @@ type socketPool struct {
 	size    int
 	refuses bool          // when full, refuse the new socket instead of closing the oldest
 	open    bool          // anyone can enter, so it sorts its sockets into groups
+	ceiling int           // of a handshake pool: its capacity even if it could borrow more descriptors
 	lender  *socketPool   // of a handshake pool: its unused capacity absorbs bursts of connections
 	queues  []*socketPool // of a handshake pool: the sockets that wait to enter it, which borrow from the same lender
 
@@ -80,7 +84,7 @@ func (p *socketPool) capacity() int {
 	if p.lender == nil {
 		return p.size
 	}
-	return min(p.descriptors(), maxHandshakes)
+	return min(p.descriptors(), p.ceiling)
 }
 
 // descriptors returns how many descriptors a handshake pool owns or can borrow.
@@ -108,6 +112,9 @@ func newSocketPools(b descriptorBudget, log *slog.Logger) *socketPools {
 	s.clientHandshakes = socketPool{name: "client handshakes", open: true, lender: &s.clients}
 	s.routerHandshakes = socketPool{name: "router handshakes", open: true, lender: &s.routers}
 	s.raftHandshakes = socketPool{name: "raft handshakes", open: true, lender: &s.raft}
+	for _, pool := range []*socketPool{&s.clientHandshakes, &s.routerHandshakes, &s.raftHandshakes} {
+		pool.ceiling = cmp.Or(b.handshakeCeiling, maxHandshakes)
+	}
 	s.resizeLocked(b)
 	return s
 }

@@ -27,7 +27,7 @@ const (
 	maxTLSBytes = 16 << 10
 	// shortTLSBytes is the size up to which a handshake needs no turn. It leaves room for a certificate of `cert issue`.
 	shortTLSBytes = 3 << 10
-	// maxSpareBytes bounds the decoded size of the certificates that the CA does not vouch for. An ordinary one takes 10 KiB.
+	// maxSpareBytes bounds the decoded size of the certificates that the CA does not vouch for. An ordinary one takes 4 to 10 KiB.
 	maxSpareBytes = 48 << 10
 	// maxTimestamps bounds the signed certificate timestamps (RFC 6962) that come with a chain.
 	maxTimestamps = 16
@@ -163,8 +163,10 @@ func checkSpareCertificates(sent [][]byte, verified [][]*x509.Certificate) error
 // decodedSize estimates the bytes that package x509 needs for a sequence of DER values, beyond the encoded bytes.
 func decodedSize(der []byte) (size int) {
 	const (
-		bytesPerValue   = 160 // a url.URL, which is the largest
+		bytesPerValue   = 48  // a slice header or an interface, in a slice with spare capacity
+		bytesPerURI     = 160 // a url.URL
 		bytesPerOIDByte = 16  // an int, with spare capacity
+		uriTag          = 6   // of a GeneralName (RFC 5280, section 4.2.1.6)
 	)
 	for len(der) > 0 {
 		var value asn1.RawValue
@@ -176,6 +178,8 @@ func decodedSize(der []byte) (size int) {
 		switch {
 		case value.IsCompound || value.Tag == asn1.TagOctetString: // an extension wraps its values in an octet string
 			size += decodedSize(value.Bytes)
+		case value.Class == asn1.ClassContextSpecific && value.Tag == uriTag:
+			size += bytesPerURI
 		case value.Tag == asn1.TagOID:
 			size += bytesPerOIDByte * len(value.Bytes)
 		}

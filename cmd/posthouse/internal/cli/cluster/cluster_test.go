@@ -142,11 +142,19 @@ func TestRemovalOfAMemberThatHasLeftIgnoresBlockedMoves(t *testing.T) {
 
 func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 	behind := admin.Replica{Node: "c", Voter: true, Live: true, CatchingUp: true}
+	threeVoters := func(tolerated int, diskOfB string) admin.Cluster {
+		view := clusterOf(voter("a"), voter("b"), voter("c"))
+		view.Groups[0].FailuresTolerated = tolerated
+		view.Nodes[1].Disk = diskOfB
+		return view
+	}
 	for name, tc := range map[string]struct {
 		view admin.Cluster
 		safe bool
 	}{
-		"three voters":       {clusterOf(voter("a"), voter("b"), voter("c")), true},
+		"three voters":       {threeVoters(1, "ok"), true},
+		"a link is broken":   {threeVoters(0, "ok"), false},
+		"its disk is full":   {threeVoters(0, "full"), true},
 		"it is down":         {clusterOf(voter("a"), admin.Replica{Node: "b", Voter: true}, voter("c")), true},
 		"two voters":         {clusterOf(voter("a"), voter("b")), false},
 		"another is down":    {clusterOf(voter("a"), voter("b"), admin.Replica{Node: "c", Voter: true}), false},

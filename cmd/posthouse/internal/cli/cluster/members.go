@@ -309,9 +309,11 @@ func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
 
 // checkNewDisk returns an error unless every group keeps its quorum when the member loses its data.
 func checkNewDisk(view admin.Cluster, name string) error {
-	if _, ok := view.Member(name); !ok {
+	member, ok := view.Member(name)
+	if !ok {
 		return fmt.Errorf("%s is not a member; `posthouse cluster status` lists the members", name)
 	}
+	problems := strings.Join(admin.Sentences(view.Problems()), "\n")
 	for _, g := range view.Groups {
 		if !g.PlacedOn(name) && !slices.Contains(g.Voters, name) {
 			continue
@@ -322,12 +324,17 @@ func checkNewDisk(view admin.Cluster, name string) error {
 				others++
 			}
 		}
-		if others > len(g.Voters)/2 {
-			continue
+		if others <= len(g.Voters)/2 {
+			advice := fmt.Sprintf("add a node in its place with `posthouse cluster replace %s NEW=HOST`", name)
+			return fmt.Errorf("do not empty the data directory of %s: without it, %s has %d of its %s, which is not a quorum\n%s",
+				name, g.Name, others, human.Plural(len(g.Voters), "voter"), cmp.Or(problems, advice))
 		}
-		advice := fmt.Sprintf("add a node in its place with `posthouse cluster replace %s NEW=HOST`", name)
-		return fmt.Errorf("do not empty the data directory of %s: without it, %s has %d of its %s, which is not a quorum\n%s",
-			name, g.Name, others, human.Plural(len(g.Voters), "voter"), cmp.Or(strings.Join(admin.Sentences(view.Problems()), "\n"), advice))
+		// Enough other voters are running, but they may have full disks, or may be unable to reach each other.
+		own, isLive := g.LiveReplica(name)
+		isHealthyVoter := isLive && replicaState(own) == "" && member.Disk != "full"
+		if isHealthyVoter && g.FailuresTolerated == 0 {
+			return fmt.Errorf("do not empty the data directory of %s: %s tolerates no failure at present\n%s", name, g.Name, problems)
+		}
 	}
 	return nil
 }
