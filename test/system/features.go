@@ -46,13 +46,14 @@ const (
 	resends          feature = "resends"           // of messages that were accepted
 	confirmations    feature = "confirmations"     // consumers with the receiver settle mode second
 	fullDeadLetters  feature = "full-dead-letters" // dead-letter queues with a small limit
+	wholeRuns        feature = "whole-runs"        // with runs: no subscriber makes the routers split them
 )
 
 var allFeatures = []feature{
 	queues, sharing, patterns, selectors, limits, expiry, delays, groups, priority, lastValue, deduplication, transactions,
 	largeMessages, deadLetters, redelivery, lateCreation, edits, seeks, undelete, requests, directTraffic, forwarding,
 	promptRejection, permissions, policyChanges, membership, slowHandlers, failingHandlers, crashingHandlers,
-	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters,
+	exchanges, exclusiveQueues, runs, oversized, resends, confirmations, fullDeadLetters, wholeRuns,
 }
 
 // levelTwoFeatures need feature level 2, or a fix that was released with it.

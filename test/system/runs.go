@@ -74,19 +74,25 @@ func (a actor) publishTelemetry(ctx context.Context) {
 // readTelemetry subscribes in each way that takes a run whole or has it split, and sometimes falls behind.
 func (a actor) readTelemetry(ctx context.Context) {
 	a.repeat(ctx, func() {
-		c, err := a.connect(ctx, a.plan.sender(), a.anyNode(), nil)
+		// A single subscriber that needs separate messages, such as an edge, keeps every publisher from forming runs.
+		maySplit := !a.plan.uses(wholeRuns)
+		node := a.interiorNode()
+		if maySplit {
+			node = a.anyNode()
+		}
+		c, err := a.connect(ctx, a.plan.sender(), node, nil)
 		if err != nil {
 			return
 		}
 		defer c.Abort()
-		link := &telemetryLink{node: c.node, onlyEven: a.chance(15)}
+		link := &telemetryLink{node: c.node, onlyEven: maySplit && a.chance(15)}
 		attach := amqp.Attach{Source: &amqp.Source{Address: a.plan.telemetryAddress()}, Target: &amqp.Target{}, SndSettleMode: amqp.SenderMixed}
 		switch {
 		case link.onlyEven:
 			attach = endpointtest.Selecting(attach, "even = TRUE")
-		case a.chance(15):
+		case maySplit && a.chance(15):
 			attach.Source.Address += ".#"
-		case a.chance(15):
+		case maySplit && a.chance(15):
 			attach.SndSettleMode = amqp.SenderUnsettled
 		}
 		link.attach.began = a.history.now()

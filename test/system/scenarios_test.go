@@ -44,7 +44,7 @@ func TestG06RetentionIsExact(t *testing.T) {
 }
 
 func retentionPlan() *plan {
-	p := &plan{prefix: "retention", features: []feature{limits, expiry, oversized, runs, confirmations}}
+	p := &plan{prefix: "retention", features: []feature{limits, expiry, oversized, runs, wholeRuns, confirmations}}
 	addFlow := func(limits ...model.Limits) {
 		f := &flow{namespace: fmt.Sprint(p.prefix, len(p.flows))}
 		p.flows = append(p.flows, f)
