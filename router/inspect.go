@@ -4,6 +4,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/bridge"
 	"github.com/posthouse/posthouse/router/internal/clients"
@@ -81,6 +82,9 @@ func (r *Router) Unrouted() []DiscardEntry { return r.fwd.Publishers.Unrouted.En
 
 // Refused returns what this node remembers of its clients' refused messages, in no particular order.
 func (r *Router) Refused() []DiscardEntry { return r.fwd.Publishers.Refused.Entries() }
+
+// IsShortOfMemory reports whether messages fill so much of the router's memory that it throttles publishers.
+func (r *Router) IsShortOfMemory() bool { return r.fwd.Memory.Level() >= store.PressureLow }
 
 // ReachesPatterns reports whether wildcard subscribers can get the messages of a listed address. They get none of a
 // temporary, balanced or closest one.

@@ -236,7 +236,7 @@ func (c checker) messagesAreStoredOnce(b *backlog) {
 		case d.isCopy:
 		case first == nil:
 			firsts[key] = d
-		case first.sequence != d.sequence && !c.allows(c.secondCopyException(d)):
+		case first.sequence != d.sequence && !c.allows(c.secondCopyException(first, d)):
 			c.violation(fmt.Sprintf("G5: %s has stored a message twice", b.name), d.message)
 		}
 	}

@@ -113,7 +113,7 @@ func (r Reality) largestClique(members []string) (largest int) {
 		for i, a := range members {
 			for j, b := range members[:i] {
 				hasBoth := subset>>i&1 == 1 && subset>>j&1 == 1
-				isBroken := !r.areLinked(a, b) || r.BrokenRouterLinks[[2]string{a, b}]
+				isBroken := !r.areLinked(a, b) || r.ImpairedLinks[[2]string{a, b}]
 				isClique = isClique && (!hasBoth || !isBroken)
 			}
 		}

@@ -37,6 +37,8 @@ const (
 	cannotSeek exception = "a seek fails if its position is not retained, or the backlog would exceed its limits"
 	// Could hide a seek that never waits for dead letters. It needs a fault, or dead-letter queues that the plan keeps full.
 	seekIsBlocked exception = "a seek is refused while dead letters or a transaction cannot finish"
+	// Could hide keys that an undelete forgets. It needs a subscription that was created, not restored, after the first attempt.
+	createdAgain exception = "a subscription that is created again stores a message that its publisher sends again"
 	// Could hide a seek that replays nothing after an edit. It covers only messages that a later definition does not take.
 	wasEdited exception = "a seek applies the present address and selector"
 	// Could hide a site that forwards out of order. It covers only messages that the backlog need not have taken.
@@ -449,9 +451,15 @@ func (f *facts) probeException(p *probe, step *probeStep, consumed []period) exc
 }
 
 // secondCopyException returns why a backlog may have a second copy of a message.
-func (f *facts) secondCopyException(d *delivery) exception {
+func (f *facts) secondCopyException(first, d *delivery) exception {
 	if d.deadLetter != nil && f.mayBeReplayed(f.source(d), d.message, d.at) {
 		return replayed
+	}
+	isNewBacklog := slices.ContainsFunc(f.changesOf[d.backlog], func(c *change) bool {
+		return c.kind == create && c.mayHaveTakenEffect() && c.began > first.message.sent.began && c.began < d.at
+	})
+	if isNewBacklog && d.message.wasRepeated() {
+		return createdAgain
 	}
 	return none
 }

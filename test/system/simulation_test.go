@@ -224,7 +224,7 @@ func (s *simulation) Supports(kind FaultKind, node string) bool {
 func (s *simulation) Reality() Reality {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r := Reality{BrokenLinks: map[[2]string]bool{}, BrokenRouterLinks: map[[2]string]bool{}}
+	r := Reality{BrokenLinks: map[[2]string]bool{}, ImpairedLinks: map[[2]string]bool{}}
 	for _, member := range s.members {
 		switch s.impaired[member] {
 		case "":
@@ -236,13 +236,13 @@ func (s *simulation) Reality() Reality {
 		for _, other := range s.members {
 			// TCP needs both directions, so a block in one direction stops the connections of both members.
 			link, reverse := [2]string{member, other}, [2]string{other, member}
-			if s.blocks[link] > 0 || s.blockedRaft[link] > 0 {
+			if s.blocks[link] > 0 || (s.blockedRaft[link] > 0 && s.blockedRaft[reverse] > 0) {
 				r.BrokenLinks[link] = true
 				r.BrokenLinks[reverse] = true
 			}
-			if s.blockedRouter[link] > 0 {
-				r.BrokenRouterLinks[link] = true
-				r.BrokenRouterLinks[reverse] = true
+			if s.blockedRaft[link] > 0 || s.blockedRouter[link] > 0 {
+				r.ImpairedLinks[link] = true
+				r.ImpairedLinks[reverse] = true
 			}
 		}
 	}

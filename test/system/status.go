@@ -34,10 +34,10 @@ type Reality struct {
 	Running []string
 	// FullDisks lists the members whose free space is below disk.full.
 	FullDisks []string
-	// BrokenLinks holds the pairs of members, in both orders, of which at least one cannot reach the other's Raft port.
+	// BrokenLinks holds the pairs of members, in both orders, of which neither can reach the other's Raft port.
 	BrokenLinks map[[2]string]bool
-	// BrokenRouterLinks is the same for the router port. Such a link does not affect elections.
-	BrokenRouterLinks map[[2]string]bool
+	// ImpairedLinks holds the pairs of which one cannot reach one port of the other. One of the two may still lead the other.
+	ImpairedLinks map[[2]string]bool
 }
 
 // audit is what the members have said at a time when the faults had not changed for auditDelay.
@@ -107,7 +107,7 @@ func (a actor) auditStatus(oracle Oracle) {
 }
 
 func (r Reality) equals(other Reality) bool {
-	hasSameLinks := maps.Equal(r.BrokenLinks, other.BrokenLinks) && maps.Equal(r.BrokenRouterLinks, other.BrokenRouterLinks)
+	hasSameLinks := maps.Equal(r.BrokenLinks, other.BrokenLinks) && maps.Equal(r.ImpairedLinks, other.ImpairedLinks)
 	return hasSameLinks && slices.Equal(r.Running, other.Running) && slices.Equal(r.FullDisks, other.FullDisks)
 }
 

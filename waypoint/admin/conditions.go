@@ -54,6 +54,7 @@ const (
 
 	ClockJump           ConditionKind = "clock-jump"
 	DiskLow             ConditionKind = "disk-low"
+	MemoryLow           ConditionKind = "memory-low"
 	CertificateExpiring ConditionKind = "certificate-expiring"
 	CRLStale            ConditionKind = "crl-stale"
 	Dropping            ConditionKind = "dropping"
@@ -88,6 +89,7 @@ var ConditionKinds = []Condition{
 
 	{Kind: ClockJump, Severity: SeverityWarning, Remedy: "if the new time is wrong, correct the members' clocks now, or stop the members"},
 	{Kind: DiskLow, Severity: SeverityWarning, Remedy: remedyDisk},
+	{Kind: MemoryLow, Severity: SeverityWarning, Remedy: "look for stalled clients with `posthouse link ls --stalled`, or raise the setting memory"},
 	{Kind: CertificateExpiring, Severity: SeverityWarning, Remedy: remedyRenew},
 	{Kind: CRLStale, Severity: SeverityWarning, Remedy: "put the CA's newest CRL into amqp.tls.client-crl"},
 	{Kind: Dropping, Severity: SeverityWarning, Remedy: "check its consumers and limits; `posthouse top` lists the fullest subscriptions"},

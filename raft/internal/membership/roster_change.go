@@ -399,8 +399,12 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 	for _, peer := range k.next.staying() {
 		// A peer that is down is its own problem, and one that does not vote yet may still be connecting.
 		bothVote := includesNode(voters, name) && includesNode(voters, peer.Name)
-		if bothVote && k.live(peer.Name) != nil && s.Links[peer.Name].RaftLost {
+		switch link := s.Links[peer.Name]; {
+		case !bothVote || k.live(peer.Name) == nil:
+		case link.RaftLost:
 			return "cannot reach the Raft port of " + peer.Name
+		case link.RouterLost:
+			return "cannot reach the router port of " + peer.Name
 		}
 	}
 	return ""

@@ -70,6 +70,8 @@ func TestRosterChangeIsAppliedOnlyIfValidAndSafe(t *testing.T) {
 			fault: func(s, _ *NodeStatus) { s.Level = storage.SpaceFull }},
 		{name: "the others are separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"),
 			refused: "b cannot reach the Raft port of a", fault: func(s, _ *NodeStatus) { s.Links = map[string]Link{"a": {RaftLost: true}} }},
+		{name: "their routers are separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"),
+			refused: "b cannot reach the router port of a", fault: func(s, _ *NodeStatus) { s.Links = map[string]Link{"a": {RouterLost: true}} }},
 		{name: "the leaving node is separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"), want: "a b c-",
 			fault: func(s, _ *NodeStatus) { s.Links = map[string]Link{"c": {RaftLost: true}} }},
 

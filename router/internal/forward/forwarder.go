@@ -71,6 +71,8 @@ type Forwarder struct {
 	Subscribers *subscriber.Set
 	// Budget accounts for the payloads of all connections.
 	Budget *endpoint.Budget
+	// Memory derives the pressure level from Budget.
+	Memory *buffer.MemoryMonitor
 
 	guard *auth.Guard
 }
@@ -82,6 +84,7 @@ func New(cfg Config) *Forwarder {
 	memory := buffer.NewMemoryMonitor(f.Budget, func() { f.Publishers.PressureChanged() })
 	unowned := memory.Of(f.Budget)
 
+	f.Memory = memory
 	f.Subscribers = &subscriber.Set{Window: cfg.SubscriberWindow, ActiveTicks: cfg.ActiveTicks, Memory: memory, Metrics: metrics}
 	f.Neighbors = &neighbor.Set{Node: cfg.Node, Window: cfg.NodeWindow, Memory: unowned, Metrics: metrics}
 	f.Paths = multicast.New(multicast.Config{

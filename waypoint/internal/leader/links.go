@@ -437,6 +437,12 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 
 	for _, op := range b.Cmd.SetStatus {
 		if c := lm.dispatcher.find(op.Sub); c != nil {
+			isRestored := c.status.Removed && !op.Status.Removed
+			if m := c.soleMember(); isRestored && !c.shared && m != nil && m.link == nil {
+				// The deletion has ended the link, but has left it its deliveries so that late outcomes count. They would
+				// otherwise stay in flight, and escape the limits, until the next attach.
+				lm.dispatcher.leave(c, m)
+			}
 			c.status = op.Status
 			if c.status.Removed {
 				lm.closeAll(c, amqp.ErrCondResourceDeleted, textDeleted) // outcomes that are queued already still count

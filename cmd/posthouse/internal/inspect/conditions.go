@@ -29,6 +29,10 @@ type memberReport struct {
 
 func (s *Service) localReport(context.Context, none) (memberReport, error) {
 	r := memberReport{Status: s.Node(), Conditions: slices.Concat(s.cfg.Certificates(), s.cfg.Waypoint.Conditions())}
+	if s.router.IsShortOfMemory() {
+		r.Conditions = append(r.Conditions, admin.MemoryLow.Newf("node %s is short of memory for messages, so publishers are throttled, "+
+			"and large messages may wait", s.name))
+	}
 	if mismatch := r.Status.ConfigMismatch; mismatch != "" {
 		c := admin.Configuration.Newf("node %s was started with another member list: %s", s.name, mismatch)
 		r.Conditions = append(r.Conditions, c.WithRemedy("the node reads cluster.nodes only at startup, so after you have "+

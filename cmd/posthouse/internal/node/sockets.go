@@ -285,7 +285,7 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 		if to.refuses {
 			action = "refusing new ones"
 		}
-		s.log.Warn("too many connections, "+action+"; look for a connection leak, or raise the open file limit",
+		s.log.Warn("too many connections, "+action+"; look for a connection leak, or raise the open file limit and memory",
 			"kind", to.name, "max", capacity, "remote", c.TCPConn.RemoteAddr().String()) // c.RemoteAddr may block
 	}
 	return moved
