@@ -30,7 +30,9 @@ const (
 type scrapes struct {
 	metrics prometheus.Gatherer
 
-	rendering sync.Mutex
+	// rendering has one slot, which guards the next two fields. It is not a sync.Mutex, because its holder may wait for a long
+	// time, and virtual time in the simulation stands still while a goroutine waits for a mutex.
+	rendering chan struct{}
 	latest    *metricsPage
 	restUntil time.Time
 
@@ -51,7 +53,7 @@ var metricsFormat = expfmt.NewFormat(expfmt.TypeTextPlain)
 
 // NewScrapes returns the handler of /metrics, for both listeners.
 func NewScrapes(metrics prometheus.Gatherer) http.Handler {
-	return &scrapes{metrics: metrics, readers: map[*metricsPage]int{}}
+	return &scrapes{metrics: metrics, rendering: make(chan struct{}, 1), readers: map[*metricsPage]int{}}
 }
 
 func (s *scrapes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -83,8 +85,8 @@ func (s *scrapes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // open returns a page that was begun after the call, and counts the caller as its reader.
 func (s *scrapes) open() *metricsPage {
 	arrived := time.Now()
-	s.rendering.Lock()
-	defer s.rendering.Unlock()
+	s.rendering <- struct{}{}
+	defer func() { <-s.rendering }()
 	if s.latest == nil || !s.latest.begun.After(arrived) {
 		// Resting for as long as the last page took leaves half of the core to other work.
 		time.Sleep(time.Until(s.restUntil))
