@@ -43,6 +43,8 @@ const (
 	wasEdited exception = "a seek applies the present address and selector"
 	// Could hide a site that forwards out of order. It covers only messages that the backlog need not have taken.
 	forwardedAgain exception = "a forwarded message that no subscription took can be repeated, out of order"
+	// Could hide the same bug for messages with a TTL. The message must have arrived after its TTL, and after a fault.
+	expiredAtSite exception = "a forwarded message that has expired at its site can still arrive over a lost connection, out of order"
 	// Could hide a site that drops messages when the hub is merely full. It covers only messages above a max-bytes.
 	refusedForGood exception = "a site drops a message that the hub refuses for good"
 	// Could hide gaps that count drops twice. It needs a gap with one of these causes.
@@ -481,6 +483,12 @@ func (f *facts) overtakingException(b *backlog, d, later *delivery) exception {
 func (f *facts) lateStoreException(b *backlog, m *message) exception {
 	if m.node == Site && !f.mustTake(b, m) {
 		return forwardedAgain
+	}
+	if m.node == Site && m.ttl > 0 {
+		arrived := f.deliveriesOf[m][0].at
+		if expires := m.sent.began + m.ttl; expires < arrived && f.isDisturbed(period{expires, arrived}) {
+			return expiredAtSite
+		}
 	}
 	return none
 }
