@@ -204,8 +204,11 @@ func (c checker) newestAreDropped(i interval) {
 	if !keepsOldest || i.before.Messages == 0 || !hasOnlyOverflowed {
 		return
 	}
-	// The cluster's time may stand still during an outage.
+	// The cluster's time may stand still during an outage. It then stops at the last commit, a little before the fault.
 	age := i.before.oldestAge() + c.calmTime(period{i.before.at, i.after.asked})
+	if c.isDisturbed(i.period()) {
+		age -= transitTime
+	}
 	if i.after.oldestAge() < age-clockTolerance {
 		c.violation(fmt.Sprintf("G6: %s has dropped its oldest message instead of a new one:%v", i.backlog.name, i))
 	}
