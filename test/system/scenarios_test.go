@@ -107,7 +107,7 @@ func runWithoutFaults(t *testing.T, p *plan, length time.Duration) *Report {
 func TestG18StatusCountsOnlyMembersThatReachEachOther(t *testing.T) {
 	t.Parallel()
 	for members, failures := range map[int][]linkFailure{
-		3: testenv.Size([]linkFailure{{}, {port: raftPort, isOneWay: true}, {port: routerPort, isOneWay: true}}, linkFailures),
+		3: testenv.Size([]linkFailure{{}, {port: raftPort, isOneWay: true}, {port: routerPort}}, linkFailures),
 		5: testenv.Size([]linkFailure{{}}, linkFailures),
 	} {
 		t.Run(fmt.Sprint(members, " members"), func(t *testing.T) {

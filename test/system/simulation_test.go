@@ -240,7 +240,8 @@ func (s *simulation) Reality() Reality {
 				r.BrokenLinks[link] = true
 				r.BrokenLinks[reverse] = true
 			}
-			if s.blockedRaft[link] > 0 || s.blockedRouter[link] > 0 {
+			// A router that cannot dial its peer can use a tunnel through the peer's connection, which needs no third member.
+			if s.blockedRaft[link] > 0 || (s.blockedRouter[link] > 0 && s.blockedRouter[reverse] > 0) {
 				r.ImpairedLinks[link] = true
 				r.ImpairedLinks[reverse] = true
 			}

@@ -36,7 +36,8 @@ type Reality struct {
 	FullDisks []string
 	// BrokenLinks holds the pairs of members, in both orders, of which neither can reach the other's Raft port.
 	BrokenLinks map[[2]string]bool
-	// ImpairedLinks holds the pairs of which one cannot reach one port of the other. One of the two may still lead the other.
+	// ImpairedLinks holds the pairs of which one cannot reach the other's Raft port, or neither the other's router port.
+	// One of the two may still lead the other.
 	ImpairedLinks map[[2]string]bool
 }
 
