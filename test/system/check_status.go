@@ -56,6 +56,9 @@ func (c checker) isFalseAlarm(condition admin.Condition) bool {
 	switch condition.Kind {
 	case admin.Dropping, admin.Rejecting, admin.RuleStalled:
 		return false // these are about backlogs, which the workload fills on purpose
+	case admin.ClockJump:
+		// The warning lasts for five minutes, which is about the length of a run. Downtime alone must not cause it.
+		return !c.mayAffectQuorum(WrongClock, period{0, never})
 	case admin.Layout, admin.Configuration:
 		// The operator of the workload neither rebalances nor updates the configuration files after each change of members.
 		return !slices.ContainsFunc(c.faults, func(f *fault) bool { return f.kind == memberChange })
