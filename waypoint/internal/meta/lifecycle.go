@@ -381,9 +381,10 @@ func cursorStart(s *Subscription) *pb.StartCursor {
 }
 
 // cursorLimits returns the mutable settings of a subscription's cursor. A deleted subscription never blocks publishers.
+// It keeps any other overflow mode, so that an undelete restores the messages that its owner had chosen to keep.
 func cursorLimits(s *Subscription) *pb.CursorLimits {
 	limits := s.Limits
-	if s.State == Deleted {
+	if s.State == Deleted && limits.Overflow == model.OverflowReject {
 		limits.Overflow = model.OverflowDropOldest
 	}
 	return &pb.CursorLimits{
