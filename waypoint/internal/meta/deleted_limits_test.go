@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -14,7 +15,7 @@ func TestG06DeletedSubscriptionKeepsItsOverflowUnlessItRejects(t *testing.T) {
 		model.OverflowSuspend:    model.OverflowSuspend,
 		model.OverflowReject:     model.OverflowDropOldest,
 	} {
-		s := new(Subscription)
+		s := &Subscription{Identity: new(pb.Identity)}
 		s.State = Deleted
 		s.Limits.Overflow = overflow
 		if got := rpc.Limits(cursorLimits(s).Limits).Overflow; got != want {
