@@ -258,7 +258,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "status-counts-dead-voters", guarantee: "G12",
-		edits: []edit{{"waypoint/cluster.go", `if r.Live && r.CaughtUp && replica`, `if r.CaughtUp && replica`}},
+		edits: []edit{{"waypoint/cluster.go", `if r.Live && r.CaughtUp && isIntact`, `if r.CaughtUp && isIntact`}},
 		pkg:   "./waypoint", test: "TestG12HealthReportsToleratedFailuresAndProblems",
 		assertion: `a b c:down: tolerates 1 failures, want 0`,
 	},

@@ -35,7 +35,11 @@ var conditionCases = []conditionCase{
 			s.machine("c").start()
 		}
 	}},
-	{admin.DiskLow, admin.Healthy, func(_ *testing.T, s *simulation) func() { return fillDisks(s, "c") }},
+	{admin.DiskLow, admin.Healthy, func(_ *testing.T, s *simulation) func() {
+		s.machine("c").disk.SetFree(60 << 20)
+		return func() { s.machine("c").disk.SetFree(diskSize) }
+	}},
+	{admin.NotReady, admin.Degraded, func(_ *testing.T, s *simulation) func() { return fillDisks(s, "c") }},
 	{admin.CannotStore, "cannot-store", func(t *testing.T, s *simulation) func() {
 		repair := fillDisks(s, s.Members()...)
 		return func() {

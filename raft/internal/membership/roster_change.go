@@ -403,7 +403,7 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 		case !bothVote || k.live(peer.Name) == nil:
 		case link.RaftLost:
 			return "cannot reach the Raft port of " + peer.Name
-		case link.RouterLost:
+		case link.RouterLost && peer.Router != "":
 			return "cannot reach the router port of " + peer.Name
 		}
 	}

@@ -70,8 +70,6 @@ func TestRosterChangeIsAppliedOnlyIfValidAndSafe(t *testing.T) {
 			fault: func(s, _ *NodeStatus) { s.Level = storage.SpaceFull }},
 		{name: "the others are separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"),
 			refused: "b cannot reach the Raft port of a", fault: func(s, _ *NodeStatus) { s.Links = map[string]Link{"a": {RaftLost: true}} }},
-		{name: "their routers are separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"),
-			refused: "b cannot reach the router port of a", fault: func(s, _ *NodeStatus) { s.Links = map[string]Link{"a": {RouterLost: true}} }},
 		{name: "the leaving node is separated", roster: "a b c", voters: "abc", live: "abc", change: remove("c"), want: "a b c-",
 			fault: func(s, _ *NodeStatus) { s.Links = map[string]Link{"c": {RaftLost: true}} }},
 
@@ -182,5 +180,16 @@ func TestHasDeparted(t *testing.T) {
 		if got := hasDeparted("c", r, nodes); got != (name == "") {
 			t.Errorf("%q: got %v", name, got)
 		}
+	}
+}
+
+func TestG18RemovalNeedsTheLinkBetweenTheRemainingRouters(t *testing.T) {
+	roster := testRoster("a b c")
+	roster.Nodes[0].Router = "a:2"
+	statuses := testStatuses("abc", "abc")
+	statuses[1].Links = map[string]Link{"a": {RouterLost: true}}
+	_, err := Apply(roster, RosterChange{Remove: []string{"c"}}, statuses, nil)
+	if !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "b cannot reach the router port of a") {
+		t.Errorf("got %v, want a refusal that names the link", err)
 	}
 }

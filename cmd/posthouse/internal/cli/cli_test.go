@@ -76,7 +76,7 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 		"unknown flag":       {[]string{"sub", "orders", "--durabel", "x"}, "--durabel"},
 		"no address":         {[]string{"pub"}, "accepts"},
 		"no name":            {[]string{"subscription", "why"}, "accepts 1 arg(s), received 0; usage: posthouse subscription why NAME"},
-		"nothing to publish": {[]string{"pub", "orders"}, "BODY, --size, --file and --lines"},
+		"nothing to publish": {[]string{"pub", "orders"}, "BODY, --size, --file, --lines and --import"},
 		"two bodies":         {[]string{"pub", "orders", "x", "--size", "1KiB"}, "exactly one of"},
 		"empty producer":     {[]string{"pub", "orders", "x", "--producer", ""}, "--producer: the name is empty"},
 		"random producer":    {[]string{"pub", "orders", "--size", "1KiB", "--producer", "p"}, "pass a body"},
