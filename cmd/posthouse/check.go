@@ -39,6 +39,10 @@ Exit codes: 0 valid, 1 invalid.`,
 			if err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
 			}
+			// node.Check allows chains, because a node that has data starts with them. A new node would refuse to start.
+			if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
+				return fmt.Errorf("%s: policies: %w", args[0], err)
+			}
 			if cmd.Flag("output").Value.String() == "json" {
 				return json.NewEncoder(cmd.OutOrStdout()).Encode(map[string]any{"valid": true, "summary": summary})
 			}

@@ -59,3 +59,17 @@ func TestConfigCheckVerifiesTheClusterCertificate(t *testing.T) {
 		t.Errorf("with another CA's certificate: exit code %d: %s", code, out)
 	}
 }
+
+func TestConfigCheckRefusesADeadLetterChain(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "posthouse.yaml")
+	const text = `policies:
+  - {pattern: work, type: queue, dead-letter-address: retry}
+  - {pattern: retry, type: queue, dead-letter-address: work}
+`
+	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if code, out := runMain(t, "config", "check", file); code != exit.Failed || !strings.Contains(out, "do not chain") {
+		t.Errorf("exit code %d: %s", code, out)
+	}
+}

@@ -258,7 +258,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} is full and rejects publishes."
+          summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} rejects publishes at a limit."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionrejecting
 
       # The rule looks back only while the shard has no leader, so that a worker that attaches briefly restarts the 15 minutes.

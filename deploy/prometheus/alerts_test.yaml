@@ -526,7 +526,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: p, id: 1, owner: bob, subscription: jobs}
             exp_annotations:
-              summary: Subscription jobs of bob is full and rejects publishes.
+              summary: Subscription jobs of bob rejects publishes at a limit.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionrejecting
 
   - name: queue 1 has no worker across a leader change until minute 20, 2 is no work queue, and a worker visits 3 every ten minutes

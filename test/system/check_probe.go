@@ -152,10 +152,16 @@ func (b *backlogModel) limitStates(step *probeStep) (possible []string) {
 	hasJustOverflowed := slices.ContainsFunc(b.kept, func(e *entry) bool {
 		return e.cause == "max-messages" && e.droppedAt >= step.acted.began
 	})
+	stillDoesNotFit := func(r rejection) bool { return rejects && b.exceeded(r.entries...) != "" }
+	hasJustRejected := slices.ContainsFunc(b.rejections, func(r rejection) bool {
+		return r.wasOpen && r.at >= step.acted.began && stillDoesNotFit(r)
+	})
 	switch {
 	case b.closedBy == "suspended":
 		return []string{"suspended"}
 	case rejects && (b.closedBy != "" || b.exceeded(emptyMessage) != ""):
+		return []string{"rejecting"}
+	case hasJustRejected:
 		return []string{"rejecting"}
 	case rejects && b.isFull():
 		// The state depends on whether the backlog has rejected a publish since it became full, which the model does not record.
@@ -166,6 +172,10 @@ func (b *backlogModel) limitStates(step *probeStep) (possible []string) {
 		possible = []string{"full"}
 	default:
 		possible = []string{"none"}
+	}
+	if slices.ContainsFunc(b.rejections, stillDoesNotFit) {
+		// An earlier rejection counts for up to a minute.
+		possible = append(possible, "rejecting")
 	}
 	// An earlier drop counts for up to a minute.
 	for _, cause := range []string{"max-messages", "max-bytes", "max-age", "limit-in-flight", "suspended"} {

@@ -567,7 +567,7 @@ func (p *prober) receive(step *probeStep) {
 	for p.in != nil && p.in.Queued() > 0 {
 		got, err := p.in.Receive(p.ctx)
 		if err != nil {
-			return // the run has been given up
+			return // the run has timed out
 		}
 		p.unsettled = append(p.unsettled, got)
 		step.arrivals = append(step.arrivals, probeArrival{got.Properties.MessageID.(uint64), gapOf(got.Message)})

@@ -18,6 +18,8 @@ type backlogModel struct {
 	kept    []*entry // the dropped messages that can be recovered, oldest first
 	// closedBy is the cause for which the backlog drops or rejects new messages. It is empty while the backlog takes them.
 	closedBy string
+	// rejections has the publishes and transactions that did not fit, oldest first.
+	rejections []rejection
 
 	positions    int // how many messages and copies have been offered to the backlog
 	enqueued     uint64
@@ -33,6 +35,13 @@ type backlogModel struct {
 	isUncertain bool
 	arrivals    []expectedArrival // since the last observation
 	observed    []probeArrival    // the real deliveries of the same time; see gapEntry.isPending
+}
+
+// rejection is a publish or a transaction that did not fit into the backlog.
+type rejection struct {
+	entries []*entry // its messages, up to the first that did not fit
+	at      moment
+	wasOpen bool // the backlog was not yet rejecting every publish
 }
 
 // entry is a message at one position of a backlog. A redelivered copy is another entry of the same message.
@@ -158,6 +167,11 @@ func (b *backlogModel) admits(offered []*entry, isTransaction bool) bool {
 	if b.exceeded(offered...) == "" {
 		return b.closedBy == ""
 	}
+	fitting := 0
+	for b.exceeded(offered[:fitting+1]...) == "" {
+		fitting++
+	}
+	b.rejections = append(b.rejections, rejection{entries: offered[:fitting+1], at: b.now, wasOpen: b.closedBy == ""})
 	// The refusal of a transaction or of a message that is too large does not show that the backlog is full.
 	if !isTransaction && !b.neverFits(offered[0]) {
 		b.closedBy = "limit"

@@ -70,3 +70,28 @@ func TestImportReproducesTheExportedMessages(t *testing.T) {
 		}
 	}
 }
+
+func TestImportFailsIfAcceptedMessagesAreNotStored(t *testing.T) {
+	t.Parallel()
+	node := shared.For(t).Nodes[0]
+	var export bytes.Buffer
+	for _, region := range []string{"eu", "us", "us"} {
+		m := amqp.Message{ApplicationProperties: amqp.Map{{Key: "region", Value: region}}, Value: "order"}
+		_ = json.NewEncoder(&export).Encode(map[string]any{"encoded": m.Append(nil)})
+	}
+	file := filepath.Join(t.TempDir(), "orders.jsonl")
+	if err := os.WriteFile(file, export.Bytes(), 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	queue := unique("jobs")
+	run(t, node, "queue", "create", queue, "--max-messages", "2", "--overflow", "suspend")
+	wantFailure(t, node, 3, []string{"keep the originals", "dropped 1 message during the import"}, "pub", "/queues/"+queue, "--import", file)
+	wantFailure(t, node, 1, []string{"nothing was imported", "drops every new message"}, "pub", queue, "--import", file)
+
+	topic := unique("orders")
+	run(t, node, "subscription", "create", unique("europe"), topic, "--selector", "region = 'eu'")
+	wantFailure(t, node, 3, []string{"keep the originals", "stored only 1 of 3"}, "pub", topic, "--import", file)
+	run(t, node, "subscription", "create", unique("america"), topic, "--selector", "region = 'us'")
+	run(t, node, "pub", topic, "--import", file)
+}

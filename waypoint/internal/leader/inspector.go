@@ -45,6 +45,7 @@ const stallInterval = 2 * time.Second
 func (in *inspector) tick() {
 	now := in.epoch.Now()
 	if loop.Due(&in.nextDiagnosis, now, stallInterval) {
+		in.backpressure.ForgetResolvedRejections()
 		in.refusing.Store(in.backpressure.RefusingSubs())
 		if in.cfg.Registerer != nil {
 			in.publishStalls()

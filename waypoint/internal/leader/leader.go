@@ -82,7 +82,7 @@ func (l *Leader) Dropping() (recent, suspended []string) {
 	return recent, suspended
 }
 
-// Rejecting returns the names of the subscriptions that are full and reject publishes. It visits all subscriptions.
+// Rejecting returns the names of the subscriptions that reject publishes at a limit. It visits all subscriptions.
 func (l *Leader) Rejecting() (names []string) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
 	for cur := range l.cfg.Machine.CursorsExcept(func(uint64, bool) bool { return true }) {

@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // electionWait bounds the wait for a group that may have no quorum, after which this node reports what it knows itself.
@@ -273,6 +274,10 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return fmt.Sprintf("transactions have locked %s; the oldest (%d) has waited %s for the decision of shard %s",
 			count, s.Seq, elapsed(s.Since), s.Detail)
 	case rpc.StallRefusing:
+		if s.Count <= shard.LowMark(s.Limit) {
+			return fmt.Sprintf("large messages or transactions are rejected, because they do not fit into the backlog (%s, %d of %d); "+
+				"raise the limit, or consume if the backlog has messages", s.Detail, s.Count, s.Limit)
+		}
 		return fmt.Sprintf("publishes are rejected: the backlog is at its limit (%s, %d of %d); %s",
 			s.Detail, s.Count, s.Limit, limitRemedy(s))
 	case rpc.StallDropping:

@@ -42,6 +42,10 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	switch {
 	case reason == model.ReasonLimit && r.Subscription != "" && r.Limit+r.Used == 0:
 		e.Description = fmt.Sprintf("subscription %s is full; consume from it, or raise its limits", r.Subscription)
+	case reason == model.ReasonLimit && r.Subscription != "" && r.Used <= r.Limit/10*9:
+		// Below the low mark (see shard.LowMark), the backlog still takes smaller messages.
+		e.Description = fmt.Sprintf("subscription %s has no room for a message of this size (%d of %d are used); "+
+			"consume from it, or raise the limit", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s stopped at its limit (%d of %d); "+
 			"consume until the backlog is down to 90%%, or raise the limit", r.Subscription, r.Used, r.Limit)

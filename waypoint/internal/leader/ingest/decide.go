@@ -57,7 +57,10 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	if p.isForwarded() && refusal == nil {
 		duplicate, refusal = in.checkOrigin(p, &op)
 	}
-	tooLarge := in.checkSize(p, p.into, targetSub)
+	var tooLarge *pb.Refusal
+	if !duplicate && !p.decided {
+		tooLarge = in.checkSize(p, p.into, targetSub)
+	}
 	switch {
 	case !p.decided && ((item.ToQueue && in.queueOn(p.topic) == 0) || (item.NoLease && !p.topic.hasSubscription())):
 		// The router relied on a queue that no longer exists. Or it has no lease, so its table may be stale, and only a
@@ -198,6 +201,7 @@ func (in *Ingest) checkSize(p *publish, topics []*batchTopic, targetSub uint64) 
 				continue
 			}
 			if target := in.recipients(p, t, targetSub); target.IsFor(q.cur.Sub) {
+				in.backpressure.Rejected(q.cur.Sub, p.sizeIn(t))
 				return sizeRefusal(q.cur, size)
 			}
 		}
@@ -222,6 +226,7 @@ func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 			}
 			if refusal := in.checkQuota(q, p, p.sizeIn(t)); refusal != nil {
 				q.reached = true
+				in.backpressure.Rejected(q.cur.Sub, q.roomNeededFor(p, p.sizeIn(t)))
 				return refusal
 			}
 		}

@@ -39,6 +39,18 @@ func (in *Ingest) checkQuota(q *quota, p *publish, size shard.Totals) *pb.Refusa
 	return refusal
 }
 
+// roomNeededFor returns the room that the backlog must have before a rejected publish of the given size can succeed.
+func (q *quota) roomNeededFor(p *publish, size shard.Totals) shard.Totals {
+	if p.stream != nil {
+		return size
+	}
+	// The publish belongs to a transaction, which also needs room for its earlier messages.
+	return shard.Totals{
+		Messages: size.Messages + q.backlog.Messages - min(q.backlog.Messages, q.cur.Backlog.Messages),
+		Bytes:    size.Bytes + q.backlog.Bytes - min(q.backlog.Bytes, q.cur.Backlog.Bytes),
+	}
+}
+
 // admit counts an admitted publish with the given key and size.
 func (q *quota) admit(p *publish, key model.Digest, size shard.Totals) {
 	if q.mayReplace(p) {
@@ -87,7 +99,7 @@ func (in *Ingest) reportQuotas(t *batchTopic) {
 	}
 	for _, q := range slices.Concat(t.quotas, t.slackQuotas) {
 		if q.reached {
-			in.backpressure.QuotaReached(q.cur)
+			in.backpressure.LimitReached(q.cur.Sub)
 		}
 	}
 }

@@ -6,7 +6,6 @@ package pressure
 
 import (
 	"log/slog"
-	"maps"
 	"math"
 	"slices"
 	"time"
@@ -44,10 +43,21 @@ type Backpressure struct {
 	refusing  []*refusingTopic
 	byTopic   map[uint64]*refusingTopic
 
-	// refusingAlone has the full subscriptions that have refused a publish although their topic does not refuse: they
-	// have last-value, or their messages are so large that the backlog is full below the low mark.
-	refusingAlone map[uint64]bool
+	// rejections has the last rejection of each subscription that still has no room for what it rejected. The topic of such
+	// a subscription may accept other publishes: the subscription has last-value, or the rejected message or transaction
+	// was so large that it did not fit into a backlog below the low mark.
+	rejections map[uint64]rejection
 }
+
+// rejection describes a publish that did not fit into a backlog.
+type rejection struct {
+	needed shard.Totals // the room that the publish needed
+	at     time.Time
+}
+
+// rejectionPeriod is how long a rejection is reported if the backlog has room for messages of its average size. Without
+// this bound, a single oversized message would be reported forever.
+const rejectionPeriod = time.Minute
 
 // refusingTopic is a topic that refuses publishes.
 type refusingTopic struct {
@@ -68,7 +78,7 @@ func (t *refusingTopic) refusal() *pb.Refusal {
 // New resumes the refusals of the previous leader. They follow the persisted alarm and not the backlog,
 // because a subscription between the low mark and the limit refuses only if it has reached the limit.
 func New(cfg Config, alarms *alarm.Alarms) *Backpressure {
-	p := &Backpressure{cfg: cfg, alarms: alarms, byTopic: map[uint64]*refusingTopic{}, refusingAlone: map[uint64]bool{}}
+	p := &Backpressure{cfg: cfg, alarms: alarms, byTopic: map[uint64]*refusingTopic{}, rejections: map[uint64]rejection{}}
 	for _, sub := range cfg.Machine.AtLimit() {
 		p.LimitReached(sub)
 	}
@@ -194,11 +204,22 @@ func (p *Backpressure) LimitReached(sub uint64) {
 	p.announce(t, refusal)
 }
 
-// QuotaReached is LimitReached for a subscription that has just refused a publish, or is exactly at a limit.
-func (p *Backpressure) QuotaReached(cur *shard.Cursor) {
-	p.LimitReached(cur.Sub)
-	if !p.IsRefusing(cur) {
-		p.refusingAlone[cur.Sub] = true
+// Rejected records that a subscription has rejected a publish that needed the given room in its backlog. That affects only
+// what IsRefusing reports, and not which publishes are accepted.
+func (p *Backpressure) Rejected(sub uint64, needed shard.Totals) {
+	p.rejections[sub] = rejection{needed: needed, at: time.Now()}
+}
+
+// ForgetResolvedRejections stops reporting the rejections of subscriptions that have room again. Update calls it. It must also
+// be called periodically, because an idle shard has no batches.
+func (p *Backpressure) ForgetResolvedRejections() {
+	for sub, last := range p.rejections {
+		cur, exists := p.cfg.Machine.Cursor(sub)
+		wouldFitNow := shard.Excess(cur.SizeLimits(), cur.Backlog.Add(last.needed)) == shard.Totals{}
+		isResolved := cur.HasRoom(cur.Backlog) && (wouldFitNow || time.Since(last.at) >= rejectionPeriod)
+		if !exists || isResolved {
+			delete(p.rejections, sub)
+		}
 	}
 }
 
@@ -211,11 +232,7 @@ func (p *Backpressure) LimitsChanged(cur *shard.Cursor) {
 
 // Update ends the refusals of subscriptions that have room again, or have fallen to the low mark. It runs after each batch.
 func (p *Backpressure) Update() {
-	for sub := range p.refusingAlone {
-		if cur, ok := p.cfg.Machine.Cursor(sub); !ok || cur.HasRoom(cur.Backlog) {
-			delete(p.refusingAlone, sub)
-		}
-	}
+	p.ForgetResolvedRejections()
 	for i := 0; i < len(p.refusing); {
 		t := p.refusing[i]
 		for sub := range t.refusals {
@@ -317,15 +334,19 @@ func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 	}
 }
 
-// IsRefusing reports whether a subscription makes its topic refuse, or has refused a publish and is still full.
+// IsRefusing reports whether a subscription makes its topic refuse, or has rejected a publish and still has no room.
 func (p *Backpressure) IsRefusing(cur *shard.Cursor) bool {
 	t := p.byTopic[cur.Topic]
-	return p.refusingAlone[cur.Sub] || (t != nil && t.refusals[cur.Sub] != nil)
+	_, hasRejected := p.rejections[cur.Sub]
+	return hasRejected || (t != nil && t.refusals[cur.Sub] != nil)
 }
 
 // RefusingSubs returns a new set of the subscriptions for which IsRefusing is true.
 func (p *Backpressure) RefusingSubs() map[uint64]bool {
-	subs := maps.Clone(p.refusingAlone)
+	subs := map[uint64]bool{}
+	for sub := range p.rejections {
+		subs[sub] = true
+	}
 	for _, t := range p.refusing {
 		for sub := range t.refusals {
 			subs[sub] = true

@@ -73,8 +73,9 @@ with their original content and properties. It stops at the first line that is i
 to continue. Up to --window later messages may have been sent by then. An import is not deduplicated, because exported
 messages can share an ID. So a reconnect can duplicate up to --window messages, and the command warns when it resends any.
 
-An import fails before it sends anything if ADDRESS has no queue, subscription or subscriber. That check needs access to the
-admin API as a monitor. Without that access, write ADDRESS as /queues/NAME, which creates the queue if necessary.`,
+An import fails before it sends anything if ADDRESS has no queue, subscription or subscriber. It exits with 3 if a limit has
+dropped messages meanwhile, or if no selector has matched some of them. These checks need access to the admin API as a monitor.
+Without that access, write ADDRESS as /queues/NAME, which creates the queue if necessary, and count the messages yourself.`,
 		Example: `  posthouse pub orders 'order 4711'
   posthouse pub orders --count 100000 --size 1KiB --window 1000
   tail -f app.log | posthouse pub logs --lines
@@ -157,8 +158,9 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return explainAttach(err)
 	}
+	var importedTo *destination
 	if p.isImport() {
-		if err := p.requireReceiver(cmd.Context(), args[0], containerID); err != nil {
+		if importedTo, err = p.inspectDestination(cmd.Context(), args[0], containerID); err != nil {
 			return err
 		}
 	}
@@ -178,7 +180,16 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 		return err
 	}
 	warning, checked := p.hints.noReceiver(cmd.Context(), args[0], containerID)
-	if err := p.print(args[0], result, advice, checked || p.isImport()); err != nil {
+	err = p.print(args[0], result, advice, checked || p.isImport())
+	if p.isImport() && result.Accepted > 0 {
+		// Also check an import that has stopped, because its continuation does not check the earlier messages.
+		warnings, notStored := importedTo.checkStored(cmd.Context(), uint64(result.Accepted))
+		fmt.Fprint(p.stderr, warnings)
+		if notStored != nil {
+			err = exit.With(exit.Unsent, errors.Join(err, notStored))
+		}
+	}
+	if err != nil {
 		return err
 	}
 	fmt.Fprint(p.stderr, warning)

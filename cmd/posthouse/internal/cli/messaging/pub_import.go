@@ -7,21 +7,17 @@ package messaging
 
 import (
 	"bufio"
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"os"
-	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
-	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -83,43 +79,6 @@ func (p *pub) importSource(input io.Reader) (func() (client.Message, error), err
 		p.imported = append(p.imported, exported.Sequence)
 		return client.Message{Verbatim: exported.Encoded}, nil
 	}, nil
-}
-
-// requireReceiver returns an error unless something is known to store or receive the messages to address. A topic without
-// subscribers accepts and discards every message, and the user may delete the originals after the import. The publisher of
-// containerID must be attached already.
-func (p *pub) requireReceiver(ctx context.Context, address, containerID string) error {
-	if strings.HasPrefix(address, "/queues/") {
-		return nil // the node attaches a publisher to this spelling only if the address is a queue
-	}
-	const unchecked = "nothing was imported: cannot check that %q has a queue or a subscriber, because %v; " +
-		"if it is a queue, write it as /queues/NAME, and otherwise pass both --url and --api, and log in as a monitor"
-	var api *admin.Client
-	if target := p.Server.AdminBeside(p.Target); target != nil {
-		api = openAsMonitor(ctx, target, p.Timeout)
-	}
-	if api == nil {
-		return fmt.Errorf(unchecked, address, "the admin API is unreachable or the user is not a monitor")
-	}
-	found, err := api.Address(ctx, admin.AddressRef{Address: address})
-	isOwn := func(l admin.Link) bool { return l.ContainerID == containerID }
-	switch {
-	case err != nil:
-		return fmt.Errorf(unchecked, address, err)
-	case !found.Truncated && !slices.ContainsFunc(found.PublisherLinks, isOwn):
-		// The API belongs to another cluster, such as the source of the export, or does not know this spelling of the address.
-		return fmt.Errorf(unchecked, address, "the admin API at "+api.URL+" does not list this publisher under that name")
-	case found.Subscriptions+found.Subscribers > 0:
-		return nil
-	case found.ClusterError != "":
-		return fmt.Errorf(unchecked, address, found.ClusterError)
-	}
-	// A queue that the policy declares exists only from its first use on.
-	if policy, err := api.Explain(ctx, admin.ExplainRequest{Address: address}); err == nil && policy.QueueLimits != nil {
-		return nil
-	}
-	return fmt.Errorf("nothing was imported: %q has no queue, subscription or subscriber, so its messages would be discarded; "+
-		"check the spelling with `posthouse address ls`, or run `posthouse queue create %s`", address, address)
 }
 
 // explainStop adds the line number to the error of an import that has failed, and returns advice on how to continue.

@@ -55,7 +55,7 @@ func TestImportStopsAtABadLineAndSaysHowToContinue(t *testing.T) {
 
 		url, accepted = scriptedNode(t, connScript{credit: 10, accepts: true})
 		code, out, stderr = runImport(url, "", "--import", fileWith(t, input), "--from", "4")
-		if ids := accepted(); code != 0 || fmt.Sprint(ids) != "map[c:true]" || stderr != "" {
+		if ids := accepted(); code != 0 || fmt.Sprint(ids) != "map[c:true]" || !strings.HasPrefix(stderr, "warning: cannot check") {
 			t.Errorf("%s, skipped: exit %d, and the node accepted %v: %s%s", line, code, ids, out, stderr)
 		}
 	}
