@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -83,5 +84,18 @@ func TestMemberOfEarlierReleaseCausesNoBrokenLink(t *testing.T) {
 	describeCluster(&c, roster, groups, nil)
 	if c.FailuresTolerated != 1 || !slices.Equal(conditionKinds(c), []admin.ConditionKind{admin.NodeDown}) {
 		t.Errorf("tolerates %d failures with %q, want 1 and only that e is down", c.FailuresTolerated, c.Problems())
+	}
+}
+
+func TestFullDiskCountsForZones(t *testing.T) {
+	roster := placedRoster("a:x b:y c:z")
+	groups := linkedGroups(roster, "")
+	for _, g := range groups {
+		g.Reports[2].DiskLevel = storage.SpaceFull
+	}
+	var c admin.Cluster
+	describeCluster(&c, roster, groups, nil)
+	if got := c.NeededZones(); !slices.Equal(got, []string{"x", "y"}) {
+		t.Errorf("with a full disk in zone z, the cluster needs the zones %q, want the other two", got)
 	}
 }

@@ -120,7 +120,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 		var problems []admin.Condition
 		own := slices.DeleteFunc(slices.Clone(c.Groups), func(g admin.Group) bool { return !dependsOn(roster, g.ID, p.Name) })
 		m.State, problems = memberState(p, m.Live, refusals[p.Name], own)
-		if m.State == admin.MemberBehind && m.Disk == storage.SpaceFull.String() {
+		if m.State == admin.MemberBehind && hasFullDisk(m) {
 			problems[0] = problems[0].WithRemedy("its disk is full; %s", remedyOneFullDisk)
 		}
 		c.Nodes = append(c.Nodes, m)
@@ -134,7 +134,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 	for _, link := range broken {
 		c.AddConditions(link.condition())
 	}
-	c.Zones = zoneViews(roster, c.Groups, broken)
+	c.Zones = zoneViews(roster, c, broken)
 	c.AddConditions(slices.Concat(diskConditions(roster, groups), zoneWarnings(roster), surplusWarnings(roster, c.Groups))...)
 	addsCapacity := roster.Placement != nil
 	if n := len(c.Nodes); n%2 == 0 && !c.Degraded && !addsCapacity {
@@ -407,7 +407,7 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	broken := slices.DeleteFunc(brokenLinks(w.meta.group.Survey()), func(l brokenLink) bool { return l.connecting || hasNewAddress(l.to) })
 	change.ToleratedAfter = toleratedAfterMoves(roster, broken, func(p raft.Peer) bool {
 		m, _ := before.Member(p.Name)
-		hasFailed := m.State == admin.MemberDown || m.State == admin.MemberRefused || m.State == admin.MemberDamaged
+		hasFailed := m.State == admin.MemberDown || m.State == admin.MemberRefused || m.State == admin.MemberDamaged || hasFullDisk(m)
 		return hasNewAddress(p.Name) || !hasFailed
 	})
 	return change, nil

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -37,7 +38,7 @@ func nodesByZone(roster raft.Roster) map[string][]string {
 }
 
 // zoneViews returns the zones, each with the groups that could not do without it now.
-func zoneViews(roster raft.Roster, groups []admin.Group, broken []brokenLink) (views []admin.Zone) {
+func zoneViews(roster raft.Roster, c *admin.Cluster, broken []brokenLink) (views []admin.Zone) {
 	zones := map[string][]string{}
 	for _, p := range roster.Nodes {
 		if p.Zone != "" {
@@ -46,10 +47,11 @@ func zoneViews(roster raft.Roster, groups []admin.Group, broken []brokenLink) (v
 	}
 	for _, name := range slices.Sorted(maps.Keys(zones)) {
 		zone := admin.Zone{Name: name, Nodes: zones[name]}
-		for _, g := range groups {
+		for _, g := range c.Groups {
 			var survivors []string
 			for _, r := range g.Replicas {
-				isHealthyVoter := r.Voter && r.Live && !r.CatchingUp && r.Problem == "" && !r.Differs
+				member, _ := c.Member(r.Node)
+				isHealthyVoter := r.Voter && r.Live && !r.CatchingUp && r.Problem == "" && !r.Differs && !hasFullDisk(member)
 				if isHealthyVoter && !slices.Contains(zone.Nodes, r.Node) {
 					survivors = append(survivors, r.Node)
 				}
@@ -62,6 +64,8 @@ func zoneViews(roster raft.Roster, groups []admin.Group, broken []brokenLink) (v
 	}
 	return views
 }
+
+func hasFullDisk(m admin.Member) bool { return m.Disk == storage.SpaceFull.String() }
 
 // zoneWarnings describes why the cluster would not survive the loss of a zone, even with all members healthy and all
 // moves finished. It returns nothing if no member has a zone.

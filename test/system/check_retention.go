@@ -120,11 +120,10 @@ func (f *facts) countStoring(b *backlog, within period, has func(*message) bool)
 	return count
 }
 
-// consumerSlack returns how many messages the consumers of a backlog can exempt from max-messages at a status.
-func (f *facts) consumerSlack(s status) (slack uint64) {
-	b := s.backlog
+// consumerSlack returns how many messages the consumers of a backlog can exempt from max-messages within a period.
+func (f *facts) consumerSlack(b *backlog, within period) (slack uint64) {
 	// The leader learns of a link's end or of an outcome a little later, and enforces the limit at its next tick.
-	recently := period{s.asked - transitTime, s.at}
+	recently := period{within.began - transitTime, within.ended}
 	for _, link := range f.linksOf[b] {
 		if !link.overlaps(recently) {
 			continue
@@ -163,9 +162,16 @@ func (c checker) sizeLimitsHold(i interval) {
 	if b.overflow() == model.OverflowReject {
 		// A lower limit drops nothing in this mode, but the backlog may not grow beyond it.
 		_, allowed = c.maxMessagesWithin(b, i.period())
+		for _, change := range c.changesOf[b] {
+			if change.kind == restore && change.overlaps(i.period()) {
+				// A deleted subscription drops its oldest messages instead of rejecting, so those in flight have not counted.
+				allowed += c.consumerSlack(b, i.period())
+				break
+			}
+		}
 		allowed = max(allowed, i.before.Messages)
 	} else {
-		allowed += c.consumerSlack(s)
+		allowed += c.consumerSlack(b, period{s.asked, s.at})
 	}
 	if s.Messages > allowed && !c.allows(c.excessException(i)) {
 		c.violation(fmt.Sprintf("G6: %s exceeds max-messages, and may have only %d:%v", b.name, allowed, i))

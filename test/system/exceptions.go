@@ -301,7 +301,8 @@ func (f *facts) excessException(i interval) exception {
 		return awaitsMove
 	}
 	// The operator has lowered the limit, and a fault keeps the leader from dropping the excess.
-	if _, highest := f.maxMessagesWithin(b, period{s.asked - reattachGrace, s.at}); s.Messages <= highest+f.consumerSlack(s) {
+	_, highest := f.maxMessagesWithin(b, period{s.asked - reattachGrace, s.at})
+	if s.Messages <= highest+f.consumerSlack(b, period{s.asked, s.at}) {
 		return f.slowLeaderException(period{s.asked, s.at})
 	}
 	return none

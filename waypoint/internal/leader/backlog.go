@@ -173,9 +173,9 @@ func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 		return model.CauseExpired
 	}
 	// The limiter enforces max-age. But a move is not replicated, so an earlier leader may have stored the dead letter and sent
-	// later messages. This one must not follow them (G3).
+	// later messages. This one must not follow them (G3). Only the committed time counts, as in limiter.Limiter.dropOverAge.
 	maxAge := c.limits.MaxAge().Milliseconds()
-	isOverAge := maxAge > 0 && m.Time <= clock.Timeline().Cutoff(clock.Now(), maxAge)
+	isOverAge := maxAge > 0 && m.Time <= clock.Timeline().Cutoff(b.d.appliedTime, maxAge)
 	if isOverAge && c.movesDrops(cfg, model.CauseExpired) {
 		return model.CauseMaxAge
 	}

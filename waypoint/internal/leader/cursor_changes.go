@@ -166,10 +166,10 @@ func (d *dispatcher) timelineChanged() {
 	}
 }
 
-// collectClock makes sure that the batch is proposed if a cursor waits for the state machine's time. It must come last.
+// collectClock makes sure that the batch is proposed if a cursor waits for the state machine's time.
 func (d *dispatcher) collectClock(b *batch.Batch) {
-	if len(d.needClock) > 0 && b.Cmd.Empty() {
-		b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, new(shard.RaiseHighWaterMark)) // changes nothing
+	if len(d.needClock) > 0 {
+		b.CommitTime()
 	}
 }
 

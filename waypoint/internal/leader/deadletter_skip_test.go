@@ -139,3 +139,27 @@ func TestG03NextLeaderCompletesAMaxAgeMoveWithoutDelivery(t *testing.T) {
 		ts.wantPending(sub, nil)
 	})
 }
+
+// A message exceeds max-age while nothing can be committed. After a restart of all members, the group's time resumes at its last
+// command, so the message is young again. No later message may have overtaken it.
+func TestG03MessageIsNotSkippedForAnAgeThatIsNotCommitted(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
+		mover.set(func(m *fakeMover) {
+			m.expired = true
+			m.fail = errors.New("dead is full")
+		})
+		sub := ts.subscribe("jobs", model.Limits{MaxAgeMS: 5000})
+		worker := ts.connect("r1", 1)
+		worker.attach(sub, 1, 1)
+		worker.publishValues("jobs", "first", "old")
+		ts.sleep(3 * time.Second)
+		worker.publishValues("jobs", "young")
+		worker.accept(sub, 1, worker.after(ts, 0, 1)...)
+		ts.wait()
+
+		ts.raft.applyHeld(true)
+		ts.sleep(3 * time.Second)
+		worker.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
+		worker.after(ts, 0, 2)
+	})
+}

@@ -44,7 +44,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Description = fmt.Sprintf("subscription %s is full; consume from it, or raise its limits", r.Subscription)
 	case reason == model.ReasonLimit && r.Subscription != "" && r.Used <= r.Limit/10*9:
 		// Below the low mark (see shard.LowMark), the backlog still takes smaller messages.
-		e.Description = fmt.Sprintf("subscription %s has no room for a message of this size (%d of %d are used); "+
+		e.Description = fmt.Sprintf("subscription %s has no room for a message or transaction of this size (%d of %d are used); "+
 			"consume from it, or raise the limit", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s stopped at its limit (%d of %d); "+

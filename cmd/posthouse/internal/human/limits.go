@@ -58,7 +58,7 @@ func LimitState(reason string) string {
 
 var limitStates = map[string]string{
 	"suspended": "suspended by a limit",
-	"rejecting": "full and rejecting publishes",
+	"rejecting": "rejecting publishes at a limit",
 	"dropping":  "dropping messages at a limit (now or in the last minute)",
 	"full":      "full",
 }

@@ -105,6 +105,13 @@ func (b *Batch) Change(sub uint64) *Change {
 	return c
 }
 
+// CommitTime makes sure that the batch is proposed, so that the state machine's time advances to the present.
+func (b *Batch) CommitTime() {
+	if b.Cmd.Empty() {
+		b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, new(shard.RaiseHighWaterMark)) // changes nothing
+	}
+}
+
 // Remaining returns backlog minus what the batch so far removes from the subscription.
 func (b *Batch) Remaining(sub uint64, backlog shard.Totals) shard.Totals {
 	if c := b.Changes[sub]; c != nil && backlog.Covers(c.Settled) {

@@ -1,6 +1,7 @@
 package ingest
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -226,7 +227,13 @@ func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 			}
 			if refusal := in.checkQuota(q, p, p.sizeIn(t)); refusal != nil {
 				q.reached = true
-				in.backpressure.Rejected(q.cur.Sub, q.roomNeededFor(p, p.sizeIn(t)))
+				needed := p.sizeIn(t)
+				if isTransactional := p.stream == nil; isTransactional {
+					// The quota includes the transaction's earlier messages, which will not be stored either.
+					needed = needed.Add(q.admitted())
+					refusal = cmp.Or(checkFit(q.cur, q.cur.Backlog, needed), refusal)
+				}
+				in.backpressure.Rejected(q.cur.Sub, needed)
 				return refusal
 			}
 		}

@@ -39,15 +39,12 @@ func (in *Ingest) checkQuota(q *quota, p *publish, size shard.Totals) *pb.Refusa
 	return refusal
 }
 
-// roomNeededFor returns the room that the backlog must have before a rejected publish of the given size can succeed.
-func (q *quota) roomNeededFor(p *publish, size shard.Totals) shard.Totals {
-	if p.stream != nil {
-		return size
-	}
-	// The publish belongs to a transaction, which also needs room for its earlier messages.
+// admitted returns what the quota counts beyond the stored backlog: reservations, and the publishes of this batch.
+func (q *quota) admitted() shard.Totals {
+	stored := q.cur.Backlog
 	return shard.Totals{
-		Messages: size.Messages + q.backlog.Messages - min(q.backlog.Messages, q.cur.Backlog.Messages),
-		Bytes:    size.Bytes + q.backlog.Bytes - min(q.backlog.Bytes, q.cur.Backlog.Bytes),
+		Messages: q.backlog.Messages - min(q.backlog.Messages, stored.Messages),
+		Bytes:    q.backlog.Bytes - min(q.backlog.Bytes, stored.Bytes),
 	}
 }
 

@@ -14,13 +14,18 @@ import (
 // DropPeriod is how long after its last drop at a limit a subscription is reported as dropping.
 const DropPeriod = time.Minute
 
+// Refusal has the results of the methods of pressure.Backpressure with the same names, for one subscription.
+type Refusal struct {
+	IsRefusing bool
+	RoomNeeded shard.Totals
+}
+
 // LimitStalls returns the one stall that says what a subscription's limits are doing to it: the subscription is
 // suspended, rejecting, dropping or full. It returns nil if the backlog is within its limits. Every view of a
 // subscription takes that state from here, and shows it before any other stall.
 //
-// counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted). isRefusing is the
-// result of pressure.Backpressure.IsRefusing.
-func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, isRefusing bool) []*pb.Stall {
+// counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted).
+func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, refusal Refusal) []*pb.Stall {
 	nearest, used, bound := cur.NearestSizeLimit(counted)
 	dropCause, droppedAt := m.LastLimitDrop(cur.Sub)
 	droppedRecently := dropCause != 0 && clustertime.Age(clock, droppedAt) < DropPeriod.Milliseconds()
@@ -32,9 +37,9 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	case cur.AwaitsResume():
 		since := clock.Timeline().Wall(cur.SuspendedAt)
 		return []*pb.Stall{{Reason: rpc.StallSuspended, Detail: limitName(cur.SuspendCause, nearest), Since: since, Count: cur.Missed.Messages}}
-	case IsRejecting(cur, isRefusing):
+	case IsRejecting(cur, refusal.IsRefusing):
 		// Rejected publishes affect every user of the address, so they matter more than drops at max-age.
-		return []*pb.Stall{{Reason: rpc.StallRefusing, Detail: nearest.String(), Count: used, Limit: bound}}
+		return []*pb.Stall{rejectingStall(cur, counted, refusal.RoomNeeded)}
 	case cur.SuspendCause != 0:
 		// The overflow mode drop-newest is discarding every new message.
 		return []*pb.Stall{{Reason: rpc.StallDropping, Detail: limitName(cur.SuspendCause, nearest)}}
@@ -44,6 +49,16 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 		return []*pb.Stall{{Reason: rpc.StallFull, Detail: nearest.String(), Count: used, Limit: bound}}
 	}
 	return nil
+}
+
+// rejectingStall names the limit that the rejected publish would have exceeded. The backlog alone may be nearer to another.
+func rejectingStall(cur *shard.Cursor, counted, needed shard.Totals) *pb.Stall {
+	limit, _, bound := cur.NearestSizeLimit(counted.Add(needed))
+	used := counted.Bytes
+	if limit == model.CauseMaxMessages {
+		used = counted.Messages
+	}
+	return &pb.Stall{Reason: rpc.StallRefusing, Detail: limit.String(), Count: used, Limit: bound}
 }
 
 // IsRejecting reports whether a subscription is refusing publishes already, or has no room even for an empty message.

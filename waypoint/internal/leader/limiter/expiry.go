@@ -109,11 +109,21 @@ func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Posi
 	case !r.cfg.DeadLetters.MovesExpired(cur):
 		e.dropOlder(cutoff)
 	case !r.awaitsRouters(e):
-		// The batch drops nothing here. Each message leaves the backlog after its move.
-		e.takeUpTo(message.Target{StoredAfter: cutoff}, func(x shard.Range) bool {
+		// The batch drops nothing here. Each message leaves the backlog after its move, but later messages are delivered at once.
+		// So the message's age must be committed first: after a restart of all members, the group's time resumes at its last
+		// command, and the next leader would otherwise deliver the message out of order (G3).
+		mayMoveMore := true
+		e.takeUpTo(message.Target{StoredAfter: r.ageCutoff(cur, r.cfg.Machine.Time())}, func(x shard.Range) bool {
 			e.free.consume(x)
-			return r.cfg.DeadLetters.MoveExpired(cur, x, model.CauseMaxAge) == nil && !r.cfg.DeadLetters.TooManyExpiring(cur)
+			mayMoveMore = r.cfg.DeadLetters.MoveExpired(cur, x, model.CauseMaxAge) == nil && !r.cfg.DeadLetters.TooManyExpiring(cur)
+			return mayMoveMore
 		})
+		if mayMoveMore {
+			e.takeUpTo(message.Target{StoredAfter: cutoff}, func(shard.Range) bool {
+				b.CommitTime() // the next scan moves these messages
+				return false
+			})
+		}
 	}
 	return e.drops
 }

@@ -341,6 +341,9 @@ func (p *Backpressure) IsRefusing(cur *shard.Cursor) bool {
 	return hasRejected || (t != nil && t.refusals[cur.Sub] != nil)
 }
 
+// RoomNeeded returns the size of the publish that a subscription has last rejected, or zero if that rejection is resolved.
+func (p *Backpressure) RoomNeeded(sub uint64) shard.Totals { return p.rejections[sub].needed }
+
 // RefusingSubs returns a new set of the subscriptions for which IsRefusing is true.
 func (p *Backpressure) RefusingSubs() map[uint64]bool {
 	subs := map[uint64]bool{}

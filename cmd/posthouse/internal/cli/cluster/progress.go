@@ -86,10 +86,9 @@ func pendingArrival(view admin.Cluster, m admin.Member) (lines []string) {
 		}
 	}
 	switch {
+	case m.Disk == "full":
+		lines = append(lines, m.Name+": the disk is full; free some space, or enlarge the volume")
 	case len(lines) > 0:
-		if m.Disk == "full" {
-			lines = append(lines, m.Name+": the disk is full")
-		}
 	case m.Status == nil:
 		lines = append(lines, fmt.Sprintf("%s: votes; waiting for its router at %s", m.Name, m.Router))
 	case !m.Status.Ready:

@@ -112,13 +112,12 @@ func (d *destination) backlogs(ctx context.Context) (map[uint64]admin.Subscripti
 }
 
 // checkStored compares the backlogs with their state before the import. It returns an error if some of the accepted messages
-// are in no backlog, or may have been dropped from all of them. It returns warnings, one per line, if only some backlogs have
-// dropped messages, or if the check is impossible. d may be nil.
+// are in no backlog, or if limits may have dropped them from all backlogs. It returns warnings, one per line, if only some
+// backlogs have dropped messages, or if the counters prove nothing. d may be nil.
 //
 // The counters include the messages of other publishers, so those can hide messages that no selector has matched.
 func (d *destination) checkStored(ctx context.Context, accepted uint64) (warnings string, err error) {
-	const unchecked = "warning: cannot check whether a limit has dropped messages, because %v; " +
-		"compare the numbers of messages before you delete the originals\n"
+	const unchecked = "warning: cannot check that every message was stored, because %v; check that before you delete the originals\n"
 	if d == nil {
 		return fmt.Sprintf(unchecked, "that needs the destination's admin API and the role monitor"), nil
 	}
@@ -126,28 +125,42 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 	if err != nil {
 		return fmt.Sprintf(unchecked, err), nil
 	}
-	var stored uint64 // in the backlogs that have dropped nothing
+	if len(d.before)+len(after) == 0 {
+		return fmt.Sprintf("warning: %q has no queue or durable subscription, so the messages were not stored\n", d.address), nil
+	}
+	var storedInAll, storedInOne uint64 // the sum and the maximum, over the backlogs that have dropped nothing
 	var drops []string
 	for id, backlog := range after {
 		before := d.before[id]
-		if backlog.Dropped > before.Dropped {
-			drops = append(drops, fmt.Sprintf("%q dropped %s during the import; see `posthouse subscription drops %s`",
-				backlog.Name, human.Plural(backlog.Dropped-before.Dropped, "message"), backlog.Name))
+		if limitDrops(backlog) > limitDrops(before) {
+			drops = append(drops, fmt.Sprintf("a limit of %q dropped %s during the import; see `posthouse subscription drops %s`",
+				backlog.Name, human.Plural(limitDrops(backlog)-limitDrops(before), "message"), backlog.Name))
 		} else if backlog.Enqueued > before.Enqueued {
-			stored += backlog.Enqueued - before.Enqueued
+			storedInAll += backlog.Enqueued - before.Enqueued
+			storedInOne = max(storedInOne, backlog.Enqueued-before.Enqueued)
 		}
 	}
 	slices.Sort(drops)
-	hasOnlyLiveSubscribers := len(d.before)+len(after) == 0
 	switch {
-	case stored >= accepted || hasOnlyLiveSubscribers:
-		for _, text := range drops {
-			warnings += "warning: " + text + "\n"
-		}
-		return warnings, nil
-	case len(drops) > 0:
+	case storedInOne < accepted && len(drops) > 0:
 		return "", fmt.Errorf("the messages were accepted, but keep the originals: %s", strings.Join(drops, "; "))
+	case storedInAll < accepted:
+		return "", fmt.Errorf("the messages were accepted, but keep the originals: the backlogs on %q stored only %d of %d, "+
+			"probably because no selector matches the others; see `posthouse address show %s`", d.address, storedInAll, accepted, d.address)
+	case storedInOne < accepted:
+		// The selectors may divide the messages among the subscriptions, but they may also overlap and miss some.
+		return fmt.Sprintf(unchecked, fmt.Sprintf("no single subscription has stored more than %d of the %d", storedInOne, accepted)), nil
 	}
-	return "", fmt.Errorf("the messages were accepted, but keep the originals: the backlogs on %q stored only %d of %d, "+
-		"probably because no selector matches the others; see `posthouse address show %s`", d.address, stored, accepted, d.address)
+	for _, text := range drops {
+		warnings += "warning: " + text + "\n"
+	}
+	return warnings, nil
+}
+
+// limitDrops returns how many messages the limits of a backlog have ever dropped.
+func limitDrops(backlog admin.Subscription) uint64 {
+	if backlog.LimitDrops == nil {
+		return 0
+	}
+	return backlog.LimitDrops.Messages
 }

@@ -19,7 +19,7 @@ func TestShowNamesAMissingBindingAndTheStateAtALimit(t *testing.T) {
 	for want, s := range map[string]admin.Subscription{
 		"audit on (no bindings)\n":                                               {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
 		"active, but suspended by a limit\n":                                     blockedBy("suspended"),
-		"active, but full and rejecting publishes\n":                             blockedBy("rejecting"),
+		"active, but rejecting publishes at a limit\n":                           blockedBy("rejecting"),
 		"active, but dropping messages at a limit (now or in the last minute)\n": blockedBy("dropping"),
 		"active, but full\n":                                                     blockedBy("full"),
 		"active\n":                                                               blockedBy("no-consumer"),
