@@ -75,7 +75,7 @@ func (s *External) Stop(signal syscall.Signal) {
 // rabbitServer is Debian's script. The wrapper in /usr/sbin would switch to the user rabbitmq.
 const rabbitServer = "/usr/lib/rabbitmq/bin/rabbitmq-server"
 
-// RabbitMQ configures a node of Debian's RabbitMQ.
+// RabbitMQ configures a node of RabbitMQ 4, from Debian 13.
 type RabbitMQ struct {
 	Config      string // further lines of rabbitmq.conf
 	Definitions string // users, virtual hosts and queues, in JSON
@@ -107,6 +107,6 @@ func StartRabbitMQ(t testing.TB, o RabbitMQ) *External {
 		"RABBITMQ_CONFIG_FILE=" + write("rabbitmq.conf", config),
 		"RUNNING_UNDER_SYSTEMD=true", // the script then execs the server, which keeps the pid
 	}
-	StartExternal(t, fmt.Sprint("127.0.0.1:", epmdPort), env, "epmd")
-	return StartExternal(t, address, env, rabbitServer)
+	StartExternal(t, fmt.Sprint("127.0.0.1:", epmdPort), env, testenv.InDebian13("epmd")...)
+	return StartExternal(t, address, env, testenv.InDebian13(rabbitServer)...)
 }

@@ -17,3 +17,10 @@ var Root = sync.OnceValue(func() string {
 	}
 	panic("testenv: the working directory is not inside the module")
 })
+
+// InDebian13 returns the command line that runs args in the root file system of Debian 13, which has RabbitMQ 4 and a current
+// OpenStack. `.ci/debian13 install` must have installed the program there. The command sees the temporary directory and the
+// working directory, but no other files of this machine.
+func InDebian13(args ...string) []string {
+	return append([]string{filepath.Join(Root(), ".ci", "debian13"), "run"}, args...)
+}
