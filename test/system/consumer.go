@@ -62,7 +62,8 @@ func (k *consumer) work(ctx context.Context) {
 func (k *consumer) useConnection(ctx context.Context, c *client) {
 	for {
 		end := linkEnd{flow: k.backlog.flow, backlog: k.backlog, link: period{began: k.history.now()}}
-		if err := k.useLink(ctx, c); err != nil {
+		// The node may end a link just before the consumer leaves it. That end must not be attributed to the next link.
+		if err := k.useLink(ctx, c); err != nil || c.lost.Load() != nil {
 			c.noteLinkEnd(end)
 			return
 		}
