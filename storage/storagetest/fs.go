@@ -89,6 +89,10 @@ func (fs *FS) Hits() int { return fs.faults.Hits() }
 // usage at all.
 func (fs *FS) SetFree(bytes int64) { fs.faults.SetFree(bytes) }
 
+// CapFree is SetFree, except that removing files does not raise the free bytes above that number. That simulates another
+// program that takes all the space that the store frees.
+func (fs *FS) CapFree(bytes int64) { fs.faults.CapFree(bytes) }
+
 // Free returns the number of free bytes, or -1 if there is no limit.
 func (fs *FS) Free() int64 { return fs.faults.Free() }
 

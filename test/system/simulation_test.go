@@ -310,9 +310,12 @@ func (s *simulation) cause(kind FaultKind, node string, r random) (details strin
 	case ShortDisk:
 		free := oneOf[int64](r, 90, 60, 30)
 		if isFull := free < 32; isFull {
+			// Reality counts the disk as full until the repair, so a compaction must not make room.
 			s.impair(node, kind)
+			m.disk.CapFree(free << 20)
+		} else {
+			m.disk.SetFree(free << 20)
 		}
-		m.disk.SetFree(free << 20)
 		return fmt.Sprint(free, " MiB free"), func() { m.disk.SetFree(diskSize) }
 	case SlowDisk:
 		delay := r.between(5*time.Millisecond, oneOf(r, 50*time.Millisecond, 600*time.Millisecond))

@@ -387,7 +387,7 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 	mayBeFull := isExchange && includesNode(voters, name)
 	switch gs := s.Group(group); {
 	case s.Level >= storage.SpaceFull && !mayBeFull:
-		return "has a full disk"
+		return "has a full disk (free some space on it, or enlarge it)"
 	case gs == nil:
 	case gs.Damaged:
 		return "is damaged"

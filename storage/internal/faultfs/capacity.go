@@ -13,6 +13,9 @@ type capacity struct {
 // SetFree sets the number of free bytes. -1 removes the limit.
 func (fs *FS) SetFree(bytes int64) { fs.setFree(bytes, 0) }
 
+// CapFree is SetFree, except that removing files does not raise the free bytes above that number.
+func (fs *FS) CapFree(bytes int64) { fs.setFree(bytes, bytes) }
+
 func (fs *FS) setFree(bytes, maxBytes int64) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()

@@ -99,7 +99,7 @@ func (c *Controller) free(words []string, capped bool) error {
 	switch {
 	case err != nil:
 	case capped:
-		c.fs.setFree(n, n)
+		c.fs.CapFree(n)
 	default:
 		c.fs.SetFree(n)
 	}
