@@ -70,7 +70,8 @@ func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to stri
 	owner, source := cur.RuleKey(address)
 	queue := model.DeadLetterQueue(to, owner, source)
 	// A user's own queue counts even while the user is removed or has no roles, because it may return with only that.
-	isOwn := owner != model.QueueOwner && queue != to
+	// That includes the dead-letter queue of a queue that the user has bound.
+	isOwn := !isQueue && queue != to
 	mayReadQueue := isOwn || permissions.Check(auth.Receive, queue) == nil
 	if mayReadQueue && permissions.Check(auth.Receive, address) != nil {
 		return move.ErrDenied

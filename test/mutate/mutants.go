@@ -1095,9 +1095,21 @@ var mutants = []mutant{
 	},
 	{
 		name: "system-bound-queue-expires-with-messages", guarantee: "G01",
-		edits: []edit{{"waypoint/internal/meta/bound.go", `return s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0`, `return false`}},
+		edits: []edit{{"waypoint/internal/meta/bound.go", `return !isRequested && !isFromOwnRule`, `return isRequested && isFromOwnRule`}},
 		pkg:   systemPkg, test: systemTest,
 		assertion: `has expired with an accepted message`,
+	},
+	{
+		name: "system-bound-queue-ignores-its-own-expiry", guarantee: "G06",
+		edits: []edit{{"waypoint/internal/meta/bound.go", `return !isRequested && !isFromOwnRule`, `return !isRequested || isFromOwnRule`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `has not expired`,
+	},
+	{
+		name: "system-bound-queue-rejects-by-default", guarantee: "G06",
+		edits: []edit{{"waypoint/internal/meta/queues.go", `if kind.bound {`, `if kind.bound && false {`}},
+		pkg:   systemPkg, test: systemTest,
+		assertion: `has the overflow mode`,
 	},
 	{
 		name: "system-binding-detaches-early-worker", guarantee: "G16",

@@ -19,6 +19,7 @@ import (
 func (c checker) retentionHolds(b *backlog) {
 	for _, s := range c.statusesOf[b] {
 		c.countersAddUp(s)
+		c.overflowIsAsPlanned(s)
 		c.oldestIsWithinMaxAge(s)
 	}
 	for _, i := range c.intervals(b) {
@@ -146,6 +147,13 @@ func (f *facts) consumerSlack(b *backlog, within period) (slack uint64) {
 func (c checker) countersAddUp(s status) {
 	if s.Enqueued != s.Acknowledged+s.Dropped+s.Superseded+s.Messages {
 		c.violation(fmt.Sprintf("G6: the counters do not add up:\n    %v", s))
+	}
+}
+
+// G6: a bound queue has the overflow mode that was set for it, or else that of its bindings.
+func (c checker) overflowIsAsPlanned(s status) {
+	if b := s.backlog; b.isBound && s.Limits.Overflow != b.overflow() {
+		c.violation(fmt.Sprintf("G6: %s has the overflow mode %v, but should have %v:\n    %v", b.name, s.Limits.Overflow, b.overflow(), s))
 	}
 }
 

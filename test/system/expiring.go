@@ -15,10 +15,14 @@ import (
 // queueExpiry is the policy's expires-after for the expiring queues.
 const queueExpiry = 2 * time.Second
 
+// ownRule begins the suffix of those expiring queues whose own rule sets expires-after.
+const ownRule = "own."
+
 // expiringQueue is a bound queue to which one message is published at about the time when it expires. Some have a worker,
 // which attaches before the binding, and leaves without settling the message.
 type expiringQueue struct {
 	name       string // also its binding key
+	hasOwnRule bool   // so it expires even with a message
 	sent       period // from the transfer of the message to its outcome
 	isAccepted bool
 	isGone     bool // after the faults
@@ -45,9 +49,13 @@ func (a actor) useExpiringQueue(ctx context.Context, hasWorker bool) {
 		return
 	}
 	defer c.Abort()
-	q := &expiringQueue{hasWorker: hasWorker}
+	q := &expiringQueue{hasWorker: hasWorker, hasOwnRule: !hasWorker && a.chance(30)}
+	kind := ""
+	if q.hasOwnRule {
+		kind = ownRule
+	}
 	a.history.record(func() {
-		q.name = a.plan.expiringName(fmt.Sprint(len(a.history.expiring)))
+		q.name = a.plan.expiringName(fmt.Sprint(kind, len(a.history.expiring)))
 		a.history.expiring = append(a.history.expiring, q)
 	})
 	q.used.began = a.history.now()
@@ -91,7 +99,7 @@ func (a actor) bindAndPublish(ctx context.Context, c *client, q *expiringQueue) 
 	return err
 }
 
-// awaitExpiry waits until each expiring queue is gone or has a message.
+// awaitExpiry waits until each expiring queue is gone, or has a message that keeps it.
 func (a actor) awaitExpiry() {
 	if a.plan.uses(exchanges) {
 		a.useExpiringQueue(a.ctx, true) // faults may have excused all earlier workers
@@ -101,18 +109,18 @@ func (a actor) awaitExpiry() {
 			ref := admin.SubscriptionRef{Name: q.name, Owner: admin.QueueOwner}
 			s, err := a.system.Admin(pick(a.random, a.system.Members())).Subscription(a.ctx, ref)
 			q.isGone = errors.Is(err, admin.ErrNotFound)
-			if q.isGone || s.Messages > 0 {
+			if q.isGone || (s.Messages > 0 && !q.hasOwnRule) {
 				return nil
 			}
-			return errors.Join(err, fmt.Errorf("the empty queue %s has not expired", q.name))
+			return errors.Join(err, fmt.Errorf("the queue %s has not expired", q.name))
 		})
 	}
 }
 
-// G1: an operator's expires-after removes no queue that has a message.
+// G1: an inherited expires-after removes no queue that has a message.
 func (c checker) onlyEmptyQueuesExpire() {
 	for _, q := range c.expiring {
-		if q.isAccepted && q.isGone && !c.allows(c.expiryException(q)) {
+		if q.isAccepted && q.isGone && !q.hasOwnRule && !c.allows(c.expiryException(q)) {
 			c.violation(fmt.Sprintf("G1: the queue %s has expired with an accepted message, sent %v", q.name, q.sent))
 		}
 	}

@@ -32,6 +32,8 @@ type flow struct {
 	isQueue     bool
 	isExchange  bool // its topics are the routing keys of an exchange
 	deadLetters bool
+	// overflow is the default mode in the policy's rule for its addresses, or unset. The rule for its bound queues' names differs.
+	overflow    model.Overflow
 	hasTTL      bool // some of its messages expire
 	isForwarded bool // the site forwards it
 }
@@ -129,8 +131,10 @@ func (b *backlog) overflow() model.Overflow {
 	switch {
 	case b.limits.Overflow != model.OverflowUnset:
 		return b.limits.Overflow
-	case b.hasQueueName() && !b.holdsDeadLetters():
+	case b.isQueue && !b.holdsDeadLetters():
 		return model.OverflowReject
+	case !b.isQueue && b.flow.overflow != model.OverflowUnset:
+		return b.flow.overflow
 	}
 	return model.OverflowDropOldest
 }
@@ -229,6 +233,9 @@ func (p *plan) addBacklogs(r random, f *flow) {
 		p.addBacklog(r, &backlog{name: address, flow: f, isQueue: true, first: definition{addresses: []string{address}}})
 		return
 	}
+	if f.isExchange && r.chance(40) {
+		f.overflow = model.OverflowReject
+	}
 	for i := range 1 + r.IntN(3) {
 		b := &backlog{name: fmt.Sprint(f.namespace, "-sub", i), flow: f, isShared: p.maybe(r, sharing, 40), first: p.newDefinition(r, f)}
 		if i > 0 && r.chance(30) {
@@ -281,6 +288,9 @@ func (p *plan) newLimits(r random, b *backlog) (l model.Limits) {
 	if p.maybe(r, limits, 60) {
 		l.Overflow = oneOf(r, model.OverflowDropOldest, model.OverflowDropOldest, model.OverflowDropNewest, model.OverflowSuspend,
 			model.OverflowReject)
+		if b.isBound && r.chance(50) {
+			l.Overflow = model.OverflowUnset // so that it follows the bindings
+		}
 		switch {
 		case r.chance(65):
 			l.MaxMessages = 5 + r.Uint64N(30)
@@ -345,10 +355,10 @@ func (p *plan) policy(vary *random) model.Policy {
 		{Pattern: p.deadLetterNamespace() + ".#", Type: model.Queue, Defaults: p.deadLetterLimits},
 		{Pattern: p.probeNamespace() + ".#", AllowReject: true},
 		{Pattern: p.serviceAddress(), Distribution: model.Balanced},
-		{Pattern: p.expiringName("#"), Defaults: model.Limits{ExpiresAfterMS: uint64(queueExpiry.Milliseconds())}},
+		{Pattern: "#"},
 	}
 	for _, f := range p.flows {
-		rule := model.Rule{Pattern: f.pattern(), AllowReject: true}
+		rule := model.Rule{Pattern: f.pattern(), AllowReject: true, Defaults: model.Limits{Overflow: f.overflow}}
 		if p.uses(seeks) {
 			rule.RetainAgeMS = uint64(time.Hour.Milliseconds())
 		}
@@ -366,10 +376,19 @@ func (p *plan) policy(vary *random) model.Policy {
 		if f.isExchange {
 			// A bound queue has the limits and the dead-letter queue of its name.
 			rule.Pattern, rule.RetainAgeMS = f.boundQueues(), 0
+			if f.overflow == model.OverflowReject {
+				rule.Defaults.Overflow = model.OverflowDropOldest // this must have no effect
+			}
 			rules = append(rules, rule)
 		}
 	}
-	return model.Policy{Rules: rules}
+	// Only the expiring queues expire: some by their own rule, and the others by what they inherit from the default rule.
+	for i := range rules {
+		rules[i].Defaults.ExpiresAfterMS = model.Unlimited
+	}
+	expiry := model.Limits{ExpiresAfterMS: uint64(queueExpiry.Milliseconds())}
+	rules = append(rules, model.Rule{Pattern: p.expiringName("#")}, model.Rule{Pattern: p.expiringName(ownRule + "#"), Defaults: expiry})
+	return model.Policy{Default: model.Rule{Defaults: expiry}, Rules: rules}
 }
 
 // readable returns the patterns from which an owner may receive. revoked may be nil.

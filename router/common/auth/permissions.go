@@ -142,7 +142,7 @@ func (p *Permissions) CheckBacklog(addresses string) error {
 
 func (p *Permissions) checkElement(action Action, address string) error {
 	if action == Receive && model.IsUnbound(address) {
-		return nil // it has no messages, and the consumers of a queue must outlast its last binding
+		return nil // no client can send to it, and the consumers of a queue must outlast its last binding
 	}
 	if !matchAny(p.patterns[action], address) {
 		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue", "forward to"}[action]

@@ -72,7 +72,7 @@ const unboundKey = "/$unbound"
 
 // IsUnbound reports whether an element of a list only stands in for the bindings that its queue no longer has.
 func IsUnbound(element string) bool {
-	return strings.HasSuffix(element, unboundKey) && strings.HasPrefix(element, ExchangePrefix)
+	return strings.HasSuffix(element, unboundKey) && strings.HasPrefix(element, ExchangePrefix) && !IsPattern(element)
 }
 
 // AddTo returns a queue's list with the binding. The list is empty for the first binding.

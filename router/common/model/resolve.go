@@ -63,6 +63,18 @@ func (p *Policy) ResolveQueue(address string, requested Limits) (effective Limit
 	return p.resolve(address, requested, new(p.BuiltinQueueRule(address)))
 }
 
+// ResolveBoundQueue is ResolveQueue for a queue that is bound to exchanges. bindings is the list of its addresses and patterns.
+//
+// The overflow mode is that of a subscription on the bindings. With a queue's default, reject, any user who may read an
+// exchange could stop it for all others (G15).
+func (p *Policy) ResolveBoundQueue(address, bindings string, requested Limits) (effective Limits, adjusted []Adjustment) {
+	asSubscription, refusedMode := p.Resolve(bindings, Limits{Overflow: requested.Overflow})
+	requested.Overflow = OverflowUnset
+	effective, adjusted = p.ResolveQueue(address, requested)
+	effective.Overflow = asSubscription.Overflow
+	return effective, append(adjusted, refusedMode...)
+}
+
 // BuiltinQueueRule is BuiltinRule for the queue at address. A queue holds work, so by default it drops none.
 func (p *Policy) BuiltinQueueRule(address string) Rule {
 	r := builtin

@@ -17,13 +17,13 @@ type QueueAdmin interface {
 	// Get describes a queue, or fails with amqp:not-found.
 	Get(ctx context.Context, q QueueRequest) (QueueInfo, *amqp.Error)
 	// Purge drops the messages that are not in flight, and keeps them for redelivery within the queue's limits.
-	// Only an operator may purge a paused queue.
+	// The user must be allowed to receive from the queue's bindings. Only an operator may purge a paused queue.
 	Purge(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
 	// Delete removes a queue and its messages. Only an operator may delete a queue that is paused, that an operator
 	// has configured, or that another user has created.
 	Delete(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
-	// Release removes a queue if it has the request's claim.
-	Release(ctx context.Context, q QueueRequest) *amqp.Error
+	// Release removes a queue if it has the request's claim, and returns how many messages it had.
+	Release(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
 
 	// Exchange returns the type of an exchange, or fails with amqp:not-found. If create is not empty, it first creates a missing
 	// exchange with that type, and charges it to user.
@@ -31,13 +31,20 @@ type QueueAdmin interface {
 	// DeleteExchange removes an exchange and its bindings, if it exists. Only its creator or an operator may do that.
 	DeleteExchange(ctx context.Context, name, user string) *amqp.Error
 	// Bind adds a binding to a queue, and returns once every later message that it selects will be stored. The first binding
-	// needs a queue without messages and consumers.
-	Bind(ctx context.Context, q QueueRequest, b model.Binding) *amqp.Error
+	// needs a queue without messages and consumers. The user must be allowed to delete that queue, unless it is an operator's
+	// and has never had a message.
+	Bind(ctx context.Context, q QueueRequest, b model.Binding) (BindingChange, *amqp.Error)
 	// Unbind removes a binding, if the queue has it. The messages that it has selected stay.
-	Unbind(ctx context.Context, q QueueRequest, b model.Binding) *amqp.Error
+	Unbind(ctx context.Context, q QueueRequest, b model.Binding) (BindingChange, *amqp.Error)
 }
 
-// QueueInfo describes a queue.
+// BindingChange is the result of QueueAdmin.Bind and QueueAdmin.Unbind.
+type BindingChange struct {
+	Changed  bool   // false if the queue already was as requested
+	Messages uint64 // in the queue's backlog at the time of the change
+}
+
+// QueueInfo describes a queue. Its counts are 0 for a user who may not receive from the queue and its bindings.
 type QueueInfo struct {
 	Limits    model.Limits // those in force; 0 means no bound
 	Waiting   uint64       // messages that are not in flight

@@ -9,6 +9,8 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/account"
+	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
@@ -43,7 +45,7 @@ func (c *Claim) IsHeld() bool { return c != nil && !c.deleting.Load() && !c.ende
 // claims holds the claims of one connection. It is safe for concurrent use.
 type claims struct {
 	service  *Service
-	user     string
+	actor    auth.Actor
 	account  *account.Account
 	requests sync.WaitGroup // those of the connection that are running
 
@@ -84,8 +86,13 @@ func (cs *claims) end(c *Claim) {
 	go func() {
 		defer cs.account.Release(account.ConnectionMemory, claimMemory)
 		// The call retries by itself, and fails only when the node stops. The cluster then deletes the queue.
-		if err := cfg.Queues.Release(context.Background(), store.QueueRequest{Address: c.address, User: cs.user, Claim: c.id}); err != nil {
+		ctx := context.Background()
+		messages, err := cfg.Queues.Release(ctx, store.QueueRequest{Address: c.address, User: cs.actor.User, Claim: c.id})
+		if err != nil {
 			cfg.Logger.Debug("cannot delete an exclusive queue", "address", c.address, "error", err)
+		}
+		if messages > 0 {
+			cfg.Guard.AuditDeletion(ctx, cs.actor, "an exclusive queue has ended", "queue", model.QueueName(c.address), "messages", messages)
 		}
 	}()
 }

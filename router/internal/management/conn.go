@@ -99,7 +99,7 @@ func (c *Conn) Attach(s *Service, l endpoint.Link, actor auth.Actor) *amqp.Error
 	l.SetData(p)
 	if c.pairs == nil {
 		c.pairs = map[string]*Pair{}
-		c.claims = &claims{service: s, user: actor.User, account: l.Conn().Account(), byAddress: map[string]*Claim{}}
+		c.claims = &claims{service: s, actor: actor, account: l.Conn().Account(), byAddress: map[string]*Claim{}}
 	}
 	c.pairs[l.Name()] = p
 	return nil

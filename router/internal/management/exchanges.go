@@ -51,7 +51,7 @@ func (r *request) onExchange(ctx context.Context, encoded string) *amqp.Error {
 		return invalidf("the exchange %q is built in, and cannot be deleted; unbind its queues instead", name)
 	}
 	err = r.cfg.Queues.DeleteExchange(ctx, name, r.actor.User)
-	r.audit(0, err)
+	r.audit(err, "action", "delete", "exchange", name)
 	return err
 }
 
@@ -146,17 +146,22 @@ func (r *request) changeBinding(ctx context.Context, b model.Binding, binds bool
 	if invalid != nil {
 		return invalidf("%v", invalid)
 	}
-	if !binds {
-		err := r.cfg.Queues.Unbind(ctx, r.queue, b)
-		r.audit(0, err)
-		return err
+	action, execute := "unbind", r.cfg.Queues.Unbind
+	if binds {
+		action, execute = "bind", r.cfg.Queues.Bind
+		// A binding is a durable subscription to these addresses.
+		list := model.JoinList(elements)
+		if err := cmp.Or(r.checkOn(auth.Receive, list), r.checkOn(auth.Create, list)); err != nil {
+			return err
+		}
 	}
-	// A binding is a durable subscription to these addresses.
-	list := model.JoinList(elements)
-	if err := cmp.Or(r.checkOn(auth.Receive, list), r.checkOn(auth.Create, list)); err != nil {
-		return err
+	result, err := execute(ctx, r.queue, b)
+	// Applications repeat their bindings at every start, so a request without an effect is not recorded.
+	if result.Changed {
+		r.audit(err, "action", action, "queue", model.QueueName(r.queue.Address), "exchange", b.Exchange, "key", b.Key,
+			"messages", result.Messages)
 	}
-	return r.cfg.Queues.Bind(ctx, r.queue, b)
+	return err
 }
 
 // bindingParameters maps the names in the path of a binding to those in the body that has created it.

@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/account"
 	"github.com/posthouse/posthouse/router/common/auth"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -207,8 +208,7 @@ func (r *request) checkOn(action auth.Action, address string) *amqp.Error {
 
 func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	denial := r.check(auth.CreateQueue)
-	mayReceive := r.check(auth.Receive) == nil
-	mayUse := mayReceive || r.check(auth.Send) == nil
+	mayUse := r.check(auth.Receive) == nil || r.check(auth.Send) == nil
 	if denial != nil && !mayUse {
 		return nil, denial
 	}
@@ -239,11 +239,6 @@ func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	if info.Created {
 		r.status = "201" // otherwise the Java client takes a name that it has generated for a clash
 	}
-	if !mayReceive {
-		// A declaration must not reveal the backlog to a user who may not get it. Clients require the fields.
-		info.Waiting = 0
-		info.Consumers = 0
-	}
 	return r.describeQueue(&info), err
 }
 
@@ -262,7 +257,7 @@ func (r *request) purge(ctx context.Context) (amqp.Map, *amqp.Error) {
 	messages, err := r.cfg.Queues.Purge(ctx, r.queue)
 	wasEmpty := err == nil && messages == 0
 	if !wasEmpty {
-		r.audit(messages, err)
+		r.audit(err, "action", "purge", "queue", model.QueueName(r.queue.Address), "messages", messages)
 	}
 	return amqp.Map{{Key: "message_count", Value: messages}}, err
 }
@@ -276,21 +271,23 @@ func (r *request) delete(ctx context.Context) (amqp.Map, *amqp.Error) {
 		defer r.claims.end(claim)
 	}
 	messages, err := r.cfg.Queues.Delete(ctx, r.queue)
-	r.audit(messages, err)
+	r.audit(err, "action", "delete", "queue", model.QueueName(r.queue.Address), "messages", messages)
 	if err != nil && err.Condition == amqp.ErrCondNotFound {
 		err = nil // as at RabbitMQ, so that a client can repeat the request
 	}
 	return amqp.Map{{Key: "message_count", Value: messages}}, err
 }
 
-// audit records a purge or a deletion. In a flood it waits, while the request keeps its slot.
-func (r *request) audit(messages uint64, err *amqp.Error) {
+// audit records a change of a queue or an exchange. attrs describe the change with decoded names, because a client can
+// percent-encode any character of the path. In a flood audit waits, while the request keeps its slot.
+func (r *request) audit(err *amqp.Error, attrs ...any) {
+	attrs = append([]any{"request", r.String()}, attrs...)
 	ctx := context.Background() // a client can end the request's context, by detaching
 	if err == nil {
-		r.cfg.Guard.AuditDeletion(ctx, r.actor, "client action", "request", r.String(), "messages", messages)
+		r.cfg.Guard.AuditDeletion(ctx, r.actor, "client action", attrs...)
 	} else if _, isRefusal := statuses[err.Condition]; !isRefusal {
 		// It may have taken effect.
-		r.cfg.Guard.AuditDeletion(ctx, r.actor, "client action failed", "request", r.String(), "error", err.Description)
+		r.cfg.Guard.AuditDeletion(ctx, r.actor, "client action failed", append(attrs, "error", err.Description)...)
 	}
 }
 

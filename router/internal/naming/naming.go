@@ -26,6 +26,9 @@ func CheckAddress(a string) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the terminus has no address")
 	case strings.HasPrefix(a, "$") && !strings.HasPrefix(a, EventsPrefix):
 		return amqp.Errorf(amqp.ErrCondNotFound, "address %q is reserved: client addresses cannot begin with $", a)
+	case model.IsUnbound(a):
+		// Receiving from this address needs no permission, so it must have neither links nor messages.
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "address %.200q is reserved for queues without bindings; use another routing key", a)
 	case len(a) > maxAddress:
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; the limit is %d", len(a), maxAddress)
 	case !model.IsPattern(a):

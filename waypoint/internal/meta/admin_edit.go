@@ -44,6 +44,11 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 		if err := checkBindings(policy, element); err != nil {
 			return err
 		}
+		before, _ := resolveFor(policy, s.Address, requested, limitsKindOf(s))
+		after, _ := resolveFor(policy, in.Address, requested, limitsKindOf(s))
+		if before.Overflow == model.OverflowReject && after.Overflow != model.OverflowReject {
+			return errEndsReject(s.Name, in.Address)
+		}
 	}
 	if namespace := policy.Namespace(s.Address); policy.Namespace(in.Address) != namespace {
 		return refuse("address: %.200q is outside the namespace %q, which has the backlog of %q; create another subscription for it",

@@ -231,9 +231,10 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		return
 	}
 	if in.DryRun {
-		info := as.info(s)
-		info.Limits = limits.Encode()
-		q.respond(info)
+		changed := *s
+		changed.OperatorLimits = operator
+		changed.Limits = limits
+		q.respond(as.info(&changed))
 		return
 	}
 	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: operator.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode()}
@@ -398,7 +399,7 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 		Shared: s.Identity.Shared, Volatile: s.Identity.Volatile, Creator: s.Creator,
 		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(),
 		DurablePattern: as.machine.durablePatternOver(s), BindingVersion: s.Revision.GetVersion(), Editing: s.Pending != nil,
-		Bound: s.Identity.Bound, Claim: s.Identity.Claim,
+		Bound: s.Identity.Bound, Claim: s.Identity.Claim, ExpiresOnlyIfEmpty: s.expiresOnlyIfEmpty(policy),
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
 		i.Router = s.LinkRouter.Router

@@ -28,7 +28,7 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		// The entry's time decides, not the proposer's clock, so all replicas agree.
 		return outcome{code: codeTooEarly}
 	}
-	if s.expiresOnlyIfEmpty() {
+	if s.expiresOnlyIfEmpty(a.policy) {
 		// A message may have arrived since the leader checked, so the shard decides; see lifecycle.retire.
 		a.update(o.Id, func(s *Subscription) { s.Retiring = true })
 		return outcome{}

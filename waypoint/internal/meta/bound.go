@@ -15,7 +15,8 @@ import (
 // and stored messages do not move between shards. So the first binding replaces the queue, which must be empty. Later bindings
 // are edits.
 //
-// The subscription keeps the queue's name, the policy's rule for that name, and its payer. Its owner is the user who has bound it.
+// The subscription keeps the queue's name, its payer, and the limits of the policy's rule for that name. Only its overflow mode
+// follows the rules for its bindings. Its owner is the user who has bound it.
 // Routers learn that the name is a bound queue, so that they attach its consumers, and reject publishes to it.
 
 // queueAddress returns the address at which clients know a queue, bound or not.
@@ -68,21 +69,56 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 		Creator: queue.payer(), OperatorLimits: queue.OperatorLimits.Encode(), ClientLimits: queue.ClientLimits.Encode(),
 	}
 	limits, _ := resolveFor(policy, in.Address, queue.requested(), newSubscription(c).limitsKind())
-	c.Limits = limits.Encode()
-	if as.admission.admit(q, c, false, func() { as.bind(q, in, 0) }) {
-		as.lifecycle.create(c, func(out outcome) { as.bind(q, in, out.id) })
+	if queue.asksForReject(policy) && limits.Overflow != model.OverflowReject {
+		q.fail(errEndsReject(queue.Name(), in.Address))
+		return
 	}
+	c.Limits = limits.Encode()
+	if !as.admission.admit(q, c, false, func() { as.bind(q, in, 0) }) {
+		return
+	}
+	as.lifecycle.create(c, func(out outcome) {
+		if out.code == codeOK && limits.Overflow != queue.Limits.Overflow {
+			as.log.Info("a queue takes the overflow mode of its first binding", "queue", queue.Name(), "binding", in.Address,
+				"overflow", limits.Overflow.String())
+		}
+		as.bind(q, in, out.id)
+	})
 }
 
-// expiresOnlyIfEmpty reports whether s is a bound queue that no client has created with x-expires. As at RabbitMQ, x-expires
-// also removes the messages. An operator's expires-after can change when that happens, but never causes it.
-func (s *Subscription) expiresOnlyIfEmpty() bool {
-	return s.Identity.Bound && s.ClientLimits.ExpiresAfterMS == 0
+// asksForReject reports whether a client or an operator has chosen the overflow mode reject for the queue s.
+func (s *Subscription) asksForReject(policy *model.Policy) bool {
+	return cmp.Or(s.requested().Overflow, ownRule(policy, s.queueAddress()).Defaults.Overflow) == model.OverflowReject
 }
 
-// ExpiresOnlyIfEmpty is Subscription.expiresOnlyIfEmpty.
-func ExpiresOnlyIfEmpty(s *pb.SubscriptionInfo) bool {
-	return s.Bound && rpc.Limits(s.ClientLimits).ExpiresAfterMS == 0
+// ownRule returns the policy's rule for an address, or an empty rule if only the default rule applies.
+func ownRule(policy *model.Policy, address string) *model.Rule {
+	if rule := policy.For(address); rule.Pattern != "" {
+		return rule
+	}
+	return new(model.Rule)
+}
+
+// errEndsReject refuses a binding with which a queue would drop messages instead of rejecting them.
+func errEndsReject(name, bindings string) *rpc.Error {
+	return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q rejects messages when it is full, but with the bindings %.300q it would "+
+		"drop them, so that it cannot stop other subscribers; set default-overflow: reject in the policy's rule for each binding, "+
+		"or give the queue the overflow mode drop-oldest (x-overflow: drop-head)", name, bindings)
+}
+
+// expiresOnlyIfEmpty is ExpiresOnlyIfEmpty for any subscription. It is false unless s is a bound queue.
+func (s *Subscription) expiresOnlyIfEmpty(policy *model.Policy) bool {
+	return s.Identity.Bound && ExpiresOnlyIfEmpty(policy, s.Name(), s.requested(), s.Limits)
+}
+
+// ExpiresOnlyIfEmpty reports whether messages keep the named bound queue from expiring. They do not if its expires-after was
+// chosen for it: by its client (x-expires, as at RabbitMQ), by an operator, or in the rule for its name. A value of the default
+// rule was probably meant for subscriptions, so it must not cost a queue its work.
+func ExpiresOnlyIfEmpty(policy *model.Policy, name string, requested, effective model.Limits) bool {
+	rule := ownRule(policy, model.QueueAddress(name))
+	isRequested := model.Bound(requested.ExpiresAfterMS) != 0
+	isFromOwnRule := slices.Contains([]uint64{rule.Defaults.ExpiresAfterMS, rule.Caps.ExpiresAfterMS}, effective.ExpiresAfterMS)
+	return !isRequested && !isFromOwnRule
 }
 
 // renew restarts the expiry of a bound queue. As at RabbitMQ, a client can keep one by declaring it again.

@@ -58,8 +58,20 @@ func (qs *queueService) removeAbandoned() {
 func (qs *queueService) removeExclusive(s *Subscription, done func()) {
 	qs.log.Info("removing a queue", "address", s.queueAddress(), "id", s.ID, "reason", removedAsAbandoned)
 	qs.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: removedAsAbandoned}, func(outcome) {
-		qs.lifecycle.advance(s.ID)
-		done()
+		// The shard knows how many messages the queue loses only until the next step of the removal.
+		shard := qs.machine.Shard(s.Address)
+		qs.loop.Go(func() {
+			stats, _ := qs.cursorStats(shard, []uint64{s.ID})
+			qs.loop.Post(func() {
+				if cursor := stats[s.ID]; cursor == nil {
+					qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", "unknown")
+				} else if cursor.Messages > 0 {
+					qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", cursor.Messages)
+				}
+				qs.lifecycle.advance(s.ID)
+				done()
+			})
+		})
 	})
 }
 

@@ -27,6 +27,7 @@ type expirer struct {
 // decides whether they are removed, not this node's clock.
 func (ex *expirer) expireSubscriptions(now time.Time) {
 	elapsed := ex.cfg.Group.Now()
+	policy, _ := ex.machine.Policy()
 	var shared, unconfirmed []*Subscription
 	for _, id := range ex.machine.expired(elapsed, ex.cfg.Group.Timeline()) {
 		s := ex.machine.sub(id)
@@ -37,13 +38,13 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 		if now.Sub(ex.loop.Started()) < leaderGrace(s) {
 			continue // the subscriber may have been unable to attach for lack of a leader
 		}
-		isAudited := !s.expiresOnlyIfEmpty() // as for any queue, an expiry that drops nothing is only logged
+		isAudited := !s.expiresOnlyIfEmpty(policy) // as for any queue, an expiry that drops nothing is only logged
 		if isAudited && !ex.takeDeletionTurn(s) {
 			continue // a client can make subscriptions expire at will, so in a flood they wait for a later tick
 		}
 		ex.pending[id] = struct{}{}
 		switch {
-		case s.expiresOnlyIfEmpty():
+		case s.expiresOnlyIfEmpty(policy):
 			// Asking first saves the entries that would retire a queue with messages, and return it to service.
 			unconfirmed = append(unconfirmed, s)
 		case s.Identity.Shared:
@@ -112,9 +113,10 @@ func (ex *expirer) expireIfConfirmed(shard uint32, subs []*Subscription) {
 	}
 	stats, err := ex.cursorStats(shard, ids)
 	ex.loop.Post(func() {
+		policy, _ := ex.machine.Policy()
 		for _, s := range subs {
 			hasLink := stats[s.ID].GetRouter() != "" || stats[s.ID].GetLinks() > 0
-			isKept := s.expiresOnlyIfEmpty() && (stats[s.ID].HasMessages() || rpc.IsPaused(stats[s.ID]))
+			isKept := s.expiresOnlyIfEmpty(policy) && (stats[s.ID].HasMessages() || rpc.IsPaused(stats[s.ID]))
 			if err == nil && !hasLink && !isKept {
 				ex.expire(s.ID, s.Gen)
 			}

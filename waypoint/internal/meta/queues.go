@@ -51,13 +51,14 @@ func (s *Subscription) isRetiring() bool {
 type limitsKind struct {
 	queue       string // the address whose rule applies to a queue, bound or not; empty for a subscription
 	autoCreated bool
+	bound       bool
 }
 
 func (s *Subscription) limitsKind() limitsKind {
 	if !hasQueueName(s.Identity) {
 		return limitsKind{}
 	}
-	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated()}
+	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated(), bound: s.Identity.Bound}
 }
 
 // limitsKindOf is Subscription.limitsKind.
@@ -65,7 +66,7 @@ func limitsKindOf(s *pb.SubscriptionInfo) limitsKind {
 	if !s.HasQueueName() {
 		return limitsKind{}
 	}
-	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated}
+	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated, bound: s.Bound}
 }
 
 // queueAllowedBy reports whether the queue s may stay in service under policy.
@@ -335,6 +336,9 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits, ki
 		return policy.Resolve(address, requested)
 	}
 	limits, adjusted := policy.ResolveQueue(kind.queue, requested)
+	if kind.bound {
+		limits, adjusted = policy.ResolveBoundQueue(kind.queue, address, requested)
+	}
 	expiryUnset := limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0
 	if !kind.autoCreated && expiryUnset {
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())

@@ -380,6 +380,9 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	s := b.existing[key]
 	isValid := b.check(at, cmp.Or(amqp.CheckPlainAddress(wanted.Address), b.draft.CheckQueue(address, s)))
 	effective, refused := b.policy.ResolveQueue(address, wanted.Limits)
+	if s.GetBound() {
+		effective, refused = b.policy.ResolveBoundQueue(address, s.Address, wanted.Limits)
+	}
 	isValid = b.check(at, meta.CheckPriority(wanted.Limits, effective, true)) && isValid
 	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
 		return

@@ -54,21 +54,22 @@ func (c clientQueues) DeleteExchange(ctx context.Context, name, user string) *am
 	return c.toAMQP(ctx, err)
 }
 
-func (c clientQueues) Bind(ctx context.Context, q store.QueueRequest, b model.Binding) *amqp.Error {
+func (c clientQueues) Bind(ctx context.Context, q store.QueueRequest, b model.Binding) (store.BindingChange, *amqp.Error) {
 	if err := c.checkLevel(ctx); err != nil {
-		return err
+		return store.BindingChange{}, err
 	}
 	return c.changeBindings(ctx, q, b.AddTo)
 }
 
-func (c clientQueues) Unbind(ctx context.Context, q store.QueueRequest, b model.Binding) *amqp.Error {
+func (c clientQueues) Unbind(ctx context.Context, q store.QueueRequest, b model.Binding) (store.BindingChange, *amqp.Error) {
 	return c.changeBindings(ctx, q, func(list string) (string, error) { return b.RemoveFrom(list), nil })
 }
 
 // changeBindings is rebind for a client's request about one queue.
-func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest, change func(list string) (string, error)) *amqp.Error {
+func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest,
+	change func(list string) (string, error)) (result store.BindingChange, refusal *amqp.Error) {
 	find := func() (*pb.SubscriptionInfo, error) { return c.findToChange(ctx, q) }
-	return c.rebind(ctx, q.User, find, func(s *pb.SubscriptionInfo) (string, error) {
+	refusal = c.rebind(ctx, q.User, find, func(s *pb.SubscriptionInfo) (string, error) {
 		list, err := change(bindingsOf(s))
 		if err != nil {
 			return "", invalidf("%v", err)
@@ -79,8 +80,12 @@ func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest, 
 			return "", admin.Errorf(admin.ErrForbidden,
 				"changing the bindings of the queue %q requires the role operator, because another user has bound it", s.Name)
 		}
+		if list != bindingsOf(s) {
+			result = store.BindingChange{Changed: true, Messages: s.Stats.Messages}
+		}
 		return list, nil
 	})
+	return result, refusal
 }
 
 // bindingsOf returns the list of a queue's bindings, which is empty before the first.
@@ -115,7 +120,7 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 			if _, err = callMeta[*pb.SubscriptionInfo](ctx, c.admin, edit); err == nil {
 				return nil
 			}
-		case list == "":
+		case list == "" || model.IsUnbound(list):
 			return nil // there is nothing to unbind
 		default:
 			// After success, the next round finds the bound queue. It may be that of another request, with another binding.
@@ -131,13 +136,23 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 	}
 }
 
-// bindFirst replaces a queue with a bound one, which user owns.
+// bindFirst replaces a queue, which must have statistics, with a bound one that user owns.
 func (c clientQueues) bindFirst(ctx context.Context, queue *pb.SubscriptionInfo, user, list string) error {
 	policy, err := c.admin.Policy(ctx)
 	if err != nil {
 		return err
 	}
 	policy.Prepare()
+	// The binding takes the queue from the clients that use it by its name, as a deletion would. But an operator may prepare a
+	// queue, with its limits, for an application to bind.
+	isPrepared := belongsToOperator(queue) && queue.Stats.Stored == 0 && queue.Stats.Seeks == 0
+	if reason := c.whyNotDeletable(queue, user); reason != "" && !isPrepared {
+		if belongsToOperator(queue) {
+			reason += ", and it has been used"
+		}
+		return admin.Errorf(admin.ErrForbidden, "the first binding of the queue %q requires the role operator, because %s; "+
+			"bind a new queue, or ask an operator to bind this one or to delete it", queue.Name, reason)
+	}
 	var reason string
 	switch err := meta.CheckBindable(&policy.Policy, queue.Address); {
 	case rpc.IsPaused(queue.Stats):

@@ -274,14 +274,17 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 	for i, limits := range meta.PreviewLimits(policy, all) {
 		s := all[i]
 		current := rpc.Limits(s.Limits)
-		if limits == current || s.State == meta.Removing.String() {
+		onlyIfEmpty := s.Bound && meta.ExpiresOnlyIfEmpty(policy, s.Name, rpc.Limits(s.RequestedLimits), limits)
+		// Moving an expires-after from the default rule to a queue's own rule changes no limit, but can delete its messages.
+		isUnchanged := limits == current && (onlyIfEmpty || !s.ExpiresOnlyIfEmpty || model.Bound(limits.ExpiresAfterMS) == 0)
+		if isUnchanged || s.State == meta.Removing.String() {
 			continue
 		}
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
 		c.Lowers = current.LoweredBy(limits)
 		mayBeKept := s.Stats == nil || s.Stats.HasMessages() || rpc.IsPaused(s.Stats)
 		// A subscription that expires loses its whole backlog. For the others, only the shard can count the drops.
-		if c.Expires = wouldExpire(s, limits, mayBeKept); c.Expires && s.Stats != nil {
+		if c.Expires = wouldExpire(s, limits, mayBeKept && onlyIfEmpty); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
 			toCount[s.Shard] = append(toCount[s.Shard], dropQuery{len(changes), s.Id, limits})

@@ -1,6 +1,7 @@
 package operations
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -103,7 +104,7 @@ func (c clientQueues) Declare(ctx context.Context, q store.QueueRequest, limits 
 	if err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
-	info, refusal := c.describe(ctx, q.Address, limits)
+	info, refusal := c.describe(ctx, q, limits)
 	info.Created = opened.Created
 	return info, refusal
 }
@@ -136,45 +137,61 @@ func (c clientQueues) checkLevel(ctx context.Context) *amqp.Error {
 	return c.toAMQP(ctx, err)
 }
 
-func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) *amqp.Error {
+func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) (messages uint64, _ *amqp.Error) {
 	// It looks again after each deletion, because a binding that was under way may have replaced the queue.
 	for {
-		s, err := c.findRecord(ctx, q.Address)
+		s, err := c.find(ctx, q.Address)
 		if isNotFound(err) || (err == nil && !proto.Equal(s.Claim, c.claimOf(q))) {
-			return nil
+			return messages, nil
 		}
 		if err == nil {
+			messages += s.Stats.Messages
 			err = c.admin.deleteFound(ctx, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id), Now: true})
 		}
 		if err != nil {
-			return c.toAMQP(ctx, err)
+			return messages, c.toAMQP(ctx, err)
 		}
 	}
 }
 
 func (c clientQueues) Get(ctx context.Context, q store.QueueRequest) (store.QueueInfo, *amqp.Error) {
-	return c.describe(ctx, q.Address, model.Limits{})
+	return c.describe(ctx, q, model.Limits{})
 }
 
 // describe returns a queue, unless it contradicts the wanted limits.
-func (c clientQueues) describe(ctx context.Context, address string, wanted model.Limits) (store.QueueInfo, *amqp.Error) {
-	s, err := c.find(ctx, address)
+func (c clientQueues) describe(ctx context.Context, q store.QueueRequest, wanted model.Limits) (store.QueueInfo, *amqp.Error) {
+	s, err := c.find(ctx, q.Address)
 	if err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
-	if err := checkQueueLimits(address, wanted, rpc.Limits(s.Limits), rpc.Limits(s.ClientLimits)); err != nil {
+	if err := checkQueueLimits(q.Address, wanted, rpc.Limits(s.Limits), rpc.Limits(s.ClientLimits)); err != nil {
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
-	return store.QueueInfo{
-		Limits:    rpc.Limits(s.Limits).Bounds(),
-		Waiting:   s.Stats.Messages - min(s.Stats.Messages, s.Stats.InFlight),
-		Consumers: uint32(s.Stats.Links),
-		Exclusive: s.Claim != nil,
-	}, nil
+	info := store.QueueInfo{Limits: rpc.Limits(s.Limits).Bounds(), Exclusive: s.Claim != nil}
+	// A publisher may declare a queue too, but must not learn about messages that it may not receive.
+	if c.checkReceive(q, s) == nil {
+		info.Waiting = s.Stats.Messages - min(s.Stats.Messages, s.Stats.InFlight)
+		info.Consumers = uint32(s.Stats.Links)
+	}
+	return info, nil
+}
+
+// checkReceive returns an error unless the user may receive from a queue and its bindings, including the removed bindings of
+// which the queue still has messages. s must have statistics.
+func (c clientQueues) checkReceive(q store.QueueRequest, s *pb.SubscriptionInfo) error {
+	user := c.admin.cfg.Guard.User(q.User)
+	err := cmp.Or(user.Check(auth.Receive, q.Address), user.Check(auth.Receive, s.Address), user.CheckBacklog(s.Stats.StoredAddresses))
+	if err != nil {
+		return admin.Errorf(admin.ErrForbidden, "%v", err)
+	}
+	return nil
 }
 
 func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, *amqp.Error) {
 	s, err := c.findToChange(ctx, q)
+	if err == nil {
+		err = c.checkReceive(q, s)
+	}
 	if err != nil {
 		return 0, c.toAMQP(ctx, err)
 	}
@@ -191,18 +208,32 @@ func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64,
 	if err != nil {
 		return 0, c.toAMQP(ctx, err)
 	}
-	switch {
-	case c.isOperator(q.User), s.Claim != nil: // its connection could also end an exclusive queue by closing
-	case rpc.IsPaused(s.Stats):
-		return 0, errNeedsOperator("deleting", q.Address, "it is paused")
-	case s.Creator == "" || s.Creator == model.QueueOwner || isConfigured(s):
-		// A user could otherwise escape an operator's limits by declaring the queue again.
-		return 0, errNeedsOperator("deleting", q.Address, "an operator has configured it")
-	case s.Creator != q.User:
-		return 0, errNeedsOperator("deleting", q.Address, "another user has created it")
+	if reason := c.whyNotDeletable(s, q.User); reason != "" {
+		return 0, errNeedsOperator("deleting", q.Address, reason)
 	}
 	deleted, err := c.admin.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: s.Id}, Now: true})
 	return deleted.Messages, c.toAMQP(ctx, err)
+}
+
+// whyNotDeletable returns why a user may not delete a queue, or "". s must have statistics.
+func (c clientQueues) whyNotDeletable(s *pb.SubscriptionInfo, user string) string {
+	switch {
+	case c.isOperator(user), s.Claim != nil: // its connection could also end an exclusive queue by closing
+		return ""
+	case rpc.IsPaused(s.Stats):
+		return "it is paused"
+	case belongsToOperator(s):
+		// A user could otherwise escape an operator's limits by declaring the queue again.
+		return "an operator has configured it"
+	case s.Creator != user:
+		return "another user has created it"
+	}
+	return ""
+}
+
+// belongsToOperator reports whether an operator has created a queue, has named it in the policy, or has set its limits.
+func belongsToOperator(s *pb.SubscriptionInfo) bool {
+	return s.Creator == "" || s.Creator == model.QueueOwner || isConfigured(s)
 }
 
 func (c clientQueues) isOperator(user string) bool {

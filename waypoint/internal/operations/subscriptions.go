@@ -194,7 +194,7 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	isKept := before.Messages > 0 || before.Kept.Messages > 0 || isPaused
 	p = admin.LimitsPreview{
 		Name: before.Name, Before: before.Limits, After: rpc.Limits(after.Limits).Bounds(),
-		Expires: wouldExpire(after, rpc.Limits(after.Limits), isKept), Drops: map[string]admin.Amount{},
+		Expires: wouldExpire(after, rpc.Limits(after.Limits), isKept && after.ExpiresOnlyIfEmpty), Drops: map[string]admin.Amount{},
 	}
 	remaining := admin.Amount{Messages: before.Messages, Bytes: before.Bytes}
 	for cause, amount := range resp.Results[0].Causes {
@@ -209,16 +209,13 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 }
 
 // wouldExpire reports whether l would remove a subscription because it has had no subscriber for too long.
-// isKept means that it has messages or is paused, which keeps most bound queues from expiring.
+// isKept means that it is a bound queue that its messages, or a pause, keep from expiring.
 func wouldExpire(i *pb.SubscriptionInfo, l model.Limits, isKept bool) bool {
 	if i.Queue {
 		return false // only its shard knows since when it is idle, and its expiry loses neither messages nor bindings
 	}
-	if isKept && meta.ExpiresOnlyIfEmpty(i) {
-		return false
-	}
 	idle := time.Now().UnixMilli() - i.DetachedAt
-	return i.DetachedAt != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
+	return !isKept && i.DetachedAt != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
 }
 
 // DeleteSubscription deletes a subscription and returns its last state.
@@ -346,7 +343,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
 		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State,
 		Namespace: i.Namespace, Shard: i.Shard, Queue: i.Queue, Shared: i.Shared, NonDurable: i.Volatile,
-		Bound: i.Bound, ExclusiveNode: i.Claim.GetRouter(), ExpiresOnlyIfEmpty: i.Queue || meta.ExpiresOnlyIfEmpty(i),
+		Bound: i.Bound, ExclusiveNode: i.Claim.GetRouter(), ExpiresOnlyIfEmpty: i.Queue || i.ExpiresOnlyIfEmpty,
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, Creator: i.Creator, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),

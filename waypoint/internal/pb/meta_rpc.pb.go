@@ -2075,10 +2075,12 @@ type SubscriptionInfo struct {
 	BindingVersion uint64 `protobuf:"varint,37,opt,name=binding_version,json=bindingVersion,proto3" json:"binding_version,omitempty"`
 	Editing        bool   `protobuf:"varint,38,opt,name=editing,proto3" json:"editing,omitempty"`
 	// bound and claim are as in Identity.
-	Bound         bool        `protobuf:"varint,39,opt,name=bound,proto3" json:"bound,omitempty"`
-	Claim         *QueueClaim `protobuf:"bytes,40,opt,name=claim,proto3" json:"claim,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Bound bool        `protobuf:"varint,39,opt,name=bound,proto3" json:"bound,omitempty"`
+	Claim *QueueClaim `protobuf:"bytes,40,opt,name=claim,proto3" json:"claim,omitempty"`
+	// expires_only_if_empty marks a bound queue that does not expire while it has messages or is paused.
+	ExpiresOnlyIfEmpty bool `protobuf:"varint,41,opt,name=expires_only_if_empty,json=expiresOnlyIfEmpty,proto3" json:"expires_only_if_empty,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *SubscriptionInfo) Reset() {
@@ -2389,6 +2391,13 @@ func (x *SubscriptionInfo) GetClaim() *QueueClaim {
 		return x.Claim
 	}
 	return nil
+}
+
+func (x *SubscriptionInfo) GetExpiresOnlyIfEmpty() bool {
+	if x != nil {
+		return x.ExpiresOnlyIfEmpty
+	}
+	return false
 }
 
 // GetAccountRequest requests what a user holds in the whole cluster.
@@ -3003,7 +3012,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\xa8\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\xdb\n" +
 	"\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
@@ -3054,7 +3063,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x0fbinding_version\x18% \x01(\x04R\x0ebindingVersion\x12\x18\n" +
 	"\aediting\x18& \x01(\bR\aediting\x12\x14\n" +
 	"\x05bound\x18' \x01(\bR\x05bound\x12+\n" +
-	"\x05claim\x18( \x01(\v2\x15.posthouse.QueueClaimR\x05claim\"'\n" +
+	"\x05claim\x18( \x01(\v2\x15.posthouse.QueueClaimR\x05claim\x121\n" +
+	"\x15expires_only_if_empty\x18) \x01(\bR\x12expiresOnlyIfEmpty\"'\n" +
 	"\x11GetAccountRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\"A\n" +
 	"\x0fAccountResponse\x12.\n" +

@@ -22,8 +22,10 @@ func TestG13DeadLettersFollowThePermission(t *testing.T) {
 		}
 	}
 	everywhere := []string{"#"}
-	bob := managerWith(t, n, admin.CreateRoleRequest{Name: "bob", Receive: everywhere, CreateQueue: everywhere})
+	bob := managerWith(t, n, admin.CreateRoleRequest{Name: "bob", Receive: everywhere, Create: everywhere, CreateQueue: everywhere})
 	bob.want("PUT /queues/own.queue", argument("x-message-ttl", int64(1)), "201", "")
+	bob.want("PUT /queues/own.bound", argument("x-message-ttl", int64(1)), "201", "")
+	bob.want("POST /bindings", binding("amq.direct", "own.bound", "key"), "204", "")
 	bob.want("PUT /queues/jobs.declared", plainQueue, "201", "")
 	for _, address := range []string{"own.topic", "shared"} {
 		create := admin.CreateSubscriptionRequest{Name: address, Address: address, Owner: "bob"}
@@ -46,10 +48,16 @@ func TestG13DeadLettersFollowThePermission(t *testing.T) {
 		{"a shared queue that bob cannot read", []string{"failed.bob"}, "shared", true},
 		{"a queue that bob has defined", []string{"failed.#"}, "own.queue", false},
 		{"the same, but bob cannot read its dead letters", []string{"failed.bob"}, "own.queue", true},
+		{"a queue that bob has bound", []string{"exchanges/#"}, "own.bound", true},
+		{"the same, without any permission", []string{}, "own.bound", false},
 		{"a queue that bob has only used first", []string{"failed.#"}, "jobs.declared", true},
 	} {
 		must(api.UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: "bob"}, Receive: &step.receive}))
-		must(api.Publish(ctx, admin.PublishRequest{Address: step.address, Text: step.name}))
+		target := step.address
+		if step.address == "own.bound" {
+			target = "exchanges/amq.direct/key"
+		}
+		must(api.Publish(ctx, admin.PublishRequest{Address: target, Text: step.name}))
 		before := drops[step.address]
 		waitFor(t, "the message is in the drop log", func() bool {
 			log, err := api.Drops(ctx, admin.DropsRequest{SubscriptionRef: admin.SubscriptionRef{Name: step.address}})

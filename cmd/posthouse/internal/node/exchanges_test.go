@@ -4,6 +4,9 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -79,7 +82,7 @@ func TestExchangesRouteAsAtRabbitMQ(t *testing.T) {
 	m.route("unknown", "key", false)
 	m.want("GET /queues/logs", nil, "200", "message_count:1 ")
 	m.want("GET /queues/exact", nil, "200", "message_count:2 ")
-	m.want("PUT /queues/matching", plainQueue, "200", "x-overflow:reject-publish")
+	m.want("PUT /queues/matching", plainQueue, "200", "x-overflow:drop-head")
 
 	// A consumer stays attached while its queue is bound to a second exchange.
 	matching := m.receiver("/queues/matching")
@@ -182,46 +185,140 @@ func TestG18PreviewsKnowWhatABoundQueueAllows(t *testing.T) {
 	}
 }
 
-// An operator's expires-after removes only an empty queue. No client can end that limit, or extend it to the messages.
-func TestG01BoundQueueExpiresWithMessagesOnlyIfItsCreatorAsked(t *testing.T) {
+func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) {
 	t.Parallel()
 	n := start(t)
-	n.apply(`queues: [{address: filled, expires-after: 1h}, {address: empty, expires-after: 1h}, {address: paused, expires-after: 1h}]`, false)
+	n.apply(`policies: [{pattern: "exchanges/jobs/#", default-overflow: reject}, {pattern: "exchanges/mail/#", allow-reject: true},
+		{pattern: strict, default-overflow: reject}]`, false)
 	m := newManager(connect(t, n))
-	expiring := map[string]any{"durable": true, "arguments": map[string]any{"x-expires": time.Hour.Milliseconds()}}
-	names := []string{"filled", "paused", "empty", "clients"}
-	for _, name := range names {
-		m.want("PUT /queues/"+name, expiring, "20", "")
-		m.want("POST /bindings", binding("amq.direct", name, name), "204", "")
-		m.want("PUT /queues/"+name, expiring, "200", "")
+	for _, exchange := range []string{"news", "jobs", "mail"} {
+		m.declareExchange(exchange, "direct")
 	}
-	m.route("amq.direct", "filled", true)
-	m.route("amq.direct", "clients", true)
+	const refusal = "set default-overflow: reject"
+
+	// A forgotten queue drops its oldest messages, and the exchange goes on.
+	m.bindNew("news", "forgotten", "a")
+	forgotten := admin.SubscriptionRef{Name: "forgotten"}
+	small := admin.SetLimitsRequest{SubscriptionRef: forgotten, Limits: model.Limits{MaxMessages: 1}}
+	if _, err := n.client().SetLimits(t.Context(), small); err != nil {
+		t.Fatal(err)
+	}
+	m.route("news", "a", true)
+	m.route("news", "a", true)
+	m.want("GET /queues/forgotten", nil, "200", "message_count:1 ")
+	reject := admin.SetLimitsRequest{SubscriptionRef: forgotten, Limits: model.Limits{Overflow: model.OverflowReject}}
+	if _, err := n.client().SetLimits(t.Context(), reject); err == nil || !strings.Contains(err.Error(), "allow-reject") {
+		t.Errorf("setting the overflow mode reject returned %v, want a refusal that names allow-reject", err)
+	}
+
+	// Neither a client's nor an operator's choice of reject is replaced silently.
+	m.want("PUT /queues/careful", argument("x-overflow", "reject-publish"), "201", "")
+	m.want("POST /bindings", binding("news", "careful", "a"), "400", refusal)
+	m.want("POST /bindings", binding("mail", "careful", "a"), "204", "")
+	m.want("GET /queues/careful", nil, "200", "x-overflow:reject-publish")
+	m.want("PUT /queues/strict", plainQueue, "201", "")
+	m.want("POST /bindings", binding("news", "strict", "a"), "400", refusal)
+
+	// allow-reject only permits a request. default-overflow needs none, and a later binding cannot end it.
+	m.bindNew("mail", "casual", "a")
+	m.want("GET /queues/casual", nil, "200", "x-overflow:drop-head")
+	m.bindNew("jobs", "work", "a")
+	m.want("GET /queues/work", nil, "200", "x-overflow:reject-publish")
+	m.want("POST /bindings", binding("news", "work", "a"), "400", refusal)
+
+	// The mode follows later bindings too.
+	m.want("POST /bindings", binding("jobs", "casual", "a"), "204", "")
+	m.want("GET /queues/casual", nil, "200", "x-overflow:reject-publish")
+
+	preview := n.apply(`policies: [{pattern: "exchanges/mail/#", allow-reject: true}]`, true).Effect.Subscriptions
+	if got := fmt.Sprint(preview); len(preview) != 2 || strings.Count(got, "overflow reject drop-oldest") != 2 {
+		t.Errorf("the preview lists %s, want the new mode of casual and work", got)
+	}
+}
+
+func TestG01BoundQueueExpiresWithMessagesOnlyIfItsOwnLimitSaysSo(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	m := newManager(connect(t, n))
+	m.want("PUT /queues/clients", argument("x-expires", time.Hour.Milliseconds()), "201", "")
+	m.want("POST /bindings", binding("amq.direct", "clients", "clients"), "204", "")
+	for _, name := range []string{"operators", "ruled", "filled", "paused", "empty"} {
+		m.bindNew("amq.direct", name, name)
+	}
+	for _, name := range []string{"clients", "operators", "ruled", "filled"} {
+		m.route("amq.direct", name, true)
+	}
 	if _, err := n.client().Pause(t.Context(), admin.PauseRequest{SubscriptionRef: admin.SubscriptionRef{Name: "paused"}}); err != nil {
 		t.Fatal(err)
 	}
 
-	for _, name := range names {
-		stays := name == "filled" || name == "paused"
-		request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, Limits: model.Limits{ExpiresAfterMS: 1}}
-		waitFor(t, "a true preview for "+name, func() bool {
-			preview, err := n.client().PreviewLimits(t.Context(), request)
-			return err == nil && preview.Expires != stays
-		})
-		// The queue may expire before the response describes it.
-		if _, err := n.client().SetLimits(t.Context(), request); err != nil && stays {
-			t.Fatal(err)
+	request := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: "operators"}, Limits: model.Limits{ExpiresAfterMS: 1}}
+	waitFor(t, "a preview of the expiry", func() bool {
+		preview, err := n.client().PreviewLimits(t.Context(), request)
+		return err == nil && preview.Drops["expires-after"].Messages == 1
+	})
+	_, _ = n.client().SetLimits(t.Context(), request) // the queue may expire before the response describes it
+	m.awaitNoQueue(n, "operators")
+
+	const policy = "default: {expires-after: 1ms}\npolicies: [{pattern: ruled, default-expires-after: 1ms}]"
+	var expiring []string
+	for _, change := range n.apply(policy, true).Effect.Subscriptions {
+		if change.Expires {
+			expiring = append(expiring, change.Name)
 		}
 	}
-	m.awaitNoQueue(n, "empty")
-	m.awaitNoQueue(n, "clients")
+	if slices.Sort(expiring); !slices.Equal(expiring, []string{"clients", "empty", "ruled"}) {
+		t.Errorf("the preview says that %q expire", expiring)
+	}
+	n.apply(policy, false)
+	for _, name := range expiring {
+		m.awaitNoQueue(n, name)
+	}
 	m.route("amq.direct", "empty", false)
-	m.bindNew("amq.direct", "empty", "again")
 	m.route("amq.direct", "paused", true)
-
 	var filled admin.Subscription
 	if n.call(http.MethodGet, subscriptionURL("filled"), "", &filled); filled.Messages != 1 || !filled.ExpiresOnlyIfEmpty {
-		t.Errorf("the operator's queue is %+v, want one message that keeps it from expiring", filled)
+		t.Errorf("the queue that inherits its limit is %+v, want one message that keeps it from expiring", filled)
+	}
+}
+
+func TestG13FirstBindingNeedsTheRightToDeleteTheQueue(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t)
+	cfg.AMQP.PlainWithoutTLS = true
+	cfg.Log.AuditFile = filepath.Join(t.TempDir(), "audit")
+	n := startConfig(t, cfg)
+	waitFor(t, "readiness", func() bool { return n.call(http.MethodGet, admin.PathReady, "", nil) == http.StatusOK })
+	n.apply(`queues: [{address: app.used}, {address: app.prepared}]`, false)
+	all := []string{"app.#", "exchanges/#"}
+	shop := managerWith(t, n, admin.CreateRoleRequest{Name: "shop", Send: all, Receive: all, Create: all, CreateQueue: all})
+	rival := managerWith(t, n, admin.CreateRoleRequest{Name: "rival", Receive: all, Create: all, CreateQueue: all})
+
+	shop.want("PUT /queues/app.own", plainQueue, "201", "")
+	rival.want("POST /bindings", binding("amq.direct", "app.own", "a"), "403", "another user has created it")
+	shop.send(shop.sender("/queues/app.used"), message("job"))
+	rival.want("POST /bindings", binding("amq.direct", "app.used", "a"), "403", "it has been used; bind a new queue")
+	for range 2 {
+		rival.want("POST /bindings", binding("amq.direct", "app.prepared", "a/b"), "204", "")
+	}
+	shop.route("amq.direct", "a/b", true)
+	for range 2 {
+		rival.unbind("amq.direct", "app%2Eprepared", "a/b")
+	}
+	rival.want("PUT /queues/app.brief", exclusiveQueue, "201", "")
+	shop.send(shop.sender("/queues/app.brief"), message("reply"))
+	rival.conn.Close()
+
+	// Each change is recorded once, with decoded names.
+	for _, want := range []string{
+		`"action":"bind","queue":"app.prepared","exchange":"amq.direct","key":"a/b","messages":0`,
+		`"action":"unbind","queue":"app.prepared","exchange":"amq.direct","key":"a/b","messages":1`,
+		`"queue":"app.brief","messages":1`,
+	} {
+		waitFor(t, "one audit record with "+want, func() bool {
+			audit, _ := os.ReadFile(cfg.Log.AuditFile)
+			return strings.Count(string(audit), want) == 1
+		})
 	}
 }
 
@@ -351,7 +448,20 @@ func TestG13BoundQueueNeedsThePermissionsOfItsBindings(t *testing.T) {
 	wantCondition(t, "a consumer that may not receive from a new binding", err, goamqp.ErrCondUnauthorizedAccess)
 	_, err = app.NewReceiver(app.ctx, "/queues/app.audit", nil)
 	wantCondition(t, "its next attach", err, goamqp.ErrCondUnauthorizedAccess)
+	app.want("DELETE /queues/app.audit/messages", nil, "403", "secret")
+	app.want("GET /queues/app.audit", nil, "200", "message_count:0 ")
+	// The queue still has a message of the removed binding.
+	owner.unbind("events", "app.audit", "secret")
+	app.want("DELETE /queues/app.audit/messages", nil, "403", "secret")
 	rival.expect(rival.receiver("/queues/app.audit"), "secret")
+
+	// The address that stands in for the missing bindings of a queue opens nothing.
+	_, err = app.NewReceiver(app.ctx, "exchanges/*/$unbound", nil)
+	wantCondition(t, "a pattern of such addresses", err, goamqp.ErrCondUnauthorizedAccess)
+	_, err = app.NewReceiver(app.ctx, "exchanges/events/$unbound", nil)
+	wantCondition(t, "receiving from it", err, goamqp.ErrCondNotAllowed)
+	_, err = owner.NewSender(owner.ctx, "exchanges/events/$unbound", nil)
+	wantCondition(t, "sending to it", err, goamqp.ErrCondNotAllowed)
 }
 
 func TestExclusiveQueueEndsWithItsConnection(t *testing.T) {

@@ -198,7 +198,9 @@ func TestG13ManagementChecksPermissionsAndIsAudited(t *testing.T) {
 	app.want("DELETE /queues/app.fixed", nil, "403", "role operator")
 
 	audit, err := os.ReadFile(auditFile)
-	for _, want := range []string{`app.jobs/messages","messages":1`, `app.jobs","messages":0`, `PUT /queues/other","reason"`} {
+	for _, want := range []string{
+		`"action":"purge","queue":"app.jobs","messages":1`, `"action":"delete","queue":"app.jobs","messages":0`, `PUT /queues/other","reason"`,
+	} {
 		if !strings.Contains(string(audit), want) {
 			t.Errorf("the audit log lacks %s: %v\n%s", want, err, audit)
 		}
