@@ -130,6 +130,9 @@ const (
 // reattachGrace is how long a new leader waits for the routers to report their deliveries.
 const reattachGrace = 10 * time.Second
 
+// leaderReturnTime is how long after a handover the leadership of a group returns to its preferred member.
+const leaderReturnTime = 10 * time.Second
+
 // lossException returns why a message may be gone for good.
 func (f *facts) lossException(b *backlog, m *message) exception {
 	switch {
@@ -315,7 +318,14 @@ func (f *facts) mayHaveAbsentConsumer(b *backlog, within period) bool {
 	isOutage := false
 	for _, fault := range slices.Backward(f.faults) {
 		isFailover := fault.mayMoveLeaders() || fault.node == Router || fault.node == Edge
-		if isFailover && fault.extended(settleTime+reattachGrace).overlaps(outage) {
+		aftermath := settleTime + reattachGrace
+		if slices.Contains(b.changes, deletion) {
+			// A deletion ends a link without a detach, so its router counts as a holder until the next attach. A new leader then
+			// waits for that router even after a planned move: away from a short disk, or back to the preferred member.
+			isFailover = isFailover || (fault.kind == ShortDisk && fault.isAtMember())
+			aftermath += leaderReturnTime
+		}
+		if isFailover && fault.extended(aftermath).overlaps(outage) {
 			outage.began = min(outage.began, fault.began)
 			isOutage = true
 		}
