@@ -20,6 +20,11 @@ const (
 	numProperties
 )
 
+// AnnotationAppID is a message annotation with the name of the publishing application. A group-id that equals this string
+// does not put the message into a message group. Broker rules set the annotation because RabbitMQ converts the app_id of
+// AMQP 0-9-1 to a group-id, which they cannot remove from the immutable bare message (3.2).
+const AnnotationAppID Symbol = "x-opt-app-id"
+
 // Properties is the decoded properties section of a message (3.2.4). An absent string decodes as ""; use
 // [Sections.Property] to distinguish the two.
 type Properties struct {

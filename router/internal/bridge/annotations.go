@@ -30,6 +30,18 @@ func appendPortable(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
 	return changes
 }
 
+// appendAppID appends the change that marks the group-id of a message from RabbitMQ as the name of its publisher.
+// RabbitMQ has no message groups, and uses that field for the app_id of AMQP 0-9-1. Without the mark, all messages
+// of one application would form one group, and go to one consumer at a time.
+func appendAppID(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
+	raw, _ := s.Property(amqp.PropertyGroupID)
+	id, _ := raw.Text()
+	if len(id) == 0 {
+		return changes
+	}
+	return append(changes, amqp.Set(amqp.AnnotationAppID, string(id)))
+}
+
 // jsonValue converts a decoded AMQP value for package json.
 func jsonValue(value any) any {
 	switch value := value.(type) {

@@ -36,6 +36,32 @@ func TestBrokerGetsOurAnnotationsAsStringsAndIntegers(t *testing.T) {
 	}
 }
 
+func TestOnlyAGroupIDThatWasSetAtRabbitMQIsMarkedAsAnAppID(t *testing.T) {
+	for _, c := range []struct {
+		name        string
+		isRabbitMQ  bool
+		direction   model.BrokerMode
+		annotations amqp.Map
+		want        any
+	}{
+		{"published at RabbitMQ", true, model.BrokerIn, nil, "shop"},
+		{"published at another broker", false, model.BrokerIn, nil, nil},
+		{"on its way to RabbitMQ", true, model.BrokerOut, nil, nil},
+		{"back from RabbitMQ", true, model.BrokerIn, amqp.Map{{Key: annotationTrace, Value: moved + "0123456789abcdef"}}, nil},
+	} {
+		m := amqp.Message{MessageAnnotations: c.annotations, Properties: &amqp.Properties{GroupID: "shop"}, Value: "body"}
+		spec := &model.Bridge{Direction: c.direction, Broker: &model.Broker{}}
+		head, tail, _ := trace{spec: spec, isRabbitMQ: c.isRabbitMQ}.forward(m.Append(nil))
+		sent, err := amqp.DecodeMessage(append(head, tail...))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got, _ := sent.MessageAnnotations.Get(string(amqp.AnnotationAppID)); got != c.want {
+			t.Errorf("%s: the app ID is %v, want %v", c.name, got, c.want)
+		}
+	}
+}
+
 // refusingBroker sends a close together with its open.
 type refusingBroker struct{ endpoint.BaseHandler }
 

@@ -410,10 +410,8 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	if open.Properties["product"] == "Posthouse" {
 		adaptToPosthouse(h.attach.Source)
 	}
-	if open.Properties["product"] == "RabbitMQ" && isRabbitExchange(h.attach.Source.Address) {
-		// RabbitMQ 3 ignores the expiry policy, and reads an exchange through a queue that ends with the connection.
-		h.relay.stats.warn("RabbitMQ keeps no messages of an exchange while this rule is disconnected; " +
-			"bind a durable queue to the exchange, and read /amq/queue/NAME instead")
+	if open.Properties["product"] == "RabbitMQ" {
+		h.adaptToRabbitMQ()
 	}
 	h.opened = true
 	s, err := c.Begin()
@@ -425,6 +423,16 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	// If the peer's close arrived together with its open, Conn.Run is about to return the peer's reason.
 	if err != nil && !errors.Is(err, endpoint.ErrClosed) {
 		h.fail(err)
+	}
+}
+
+// adaptToRabbitMQ must be called before the link is attached.
+func (h *handler) adaptToRabbitMQ() {
+	h.relay.trace.isRabbitMQ = true
+	if isRabbitExchange(h.attach.Source.Address) {
+		// RabbitMQ ignores the expiry policy, and reads an exchange through a queue that ends with the connection.
+		h.relay.stats.warn("RabbitMQ keeps no messages of an exchange while this rule is disconnected; " +
+			"bind a durable queue to the exchange, and read that queue instead")
 	}
 }
 

@@ -96,7 +96,8 @@ func (m *message) release() {
 }
 
 func newRelay(b *bridge, url string) *relay {
-	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{b.cfg.Router, &b.spec}, url: url, window: 1, lastProgress: time.Now()}
+	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, url: url, window: 1, lastProgress: time.Now()}
+	r.trace = trace{router: b.cfg.Router, spec: &b.spec}
 	if b.spec.Rule.Forward {
 		r.forwarder = newForwarder(&b.spec, b.cfg.Router.Formation(), b.alias)
 		r.window = int(b.spec.Rule.Prefetch)

@@ -50,6 +50,8 @@ const (
 type trace struct {
 	router Router
 	spec   *model.Bridge
+	// isRabbitMQ is set when the broker has introduced itself as RabbitMQ, before any message arrives.
+	isRabbitMQ bool
 }
 
 // forward returns a message as the target must get it: head followed by tail, which is a suffix of payload. payload may be
@@ -59,7 +61,9 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	if complete, err := s.ScanHead(payload); err != nil || (!complete && s.Scan(payload) != nil) {
 		return nil, payload, notLooped
 	}
-	entries, looped := t.next(strings.Fields(annotationText(&s, annotationTrace)), t.hash(&s))
+	crossed := strings.Fields(annotationText(&s, annotationTrace))
+	wasPublishedAtRabbitMQ := t.isRabbitMQ && t.spec.Direction == model.BrokerIn && len(crossed) == 0
+	entries, looped := t.next(crossed, t.hash(&s))
 	if looped != notLooped {
 		return nil, nil, looped
 	}
@@ -72,6 +76,9 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	}
 	if t.spec.Direction == model.BrokerOut {
 		edit.MessageAnnotations = appendPortable(edit.MessageAnnotations, &s)
+	}
+	if wasPublishedAtRabbitMQ {
+		edit.MessageAnnotations = appendAppID(edit.MessageAnnotations, &s)
 	}
 	// Posthouse stores a message whatever its header says, but brokers write only durable ones to disk (3.2.1).
 	if h, err := s.Header(); err == nil && !h.Durable && t.spec.Direction == model.BrokerOut {

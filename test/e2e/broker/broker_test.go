@@ -46,6 +46,7 @@ func TestWaypointRoutesEveryMessageThroughTheBroker(t *testing.T) {
 		wantDetached(r)
 	}
 	l.await("r%", "out", inState("active"))
+	l.refused("queue create jobs%", "a broker rule passes its messages directly to a broker")
 
 	var sent []string
 	for i, n := range nodes {
@@ -83,6 +84,29 @@ func TestWaypointRoutesEveryMessageThroughTheBroker(t *testing.T) {
 		t.Errorf("delete: got %q; want it to name the backlog at the broker", out)
 	}
 	wantDetached(r)
+}
+
+// RabbitMQ turns the app_id of AMQP 0-9-1 into a group-id, so every job of one application has the same group-id.
+func TestWorkersShareTheJobsOfOneApplicationAtRabbitMQ(t *testing.T) {
+	l := begin(t)
+	f := l.addFake("b%", func(f *fake) { f.product = "RabbitMQ" })
+	f.with(func() {
+		for _, id := range ids("job", 2) {
+			job := amqp.Message{Properties: &amqp.Properties{MessageID: id, GroupID: "shop"}, Value: id}
+			f.queues["jobs"] = append(f.queues["jobs"], job.Append(nil))
+		}
+	})
+	l.run(withRule("name: r%, broker: b%, mode: in, address: queue.jobs%, broker-address: jobs"))
+
+	// The first worker does not finish its job. That would hold back the rest of a message group.
+	for _, want := range ids("job", 2) {
+		worker := l.receiver(l.via, "queue.jobs%", -1)
+		l.check(worker.IssueCredit(1))
+		job := must(worker.Receive(l.ctx, nil))(t)
+		if idOf(job) != want || *job.Properties.GroupID != "shop" {
+			t.Errorf("got %s with the group-id %q, want %s with its group-id unchanged", idOf(job), *job.Properties.GroupID, want)
+		}
+	}
 }
 
 // RabbitMQ 3 would accept and discard the messages for such a queue.

@@ -23,6 +23,7 @@ type fake struct {
 	address string
 	tls     *tls.Config              // nil for plain TCP
 	auth    *endpoint.Authentication // nil admits everyone
+	product string                   // in the properties of its open
 	stop    func()
 
 	mu       sync.Mutex
@@ -85,7 +86,8 @@ func (f *fake) start() {
 			if err != nil {
 				return
 			}
-			c := endpoint.Accept(nc, endpoint.Config{ContainerID: "fake", Authenticate: f.auth}, f)
+			cfg := endpoint.Config{ContainerID: "fake", Authenticate: f.auth, Properties: map[amqp.Symbol]any{"product": f.product}}
+			c := endpoint.Accept(nc, cfg, f)
 			context.AfterFunc(ctx, c.Abort)
 			wg.Go(func() { c.Run(context.Background()) })
 		}

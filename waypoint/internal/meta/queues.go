@@ -211,6 +211,10 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 		return nil
 	case !in.AutoCreate:
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
+	case policy.Brokered(in.Address) != "":
+		// The broker rule has changed the address's distribution, which the operator would not find in the policy.
+		reason = "a broker rule passes its messages directly to a broker; use it without declaring it, " +
+			"or remove the rule, create the queue, and add a rule with the mode out or in"
 	case reason != "":
 	case s != nil:
 		// The policy no longer declares the old queue, but would let the client auto-create a new one.

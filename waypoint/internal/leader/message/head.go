@@ -70,12 +70,15 @@ func delayOf(s *amqp.Sections, clock clustertime.Clock) shard.Delay {
 	return shard.Delay{Millis: min(d.Millis, maxDelay)}
 }
 
-// groupOf returns the hash of a message's group-id, or 0 if it has none. The hash is stored, so it must never change.
+// groupOf returns the hash of a message's group-id, or 0 if it is in no group. The hash is stored, so it must never change.
 func groupOf(s *amqp.Sections) uint64 {
 	raw, _ := s.Property(amqp.PropertyGroupID)
 	id, _ := raw.Text()
 	if len(id) == 0 {
 		return 0
+	}
+	if appID, _ := s.MessageAnnotation(amqp.AnnotationAppID); appID.Is(string(id)) {
+		return 0 // the group-id only names the publisher
 	}
 	return max(xxhash.Sum64(id), 1)
 }

@@ -36,3 +36,16 @@ func TestParseHeadReadsTheExpiryAndIgnoresInvalidTimes(t *testing.T) {
 		t.Errorf("malformed message: got %+v, want no expiry", got)
 	}
 }
+
+func TestGroupIDThatNamesThePublisherFormsNoGroup(t *testing.T) {
+	for groupID, wantsGroup := range map[string]bool{"shop": false, "order-3": true} {
+		m := amqp.Message{
+			MessageAnnotations: amqp.Map{{Key: amqp.AnnotationAppID, Value: "shop"}},
+			Properties:         &amqp.Properties{GroupID: groupID},
+			Value:              "x",
+		}
+		if group := ParseHead("a", m.Append(nil), nil).Group; (group != 0) != wantsGroup {
+			t.Errorf("the group-id %q of the application shop gives the group %d", groupID, group)
+		}
+	}
+}
