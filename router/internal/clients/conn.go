@@ -68,6 +68,10 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
 		c.UnlimitWindows()
 	}
+	if isRabbitMQShovel(open) {
+		// The shovel of RabbitMQ 4.0 crashes when the session window closes before its link credit is used up.
+		c.UnlimitWindows()
+	}
 	if slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
 		// A forwarding rule has a long round trip, and no other link that a paused reader could delay.
 		c.UnlimitWindows()
@@ -79,6 +83,9 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 }
 
 func isQpidJMS(open *amqp.Open) bool { return open.Properties["product"] == "QpidJMS" }
+
+// isRabbitMQShovel recognizes RabbitMQ's Erlang client, which the shovel uses, by its product name.
+func isRabbitMQShovel(open *amqp.Open) bool { return open.Properties["product"] == "AMQP 1.0 client" }
 
 // memoryUser returns who is charged for the connection's messages. An edge counts as one user.
 func (h *clientConn) memoryUser(c *endpoint.Conn) string {

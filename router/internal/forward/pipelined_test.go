@@ -157,6 +157,26 @@ func TestQpidJMSWritesLargeMessagesAtOnce(t *testing.T) {
 	})
 }
 
+// The shovel of RabbitMQ 4.0 crashes when the session window closes, so it could never move a backlog to Posthouse.
+func TestSessionWindowOfRabbitMQsShovelNeverCloses(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		nc, err := DialPort(t, Start(t, Plain)[0].Config.Clients)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer nc.Close()
+		if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
+			t.Fatal(err)
+		}
+		w := NewRawConn(t, nc)
+		w.Write(&amqp.Open{ContainerID: "rabbit@host", Properties: map[amqp.Symbol]any{"product": "AMQP 1.0 client"}})
+		w.Write(&amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1 << 30, HandleMax: 1})
+		if begin, _ := NextFrame[*amqp.Begin](w); begin.IncomingWindow < 1<<30 {
+			t.Errorf("incoming-window is %d, want one that never closes", begin.IncomingWindow)
+		}
+	})
+}
+
 func TestReservedAnnotationsAreRemoved(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		st := storingAll()
