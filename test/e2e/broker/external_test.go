@@ -34,7 +34,7 @@ func TestRulesWorkWithProtonsExampleBroker(t *testing.T) {
 	}
 }
 
-// rabbit is a RabbitMQ node with the AMQP 1.0 plugin, TLS, and the virtual host "shop".
+// rabbit is a RabbitMQ node with TLS and the virtual host "shop".
 type rabbit struct {
 	*cluster.External
 	tlsAddress, ca string
@@ -46,6 +46,7 @@ ssl_options.certfile = %s
 ssl_options.keyfile = %s
 ssl_options.cacertfile = %s
 ssl_options.verify = verify_peer
+ssl_options.fail_if_no_peer_cert = false
 auth_mechanisms.1 = PLAIN
 `
 
@@ -59,6 +60,9 @@ const rabbitDefinitions = `{
     {"name": "limited", "vhost": "shop", "durable": true, "auto_delete": false,
       "arguments": {"x-queue-type": "quorum", "x-delivery-limit": 5}},
     {"name": "small", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {"x-max-length": 5, "x-overflow": "reject-publish"}},
+    {"name": "classic", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}},
+    {"name": "outcomes", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}},
+    {"name": "relay", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}},
     {"name": "for-posthouse", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}},
     {"name": "legacy", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}}
   ],
@@ -75,7 +79,6 @@ func startRabbit(t *testing.T) *rabbit {
 	r.External = cluster.StartRabbitMQ(t, cluster.RabbitMQ{
 		Config:      fmt.Sprintf(rabbitConfig, r.tlsAddress, issued.Cert, issued.Key, r.ca),
 		Definitions: fmt.Sprintf(rabbitDefinitions, password),
-		Plugins:     "rabbitmq_amqp1_0",
 	})
 	return r
 }
@@ -98,10 +101,10 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 	t.Run("a full queue", func(t *testing.T) {
 		l, all := newLab(t, c), ids("m", 20)
 		l.publish(l.sender(l.via, "queue.small"), all...)
-		l.run(withRule("name: small, broker: b, mode: out, address: queue.small, broker-address: /amq/queue/small"))
-		l.await("small", "out", withError("")) // RabbitMQ 3.10 drops the connection, and later ones reject
+		l.run(withRule("name: small, broker: b, mode: out, address: queue.small, broker-address: /queues/small"))
+		l.await("small", "out", withError("rejected"))
 
-		l.run(withRule("name: drain, broker: b, mode: in, address: drained, broker-address: /amq/queue/small"))
+		l.run(withRule("name: drain, broker: b, mode: in, address: drained, broker-address: /queues/small"))
 		var got []string
 		for receiver := l.receiver(l.via, "drained", 100); len(slices.Compact(sorted(got))) < len(all); {
 			if got = append(got, l.consume(receiver, 1)...); len(got) > 3*len(all) {
@@ -113,15 +116,16 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 	t.Run("a missing queue", func(t *testing.T) {
 		l := newLab(t, c)
 		l.publish(l.sender(l.via, "queue.early"), "m")
-		l.run(withRule("name: early, broker: b, mode: out, address: queue.early, broker-address: /amq/queue/late"))
+		l.run(withRule("name: early, broker: b, mode: out, address: queue.early, broker-address: /queues/late"))
 		l.await("early", "out", withError("no queue 'late'"))
-		l.run(withRule("name: late, broker: b, mode: in, address: late, broker-address: /queue/late")) // declares it
+		// An address in the format of RabbitMQ 3 still works, and /queue/NAME declares the queue.
+		l.run(withRule("name: late, broker: b, mode: in, address: late, broker-address: /queue/late"))
 		l.equal("consumed", l.consume(l.receiver(l.via, "late", 1), 1), []string{"m"})
 	})
 
 	t.Run("a consumer's outcomes", func(t *testing.T) {
 		l := newLab(t, c)
-		l.run(withRule("name: outcomes, broker: b, mode: waypoint, address: outcomes, broker-address: /queue/outcomes"))
+		l.run(withRule("name: outcomes, broker: b, mode: waypoint, address: outcomes, broker-address: /queues/outcomes"))
 		s, receiver := l.sender(l.via, "outcomes"), l.receiver(l.via, "outcomes", 10)
 		m := message("m", 3<<20)
 		m.Properties.UserID = []byte("alice")
@@ -138,7 +142,7 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 
 	t.Run("a delivery limit", func(t *testing.T) {
 		l, all := newLab(t, c), ids("m", 20)
-		l.run(withRule("name: limited, broker: b, mode: waypoint, address: limited, broker-address: /amq/queue/limited"))
+		l.run(withRule("name: limited, broker: b, mode: waypoint, address: limited, broker-address: /queues/limited"))
 		l.publish(l.sender(l.via, "limited"), all...)
 		var got []string
 		for range all {
@@ -153,23 +157,23 @@ func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 	t.Run("a topic both ways", func(t *testing.T) {
 		l := newLab(t, c)
 		l.run("subscription create feed topic.events", "subscription create reader topic.events",
-			withRule("name: to-rabbit, broker: b, mode: out, subscription: feed, broker-address: /exchange/events/key"),
-			withRule("name: from-rabbit, broker: b, mode: in, address: topic.events, broker-address: /queue/for-posthouse", "--yes"))
+			withRule("name: to-rabbit, broker: b, mode: out, subscription: feed, broker-address: /exchanges/events/key"),
+			withRule("name: from-rabbit, broker: b, mode: in, address: topic.events, broker-address: /queues/for-posthouse", "--yes"))
 		l.publish(l.sender(l.via, "topic.events"), "ours")
-		l.publish(must(r.session(l).NewSender(l.ctx, "/exchange/events", nil))(t), "theirs")
+		l.publish(must(r.session(l).NewSender(l.ctx, "/exchanges/events", nil))(t), "theirs")
 		for rule, direction := range map[string]string{"to-rabbit": "out", "from-rabbit": "in"} {
 			l.await(rule, direction, func(b admin.Bridge) bool { return b.Accepted == 1 && b.Looped == 1 })
 		}
-		legacy := must(r.session(l).NewReceiver(l.ctx, "/amq/queue/legacy", nil))(t)
+		legacy := must(r.session(l).NewReceiver(l.ctx, "/queues/legacy", nil))(t)
 		l.equal("messages at RabbitMQ", sorted(l.consume(legacy, 2)), []string{"ours", "theirs"})
 	})
 
 	t.Run("faults under load", func(t *testing.T) {
 		l := newLab(t, c)
-		l.run(withRule("name: classic, broker: b, mode: waypoint, address: classic, broker-address: /queue/classic"),
-			withRule("name: quorum, broker: b, mode: waypoint, address: quorum, broker-address: /amq/queue/quorum"),
-			withRule("name: out, broker: b, mode: out, address: queue.from, broker-address: /queue/relay"),
-			withRule("name: in, broker: b, mode: in, address: queue.to, broker-address: /queue/relay"))
+		l.run(withRule("name: classic, broker: b, mode: waypoint, address: classic, broker-address: /queues/classic"),
+			withRule("name: quorum, broker: b, mode: waypoint, address: quorum, broker-address: /queues/quorum"),
+			withRule("name: out, broker: b, mode: out, address: queue.from, broker-address: /queues/relay"),
+			withRule("name: in, broker: b, mode: in, address: queue.to, broker-address: /queues/relay"))
 		victim := l.Named(l.await("out", "out", inState("active")).Node)
 		l.via = l.Others(victim)[0]
 		loads := []*load{

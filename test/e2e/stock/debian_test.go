@@ -88,11 +88,11 @@ const shovelDefinitions = `{
   ],
   "parameters": [
     {"component": "shovel", "vhost": "/", "name": "out", "value": {
-      "src-protocol": "amqp10", "src-uri": "amqp://%[1]s", "src-address": "/amq/queue/out",
+      "src-protocol": "amqp10", "src-uri": "amqp://%[1]s", "src-address": "/queues/out",
       "dest-protocol": "amqp10", "dest-uri": "amqp://%[2]s", "dest-address": "shovel"}},
     {"component": "shovel", "vhost": "/", "name": "back", "value": {
       "src-protocol": "amqp10", "src-uri": "amqp://%[2]s", "src-address": "shovel",
-      "dest-protocol": "amqp10", "dest-uri": "amqp://%[1]s", "dest-address": "/amq/queue/back"}}
+      "dest-protocol": "amqp10", "dest-uri": "amqp://%[1]s", "dest-address": "/queues/back"}}
   ]
 }`
 
@@ -106,13 +106,13 @@ func shovelBothWays(t *testing.T, s *site, o *outage) {
 	cluster.StartRabbitMQ(t, cluster.RabbitMQ{
 		Config:      "listeners.tcp.2 = " + rabbit, // the definitions need an address in advance
 		Definitions: fmt.Sprintf(shovelDefinitions, rabbit, s.entry()),
-		Plugins:     "rabbitmq_amqp1_0,rabbitmq_shovel",
+		Plugins:     "rabbitmq_shovel",
 	})
 	s.awaitEmpty(t, "shovel")
-	out, err := dial(t, rabbit).NewSender(t.Context(), "/amq/queue/out", nil)
+	out, err := dial(t, rabbit).NewSender(t.Context(), "/queues/out", nil)
 	check(t, err)
 	// With enough credit for everything, the test does not depend on how RabbitMQ renews it.
-	back, err := dial(t, rabbit).NewReceiver(t.Context(), "/amq/queue/back", &goamqp.ReceiverOptions{Credit: 20000})
+	back, err := dial(t, rabbit).NewReceiver(t.Context(), "/queues/back", &goamqp.ReceiverOptions{Credit: 20000})
 	check(t, err)
 	send := func(bodies []string) {
 		for _, body := range bodies {

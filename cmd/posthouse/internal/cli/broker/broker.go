@@ -33,7 +33,7 @@ over if that member fails. "posthouse apply" creates and changes both, and "post
   brokers:
     - {name: rabbit, urls: ["amqps://rabbit-1", "amqps://rabbit-2"], user: posthouse, password: {env: RABBIT_PASSWORD}}
   broker-rules:
-    - {name: jobs, broker: rabbit, mode: waypoint, address: jobs, broker-address: /queue/jobs}
+    - {name: jobs, broker: rabbit, mode: waypoint, address: jobs, broker-address: /queues/jobs}
 
 The modes of a rule are:
 
