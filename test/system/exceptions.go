@@ -130,7 +130,7 @@ const (
 // reattachGrace is how long a new leader waits for the routers to report their deliveries.
 const reattachGrace = 10 * time.Second
 
-// leaderReturnTime is how long after a handover the leadership of a group returns to its preferred member.
+// leaderReturnTime is how long a repaired member must be stable before its groups return to it (raft.Config.BalanceStable).
 const leaderReturnTime = 10 * time.Second
 
 // lossException returns why a message may be gone for good.

@@ -91,10 +91,14 @@ func (s *Subscription) asksForReject(policy *model.Policy) bool {
 	return cmp.Or(s.requested().Overflow, ownRule(policy, s.queueAddress()).Defaults.Overflow) == model.OverflowReject
 }
 
-// ownRule returns the policy's rule for an address, or an empty rule if only the default rule applies.
+// ownRule returns the policy's rule for an address as the operator has written it, without the fields that it inherits.
+// The result is empty if only the default rule applies. It takes time in proportion to the number of rules.
 func ownRule(policy *model.Policy, address string) *model.Rule {
-	if rule := policy.For(address); rule.Pattern != "" {
-		return rule
+	pattern := policy.For(address).Pattern
+	for i := range policy.Rules {
+		if policy.Rules[i].Pattern == pattern {
+			return &policy.Rules[i]
+		}
 	}
 	return new(model.Rule)
 }
@@ -115,6 +119,9 @@ func (s *Subscription) expiresOnlyIfEmpty(policy *model.Policy) bool {
 // chosen for it: by its client (x-expires, as at RabbitMQ), by an operator, or in the rule for its name. A value of the default
 // rule was probably meant for subscriptions, so it must not cost a queue its work.
 func ExpiresOnlyIfEmpty(policy *model.Policy, name string, requested, effective model.Limits) bool {
+	if model.Bound(effective.ExpiresAfterMS) == 0 {
+		return true // it never expires
+	}
 	rule := ownRule(policy, model.QueueAddress(name))
 	isRequested := model.Bound(requested.ExpiresAfterMS) != 0
 	isFromOwnRule := slices.Contains([]uint64{rule.Defaults.ExpiresAfterMS, rule.Caps.ExpiresAfterMS}, effective.ExpiresAfterMS)

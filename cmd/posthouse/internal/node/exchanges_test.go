@@ -260,7 +260,7 @@ func TestG01BoundQueueExpiresWithMessagesOnlyIfItsOwnLimitSaysSo(t *testing.T) {
 	_, _ = n.client().SetLimits(t.Context(), request) // the queue may expire before the response describes it
 	m.awaitNoQueue(n, "operators")
 
-	const policy = "default: {expires-after: 1ms}\npolicies: [{pattern: ruled, default-expires-after: 1ms}]"
+	const policy = "default: {expires-after: 1ms}\npolicies: [{pattern: ruled, default-expires-after: 1ms}, {pattern: filled, max-messages: 10}]"
 	var expiring []string
 	for _, change := range n.apply(policy, true).Effect.Subscriptions {
 		if change.Expires {
