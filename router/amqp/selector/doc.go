@@ -22,7 +22,8 @@
 // left operand. An integer divided by zero is null, and so is its remainder.
 //
 // A comparison between incompatible types is false, not unknown (3.8.1.1): if size is a string, both size = 5 and size
-// <> 5 are false. Parse rejects such a comparison if the types are evident from the text.
+// <> 5 are false. Parse rejects such a comparison if the types are evident from the text. LIKE and IN are unknown for
+// a value of another type, so NOT LIKE and NOT IN do not select it either.
 //
 // # Cost
 //

@@ -13,6 +13,9 @@ const (
 	durable field = iota
 	deliveryMode
 	priority
+	ttl
+	firstAcquirer
+	deliveryCount
 	redelivered
 	jmsMessageID
 	jmsCorrelationID
@@ -22,14 +25,18 @@ const (
 	to
 	subject
 	replyTo
+	contentType
+	contentEncoding
 	expiry
 	creation
 	groupID
 	groupSequence
+	replyToGroupID
 	numFields
 )
 
-// fieldNames holds the identifiers defined by JMS and by the Qpid brokers.
+// fieldNames holds the identifiers defined by JMS, and one in the style of the Qpid brokers for each field of the header and
+// of the properties section.
 var fieldNames = map[string]field{
 	"JMSMessageID":     jmsMessageID,
 	"JMSCorrelationID": jmsCorrelationID,
@@ -48,14 +55,23 @@ var fieldNames = map[string]field{
 	"amqp.durable":              durable,
 	"amqp.delivery_mode":        deliveryMode,
 	"amqp.priority":             priority,
+	"amqp.ttl":                  ttl,
+	"amqp.first_acquirer":       firstAcquirer,
+	"amqp.delivery_count":       deliveryCount,
 	"amqp.redelivered":          redelivered,
 	"amqp.message_id":           messageID,
 	"amqp.correlation_id":       correlationID,
+	"amqp.user_id":              userID,
 	"amqp.to":                   to,
 	"amqp.subject":              subject,
 	"amqp.reply_to":             replyTo,
+	"amqp.content_type":         contentType,
+	"amqp.content_encoding":     contentEncoding,
 	"amqp.absolute_expiry_time": expiry,
 	"amqp.creation_time":        creation,
+	"amqp.group_id":             groupID,
+	"amqp.group_sequence":       groupSequence,
+	"amqp.reply_to_group_id":    replyToGroupID,
 }
 
 // reserved reports whether name cannot be an application property. JMS reserves its prefix, except for JMSX and JMS_.
@@ -68,7 +84,7 @@ var persistent, nonPersistent = []byte("PERSISTENT"), []byte("NON_PERSISTENT")
 
 func (m *Message) decodeField(f field) value {
 	switch f {
-	case durable, deliveryMode, priority:
+	case durable, deliveryMode, priority, ttl, firstAcquirer, deliveryCount:
 		return m.header(f)
 	case redelivered: // selectors are evaluated once, at publish time
 		return ofBool(false)
@@ -88,12 +104,18 @@ func (m *Message) decodeField(f field) value {
 		return m.read(amqp.PropertySubject)
 	case replyTo:
 		return m.read(amqp.PropertyReplyTo)
+	case contentType:
+		return m.read(amqp.PropertyContentType)
+	case contentEncoding:
+		return m.read(amqp.PropertyContentEncoding)
 	case creation:
 		return m.read(amqp.PropertyCreationTime)
 	case groupID:
 		return m.read(amqp.PropertyGroupID)
 	case groupSequence:
 		return m.read(amqp.PropertyGroupSequence)
+	case replyToGroupID:
+		return m.read(amqp.PropertyReplyToGroupID)
 	case expiry:
 		if v := m.read(amqp.PropertyAbsoluteExpiryTime); v.kind != null {
 			return v
@@ -112,17 +134,29 @@ func (m *Message) read(f amqp.PropertyField) value { return decodeValue(m.raw(f)
 
 func (m *Message) header(f field) value {
 	h, err := m.sections.Header()
-	switch {
-	case err != nil:
+	if err != nil {
 		return value{}
-	case f == durable:
-		return ofBool(h.Durable)
-	case f == priority:
-		return ofInt(int64(h.Priority))
-	case h.Durable:
-		return ofText(persistent)
 	}
-	return ofText(nonPersistent)
+	switch f {
+	case durable:
+		return ofBool(h.Durable)
+	case deliveryMode:
+		if h.Durable {
+			return ofText(persistent)
+		}
+		return ofText(nonPersistent)
+	case priority:
+		return ofInt(int64(h.Priority))
+	case ttl:
+		if h.TTL.Set {
+			return ofInt(int64(h.TTL.Value))
+		}
+	case firstAcquirer:
+		return ofBool(h.FirstAcquirer)
+	case deliveryCount:
+		return ofInt(int64(h.DeliveryCount))
+	}
+	return value{}
 }
 
 func (m *Message) user() value {

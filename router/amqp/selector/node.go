@@ -103,11 +103,7 @@ func (n *node) compare(v value, m *Message) truth {
 		m.work += n.pattern.work(read)
 		return truthOf(matches)
 	case opIn:
-		t := no
-		for i := 1; i < len(n.args) && t != yes; i++ {
-			t = max(t, compare(opEqual, v, n.args[i].literal))
-		}
-		return t
+		return isIn(v, n.args[1:])
 	case opBetween:
 		return min(compare(opGreaterOrEqual, v, n.args[1].value(m)), compare(opLessOrEqual, v, n.args[2].value(m)))
 	case opNotBetween:
@@ -119,6 +115,23 @@ func (n *node) compare(v value, m *Message) truth {
 		m.work += time.Duration(shorter / bytesPerNanosecond)
 	}
 	return compare(n.op, v, w)
+}
+
+// isIn evaluates IN. The result is unknown if no literal in the list has v's type, so that NOT IN ('a') does not select a
+// number. JMS defines IN only for strings, and its TCK requires this result.
+func isIn(v value, list []node) truth {
+	result := unknown
+	for i := range list {
+		literal := &list[i].literal
+		if !v.kind.comparableTo(literal.kind) {
+			continue
+		}
+		if compare(opEqual, v, *literal) == yes {
+			return yes
+		}
+		result = no
+	}
+	return result
 }
 
 // value evaluates n as an operand. A condition yields a boolean, or null if it is unknown.

@@ -3,6 +3,8 @@ package selector
 import (
 	"maps"
 	"math"
+	"os"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -31,11 +33,12 @@ func properties(of map[string]any) amqp.Map {
 // sample returns a message with a property of each relevant type.
 func sample() *amqp.Message {
 	return &amqp.Message{
-		Header: &amqp.Header{Durable: true, Priority: 7},
+		Header: &amqp.Header{Durable: true, Priority: 7, TTL: amqp.Some(uint32(500)), FirstAcquirer: true, DeliveryCount: 2},
 		Properties: &amqp.Properties{
 			MessageID: "ID:1", CorrelationID: "order", UserID: []byte("ann"), To: "news", Subject: "storm", ReplyTo: "answers",
 			AbsoluteExpiryTime: amqp.Some(int64(2000)), CreationTime: amqp.Some(int64(1000)),
-			GroupID: "g", GroupSequence: amqp.Some(uint32(3)),
+			GroupID: "g", GroupSequence: amqp.Some(uint32(3)), ReplyToGroupID: "h",
+			ContentType: "application/json", ContentEncoding: "gzip",
 		},
 		ApplicationProperties: properties(map[string]any{
 			"age": int32(17), "price": 2.5, "half": float32(0.5), "nan": math.NaN(),
@@ -208,7 +211,13 @@ t Country NOT IN ('US')
 u missing IN ('UK')
 u missing NOT IN ('UK')
 t age IN (1, -17, 17.0)
-f age IN ('17')
+u age IN ('17')
+u age NOT IN ('17', '18')
+u urgent NOT IN ('true')
+u bytes NOT IN ('a')
+u Country NOT IN (1, 2)
+t age NOT IN (1, 2.5)
+t age NOT IN ('17', 18) AND age IN ('18', 17)
 
 t phone LIKE '12%3'
 t phone LIKE '12%993'
@@ -243,6 +252,9 @@ t JMSType = 'storm' AND amqp.subject LIKE 'st%'
 f JMSRedelivered
 t JMSDestination = 'news' AND JMSReplyTo = 'answers'
 t JMSXGroupID = 'g' AND JMSXGroupSeq = 3 AND JMSXUserID = 'ann'
+t amqp.ttl = 500 AND amqp.first_acquirer AND amqp.delivery_count = 2
+t amqp.content_type = 'application/json' AND amqp.content_encoding = 'gzip' AND amqp.user_id = 'ann'
+t amqp.group_id = 'g' AND amqp.group_sequence = 3 AND amqp.reply_to_group_id = 'h'
 u JMSXAppID = 'x'
 u JMS_AMQP_CONTENT_TYPE = 'x'
 `
@@ -262,9 +274,36 @@ func TestAbsentFieldsHaveTheirJMSDefaults(t *testing.T) {
 		"JMSPriority = 4", "JMSDeliveryMode = 'NON_PERSISTENT'", "NOT JMSRedelivered",
 		"JMSExpiration = 0", "JMSMessageID IS NULL", "JMSCorrelationID IS NULL",
 		"amqp.message_id IS NULL", "JMSTimestamp IS NULL", "JMSType IS NULL", "JMSXUserID IS NULL", "any IS NULL",
+		"amqp.ttl IS NULL", "NOT amqp.first_acquirer", "amqp.delivery_count = 0", "amqp.content_type IS NULL",
 	} {
 		if s, err := Parse(text); err != nil || !s.Match(scan(t, &amqp.Message{})) {
 			t.Errorf("%s: %v", text, err)
+		}
+	}
+}
+
+func TestEveryFieldOfTheHeaderAndPropertiesHasAName(t *testing.T) {
+	names := map[string]bool{}
+	for name := range fieldNames {
+		names[strings.ReplaceAll(name, "_", "")] = true
+	}
+	for _, section := range []reflect.Type{reflect.TypeFor[amqp.Header](), reflect.TypeFor[amqp.Properties]()} {
+		for _, f := range reflect.VisibleFields(section) {
+			if f.IsExported() && !names["amqp."+strings.ToLower(f.Name)] {
+				t.Errorf("no selector can test %s.%s", section.Name(), f.Name)
+			}
+		}
+	}
+}
+
+func TestManualListsEveryFieldName(t *testing.T) {
+	manual, err := os.ReadFile("../../../deploy/docs/guides/selectors.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name := range fieldNames {
+		if !strings.Contains(string(manual), "`"+name+"`") {
+			t.Errorf("selectors.md does not list %s", name)
 		}
 	}
 }
