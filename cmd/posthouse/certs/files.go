@@ -166,12 +166,7 @@ func (l *loaded) verifyNode(node string) error {
 	if leaf := l.certs[0].Leaf; !matchesNode(leaf, node) {
 		return fmt.Errorf("its names are %q", leaf.DNSNames)
 	}
-	opts := x509.VerifyOptions{Roots: l.ca, Intermediates: x509.NewCertPool()}
-	for _, der := range l.certs[0].Certificate[1:] {
-		if c, err := x509.ParseCertificate(der); err == nil {
-			opts.Intermediates.AddCert(c)
-		}
-	}
+	opts := x509.VerifyOptions{Roots: l.ca, Intermediates: l.intermediates()}
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
 		opts.KeyUsages = []x509.ExtKeyUsage{usage}
 		_, err := l.certs[0].Leaf.Verify(opts)
@@ -223,11 +218,16 @@ func (s *Set) server(build func(*loaded) *tls.Config) *tls.Config {
 }
 
 // NodeServer returns a configuration for the ports between nodes. The peer must present the certificate of one of the
-// nodes whose names the function returns at that time. A name that ends with * matches by prefix.
+// nodes whose names the function returns at that time. A name that ends with * matches by prefix. The certificate must
+// be valid for servers as well as for clients, because a user's certificate can have a DNS name too.
 func (s *Set) NodeServer(names func() []string) *tls.Config {
 	return s.server(func(l *loaded) *tls.Config {
 		return &tls.Config{ClientCAs: l.ca, ClientAuth: tls.RequireAndVerifyClientCert,
 			VerifyConnection: func(state tls.ConnectionState) error {
+				if err := l.verifyServerUsage(state.VerifiedChains); err != nil {
+					return fmt.Errorf("the certificate of %q is not a node's: %w; issue one that is valid for both servers and clients",
+						state.PeerCertificates[0].Subject, err)
+				}
 				nodes := names()
 				if slices.ContainsFunc(nodes, func(node string) bool { return matchesNode(state.PeerCertificates[0], node) }) {
 					return nil
@@ -235,6 +235,32 @@ func (s *Set) NodeServer(names func() []string) *tls.Config {
 				return fmt.Errorf("the certificate of %q belongs to none of the nodes %v", state.PeerCertificates[0].Subject, nodes)
 			}}
 	})
+}
+
+// verifyServerUsage returns an error unless a CA of the set has signed a peer's certificate for use by a server. chains is the
+// peer's tls.ConnectionState.VerifiedChains. A certificate without any extended key usage is valid for every use that its
+// issuers allow (RFC 5280, section 4.2.1.12).
+func (l *loaded) verifyServerUsage(chains [][]*x509.Certificate) error {
+	intermediates := l.intermediates()
+	for _, chain := range chains {
+		for _, issuer := range chain[1:] {
+			intermediates.AddCert(issuer)
+		}
+	}
+	usages := []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
+	_, err := chains[0][0].Verify(x509.VerifyOptions{Roots: l.ca, Intermediates: intermediates, KeyUsages: usages})
+	return err
+}
+
+// intermediates returns the intermediate CAs that follow the main certificate in its file.
+func (l *loaded) intermediates() *x509.CertPool {
+	pool := x509.NewCertPool()
+	for _, der := range l.certs[0].Certificate[1:] {
+		if c, err := x509.ParseCertificate(der); err == nil {
+			pool.AddCert(c)
+		}
+	}
+	return pool
 }
 
 func matchesNode(c *x509.Certificate, node string) bool {

@@ -42,6 +42,14 @@ const certNodePassword = "open sesame"
 
 func startCertNode(t *testing.T, args ...string) *certNode {
 	t.Helper()
+	n := newCertNode(t)
+	n.start(args...)
+	return n
+}
+
+// newCertNode writes the files of a certNode.
+func newCertNode(t *testing.T) *certNode {
+	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	t.Cleanup(cancel)
 	n := &certNode{testNode: &testNode{t: t}, ctx: ctx, dir: t.TempDir()}
@@ -52,17 +60,21 @@ func startCertNode(t *testing.T, args ...string) *certNode {
 	}
 	n.check(nil, os.WriteFile(n.file("password"), []byte(certNodePassword), 0o600))
 	n.writeCRL(time.Now().Add(time.Hour))
-	n.testNode = startUnready(t, append(args, "--auth.admin-password-file", n.file("password"), "--amqp.drain", "0s",
+	return n
+}
+
+func (n *certNode) start(args ...string) {
+	n.t.Helper()
+	n.testNode = startUnready(n.t, append(args, "--auth.admin-password-file", n.file("password"), "--amqp.drain", "0s",
 		"--amqp.tls.listen", "127.0.0.1:0", "--amqp.tls.cert", n.file("a.crt"), "--amqp.tls.key", n.file("a.key"),
 		"--amqp.tls.client-ca", n.file("ca.crt"), "--amqp.tls.client-crl", n.file("ca.crl"))...)
 	n.api = n.client()
 	n.api.User = "admin"
 	n.api.Password = certNodePassword
-	waitFor(t, "the administrator exists", func() bool { return n.guard.UserID("admin") != "" })
+	waitFor(n.t, "the administrator exists", func() bool { return n.guard.UserID("admin") != "" })
 	for _, user := range []string{"alice", "bob"} {
-		n.check(n.api.CreateUser(ctx, admin.CreateUserRequest{Name: user, Password: certNodePassword}))
+		n.check(n.api.CreateUser(n.ctx, admin.CreateUserRequest{Name: user, Password: certNodePassword}))
 	}
-	return n
 }
 
 func (n *certNode) check(_ any, err error) {

@@ -24,8 +24,8 @@ func newCert(env *command.Env) *cobra.Command {
 		Short: "Create a CA, and issue and revoke certificates",
 		Long: `Create a CA, then issue one certificate per node and one per user who logs in without a password. All files are PEM.
 
-You can use your own CA instead: a node's certificate only needs the node's name among its DNS names. A node reloads
-a certificate when its file changes.`,
+You can use your own CA instead: a node's certificate must have the node's name among its DNS names, and be valid for
+both servers and clients. A node reloads a certificate when its file changes.`,
 		Example: `  posthouse cert init --dir certs --cluster orders
   posthouse cert issue --dir certs --node a --host 10.0.0.1 --host a.example.com
   posthouse cert issue --dir certs --user billing
