@@ -77,8 +77,9 @@ type Config struct {
 	Guard *auth.Guard
 	// PlainWithoutTLS offers SASL PLAIN, which sends the password in the clear, on connections without TLS.
 	PlainWithoutTLS bool
-	// CertificateUser returns the user that a verified client certificate names. If it is nil, SASL EXTERNAL is not offered.
-	CertificateUser func(*x509.Certificate) (string, error)
+	// CertificateUser returns the user that a client certificate names, given the certificate's verified chains.
+	// If it is nil, SASL EXTERNAL is not offered.
+	CertificateUser func(chains [][]*x509.Certificate) (string, error)
 	// RequireCertificate refuses a client of any listener unless it has presented a certificate of the user who logs
 	// in. It needs CertificateUser, and a Guard that requires logins.
 	RequireCertificate bool

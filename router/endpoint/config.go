@@ -146,11 +146,12 @@ type Authentication struct {
 	// enumerate users. If SCRAM is nil, neither mechanism is offered.
 	// The result has one entry for each of the user's passwords. All must have the same Salt and Iterations.
 	SCRAM func(mechanism, user string) ([]SCRAMKeys, error)
-	// External maps a verified TLS client certificate to an identity. EXTERNAL is offered only if External is set and
-	// the client presented such a certificate. ANONYMOUS is then offered too, and gives the same identity.
-	External func(certificate *x509.Certificate) (identity string, err error)
+	// External maps a TLS client certificate to an identity. Each of the verified chains begins with that certificate.
+	// EXTERNAL is offered only if External is set and the client presented a certificate. ANONYMOUS is then offered too,
+	// and gives the same identity.
+	External func(chains [][]*x509.Certificate) (identity string, err error)
 	// IsKnown, if set, reports whether External has an identity for a certificate. If not, ANONYMOUS ignores the certificate.
-	IsKnown func(certificate *x509.Certificate) bool
+	IsKnown func(chains [][]*x509.Certificate) bool
 	// Presented, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. It is
 	// called before Finish, and only if there is a certificate.
 	Presented func(chains [][]*x509.Certificate)

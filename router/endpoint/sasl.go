@@ -112,7 +112,7 @@ func (c *Conn) acceptsAnonymous() bool { return c.cfg.Authenticate.Anonymous || 
 // staysAnonymous reports whether the client's certificate names no one, on a server that needs no login.
 func (c *Conn) staysAnonymous() bool {
 	auth := c.cfg.Authenticate
-	return auth.Anonymous && auth.IsKnown != nil && !auth.IsKnown(c.verifiedChains()[0][0])
+	return auth.Anonymous && auth.IsKnown != nil && !auth.IsKnown(c.verifiedChains())
 }
 
 // checkInit authenticates the client with the mechanism that it chose. It returns the additional data for the
@@ -181,7 +181,7 @@ func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 
 // checkCertificate derives the identity from the client certificate. A non-empty authzid must equal that identity.
 func (c *Conn) checkCertificate(mechanism amqp.Symbol, authzid []byte) error {
-	identity, err := c.cfg.Authenticate.External(c.verifiedChains()[0][0])
+	identity, err := c.cfg.Authenticate.External(c.verifiedChains())
 	if err == nil && len(authzid) > 0 && string(authzid) != identity {
 		err = fmt.Errorf("certificate identity %q may not act as %.64q", identity, authzid)
 	}

@@ -108,7 +108,7 @@ func (s *skipHeader) Read(b []byte) (int, error) {
 // TestClientLogsInToServerByTheStrongestAllowedMechanism authenticates this package's client against its server.
 func TestClientLogsInToServerByTheStrongestAllowedMechanism(t *testing.T) {
 	ours, known := selfSigned(t, "server"), selfSigned(t, "bob")
-	external := func(c *x509.Certificate) (string, error) { return c.Subject.CommonName, nil }
+	external := func(chains [][]*x509.Certificate) (string, error) { return chains[0][0].Subject.CommonName, nil }
 	for name, x := range map[string]struct {
 		auth      Authentication
 		tls       bool
@@ -171,7 +171,8 @@ func TestClientLogsInToServerByTheStrongestAllowedMechanism(t *testing.T) {
 func TestExternalAcceptsOnlyATrustedUserAsItself(t *testing.T) {
 	ours, known, unknown := selfSigned(t, "server"), selfSigned(t, "bob"), selfSigned(t, "eve")
 	cfg := testConfig()
-	cfg.Authenticate = &Authentication{External: func(c *x509.Certificate) (string, error) {
+	cfg.Authenticate = &Authentication{External: func(chains [][]*x509.Certificate) (string, error) {
+		c := chains[0][0]
 		if c.Subject.CommonName == "server" {
 			return "", errors.New("not a user")
 		}

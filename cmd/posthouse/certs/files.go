@@ -282,17 +282,18 @@ func (s *Set) NodeClient(node string) *tls.Config {
 		}}
 }
 
-// IsNode reports whether c could join the cluster as a node, because it has a DNS name and is signed by a CA of the set.
-// It does not know intermediate CAs other than those in the set's own chain.
-func (s *Set) IsNode(c *x509.Certificate) bool {
-	l, intermediates := s.current.Load(), x509.NewCertPool()
-	for _, der := range l.certs[0].Certificate[1:] {
-		if parent, err := x509.ParseCertificate(der); err == nil {
-			intermediates.AddCert(parent)
-		}
-	}
-	_, err := c.Verify(x509.VerifyOptions{Roots: l.ca, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
-	return err == nil && len(c.DNSNames) > 0
+// IsNode reports whether a client's certificate could join the cluster as a node: it has a DNS name, and a CA of the set has
+// signed it for use by a server. chains is the client's tls.ConnectionState.VerifiedChains.
+func (s *Set) IsNode(chains [][]*x509.Certificate) bool {
+	return len(chains[0][0].DNSNames) > 0 && s.current.Load().verifyServerUsage(chains) == nil
+}
+
+// LooksLikeNode is like IsNode for a caller that does not know the issuers. It examines only the names and usages in c.
+func LooksLikeNode(c *x509.Certificate) bool {
+	noUsages := len(c.ExtKeyUsage) == 0 && len(c.UnknownExtKeyUsage) == 0
+	unrestricted := noUsages || slices.Contains(c.ExtKeyUsage, x509.ExtKeyUsageAny)
+	validForServers := unrestricted || slices.Contains(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+	return len(c.DNSNames) > 0 && validForServers
 }
 
 // User returns the user name in a client's certificate.

@@ -17,7 +17,7 @@ import (
 // authentication returns the SASL settings for one client connection.
 func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 	open := !srv.cfg.Guard.Required()
-	var certificate *x509.Certificate // nil unless the client presents one
+	var presented [][]*x509.Certificate // the verified chains; nil unless the client presents a certificate
 	a := &endpoint.Authentication{
 		Anonymous: open, AllowNoSASL: open, PlainNeedsTLS: !srv.cfg.PlainWithoutTLS,
 		Check: func(mechanism, user, password string) (string, error) {
@@ -46,13 +46,13 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 			return keys, err
 		},
 		Presented: func(chains [][]*x509.Certificate) {
-			certificate = chains[0][0]
+			presented = chains
 			login.Presented(chains)
 		},
 		Finish: func(err error) error {
 			// The TLS handshake cannot ensure this alone: some listeners have no TLS, or ask for no certificate.
 			if err == nil && srv.cfg.RequireCertificate {
-				err = srv.checkHolder(certificate, login.Actor().User)
+				err = srv.checkHolder(presented, login.Actor().User)
 			}
 			err = login.Finish(err)
 			mayRetry := errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) || errors.Is(err, auth.ErrUnknownKey)
@@ -70,28 +70,28 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 		a.SCRAM = nil
 	}
 	if srv.cfg.CertificateUser != nil && !srv.cfg.RequirePassword {
-		a.External = func(c *x509.Certificate) (string, error) {
-			user, err := srv.cfg.CertificateUser(c)
+		a.External = func(chains [][]*x509.Certificate) (string, error) {
+			user, err := srv.cfg.CertificateUser(chains)
 			if err != nil {
 				return "", err
 			}
-			return user, login.Certificate(user, auth.Serial(c))
+			return user, login.Certificate(user, auth.Serial(chains[0][0]))
 		}
-		a.IsKnown = func(c *x509.Certificate) bool {
-			user, err := srv.cfg.CertificateUser(c)
+		a.IsKnown = func(chains [][]*x509.Certificate) bool {
+			user, err := srv.cfg.CertificateUser(chains)
 			return err == nil && srv.cfg.Guard.UserID(user) != ""
 		}
 	}
 	return a
 }
 
-// checkHolder returns an error unless c is a certificate of the user. Otherwise a client with any valid
+// checkHolder returns an error unless the chains belong to a certificate of the user. Otherwise a client with any valid
 // certificate could use the stolen password of another user.
-func (srv *Server) checkHolder(c *x509.Certificate, user string) error {
-	if c == nil {
+func (srv *Server) checkHolder(chains [][]*x509.Certificate, user string) error {
+	if chains == nil {
 		return errors.New("amqp.tls.require demands a client certificate; present one at amqp.tls.listen or amqp.websocket.listen")
 	}
-	holder, err := srv.cfg.CertificateUser(c)
+	holder, err := srv.cfg.CertificateUser(chains)
 	if err != nil {
 		return err
 	}

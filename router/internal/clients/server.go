@@ -36,7 +36,7 @@ type Config struct {
 	Guard           *auth.Guard
 	ClientTLS       *tls.Config
 	PlainWithoutTLS bool
-	CertificateUser func(*x509.Certificate) (string, error)
+	CertificateUser func(chains [][]*x509.Certificate) (string, error)
 	LoginContext    func(ctx context.Context, nc net.Conn) context.Context
 	Admit           func(nc net.Conn) bool // called when a client has completed its handshake; false refuses it
 

@@ -70,7 +70,10 @@ func TestG13BridgeLogsInAndKeepsItsSecretsOnMembers(t *testing.T) {
 				}
 				return user, nil
 			},
-			External: func(c *x509.Certificate) (string, error) { logins <- c.Subject.CommonName; return "", nil },
+			External: func(chains [][]*x509.Certificate) (string, error) {
+				logins <- chains[0][0].Subject.CommonName
+				return "", nil
+			},
 		}
 	})
 

@@ -97,9 +97,11 @@ func (n *Node) secureTunnel(nc net.Conn, name string, dialed bool) net.Conn {
 
 // certificateUser implements router.Config.CertificateUser. A router's certificate must not log in as the user of the same
 // name, whose permissions its grant does not limit.
-func (n *Node) certificateUser(c *x509.Certificate) (string, error) {
-	if n.nodeCerts != nil && n.nodeCerts.IsNode(c) {
-		return "", fmt.Errorf("the certificate of %q is a node's; issue one with `posthouse cert issue --user`", c.Subject.CommonName)
+func (n *Node) certificateUser(chains [][]*x509.Certificate) (string, error) {
+	c := chains[0][0]
+	if n.nodeCerts != nil && n.nodeCerts.IsNode(chains) {
+		return "", fmt.Errorf("the certificate of %q is a node's, because it has a DNS name and is valid for servers; "+
+			"issue one that is valid only for clients, as `posthouse cert issue --user` does", c.Subject.CommonName)
 	}
 	return certs.User(c)
 }

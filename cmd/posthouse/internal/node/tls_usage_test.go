@@ -12,21 +12,26 @@ import (
 	"os"
 	"testing"
 	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// startNodeWithSharedCAs starts a node that has every kind of port, and trusts the same CAs for users and for other
-// nodes: that of `cert init`, and companyCA, which can have intermediate CAs.
-func startNodeWithSharedCAs(t *testing.T) (n *certNode, companyCA tls.Certificate) {
-	n = newCertNode(t)
-	companyCA = n.sign(nil, caTemplate("company"))
+// trustCompanyCA adds a root to the node's CA file, and returns it. Unlike the root of `cert init`, it can have intermediate CAs.
+func (n *certNode) trustCompanyCA() tls.Certificate {
+	companyCA := n.sign(nil, caTemplate("company"))
 	trusted, err := os.ReadFile(n.file("ca.crt"))
 	n.check(nil, err)
 	trusted = append(trusted, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: companyCA.Leaf.Raw})...)
 	n.check(nil, os.WriteFile(n.file("ca.crt"), trusted, 0o600))
-	n.start("--node", "a", "--cluster.nodes", "name=a,raft=127.0.0.1:0,router=127.0.0.2:0",
-		"--cluster.tls.cert", n.file("a.crt"), "--cluster.tls.key", n.file("a.key"), "--cluster.tls.ca", n.file("ca.crt"),
-		"--listeners", "address=127.0.0.1:0", "--listeners", "address=127.0.0.1:0,role=edge")
-	return n, companyCA
+	return companyCA
+}
+
+// clusterTLS returns the flags with which the node trusts the same CAs for other nodes as for users.
+func (n *certNode) clusterTLS() []string {
+	return []string{"--node", "a",
+		"--cluster.tls.cert", n.file("a.crt"), "--cluster.tls.key", n.file("a.key"), "--cluster.tls.ca", n.file("ca.crt")}
 }
 
 func caTemplate(name string, usages ...x509.ExtKeyUsage) *x509.Certificate {
@@ -90,40 +95,64 @@ func (n *certNode) sign(issuer *tls.Certificate, template *x509.Certificate) tls
 	return tls.Certificate{Certificate: append([][]byte{der}, issuer.Certificate...), PrivateKey: key, Leaf: leaf}
 }
 
+// listenAsTunnel returns a listener that makes the TLS handshake of a connection that other routers relay to the node.
+func (n *certNode) listenAsTunnel() net.Listener {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	n.check(nil, err)
+	n.t.Cleanup(func() { listener.Close() })
+	go func() {
+		for {
+			conn, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			_ = n.secureTunnel(conn, "alice", false).(*tls.Conn).Handshake()
+			conn.Close()
+		}
+	}()
+	return listener
+}
+
 func TestG13PortsBetweenNodesRequireServerUsage(t *testing.T) {
 	t.Parallel()
-	n, companyCA := startNodeWithSharedCAs(t)
-	dial := func(l net.Listener) func() net.Conn {
-		return func() net.Conn {
-			c, err := net.Dial("tcp", l.Addr().String())
-			n.check(nil, err)
-			return c
-		}
-	}
-	ports := map[string]func() net.Conn{
-		"raft":         dial(n.raftListener),
-		"cluster":      dial(n.routerListener),
-		"inter-router": dial(n.interRouterListeners[0]),
-		"edge":         dial(n.edgeListeners[0]),
-		"tunnel": func() net.Conn {
-			ours, theirs := net.Pipe()
-			go func() {
-				defer theirs.Close()
-				_ = n.secureTunnel(theirs, "alice", false).(*tls.Conn).Handshake()
-			}()
-			return ours
-		},
+	n := newCertNode(t)
+	companyCA := n.trustCompanyCA()
+	n.testNode = startUnready(t, append(n.clusterTLS(), "--cluster.nodes", "name=a,raft=127.0.0.1:0,router=127.0.0.2:0",
+		"--listeners", "address=127.0.0.1:0", "--listeners", "address=127.0.0.1:0,role=edge")...)
+	ports := map[string]net.Listener{
+		"raft":         n.raftListener,
+		"cluster":      n.routerListener,
+		"inter-router": n.interRouterListeners[0],
+		"edge":         n.edgeListeners[0],
+		"tunnel":       n.listenAsTunnel(),
 	}
 	for _, c := range usageCases(n, companyCA) {
-		for port, connect := range ports {
+		for port, listener := range ports {
 			config := n.as("")
 			config.Certificates = []tls.Certificate{c.pair}
 			config.MaxVersion = tls.VersionTLS12 // so that the handshake itself fails if the certificate is refused
-			conn := tls.Client(connect(), config)
-			if err := conn.HandshakeContext(n.ctx); (err == nil) != c.isNode {
+			conn, err := (&tls.Dialer{Config: config}).DialContext(n.ctx, "tcp", listener.Addr().String())
+			if err == nil {
+				conn.Close()
+			}
+			if (err == nil) != c.isNode {
 				t.Errorf("%s, at the %s port: got the error %v, want accepted = %v", c.name, port, err, c.isNode)
 			}
-			conn.NetConn().Close()
+		}
+	}
+}
+
+func TestG13OnlyACertificateThatCannotBeANodesLogsIn(t *testing.T) {
+	t.Parallel()
+	n := newCertNode(t)
+	companyCA := n.trustCompanyCA()
+	n.start(n.clusterTLS()...)
+	n.check(n.api.CreateUser(n.ctx, admin.CreateUserRequest{Name: "a", Password: certNodePassword})) // the node's name
+	for _, c := range usageCases(n, companyCA) {
+		config := n.as("")
+		config.Certificates = []tls.Certificate{c.pair}
+		if _, err := n.logIn(config, goamqp.SASLTypeExternal("")); (err == nil) != c.isUser {
+			t.Errorf("%s: got the error %v, want accepted = %v", c.name, err, c.isUser)
 		}
 	}
 }

@@ -66,10 +66,10 @@ func identifyCertificate(fileOrSerial string) (serial, user string, err error) {
 		return "", "", err
 	case c.IsCA:
 		return "", "", fmt.Errorf("%s is a CA's certificate; name a user's, or remove the CA from amqp.tls.client-ca", fileOrSerial)
-	case len(c.DNSNames) > 0:
+	case certs.LooksLikeNode(c):
 		// Reporting success would leave the operator believing that the node is locked out.
-		return "", "", fmt.Errorf("%s has DNS names, as a node's certificate does; remove that member or router grant instead. "+
-			"If it is a user's, pass its serial number %s", fileOrSerial, auth.Serial(c))
+		return "", "", fmt.Errorf("%s has DNS names and is valid for servers, like a node's certificate; "+
+			"remove that member or router grant instead. If it is a user's, pass its serial number %s", fileOrSerial, auth.Serial(c))
 	}
 	return auth.Serial(c), c.Subject.CommonName, nil
 }
