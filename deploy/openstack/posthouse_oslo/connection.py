@@ -604,7 +604,9 @@ class Connection:
         if not delivery.settled or delivery not in sender.in_flight:
             return
         outgoing = sender.in_flight.pop(delivery)
-        state, condition = delivery.remote_state, delivery.remote.condition
+        state = delivery.remote_state
+        # After Proton 0.40, only a rejected delivery has the attribute condition.
+        condition = delivery.remote.condition if state == proton.Delivery.REJECTED else None
         delivery.settle()
         if state == proton.Delivery.ACCEPTED:
             outgoing.on_done(None)

@@ -102,6 +102,15 @@ class AtMostOnce(unittest.TestCase):
         self.assertEqual(self.ran, [request])
 
 
+class Outcomes(unittest.TestCase):
+    def test_an_accepted_delivery_needs_no_condition(self):
+        # After Proton 0.40, the disposition of an accepted delivery does not have that attribute.
+        delivery = mock.Mock(settled=True, remote_state=proton.Delivery.ACCEPTED, remote=object())
+        outgoing = mock.Mock()
+        connection.Connection._handle_outcome(mock.Mock(), mock.Mock(in_flight={delivery: outgoing}), delivery)
+        outgoing.on_done.assert_called_once_with(None)
+
+
 class Notifications(unittest.TestCase):
     def test_they_wait_for_a_worker_and_are_skipped_if_their_link_ends_meanwhile(self):
         unsettled = {0, 1, 2, 3}
