@@ -61,28 +61,35 @@ func testScenarios(t *testing.T, env driverEnv) {
 }
 
 // TestOpenStackBehavesTheSameOnRabbitMQAndPosthouse shows that the scenarios describe RabbitMQ, and that Posthouse behaves the same.
+// It runs them with oslo.messaging 14.0 from this machine, and with 16.1 from Debian 13.
 func TestOpenStackBehavesTheSameOnRabbitMQAndPosthouse(t *testing.T) {
 	testenv.SoakOnly(t)
 	if err := checkOslo(); err != nil {
 		t.Skip(err)
 	}
-	env := driverEnv{installDriver(t), "threading", "stored"}
-	t.Run("Posthouse", func(t *testing.T) { testScenarios(t, env) })
-	t.Run("RabbitMQ", func(t *testing.T) {
-		type object = map[string]string
-		definitions := map[string][]object{"users": {{"name": "nova", "password": "secret", "tags": ""}}}
-		for name := range scenarios {
-			c := cloud{virtualHost: name}
-			for _, host := range []string{c.virtualHost, c.secondHost().virtualHost} {
-				definitions["vhosts"] = append(definitions["vhosts"], object{"name": host})
-				definitions["permissions"] = append(definitions["permissions"],
-					object{"user": "nova", "vhost": host, "configure": ".*", "write": ".*", "read": ".*"})
-			}
+	for release, python := range map[string]interpreter{"Zed": hostPython, "2025.1": debian13Python} {
+		t.Run(release, func(t *testing.T) {
+			env := driverEnv{python, installDriver(t, python), "threading", "stored"}
+			t.Run("Posthouse", func(t *testing.T) { testScenarios(t, env) })
+			t.Run("RabbitMQ", func(t *testing.T) { testScenariosOnRabbitMQ(t, env) })
+		})
+	}
+}
+
+func testScenariosOnRabbitMQ(t *testing.T, env driverEnv) {
+	type object = map[string]string
+	definitions := map[string][]object{"users": {{"name": "nova", "password": "secret", "tags": ""}}}
+	for name := range scenarios {
+		c := cloud{virtualHost: name}
+		for _, host := range []string{c.virtualHost, c.secondHost().virtualHost} {
+			definitions["vhosts"] = append(definitions["vhosts"], object{"name": host})
+			definitions["permissions"] = append(definitions["permissions"],
+				object{"user": "nova", "vhost": host, "configure": ".*", "write": ".*", "read": ".*"})
 		}
-		text, _ := json.Marshal(definitions)
-		rabbit := cluster.StartRabbitMQ(t, cluster.RabbitMQ{Definitions: string(text)})
-		runScenarios(t, env, "rabbit://nova:secret@", rabbit.Address)
-	})
+	}
+	text, _ := json.Marshal(definitions)
+	rabbit := cluster.StartRabbitMQ(t, cluster.RabbitMQ{Definitions: string(text)})
+	runScenarios(t, env, "rabbit://nova:secret@", rabbit.Address)
 }
 
 func scenarioCalls(t *testing.T, env driverEnv, c cloud) {

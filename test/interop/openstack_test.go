@@ -32,11 +32,11 @@ func TestOpenStackDriver(t *testing.T) {
 	if err := checkOslo(); err != nil {
 		t.Skip(err)
 	}
-	site := installDriver(t)
+	site := installDriver(t, hostPython)
 	run := func(name, executor, mode string, test func(*testing.T, driverEnv)) {
 		t.Run(name+" "+executor+" "+mode, func(t *testing.T) {
 			t.Parallel()
-			test(t, driverEnv{site, executor, mode})
+			test(t, driverEnv{hostPython, site, executor, mode})
 		})
 	}
 	for _, executor := range []string{"threading", "eventlet"} {
@@ -579,13 +579,13 @@ func (r *route) failOver() {
 }
 
 // installDriver installs the package in a new directory, and returns that directory.
-func installDriver(t *testing.T) string {
+func installDriver(t *testing.T, python interpreter) string {
 	t.Helper()
 	source, site := t.TempDir(), t.TempDir() // pip writes to the source directory
 	if err := os.CopyFS(source, os.DirFS(filepath.Join(testenv.Root(), "deploy/openstack"))); err != nil {
 		t.Fatal(err)
 	}
-	out, err := exec.Command(python, "-m", "pip", "install", "--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir",
+	out, err := python("-m", "pip", "install", "--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir",
 		"--target", site, source).CombinedOutput()
 	if err != nil {
 		t.Fatalf("pip install (Debian: python3-pip, python3-setuptools, python3-wheel): %v\n%s", err, out)
@@ -593,8 +593,24 @@ func installDriver(t *testing.T) string {
 	return site
 }
 
-// driverEnv is where the driver is installed, the executor of oslo.messaging to run it with, and its option mode.
-type driverEnv struct{ site, executor, mode string }
+// An interpreter returns the command that runs Python with the given arguments.
+type interpreter func(args ...string) *exec.Cmd
+
+func hostPython(args ...string) *exec.Cmd { return exec.Command(python, args...) }
+
+// debian13Python has oslo.messaging 16.1, which belongs to OpenStack 2025.1.
+func debian13Python(args ...string) *exec.Cmd {
+	command := append(testenv.InDebian13(python), args...)
+	return exec.Command(command[0], command[1:]...)
+}
+
+// driverEnv says how a test runs the driver.
+type driverEnv struct {
+	python   interpreter
+	site     string // the directory in which the driver is installed
+	executor string // of oslo.messaging
+	mode     string // the driver's option
+}
 
 func (e driverEnv) variables(t *testing.T) []string {
 	return append(os.Environ(), "PYTHONPATH="+e.site, "XDG_CACHE_HOME="+t.TempDir()) // stevedore caches entry points
@@ -612,7 +628,7 @@ type service struct {
 func (e driverEnv) start(t *testing.T) *service {
 	t.Helper()
 	s := &service{t: t, output: &lineCounter{seen: map[string]int{}}}
-	s.cmd = exec.Command(python, "testdata/openstack.py", e.executor, e.mode)
+	s.cmd = e.python("testdata/openstack.py", e.executor, e.mode)
 	s.cmd.Env = e.variables(t)
 	var err error
 	if s.input, err = s.cmd.StdinPipe(); err != nil {

@@ -20,7 +20,7 @@ DATABASE = "mysql+pymysql://root@127.0.0.1"
 def unpack():
     """Unpacks the packages with the commands and paste files. Installing them would create users, databases and services."""
     run("""
-        mkdir -p etc/meters.d run state/instances
+        mkdir -p etc/meters.d run state/compute{1,2}/instances
         apt-get -o Acquire::Retries=3 download keystone {nova,cinder,glance,neutron,ceilometer,placement}-common openvswitch-{switch,common} \
             nova-{api,conductor,scheduler,compute} cinder-{api,scheduler,volume} glance-api neutron-api ceilometer-agent-notification
         for package in *.deb; do dpkg -x "$package" root; done
@@ -29,10 +29,15 @@ def unpack():
     shutil.copytree(HERE / "lib", "lib")
     shutil.copytree(DEPLOY / "openstack", "driver")  # pip writes into the source directory
     run("/usr/bin/python3 -m pip install --no-index --no-deps --no-build-isolation --target lib ./driver")
-    # Debian's Cinder cannot notify through any broker, because Debian's oslo.messaging strips read_deleted from the context.
+    # Debian 12's Cinder cannot notify through any broker, because Debian's oslo.messaging strips read_deleted from the context.
     run("""
         cp -as /usr/lib/python3/dist-packages/cinder lib
         sed -i "s/get('read_deleted')/get('read_deleted', 'no')/" lib/cinder/context.py
+    """)
+    # Nova loads a hypervisor's driver only from its own package.
+    run("""
+        cp -as /usr/lib/python3/dist-packages/nova lib
+        mv lib/fake_hypervisor.py lib/nova/virt
     """)
 
 
@@ -53,6 +58,7 @@ def start(processes):
     processes.wait_for_ports(5000, 6640)
     run("ovs-vsctl --no-wait init")
     client = api.Client(PASSWORD)
+    grant_service_role(client)
     create_catalog(client)
     processes.start(*commands["services"])
     processes.wait_for_ports(8774, 8776, 9292, 9696, 9697)
@@ -134,6 +140,16 @@ def create_databases(processes):
         "cinder-manage --config-file etc/cinder.conf db sync",
         "neutron-db-manage --config-file etc/neutron.conf upgrade heads",
     )
+
+
+def grant_service_role(client):
+    """The services log in as admin. Neutron 2025.1 lets only the role "service" bind ports, and Zed does not create that role."""
+    def find(kind, name):
+        found = client.request("GET", f"{api.IDENTITY}/{kind}?name={name}")[kind]
+        return found[0]["id"] if found else None
+
+    role = find("roles", "service") or client.create(api.IDENTITY, "role", name="service").id
+    client.request("PUT", f"{api.IDENTITY}/projects/{find('projects', 'admin')}/users/{find('users', 'admin')}/roles/{role}")
 
 
 def create_catalog(client):

@@ -46,7 +46,7 @@ def all_nodes_killed(processes, client):
 
 
 def threaded_neutron_api(processes, client):
-    """Debian runs neutron-api with eventlet in a server with native threads. Each update sends a fanout and notifications."""
+    """Debian 12 runs neutron-api with eventlet in a server with native threads. Each update sends a fanout and notifications."""
     url = f"{api.THREADED_NETWORK}/v2.0/networks/{client.network}"
     client.request("GET", url)  # waits until the application has loaded
     for number in range(20):

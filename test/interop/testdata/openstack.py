@@ -112,6 +112,13 @@ def listen(url, name, pool=None, requeue=0, gate=None, batch=0, batch_timeout=No
     servers[name].start(override_pool_size=workers)
 
 
+class PublicContext(dict):
+    """A context without secrets. oslo.messaging 16.1 leaves a plain dict out of a notification."""
+
+    def redacted_copy(self):
+        return dict(self)
+
+
 def notify(url, first, last, retry=-1, size=0, exchange=None):
     """Sends the notifications first to last. oslo.messaging logs a failure instead of raising it."""
     if exchange:
@@ -123,7 +130,7 @@ def notify(url, first, last, retry=-1, size=0, exchange=None):
         sender = transport(url, oslo_messaging.get_notification_transport)
     notifier = oslo_messaging.Notifier(sender, "test", driver="messagingv2", topics=["notifications"], retry=retry)
     for n in range(first, last + 1):
-        notifier.info({"user": "demo"}, "instance.create", {"n": n, "padding": "x" * size})
+        notifier.info(PublicContext(user="demo"), "instance.create", {"n": n, "padding": "x" * size})
 
 
 class Custom:
