@@ -22,7 +22,7 @@ fuzz: ## a minute of fuzzing
 	bash .ci/run soak fuzz
 bench: ## the benchmarks that have a bound; ARGS=-help lists them
 	go run ./test/bench $(ARGS)
-bench-compare: ## Posthouse beside NATS and RabbitMQ, about 30 minutes; draws compare.svg; ARGS=-help lists the flags
+bench-compare: ## Posthouse beside NATS and RabbitMQ 4, about 45 minutes; needs root; draws compare.svg; ARGS=-help lists the flags
 	go -C test/compare run . -chart compare.svg $(ARGS)
 bench-scale: ## rates and memory as backlog, subscriptions and message size grow; takes ARGS too
 	go -C test/compare run . scale $(ARGS)

@@ -78,7 +78,7 @@ func (r *report) chart() []byte {
 	}
 	text(margin, bottom+24, "note", r.Setup)
 	text(margin, bottom+39, "note", strings.Join(r.Systems, ", ")+". Each panel has its own scale.")
-	text(margin, bottom+54, "note", "async, batch: the faster of two modes of NATS in that panel, asynchronous or fast batch publishing.")
+	text(margin, bottom+54, "note", "NATS and RabbitMQ run in several modes. The words after a number name the fastest mode in that panel.")
 	width, height := margin+columns*panelWidth, bottom+54+margin
 	return fmt.Appendf(nil, `<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" viewBox="0 0 %[1]d %[2]d">
 <title>Posthouse compared with NATS and RabbitMQ</title>

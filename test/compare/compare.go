@@ -31,6 +31,8 @@ type row struct {
 	repeat  int // runs per round, if more than one
 
 	pipelined bool // the row measures a publisher with a window of stored messages, for which NATS has two modes
+
+	rabbitModes []string // the modes that RabbitMQ tries, if it has several
 }
 
 // setup is how a row's cluster differs from the default one. RabbitMQ has only the default.
@@ -82,45 +84,48 @@ func allRows() []row {
 	withNATS := []string{kindPosthouse, kindNATS}
 	withNATSFsync := []string{kindPosthouse, kindNATSFsync}
 	withBothNATS := []string{kindPosthouse, kindNATSFsync, kindNATS}
+	publishModes := []string{modeDefaults, modeHighCredit, modeLinks, modeConnections}
+	// Subscribers check the order of the messages, which is only guaranteed on a single publishing link.
+	consumeModes := []string{modeDefaults, modeHighCredit}
 	return []row{
 		{
 			name: "publish/128B/json", title: "Publish 128 B, JSON",
-			size: 128, bodies: json, kinds: kinds, run: publishOnly, pipelined: true,
+			size: 128, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
 			targets: slices.Concat(faster(3), fasterThanNoFsync(1)),
 		},
 		{
 			name: "publish/128B/random", title: "Publish 128 B, random bytes",
-			size: 128, bodies: random, kinds: kinds, run: publishOnly, pipelined: true,
+			size: 128, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
 			targets: slices.Concat(faster(3), fasterThanNoFsync(1)),
 		},
 		{
 			name: "publish/1KiB/json", title: "Publish 1 KiB, JSON",
-			size: kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true,
+			size: kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
 			targets: slices.Concat(faster(2.5), fasterThanNoFsync(1.2)),
 		},
 		{
 			name: "publish/1KiB/random", title: "Publish 1 KiB, random bytes",
-			size: kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true,
+			size: kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
 			targets: slices.Concat(faster(2.5), fasterThanNoFsync(1.2)),
 		},
 		{
 			name: "publish/16KiB/json", title: "Publish 16 KiB, JSON",
-			size: 16 * kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true,
+			size: 16 * kib, bodies: json, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
 			targets: slices.Concat(faster(1.5), fasterThanNoFsync(1)),
 		},
 		{
 			name: "publish/16KiB/random", title: "Publish 16 KiB, random bytes",
-			size: 16 * kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true,
+			size: 16 * kib, bodies: random, kinds: kinds, run: publishOnly, pipelined: true, rabbitModes: publishModes,
 			targets: slices.Concat(faster(1.5), fasterThanNoFsync(1)),
 		},
 		{
 			name: "consume/1KiB/1-sub", title: "Publish and consume 1 KiB, 1 subscriber",
-			size: kib, bodies: json, kinds: kinds, run: consume(1), pipelined: true,
+			size: kib, bodies: json, kinds: kinds, run: consume(1), pipelined: true, rabbitModes: consumeModes,
 			targets: faster(2.5),
 		},
 		{
 			name: "consume/1KiB/10-subs", title: "Publish and consume 1 KiB, 10 subscribers",
-			size: kib, bodies: json, kinds: kinds, run: consume(10), pipelined: true,
+			size: kib, bodies: json, kinds: kinds, run: consume(10), pipelined: true, rabbitModes: consumeModes,
 			targets: faster(5),
 		},
 		{
@@ -130,12 +135,12 @@ func allRows() []row {
 		},
 		{
 			name: "replay/128B", title: "Replay a backlog of 128 B messages",
-			size: 128, bodies: json, kinds: kinds, run: replay,
+			size: 128, bodies: json, kinds: kinds, run: replay, rabbitModes: consumeModes,
 			targets: fasterThanNoFsync(2),
 		},
 		{
 			name: "replay/1KiB", title: "Replay a backlog of 1 KiB messages",
-			size: kib, bodies: json, kinds: kinds, run: replay,
+			size: kib, bodies: json, kinds: kinds, run: replay, rabbitModes: consumeModes,
 			targets: faster(3),
 		},
 		{
@@ -191,23 +196,28 @@ func (r row) participants(systems []*system) []*system {
 	return slices.DeleteFunc(slices.Clone(systems), func(s *system) bool { return !slices.Contains(r.kinds, s.kind) })
 }
 
-// contenders returns the participants. In a pipelined row, each kind of NATS appears once for each mode.
-func (r row) contenders(o *options, systems []*system) (contenders []*system) {
-	// A batch needs a window of two, because its first message is only confirmed when the second is sent.
-	canBatch := r.pipelined && o.window > 1
+// contenders returns each participant once for each of its modes.
+func (r row) contenders(o *options, systems []*system) (contenders []contender) {
 	for _, s := range r.participants(systems) {
-		isNATS := s.kind == kindNATS || s.kind == kindNATSFsync
-		if !isNATS || !canBatch {
-			contenders = append(contenders, s)
-			continue
-		}
-		for _, mode := range []string{modeAsync, modeBatch} {
-			variant := *s
-			variant.mode = mode
-			contenders = append(contenders, &variant)
+		for _, mode := range r.modes(o, s.kind) {
+			contenders = append(contenders, contender{s, mode})
 		}
 	}
 	return contenders
+}
+
+// modes returns the modes in which a kind of system runs the row.
+func (r row) modes(o *options, kind string) []string {
+	isNATS := kind == kindNATS || kind == kindNATSFsync
+	// A batch needs a window of two, because its first message is only confirmed when the second is sent.
+	canBatch := r.pipelined && o.window > 1
+	switch {
+	case isNATS && canBatch:
+		return []string{modeAsync, modeBatch}
+	case kind == kindRabbitMQ && r.rabbitModes != nil:
+		return r.rabbitModes
+	}
+	return []string{""}
 }
 
 // publishOnly publishes to a durable subscription that has no subscriber.
@@ -299,7 +309,7 @@ func idle(l *load, length time.Duration) (sample, error) {
 type result struct {
 	Row     string   `json:"row"`
 	System  string   `json:"system"`
-	Mode    string   `json:"mode,omitempty"` // the better mode of NATS in a pipelined row
+	Mode    string   `json:"mode,omitempty"` // set if the system has several modes in the row
 	Median  sample   `json:"median"`
 	Samples []sample `json:"samples"`
 	Error   string   `json:"error,omitempty"` // if set, the median is missing

@@ -8,7 +8,6 @@ replace github.com/posthouse/posthouse => ../..
 require (
 	github.com/nats-io/nats.go v1.56.0
 	github.com/posthouse/posthouse v0.0.0
-	github.com/rabbitmq/amqp091-go v1.17.0
 	github.com/synadia-io/orbit.go/jetstreamext v0.4.0
 	golang.org/x/sys v0.51.0
 )

@@ -26,7 +26,7 @@ type cluster interface {
 	stop()
 	// createTopic creates the topic with durable subscriptions, which are numbered from 0.
 	createTopic(subscriptions int) error
-	// publisher connects a publisher. It calls confirm with the outcome of each message, from one goroutine.
+	// publisher connects a publisher. It calls confirm with the outcome of each message, one call at a time.
 	publisher(ctx context.Context, confirm func(error)) (sendFunc, error)
 	// subscribe connects a subscriber, which passes each message to r and acknowledges it separately.
 	subscribe(subscription int, r *reader) error
@@ -127,7 +127,7 @@ func (l *load) publish(limit int, length time.Duration) (int, error) {
 func (l *load) publishWith(connect connectFunc, limit int, length time.Duration) (int, error) {
 	var confirmed atomic.Int64
 	slots := make(chan struct{}, l.window)
-	sentAt := make([]atomic.Int64, l.window) // a ring; all three systems confirm in order
+	sentAt := make([]atomic.Int64, l.window) // a ring; confirmations arrive in order, unless the publisher has several links
 	start := time.Now()
 	l.latencies = nil
 	send, err := connect(l.ctx, func(err error) {

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -13,25 +12,20 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // posthouse is a Posthouse cluster. It has the default settings, except for limits that the load would exceed.
 type posthouse struct {
-	servers
-	amqp          [3]int
+	amqpCluster
 	api           [3]*admin.Client
 	topic         string
 	shard         uint32 // stores the topic
 	subscriptions int
 	follower      int // the node that clients connect to
-	connections   int // so far; gives each its own container ID
 }
 
 var nodeNames = []string{"a", "b", "c"}
@@ -194,30 +188,8 @@ func (p *posthouse) sender(ctx context.Context, mode amqp.SenderSettleMode, conf
 	if err != nil {
 		return nil, err
 	}
-	sender, err := c.AttachSender(ctx, amqp.Attach{
-		Name: "publisher", SndSettleMode: mode, Source: &amqp.Source{}, Target: &amqp.Target{Address: p.topic},
-	})
-	if err != nil {
-		return nil, err
-	}
-	sender.OnOutcome = func(o *endpoint.Outcome) {
-		if _, ok := o.State.(amqp.Accepted); ok {
-			confirm(nil)
-		} else {
-			confirm(fmt.Errorf("the outcome is %+v instead of accepted", o.State))
-		}
-	}
-	var prefix []byte // the encoding up to the body; all bodies have the same size
-	return func(body []byte) error {
-		if prefix == nil {
-			header := &amqp.Header{Durable: p.subscriptions > 0, Priority: 4}
-			m := amqp.Message{Header: header, Data: [][]byte{body}}
-			prefix = m.Append(nil)
-			prefix = prefix[:len(prefix)-len(body)]
-		}
-		_, err := sender.Send(ctx, &endpoint.Outgoing{Prefix: prefix, Tail: body})
-		return err
-	}, nil
+	target := publishTarget{address: p.topic, settleMode: mode, durable: p.subscriptions > 0}
+	return target.attach(ctx, c, confirm)
 }
 
 func (p *posthouse) subscribe(subscription int, r *reader) error {
@@ -265,82 +237,6 @@ func (p *posthouse) presettledPublisher(ctx context.Context, fail func(error)) (
 
 func (p *posthouse) unsettledPublisher(ctx context.Context, confirm func(error)) (sendFunc, error) {
 	return p.sender(ctx, amqp.SenderUnsettled, confirm)
-}
-
-// receivers opens a connection with a link for each reader, without credit, and waits until the node has attached all.
-func (p *posthouse) receivers(node int, readers []*reader, attach func(i int) amqp.Attach) ([]*receiverLink, error) {
-	c, err := p.connect(node, len(readers), readers[0].fail)
-	if err != nil {
-		return nil, err
-	}
-	links := make([]*receiverLink, len(readers))
-	for i, r := range readers {
-		link := &receiverLink{reader: r}
-		if link.receiver, err = c.StartReceiver(attach(i), endpointtest.ReceiverOptions{OnDelivery: link.take}); err != nil {
-			return nil, err
-		}
-		links[i] = link
-	}
-	for i, link := range links {
-		if _, err := link.receiver.Attached(context.Background()); err != nil {
-			return nil, fmt.Errorf("attach link %d of %d: %w", i+1, len(links), err)
-		}
-	}
-	return links, nil
-}
-
-// connect opens a connection with room for the given number of links. It calls fail if it loses one of them.
-func (p *posthouse) connect(node, links int, fail func(error)) (*endpointtest.Client, error) {
-	p.connections++
-	c, err := p.dial(loopback(p.amqp[node]), endpoint.Config{
-		ContainerID: fmt.Sprint("compare-", p.connections), SessionWindow: 1 << 16,
-		HandleMax: uint32(links), MaxLinks: links,
-	})
-	if err != nil {
-		return nil, err
-	}
-	c.Timeout = timeout
-	c.OnLinkLost = func(err error) { fail(fmt.Errorf("the link was detached: %w", err)) }
-	p.closers = append(p.closers, c.Close)
-	return c, nil
-}
-
-// dial uses TLS and logs in if the cluster has credentials.
-func (p *posthouse) dial(address string, config endpoint.Config) (*endpointtest.Client, error) {
-	if p.credentials == nil {
-		return endpointtest.Dial(context.Background(), address, config)
-	}
-	socket, err := tls.Dial("tcp", address, p.credentials.client)
-	if err != nil {
-		return nil, err
-	}
-	config.SASL = &endpoint.Credentials{User: loginUser, Password: p.credentials.password}
-	return endpointtest.New(context.Background(), socket, config)
-}
-
-// receiverLink is a subscriber's link.
-type receiverLink struct {
-	receiver  *endpointtest.Receiver
-	reader    *reader
-	ungranted atomic.Int64 // requested messages for which no credit was granted yet
-}
-
-func (l *receiverLink) take(r *endpoint.Receiver, d *endpoint.Delivery) {
-	batch := r.Conn().Batch()
-	if !d.Settled {
-		r.Settle(d.Ref, amqp.Accepted{}, batch)
-	}
-	if l.ungranted.Add(-1) >= 0 {
-		r.Grant(1, batch)
-	}
-	l.reader.receive(d.Message.Bytes())
-}
-
-// request lets the link receive n messages, with at most prefetch of them in flight.
-func (l *receiverLink) request(n int) {
-	credit := min(n, prefetch)
-	l.ungranted.Store(int64(n - credit))
-	l.receiver.Link.Grant(uint32(credit), nil)
 }
 
 // profile starts a CPU profile and an allocation profile of each node, and returns a function that waits for them.

@@ -15,7 +15,8 @@ import (
 type report struct {
 	Setup   string   `json:"setup"`
 	Systems []string `json:"systems"` // with their versions
-	Results []result `json:"results"`
+	Results []result `json:"results"` // with only the fastest mode of each system
+	Modes   []result `json:"modes"`   // the results of all modes
 	Ratios  []ratio  `json:"ratios"`
 
 	rows    []row
@@ -52,8 +53,11 @@ func (r *report) find(row, system string) *result {
 	return &r.Results[i]
 }
 
-// add adds a result. Of a system's modes in a row, it keeps the one with the higher median rate.
+// add adds a result. Of a system's modes in a row, Results keeps the one with the highest median rate.
 func (r *report) add(res result) {
+	if res.Mode != "" {
+		r.Modes = append(r.Modes, res)
+	}
 	switch other := r.find(res.Row, res.System); {
 	case other == nil:
 		r.Results = append(r.Results, res)
@@ -109,6 +113,7 @@ const legend = `
 range: the slowest and fastest run. Latency is from publish to confirmation. CPU: 100% is one core.
 us/msg: the nodes' CPU time per message. RSS: the peak of the largest node. written: per payload byte, by all nodes.
 (async), (batch): the faster of two modes of NATS in that row, asynchronous or fast batch publishing.
+(defaults), (high credit), (8 links), (4 connections): the fastest mode of RabbitMQ in that row; see test/README.md.
 `
 
 func (r *report) print(out io.Writer) {
@@ -149,6 +154,7 @@ func (r *report) print(out io.Writer) {
 		fmt.Fprintln(w)
 	}
 	fmt.Fprint(w, legend)
+	printModes(w, r.Modes)
 	printFailovers(w, failovers)
 	if len(r.Ratios) > 0 {
 		fmt.Fprintln(w, "\nrow\tmetric\tsystem\tagainst\tratio or value\ttarget\t")
@@ -160,6 +166,16 @@ func (r *report) print(out io.Writer) {
 			x.Row, x.Metric, x.System, cmp.Or(against, "-"), x.Value, x.Target, verdict)
 	}
 	w.Flush()
+}
+
+// printModes prints the rate of every mode, including the slower ones that the main table leaves out.
+func printModes(w io.Writer, results []result) {
+	if len(results) > 0 {
+		fmt.Fprintln(w, "\nrow\tsystem\tmode\tmsg/s\tp50 ms")
+	}
+	for _, res := range results {
+		fmt.Fprintf(w, "%s\t%s\t%s\t%s\t%s\n", res.Row, res.System, res.Mode, number(res.Median.Rate), number(res.Median.P50))
+	}
 }
 
 // printFailovers prints the results of the failover rows, which share no column with the other rows.

@@ -87,7 +87,7 @@ func (r *scaleRun) scaled(n int) int { return max(1, int(float64(n)*r.fraction))
 
 // withCluster calls f with a new cluster that has one subscription, and JSON bodies of the given size.
 func (r *scaleRun) withCluster(size int, f func(l *load, p *posthouse) error) error {
-	return r.system.withLoad(r.options, setup{}, r.Row, bench.JSONBodies(size), func(l *load) error {
+	return contender{system: r.system}.withLoad(r.options, setup{}, r.Row, bench.JSONBodies(size), func(l *load) error {
 		l.window = min(l.window, max(2, 64<<20/size))
 		p := l.cluster.(*posthouse)
 		if err := p.createTopic(1); err != nil {

@@ -14,8 +14,13 @@ import (
 type system struct {
 	name, kind, version string
 	binary              string
-	mode                string  // how NATS publishes in a pipelined row; otherwise empty
 	rabbit              *rabbit // kept between measurements, because it takes long to start
+}
+
+// contender is a system in one of its modes.
+type contender struct {
+	*system
+	mode string // empty if the system has only one mode in the row
 }
 
 // withMode returns a system's name, followed by its mode if it has one.
@@ -53,11 +58,11 @@ func findSystems(o *options) (systems []*system, err error) {
 func (s *system) find(o *options) (err error) {
 	switch {
 	case s.kind == kindRabbitMQ:
-		if _, err := os.Stat(rabbitBin + "rabbitmq-server"); err != nil {
-			return fmt.Errorf("RabbitMQ is not installed: run `apt-get install rabbitmq-server`, "+
-				"or skip it with -systems %s", strings.Join(kinds[:3], ","))
+		s.version, err = output(inDebian13("dpkg-query", "-W", "-f", "${source:Upstream-Version}", "rabbitmq-server")...)
+		if err != nil {
+			return fmt.Errorf("cannot find RabbitMQ: %w; as root, run `.ci/debian13 install rabbitmq-server` and then "+
+				"this program, or skip RabbitMQ with -systems %s", err, strings.Join(kinds[:3], ","))
 		}
-		s.version, _ = output("dpkg-query", "-W", "-f", "${source:Upstream-Version}", "rabbitmq-server")
 		return nil
 	case s.kind != kindPosthouse:
 		progress("building %s", s.name)
@@ -96,15 +101,15 @@ func output(args ...string) (string, error) {
 }
 
 // start starts a cluster. The caller must stop it, even after an error.
-func (s *system) start(o *options, base servers) (cluster, error) {
+func (s contender) start(o *options, base servers) (cluster, error) {
 	switch s.kind {
 	case kindPosthouse:
-		p := &posthouse{servers: base}
+		p := &posthouse{amqpCluster: amqpCluster{servers: base}}
 		return p, p.start(s.binary, o)
 	case kindRabbitMQ:
 		progress("starting RabbitMQ")
-		s.rabbit = &rabbit{servers: base, window: o.window}
-		return s.rabbit, s.rabbit.start()
+		s.rabbit = &rabbit{amqpCluster: amqpCluster{servers: base}, mode: s.mode}
+		return s.rabbit, s.rabbit.start(o.window)
 	default:
 		n := &natsCluster{servers: base, window: o.window, mode: s.mode}
 		return n, n.start(s.binary, s.kind == kindNATSFsync)
@@ -112,11 +117,12 @@ func (s *system) start(o *options, base servers) (cluster, error) {
 }
 
 // withLoad calls f with an empty cluster. name identifies the measurement in the names of profiles.
-func (s *system) withLoad(o *options, setup setup, name string, bodies [][]byte, f func(*load) error) (err error) {
+func (s contender) withLoad(o *options, setup setup, name string, bodies [][]byte, f func(*load) error) (err error) {
 	l := &load{bodies: bodies, window: o.window}
 	l.ctx, l.fail = context.WithCancelCause(context.Background())
 	defer l.fail(nil)
 	if s.rabbit != nil {
+		s.rabbit.mode = s.mode
 		l.cluster = s.rabbit
 	} else {
 		var base servers
