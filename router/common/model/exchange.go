@@ -25,6 +25,9 @@ const (
 // exchangeEscaper replaces the characters that are ordinary in names and keys at RabbitMQ, but not in addresses.
 var exchangeEscaper = strings.NewReplacer("$", "$24", listSeparator, escapedComma, "/", "$2F", "*", "$2A", "#", "$23")
 
+// exchangeUnescaper reverses exchangeEscaper.
+var exchangeUnescaper = strings.NewReplacer("$24", "$", escapedComma, listSeparator, "$2F", "/", "$2A", "*", "$23", "#")
+
 // ExchangeAddress returns the address of the messages to an exchange with a routing key, which may be empty.
 func ExchangeAddress(exchange, key string) string {
 	address := ExchangePrefix + exchangeEscaper.Replace(exchange)
@@ -32,6 +35,16 @@ func ExchangeAddress(exchange, key string) string {
 		return address
 	}
 	return address + "/" + exchangeEscaper.Replace(key)
+}
+
+// ParseExchangeAddress reverses ExchangeAddress. It returns false if the address does not belong to an exchange.
+func ParseExchangeAddress(address string) (exchange, key string, ok bool) {
+	rest, ok := strings.CutPrefix(address, ExchangePrefix)
+	if !ok {
+		return "", "", false
+	}
+	exchange, key, _ = strings.Cut(rest, "/")
+	return exchangeUnescaper.Replace(exchange), exchangeUnescaper.Replace(key), true
 }
 
 // ExchangePattern returns the pattern of all messages to an exchange.

@@ -124,7 +124,7 @@ type Handle struct {
 // Delivery is a stored message on its way to a consumer.
 type Delivery struct {
 	Handle Handle
-	// Address is where the message was published. It is empty unless the subscription has a pattern.
+	// Address is where the message was published. It is empty unless the subscription has a pattern, or is to an exchange.
 	Address string
 	// Time is when the message was stored, in Unix milliseconds on the cluster's clock.
 	Time    int64

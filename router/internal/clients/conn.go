@@ -38,6 +38,7 @@ type clientConn struct {
 	work         connWork
 	expiry       *loginExpiry // may be nil; see closeAtExpiry
 	waits        bool         // see propOutage; never set for an edge or a bridge
+	isRabbitMQ   bool         // the client is one of RabbitMQ's
 
 	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
 	links       map[endpoint.Link]linkCharge // those that count against Config.MaxLinks
@@ -62,6 +63,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	h.work.conn.Store(c)
 	h.temporaries.server = h.server
 	h.temporaries.payer = h.account
+	h.isRabbitMQ = management.IsRabbitMQClient(open)
 	management.ExtendOpen(c, open, h.server.cfg.Node)
 	if isQpidJMS(open) {
 		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
@@ -141,6 +143,9 @@ func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef,
 
 // Outcome handles a subscriber's disposition.
 func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+	if modified, ok := o.State.(amqp.Modified); ok && modified.UndeliverableHere && h.isRabbitMQ {
+		o.State = model.Discard(modified.MessageAnnotations)
+	}
 	if l, ok := s.Data().(*durableLink); ok {
 		l.noteProgress(o)
 	}

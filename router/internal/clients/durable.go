@@ -40,6 +40,8 @@ type durableLink struct {
 	claim     *management.Claim // nil unless the queue is exclusive to the link's connection
 	lookup    *lookup           // nil unless request.Lookup is set
 
+	addsRouting bool // the link is a queue consumer of one of RabbitMQ's clients; see content.AddRouting
+
 	permissions func() *auth.Permissions // the current ones of the link
 
 	mu           sync.Mutex
@@ -279,6 +281,9 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	if cap(out.Prefix) <= maxCachedHead {
 		d.head = out.Prefix
+	}
+	if d.addsRouting && out.Format == wire.FormatAMQP {
+		out.Prefix, out.Tail = content.AddRouting(out.Prefix, out.Tail, d.request.Source.Address)
 	}
 	size := uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize
 	if limit := d.request.MaxMessageSize; limit != 0 && size > limit {

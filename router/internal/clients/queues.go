@@ -40,6 +40,7 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	}
 	d.queue = true
 	d.direct = direct
+	d.addsRouting = h.isRabbitMQ
 	h.claimName(l)
 	d.request.Queue = true
 	d.request.Source = source

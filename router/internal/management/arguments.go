@@ -113,12 +113,12 @@ func setArgument(l *model.Limits, name, value string) (err error) {
 		if value != "quorum" && value != "classic" {
 			return errors.New("use quorum or classic; instead of a stream, use a topic with retain-age in the policy")
 		}
-	case "x-queue-leader-locator", "x-queue-version":
-		// These tune RabbitMQ's implementation, and do not affect messages.
+	case "x-queue-version", "x-queue-mode", "x-max-in-memory-length", "x-max-in-memory-bytes":
+		// These tune RabbitMQ's storage, and do not affect messages.
+	case "x-queue-leader-locator", "x-queue-master-locator", "x-quorum-initial-group-size", "x-quorum-target-group-size":
+		// These place RabbitMQ's replicas. Here the setting cluster.replicas applies to all queues.
 	case "x-dead-letter-exchange", "x-dead-letter-routing-key", "x-dead-letter-strategy":
 		return errors.New("remove it, and set dead-letter-address in the policy")
-	case "x-quorum-initial-group-size", "x-quorum-target-group-size":
-		return errors.New("remove it; the setting cluster.replicas applies to all queues")
 	default:
 		return errors.New("it is not supported; remove it, and see `posthouse queue create --help` for the limits of a queue")
 	}

@@ -22,10 +22,10 @@ const (
 )
 
 // ExtendOpen gives RabbitMQ's clients the version of RabbitMQ whose requests this package understands, because the Java and
-// .NET clients refuse a lower one. They are recognized by the virtual host in their open. Call it from Handler.Opened.
+// .NET clients refuse a lower one. Call it from Handler.Opened.
 // The Java client also needs the name of the node.
 func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
-	if namesVirtualHost(open) {
+	if IsRabbitMQClient(open) {
 		c.ExtendOpen(map[amqp.Symbol]any{"version": "4.2.0", "node": node})
 	}
 }
@@ -33,10 +33,11 @@ func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
 // MustDeclare reports whether the links of an open connection create no queues. RabbitMQ's clients expect that, and a queue
 // without arguments would contradict their later declaration. It does not apply where they cannot declare.
 func (s *Service) MustDeclare(c *endpoint.Conn) bool {
-	return namesVirtualHost(c.Remote()) && s.cfg.isMember()
+	return IsRabbitMQClient(c.Remote()) && s.cfg.isMember()
 }
 
-func namesVirtualHost(open *amqp.Open) bool { return strings.HasPrefix(open.Hostname, "vhost:") }
+// IsRabbitMQClient reports whether an open comes from one of RabbitMQ's clients, which name a virtual host in it.
+func IsRabbitMQClient(open *amqp.Open) bool { return strings.HasPrefix(open.Hostname, "vhost:") }
 
 // CapabilityDirectReply on a dynamic source asks for RabbitMQ's direct reply-to. That is a temporary address, but clients
 // expect it to be spelled by QueuePath.
@@ -117,7 +118,7 @@ func (p *Pair) Delivered(d *endpoint.Delivery) {
 	request := bytes.Clone(d.Message.Bytes())
 	ctx, cancel := context.WithCancel(context.Background())
 	p.cancel = cancel
-	from := caller{actor: p.actor, claims: p.conn.claims, knowsAllStatuses: namesVirtualHost(link.Conn().Remote())}
+	from := caller{actor: p.actor, claims: p.conn.claims, knowsAllStatuses: IsRabbitMQClient(link.Conn().Remote())}
 	from.claims.requests.Go(func() {
 		reply, outage := p.service.serve(ctx, from, request)
 		if outage != nil {

@@ -8,7 +8,8 @@ import (
 
 // Message annotations that tell a subscriber where a message comes from.
 const (
-	// AnnotationAddress is the address that the message was published to, a string. Only wildcard subscribers get it.
+	// AnnotationAddress is the address that the message was published to, a string. Only wildcard subscribers
+	// get it, and those who receive stored messages of an exchange.
 	AnnotationAddress amqp.Symbol = "x-opt-posthouse-address"
 	// AnnotationSequence is a stored message's position in its shard, a ulong.
 	AnnotationSequence amqp.Symbol = "x-opt-posthouse-sequence"

@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"cmp"
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/queue"
@@ -391,7 +390,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	out := &d.scratch
 	*out = rpc.Deliver{
 		Sub: l.sub, Gen: l.gen, Seq: m.Seq, Attempts: e.Attempts, Redelivered: e.Redelivered,
-		Time: d.cfg.Raft.Timeline().Wall(m.Time), Address: cmp.Or(m.Address, c.topic.view.FirstAddress), Payload: m.Payload, TailSize: m.TailSize,
+		Time: d.cfg.Raft.Timeline().Wall(m.Time), Address: c.topic.deliveredAddress(m), Payload: m.Payload, TailSize: m.TailSize,
 		Bucket: c.core.Bucket(e), PayloadID: c.payloadID(m, m.Payload),
 		Annotations: m.DeliveredAnnotations(), AgeMS: m.DeliveredAge(d.cfg.Raft),
 	}

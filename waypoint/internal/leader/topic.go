@@ -1,6 +1,10 @@
 package leader
 
 import (
+	"cmp"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -14,6 +18,16 @@ type topic struct {
 	cache  *message.Cache // that recent is a part of
 
 	dispatch topicDispatch // owned by dispatch
+}
+
+// deliveredAddress returns the address that a delivery of m reports, or "" if the subscriber knows where m was published.
+func (t *topic) deliveredAddress(m *message.Message) string {
+	address := cmp.Or(m.Address, t.view.FirstAddress)
+	if address == "" && strings.HasPrefix(t.view.Address, model.ExchangePrefix) {
+		// The consumer of a bound queue knows only the queue's name, even if the queue has a single binding.
+		return t.view.Address
+	}
+	return address
 }
 
 // topicTable holds the topics and the cache of their recent messages. A topic's record is created before the first

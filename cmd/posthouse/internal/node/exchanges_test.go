@@ -473,6 +473,9 @@ func TestExclusiveQueueEndsWithItsConnection(t *testing.T) {
 	replies := other.sender("/queues/replies")
 	other.send(replies, message("reply"))
 	other.want("PUT /queues/replies", plainQueue, "409", "another connection")
+	// RabbitMQ's Java client repeats a declaration only if the refusal has both of these phrases.
+	other.want("PUT /queues/replies", plainQueue, "409", "cannot obtain exclusive access to locked queue")
+	other.want("PUT /queues/replies", plainQueue, "409", "the exclusive property value does not match that of the original declaration")
 	other.want("DELETE /queues/replies", nil, "409", "another connection")
 	other.want("DELETE /queues/replies/messages", nil, "409", "another connection")
 	other.want("POST /bindings", binding("amq.fanout", "replies", ""), "409", "another connection")

@@ -4,6 +4,7 @@ import (
 	"maps"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -65,7 +66,9 @@ func DecodeAnnotations(encoded []byte) map[amqp.Symbol]any {
 		return s.MessageAnnotations
 	case amqp.Rejected:
 		if s.Error != nil {
-			return map[amqp.Symbol]any{RejectionKey: s.Error.Error()}
+			values := map[amqp.Symbol]any{RejectionKey: s.Error.Error()}
+			maps.Copy(values, model.DiscardAnnotations(s.Error))
+			return values
 		}
 	}
 	return nil

@@ -1,0 +1,48 @@
+package content
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// The message annotations in which RabbitMQ tells a consumer how a message was routed. Both are strings.
+const (
+	annotationExchange   amqp.Symbol = "x-exchange"
+	annotationRoutingKey amqp.Symbol = "x-routing-key"
+)
+
+// AddRouting adds RabbitMQ's annotations for the exchange and the routing key to a result of StoredHead. queue is the address
+// of the consumer's queue. A message whose annotations cannot be edited is returned unchanged.
+//
+// It works on the encoded message, because an edge router has nothing else.
+func AddRouting(head, tail []byte, queue string) (newHead, newTail []byte) {
+	var s amqp.Sections
+	var err error
+	if len(head) > 0 {
+		err = s.Scan(head)
+		newTail = tail
+	} else {
+		err = ScanHead(&s, tail)
+		newTail = s.Tail()
+	}
+	if err != nil {
+		return head, tail
+	}
+
+	address, _ := s.MessageAnnotation(wire.AnnotationAddress)
+	addressText, _ := address.Text()
+	exchange, key, isFromExchange := model.ParseExchangeAddress(string(addressText))
+	if !isFromExchange {
+		if earlierKey, _ := s.MessageAnnotation(annotationRoutingKey); earlierKey != nil {
+			// A broker rule has probably imported the message from RabbitMQ, and the consumer needs the key that it had there.
+			return head, tail
+		}
+		key = model.QueueName(queue) // as with RabbitMQ's default exchange, whose name is empty
+	}
+	edit := amqp.Edit{MessageAnnotations: []amqp.Change{amqp.Set(annotationExchange, exchange), amqp.Set(annotationRoutingKey, key)}}
+	if newHead, err = edit.AppendHead(nil, &s); err != nil {
+		return head, tail
+	}
+	return newHead, newTail
+}
