@@ -107,6 +107,7 @@ func TestRabbitMQsGoClient(t *testing.T) {
 	t.Run("member", func(t *testing.T) { purgesAndDeletes(t, connect(t, member)) })
 	t.Run("router", func(t *testing.T) { purgesAndDeletes(t, connect(t, c.Named("router"))) })
 	t.Run("rpc", func(t *testing.T) { calls(t, connect(t, member), connect(t, c.Named("c"))) })
+	t.Run("fast replies", func(t *testing.T) { getsFastReplies(t, connect(t, member), connect(t, c.Named("c"))) })
 	t.Run("exchanges", func(t *testing.T) { routes(t, connect(t, member), connect(t, c.Named("edge"))) })
 	t.Run("refusals", func(t *testing.T) { continuesAfterRefusals(t, connect(t, c.Named("edge"))) })
 	t.Run("restart", func(t *testing.T) { recoversAfterARestart(t, c.Leader(0, timeout)) })
@@ -153,7 +154,7 @@ func purgesAndDeletes(t *testing.T, a app) {
 // calls makes a request with each kind of reply address, which a responder at another node answers.
 func calls(t *testing.T, client, server app) {
 	server.declare(&rmq.QuorumQueueSpecification{Name: "echo"})
-	// The library expects a reply only once Publish has returned, and discards one that it reads earlier.
+	// The library expects a reply only once Publish has returned. With direct reply-to, it loses one that it reads earlier.
 	published := make(chan struct{}, 1)
 	echo := func(_ context.Context, m *amqp.Message) (*amqp.Message, error) {
 		select {
@@ -176,6 +177,29 @@ func calls(t *testing.T, client, server app) {
 			t.Errorf("with the strategy %v, the reply is %v", strategy, reply)
 		}
 		client.must(requester.Close(client.ctx))
+	}
+}
+
+// getsFastReplies checks the manual's advice. The Requester requeues a reply that it reads too early, and gets it again from its
+// exclusive queue.
+func getsFastReplies(t *testing.T, client, server app) {
+	server.declare(&rmq.QuorumQueueSpecification{Name: "fast"})
+	echo := func(_ context.Context, m *amqp.Message) (*amqp.Message, error) {
+		return rmq.NewMessage(m.GetData()), nil
+	}
+	responder, err := server.NewResponder(server.ctx, rmq.ResponderOptions{RequestQueue: "fast", Handler: echo})
+	server.must(err)
+	defer responder.Close(server.ctx)
+	requester, err := client.NewRequester(client.ctx, &rmq.RequesterOptions{RequestQueueName: "fast"})
+	client.must(err)
+	defer requester.Close(client.ctx)
+
+	for i := range 500 {
+		replies, err := requester.Publish(client.ctx, requester.Message([]byte("ping")))
+		client.must(err)
+		if <-replies == nil {
+			t.Fatalf("request %d has timed out", i)
+		}
 	}
 }
 

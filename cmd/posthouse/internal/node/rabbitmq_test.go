@@ -96,7 +96,8 @@ func TestRabbitMQsClientsGetTheExchangeAndTheRoutingKey(t *testing.T) {
 
 func TestOnlyRabbitMQsClientsDiscardWithUndeliverableHere(t *testing.T) {
 	t.Parallel()
-	member, nodes := startWithEdge(t, "--policies", "pattern=dead,type=queue", "--policies", "pattern=jobs,type=queue,dead-letter-address=dead")
+	member, nodes := startWithEdge(t,
+		"--policies", "pattern=dead,type=queue", "--policies", "pattern=jobs,type=queue,dead-letter-address=dead")
 	other := connect(t, member)
 	dead := other.receiver("/queues/dead")
 	discard := func(c amqpClient, reason string) {
