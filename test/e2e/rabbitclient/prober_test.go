@@ -40,7 +40,7 @@ type prober struct {
 
 func dial(t *testing.T, server, name string) prober {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), 2*patience)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	t.Cleanup(cancel)
 	p := prober{t: t, ctx: ctx, server: server, name: name}
 	var err error
@@ -51,6 +51,10 @@ func dial(t *testing.T, server, name string) prober {
 	p.must(err)
 	p.session = p.newSession()
 	p.attachManagement()
+	// go-amqp sends the credit for replies in the background, and RabbitMQ ends the session if a request overtakes that credit.
+	if p.status("GET", "/queues/none", nil) == string(amqp.ErrCondPreconditionFailed) {
+		return dial(t, server, name)
+	}
 	return p
 }
 
@@ -73,8 +77,6 @@ func (p prober) named(prefix string) prober {
 // crash ends the connection without a close frame.
 func (p prober) crash() { _ = p.socket.Close() }
 
-// newSession isolates links from each other, because RabbitMQ ends the whole session for many errors. Sessions last as
-// long as their connection, because RabbitMQ 4.0 can hang if a channel is used again at once.
 func (p prober) newSession() *amqp.Session {
 	session, err := p.conn.NewSession(p.ctx, nil)
 	p.must(err)
@@ -202,7 +204,10 @@ func message(body string) *amqp.Message {
 
 // send sends a message for each word of bodies, after applying the edits to it. It returns the outcomes, as in "3 accepted, rejected".
 func (p prober) send(address, bodies string, edits ...func(*amqp.Message)) string {
-	sender, err := p.newSession().NewSender(p.ctx, address, nil)
+	// The link has its own connection, because RabbitMQ ends the whole session when it refuses a link or a message.
+	publisher := p.other()
+	defer publisher.crash()
+	sender, err := publisher.session.NewSender(p.ctx, address, nil)
 	if err != nil {
 		return "link refused with " + failure(err)
 	}
