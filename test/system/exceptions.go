@@ -342,6 +342,9 @@ func (f *facts) admissionException(i interval) exception {
 	if hasGrown := i.after.Bytes > i.before.Bytes || i.after.Messages > i.before.Messages; !hasGrown {
 		return wasAdmitted // an earlier interval has judged the growth
 	}
+	if b.holdsDeadLetters() && i.after.Bytes >= minLargeBody {
+		return wasAdmitted // a large dead letter is streamed too, but the history does not know when
+	}
 	isAdmitted := func(m *message) bool {
 		if m.txn == nil {
 			return m.size >= minLargeBody

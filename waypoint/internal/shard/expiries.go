@@ -63,7 +63,7 @@ type parkedCursors struct {
 	rule    expiryRule
 	cursors []*cursor
 	awake   bool  // such a message has arrived
-	first   int64 // while awake, the earliest time at which one was stored (max-age) or expires (TTL)
+	first   int64 // while awake, the earliest time at which one was stored (max-age) or needs a check (TTL)
 }
 
 // ExpiryCheck is a subscription whose deadline for one rule has passed. Neither flag is set if that was the deadline for
@@ -335,7 +335,9 @@ func (e *ExpiryTracker) messageStored(t *topic, expiry Expiry) {
 	e.wake(&t.parked[ruleMaxAge], e.m.time)
 	if expiry != (Expiry{}) {
 		t.lastExpiring = t.head.Seq
-		e.wake(&t.parked[ruleTTL], expiry.Deadline(e.m.time, e.m.timeline))
+		// The check cannot wait until this message expires. The message may be delivered first, and then a later message with a
+		// shorter TTL is at the front. Only a check makes the leader report such a change.
+		e.wake(&t.parked[ruleTTL], min(expiry.Deadline(e.m.time, e.m.timeline), e.m.time+minCheckInterval))
 	}
 }
 

@@ -84,9 +84,9 @@ func TestExpiryIsCheckedOnlyWhenABacklogMayExpire(t *testing.T) {
 	check(0) // no check is scheduled for a message that never expires
 	r.publishWithTTL(stream, "a", 5000)
 	r.publishWithTTL(stream, "a", 3000)
-	check(3000)
+	check(minCheckInterval) // earlier than the expiry, because the front may change before that
 	r.now += 3000
-	check(3000, 1, 2)
+	check(minCheckInterval, 1, 2)
 	// The front message never expires, so no check is needed until it is settled.
 	r.Expiries.Checked(ExpiryCheck{Sub: 1, TTL: true}, r.now, Never)
 	r.Expiries.Checked(ExpiryCheck{Sub: 2, TTL: true}, r.now, Never)
@@ -103,7 +103,7 @@ func TestExpiryIsCheckedOnlyWhenABacklogMayExpire(t *testing.T) {
 	check(5000)
 	r.publishWithTTL(stream, "a", 10_000) // wakes the idle cursor
 	r.Expiries.Checked(ExpiryCheck{Sub: 1, TTL: true}, r.now, Never)
-	check(14_000)
+	check(4000 + minCheckInterval)
 	// A new leader or a restart rechecks only the cursors whose backlog may expire.
 	r.Reschedule(nil)
 	if got := r.dueForTTL(r.now); fmt.Sprint(got) != "[1 2]" {
@@ -160,7 +160,7 @@ func TestMaxAgeAndTTLShareOneSchedule(t *testing.T) {
 		after, nextTTL int64
 		want           ExpiryCheck
 	}{
-		{3000, 8000, ExpiryCheck{Sub: 1, TTL: true}},
+		{minCheckInterval, 8000, ExpiryCheck{Sub: 1, TTL: true}},
 		{5000, 0, ExpiryCheck{Sub: 1, OverAge: true}},
 	} {
 		r.deadline(r.now + step.after)
