@@ -166,10 +166,12 @@ func (d *dispatcher) timelineChanged() {
 	}
 }
 
-// collectClock makes sure that the batch is proposed if a cursor waits for the state machine's time.
+// collectClock makes sure that the batch is proposed if a cursor waits for the state machine's time. It must come last,
+// because markWriter finds the results of its own operations by their positions in the command.
 func (d *dispatcher) collectClock(b *batch.Batch) {
-	if len(d.needClock) > 0 {
-		b.CommitTime()
+	waitsForClock := len(d.needClock) > 0 || b.NeedsClock
+	if waitsForClock && b.Cmd.Empty() {
+		b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, new(shard.RaiseHighWaterMark)) // changes nothing
 	}
 }
 

@@ -273,8 +273,8 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 		stalls = slices.Insert(stalls, 0, s)
 	}
 	counted, _ := in.limiter.Counted(cur)
-	refusal := inspect.Refusal{IsRefusing: in.backpressure.IsRefusing(cur), RoomNeeded: in.backpressure.RoomNeeded(cur.Sub)}
-	return append(inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, refusal), stalls...)
+	admission := inspect.Admission{IsRefusing: in.backpressure.IsRefusing(cur), RoomNeeded: in.backpressure.RoomNeeded(cur.Sub)}
+	return append(inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, admission), stalls...)
 }
 
 // publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.

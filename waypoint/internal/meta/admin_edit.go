@@ -35,6 +35,7 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	if err := checkStorable(policy, in.Address); err != nil {
 		return err
 	}
+	addsBinding := false
 	for element := range model.Elements(in.Address) {
 		// Unbinding must always be possible, so only new bindings count.
 		isNew := !model.IsUnbound(element) && !model.AnyElement(s.Address, func(old string) bool { return old == element })
@@ -44,9 +45,14 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 		if err := checkBindings(policy, element); err != nil {
 			return err
 		}
+		addsBinding = true
+	}
+	if addsBinding {
 		before, _ := resolveFor(policy, s.Address, requested, limitsKindOf(s))
 		after, _ := resolveFor(policy, in.Address, requested, limitsKindOf(s))
-		if before.Overflow == model.OverflowReject && after.Overflow != model.OverflowReject {
+		// The request counts too, because the queue may have lost the mode with its last binding.
+		expectsReject := before.Overflow == model.OverflowReject || requested.Overflow == model.OverflowReject
+		if expectsReject && after.Overflow != model.OverflowReject {
 			return errEndsReject(s.Name, in.Address)
 		}
 	}

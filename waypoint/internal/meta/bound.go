@@ -115,9 +115,9 @@ func (s *Subscription) expiresOnlyIfEmpty(policy *model.Policy) bool {
 	return s.Identity.Bound && ExpiresOnlyIfEmpty(policy, s.Name(), s.requested(), s.Limits)
 }
 
-// ExpiresOnlyIfEmpty reports whether messages keep the named bound queue from expiring. They do not if its expires-after was
-// chosen for it: by its client (x-expires, as at RabbitMQ), by an operator, or in the rule for its name. A value of the default
-// rule was probably meant for subscriptions, so it must not cost a queue its work.
+// ExpiresOnlyIfEmpty reports whether the named bound queue must be empty to expire. That is the case if the queue inherits
+// expires-after from the default rule, whose value was probably meant for subscriptions. A value that was chosen for the queue
+// also deletes its messages: the client's (x-expires, as at RabbitMQ), an operator's, or that of the rule for the queue's name.
 func ExpiresOnlyIfEmpty(policy *model.Policy, name string, requested, effective model.Limits) bool {
 	if model.Bound(effective.ExpiresAfterMS) == 0 {
 		return true // it never expires

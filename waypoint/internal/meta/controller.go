@@ -97,7 +97,7 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	c.expirer = &expirer{env: e, checker: c.checker, quotas: c.quotas, lifecycle: c.lifecycle, pending: map[uint64]struct{}{}}
 	c.retainer = &retainer{env: e, lifecycle: c.lifecycle, pending: map[string]struct{}{}}
 	c.admission = &admission{env: e, quotas: c.quotas, lifecycle: c.lifecycle, expirer: c.expirer}
-	c.queues = &queueService{env: e, leases: c.leases, admission: c.admission, lifecycle: c.lifecycle}
+	c.queues = &queueService{env: e, leases: c.leases, admission: c.admission, lifecycle: c.lifecycle, abandoned: map[uint64]struct{}{}}
 	c.links = &linkService{env: e, checker: c.checker, leases: c.leases, admission: c.admission, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.losses = &lossService{env: e, leases: c.leases, queues: c.queues}
 	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer,

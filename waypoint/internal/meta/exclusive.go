@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"slices"
 	"strings"
 	"time"
 
@@ -48,30 +49,58 @@ func (m *Machine) exclusiveQueues() (list []*Subscription) {
 // removeAbandoned removes the exclusive queues whose routers have been gone for claimGrace.
 func (qs *queueService) removeAbandoned() {
 	cutoff := qs.cfg.Group.Now() - claimGrace.Milliseconds()
+	byShard := map[uint32][]*Subscription{}
 	for _, s := range qs.machine.exclusiveQueues() {
-		if at, abandoned := qs.machine.abandonedSince(s); abandoned && at < cutoff {
-			qs.removeExclusive(s, func() {})
+		_, isUnderWay := qs.abandoned[s.ID]
+		if at, abandoned := qs.machine.abandonedSince(s); abandoned && at < cutoff && !isUnderWay {
+			shard := qs.machine.Shard(s.Address)
+			byShard[shard] = append(byShard[shard], s)
+		}
+	}
+	for shard, queues := range byShard {
+		for chunk := range slices.Chunk(queues, maxOpsPerCall) {
+			qs.countAndRemove(shard, chunk, func() {})
 		}
 	}
 }
 
-func (qs *queueService) removeExclusive(s *Subscription, done func()) {
+// countAndRemove removes abandoned exclusive queues of one shard, and calls done once for each. It first asks the shard for their
+// backlogs, because the audit log says how many messages each queue loses.
+func (qs *queueService) countAndRemove(shard uint32, queues []*Subscription, done func()) {
+	var ids []uint64
+	for _, s := range queues {
+		ids = append(ids, s.ID)
+		qs.abandoned[s.ID] = struct{}{}
+	}
+	qs.loop.Go(func() {
+		stats, _ := qs.cursorStats(shard, ids)
+		qs.loop.Post(func() {
+			for _, s := range queues {
+				qs.removeExclusive(s, stats[s.ID], done)
+			}
+		})
+	})
+}
+
+// removeExclusive is the second step of countAndRemove. backlog is nil if the shard has not responded.
+func (qs *queueService) removeExclusive(s *Subscription, backlog *pb.CursorStats, done func()) {
+	current := qs.machine.sub(s.ID)
+	_, isStillAbandoned := qs.machine.abandonedSince(s)
+	if current == nil || current.State.ended() || !isStillAbandoned {
+		delete(qs.abandoned, s.ID)
+		done()
+		return
+	}
 	qs.log.Info("removing a queue", "address", s.queueAddress(), "id", s.ID, "reason", removedAsAbandoned)
 	qs.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: removedAsAbandoned}, func(outcome) {
-		// The shard knows how many messages the queue loses only until the next step of the removal.
-		shard := qs.machine.Shard(s.Address)
-		qs.loop.Go(func() {
-			stats, _ := qs.cursorStats(shard, []uint64{s.ID})
-			qs.loop.Post(func() {
-				if cursor := stats[s.ID]; cursor == nil {
-					qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", "unknown")
-				} else if cursor.Messages > 0 {
-					qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", cursor.Messages)
-				}
-				qs.lifecycle.advance(s.ID)
-				done()
-			})
-		})
+		delete(qs.abandoned, s.ID)
+		if backlog == nil {
+			qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", "unknown")
+		} else if backlog.Messages > 0 {
+			qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", backlog.Messages)
+		}
+		qs.lifecycle.advance(s.ID)
+		done()
 	})
 }
 
@@ -88,7 +117,8 @@ func (qs *queueService) admitClaim(q *request, in *pb.OpenQueueRequest, s *Subsc
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "the queue %q exists, and is not exclusive; use another name", s.Name()))
 	default:
 		if _, abandoned := qs.machine.abandonedSince(s); abandoned && in.AutoCreate {
-			qs.removeExclusive(s, retry) // its client has probably connected again, to another node
+			// Its client has probably connected again, to another node.
+			qs.countAndRemove(qs.machine.Shard(s.Address), []*Subscription{s}, retry)
 		} else {
 			q.fail(rpc.ErrClaimed(s.Name()))
 		}

@@ -38,13 +38,14 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 		if now.Sub(ex.loop.Started()) < leaderGrace(s) {
 			continue // the subscriber may have been unable to attach for lack of a leader
 		}
-		isAudited := !s.expiresOnlyIfEmpty(policy) // as for any queue, an expiry that drops nothing is only logged
+		onlyIfEmpty := s.expiresOnlyIfEmpty(policy)
+		isAudited := !onlyIfEmpty // as for any queue, an expiry that drops nothing is only logged
 		if isAudited && !ex.takeDeletionTurn(s) {
 			continue // a client can make subscriptions expire at will, so in a flood they wait for a later tick
 		}
 		ex.pending[id] = struct{}{}
 		switch {
-		case s.expiresOnlyIfEmpty(policy):
+		case onlyIfEmpty:
 			// Asking first saves the entries that would retire a queue with messages, and return it to service.
 			unconfirmed = append(unconfirmed, s)
 		case s.Identity.Shared:

@@ -24,6 +24,8 @@ type queueService struct {
 	leases    *leaseTable
 	admission *admission
 	lifecycle *lifecycle
+
+	abandoned map[uint64]struct{} // the exclusive queues that removeAbandoned has begun to remove
 }
 
 // Values of Subscription.CreatedBy.
@@ -335,13 +337,15 @@ func ResolveQueue(policy *model.Policy, address string) model.Limits {
 
 // resolveFor returns the effective limits. It adds a default expiry for a queue that the policy declares, which its next use
 // creates again. An auto-created queue has no default expiry: its address would silently turn into a topic.
-func resolveFor(policy *model.Policy, address string, requested model.Limits, kind limitsKind) (model.Limits, []model.Adjustment) {
+func resolveFor(policy *model.Policy, address string, requested model.Limits,
+	kind limitsKind) (limits model.Limits, adjusted []model.Adjustment) {
 	if kind.queue == "" {
 		return policy.Resolve(address, requested)
 	}
-	limits, adjusted := policy.ResolveQueue(kind.queue, requested)
 	if kind.bound {
 		limits, adjusted = policy.ResolveBoundQueue(kind.queue, address, requested)
+	} else {
+		limits, adjusted = policy.ResolveQueue(kind.queue, requested)
 	}
 	expiryUnset := limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0
 	if !kind.autoCreated && expiryUnset {

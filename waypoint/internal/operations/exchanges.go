@@ -120,7 +120,7 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 			if _, err = callMeta[*pb.SubscriptionInfo](ctx, c.admin, edit); err == nil {
 				return nil
 			}
-		case list == "" || model.IsUnbound(list):
+		case list == "":
 			return nil // there is nothing to unbind
 		default:
 			// After success, the next round finds the bound queue. It may be that of another request, with another binding.
@@ -147,7 +147,7 @@ func (c clientQueues) bindFirst(ctx context.Context, queue *pb.SubscriptionInfo,
 	// queue, with its limits, for an application to bind.
 	isPrepared := belongsToOperator(queue) && queue.Stats.Stored == 0 && queue.Stats.Seeks == 0
 	if reason := c.whyNotDeletable(queue, user); reason != "" && !isPrepared {
-		if belongsToOperator(queue) {
+		if belongsToOperator(queue) && !rpc.IsPaused(queue.Stats) {
 			reason += ", and it has been used"
 		}
 		return admin.Errorf(admin.ErrForbidden, "the first binding of the queue %q requires the role operator, because %s; "+

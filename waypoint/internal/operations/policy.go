@@ -276,7 +276,8 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		current := rpc.Limits(s.Limits)
 		onlyIfEmpty := s.Bound && meta.ExpiresOnlyIfEmpty(policy, s.Name, rpc.Limits(s.RequestedLimits), limits)
 		// Moving an expires-after from the default rule to a queue's own rule changes no limit, but can delete its messages.
-		isUnchanged := limits == current && (onlyIfEmpty || !s.ExpiresOnlyIfEmpty || model.Bound(limits.ExpiresAfterMS) == 0)
+		startsDeletingMessages := s.ExpiresOnlyIfEmpty && !onlyIfEmpty
+		isUnchanged := limits == current && !startsDeletingMessages
 		if isUnchanged || s.State == meta.Removing.String() {
 			continue
 		}

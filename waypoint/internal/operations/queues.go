@@ -140,18 +140,28 @@ func (c clientQueues) checkLevel(ctx context.Context) *amqp.Error {
 func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) (messages uint64, _ *amqp.Error) {
 	// It looks again after each deletion, because a binding that was under way may have replaced the queue.
 	for {
-		s, err := c.find(ctx, q.Address)
+		s, err := c.findRecord(ctx, q.Address)
 		if isNotFound(err) || (err == nil && !proto.Equal(s.Claim, c.claimOf(q))) {
 			return messages, nil
 		}
 		if err == nil {
-			messages += s.Stats.Messages
+			messages += c.countBacklog(ctx, s)
 			err = c.admin.deleteFound(ctx, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id), Now: true})
 		}
 		if err != nil {
 			return messages, c.toAMQP(ctx, err)
 		}
 	}
+}
+
+// countBacklog returns the number of messages in a queue, or 0 if its shard is stopped or no longer has it. A stopped shard must
+// not keep an exclusive queue from being deleted.
+func (c clientQueues) countBacklog(ctx context.Context, s *pb.SubscriptionInfo) uint64 {
+	resp, err := rpc.Call[*pb.StatsResponse](ctx, c.admin.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.Id}})
+	if err != nil || len(resp.Stats) == 0 {
+		return 0
+	}
+	return resp.Stats[0].Messages
 }
 
 func (c clientQueues) Get(ctx context.Context, q store.QueueRequest) (store.QueueInfo, *amqp.Error) {

@@ -42,7 +42,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	switch {
 	case reason == model.ReasonLimit && r.Subscription != "" && r.Limit+r.Used == 0:
 		e.Description = fmt.Sprintf("subscription %s is full; consume from it, or raise its limits", r.Subscription)
-	case reason == model.ReasonLimit && r.Subscription != "" && r.Used <= r.Limit/10*9:
+	case reason == model.ReasonLimit && r.Subscription != "" && float64(r.Used) <= 0.9*float64(r.Limit):
 		// Below the low mark (see shard.LowMark), the backlog still takes smaller messages.
 		e.Description = fmt.Sprintf("subscription %s has no room for a message or transaction of this size (%d of %d are used); "+
 			"consume from it, or raise the limit", r.Subscription, r.Used, r.Limit)

@@ -29,6 +29,9 @@ type Batch struct {
 
 	ChangesDiskLimits bool
 	CompletesFork     bool // a publish would make the fork incomplete again
+
+	// NeedsClock asks for a command even if the batch is empty, so that the state machine's time advances to the present.
+	NeedsClock bool
 }
 
 // Change is what a batch removes from one subscription's backlog.
@@ -87,6 +90,7 @@ func (b *Batch) Reset() {
 	b.Size = 0
 	b.ChangesDiskLimits = false
 	b.CompletesFork = false
+	b.NeedsClock = false
 	clear(b.Changes)
 	clear(b.statuses)
 	b.Searches.Reset()
@@ -103,13 +107,6 @@ func (b *Batch) Change(sub uint64) *Change {
 		b.Changes[sub] = c
 	}
 	return c
-}
-
-// CommitTime makes sure that the batch is proposed, so that the state machine's time advances to the present.
-func (b *Batch) CommitTime() {
-	if b.Cmd.Empty() {
-		b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, new(shard.RaiseHighWaterMark)) // changes nothing
-	}
 }
 
 // Remaining returns backlog minus what the batch so far removes from the subscription.

@@ -14,10 +14,10 @@ import (
 // DropPeriod is how long after its last drop at a limit a subscription is reported as dropping.
 const DropPeriod = time.Minute
 
-// Refusal has the results of the methods of pressure.Backpressure with the same names, for one subscription.
-type Refusal struct {
-	IsRefusing bool
-	RoomNeeded shard.Totals
+// Admission says whether a subscription is rejecting publishes, according to pressure.Backpressure.
+type Admission struct {
+	IsRefusing bool         // it makes its topic refuse, or has rejected a publish that would still not fit
+	RoomNeeded shard.Totals // the size of that publish, or zero
 }
 
 // LimitStalls returns the one stall that says what a subscription's limits are doing to it: the subscription is
@@ -25,7 +25,7 @@ type Refusal struct {
 // subscription takes that state from here, and shows it before any other stall.
 //
 // counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted).
-func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, refusal Refusal) []*pb.Stall {
+func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, admission Admission) []*pb.Stall {
 	nearest, used, bound := cur.NearestSizeLimit(counted)
 	dropCause, droppedAt := m.LastLimitDrop(cur.Sub)
 	droppedRecently := dropCause != 0 && clustertime.Age(clock, droppedAt) < DropPeriod.Milliseconds()
@@ -37,9 +37,9 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	case cur.AwaitsResume():
 		since := clock.Timeline().Wall(cur.SuspendedAt)
 		return []*pb.Stall{{Reason: rpc.StallSuspended, Detail: limitName(cur.SuspendCause, nearest), Since: since, Count: cur.Missed.Messages}}
-	case IsRejecting(cur, refusal.IsRefusing):
+	case IsRejecting(cur, admission.IsRefusing):
 		// Rejected publishes affect every user of the address, so they matter more than drops at max-age.
-		return []*pb.Stall{rejectingStall(cur, counted, refusal.RoomNeeded)}
+		return []*pb.Stall{rejectingStall(cur, counted, admission.RoomNeeded)}
 	case cur.SuspendCause != 0:
 		// The overflow mode drop-newest is discarding every new message.
 		return []*pb.Stall{{Reason: rpc.StallDropping, Detail: limitName(cur.SuspendCause, nearest)}}

@@ -120,7 +120,7 @@ func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Posi
 		})
 		if mayMoveMore {
 			e.takeUpTo(message.Target{StoredAfter: cutoff}, func(shard.Range) bool {
-				b.CommitTime() // the next scan moves these messages
+				b.NeedsClock = true // the next scan moves these messages
 				return false
 			})
 		}

@@ -208,7 +208,7 @@ func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 		return list
 	}
 	// The inspector diagnoses every subscription that has messages in flight, or that is refusing publishes.
-	stalls := inspect.LimitStalls(b.machine, cur, b.clock, cur.Backlog, inspect.Refusal{})
+	stalls := inspect.LimitStalls(b.machine, cur, b.clock, cur.Backlog, inspect.Admission{})
 	if b.metrics.hasLink(cur.Sub) {
 		// It was idle at the last diagnosis.
 		return append(stalls, inspect.AttachedStalls(b.machine, cur, b.clock, 0)...)

@@ -43,16 +43,16 @@ type Backpressure struct {
 	refusing  []*refusingTopic
 	byTopic   map[uint64]*refusingTopic
 
-	// rejections has the last rejection of each subscription that still has no room for what it rejected. The topic of such
+	// rejections has an entry for each subscription that still has no room for what it rejected. The topic of such
 	// a subscription may accept other publishes: the subscription has last-value, or the rejected message or transaction
 	// was so large that it did not fit into a backlog below the low mark.
 	rejections map[uint64]rejection
 }
 
-// rejection describes a publish that did not fit into a backlog.
+// rejection describes the recent publishes that did not fit into a backlog.
 type rejection struct {
-	needed shard.Totals // the room that the publish needed
-	at     time.Time
+	needed shard.Totals // the room that the largest of them needed
+	at     time.Time    // of the last
 }
 
 // rejectionPeriod is how long a rejection is reported if the backlog has room for messages of its average size. Without
@@ -207,6 +207,9 @@ func (p *Backpressure) LimitReached(sub uint64) {
 // Rejected records that a subscription has rejected a publish that needed the given room in its backlog. That affects only
 // what IsRefusing reports, and not which publishes are accepted.
 func (p *Backpressure) Rejected(sub uint64, needed shard.Totals) {
+	// Keep the largest size, so that the report does not end while an earlier publish would still be rejected.
+	earlier := p.rejections[sub].needed
+	needed = shard.Totals{Messages: max(needed.Messages, earlier.Messages), Bytes: max(needed.Bytes, earlier.Bytes)}
 	p.rejections[sub] = rejection{needed: needed, at: time.Now()}
 }
 
@@ -341,7 +344,7 @@ func (p *Backpressure) IsRefusing(cur *shard.Cursor) bool {
 	return hasRejected || (t != nil && t.refusals[cur.Sub] != nil)
 }
 
-// RoomNeeded returns the size of the publish that a subscription has last rejected, or zero if that rejection is resolved.
+// RoomNeeded returns the size of the largest publish that a subscription has recently rejected, or zero if it has room again.
 func (p *Backpressure) RoomNeeded(sub uint64) shard.Totals { return p.rejections[sub].needed }
 
 // RefusingSubs returns a new set of the subscriptions for which IsRefusing is true.

@@ -76,8 +76,8 @@ messages can share an ID. So a reconnect can duplicate up to --window messages, 
 An import fails before it sends anything if ADDRESS has no queue, subscription or subscriber. Afterwards it compares the
 counters of the backlogs, and exits with 3 if they show that a limit or a selector has lost messages. If selectors divide the
 messages among several subscriptions, the counters prove nothing, and the command only warns. These checks need the admin API
-and a monitor. Without those, write ADDRESS as /queues/NAME, which creates the queue if necessary,
-and count the messages yourself.`,
+and the role monitor. Without those, write ADDRESS as /queues/NAME, which creates the queue if necessary, and count the messages
+yourself.`,
 		Example: `  posthouse pub orders 'order 4711'
   posthouse pub orders --count 100000 --size 1KiB --window 1000
   tail -f app.log | posthouse pub logs --lines

@@ -142,6 +142,8 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 	}
 	slices.Sort(drops)
 	switch {
+	case storedInOne < accepted && len(after) >= admin.MaxAddressRows:
+		return fmt.Sprintf(unchecked, fmt.Sprintf("the admin API lists only %d of the subscriptions", admin.MaxAddressRows)), nil
 	case storedInOne < accepted && len(drops) > 0:
 		return "", fmt.Errorf("the messages were accepted, but keep the originals: %s", strings.Join(drops, "; "))
 	case storedInAll < accepted:
