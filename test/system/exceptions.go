@@ -652,6 +652,15 @@ func (f *facts) windowException(window []*delivery, next *delivery) exception {
 	if f.mayHaveDropped(b, within, "limit-in-flight") || f.mayHaveTimedOut(window[0], within) || operatorDrops || f.mayTakeBack(window[0], within) {
 		return takenBack
 	}
+	for _, d := range window {
+		isAcceptedLate := func(earlier *delivery) bool {
+			isSameMessage := earlier != d && earlier.backlog == b && earlier.sequence == d.sequence
+			return isSameMessage && earlier.outcome == accepted && (period{d.at - transitTime, next.at}).contains(earlier.settled)
+		}
+		if slices.ContainsFunc(f.deliveriesOf[d.message], isAcceptedLate) {
+			return takenBack // the consumer that had timed out has completed the message
+		}
+	}
 	return none
 }
 
