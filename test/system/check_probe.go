@@ -99,8 +99,11 @@ func (b *backlogModel) apply(step *probeStep) (differences []string) {
 		b.redeliver(step.acted)
 	case doPurge:
 		b.purge()
-	case doEdit, doWait:
-		// Neither changes the backlog.
+	case doEdit:
+		// After an edit, as after a failover, a backlog that has been full rejects publishes until it has fallen to the low mark.
+		mayBeginToReject := b.limits.Overflow == model.OverflowReject && b.closedBy == "" && b.isAboveLowMark()
+		b.isUncertain = b.isUncertain || mayBeginToReject
+	case doWait:
 	}
 	return differences
 }

@@ -29,7 +29,8 @@ type QueueAdmin interface {
 	// exchange with that type, and charges it to user.
 	Exchange(ctx context.Context, name, user string, create model.ExchangeType) (model.ExchangeType, *amqp.Error)
 	// DeleteExchange removes an exchange and its bindings, if it exists. Only its creator or an operator may do that.
-	DeleteExchange(ctx context.Context, name, user string) *amqp.Error
+	// It calls unbound for each queue that has lost bindings, with the queue's name and the size of its backlog.
+	DeleteExchange(ctx context.Context, name, user string, unbound func(queue string, messages uint64)) *amqp.Error
 	// Bind adds a binding to a queue, and returns once every later message that it selects will be stored. The first binding
 	// needs a queue without messages and consumers. The user must be allowed to delete that queue, unless it is an operator's
 	// and has never had a message.

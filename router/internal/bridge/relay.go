@@ -466,6 +466,11 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 		r.queue = slices.Insert(r.queue, i, m)
 		return
 	}
+	if d.resend && r.trace.isRabbitMQ && r.spec.Direction == model.BrokerIn {
+		// The message was streamed, so only the broker can send it again.
+		r.stats.warn("a large message that cannot be stored now goes back to RabbitMQ, where a quorum queue discards it after 20 " +
+			"attempts by default; give that queue a policy with delivery-limit -1")
+	}
 	r.settleLocked(m, d.outcome, b)
 }
 

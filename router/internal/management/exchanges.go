@@ -50,7 +50,9 @@ func (r *request) onExchange(ctx context.Context, encoded string) *amqp.Error {
 	case predeclared[name] != "":
 		return invalidf("the exchange %q is built in, and cannot be deleted; unbind its queues instead", name)
 	}
-	err = r.cfg.Queues.DeleteExchange(ctx, name, r.actor.User)
+	err = r.cfg.Queues.DeleteExchange(ctx, name, r.actor.User, func(queue string, messages uint64) {
+		r.audit(nil, "action", "unbind", "queue", queue, "exchange", name, "messages", messages)
+	})
 	r.audit(err, "action", "delete", "exchange", name)
 	return err
 }

@@ -35,7 +35,7 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	if err := checkStorable(policy, in.Address); err != nil {
 		return err
 	}
-	addsBinding := false
+	var addedBindings []string
 	for element := range model.Elements(in.Address) {
 		// Unbinding must always be possible, so only new bindings count.
 		isNew := !model.IsUnbound(element) && !model.AnyElement(s.Address, func(old string) bool { return old == element })
@@ -45,14 +45,17 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 		if err := checkBindings(policy, element); err != nil {
 			return err
 		}
-		addsBinding = true
+		addedBindings = append(addedBindings, element)
 	}
-	if addsBinding {
-		before, _ := resolveFor(policy, s.Address, requested, limitsKindOf(s))
-		after, _ := resolveFor(policy, in.Address, requested, limitsKindOf(s))
-		// The request counts too, because the queue may have lost the mode with its last binding.
-		expectsReject := before.Overflow == model.OverflowReject || requested.Overflow == model.OverflowReject
-		if expectsReject && after.Overflow != model.OverflowReject {
+	if len(addedBindings) > 0 {
+		rejectsWith := func(bindings string) bool {
+			limits, _ := resolveFor(policy, bindings, requested, limitsKindOf(s))
+			return limits.Overflow == model.OverflowReject
+		}
+		// The new bindings count too, so that the result does not depend on the order in which a client binds. And the request
+		// counts, because the queue may have lost the mode with its last binding.
+		expectsReject := rejectsWith(s.Address) || rejectsWith(model.JoinList(addedBindings)) || requested.Overflow == model.OverflowReject
+		if expectsReject && !rejectsWith(in.Address) {
 			return errEndsReject(s.Name, in.Address)
 		}
 	}

@@ -88,7 +88,8 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 
 // asksForReject reports whether a client or an operator has chosen the overflow mode reject for the queue s.
 func (s *Subscription) asksForReject(policy *model.Policy) bool {
-	return cmp.Or(s.requested().Overflow, ownRule(policy, s.queueAddress()).Defaults.Overflow) == model.OverflowReject
+	return s.Limits.Overflow == model.OverflowReject &&
+		cmp.Or(s.requested().Overflow, ownRule(policy, s.queueAddress()).Defaults.Overflow) == model.OverflowReject
 }
 
 // ownRule returns the policy's rule for an address as the operator has written it, without the fields that it inherits.
@@ -105,7 +106,7 @@ func ownRule(policy *model.Policy, address string) *model.Rule {
 
 // errEndsReject refuses a binding with which a queue would drop messages instead of rejecting them.
 func errEndsReject(name, bindings string) *rpc.Error {
-	return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q rejects messages when it is full, but with the bindings %.300q it would "+
+	return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q should reject messages when it is full, but with the bindings %.300q it would "+
 		"drop them, so that it cannot stop other subscribers; set default-overflow: reject in the policy's rule for each binding, "+
 		"or give the queue the overflow mode drop-oldest (x-overflow: drop-head)", name, bindings)
 }

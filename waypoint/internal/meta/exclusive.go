@@ -1,7 +1,6 @@
 package meta
 
 import (
-	"slices"
 	"strings"
 	"time"
 
@@ -53,36 +52,17 @@ func (qs *queueService) removeAbandoned() {
 	for _, s := range qs.machine.exclusiveQueues() {
 		_, isUnderWay := qs.abandoned[s.ID]
 		if at, abandoned := qs.machine.abandonedSince(s); abandoned && at < cutoff && !isUnderWay {
+			qs.abandoned[s.ID] = struct{}{}
 			shard := qs.machine.Shard(s.Address)
 			byShard[shard] = append(byShard[shard], s)
 		}
 	}
 	for shard, queues := range byShard {
-		for chunk := range slices.Chunk(queues, maxOpsPerCall) {
-			qs.countAndRemove(shard, chunk, func() {})
-		}
+		qs.countBacklogs(shard, queues, func(s *Subscription, backlog *pb.CursorStats) { qs.removeExclusive(s, backlog, func() {}) })
 	}
 }
 
-// countAndRemove removes abandoned exclusive queues of one shard, and calls done once for each. It first asks the shard for their
-// backlogs, because the audit log says how many messages each queue loses.
-func (qs *queueService) countAndRemove(shard uint32, queues []*Subscription, done func()) {
-	var ids []uint64
-	for _, s := range queues {
-		ids = append(ids, s.ID)
-		qs.abandoned[s.ID] = struct{}{}
-	}
-	qs.loop.Go(func() {
-		stats, _ := qs.cursorStats(shard, ids)
-		qs.loop.Post(func() {
-			for _, s := range queues {
-				qs.removeExclusive(s, stats[s.ID], done)
-			}
-		})
-	})
-}
-
-// removeExclusive is the second step of countAndRemove. backlog is nil if the shard has not responded.
+// removeExclusive removes a queue if it is still abandoned, and calls done. backlog is nil if the shard has not responded.
 func (qs *queueService) removeExclusive(s *Subscription, backlog *pb.CursorStats, done func()) {
 	current := qs.machine.sub(s.ID)
 	_, isStillAbandoned := qs.machine.abandonedSince(s)
@@ -94,10 +74,8 @@ func (qs *queueService) removeExclusive(s *Subscription, backlog *pb.CursorStats
 	qs.log.Info("removing a queue", "address", s.queueAddress(), "id", s.ID, "reason", removedAsAbandoned)
 	qs.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: removedAsAbandoned}, func(outcome) {
 		delete(qs.abandoned, s.ID)
-		if backlog == nil {
-			qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", "unknown")
-		} else if backlog.Messages > 0 {
-			qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", backlog.Messages)
+		if backlog == nil || backlog.Messages > 0 {
+			qs.audit(s, "an exclusive queue has ended", "reason", removedAsAbandoned, "messages", auditedCount(backlog))
 		}
 		qs.lifecycle.advance(s.ID)
 		done()
@@ -118,7 +96,10 @@ func (qs *queueService) admitClaim(q *request, in *pb.OpenQueueRequest, s *Subsc
 	default:
 		if _, abandoned := qs.machine.abandonedSince(s); abandoned && in.AutoCreate {
 			// Its client has probably connected again, to another node.
-			qs.countAndRemove(qs.machine.Shard(s.Address), []*Subscription{s}, retry)
+			qs.abandoned[s.ID] = struct{}{}
+			qs.countBacklogs(qs.machine.Shard(s.Address), []*Subscription{s}, func(_ *Subscription, backlog *pb.CursorStats) {
+				qs.removeExclusive(s, backlog, retry)
+			})
 		} else {
 			q.fail(rpc.ErrClaimed(s.Name()))
 		}

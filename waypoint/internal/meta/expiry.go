@@ -71,18 +71,22 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 // expireShared expires those shared subscriptions that their shard still finds unused.
 func (ex *expirer) expireShared(shard uint32, subs []*Subscription) {
 	ex.checker.check(shard, subs, true, func(inUse map[uint64]bool, err error) {
+		var unused []*Subscription
 		for _, s := range subs {
 			if err == nil && !inUse[s.ID] {
-				ex.expire(s.ID, s.Gen)
+				unused = append(unused, s)
 			} else {
 				delete(ex.pending, s.ID)
 			}
 		}
+		ex.countBacklogs(shard, unused, func(s *Subscription, backlog *pb.CursorStats) {
+			ex.expire(s.ID, s.Gen, "messages", auditedCount(backlog))
+		})
 	})
 }
 
-// expire proposes the expiry. gen is the generation at which a shared subscription was unused.
-func (ex *expirer) expire(id, gen uint64) {
+// expire proposes the expiry. gen is the generation at which a shared subscription was unused. attrs go to the audit log.
+func (ex *expirer) expire(id, gen uint64, attrs ...any) {
 	ex.proposer.add(&pb.MetaExpire{Id: id, Gen: gen}, func(out outcome) {
 		s := ex.machine.sub(id)
 		if s != nil && s.Retiring {
@@ -92,7 +96,7 @@ func (ex *expirer) expire(id, gen uint64) {
 		}
 		delete(ex.pending, id)
 		if out.code == codeOK && s != nil {
-			ex.audit(s, "durable subscription expired")
+			ex.audit(s, "durable subscription expired", attrs...)
 			ex.lifecycle.advance(id)
 		}
 	})

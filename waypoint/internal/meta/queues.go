@@ -25,7 +25,7 @@ type queueService struct {
 	admission *admission
 	lifecycle *lifecycle
 
-	abandoned map[uint64]struct{} // the exclusive queues that removeAbandoned has begun to remove
+	abandoned map[uint64]struct{} // the exclusive queues whose removal is under way
 }
 
 // Values of Subscription.CreatedBy.
@@ -54,13 +54,15 @@ type limitsKind struct {
 	queue       string // the address whose rule applies to a queue, bound or not; empty for a subscription
 	autoCreated bool
 	bound       bool
+	hasLength   bool // its client has declared a length limit
 }
 
 func (s *Subscription) limitsKind() limitsKind {
 	if !hasQueueName(s.Identity) {
 		return limitsKind{}
 	}
-	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated(), bound: s.Identity.Bound}
+	return limitsKind{queue: s.queueAddress(), autoCreated: s.autoCreated(), bound: s.Identity.Bound,
+		hasLength: s.ClientLimits.MaxMessages != 0}
 }
 
 // limitsKindOf is Subscription.limitsKind.
@@ -68,7 +70,8 @@ func limitsKindOf(s *pb.SubscriptionInfo) limitsKind {
 	if !s.HasQueueName() {
 		return limitsKind{}
 	}
-	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated, bound: s.Bound}
+	return limitsKind{queue: model.QueueAddress(s.Name), autoCreated: s.AutoCreated, bound: s.Bound,
+		hasLength: rpc.Limits(s.ClientLimits).MaxMessages != 0}
 }
 
 // queueAllowedBy reports whether the queue s may stay in service under policy.
@@ -319,14 +322,14 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 	return nil
 }
 
-// withImpliedLimits completes a client's declaration. At RabbitMQ a length limit drops the oldest message, and is the only one.
+// withImpliedLimits completes a client's declaration. At RabbitMQ a declared length limit is the only one.
 // max-bytes still keeps its default, because a higher one could use up the user's cap on bytes.
 func withImpliedLimits(policy *model.Policy, address string, declared model.Limits) model.Limits {
 	if declared.MaxMessages == 0 && declared.MaxBytes == 0 {
 		return declared
 	}
 	highest, _ := policy.ResolveQueue(address, model.Limits{MaxMessages: model.Unlimited})
-	return declared.Or(model.Limits{MaxMessages: highest.MaxMessages, Overflow: model.OverflowDropOldest})
+	return declared.Or(model.Limits{MaxMessages: highest.MaxMessages})
 }
 
 // ResolveQueue returns the limits that the policy gives a declared queue.
@@ -345,6 +348,10 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits,
 	if kind.bound {
 		limits, adjusted = policy.ResolveBoundQueue(kind.queue, address, requested)
 	} else {
+		if kind.hasLength {
+			// As at RabbitMQ. This is not part of the client's request, so that the bindings of the queue can still choose reject.
+			requested = requested.Or(model.Limits{Overflow: model.OverflowDropOldest})
+		}
 		limits, adjusted = policy.ResolveQueue(kind.queue, requested)
 	}
 	expiryUnset := limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0

@@ -168,3 +168,30 @@ func (e *env) cursorStats(shard uint32, subs []uint64) (map[uint64]*pb.CursorSta
 	}
 	return stats, err
 }
+
+// countBacklogs asks a shard for the statistics of subscriptions that are about to be removed, and then calls each on the loop
+// for every one of them. backlog is nil if the shard has not responded.
+func (e *env) countBacklogs(shard uint32, subs []*Subscription, each func(s *Subscription, backlog *pb.CursorStats)) {
+	for chunk := range slices.Chunk(subs, maxOpsPerCall) {
+		var ids []uint64
+		for _, s := range chunk {
+			ids = append(ids, s.ID)
+		}
+		e.loop.Go(func() {
+			stats, _ := e.cursorStats(shard, ids)
+			e.loop.Post(func() {
+				for _, s := range chunk {
+					each(s, stats[s.ID])
+				}
+			})
+		})
+	}
+}
+
+// auditedCount returns the number of messages in a result of countBacklogs, as a value for the audit log.
+func auditedCount(backlog *pb.CursorStats) any {
+	if backlog == nil {
+		return "unknown"
+	}
+	return backlog.Messages
+}

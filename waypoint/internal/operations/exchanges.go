@@ -24,7 +24,7 @@ func (c clientQueues) Exchange(ctx context.Context, name, user string, create mo
 	return model.ExchangeType(x.GetType()), c.toAMQP(ctx, err)
 }
 
-func (c clientQueues) DeleteExchange(ctx context.Context, name, user string) *amqp.Error {
+func (c clientQueues) DeleteExchange(ctx context.Context, name, user string, unbound func(queue string, messages uint64)) *amqp.Error {
 	x, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{Name: name, User: user})
 	if err != nil || x.Type == "" {
 		return c.toAMQP(ctx, err)
@@ -33,19 +33,21 @@ func (c clientQueues) DeleteExchange(ctx context.Context, name, user string) *am
 		return amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
 			"deleting the exchange %q requires the role operator, because another user has created it", name)
 	}
-	var queues []string
+	var queues []*pb.SubscriptionInfo
 	err = c.admin.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
 		if s.Bound && model.WithoutExchange(s.Address, name) != s.Address {
-			queues = append(queues, model.QueueAddress(s.Name))
+			queues = append(queues, s)
 		}
 	})
 	if err != nil {
 		return c.toAMQP(ctx, err)
 	}
-	for _, address := range queues {
-		find := func() (*pb.SubscriptionInfo, error) { return c.findRecord(ctx, address) }
+	for _, queue := range queues {
+		find := func() (*pb.SubscriptionInfo, error) { return c.findRecord(ctx, model.QueueAddress(queue.Name)) }
 		err := c.rebind(ctx, user, find, func(s *pb.SubscriptionInfo) (string, error) { return model.WithoutExchange(bindingsOf(s), name), nil })
-		if err != nil && err.Condition != amqp.ErrCondNotFound && err.Condition != amqp.ErrCondResourceDeleted {
+		if err == nil {
+			unbound(queue.Name, c.countBacklog(ctx, queue))
+		} else if err.Condition != amqp.ErrCondNotFound && err.Condition != amqp.ErrCondResourceDeleted {
 			return err
 		}
 	}
@@ -145,9 +147,10 @@ func (c clientQueues) bindFirst(ctx context.Context, queue *pb.SubscriptionInfo,
 	policy.Prepare()
 	// The binding takes the queue from the clients that use it by its name, as a deletion would. But an operator may prepare a
 	// queue, with its limits, for an application to bind.
-	isPrepared := belongsToOperator(queue) && queue.Stats.Stored == 0 && queue.Stats.Seeks == 0
+	isAnotherUsers := queue.Creator != "" && queue.Creator != model.QueueOwner && queue.Creator != user
+	isPrepared := belongsToOperator(queue) && !isAnotherUsers && queue.Stats.Stored == 0 && queue.Stats.Seeks == 0
 	if reason := c.whyNotDeletable(queue, user); reason != "" && !isPrepared {
-		if belongsToOperator(queue) && !rpc.IsPaused(queue.Stats) {
+		if belongsToOperator(queue) && !isAnotherUsers && !rpc.IsPaused(queue.Stats) {
 			reason += ", and it has been used"
 		}
 		return admin.Errorf(admin.ErrForbidden, "the first binding of the queue %q requires the role operator, because %s; "+

@@ -230,13 +230,20 @@ func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) 
 	m.want("GET /queues/work", nil, "200", "x-overflow:reject-publish")
 	m.want("POST /bindings", binding("news", "work", "a"), "400", refusal)
 
+	m.want("POST /bindings", binding("jobs", "forgotten", "a"), "400", refusal) // the same bindings in the other order
+
+	// A length limit drops the oldest message only if the policy for the exchange does not choose reject.
+	m.want("PUT /queues/short", argument("x-max-length", 5), "201", "x-overflow:drop-head")
+	m.want("POST /bindings", binding("jobs", "short", "a"), "204", "")
+	m.want("PUT /queues/short", argument("x-max-length", 5), "200", "x-overflow:reject-publish")
+
 	// The mode follows later bindings too.
 	m.want("POST /bindings", binding("jobs", "casual", "a"), "204", "")
 	m.want("GET /queues/casual", nil, "200", "x-overflow:reject-publish")
 
 	preview := n.apply(`policies: [{pattern: "exchanges/mail/#", allow-reject: true}]`, true).Effect.Subscriptions
-	if got := fmt.Sprint(preview); len(preview) != 2 || strings.Count(got, "overflow reject drop-oldest") != 2 {
-		t.Errorf("the preview lists %s, want the new mode of casual and work", got)
+	if got := fmt.Sprint(preview); len(preview) != 3 || strings.Count(got, "overflow reject drop-oldest") != 3 {
+		t.Errorf("the preview lists %s, want the new mode of casual, work and short", got)
 	}
 }
 
@@ -300,6 +307,17 @@ func TestG13FirstBindingNeedsTheRightToDeleteTheQueue(t *testing.T) {
 
 	shop.want("PUT /queues/app.own", plainQueue, "201", "")
 	rival.want("POST /bindings", binding("amq.direct", "app.own", "a"), "403", "another user has created it")
+	n.apply(`queues: [{address: app.own, max-messages: 5}]`, false)
+	rival.want("POST /bindings", binding("amq.direct", "app.own", "a"), "403", "role operator")
+	shop.declareExchange("orders", "direct")
+	shop.want("POST /bindings", binding("orders", "app.own", "a"), "204", "")
+	shop.route("orders", "a", true)
+	shop.want("DELETE /exchanges/orders", nil, "204", "")
+	shop.want("PUT /queues/app.expiring", argument("x-expires", time.Hour.Milliseconds()), "201", "")
+	shop.want("POST /bindings", binding("amq.fanout", "app.expiring", ""), "204", "")
+	shop.route("amq.fanout", "", true)
+	expire := admin.SetLimitsRequest{SubscriptionRef: admin.SubscriptionRef{Name: "app.expiring"}, Limits: model.Limits{ExpiresAfterMS: 1}}
+	_, _ = n.client().SetLimits(t.Context(), expire) // the queue may expire before the response describes it
 	shop.send(shop.sender("/queues/app.used"), message("job"))
 	rival.want("POST /bindings", binding("amq.direct", "app.used", "a"), "403", "it has been used; bind a new queue")
 	for range 2 {
@@ -317,6 +335,8 @@ func TestG13FirstBindingNeedsTheRightToDeleteTheQueue(t *testing.T) {
 	for _, want := range []string{
 		`"action":"bind","queue":"app.prepared","exchange":"amq.direct","key":"a/b","messages":0`,
 		`"action":"unbind","queue":"app.prepared","exchange":"amq.direct","key":"a/b","messages":1`,
+		`"action":"unbind","queue":"app.own","exchange":"orders","messages":1`,
+		`"owner":"shop","messages":1`, // of app.expiring
 		`"queue":"app.brief","messages":1`,
 	} {
 		waitFor(t, "one audit record with "+want, func() bool {
