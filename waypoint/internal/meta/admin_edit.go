@@ -54,7 +54,8 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 		}
 		// The new bindings count too, so that the result does not depend on the order in which a client binds. And the request
 		// counts, because the queue may have lost the mode with its last binding.
-		expectsReject := rejectsWith(s.Address) || rejectsWith(model.JoinList(addedBindings)) || requested.Overflow == model.OverflowReject
+		rejectsNow := !model.IsUnbound(s.Address) && rejectsWith(s.Address)
+		expectsReject := rejectsNow || rejectsWith(model.JoinList(addedBindings)) || requested.Overflow == model.OverflowReject
 		if expectsReject && !rejectsWith(in.Address) {
 			return errEndsReject(s.Name, in.Address)
 		}

@@ -108,7 +108,7 @@ func ownRule(policy *model.Policy, address string) *model.Rule {
 func errEndsReject(name, bindings string) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q should reject messages when it is full, but with the bindings %.300q it would "+
 		"drop them, so that it cannot stop other subscribers; set default-overflow: reject in the policy's rule for each binding, "+
-		"or give the queue the overflow mode drop-oldest (x-overflow: drop-head)", name, bindings)
+		"or run `posthouse queue set NAME --overflow drop-oldest`, or create the queue with x-overflow: drop-head", name, bindings)
 }
 
 // expiresOnlyIfEmpty is ExpiresOnlyIfEmpty for any subscription. It is false unless s is a bound queue.

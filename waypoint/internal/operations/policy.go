@@ -59,7 +59,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		Discarding: beginToDiscard(from, to),
 	}
 	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to),
-		queueAgeWarnings(to), chainWarnings(to), declarationWarnings(from, to, all))
+		queueAgeWarnings(to), chainWarnings(to), declarationWarnings(from, to, all), unprotectedQueueWarnings(to, all))
 	for i := range all {
 		s := all[i]
 		if s.State == meta.Removing.String() {
@@ -238,6 +238,36 @@ func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo
 				warnings = append(warnings, fmt.Sprintf("clients may be unable to declare queues such as %q again once those expire or are "+
 					"deleted, because %s; change the clients' arguments, or allow them", s.Name, refusal))
 			}
+		}
+	}
+	return warnings
+}
+
+// unprotectedQueueWarnings names the bound queues that would drop messages of an address whose rule has default-overflow: reject,
+// because that rule does not cover all of their bindings. There is one warning for each such rule. The policy must be prepared.
+func unprotectedQueueWarnings(policy *model.Policy, all []*pb.SubscriptionInfo) (warnings []string) {
+	var dropping []*pb.SubscriptionInfo
+	for _, s := range all {
+		if s.Bound && rpc.Limits(s.RequestedLimits).Overflow == model.OverflowUnset && !model.IsUnbound(s.Address) {
+			if limits, _ := policy.Resolve(s.Address, model.Limits{}); limits.Overflow != model.OverflowReject {
+				dropping = append(dropping, s)
+			}
+		}
+	}
+	for _, rule := range policy.Rules {
+		if rule.Defaults.Overflow != model.OverflowReject || !strings.HasPrefix(rule.Pattern, model.ExchangePrefix) {
+			continue
+		}
+		var names []string
+		for _, s := range dropping {
+			if model.AnyElement(s.Address, func(binding string) bool { return model.Overlap(rule.Pattern, binding) }) {
+				names = append(names, s.Name)
+			}
+		}
+		if len(names) > 0 {
+			warnings = append(warnings, fmt.Sprintf("%s: default-overflow: reject does not apply to %d of the bound queues, such as %q, "+
+				"because they also get messages of other addresses; give those the same default-overflow, or use separate queues",
+				rule.Pattern, len(names), slices.Min(names)))
 		}
 	}
 	return warnings

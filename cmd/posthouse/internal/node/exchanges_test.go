@@ -245,6 +245,17 @@ func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) 
 	if got := fmt.Sprint(preview); len(preview) != 3 || strings.Count(got, "overflow reject drop-oldest") != 3 {
 		t.Errorf("the preview lists %s, want the new mode of casual, work and short", got)
 	}
+
+	// A rule that comes after the bindings cannot be refused for them, so it gets a warning.
+	m.bindNew("news", "mixed", "a", "b")
+	warnings := n.apply(`policies: [{pattern: exchanges/news/b, default-overflow: reject}]`, true).Effect.Warnings
+	if got := fmt.Sprint(warnings); !strings.Contains(got, `does not apply to 1 of the bound queues, such as "mixed"`) {
+		t.Errorf("the preview warns of %s, but not of the queue mixed", got)
+	}
+
+	// A queue that has only inherited reject can move to another exchange.
+	m.unbind("jobs", "work", "a")
+	m.want("POST /bindings", binding("news", "work", "a"), "204", "")
 }
 
 func TestG01BoundQueueExpiresWithMessagesOnlyIfItsOwnLimitSaysSo(t *testing.T) {
