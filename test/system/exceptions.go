@@ -453,9 +453,12 @@ func (f *facts) probeException(p *probe, step *probeStep, consumed []period) exc
 		link.ended = min(link.ended, step.observed.ended)
 		return f.mayBeOutage(Router, link) || f.mayHaveElected(link)
 	}
+	hasUnknownGap := slices.ContainsFunc(step.arrivals, func(a probeArrival) bool { return a.gap != nil && a.gap.isUnknown })
 	switch {
 	case f.quorumMayLackSpace(life):
 		return diskWasShort
+	case hasUnknownGap && f.isDisturbed(life):
+		return lostElsewhere // the probe was created or edited while a node was unreachable
 	case slices.ContainsFunc(consumed, mayBeAbsent):
 		return absentConsumer
 	case hasLifetimes && (f.mayBeOutage(Router, life) || f.earlyExpiryException(life, never) != none):
