@@ -40,7 +40,7 @@ type durableLink struct {
 	claim     *management.Claim // nil unless the queue is exclusive to the link's connection
 	lookup    *lookup           // nil unless request.Lookup is set
 
-	addsRouting bool // the link is a queue consumer of one of RabbitMQ's clients; see content.AddRouting
+	addsRouting bool // the link is a queue consumer of one of RabbitMQ's clients; see addRouting
 
 	permissions func() *auth.Permissions // the current ones of the link
 
@@ -283,7 +283,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		d.head = out.Prefix
 	}
 	if d.addsRouting && out.Format == wire.FormatAMQP {
-		out.Prefix, out.Tail = content.AddRouting(out.Prefix, out.Tail, d.request.Source.Address)
+		out.Prefix, out.Tail = addRouting(out.Prefix, out.Tail, d.request.Source.Address)
 	}
 	size := uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize
 	if limit := d.request.MaxMessageSize; limit != 0 && size > limit {

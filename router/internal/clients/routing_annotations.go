@@ -1,8 +1,9 @@
-package content
+package clients
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -12,18 +13,18 @@ const (
 	annotationRoutingKey amqp.Symbol = "x-routing-key"
 )
 
-// AddRouting adds RabbitMQ's annotations for the exchange and the routing key to a result of StoredHead. queue is the address
+// addRouting adds RabbitMQ's annotations for the exchange and the routing key to a result of content.StoredHead. queue is the address
 // of the consumer's queue. A message whose annotations cannot be edited is returned unchanged.
 //
 // It works on the encoded message, because an edge router has nothing else.
-func AddRouting(head, tail []byte, queue string) (newHead, newTail []byte) {
+func addRouting(head, tail []byte, queue string) (newHead, newTail []byte) {
 	var s amqp.Sections
 	var err error
 	if len(head) > 0 {
 		err = s.Scan(head)
 		newTail = tail
 	} else {
-		err = ScanHead(&s, tail)
+		err = content.ScanHead(&s, tail)
 		newTail = s.Tail()
 	}
 	if err != nil {
