@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
@@ -94,4 +95,23 @@ func TestImportFailsIfAcceptedMessagesAreNotStored(t *testing.T) {
 	wantFailure(t, node, 3, []string{"keep the originals", "stored only 1 of 3"}, "pub", topic, "--import", file)
 	run(t, node, "subscription", "create", unique("america"), topic, "--selector", "region = 'us'")
 	run(t, node, "pub", topic, "--import", file)
+}
+
+func TestImportFailsIfMessagesHaveExpired(t *testing.T) {
+	t.Parallel()
+	node := shared.For(t).Nodes[0]
+	var export bytes.Buffer
+	// The last time is from a monotonic clock, as oslo.messaging sends it, and does not count.
+	for _, expiry := range []time.Time{time.Now().Add(-time.Hour), time.Now().Add(time.Hour), time.UnixMilli(3_600_000)} {
+		properties := amqp.Properties{AbsoluteExpiryTime: amqp.Some(expiry.UnixMilli())}
+		m := amqp.Message{Properties: &properties, Value: "order"}
+		_ = json.NewEncoder(&export).Encode(map[string]any{"encoded": m.Append(nil)})
+	}
+	file := filepath.Join(t.TempDir(), "orders.jsonl")
+	if err := os.WriteFile(file, export.Bytes(), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	queue := unique("jobs")
+	run(t, node, "queue", "create", queue)
+	wantFailure(t, node, 3, []string{"keep the originals", "absolute-expiry-time of 1 message has passed"}, "pub", queue, "--import", file)
 }

@@ -274,7 +274,12 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	}
 	counted, _ := in.limiter.Counted(cur)
 	admission := inspect.Admission{IsRefusing: in.backpressure.IsRefusing(cur), RoomNeeded: in.backpressure.RoomNeeded(cur.Sub)}
-	return append(inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, admission), stalls...)
+	limitStalls := inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, admission)
+	if len(limitStalls) > 0 {
+		// If nothing has been stored yet, the limit is the reason, so the advice to check the address would mislead.
+		stalls = slices.DeleteFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallNoMessagesYet })
+	}
+	return append(limitStalls, stalls...)
 }
 
 // publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.

@@ -85,7 +85,9 @@ func (l *Leader) Dropping() (recent, suspended []string) {
 // Rejecting returns the names of the subscriptions that reject publishes at a limit. It visits all subscriptions.
 func (l *Leader) Rejecting() (names []string) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
-	for cur := range l.cfg.Machine.CursorsExcept(func(uint64, bool) bool { return true }) {
+	// An empty backlog rejects only what exceeds its limits alone, such as a large transaction. refusing lists those backlogs.
+	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
+	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
 		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {
 			names = append(names, cur.Name)
 		}

@@ -126,6 +126,25 @@ func TestG18FullQueueSaysSoFirstAndRaisesACondition(t *testing.T) {
 	}
 }
 
+func TestG18EmptyQueueThatRejectsEveryMessageRaisesACondition(t *testing.T) {
+	t.Parallel()
+	api := start(t).client()
+	if _, err := api.CreateQueue(t.Context(), admin.CreateQueueRequest{Address: "jobs", Limits: model.Limits{MaxBytes: 1024}}); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := api.Publish(t.Context(), admin.PublishRequest{Address: "jobs", Text: strings.Repeat("x", 2048)}); err == nil {
+		t.Fatal("the queue has accepted a message that is larger than its max-bytes")
+	}
+	waitFor(t, "a warning about the queue", func() bool {
+		cluster, _ := api.ClusterDetails(t.Context())
+		return slices.ContainsFunc(cluster.Warnings(), func(c admin.Condition) bool { return c.Kind == admin.Rejecting })
+	})
+	why, err := api.Diagnose(t.Context(), admin.SubscriptionRef{Name: "jobs"})
+	if err != nil || why.Reasons[0].Reason != "rejecting" || strings.Contains(why.Text, "check the address") {
+		t.Errorf("got %q, %v; want the limit as the reason, and no advice about the address", why.Text, err)
+	}
+}
+
 // The alert PosthouseQueueHasNoConsumers relies on this metric.
 func TestWorkQueueMetricLeavesOutDeadLetterQueuesAndSubscriptions(t *testing.T) {
 	t.Parallel()

@@ -1,8 +1,6 @@
 package message
 
 import (
-	"time"
-
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
@@ -16,9 +14,6 @@ const (
 	maxDelay        = 100 * 365 * 24 * 3600 * 1000 // milliseconds
 	maxDeliveryTime = 3 * maxDelay                 // Unix milliseconds, in the year 2269
 )
-
-// firstAMQP is the publication date of AMQP 1.0 in Unix milliseconds.
-var firstAMQP = time.Date(2011, time.October, 7, 0, 0, 0, 0, time.UTC).UnixMilli()
 
 // Head are the fields of a message that its record repeats, so that dispatch and limits need not read its
 // payload.
@@ -46,18 +41,13 @@ func ParseHead(address string, payload []byte, clock clustertime.Clock) Head {
 	}
 }
 
-// expiryOf returns a message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4). It ignores values that cannot be
-// meant: a ttl of 0, which means "none" to JMS and most clients, and a time before firstAMQP, which oslo.messaging
-// sends from a monotonic clock along with a correct ttl.
+// expiryOf returns a message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4). A ttl of 0 means "none", as it does to JMS and
+// most clients.
 func expiryOf(s *amqp.Sections, h amqp.Header) (expiry shard.Expiry) {
 	if h.TTL.Set {
 		expiry.TTL = h.TTL.Value
 	}
-	if v, err := s.Property(amqp.PropertyAbsoluteExpiryTime); err == nil && v != nil {
-		if at, ok := v.Timestamp(); ok && at >= firstAMQP {
-			expiry.Until = at
-		}
-	}
+	expiry.Until = s.ExpiryTime()
 	return expiry
 }
 

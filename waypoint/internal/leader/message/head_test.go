@@ -2,12 +2,14 @@ package message
 
 import (
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 func TestParseHeadReadsTheExpiryAndIgnoresInvalidTimes(t *testing.T) {
+	firstAMQP := time.Date(2011, time.October, 7, 0, 0, 0, 0, time.UTC).UnixMilli()
 	header := func(ttl uint32) *amqp.Header { return &amqp.Header{TTL: amqp.Some(ttl)} }
 	until := func(ms int64) *amqp.Properties { return &amqp.Properties{AbsoluteExpiryTime: amqp.Some(ms)} }
 	for _, x := range []struct {

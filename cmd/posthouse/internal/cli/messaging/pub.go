@@ -44,6 +44,7 @@ type pub struct {
 
 	dedup    dedupTracker // used with --producer
 	imported []uint64     // with --import, the "sequence" of each line that has been read
+	expired  int          // with --import, how many of those lines have a message that had already expired
 }
 
 // messageFlags are the flags that set parts of a message.
@@ -77,7 +78,7 @@ An import fails before it sends anything if ADDRESS has no queue, subscription o
 counters of the backlogs, and exits with 3 if they show that a limit or a selector has lost messages. If selectors divide the
 messages among several subscriptions, the counters prove nothing, and the command only warns. These checks need the admin API
 and the role monitor. Without those, write ADDRESS as /queues/NAME, which creates the queue if necessary, and count the messages
-yourself.`,
+yourself. An import also exits with 3 if the absolute-expiry-time of any message has passed.`,
 		Example: `  posthouse pub orders 'order 4711'
   posthouse pub orders --count 100000 --size 1KiB --window 1000
   tail -f app.log | posthouse pub logs --lines
@@ -187,8 +188,8 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 		// Also check an import that has stopped, because its continuation does not check the earlier messages.
 		warnings, notStored := importedTo.checkStored(cmd.Context(), uint64(result.Accepted))
 		fmt.Fprint(p.stderr, warnings)
-		if notStored != nil {
-			err = exit.With(exit.Unsent, errors.Join(err, notStored))
+		if lost := errors.Join(notStored, p.checkExpiry()); lost != nil {
+			err = exit.With(exit.Unsent, errors.Join(err, lost))
 		}
 	}
 	if err != nil {

@@ -12,12 +12,14 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -77,8 +79,32 @@ func (p *pub) importSource(input io.Reader) (func() (client.Message, error), err
 			return client.Message{}, errors.New("the field \"encoded\" is missing; use the output of `posthouse subscription export`")
 		}
 		p.imported = append(p.imported, exported.Sequence)
+		if hasExpired(exported.Encoded) {
+			p.expired++
+		}
 		return client.Message{Verbatim: exported.Encoded}, nil
 	}, nil
+}
+
+// hasExpired reports whether the absolute-expiry-time of an encoded message has passed.
+func hasExpired(encoded []byte) bool {
+	var sections amqp.Sections
+	if _, err := sections.ScanHead(encoded); err != nil {
+		return false // the node rejects a malformed message, and says why
+	}
+	expiry := sections.ExpiryTime()
+	return expiry != 0 && expiry <= time.Now().UnixMilli()
+}
+
+// checkExpiry returns an error if the import has read expired messages. The counters of the destination cannot show this loss
+// in time, because a backlog stores such a message first, and drops it a little later.
+func (p *pub) checkExpiry() error {
+	if p.expired == 0 {
+		return nil
+	}
+	return fmt.Errorf("keep the originals: the absolute-expiry-time of %s has passed, and expired messages are never delivered; "+
+		"to keep them, give the destination a dead-letter-address and dead-letter-expired: true, and import again",
+		human.Plural(p.expired, "message"))
 }
 
 // explainStop adds the line number to the error of an import that has failed, and returns advice on how to continue.
