@@ -110,7 +110,9 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	}
 	if requested.Overflow == OverflowReject && !rule.AllowReject && defaults.Overflow != OverflowReject {
 		effective.Overflow = defaults.Overflow
-		reason := "the " + rule.name() + " does not allow reject; set allow-reject: true there, or choose another mode"
+		// The policy's default has no field allow-reject, so the remedy always needs a rule.
+		reason := fmt.Sprintf("the %s does not allow reject; set allow-reject: true in a rule for %.200q, or choose another mode",
+			rule.name(), address)
 		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
 	}
 	return effective, adjusted

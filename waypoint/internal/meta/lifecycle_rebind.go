@@ -58,8 +58,20 @@ func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
 			lc.leases.notifyLoss(edited)
 			lc.log.Info("edited a durable subscription", "subscription", s.Name(), "id", s.ID,
 				"address", s.Address, "new-address", edited.Address, "selector", s.Selector, "new-selector", edited.Selector)
+			lc.logOverflowChange(s, edited)
 		}
 		t.busy = false
 		lc.advance(s.ID)
 	})
+}
+
+// logOverflowChange logs that a change of bindings has given a bound queue another overflow mode. Removing a binding is never
+// refused, so it can end the mode reject.
+func (lc *lifecycle) logOverflowChange(before, after *Subscription) {
+	policy, _ := lc.machine.Policy()
+	limits, _ := resolveFor(policy, after.Address, after.requested(), after.limitsKind())
+	if after.Identity.Bound && limits.Overflow != before.Limits.Overflow {
+		lc.log.Info("a queue takes the overflow mode of its changed bindings", "queue", after.Name(), "bindings", after.Address,
+			"overflow", limits.Overflow.String())
+	}
 }

@@ -207,8 +207,8 @@ func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) 
 	m.route("news", "a", true)
 	m.want("GET /queues/forgotten", nil, "200", "message_count:1 ")
 	reject := admin.SetLimitsRequest{SubscriptionRef: forgotten, Limits: model.Limits{Overflow: model.OverflowReject}}
-	if _, err := n.client().SetLimits(t.Context(), reject); err == nil || !strings.Contains(err.Error(), "allow-reject") {
-		t.Errorf("setting the overflow mode reject returned %v, want a refusal that names allow-reject", err)
+	if _, err := n.client().SetLimits(t.Context(), reject); !strings.Contains(fmt.Sprint(err), `in a rule for "exchanges/news/a"`) {
+		t.Errorf("setting the overflow mode reject returned %v, want a refusal that names the rule to add", err)
 	}
 
 	// Neither a client's nor an operator's choice of reject is replaced silently.
@@ -253,8 +253,15 @@ func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) 
 		t.Errorf("the preview warns of %s, but not of the queue mixed", got)
 	}
 
-	// A queue that has only inherited reject can move to another exchange.
+	// Unbinding first does not get around the refusal, because the queue may still hold jobs. The remedy in the refusal works.
 	m.unbind("jobs", "work", "a")
+	m.want("POST /bindings", binding("news", "work", "a"), "400", refusal)
+	dropOldest := admin.SetLimitsRequest{
+		SubscriptionRef: admin.SubscriptionRef{Name: "work"}, Limits: model.Limits{Overflow: model.OverflowDropOldest},
+	}
+	if _, err := n.client().SetLimits(t.Context(), dropOldest); err != nil {
+		t.Fatal(err)
+	}
 	m.want("POST /bindings", binding("news", "work", "a"), "204", "")
 }
 
