@@ -454,10 +454,14 @@ func (f *facts) probeException(p *probe, step *probeStep, consumed []period) exc
 		return f.mayBeOutage(Router, link) || f.mayHaveElected(link)
 	}
 	hasUnknownGap := slices.ContainsFunc(step.arrivals, func(a probeArrival) bool { return a.gap != nil && a.gap.isUnknown })
+	wasCreatedInAFault := f.isDisturbed(period{p.created, p.steps[0].acted.began})
+	wasEditedInAFault := slices.ContainsFunc(p.steps, func(s *probeStep) bool {
+		return s.action == doEdit && s.acted.began <= step.acted.began && f.isDisturbed(s.acted)
+	})
 	switch {
 	case f.quorumMayLackSpace(life):
 		return diskWasShort
-	case hasUnknownGap && f.isDisturbed(life):
+	case hasUnknownGap && (wasCreatedInAFault || wasEditedInAFault):
 		return lostElsewhere // the probe was created or edited while a node was unreachable
 	case slices.ContainsFunc(consumed, mayBeAbsent):
 		return absentConsumer

@@ -23,20 +23,34 @@ type QueueAdmin interface {
 	// has configured, or that another user has created.
 	Delete(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
 	// Release removes a queue if it has the request's claim, and returns how many messages it had.
-	Release(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
+	Release(ctx context.Context, q QueueRequest) (MessageCount, *amqp.Error)
 
 	// Exchange returns the type of an exchange, or fails with amqp:not-found. If create is not empty, it first creates a missing
 	// exchange with that type, and charges it to user.
 	Exchange(ctx context.Context, name, user string, create model.ExchangeType) (model.ExchangeType, *amqp.Error)
 	// DeleteExchange removes an exchange and its bindings, if it exists. Only its creator or an operator may do that.
 	// It calls unbound for each queue that has lost bindings, with the queue's name and the size of its backlog.
-	DeleteExchange(ctx context.Context, name, user string, unbound func(queue string, messages uint64)) *amqp.Error
+	DeleteExchange(ctx context.Context, name, user string, unbound func(queue string, backlog MessageCount)) *amqp.Error
 	// Bind adds a binding to a queue, and returns once every later message that it selects will be stored. The first binding
 	// needs a queue without messages and consumers. The user must be allowed to delete that queue, unless it is an operator's
 	// and has never had a message.
 	Bind(ctx context.Context, q QueueRequest, b model.Binding) (BindingChange, *amqp.Error)
 	// Unbind removes a binding, if the queue has it. The messages that it has selected stay.
 	Unbind(ctx context.Context, q QueueRequest, b model.Binding) (BindingChange, *amqp.Error)
+}
+
+// MessageCount is the size of a queue's backlog, for an audit record.
+type MessageCount struct {
+	Messages uint64
+	Unknown  bool // the queue's shard has not answered, so the queue may have had more messages
+}
+
+// AuditValue returns the number of messages, or the string "unknown".
+func (c MessageCount) AuditValue() any {
+	if c.Unknown {
+		return "unknown"
+	}
+	return c.Messages
 }
 
 // BindingChange is the result of QueueAdmin.Bind and QueueAdmin.Unbind.

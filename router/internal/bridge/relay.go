@@ -467,8 +467,9 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 		return
 	}
 	if d.resend && r.trace.isRabbitMQ && r.spec.Direction == model.BrokerIn {
-		// The message was streamed, so only the broker can send it again.
-		r.stats.warn("a large message that cannot be stored now goes back to RabbitMQ, where a quorum queue discards it after 20 " +
+		// The rule has not kept the message's bytes, because the message was streamed or memory was short. So only the broker can
+		// send it again.
+		r.stats.warn("a message that cannot be stored now goes back to RabbitMQ, where a quorum queue discards it after 20 " +
 			"attempts by default; give that queue a policy with delivery-limit -1")
 	}
 	r.settleLocked(m, d.outcome, b)

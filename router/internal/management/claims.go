@@ -87,12 +87,13 @@ func (cs *claims) end(c *Claim) {
 		defer cs.account.Release(account.ConnectionMemory, claimMemory)
 		// The call retries by itself, and fails only when the node stops. The cluster then deletes the queue.
 		ctx := context.Background()
-		messages, err := cfg.Queues.Release(ctx, store.QueueRequest{Address: c.address, User: cs.actor.User, Claim: c.id})
+		backlog, err := cfg.Queues.Release(ctx, store.QueueRequest{Address: c.address, User: cs.actor.User, Claim: c.id})
 		if err != nil {
 			cfg.Logger.Debug("cannot delete an exclusive queue", "address", c.address, "error", err)
 		}
-		if messages > 0 {
-			cfg.Guard.AuditDeletion(ctx, cs.actor, "an exclusive queue has ended", "queue", model.QueueName(c.address), "messages", messages)
+		if backlog.Messages > 0 || backlog.Unknown {
+			cfg.Guard.AuditDeletion(ctx, cs.actor, "an exclusive queue has ended", "queue", model.QueueName(c.address),
+				"messages", backlog.AuditValue())
 		}
 	}()
 }

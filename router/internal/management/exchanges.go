@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/auth"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
@@ -50,8 +51,8 @@ func (r *request) onExchange(ctx context.Context, encoded string) *amqp.Error {
 	case predeclared[name] != "":
 		return invalidf("the exchange %q is built in, and cannot be deleted; unbind its queues instead", name)
 	}
-	err = r.cfg.Queues.DeleteExchange(ctx, name, r.actor.User, func(queue string, messages uint64) {
-		r.audit(nil, "action", "unbind", "queue", queue, "exchange", name, "messages", messages)
+	err = r.cfg.Queues.DeleteExchange(ctx, name, r.actor.User, func(queue string, backlog store.MessageCount) {
+		r.audit(nil, "action", "unbind", "queue", queue, "exchange", name, "messages", backlog.AuditValue())
 	})
 	r.audit(err, "action", "delete", "exchange", name)
 	return err

@@ -277,7 +277,7 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	limitStalls := inspect.LimitStalls(in.machine, cur, in.cfg.Raft, counted, admission)
 	if len(limitStalls) > 0 {
 		// If nothing has been stored yet, the limit is the reason, so the advice to check the address would mislead.
-		stalls = slices.DeleteFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallNoMessagesYet })
+		stalls = slices.DeleteFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallNoMessagesYet && s.Count == 0 })
 	}
 	return append(limitStalls, stalls...)
 }

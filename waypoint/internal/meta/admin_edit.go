@@ -52,9 +52,9 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 			limits, _ := resolveFor(policy, bindings, requested, limitsKindOf(s))
 			return limits.Overflow == model.OverflowReject
 		}
-		// A queue without bindings keeps the mode of its last exchange, because it may still hold that exchange's jobs.
-		// The new bindings count too, so that the result does not depend on the order in which a client binds. And the request
-		// counts, because the queue may have lost the mode with its last binding.
+		// The present mode counts even if the queue has no binding left, because the queue may still hold jobs. The new bindings
+		// count, so that the result does not depend on the order in which a client binds. And the request counts, because a queue
+		// loses the mode with its last binding if the rule covers only that binding's key.
 		expectsReject := rejectsWith(s.Address) || rejectsWith(model.JoinList(addedBindings)) || requested.Overflow == model.OverflowReject
 		if expectsReject && !rejectsWith(in.Address) {
 			return errEndsReject(s.Name, in.Address)

@@ -68,9 +68,12 @@ func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
 // logOverflowChange logs that a change of bindings has given a bound queue another overflow mode. Removing a binding is never
 // refused, so it can end the mode reject.
 func (lc *lifecycle) logOverflowChange(before, after *Subscription) {
+	if !after.Identity.Bound {
+		return
+	}
 	policy, _ := lc.machine.Policy()
 	limits, _ := resolveFor(policy, after.Address, after.requested(), after.limitsKind())
-	if after.Identity.Bound && limits.Overflow != before.Limits.Overflow {
+	if limits.Overflow != before.Limits.Overflow {
 		lc.log.Info("a queue takes the overflow mode of its changed bindings", "queue", after.Name(), "bindings", after.Address,
 			"overflow", limits.Overflow.String())
 	}

@@ -24,7 +24,7 @@ func (c clientQueues) Exchange(ctx context.Context, name, user string, create mo
 	return model.ExchangeType(x.GetType()), c.toAMQP(ctx, err)
 }
 
-func (c clientQueues) DeleteExchange(ctx context.Context, name, user string, unbound func(queue string, messages uint64)) *amqp.Error {
+func (c clientQueues) DeleteExchange(ctx context.Context, name, user string, unbound func(string, store.MessageCount)) *amqp.Error {
 	x, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{Name: name, User: user})
 	if err != nil || x.Type == "" {
 		return c.toAMQP(ctx, err)

@@ -59,7 +59,8 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		Discarding: beginToDiscard(from, to),
 	}
 	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to),
-		queueAgeWarnings(to), chainWarnings(to), declarationWarnings(from, to, all), unprotectedQueueWarnings(to, all))
+		queueAgeWarnings(to), chainWarnings(to), declarationWarnings(from, to, all),
+		narrowerRuleWarnings(to), unprotectedQueueWarnings(to, all))
 	for i := range all {
 		s := all[i]
 		if s.State == meta.Removing.String() {
@@ -243,24 +244,53 @@ func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo
 	return warnings
 }
 
+// protectsExchange reports whether a rule gives the queues that are bound to an exchange the overflow mode reject.
+func protectsExchange(rule *model.Rule) bool {
+	return rule.Defaults.Overflow == model.OverflowReject && strings.HasPrefix(rule.Pattern, model.ExchangePrefix)
+}
+
+// narrowerRuleWarnings names the rules that end the overflow mode reject for some keys of an exchange without saying so. A rule
+// inherits only from the policy's default, so a rule for "exchanges/jobs/eu.*" that only sets max-deliveries makes its queues drop
+// jobs, although the rule for "exchanges/jobs/#" has default-overflow: reject.
+func narrowerRuleWarnings(policy *model.Policy) (warnings []string) {
+	protecting := slices.DeleteFunc(slices.Clone(policy.Rules), func(r model.Rule) bool { return !protectsExchange(&r) })
+	for _, rule := range policy.Rules {
+		if rule.Defaults.Overflow != model.OverflowUnset || policy.Default.Defaults.Overflow == model.OverflowReject {
+			continue
+		}
+		if i := slices.IndexFunc(protecting, func(wider model.Rule) bool { return model.Match(wider.Pattern, rule.Pattern) }); i >= 0 {
+			warnings = append(warnings, fmt.Sprintf("%s: this rule does not inherit default-overflow: reject from %q, so its queues "+
+				"drop messages when they are full; set default-overflow in this rule too", rule.Pattern, protecting[i].Pattern))
+		}
+	}
+	return warnings
+}
+
 // unprotectedQueueWarnings names the bound queues that would drop messages of an address whose rule has default-overflow: reject,
 // because that rule does not cover all of their bindings. There is one warning for each such rule. The policy must be prepared.
 func unprotectedQueueWarnings(policy *model.Policy, all []*pb.SubscriptionInfo) (warnings []string) {
 	var dropping []*pb.SubscriptionInfo
 	for _, s := range all {
-		if s.Bound && rpc.Limits(s.RequestedLimits).Overflow == model.OverflowUnset && !model.IsUnbound(s.Address) {
+		hasBindings := s.Bound && !model.IsUnbound(s.Address) && s.State != meta.Removing.String()
+		if hasBindings && rpc.Limits(s.RequestedLimits).Overflow == model.OverflowUnset {
 			if limits, _ := policy.Resolve(s.Address, model.Limits{}); limits.Overflow != model.OverflowReject {
 				dropping = append(dropping, s)
 			}
 		}
 	}
 	for _, rule := range policy.Rules {
-		if rule.Defaults.Overflow != model.OverflowReject || !strings.HasPrefix(rule.Pattern, model.ExchangePrefix) {
+		if !protectsExchange(&rule) {
 			continue
+		}
+		getsProtectedMessages := func(binding string) bool {
+			// A narrower rule without reject is an exception to this rule. narrowerRuleWarnings checks that it is meant.
+			own := policy.For(binding)
+			isExempt := model.Match(rule.Pattern, own.Pattern) && own.Defaults.Overflow != model.OverflowReject
+			return model.Overlap(rule.Pattern, binding) && !isExempt
 		}
 		var names []string
 		for _, s := range dropping {
-			if model.AnyElement(s.Address, func(binding string) bool { return model.Overlap(rule.Pattern, binding) }) {
+			if model.AnyElement(s.Address, getsProtectedMessages) {
 				names = append(names, s.Name)
 			}
 		}

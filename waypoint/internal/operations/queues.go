@@ -137,31 +137,36 @@ func (c clientQueues) checkLevel(ctx context.Context) *amqp.Error {
 	return c.toAMQP(ctx, err)
 }
 
-func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) (messages uint64, _ *amqp.Error) {
+func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) (deleted store.MessageCount, _ *amqp.Error) {
 	// It looks again after each deletion, because a binding that was under way may have replaced the queue.
 	for {
 		s, err := c.findRecord(ctx, q.Address)
 		if isNotFound(err) || (err == nil && !proto.Equal(s.Claim, c.claimOf(q))) {
-			return messages, nil
+			return deleted, nil
 		}
 		if err == nil {
-			messages += c.countBacklog(ctx, s)
+			backlog := c.countBacklog(ctx, s)
+			deleted.Messages += backlog.Messages
+			deleted.Unknown = deleted.Unknown || backlog.Unknown
 			err = c.admin.deleteFound(ctx, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id), Now: true})
 		}
 		if err != nil {
-			return messages, c.toAMQP(ctx, err)
+			return deleted, c.toAMQP(ctx, err)
 		}
 	}
 }
 
-// countBacklog returns the number of messages in a queue, or 0 if its shard is stopped or no longer has it. A stopped shard must
-// not keep an exclusive queue from being deleted.
-func (c clientQueues) countBacklog(ctx context.Context, s *pb.SubscriptionInfo) uint64 {
+// countBacklog returns the number of messages in a queue. It does not fail, because a stopped shard must not keep an exclusive
+// queue from being deleted.
+func (c clientQueues) countBacklog(ctx context.Context, s *pb.SubscriptionInfo) store.MessageCount {
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, c.admin.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.Id}})
-	if err != nil || len(resp.Stats) == 0 {
-		return 0
+	switch {
+	case err != nil:
+		return store.MessageCount{Unknown: true}
+	case len(resp.Stats) == 0:
+		return store.MessageCount{} // the shard no longer has the queue
 	}
-	return resp.Stats[0].Messages
+	return store.MessageCount{Messages: resp.Stats[0].Messages}
 }
 
 func (c clientQueues) Get(ctx context.Context, q store.QueueRequest) (store.QueueInfo, *amqp.Error) {

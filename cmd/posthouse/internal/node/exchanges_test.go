@@ -253,6 +253,17 @@ func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) 
 		t.Errorf("the preview warns of %s, but not of the queue mixed", got)
 	}
 
+	// A narrower rule gets a warning if it ends reject without choosing another mode.
+	const wideRule = `{pattern: "exchanges/jobs/#", default-overflow: reject}`
+	warnings = n.apply(`policies: [`+wideRule+`, {pattern: exchanges/jobs/a, default-max-messages: 5}]`, true).Effect.Warnings
+	if len(warnings) != 1 || !strings.Contains(warnings[0], "exchanges/jobs/a: this rule does not inherit default-overflow: reject") {
+		t.Errorf("the preview warns of %q, want one warning about the narrower rule", warnings)
+	}
+	warnings = n.apply(`policies: [`+wideRule+`, {pattern: exchanges/jobs/a, default-overflow: drop-oldest}]`, true).Effect.Warnings
+	if len(warnings) > 0 {
+		t.Errorf("the preview warns of %q, although the narrower rule chooses its mode", warnings)
+	}
+
 	// Unbinding first does not get around the refusal, because the queue may still hold jobs. The remedy in the refusal works.
 	m.unbind("jobs", "work", "a")
 	m.want("POST /bindings", binding("news", "work", "a"), "400", refusal)

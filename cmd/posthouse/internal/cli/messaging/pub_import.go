@@ -102,9 +102,8 @@ func (p *pub) checkExpiry() error {
 	if p.expired == 0 {
 		return nil
 	}
-	return fmt.Errorf("keep the originals: the absolute-expiry-time of %s has passed, and expired messages are never delivered; "+
-		"to keep them, give the destination a dead-letter-address and dead-letter-expired: true, and import again",
-		human.Plural(p.expired, "message"))
+	return fmt.Errorf("keep the originals: the absolute-expiry-time of %s has passed, so they will not be delivered; "+
+		"they are dropped, unless the destination has dead-letter-expired: true", human.Plural(p.expired, "message"))
 }
 
 // explainStop adds the line number to the error of an import that has failed, and returns advice on how to continue.

@@ -142,10 +142,10 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 	}
 	slices.Sort(drops)
 	switch {
-	case storedInOne < accepted && len(after) >= admin.MaxAddressRows:
-		return fmt.Sprintf(unchecked, fmt.Sprintf("the admin API lists only %d of the subscriptions", admin.MaxAddressRows)), nil
 	case storedInOne < accepted && len(drops) > 0:
 		return "", fmt.Errorf("the messages were accepted, but keep the originals: %s", strings.Join(drops, "; "))
+	case storedInOne < accepted && len(after) >= admin.MaxAddressRows:
+		return fmt.Sprintf(unchecked, fmt.Sprintf("the admin API lists only %d of the subscriptions", admin.MaxAddressRows)), nil
 	case storedInAll < accepted:
 		return "", fmt.Errorf("the messages were accepted, but keep the originals: the backlogs on %q stored only %d of %d, "+
 			"probably because no selector matches the others; see `posthouse address show %s`", d.address, storedInAll, accepted, d.address)
