@@ -3,6 +3,7 @@ package model
 import (
 	"cmp"
 	"fmt"
+	"strings"
 )
 
 // maxInFlight caps max-in-flight regardless of policy. A link's router reports all its deliveries to each new leader.
@@ -110,12 +111,23 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	}
 	if requested.Overflow == OverflowReject && !rule.AllowReject && defaults.Overflow != OverflowReject {
 		effective.Overflow = defaults.Overflow
-		// The policy's default has no field allow-reject, so the remedy always needs a rule.
-		reason := fmt.Sprintf("the %s does not allow reject; set allow-reject: true in a rule for %.200q, or choose another mode",
-			rule.name(), address)
+		reason := fmt.Sprintf("the %s does not allow reject; set allow-reject: true in %s, or choose another mode",
+			rule.name(), rulesToChange(address))
 		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
 	}
 	return effective, adjusted
+}
+
+// rulesToChange describes the rules in which an operator can allow reject for an address, pattern or list. The policy's default
+// has no field allow-reject, and a rule's pattern cannot be a list.
+func rulesToChange(address string) string {
+	switch {
+	case strings.HasPrefix(address, ExchangePrefix):
+		return `a rule with the pattern "` + ExchangePrefix + `NAME/#" for each of its exchanges`
+	case IsList(address):
+		return "a rule for each of its addresses"
+	}
+	return fmt.Sprintf("a rule for %.200q", address)
 }
 
 // capRemedy tells an operator how to raise the cap that holds the named limit at the value granted.

@@ -207,7 +207,7 @@ func TestG15FullBoundQueueStopsItsExchangeOnlyIfThePolicyAllowsIt(t *testing.T) 
 	m.route("news", "a", true)
 	m.want("GET /queues/forgotten", nil, "200", "message_count:1 ")
 	reject := admin.SetLimitsRequest{SubscriptionRef: forgotten, Limits: model.Limits{Overflow: model.OverflowReject}}
-	if _, err := n.client().SetLimits(t.Context(), reject); !strings.Contains(fmt.Sprint(err), `in a rule for "exchanges/news/a"`) {
+	if _, err := n.client().SetLimits(t.Context(), reject); !strings.Contains(fmt.Sprint(err), `"exchanges/NAME/#"`) {
 		t.Errorf("setting the overflow mode reject returned %v, want a refusal that names the rule to add", err)
 	}
 
