@@ -250,10 +250,12 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 // awaitLimits responds once the subscription is active and its shard has the current limits.
 func (as *adminService) awaitLimits(q *request, id uint64) {
 	s := as.machine.sub(id)
+	// The end of an edit starts to commit the limits of the new address. Until that is applied, the two versions are still equal.
+	_, isChanging := as.lifecycle.changing[id]
 	switch {
 	case s == nil:
 		q.fail(rpc.Errorf(amqp.ErrCondResourceDeleted, "the subscription was removed"))
-	case s.State == Active && s.ShardLimitsVersion == s.LimitsVersion:
+	case s.State == Active && s.ShardLimitsVersion == s.LimitsVersion && !isChanging:
 		q.respond(as.info(s))
 	default:
 		as.lifecycle.park(id, q, func() { as.awaitLimits(q, id) })

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 func (s *simShards) rebind(req *pb.RebindRequest) error {
@@ -215,6 +216,20 @@ func (c *cluster) stallEdit(id uint64, address string) (finish func()) {
 		<-result // it fails after a deletion, although the edit continues
 		c.until("the edit has finished", func() bool { return c.machine().sub(id).Address == address })
 	}
+}
+
+// A bound queue depends on this: its new overflow mode must be in force when the binding is answered.
+func TestEditIsAnsweredAfterTheLimitsOfTheNewAddressApply(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		const higherLimit = 500_000
+		c.setPolicy(model.Policy{Rules: []model.Rule{{Pattern: "a.new", Defaults: model.Limits{MaxMessages: higherLimit}}}})
+		id := c.open(attachRequest("l", "a.old", c.routers[0])).Sub
+		edited, err := rpc.Call[*pb.SubscriptionInfo](t.Context(), c.client, rpc.MetaGroup, &pb.EditSubscriptionRequest{Id: id, Address: "a.new"})
+		wantGranted(t, err)
+		if got := rpc.Limits(edited.Limits).MaxMessages; got != higherLimit {
+			t.Errorf("max-messages is %d when the edit is answered, want %d", got, higherLimit)
+		}
+	})
 }
 
 func TestChangeDuringAnEditIsJudgedOnTheNewAddress(t *testing.T) {
