@@ -132,3 +132,18 @@ func TestG06LeadingWildcardFindsTheDeadLetterAddressOfAnyRule(t *testing.T) {
 		}
 	}
 }
+
+// A wrong answer makes a leader treat max-age as it does with dead letters, and makes a preview warn of dead letters that never existed.
+func TestG18PatternGetsNoDeadLetterAddressFromARuleForOtherAddresses(t *testing.T) {
+	p := &Policy{Rules: []Rule{
+		{Pattern: "exchanges/jobs/#", DeadLetterAddress: "dlq"}, {Pattern: "exchanges/jobs/logs.#"}, {Pattern: "dlq", Type: Queue},
+	}}
+	p.Prepare()
+	for pattern, want := range map[string]string{
+		"exchanges/#": "dlq", "exchanges/*/eu": "dlq", "exchanges/jobs/eu.*": "dlq", "exchanges/news/#": "", "exchanges/jobs/logs.*": "",
+	} {
+		if got := p.DeadLetterAddressFor(pattern, false); got != want {
+			t.Errorf("%s: got the dead-letter address %q, want %q", pattern, got, want)
+		}
+	}
+}

@@ -244,11 +244,10 @@ func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
 	}
 	to := p.For(address).deadLetterAddress(expired)
 	if to == "" && IsPattern(address) {
-		first, _, _ := cutSegment(address)
 		for _, rule := range p.deadLetterRules {
-			word, _, _ := cutSegment(rule.Pattern)
-			mayOverlap := word == first || word == "*" || BeginsWithWildcard(address)
-			if to == "" && mayOverlap {
+			// Of the rules that cover the whole pattern, only the most specific one applies, and For has found that one.
+			coversPart := Overlap(rule.Pattern, address) && !Match(rule.Pattern, address)
+			if to == "" && coversPart {
 				to = rule.deadLetterAddress(expired)
 			}
 		}

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -65,7 +66,10 @@ func TestManualListsTheDifferencesFromRabbitMQ(t *testing.T) {
 	testenv.SoakOnly(t)
 	rows := readDifferences(t)
 	rabbitMQ := cluster.StartRabbitMQ(t, cluster.RabbitMQ{Definitions: rabbitDefinitions}).Address
-	posthouse := cluster.Start(t, cluster.Options{}).Nodes[1].AMQP
+	nodes := cluster.Start(t, cluster.Options{})
+	// A new leader flags the messages that the old one may have sent, so no leader may move while the probes run.
+	nodes.WaitBalanced(time.Minute)
+	posthouse := nodes.Nodes[1].AMQP
 
 	var running sync.WaitGroup
 	slots := make(chan struct{}, parallelProbes)
