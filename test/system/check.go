@@ -126,9 +126,11 @@ func (c checker) dropsAreReported(b *backlog) {
 		isMissed := m.sent.began < c.drained && !c.wasSettled(b, m, c.reported, accepted, rejected)
 		switch {
 		case !isMissed:
+		case c.allows(c.silenceException(b, m)):
+			// This comes first, because a message that was never stored is not among the supersessions that the backlog has counted.
 		case supersessions > 0 && c.mayBeSuperseded(b, m) && c.allows(superseded):
 			supersessions--
-		case !c.allows(c.silenceException(b, m)):
+		default:
 			missed = append(missed, m)
 		}
 	}

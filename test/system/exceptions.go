@@ -316,12 +316,16 @@ func (f *facts) mayHaveAbsentConsumer(b *backlog, within period) bool {
 	// A new leader's grace time can end in the next outage, which begins another.
 	outage := within
 	isOutage := false
+	wasRevoked := b.flow != nil && slices.ContainsFunc(absences(f.permissionChanges(b.owner, b.flow), revoke, grant), func(p period) bool {
+		return p.extended(reattachGrace).overlaps(within)
+	})
 	for _, fault := range slices.Backward(f.faults) {
 		isFailover := fault.mayMoveLeaders() || fault.node == Router || fault.node == Edge
 		aftermath := settleTime + reattachGrace
-		if slices.Contains(b.changes, deletion) {
-			// A deletion ends a link without a detach, so its router counts as a holder until the next attach. A new leader then
-			// waits for that router even after a planned move: away from a short disk, or back to the preferred member.
+		if slices.Contains(b.changes, deletion) || wasRevoked {
+			// A deletion or a revoked permission ends a link without a detach, so its router counts as a holder until the next
+			// attach. A new leader then waits for that router even after a planned move: away from a short disk, or back to the
+			// preferred member.
 			isFailover = isFailover || (fault.kind == ShortDisk && fault.isAtMember())
 			aftermath += leaderReturnTime
 		}
