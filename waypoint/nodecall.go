@@ -47,12 +47,28 @@ func (w *Waypoint) CallNode(ctx context.Context, node, op string, body []byte) (
 		return nil, errors.New("the node is still starting")
 	}
 	response, _ := result.(*pb.NodeQueryResponse)
-	if items := model.CountJSONItems(response.GetBody()); items > maxEdgeResponseItems && w.isEdge(node) {
-		return nil, fmt.Errorf("the edge's response has %d items, and the limit is %d", items, maxEdgeResponseItems)
+	if err == nil && w.isEdge(node) {
+		if err := checkEdgeResponse(response.GetBody()); err != nil {
+			return nil, err
+		}
 	}
 	return response.GetBody(), err
 }
 
-// maxEdgeResponseItems bounds the JSON items in the response of an edge, which is not trusted. The longest list that an edge
-// reports has 1 MiB, which is about 70,000 items.
-const maxEdgeResponseItems = 100_000
+// The bounds on the JSON in a response of an edge, which is not trusted. The longest list that an edge reports has 1 MiB, which is
+// about 70,000 items in at most 17,000 rows.
+const (
+	maxEdgeResponseItems = 100_000
+	maxEdgeResponseRows  = 20_000
+)
+
+// checkEdgeResponse returns an error if decoding the body could take too much memory (G7).
+func checkEdgeResponse(body []byte) error {
+	if items := model.CountJSONItems(body); items > maxEdgeResponseItems {
+		return fmt.Errorf("the edge's response has %d items, and the limit is %d", items, maxEdgeResponseItems)
+	}
+	if rows := model.CountJSONElements(body); rows > maxEdgeResponseRows {
+		return fmt.Errorf("the edge's response has %d rows, and the limit is %d", rows, maxEdgeResponseRows)
+	}
+	return nil
+}

@@ -5,12 +5,17 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -49,6 +54,7 @@ var conditionCases = []conditionCase{
 			repair()
 		}
 	}},
+	{admin.MemoryLow, admin.Healthy, fillMemory},
 	{admin.ClockJump, admin.Healthy, func(t *testing.T, s *simulation) func() {
 		// Downtime is a pending jump too, but must not raise the condition.
 		for _, name := range s.Members() {
@@ -239,4 +245,52 @@ func wantOutcast(t *testing.T, s *simulation) {
 	s.machine("c").kill()
 	s.machine("c").start()
 	check("a restart of c")
+}
+
+// fillMemory starts publishers at member c that hang in the middle of their messages, until those fill its memory for messages.
+func fillMemory(t *testing.T, s *simulation) (repair func()) {
+	const publishers, messageSize, bytesBeforeHanging = 240, 950_000, 900_000
+	must(t, s, (*admin.Client).CreateUser, admin.CreateUserRequest{Name: "uploader", Password: password, Roles: []string{"administrator"}})
+	ctx, hangUp := context.WithCancel(t.Context())
+	message := (&amqp.Message{Value: make([]byte, messageSize)}).Append(nil)
+	var running sync.WaitGroup
+	for range publishers {
+		running.Go(func() {
+			socket, err := s.Dial(ctx, "c")
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			context.AfterFunc(ctx, func() { socket.Close() })
+			// Once the memory is full, the node no longer serves the remaining publishers, so their errors do not matter.
+			config := endpoint.Config{ContainerID: "uploader", SASL: &endpoint.Credentials{User: "uploader", Password: password}}
+			c, err := endpointtest.New(ctx, &hangingConn{socket, bytesBeforeHanging, ctx.Done()}, config)
+			if err != nil {
+				return
+			}
+			defer c.Abort()
+			if sender, err := c.Sender(ctx, "uploads"); err == nil {
+				_, _ = sender.Transfer(ctx, endpoint.Outgoing{Tail: message})
+			}
+		})
+	}
+	return func() {
+		hangUp()
+		running.Wait()
+	}
+}
+
+// hangingConn is a connection that stops writing after some bytes, until released is closed.
+type hangingConn struct {
+	net.Conn
+	remaining int
+	released  <-chan struct{}
+}
+
+func (c *hangingConn) Write(p []byte) (int, error) {
+	if c.remaining -= len(p); c.remaining < 0 {
+		<-c.released
+		return 0, net.ErrClosed
+	}
+	return c.Conn.Write(p)
 }

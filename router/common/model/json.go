@@ -88,7 +88,19 @@ func (f *LimitField) setJSON(l *Limits, raw json.RawMessage) error {
 
 // CountJSONItems returns an upper bound on the elements and members of all arrays and objects in a JSON text, without
 // allocating. An item of two bytes can decode into hundreds, so callers check the count before they decode untrusted text.
-func CountJSONItems(text []byte) (items int) {
+func CountJSONItems(text []byte) int {
+	items, _ := countJSON(text)
+	return items
+}
+
+// CountJSONElements is like CountJSONItems, but leaves out the members of objects. In a valid JSON text, the result is an upper
+// bound on the elements of all arrays. Each element of a list decodes into a whole struct, even if it is just "0".
+func CountJSONElements(text []byte) int {
+	items, members := countJSON(text)
+	return items - members
+}
+
+func countJSON(text []byte) (items, members int) {
 	inString := false
 	for i := 0; i < len(text); i++ {
 		switch text[i] {
@@ -100,7 +112,11 @@ func CountJSONItems(text []byte) (items int) {
 			if !inString {
 				items++
 			}
+		case ':':
+			if !inString {
+				members++
+			}
 		}
 	}
-	return items
+	return items, members
 }
