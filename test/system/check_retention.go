@@ -157,6 +157,11 @@ func (c checker) overflowIsAsPlanned(s status) {
 	}
 }
 
+// wasRestored reports whether an operator has undeleted the subscription between two statuses.
+func (f *facts) wasRestored(i interval) bool {
+	return slices.ContainsFunc(f.changesOf[i.backlog], func(c *change) bool { return c.kind == restore && c.overlaps(i.period()) })
+}
+
 // G6: a backlog stays within max-bytes, and exceeds max-messages only by what its consumers have room for.
 func (c checker) sizeLimitsHold(i interval) {
 	b, s := i.backlog, i.after
@@ -170,12 +175,9 @@ func (c checker) sizeLimitsHold(i interval) {
 	if b.overflow() == model.OverflowReject {
 		// A lower limit drops nothing in this mode, but the backlog may not grow beyond it.
 		_, allowed = c.maxMessagesWithin(b, i.period())
-		for _, change := range c.changesOf[b] {
-			if change.kind == restore && change.overlaps(i.period()) {
-				// A deleted subscription drops its oldest messages instead of rejecting, so those in flight have not counted.
-				allowed += c.consumerSlack(b, i.period())
-				break
-			}
+		if c.wasRestored(i) {
+			// A deleted subscription drops its oldest messages instead of rejecting, so those in flight have not counted.
+			allowed += c.consumerSlack(b, i.period())
 		}
 		allowed = max(allowed, i.before.Messages)
 	} else {

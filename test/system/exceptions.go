@@ -296,6 +296,8 @@ func (f *facts) repeatedGapException(d *delivery) exception {
 func (f *facts) excessException(i interval) exception {
 	b, s := i.backlog, i.after
 	switch {
+	case b.overflow() == model.OverflowReject && f.wasRestored(i) && f.mayHaveAbsentConsumer(b, i.period()):
+		return absentConsumer // while a subscription is deleted, it has the mode drop-oldest instead of reject
 	case b.overflow() == model.OverflowReject:
 		return f.admissionException(i)
 	case f.mayHaveAbsentConsumer(b, period{s.asked, s.at}):
