@@ -709,7 +709,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "leading-wildcard-drops-dead-letters", guarantee: "G6",
-		edits: []edit{{"router/common/model/policy.go", ` || BeginsWithWildcard(address)`, ``}},
+		edits: []edit{{"router/common/model/policy.go", `&& !Match(rule.Pattern, address)`, `&& !BeginsWithWildcard(address)`}},
 		pkg:   "./router/common/model", test: "TestG06LeadingWildcardFindsTheDeadLetterAddressOfAnyRule",
 		assertion: `got the dead-letter address ""`,
 	},
