@@ -184,7 +184,7 @@ func checkSBOM(t *testing.T, sbom, binary string) {
 // checkLinks checks that each link of a Markdown text works outside the repository.
 func checkLinks(t *testing.T, text string) {
 	t.Helper()
-	inRepository := regexp.MustCompile(`^https://github.com/posthouse/posthouse/blob/\w+/([^#]+)`)
+	inRepository := regexp.MustCompile(`^https://github.com/posthouse/posthouse/(?:blob|raw)/\w+/([^#]+)`)
 	for _, link := range regexp.MustCompile(`\]\(([^)#][^)]*)\)`).FindAllStringSubmatch(text, -1) {
 		if file := inRepository.FindStringSubmatch(link[1]); file != nil {
 			read(t, testenv.Root(), file[1])

@@ -61,7 +61,7 @@ func TestDeployGuideWorksOnThreeRealNodes(t *testing.T) {
 		return err == nil
 	}
 	var output []byte
-	for _, line := range consoleLines(strings.NewReplacer(substitutions...).Replace(read(t, deployGuide))) {
+	for _, line := range consoleLines(t, strings.NewReplacer(substitutions...).Replace(read(t, deployGuide))) {
 		command, isCommand := strings.CutPrefix(line, "$ ")
 		if !isCommand {
 			if !regexp.MustCompile("(?m)" + outputPattern(line)).Match(output) {
@@ -87,10 +87,12 @@ func TestDeployGuideWorksOnThreeRealNodes(t *testing.T) {
 }
 
 // consoleLines returns the lines of a page's console blocks.
-func consoleLines(text string) (lines []string) {
+func consoleLines(t *testing.T, text string) (lines []string) {
 	for _, m := range codeBlock.FindAllStringSubmatch(text, -1) {
 		if m[2] == "console" {
-			lines = append(lines, strings.Split(strings.TrimSpace(m[3]), "\n")...)
+			block, _, err := applyComment(commentText(m[1]), m[3])
+			must(t, err)
+			lines = append(lines, block...)
 		}
 	}
 	return lines

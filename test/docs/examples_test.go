@@ -50,7 +50,7 @@ func TestMain(m *testing.M) {
 //
 //   - A yaml block that starts with a comment such as "# policy.yaml" is written to that file.
 //   - In a console block, a line that starts with "$ " is a command for sh, and must succeed. Every other line must
-//     appear in that command's output, where "..." matches anything.
+//     appear in that command's output. patterns_test.go describes output that varies, and commands that must fail.
 //   - A command that ends with "&" starts a node. A page that has none gets a node with default settings.
 //   - "kill -SIGNAL %N" signals the Nth node that the page has started.
 //   - After the comment "<!-- eventually -->", a command is repeated until its output has the lines.
@@ -120,11 +120,15 @@ func newExample(t *testing.T, path, text string, l language) *example {
 	}
 	e := &example{t: t, name: name, language: l, free: map[string]string{}, goCode: map[string]string{}}
 	for _, m := range codeBlock.FindAllStringSubmatch(text, -1) {
-		comment := strings.TrimSuffix(strings.TrimPrefix(m[1], "<!-- "), " -->\n")
+		comment := commentText(m[1])
 		language, body := m[2], m[3]
 		switch name := fileName.FindStringSubmatch(body); {
 		case language == "console":
-			e.steps = append(e.steps, parseSteps(comment, body)...)
+			lines, instructions, err := applyComment(comment, body)
+			if err != nil {
+				t.Errorf("%s: %v", path, err)
+			}
+			e.steps = append(e.steps, parseSteps(instructions, lines)...)
 		case language == "yaml" && name != nil:
 			e.files += fmt.Sprintf("-- %s --\n%s", name[1], body)
 		case language == "sh" && !strings.HasPrefix(comment, "not run"):
@@ -135,10 +139,15 @@ func newExample(t *testing.T, path, text string, l language) *example {
 	return e
 }
 
+// commentText returns an HTML comment of one line without its delimiters.
+func commentText(line string) string {
+	return strings.TrimSuffix(strings.TrimPrefix(line, "<!-- "), " -->\n")
+}
+
 // parseSteps splits a console block at its commands.
-func parseSteps(comment, block string) []step {
+func parseSteps(comment string, block []string) []step {
 	var steps []step
-	for line := range strings.SplitSeq(strings.TrimSpace(block), "\n") {
+	for _, line := range block {
 		if command, ok := strings.CutPrefix(line, "$ "); ok {
 			steps = append(steps, step{comment: comment, command: command})
 			continue
@@ -226,11 +235,6 @@ func withListeners(command, files string) (_, health string) {
 		command += " --amqp.listen " + defaultAMQP + " --admin.listen " + defaultAdmin
 	}
 	return command, cmp.Or(listener("metrics"), listener("admin"), defaultAdmin)
-}
-
-// outputPattern returns the regular expression for a line of expected output.
-func outputPattern(line string) string {
-	return "^" + strings.ReplaceAll(regexp.QuoteMeta(line), `\.\.\.`, ".*") + "$"
 }
 
 func quote(s string) string { return "'" + strings.ReplaceAll(s, "'", "''") + "'" }

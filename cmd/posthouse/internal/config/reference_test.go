@@ -10,13 +10,15 @@ import (
 
 const referenceIntroduction = `# Configuration
 
-This page is generated from the code.
+This page lists all settings of a node. It is generated from the code.
 
-Each setting is a key in the YAML file, a flag and an environment variable. For example, "amqp.listen" is "listen" under
-"amqp" in the file, the flag "--amqp.listen", and the variable "POSTHOUSE_AMQP_LISTEN". Flags override the environment,
-which overrides the file. Write sizes like "64KiB" or "1GiB", and durations like "30s" or "7d".
+You can give each setting as a key in the YAML configuration file, as a command-line flag, or as an environment variable. For
+example, the setting "amqp.listen" is the key "listen" under "amqp" in the file, the flag "--amqp.listen", and the variable
+"POSTHOUSE_AMQP_LISTEN". Flags override environment variables, and environment variables override the file. Write sizes like
+"64KiB" or "1GiB", and durations like "30s" or "7d".
 
-"posthouse config check FILE" validates a file. A node reads its configuration only at startup.
+A node reads its configuration only at startup, so restart the node after you change a setting. To validate a configuration
+file, run "posthouse config check FILE".
 `
 
 // TestConfigurationReference generates the configuration reference from the table of settings.
