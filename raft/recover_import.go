@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
@@ -69,7 +70,7 @@ func (r *recovery) checkCopies() error {
 			return damage
 		default:
 			// Taking the group for an empty one would fence the members that still have it.
-			return fmt.Errorf("%w: group %d was stored on %v", ErrGroupMissing, g.id, c.Holders)
+			return fmt.Errorf("%w: group %d was stored on %s", ErrGroupMissing, g.id, strings.Join(c.Holders, ", "))
 		}
 	}
 	return nil

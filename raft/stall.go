@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/membership"
@@ -154,12 +155,13 @@ func (g *Group) Stalled() string {
 	}
 	// lost is empty while the voters that this node is still in contact with form a quorum.
 	if lost := g.lostQuorum(voters); leader != "" && len(lost) > 0 {
-		return fmt.Sprintf("heartbeats arrive, but no status from %v; check that the network passes large packets (MTU)", lost)
+		return fmt.Sprintf("heartbeats arrive, but no status from %s; check that the network passes large packets (MTU)",
+			strings.Join(lost, ", "))
 	}
 	// Replacements is empty unless the leader is stalled and a live voter would do better.
 	senders := g.senders(voters)
 	if leader == self && len(stalls.Replacements(self, senders, live)) > 0 {
-		return fmt.Sprintf("this node leads and makes no progress with %v", stalls.Partners(self, senders, membership.Stalled))
+		return fmt.Sprintf("this node leads and makes no progress with %s", strings.Join(stalls.Partners(self, senders, membership.Stalled), ", "))
 	}
 	return ""
 }

@@ -8,6 +8,8 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"reflect"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -87,7 +89,37 @@ func newLogHandler(c config.Log, w io.Writer) slog.Handler {
 	if c.Format == "json" {
 		return slog.NewJSONHandler(w, o)
 	}
+	o.ReplaceAttr = withoutGoSyntax
 	return slog.NewTextHandler(w, o)
+}
+
+// withoutGoSyntax rewrites the values that slog's text handler would print in Go's syntax. A list becomes a,b and a map
+// becomes a:1,b:2. An attribute that is nil, such as an absent error, is left out.
+func withoutGoSyntax(_ []string, a slog.Attr) slog.Attr {
+	if a.Value.Kind() != slog.KindAny {
+		return a
+	}
+	switch a.Value.Any().(type) {
+	case nil:
+		return slog.Attr{}
+	case error, fmt.Stringer, []byte:
+		return a // the handler has a text for these
+	}
+	var items []string
+	switch value := reflect.ValueOf(a.Value.Any()); value.Kind() {
+	case reflect.Slice:
+		for _, item := range value.Seq2() {
+			items = append(items, fmt.Sprint(item))
+		}
+	case reflect.Map:
+		for key, item := range value.Seq2() {
+			items = append(items, fmt.Sprintf("%v:%v", key, item))
+		}
+		slices.Sort(items)
+	default:
+		return a
+	}
+	return slog.String(a.Key, strings.Join(items, ","))
 }
 
 func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Config, stderr *logqueue.Queue) error {

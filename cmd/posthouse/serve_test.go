@@ -2,6 +2,8 @@ package main
 
 import (
 	"io"
+	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -11,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 )
 
@@ -38,6 +41,20 @@ func TestFirstLogLineNamesTheVersionAndTheNode(t *testing.T) {
 	queue.Flush(time.Minute)
 	if first, _, _ := strings.Cut(log.String(), "\n"); !strings.Contains(first, "version="+cli.Version+" node=a") {
 		t.Errorf("the first line is %q", first)
+	}
+}
+
+func TestTextLogHasNoGoSyntaxAndJSONLogStaysStructured(t *testing.T) {
+	for format, want := range map[string]string{
+		"text": `level=INFO msg=event causes=expired:1,rejected:2 uplinks=b:7101,a:7101 ip=::1 reason=EOF` + "\n",
+		"json": `"causes":{"expired":1,"rejected":2},"uplinks":["b:7101","a:7101"],"error":null,"ip":"::1","reason":"EOF"}` + "\n",
+	} {
+		var out strings.Builder
+		slog.New(newLogHandler(config.Log{Format: format}, &out)).Info("event", "causes", map[string]uint64{"rejected": 2, "expired": 1},
+			"uplinks", []string{"b:7101", "a:7101"}, "error", nil, "ip", net.IPv6loopback, "reason", io.EOF)
+		if !strings.HasSuffix(out.String(), want) {
+			t.Errorf("got %s, want the suffix %s", &out, want)
+		}
 	}
 }
 

@@ -164,7 +164,7 @@ func (s *Set) NodeError() error { return s.current.Load().nodeErr }
 // both as a server and as a client.
 func (l *loaded) verifyNode(node string) error {
 	if leaf := l.certs[0].Leaf; !matchesNode(leaf, node) {
-		return fmt.Errorf("its names are %q", leaf.DNSNames)
+		return fmt.Errorf("its names are %q", strings.Join(leaf.DNSNames, ", "))
 	}
 	opts := x509.VerifyOptions{Roots: l.ca, Intermediates: l.intermediates()}
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
@@ -232,7 +232,8 @@ func (s *Set) NodeServer(names func() []string) *tls.Config {
 				if slices.ContainsFunc(nodes, func(node string) bool { return matchesNode(state.PeerCertificates[0], node) }) {
 					return nil
 				}
-				return fmt.Errorf("the certificate of %q belongs to none of the nodes %v", state.PeerCertificates[0].Subject, nodes)
+				return fmt.Errorf("the certificate of %q belongs to none of the nodes %s",
+					state.PeerCertificates[0].Subject, strings.Join(nodes, ", "))
 			}}
 	})
 }
@@ -276,7 +277,7 @@ func (s *Set) NodeClient(node string) *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: l.certs[:1], RootCAs: l.ca, ServerName: node,
 		VerifyConnection: func(state tls.ConnectionState) error {
 			if c := state.PeerCertificates[0]; !slices.Contains(c.DNSNames, node) {
-				return fmt.Errorf("the certificate is valid for %q, not %q", c.DNSNames, node)
+				return fmt.Errorf("the certificate is valid for %q, not %q", strings.Join(c.DNSNames, ", "), node)
 			}
 			return nil
 		}}

@@ -147,7 +147,8 @@ func peekJWT(encoded string) (header claimedHeader, issuerURL string, _ error) {
 		return header, "", errMalformedJWT
 	}
 	if !slices.Contains(signatureAlgorithms, header.Algorithm) {
-		return header, "", fmt.Errorf("the token's algorithm %.20q is not allowed; use one of %v", header.Algorithm, signatureAlgorithms)
+		allowed := strings.Trim(fmt.Sprint(signatureAlgorithms), "[]")
+		return header, "", fmt.Errorf("the token's algorithm %.20q is not allowed; use one of %s", header.Algorithm, allowed)
 	}
 	return header, claims.Issuer, nil
 }
@@ -170,7 +171,7 @@ func (t *signedToken) checkClaims(audience string) error {
 	err := t.standard.ValidateWithLeeway(jwt.Expected{AnyAudience: jwt.Audience{audience}}, clockSkew)
 	switch {
 	case errors.Is(err, jwt.ErrInvalidAudience):
-		return fmt.Errorf("the token's audience is %.200q; request a token for %q", []string(t.standard.Audience), audience)
+		return fmt.Errorf("the token's audience is %.200q; request a token for %q", strings.Join(t.standard.Audience, ", "), audience)
 	case errors.Is(err, jwt.ErrExpired):
 		return fmt.Errorf("the token expired at %s; get a new one for each connection", t.standard.Expiry.Time().UTC().Format(time.RFC3339))
 	case errors.Is(err, jwt.ErrNotValidYet), errors.Is(err, jwt.ErrIssuedInTheFuture):

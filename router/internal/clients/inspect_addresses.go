@@ -46,7 +46,11 @@ func (srv *Server) AddressUses(yield func(AddressUse) bool) {
 
 // listedAddresses returns the different addresses that a link uses.
 func (h *clientConn) listedAddresses(l *endpoint.LinkInfo) []string {
-	if address := h.addressOf(l); address != "" {
+	address := h.addressOf(l)
+	if address == quorumAddress {
+		return nil
+	}
+	if address != "" {
 		return []string{naming.Listed(address)}
 	}
 	p, ok := l.Data.(*publisher.Publisher)

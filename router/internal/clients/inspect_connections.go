@@ -117,7 +117,8 @@ func product(properties map[amqp.Symbol]any) string {
 	return name + version
 }
 
-// Filter selects connections or links. An empty field matches everything.
+// Filter selects connections or links. An empty field matches everything, except that links to $quorum match only
+// if Address names it.
 type Filter struct {
 	User string
 
@@ -129,7 +130,11 @@ type Filter struct {
 
 // matchLink reports whether a link passes the fields of f that apply to links.
 func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
-	if f.Address != "" && !model.Includes(x.client.addressOf(l), f.Address) {
+	address := x.client.addressOf(l)
+	if address == quorumAddress && f.Address != quorumAddress {
+		return false // the link is listed only on request
+	}
+	if f.Address != "" && !model.Includes(address, f.Address) {
 		return false
 	}
 	if f.Subscription == "" && f.StalledFor == 0 {

@@ -84,6 +84,8 @@ func (e *connectionEntry) countAddresses(all map[string]*AddressTraffic) {
 			switch name {
 			case wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkStream: // an edge's internal links
 				continue
+			case quorumAddress:
+				continue
 			}
 			name = naming.Listed(name)
 			a := all[name]

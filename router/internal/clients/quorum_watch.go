@@ -9,6 +9,7 @@ import (
 )
 
 // quorumAddress is the source of links that stay attached only while the router can reach a quorum and is not draining.
+// The lists of addresses and links leave it out, because client libraries attach to it without the application's knowledge.
 const quorumAddress = "$quorum"
 
 // quorumGrace is how long a router may be without a quorum before it ends those links. An election takes less.

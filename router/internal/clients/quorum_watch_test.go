@@ -2,6 +2,7 @@ package clients_test
 
 import (
 	"errors"
+	"slices"
 	"testing"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -65,6 +66,30 @@ func TestG12QuorumWatchReportsADrain(t *testing.T) {
 		sub.HasCredit(t, "9")
 		if _, err := client.NewReceiver(ctx, clients.QuorumAddress, nil); err != nil {
 			t.Fatalf("after the drain was undone: %v", err)
+		}
+	})
+}
+
+func TestQuorumAddressIsListedOnlyOnRequest(t *testing.T) {
+	Simulate(t, func(t *testing.T) {
+		r := Start(t, WithStore(&FakeStore{}))[0]
+		client := Session(t, r)
+		for _, address := range []string{clients.QuorumAddress, "orders"} {
+			if _, err := client.NewReceiver(Background(t), address, nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for filter, want := range map[string]string{"": "orders", clients.QuorumAddress: clients.QuorumAddress} {
+			links, _, _ := r.Links(router.Filter{Address: filter}, 0, router.LinkPosition{}, 10)
+			if len(links) != 1 || links[0].Address != want {
+				t.Errorf("the links with the filter %q are %+v, want only %s", filter, links, want)
+			}
+		}
+		if uses := slices.Collect(r.AddressUses); len(uses) != 1 || uses[0].Address != "orders" {
+			t.Errorf("the addresses are %+v, want only orders", uses)
+		}
+		if traffic := r.Traffic(10).Addresses; len(traffic) != 1 || traffic[0].Address != "orders" {
+			t.Errorf("the traffic is %+v, want only orders", traffic)
 		}
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -119,7 +120,7 @@ func VerifyName(nc net.Conn, node string) error {
 	for {
 		if s, ok := nc.(interface{ ConnectionState() tls.ConnectionState }); ok {
 			if certs := s.ConnectionState().PeerCertificates; len(certs) > 0 && !slices.Contains(certs[0].DNSNames, node) {
-				return fmt.Errorf("the certificate is valid for %q, not %.100q", certs[0].DNSNames, node)
+				return fmt.Errorf("the certificate is valid for %q, not %.100q", strings.Join(certs[0].DNSNames, ", "), node)
 			}
 			return nil
 		}

@@ -86,7 +86,7 @@ func TestG13TrustFollowsTheMemberList(t *testing.T) {
 
 	t.Log("restart with old configurations")
 	for _, n := range []*cluster.Node{branch, edge} {
-		wantLogged(t, n, "stored the cluster's member list", "removed=[a]")
+		wantLogged(t, n, "stored the cluster's member list", "removed=a")
 	}
 	wantLogged(t, b, "level=WARN", "a is not a member")
 	b.Kill()

@@ -29,7 +29,7 @@ func TestAnyNodeExplainsWhyASubscriberGetsNothing(t *testing.T) {
 			return strings.Count(out, "\n") == 1
 		}, func() string { return "subscription why printed " + output })
 	}
-	wantDiagnosis(1, sub.Name()+`: nothing has been stored for "`+orders+`" since the subscription was created `, " ago; check the address")
+	wantDiagnosis(1, sub.Name()+`: nothing has been stored for "`+orders+`" since the subscription was created `, " ago; the client is ")
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 8}).Wait()
 	wantDiagnosis(2, "no credit and has 5 messages unacknowledged, the oldest (", "for ", "the client is ", "(connection a/")
 	sub.Leave()

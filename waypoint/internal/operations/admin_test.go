@@ -33,6 +33,24 @@ func TestQueueInALeaderlessShardIsStillAQueue(t *testing.T) {
 	}
 }
 
+func TestDiagnosisSuspectsTheAddressOnlyAfterAWhile(t *testing.T) {
+	for advice, info := range map[string]*pb.SubscriptionInfo{
+		"; check the address":                  {Address: "jobs", Queue: true},
+		"; check the address and the selector": {Address: "orders", Selector: "region = 'eu'"},
+		"; check its bindings":                 {Bound: true},
+	} {
+		stall := &pb.Stall{Reason: rpc.StallNoMessagesYet}
+		info.CreatedAt = time.Now().UnixMilli()
+		if text := stallText(info, stall); strings.Contains(text, "check") {
+			t.Errorf("just created: got %q, want no advice", text)
+		}
+		info.CreatedAt = time.Now().Add(-suspectEmptyAfter).UnixMilli()
+		if text := stallText(info, stall); !strings.Contains(text, advice) {
+			t.Errorf("after %s: got %q, want %q", suspectEmptyAfter, text, advice)
+		}
+	}
+}
+
 func TestDiagnosisWarnsAboutWildcards(t *testing.T) {
 	for address, want := range map[string]bool{"orders#": true, "orders/eu*": true, "orders/#": false, "orders/eu": false} {
 		text := stallText(&pb.SubscriptionInfo{Address: address}, &pb.Stall{Reason: rpc.StallNoMessagesYet})

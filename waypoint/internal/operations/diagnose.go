@@ -197,24 +197,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	case rpc.StallEmpty:
 		return "there is nothing to deliver"
 	case rpc.StallNoMessagesYet:
-		// The subscription has never had a message. Count is how many its selector has rejected recently.
-		if s.Count > 0 {
-			return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s", count, i.Address, i.Selector)
-		}
-		if i.Bound {
-			return fmt.Sprintf("no message has matched a binding in %s; check its bindings and the routing keys", elapsed(i.CreatedAt))
-		}
-		what, check := "nothing", "the address"
-		if i.Selector != "" { // Count starts at 0 with each leader, so other messages may have been published.
-			what, check = "nothing that matches "+i.Selector, "the address and the selector"
-		}
-		text := fmt.Sprintf("%s has been stored for %q since the subscription was created %s ago; check %s",
-			what, i.Address, elapsed(i.CreatedAt), check)
-		looksLikePattern := func(address string) bool { return strings.ContainsAny(address, "*#") && !model.IsPattern(address) }
-		if model.AnyElement(i.Address, looksLikePattern) {
-			text += " (* and # are wildcards only as whole segments)"
-		}
-		return text
+		return noMessagesYetText(i, s)
 	case rpc.StallNoConsumer:
 		return "no subscriber is attached"
 	case rpc.StallConsumerBusy:
@@ -290,6 +273,42 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 			s.Detail, s.Count, s.Limit, limitRemedy(s))
 	}
 	return s.Reason
+}
+
+// suspectEmptyAfter is how long a new subscription may stay empty before its diagnosis suggests a mistake. Until then, the
+// publishers have probably not started yet.
+const suspectEmptyAfter = 5 * time.Minute
+
+// noMessagesYetText describes a subscription that has never had a message.
+func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
+	if s.Count > 0 { // the messages that the selector has rejected recently
+		return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s",
+			countMessages(s.Count), i.Address, i.Selector)
+	}
+	advise := func(suspects string) string {
+		if time.Since(time.UnixMilli(i.CreatedAt)) < suspectEmptyAfter {
+			return ""
+		}
+		return "; check " + suspects
+	}
+	if i.Bound {
+		return "no message has matched a binding in " + elapsed(i.CreatedAt) + advise("its bindings and the routing keys")
+	}
+	what, suspects := "nothing", "the address"
+	if i.Selector != "" { // Count starts at 0 with each leader, so other messages may have been published.
+		what, suspects = "nothing that matches "+i.Selector, "the address and the selector"
+	}
+	kind := "subscription"
+	if i.Queue {
+		kind = "queue"
+	}
+	text := fmt.Sprintf("%s has been stored for %q since the %s was created %s ago", what, i.Address, kind, elapsed(i.CreatedAt))
+	text += advise(suspects)
+	looksLikePattern := func(address string) bool { return strings.ContainsAny(address, "*#") && !model.IsPattern(address) }
+	if model.AnyElement(i.Address, looksLikePattern) {
+		text += " (* and # are wildcards only as whole segments)"
+	}
+	return text
 }
 
 // limitRemedy returns the remedy for a stall at a limit.

@@ -158,7 +158,8 @@ func TestCommandsThatReadWarnOfAStringInDoubleQuotes(t *testing.T) {
 
 func TestAnEmptyQueueIsNotListedAsBlocked(t *testing.T) {
 	for reason, isListed := range map[string]bool{"empty": false, "no-messages-yet": false, "paused": true} {
-		queue := admin.Subscription{Name: "jobs", Owner: admin.QueueOwner, Queue: true, BlockedReasons: []admin.BlockedReason{{Reason: reason}}}
+		queue := admin.Subscription{Name: "jobs", Owner: admin.QueueOwner, Queue: true, State: "active",
+			BlockedReasons: []admin.BlockedReason{{Reason: reason}}}
 		api, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{queue}})
 		if out := posthouse.Step(t, "subscription ls --api "+api, 0, "jobs"); strings.Contains(out, reason) != isListed {
 			t.Errorf("%s:\n%s", reason, out)
@@ -167,7 +168,7 @@ func TestAnEmptyQueueIsNotListedAsBlocked(t *testing.T) {
 }
 
 func TestASelectorThatRejectsEverythingIsListedAsBlocked(t *testing.T) {
-	s := admin.Subscription{Name: "billing", BlockedReasons: []admin.BlockedReason{{Reason: "no-messages-yet", Unmatched: 3}}}
+	s := admin.Subscription{Name: "billing", State: "active", BlockedReasons: []admin.BlockedReason{{Reason: "no-messages-yet", Unmatched: 3}}}
 	api, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{s}})
 	posthouse.Step(t, "subscription ls --api "+api, 0, "no-messages-yet")
 }

@@ -140,8 +140,8 @@ func TestG18EmptyQueueThatRejectsEveryMessageRaisesACondition(t *testing.T) {
 		return slices.ContainsFunc(cluster.Warnings(), func(c admin.Condition) bool { return c.Kind == admin.Rejecting })
 	})
 	why, err := api.Diagnose(t.Context(), admin.SubscriptionRef{Name: "jobs"})
-	if err != nil || why.Reasons[0].Reason != "rejecting" || strings.Contains(why.Text, "check the address") {
-		t.Errorf("got %q, %v; want the limit as the reason, and no advice about the address", why.Text, err)
+	if err != nil || why.Reasons[0].Reason != "rejecting" || strings.Contains(why.Text, "has been stored") {
+		t.Errorf("got %q, %v; want the limit as the reason, and no remark that nothing was stored", why.Text, err)
 	}
 }
 

@@ -210,7 +210,7 @@ func (n *Node) verifyRaftPeer(nc net.Conn, name string) error {
 		}
 		return nil
 	}
-	err := fmt.Errorf("the certificate is valid for %q, not %.100q", names, name)
+	err := fmt.Errorf("the certificate is valid for %q, not %.100q", strings.Join(names, ", "), name)
 	n.guard.LoginFailed(auth.Actor{Via: auth.ViaRouter, Router: name, Remote: nc.RemoteAddr().String()}, err)
 	return err
 }

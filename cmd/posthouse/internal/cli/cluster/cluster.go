@@ -40,6 +40,7 @@ func newCluster(env *command.Env) *cobra.Command {
 
 func newClusterStatus(env *command.Env) *cobra.Command {
 	var wait time.Duration
+	var showsRaft bool
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the members, the groups and how many failures the cluster tolerates",
@@ -53,7 +54,7 @@ func newClusterStatus(env *command.Env) *cobra.Command {
   down     it is not running, or is unreachable
   leaving  it is being removed
 
-The output ends with the cluster's conditions, each with its severity and remedy. The exit code is:
+The output starts with the cluster's health and its conditions, each with its severity and remedy. The exit code is:
 
   0  the cluster is healthy; there may be warnings
   1  do not stop a node now: a member is down, is not ready or cannot reach another member, a group has no leader,
@@ -75,7 +76,7 @@ the cluster can tolerate the loss of a whole zone.`,
 			if err != nil {
 				return err
 			}
-			if err := output.Print(env.Out, s, printCluster); err != nil {
+			if err := output.Print(env.Out, s, func(w io.Writer, s admin.Cluster) { printCluster(w, s, showsRaft) }); err != nil {
 				return err
 			}
 			problems := strings.Join(admin.Sentences(s.Problems()), "\n  ")
@@ -89,6 +90,7 @@ the cluster can tolerate the loss of a whole zone.`,
 		},
 	}
 	cmd.Flags().Var((*command.Duration)(&wait), "wait", "wait up to this long for the node to respond and the cluster not to be degraded")
+	cmd.Flags().BoolVar(&showsRaft, "raft", false, "also show the Raft term and the applied index of each group")
 	return cmd
 }
 
@@ -106,18 +108,32 @@ func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (a
 	}
 }
 
-func printCluster(w io.Writer, s admin.Cluster) {
-	fmt.Fprintf(w, "cluster %s, seen from node %s\n\n", s.ID, s.Node)
-	if s.Version > 0 { // otherwise the node has not joined, and knows nothing about the members
-		printMembers(w, s)
-		fmt.Fprintln(w)
-		printGroups(w, s)
-		printMoves(w, s, s.Moves)
-		printSummary(w, s)
+func printCluster(w io.Writer, s admin.Cluster, showsRaft bool) {
+	hasJoined := s.Version > 0 // otherwise the node knows nothing about the members
+	fmt.Fprintf(w, "cluster %s is %s, as seen from node %s\n", s.ID, healthText(s), s.Node)
+	if hasJoined {
+		fmt.Fprintln(w, toleranceText(s))
 	}
 	for _, c := range s.Conditions {
 		fmt.Fprintln(w, human.Escape(c.Line()))
 	}
+	if !hasJoined {
+		return
+	}
+	fmt.Fprintln(w)
+	printMembers(w, s)
+	fmt.Fprintln(w)
+	printGroups(w, s, showsRaft)
+	printMoves(w, s, s.Moves)
+	printSummary(w, s)
+}
+
+// healthText completes the sentence "the cluster is".
+func healthText(s admin.Cluster) string {
+	if s.Health == admin.Healthy || s.Health == admin.Degraded {
+		return s.Health
+	}
+	return "unhealthy (" + s.Health + ")" // the kind of a critical condition
 }
 
 func printSummary(w io.Writer, s admin.Cluster) {
@@ -129,7 +145,6 @@ func printSummary(w io.Writer, s admin.Cluster) {
 	if s.Replicas > 0 && s.HasPlacement() {
 		fmt.Fprintf(w, "each shard is placed on %d of the %d members\n", copies(s.Replicas, len(s.Nodes)), len(s.Nodes))
 	}
-	fmt.Fprintln(w, toleranceText(s))
 }
 
 func printMembers(w io.Writer, s admin.Cluster) {
@@ -164,18 +179,26 @@ func printMembers(w io.Writer, s admin.Cluster) {
 	t.Flush()
 }
 
-func printGroups(w io.Writer, s admin.Cluster) {
+func printGroups(w io.Writer, s admin.Cluster, showsRaft bool) {
 	sizeHeader := "LOG"
 	if s.HasPlacement() {
 		sizeHeader = "SIZE" // the member has no log of the shards that it lacks
 	}
-	t := output.NewTable(w, "GROUP", "LEADER", "VOTERS", "TERM", "APPLIED", sizeHeader, "REPLICAS (LAG)")
+	header := []any{"GROUP", "LEADER", "VOTERS"}
+	if showsRaft {
+		header = append(header, "TERM", "APPLIED")
+	}
+	t := output.NewTable(w, append(header, sizeHeader, "REPLICAS (LAG)")...)
 	for _, g := range s.Groups {
 		size := g.LogBytes
 		if s.HasPlacement() {
 			size = g.Size()
 		}
-		t.Row(g.Name, g.Leader, strings.Join(g.Voters, ","), g.Term, g.Applied, config.FormatSize(size), replicasText(s, g))
+		row := []any{g.Name, g.Leader, strings.Join(g.Voters, ",")}
+		if showsRaft {
+			row = append(row, g.Term, g.Applied)
+		}
+		t.Row(append(row, config.FormatSize(size), replicasText(s, g))...)
 	}
 	t.Flush()
 }

@@ -58,6 +58,37 @@ func TestClusterStatusShowsReplicasAndFailsIfDegraded(t *testing.T) {
 	}
 }
 
+func TestClusterStatusStartsWithTheVerdict(t *testing.T) {
+	const tolerance = ", as seen from node a\nthe cluster can tolerate 0 more failures\n"
+	for want, kind := range map[string]admin.ConditionKind{
+		"cluster test is healthy" + tolerance + "warning: the cause":                   admin.NodeDrained,
+		"cluster test is degraded" + tolerance + "degraded: the cause":                 admin.NodeDown,
+		"cluster test is unhealthy (cannot-store)" + tolerance + "critical: the cause": admin.CannotStore,
+	} {
+		c := clusterOf(voter("a"))
+		c.AddConditions(kind.Newf("the cause"))
+		url, _ := clitest.FakeAPI(t, map[string]any{getDetails: c})
+		if _, out, _ := posthouse.Run("cluster", "status", "--api", url); !strings.HasPrefix(out, want) {
+			t.Errorf("want the prefix %q, got\n%s", want, out)
+		}
+	}
+}
+
+func TestClusterStatusShowsTermsAndIndexesOnlyOnRequest(t *testing.T) {
+	c := clusterOf(voter("a"))
+	c.Groups[0].Term = 77
+	c.Groups[0].Applied = 4711
+	c.AddConditions()
+	url, _ := clitest.FakeAPI(t, map[string]any{getDetails: c})
+	plain := posthouse.Step(t, "cluster status --api "+url, 0, "shard 1")
+	for _, detail := range []string{"TERM", "77", "APPLIED", "4711"} {
+		posthouse.Step(t, "cluster status --raft --api "+url, 0, detail)
+		if strings.Contains(plain, detail) {
+			t.Errorf("%s appears without --raft:\n%s", detail, plain)
+		}
+	}
+}
+
 func TestParsePeer(t *testing.T) {
 	for text, want := range map[string]string{
 		"d=10.0.0.4":           "10.0.0.4:7100 10.0.0.4:7101",

@@ -26,7 +26,7 @@ func topAPI(t *testing.T, without string) string {
 	for i := range 9 {
 		cluster.Groups = append(cluster.Groups,
 			admin.Group{Name: fmt.Sprint("shard ", i), Leader: "post-1",
-				Replicas: []admin.Replica{{Live: true}, {Live: true, Lag: 1234}, {}}})
+				Replicas: []admin.Replica{{Live: true}, {Node: "post-2", Live: true, Lag: 1234}, {}}})
 	}
 	cluster.Groups[8].Leader = ""
 	var subs []admin.Subscription
@@ -59,7 +59,8 @@ func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
 		t.Fatalf("exit %d: %s", code, stderr)
 	}
 	clitest.WantOrder(t, out, "degraded, seen from node post-1", "degraded: node post-3 is down", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
-		"shard 0 post-1 -1,234 1 down", "shard 8 NO LEADER",
+		"post-1 leads shard 0, shard 1,", "1 replica down: shard 0, shard 1,", "NO LEADER: shard 8\n",
+		"largest replica lag, in log entries: 1,234 in shard 0, on node post-2\n",
 		"SUBSCRIPTION", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m ", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "consumer-busy",
 		"billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
 	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")

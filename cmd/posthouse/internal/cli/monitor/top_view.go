@@ -1,8 +1,8 @@
 package monitor
 
 import (
-	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -125,35 +125,40 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 	return t.lines(width, rows)
 }
 
-// groupLines packs several groups into each line, because there are many and a healthy one needs little space.
-func groupLines(width int, groups []admin.Group) []string {
-	cells, widest := make([]string, len(groups)), 0
-	for i, g := range groups {
-		lag, down := uint64(0), 0
+// groupLines describes the leaders, the replicas that are down, and the largest lag. Groups that have something in common
+// share a sentence, because there are many groups.
+func groupLines(width int, groups []admin.Group) (out []string) {
+	byLeader, byProblem := map[string][]string{}, map[string][]string{}
+	largestLag, lagText := uint64(0), "none"
+	for _, g := range groups {
+		if g.Leader == "" {
+			byProblem["NO LEADER"] = append(byProblem["NO LEADER"], g.Name)
+		} else {
+			byLeader[g.Leader] = append(byLeader[g.Leader], g.Name)
+		}
+		down := 0
 		for _, r := range g.Replicas {
 			if !r.Live || r.Problem != "" {
 				down++
-				continue
+			} else if r.Lag > largestLag {
+				largestLag = r.Lag
+				lagText = fmt.Sprintf("%s in %s, on node %s", human.Count(r.Lag), g.Name, r.Node)
 			}
-			lag = max(lag, r.Lag)
-		}
-		cells[i] = g.Name + " " + cmp.Or(g.Leader, "NO LEADER")
-		if lag > 0 {
-			cells[i] += fmt.Sprintf(" -%s", human.Count(lag))
 		}
 		if down > 0 {
-			cells[i] += fmt.Sprintf(" %d down", down)
+			problem := human.Plural(down, "replica") + " down"
+			byProblem[problem] = append(byProblem[problem], g.Name)
 		}
-		widest = max(widest, utf8.RuneCountInString(cells[i]))
 	}
-	out := []string{"SHARDS: leader, replica lag in entries, replicas down"}
-	for line := range slices.Chunk(cells, max((width+2)/(widest+2), 1)) {
-		for i := range line[:len(line)-1] {
-			line[i] = pad(line[i], widest, false)
-		}
-		out = append(out, strings.Join(line, "  "))
+	var leaders []string
+	for _, node := range slices.Sorted(maps.Keys(byLeader)) {
+		leaders = append(leaders, node+" leads "+strings.Join(byLeader[node], ", "))
 	}
-	return out
+	out = wrapWords(strings.Join(leaders, "; "), width)
+	for _, problem := range slices.Sorted(maps.Keys(byProblem)) {
+		out = append(out, wrapWords(problem+": "+strings.Join(byProblem[problem], ", "), width)...)
+	}
+	return append(out, "largest replica lag, in log entries: "+lagText)
 }
 
 func subscriptionLines(width int, subs []admin.Subscription) []string {
@@ -167,10 +172,8 @@ func subscriptionLines(width int, subs []admin.Subscription) []string {
 		if output.IsAtRisk(s) {
 			limit = roughTimeToLimit(s.Forecast)
 		}
-		// There is room for one reason. `subscription why` gives all.
-		firstReason, _, _ := strings.Cut(output.ReasonsText(s.BlockedReasons), ",")
-		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), strconv.Itoa(int(s.Used()*100)) + "%", limit,
-			human.Count(output.LimitDrops(s).Messages), output.AttachmentText(s), firstReason}
+		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), output.UsedText(s), limit,
+			human.Count(output.LimitDrops(s).Messages), output.AttachmentText(s), output.FirstReason(s.BlockedReasons)}
 	}
 	return t.lines(width, rows)
 }

@@ -2,6 +2,7 @@ package output
 
 import (
 	"cmp"
+	"strconv"
 	"strings"
 	"time"
 
@@ -34,6 +35,15 @@ func ReasonsText(list []admin.BlockedReason) string {
 	}
 	return strings.Join(names, ",")
 }
+
+// FirstReason returns the first name of ReasonsText, for a table that has room for only one. `subscription why` gives all.
+func FirstReason(list []admin.BlockedReason) string {
+	first, _, _ := strings.Cut(ReasonsText(list), ",")
+	return first
+}
+
+// UsedText formats how close a backlog is to its nearest limit, as a percentage.
+func UsedText(s *admin.Subscription) string { return strconv.Itoa(int(s.Used()*100)) + "%" }
 
 // IsAtRisk reports whether s is at a limit, or will reach one at the current rates.
 func IsAtRisk(s *admin.Subscription) bool { return s.Forecast != nil && s.Forecast.Limit != "" }

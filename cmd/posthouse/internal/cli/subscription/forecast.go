@@ -26,12 +26,11 @@ func printRisk(w io.Writer, all []admin.Subscription) {
 		fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
 		return
 	}
-	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE", "BLOCKED")
+	t := output.NewTable(w, "NAME", "OWNER", "LIMIT", "REACHED", "BACKLOG", "IN/S", "OUT/S", "DROPPED")
 	for i := range all {
 		s := &all[i]
-		t.Row(s.Name, s.Owner, s.Address, s.Forecast.Limit, output.TimeToLimitText(s.Forecast), human.Count(s.Messages),
-			config.FormatSize(int64(s.Bytes)), human.Rate(s.Forecast.In.Messages), human.Rate(s.Forecast.Out.Messages),
-			human.Count(output.LimitDrops(s).Messages), timeText(output.LimitDrops(s).Since), output.ReasonsText(s.BlockedReasons))
+		t.Row(s.Name, s.Owner, s.Forecast.Limit, output.TimeToLimitText(s.Forecast), human.Count(s.Messages),
+			human.Rate(s.Forecast.In.Messages), human.Rate(s.Forecast.Out.Messages), human.Count(output.LimitDrops(s).Messages))
 	}
 	t.Flush()
 }
@@ -44,10 +43,10 @@ func idle(all []admin.Subscription, minIdle time.Duration, now time.Time) []admi
 }
 
 func printIdle(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "IDLE SINCE", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "DROPPED")
+	t := output.NewTable(w, "NAME", "OWNER", "IDLE FOR", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "DROPPED")
 	for i := range all {
 		s := &all[i]
-		t.Row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
+		t.Row(s.Name, s.Owner, output.Ago(*s.DetachedSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
 			ifKnown(s, human.Count(s.Messages)), ifKnown(s, config.FormatSize(int64(s.Bytes))),
 			ifKnown(s, config.FormatSize(int64(s.PinnedBytes))),
 			human.Count(output.LimitDrops(s).Messages))

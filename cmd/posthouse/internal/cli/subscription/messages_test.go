@@ -88,7 +88,7 @@ func TestSubscriptionOperations(t *testing.T) {
 		"resume":          {Args: []string{"resume", "billing"}, Want: []string{"billing: resumed\n"}},
 		"resume full":     {Args: []string{"resume", "full"}, Want: []string{"still at its limit"}},
 		"ls deleted": {Args: []string{"ls", "--deleted"},
-			Want: []string{"billing  77", "2026-02-03 04:05:06  2026-02-03 04:15:06  unsubscribed\n"}},
+			Want: []string{"billing  77", "2026-02-03 04:15:06  unsubscribed\n"}},
 		"undelete":     {Args: []string{"undelete", "billing"}, Want: []string{"restored billing on orders with 5 messages\n"}},
 		"undelete one": {Args: []string{"undelete", "billing", "--id", "7", "--as", "x", "--owner", "bob"}, Want: []string{"restored"}},
 		"rm": {Args: []string{"rm", "billing"},

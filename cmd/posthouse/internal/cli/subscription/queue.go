@@ -100,11 +100,10 @@ func warnOfDurablePatterns(w io.Writer, queues []admin.Subscription) {
 }
 
 func printQueues(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "QUEUE", "MESSAGES", "LIMIT", "SIZE", "IN FLIGHT", "CONSUMERS", "OLDEST", "DROPPED", "BLOCKED")
+	t := output.NewTable(w, "QUEUE", "MESSAGES", "SIZE", "USED", "IN FLIGHT", "CONSUMERS", "DROPPED", "BLOCKED")
 	for _, s := range all {
-		t.Row(s.Name, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
-			ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers),
-			s.OldestAge, ifKnown(&s, lossText(&s)), output.ReasonsText(s.BlockedReasons))
+		t.Row(s.Name, ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, output.UsedText(&s)),
+			ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers), ifKnown(&s, lossText(&s)), output.FirstReason(s.BlockedReasons))
 	}
 	t.Flush()
 }

@@ -118,10 +118,9 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 
 // printDeleted lists the subscriptions that can be restored.
 func printDeleted(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "RESTORABLE UNTIL", "REASON")
+	t := output.NewTable(w, "NAME", "ID", "OWNER", "BACKLOG", "RESTORABLE UNTIL", "REASON")
 	for _, s := range all {
-		t.Row(s.Name, s.ID, s.Owner, s.Address, ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))),
-			timeText(s.Deleted), timeText(s.DeletedUntil), s.Reason)
+		t.Row(s.Name, s.ID, s.Owner, ifKnown(&s, human.Count(s.Messages)), timeText(s.DeletedUntil), s.Reason)
 	}
 	t.Flush()
 }

@@ -73,7 +73,10 @@ func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
 		Aliases: []string{"list"},
 		Short:   "List durable subscriptions and queues with their backlogs and limits",
 		Long: `List durable subscriptions and queues with their backlogs and limits. A user without the role monitor sees its own
-subscriptions, and the queues that it may receive from.`,
+subscriptions, and the queues that it may receive from.
+
+USED shows how close the backlog is to the nearest of max-messages, max-bytes and max-age. STATUS shows the main reason why
+the subscription is blocked, or else the number of its consumers.`,
 		Example: `  posthouse subscription ls
   posthouse subscription ls --owner alice
   posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'
@@ -111,20 +114,31 @@ subscriptions, and the queues that it may receive from.`,
 	return cmd
 }
 
+// printSubscriptions, like the other lists of this package, has only as many columns as fit a width of 100.
 func printSubscriptions(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "STATE",
-		"BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
+	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "USED", "DROPPED", "STATUS")
 	for _, s := range all {
-		t.Row(s.Name, s.Owner, shortList(s.Source()), s.State, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
-			ifKnown(&s, config.FormatSize(int64(s.Bytes))), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge,
-			ifKnown(&s, lossText(&s)), output.AttachmentText(&s), output.ReasonsText(s.BlockedReasons))
+		t.Row(s.Name, s.Owner, shortList(s.Source()), ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))),
+			ifKnown(&s, output.UsedText(&s)), ifKnown(&s, lossText(&s)), statusText(&s))
 	}
 	t.Flush()
 }
 
+// statusText returns the most important fact about a subscription: that it is being changed, what blocks it, or else
+// how many consumers it has.
+func statusText(s *admin.Subscription) any {
+	if s.State != "active" {
+		return s.State
+	}
+	if reason := output.FirstReason(s.BlockedReasons); reason != "" {
+		return reason
+	}
+	return ifKnown(s, human.Plural(s.Summary().Consumers, "consumer"))
+}
+
 // shortList abbreviates a long list of addresses, which would widen every row of a table.
 func shortList(list string) string {
-	const maxBytes = 60
+	const maxBytes = 30
 	first, _, isList := strings.Cut(list, ",")
 	if !isList || len(list) <= maxBytes {
 		return list
@@ -281,8 +295,22 @@ const continued = " "
 func printSubscription(w io.Writer, s admin.Subscription) { printDetails(w, s, false) }
 
 func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
-	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Source())
-	t := output.NewTable(w, "  owner", s.Owner)
+	if s.Queue {
+		fmt.Fprintln(w, "queue", s.Name) // a queue is named by its address
+	} else {
+		fmt.Fprintf(w, "%s on %s\n", s.Name, s.Source())
+	}
+	state := s.State
+	if atLimit := human.LimitState(s.Summary().Blocked); atLimit != "" {
+		state += ", but " + atLimit
+	}
+	t := output.NewTable(w, "  state", state)
+	if s.Error != "" {
+		t.Row("  statistics", "unavailable: "+s.Error)
+	} else {
+		addBacklogRows(t, &s, allLimits)
+	}
+	t.Row("  owner", s.Owner)
 	if s.Creator != "" {
 		t.Row("  charged to", s.Creator)
 	}
@@ -305,11 +333,6 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	case s.Shared:
 		t.Row("  type", "shared")
 	}
-	state := s.State
-	if atLimit := human.LimitState(s.Summary().Blocked); atLimit != "" {
-		state += ", but " + atLimit
-	}
-	t.Row("  state", state)
 	t.Row("  created", s.Created.Local().Format(time.DateTime))
 	t.Row("  namespace", human.Namespace(s.Namespace))
 	t.Row("  shard", s.Shard)
@@ -324,15 +347,23 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	if s.PartitionLoss != nil {
 		t.Row("  partition loss", partitionLossText(s.PartitionLoss))
 	}
-	if s.Error != "" {
-		t.Row("  statistics", "unavailable: "+s.Error)
-		t.Flush()
-		return
+	if s.Error == "" {
+		addCounterRows(t, &s)
 	}
+	t.Flush()
+}
+
+// addBacklogRows adds the backlog, its limits, and the reasons why it does not move.
+func addBacklogRows(t *output.Table, s *admin.Subscription, allLimits bool) {
 	t.Row("  backlog", fmt.Sprintf("%s, %s", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes))))
+	label := "  limits"
+	for _, line := range output.LimitLines(s.Limits, s.ExpiresOnlyIfEmpty, allLimits) {
+		t.Row(label, line)
+		label = continued
+	}
 	t.Row("  oldest", s.OldestAge)
 	t.Row("  in flight", human.Count(s.InFlight))
-	label := "  blocked"
+	label = "  blocked"
 	if output.ReasonsText(s.BlockedReasons) == "" {
 		label = "  idle"
 	}
@@ -340,11 +371,18 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 		t.Row(label, reason.String())
 		label = continued
 	}
-	t.Row("  enqueued", enqueuedText(&s))
+	if s.Warning != "" {
+		t.Row("  warning", s.Warning)
+	}
+}
+
+// addCounterRows adds what has become of the messages so far, and the forecast.
+func addCounterRows(t *output.Table, s *admin.Subscription) {
+	t.Row("  enqueued", enqueuedText(s))
 	if s.Seeks > 0 {
 		t.Row("  seeks", human.Count(s.Seeks)+"; the counters start at the last one")
 	}
-	t.Row("  dropped", droppedText(&s))
+	t.Row("  dropped", droppedText(s))
 	if s.DroppedThrough != 0 {
 		t.Row("  dropped range", fmt.Sprintf("positions %d-%d; see `posthouse subscription drops %s`", s.DroppedFrom, s.DroppedThrough, s.Name))
 		t.Row("  recoverable", fmt.Sprintf("%s, %s; %s redelivered", human.Plural(s.Kept.Messages, "message"),
@@ -361,18 +399,9 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 		t.Row("  next limit", forecastText(s.Forecast))
 	}
 	if s.Overflowing != nil {
-		t.Row("  overflowing", overflowText(&s))
-	}
-	label = "  limits"
-	for _, line := range output.LimitLines(s.Limits, s.ExpiresOnlyIfEmpty, allLimits) {
-		t.Row(label, line)
-		label = continued
-	}
-	if s.Warning != "" {
-		t.Row("  warning", s.Warning)
+		t.Row("  overflowing", overflowText(s))
 	}
 	t.Row("  pinned on disk", config.FormatSize(int64(s.PinnedBytes)))
-	t.Flush()
 }
 
 func droppedText(s *admin.Subscription) string {

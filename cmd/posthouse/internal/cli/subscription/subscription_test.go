@@ -2,6 +2,9 @@ package subscription
 
 import (
 	"encoding/json"
+	"io"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -28,6 +31,60 @@ func TestShowNamesAMissingBindingAndTheStateAtALimit(t *testing.T) {
 		printSubscription(&got, s)
 		if !strings.Contains(got.String(), want) {
 			t.Errorf("want %q in:\n%s", want, &got)
+		}
+	}
+}
+
+func TestShowStartsWithTheStateTheBacklogAndTheLimits(t *testing.T) {
+	for title, s := range map[string]admin.Subscription{
+		"billing on orders": {Name: "billing", Address: "orders", State: "active", Messages: 2},
+		"queue jobs":        {Name: "jobs", Address: "jobs", Queue: true, State: "active", Messages: 2},
+	} {
+		var out strings.Builder
+		printSubscription(&out, s)
+		want := title + " state active backlog 2 messages, 0B limits max-messages"
+		if !strings.HasPrefix(strings.Join(strings.Fields(out.String()), " "), want) {
+			t.Errorf("want the prefix %q, got\n%s", want, &out)
+		}
+	}
+}
+
+func TestListsFit100ColumnsAndHaveDistinctHeadings(t *testing.T) {
+	yesterday := time.Now().Add(-26*time.Hour - 13*time.Minute)
+	s := admin.Subscription{
+		ID: 12345, Name: "billing-invoices", Owner: "anonymous", Address: "orders/eu/paid", State: "active",
+		Messages: 12_345_678, Bytes: 123_456_789_012, PinnedBytes: 123_456_789_012, InFlight: 10_000, Consumers: 100,
+		Dropped: 1_234_567, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, Limits: model.Limits{MaxMessages: 12_345_678},
+		BlockedReasons: []admin.BlockedReason{{Reason: "unacknowledged"}, {Reason: "slow-consumer"}},
+		Forecast: &admin.Forecast{Limit: "max-messages", LimitIn: "26h13m42s",
+			In: admin.Rate{Messages: 12_345}, Out: admin.Rate{Messages: 12_345}},
+		DetachedSince: &yesterday, DeletedUntil: &yesterday, Reason: "removed by an operator",
+	}
+	for _, printList := range []func(io.Writer, []admin.Subscription){printSubscriptions, printRisk, printIdle, printDeleted, printQueues} {
+		var out strings.Builder
+		printList(&out, []admin.Subscription{s})
+		lines := strings.Split(out.String(), "\n")
+		if slices.ContainsFunc(lines, func(line string) bool { return len(line) > 100 }) {
+			t.Errorf("a line is wider than 100 columns:\n%s", &out)
+		}
+		headings := regexp.MustCompile("  +").Split(lines[0], -1)
+		if distinct := slices.Compact(slices.Sorted(slices.Values(headings))); len(distinct) != len(headings) {
+			t.Errorf("a heading appears twice: %s", lines[0])
+		}
+	}
+}
+
+func TestListShowsTheMostImportantStatus(t *testing.T) {
+	paused := []admin.BlockedReason{{Reason: "paused"}, {Reason: "no-consumer"}}
+	for want, s := range map[string]admin.Subscription{
+		"editing":     {State: "editing", BlockedReasons: paused},
+		"paused":      {State: "active", BlockedReasons: paused},
+		"1 consumer":  {State: "active", AttachedNode: "a"},
+		"0 consumers": {State: "active", BlockedReasons: []admin.BlockedReason{{Reason: "empty"}}},
+		"?":           {State: "active", Error: "timeout"},
+	} {
+		if got := statusText(&s); got != want {
+			t.Errorf("got %q, want %q", got, want)
 		}
 	}
 }
@@ -64,7 +121,7 @@ func TestSubscriptionCommands(t *testing.T) {
 	})
 	for name, test := range map[string]clitest.Invocation{
 		"ls": {Args: []string{"ls"}, Want: []string{"NAME     OWNER      ADDRESS", "billing  anonymous  orders", "123,456", "3MiB",
-			"544  ", "544 + at most 1,200  ", "544 + unknown  ", "poison,no-consumer\n"}},
+			"544  ", "544 + at most 1,200  ", "544 + unknown  ", "61%", "poison\n"}},
 		"show": {Args: []string{"show", "a/b", "--owner", "bob"},
 			Want: []string{"200,000 = acknowledged 76,000 + dropped 544 + backlog 123,456", "max-messages: 544",
 				"blocked         message 7 has failed 9 times\n", "no subscriber is attached\n"}},
@@ -130,7 +187,7 @@ func TestShowHidesTheLimitsThatHaveTheirDefaults(t *testing.T) {
 	policy.Prepare()
 	limits, _ := policy.Resolve("orders", model.Limits{MaxInFlight: 5})
 	url, _ := clitest.FakeAPI(t, map[string]any{"GET /v1/subscriptions/billing": admin.Subscription{Limits: limits.Bounds()}})
-	const want = "limits max-messages 100,000, max-bytes 1GiB, max-age 7d, overflow drop-oldest max-in-flight 5 pinned on disk"
+	const want = "limits max-messages 100,000, max-bytes 1GiB, max-age 7d, overflow drop-oldest max-in-flight 5 oldest"
 	out := posthouse.Step(t, "subscription show billing --api "+url, 0)
 	if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
 		t.Errorf("want %q in\n%s", want, out)
