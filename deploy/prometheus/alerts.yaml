@@ -81,7 +81,7 @@ groups:
 
       # A state and not a rate, because a rejected publisher gets no more credit.
       - alert: PosthousePublishesStopped
-        expr: max by (job, reason) (posthouse_client_shard_pressure) == 3
+        expr: max by (job, reason) (posthouse_store_client_shard_pressure) == 3
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -124,7 +124,7 @@ groups:
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenoderestarting
 
       - alert: PosthouseRouterPartitioned
-        expr: posthouse_client_partitioned == 1 or posthouse_edge_connected == 0
+        expr: posthouse_store_client_partitioned == 1 or posthouse_edge_connected == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -241,10 +241,10 @@ groups:
       - alert: PosthouseSubscriptionLosingMessages
         expr: |
           time() - max by (job, id, owner, subscription, address) (
-            max_over_time(posthouse_leader_subscription_last_loss_timestamp_seconds[15m])
+            max_over_time(posthouse_leader_subscription_last_limit_drop_timestamp_seconds[15m])
           ) < 900
-          or max by (job, id, owner, subscription, address) (posthouse_leader_subscription_lost_messages_total)
-            > min by (job, id, owner, subscription, address) (min_over_time(posthouse_leader_subscription_lost_messages_total[15m]))
+          or max by (job, id, owner, subscription, address) (posthouse_leader_subscription_limit_drops_total)
+            > min by (job, id, owner, subscription, address) (min_over_time(posthouse_leader_subscription_limit_drops_total[15m]))
         labels: {severity: critical}
         annotations:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} has dropped messages at a limit."
@@ -253,7 +253,7 @@ groups:
       - alert: PosthouseSubscriptionRejecting
         expr: |
           max by (job, id, owner, subscription, address) (
-            last_over_time(posthouse_leader_subscription_stalled{reason="rejecting"}[2m])
+            last_over_time(posthouse_leader_subscription_blocked{reason="rejecting"}[2m])
           )
         for: 5m
         labels: {severity: critical}
@@ -265,8 +265,8 @@ groups:
       - alert: PosthouseQueueHasNoConsumers
         expr: |
           max by (job, id, owner, subscription, address) (
-            posthouse_leader_subscription_stalled{reason="no-consumer"}
-            or last_over_time(posthouse_leader_subscription_stalled{reason="no-consumer"}[5m])
+            posthouse_leader_subscription_blocked{reason="no-consumer"}
+            or last_over_time(posthouse_leader_subscription_blocked{reason="no-consumer"}[5m])
               unless on (job, shard) posthouse_leader_leading == 1
           )
           and on (job, id) last_over_time(posthouse_leader_subscription_work_queue[5m])
@@ -284,11 +284,11 @@ groups:
           and on (job, id)
             max by (job, id) (max_over_time(posthouse_leader_subscription_acknowledged_messages_total[10m]))
             == min by (job, id) (min_over_time(posthouse_leader_subscription_acknowledged_messages_total[10m]))
-          unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason=~"no-consumer|paused"}[2m])
+          unless on (job, id) last_over_time(posthouse_leader_subscription_blocked{reason=~"no-consumer|paused"}[2m])
           unless on (job, id) (
-            last_over_time(posthouse_leader_subscription_stalled{reason="delayed"}[2m])
+            last_over_time(posthouse_leader_subscription_blocked{reason="delayed"}[2m])
             unless on (job, id)
-              last_over_time(posthouse_leader_subscription_stalled{reason!~"delayed|full|dropping|rejecting|suspended"}[2m])
+              last_over_time(posthouse_leader_subscription_blocked{reason!~"delayed|full|dropping|rejecting|suspended"}[2m])
           )
         for: 5m
         labels: {severity: warning}
@@ -308,7 +308,7 @@ groups:
       - alert: PosthouseMessagesHeldBack
         expr: |
           max by (job, id, owner, subscription, address, reason) (
-            last_over_time(posthouse_leader_subscription_stalled{reason=~"held|memory"}[2m])
+            last_over_time(posthouse_leader_subscription_blocked{reason=~"held|memory"}[2m])
           )
         for: 5m
         labels: {severity: warning}

@@ -131,9 +131,9 @@ tests:
   - name: publishers are throttled, and then rejected
     interval: 1m
     input_series:
-      - series: posthouse_client_shard_pressure{job="posthouse", instance="a", shard="1", reason="disk"}
+      - series: posthouse_store_client_shard_pressure{job="posthouse", instance="a", shard="1", reason="disk"}
         values: 2x5 3x5
-      - {series: 'posthouse_client_shard_pressure{job="posthouse", instance="a", shard="1", reason="memory"}', values: 0x11}
+      - {series: 'posthouse_store_client_shard_pressure{job="posthouse", instance="a", shard="1", reason="memory"}', values: 0x11}
     alert_rule_test:
       - {alertname: PosthousePublishesStopped, eval_time: 7m, exp_alerts: []}
       - alertname: PosthousePublishesStopped
@@ -194,7 +194,7 @@ tests:
   - name: a router and an edge lose the cluster
     interval: 1m
     input_series:
-      - {series: 'posthouse_client_partitioned{job="posthouse", instance="a"}', values: 0x5 1x10}
+      - {series: 'posthouse_store_client_partitioned{job="posthouse", instance="a"}', values: 0x5 1x10}
       - {series: 'posthouse_edge_connected{job="posthouse", instance="edge"}', values: 1x5 0x10}
     alert_rule_test:
       - {alertname: PosthouseRouterPartitioned, eval_time: 10m, exp_alerts: []}
@@ -470,9 +470,9 @@ tests:
   - name: the series appears with a loss at minute 20, and the next leader knows only an earlier loss
     interval: 1m
     input_series:
-      - series: posthouse_leader_subscription_last_loss_timestamp_seconds{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+      - series: posthouse_leader_subscription_last_limit_drop_timestamp_seconds{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
         values: _x20 1200x2 stale
-      - series: posthouse_leader_subscription_last_loss_timestamp_seconds{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+      - series: posthouse_leader_subscription_last_limit_drop_timestamp_seconds{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
         values: _x24 1x20
     alert_rule_test:
       - {alertname: PosthouseSubscriptionLosingMessages, eval_time: 19m, exp_alerts: []}
@@ -495,11 +495,11 @@ tests:
   - name: 1 loses messages just before its leader dies, and a seek resets the counter of 2
     interval: 1m
     input_series:
-      - series: posthouse_leader_subscription_lost_messages_total{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+      - series: posthouse_leader_subscription_limit_drops_total{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
         values: 5x20 stale
-      - series: posthouse_leader_subscription_lost_messages_total{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+      - series: posthouse_leader_subscription_limit_drops_total{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
         values: _x22 12x20
-      - {series: 'posthouse_leader_subscription_lost_messages_total{job="p",instance="a",id="2"}', values: 5x20 0x20}
+      - {series: 'posthouse_leader_subscription_limit_drops_total{job="p",instance="a",id="2"}', values: 5x20 0x20}
     alert_rule_test:
       - alertname: PosthouseSubscriptionLosingMessages
         eval_time: 22m
@@ -513,12 +513,12 @@ tests:
   - name: 1 stays full across a leader change, 2 is full briefly, and 3 only has no consumer
     interval: 1m
     input_series:
-      - series: posthouse_leader_subscription_stalled{job="p",instance="a",id="1",owner="bob",subscription="jobs",reason="rejecting"}
+      - series: posthouse_leader_subscription_blocked{job="p",instance="a",id="1",owner="bob",subscription="jobs",reason="rejecting"}
         values: 1x2 stale
-      - series: posthouse_leader_subscription_stalled{job="p",instance="b",id="1",owner="bob",subscription="jobs",reason="rejecting"}
+      - series: posthouse_leader_subscription_blocked{job="p",instance="b",id="1",owner="bob",subscription="jobs",reason="rejecting"}
         values: _x4 1x5
-      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="2",reason="rejecting"}', values: 1 stale}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-consumer"}', values: 1x9}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",instance="a",id="2",reason="rejecting"}', values: 1 stale}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",instance="a",id="3",reason="no-consumer"}', values: 1x9}
     alert_rule_test:
       - {alertname: PosthouseSubscriptionRejecting, eval_time: 4m, exp_alerts: []}
       - alertname: PosthouseSubscriptionRejecting
@@ -536,21 +536,21 @@ tests:
         values: 1x7 stale
       - series: posthouse_leader_subscription_work_queue{job="p",instance="a",shard="1",id="1",subscription="jobs"}
         values: 1x7 stale
-      - series: posthouse_leader_subscription_stalled{job="p",instance="a",shard="1",id="1",subscription="jobs",reason="no-consumer"}
+      - series: posthouse_leader_subscription_blocked{job="p",instance="a",shard="1",id="1",subscription="jobs",reason="no-consumer"}
         values: 1x7 stale
       - series: posthouse_leader_leading{job="p",instance="b",shard="1"}
         values: 0x9 1x15
       - series: posthouse_leader_subscription_work_queue{job="p",instance="b",shard="1",id="1",subscription="jobs"}
         values: _x10 1x15
-      - series: posthouse_leader_subscription_stalled{job="p",instance="b",shard="1",id="1",subscription="jobs",reason="no-consumer"}
+      - series: posthouse_leader_subscription_blocked{job="p",instance="b",shard="1",id="1",subscription="jobs",reason="no-consumer"}
         values: _x10 1x9 stale
       - series: posthouse_leader_leading{job="p",instance="c",shard="2"}
         values: 1x25
-      - series: posthouse_leader_subscription_stalled{job="p",instance="c",shard="2",id="2",reason="no-consumer"}
+      - series: posthouse_leader_subscription_blocked{job="p",instance="c",shard="2",id="2",reason="no-consumer"}
         values: 1x25
       - series: posthouse_leader_subscription_work_queue{job="p",instance="c",shard="2",id="3"}
         values: 1x25
-      - series: posthouse_leader_subscription_stalled{job="p",instance="c",shard="2",id="3",reason="no-consumer"}
+      - series: posthouse_leader_subscription_blocked{job="p",instance="c",shard="2",id="3",reason="no-consumer"}
         values: 1x8 stale 1x8 stale 1x5
     alert_rule_test:
       - {alertname: PosthouseQueueHasNoConsumers, eval_time: 14m, exp_alerts: []}
@@ -578,15 +578,15 @@ tests:
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="2"}', values: 0+1x25}
       - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="3"}', values: 0+60x25}
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="3"}', values: 0x25}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-consumer"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",instance="a",id="3",reason="no-consumer"}', values: 1x25}
       - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="4"}', values: 0x25}
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="4"}', values: 7x25}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",id="1",reason="delayed"}', values: 1x25}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",id="1",reason="unacknowledged"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",id="1",reason="delayed"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",id="1",reason="unacknowledged"}', values: 1x25}
       - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="5"}', values: 0+60x25}
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="5"}', values: 0x25}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="5",reason="delayed"}', values: 1x25}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="5",reason="full"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",instance="a",id="5",reason="delayed"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",instance="a",id="5",reason="full"}', values: 1x25}
     alert_rule_test:
       - {alertname: PosthouseSubscriptionStuck, eval_time: 20m, exp_alerts: []}
       - alertname: PosthouseSubscriptionStuck
@@ -615,9 +615,9 @@ tests:
   - name: a failing message holds back one subscription for long, and another briefly
     interval: 1m
     input_series:
-      - {series: 'posthouse_leader_subscription_stalled{job="p",id="1",owner="bob",subscription="jobs",reason="held"}', values: 1x9}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",id="2",reason="held"}', values: 1 stale}
-      - {series: 'posthouse_leader_subscription_stalled{job="p",id="3",reason="backoff"}', values: 1x9}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",id="1",owner="bob",subscription="jobs",reason="held"}', values: 1x9}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",id="2",reason="held"}', values: 1 stale}
+      - {series: 'posthouse_leader_subscription_blocked{job="p",id="3",reason="backoff"}', values: 1x9}
     alert_rule_test:
       - {alertname: PosthouseMessagesHeldBack, eval_time: 4m, exp_alerts: []}
       - alertname: PosthouseMessagesHeldBack

@@ -88,7 +88,7 @@ func (row overflowRow) compare(t testing.TB, baseline, keeping *cluster.Node, o 
 		return nil
 	}
 	s, err := keeping.API().Subscription(t.Context(), admin.SubscriptionRef{Name: topic + "-neighbor"})
-	if err == nil && s.Kept.Messages == 0 {
+	if err == nil && s.Recoverable.Messages == 0 {
 		return fmt.Errorf("the neighbor keeps none of its %d drops, so the rate means nothing; check the free disk space", s.Dropped)
 	}
 	return err

@@ -70,7 +70,7 @@ func TestG10LowDisksReduceCreditButRefuseNothing(t *testing.T) {
 func diskPressure(n *cluster.Node) float64 {
 	worst := -1.0
 	for _, shard := range []string{"1", "2", "3"} {
-		if level, ok := n.Metric(fmt.Sprintf(`posthouse_client_shard_pressure{reason="disk",shard=%q}`, shard)); ok {
+		if level, ok := n.Metric(fmt.Sprintf(`posthouse_store_client_shard_pressure{reason="disk",shard=%q}`, shard)); ok {
 			worst = max(worst, level)
 		}
 	}

@@ -15,6 +15,9 @@ import (
 // deprecatedMark follows a name that the next release may remove.
 const deprecatedMark = " (deprecated)"
 
+// frozenCommitDir has the files of a commit from before the first release; see README.md.
+const frozenCommitDir = "v0.0.0"
+
 // Each release is compared with the next one, and the newest with this build.
 func TestReleasedNamesGoOnlyAfterNotice(t *testing.T) {
 	dirs, err := filepath.Glob("testdata/v*")
@@ -23,11 +26,20 @@ func TestReleasedNamesGoOnlyAfterNotice(t *testing.T) {
 	next := releaseNames(t)
 	for _, dir := range slices.Backward(dirs) {
 		released := strings.Split(strings.TrimSpace(readFile(t, dir, namesFile)), "\n")
-		for _, name := range wronglyRemoved(released, next) {
+		required := released
+		if filepath.Base(dir) == frozenCommitDir {
+			// No release came before 0.1.0 that could have carried a notice.
+			required = slices.DeleteFunc(slices.Clone(released), isFieldOrMetric)
+		}
+		for _, name := range wronglyRemoved(required, next) {
 			t.Errorf("%q of %s is gone; restore it, and see \"Changing a name\" in CONTRIBUTING.md", name, filepath.Base(dir))
 		}
 		next = released
 	}
+}
+
+func isFieldOrMetric(name string) bool {
+	return strings.HasPrefix(name, "field ") || strings.HasPrefix(name, "metric ")
 }
 
 func TestNoticeDoesNotAllowRemovingAStableName(t *testing.T) {

@@ -91,7 +91,7 @@ func (r *occasionalReader) recoverAll() {
 	r.c.Await(r.ref.Name+" has recovered all drops", func() bool {
 		r.redeliver("a")
 		r.drain()
-		return r.show().Kept.Messages == 0
+		return r.show().Recoverable.Messages == 0
 	})
 }
 
@@ -120,7 +120,7 @@ func TestG17RedeliveryAmongCrashesRecoversEachMessageOnce(t *testing.T) {
 		publisher := c.StartPublisher("b", "events")
 		for range testenv.Size(3, 10) {
 			r := pick(rng, lossy)
-			c.Await(r.ref.Name+" overflows", func() bool { return r.show().Kept.Messages > 0 })
+			c.Await(r.ref.Name+" overflows", func() bool { return r.show().Recoverable.Messages > 0 })
 			r.drain()
 			c.crashDuringRedelivery(r, shard, rng)
 		}
@@ -179,7 +179,7 @@ func TestG17OneShortDiskErasesNothing(t *testing.T) {
 		_, warn := c.Node("c").Store().WarnRange()
 		c.Node("c").FS.SetFree(warn - messageSize)
 		time.Sleep(10 * time.Second)
-		if lossy.show().Kept.Messages == 0 {
+		if lossy.show().Recoverable.Messages == 0 {
 			t.Error("the kept messages are erased")
 		}
 		if _, err := operator.Undelete(t.Context(), admin.UndeleteRequest{SubscriptionRef: jobs}); err != nil {
@@ -202,7 +202,7 @@ func TestG17KeptMessagesLeaveAShortDiskBeforeABacklogIsLimited(t *testing.T) {
 		c.newOccasionalReader("other", "events/other", model.Limits{MaxMessages: 1, KeepDroppedMS: model.Off})
 		c.fill("events/other", volume/4)
 		time.Sleep(time.Minute) // storage frees what it can
-		kept := lossy.show().Kept.Bytes
+		kept := lossy.show().Recoverable.Bytes
 		if kept < volume/20 || kept > volume/10 {
 			t.Fatalf("%d bytes are kept, want nearly a tenth of %d", kept, volume)
 		}
@@ -211,7 +211,7 @@ func TestG17KeptMessagesLeaveAShortDiskBeforeABacklogIsLimited(t *testing.T) {
 		for _, name := range c.Names() {
 			c.Node(name).FS.SetFree(warn - messageSize)
 		}
-		c.Await("nothing is kept", func() bool { return lossy.show().Kept.Messages == 0 })
+		c.Await("nothing is kept", func() bool { return lossy.show().Recoverable.Messages == 0 })
 		c.fill("jobs", 2*messageSize)
 		for _, name := range c.Names() {
 			c.Await("the space is back at "+name, func() bool { return c.Node(name).FS.Free() > warn+int64(kept)/2 })

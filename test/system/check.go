@@ -172,7 +172,7 @@ func (c checker) keptMessagesStay(b *backlog) {
 		if s.asked < previous.at {
 			continue // two overlapping requests may have been served in either order
 		}
-		hasShrunk := s.ID == previous.ID && s.Kept.Messages+s.Redelivered < previous.Kept.Messages+previous.Redelivered
+		hasShrunk := s.ID == previous.ID && s.Recoverable.Messages+s.Redelivered < previous.Recoverable.Messages+previous.Redelivered
 		if hasShrunk && !c.allows(c.erasureException(b, period{previous.asked, s.at})) {
 			c.violation(fmt.Sprintf("G17: %s has erased kept messages:\n    %v\n    %v", b.name, previous, s))
 		}

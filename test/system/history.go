@@ -355,5 +355,5 @@ func (s status) String() string {
 	return fmt.Sprintf("%.3f %s: %d messages of %d bytes, %d in flight, %d enqueued, %d acknowledged, %d superseded, "+
 		"dropped %v, %d unreported, %d kept, oldest %s, %v",
 		s.at.Seconds(), s.Name, s.Messages, s.Bytes, s.InFlight, s.Enqueued, s.Acknowledged, s.Superseded,
-		s.Causes, s.Unreported, s.Kept.Messages, s.OldestAge, s.BlockedReasons)
+		s.Causes, s.Unreported, s.Recoverable.Messages, s.OldestAge, s.BlockedReasons)
 }

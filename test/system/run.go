@@ -403,14 +403,14 @@ func (a actor) redeliverAll() {
 	for _, b := range a.plan.backlogs {
 		a.poll(func() error {
 			s, err := a.observe(b)
-			if err != nil || (s.Messages == 0 && s.Kept.Messages == 0) {
+			if err != nil || (s.Messages == 0 && s.Recoverable.Messages == 0) {
 				return err
 			}
 			if s.Limits.MaxMessages != ampleLimits.MaxMessages {
 				a.must("raise the limits of "+b.name, b.limitsRequest(ampleLimits))
 			}
 			a.must("redeliver to "+b.name, b.redeliverRequest(false))
-			return fmt.Errorf("%s still has %d messages, and keeps %d: %v", b.name, s.Messages, s.Kept.Messages, s.BlockedReasons)
+			return fmt.Errorf("%s still has %d messages, and keeps %d: %v", b.name, s.Messages, s.Recoverable.Messages, s.BlockedReasons)
 		})
 	}
 	a.drain()
@@ -461,9 +461,9 @@ func userDeletions(user string) []adminRequest {
 
 // idleAccounts has the highest values of some metrics at a node without clients and backlogs (G7).
 var idleAccounts = map[string]float64{
-	"posthouse_router_payload_bytes":  16 << 10, // nodes keep exchanging a few messages
-	"posthouse_client_delivery_bytes": 0,
-	"posthouse_router_user_held":      0,
+	"posthouse_router_payload_bytes":        16 << 10, // nodes keep exchanging a few messages
+	"posthouse_store_client_delivery_bytes": 0,
+	"posthouse_router_user_used":            0,
 }
 
 // awaitIdle waits until no node holds anything for the clients that have left.

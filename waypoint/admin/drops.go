@@ -38,13 +38,13 @@ type DropGroup struct {
 	Cause   string     `json:"cause,omitempty" doc:"Why the messages were dropped."`
 	First   *time.Time `json:"first,omitempty" doc:"Time of the first drop."`
 	Last    *time.Time `json:"last,omitempty" doc:"Time of the last drop."`
-	From    uint64     `json:"from" doc:"Lower bound of their positions."`
+	From    uint64     `json:"from" doc:"Lower bound of their sequence numbers."`
 	Through uint64     `json:"through" doc:"Upper bound. The range can include other messages of the shard."`
 	Amount
-	Kept        Amount `json:"kept" doc:"The part that can be recovered."`
+	Recoverable Amount `json:"recoverable" doc:"The part that can still be redelivered."`
 	Redelivered uint64 `json:"redelivered" doc:"Number of messages that were redelivered."`
 	Moved       uint64 `json:"moved,omitempty" doc:"Number of messages that went to or from a dead-letter queue."`
-	Folded      bool   `json:"folded,omitempty" doc:"The log has only these sums left, and no longer knows the single messages."`
+	TotalsOnly  bool   `json:"totalsOnly,omitempty" doc:"The log has only these totals, and no longer lists the individual messages."`
 }
 
 // RedeliverRequest is the request of Client.Redeliver and Client.RedeliverAll.
@@ -52,8 +52,8 @@ type RedeliverRequest struct {
 	SubscriptionRef
 	DropFilter
 	Selector  string `json:"-" query:"selector" doc:"Only the messages that match this JMS selector."`
-	From      uint64 `json:"-" query:"from" doc:"The first position. Default: the oldest kept message."`
-	Through   uint64 `json:"-" query:"through" minimum:"1" doc:"The last position. Default: the subscription's head."`
+	From      uint64 `json:"-" query:"from" doc:"The first sequence number. Default: the oldest recoverable message."`
+	Through   uint64 `json:"-" query:"through" minimum:"1" doc:"The last sequence number. Default: the subscription's lastSeq."`
 	LeaveRoom bool   `json:"-" query:"leave-room" doc:"Fill the backlog only to half of its limits, to leave room for new messages."`
 	DryRun    bool   `json:"-" query:"dry-run" doc:"Count the page's messages, whether or not they fit, and change nothing."`
 
@@ -76,7 +76,7 @@ type RedeliverPage struct {
 	Next     uint64 `json:"next,omitempty" doc:"The value of from for the next page. Absent on the last page."`
 	Full     string `json:"full,omitempty" doc:"Why the next message does not fit: max-messages, max-bytes, disk, suspended or memory."`
 	Fitting  uint64 `json:"fitting,omitempty" doc:"For a dry run: how many of the messages fit. full is about the first that does not."`
-	TooLarge uint64 `json:"tooLarge,omitempty" doc:"Messages that stay kept, because each alone exceeds max-bytes."`
+	TooLarge uint64 `json:"tooLarge,omitempty" doc:"Messages that stay recoverable, because each alone exceeds max-bytes."`
 	Total    uint64 `json:"total" doc:"Messages ever redelivered to the subscription. Unlike messages, it is exact after a retry."`
 
 	ID      uint64 `json:"id" doc:"The value of id for further pages."`

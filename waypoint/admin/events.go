@@ -26,9 +26,9 @@ type Event struct {
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"The same messages by cause."`
 	TotalDropped uint64            `json:"totalDropped,omitempty" doc:"Messages ever dropped."`
 
-	Seq uint64 `json:"seq,omitempty" doc:"The position of the message that holds back others."`
+	Seq uint64 `json:"seq,omitempty" doc:"The sequence number of the message that holds back others."`
 
-	By     string     `json:"by,omitempty" doc:"What created the subscription: link, operator or policy."`
-	Reason string     `json:"reason,omitempty" doc:"Why the subscription was removed."`
-	Until  *time.Time `json:"until,omitempty" doc:"Until when a removed subscription can be undeleted."`
+	By              string     `json:"by,omitempty" doc:"What created the subscription: link, operator or policy."`
+	Reason          string     `json:"reason,omitempty" doc:"Why the subscription was removed."`
+	RestorableUntil *time.Time `json:"restorableUntil,omitempty" doc:"Until when a removed subscription can be undeleted."`
 }

@@ -12,7 +12,7 @@ const PathFind = "/v1/search/messages"
 type FindRequest struct {
 	Address   string `json:"-" query:"address" doc:"The address that the message was published to."`
 	MessageID string `json:"-" query:"message-id" doc:"Its message-id, as peek prints it."`
-	Seq       uint64 `json:"-" query:"seq" doc:"Its position. With message-id, the position at which the search starts."`
+	Seq       uint64 `json:"-" query:"seq" doc:"Its sequence number. With message-id, the sequence number at which the search starts."`
 	After     uint64 `json:"-" query:"after" doc:"For the message at seq, only the subscriptions with a higher ID."`
 }
 
@@ -26,7 +26,7 @@ type Findings struct {
 
 // Finding is the state of a message in one subscription or queue.
 type Finding struct {
-	Seq         uint64 `json:"seq" doc:"The message's position."`
+	Seq         uint64 `json:"seq" doc:"The message's sequence number."`
 	ID          uint64 `json:"id" doc:"Subscription ID."`
 	Name        string `json:"name" doc:"Subscription name."`
 	Owner       string `json:"owner" doc:"The user that owns the subscription; $operator for a queue."`

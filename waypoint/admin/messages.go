@@ -30,14 +30,14 @@ type PublishResult struct {
 // PeekRequest is the request of Client.Peek.
 type PeekRequest struct {
 	SubscriptionRef
-	At    uint64 `json:"-" query:"at" doc:"Position to start at. Default: the oldest message."`
+	At    uint64 `json:"-" query:"at" doc:"Sequence number to start at. Default: the oldest message."`
 	Count uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default: 10. A page holds at most 100."`
 
 	Selector  string `json:"-" query:"selector" doc:"Return only the messages that match this JMS selector."`
 	MessageID string `json:"-" query:"message-id" doc:"Return only the messages with this message-id. It searches as a selector does."`
 	DroppedBy string `json:"-" query:"dropped-by" doc:"Return only the dead letters of this subscription. It searches as a selector does."`
 
-	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are kept, instead of the backlog."`
+	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are recoverable, instead of the backlog."`
 	DropFilter
 }
 
@@ -63,7 +63,7 @@ func (m *Messages) Append(page Messages) {
 
 // Message is a message in a backlog.
 type Message struct {
-	Seq      uint64     `json:"seq" doc:"Position in the backlog."`
+	Seq      uint64     `json:"seq" doc:"Sequence number."`
 	Address  string     `json:"address,omitempty" doc:"Where it was published, if the subscription has a wildcard."`
 	Stored   time.Time  `json:"stored" doc:"When it was stored."`
 	Expires  *time.Time `json:"expires,omitempty" doc:"When its time to live ends."`
@@ -82,17 +82,17 @@ type Message struct {
 type DropInfo struct {
 	Cause   string     `json:"cause,omitempty" doc:"Why it was dropped."`
 	Dropped *time.Time `json:"dropped,omitempty" doc:"When it was dropped, within the run of drops that it belongs to."`
-	CopyOf  uint64     `json:"copyOf,omitempty" doc:"Position of the original, if it is a redelivered copy."`
+	CopyOf  uint64     `json:"copyOf,omitempty" doc:"Sequence number of the original, if it is a redelivered copy."`
 }
 
 // ExportRequest is the request of Client.Export.
 type ExportRequest struct {
 	SubscriptionRef
-	At     uint64 `json:"-" query:"at" doc:"Position to start at. Default: the oldest message."`
-	Offset uint64 `json:"-" query:"offset" doc:"Bytes to skip of the message at that position."`
+	At     uint64 `json:"-" query:"at" doc:"Sequence number to start at. Default: the oldest message."`
+	Offset uint64 `json:"-" query:"offset" doc:"Bytes to skip of the message at that sequence number."`
 	Count  uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default and upper bound: 100."`
 
-	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are kept, instead of the backlog."`
+	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are recoverable, instead of the backlog."`
 	DropFilter
 }
 
@@ -110,7 +110,7 @@ type ExportPage struct {
 
 // MessagePart is all or a part of an encoded message.
 type MessagePart struct {
-	Seq     uint64    `json:"seq" doc:"Position in the backlog."`
+	Seq     uint64    `json:"seq" doc:"Sequence number."`
 	Address string    `json:"address,omitempty" doc:"Where it was published, if the subscription has a wildcard."`
 	Stored  time.Time `json:"stored" doc:"When it was stored."`
 	Size    uint64    `json:"size" doc:"Size of the encoded message."`
@@ -122,7 +122,7 @@ type MessagePart struct {
 // SkipRequest is the request of Client.Skip.
 type SkipRequest struct {
 	SubscriptionRef
-	Seq    uint64 `json:"-" path:"seq" minimum:"1" doc:"The message's position in the backlog."`
+	Seq    uint64 `json:"-" path:"seq" minimum:"1" doc:"The message's sequence number."`
 	Erase  bool   `json:"-" query:"erase" doc:"Neither keep nor dead-letter the message. It may be one that was dropped earlier."`
 	DryRun bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
 }
@@ -135,12 +135,12 @@ func (c *Client) Skip(ctx context.Context, req SkipRequest) (DropResult, error) 
 // PurgeRequest is the request of Client.Purge.
 type PurgeRequest struct {
 	SubscriptionRef
-	Through uint64 `json:"-" query:"through" minimum:"1" doc:"The last position to drop. Default: the subscription's head."`
+	Through uint64 `json:"-" query:"through" minimum:"1" doc:"The last sequence number to drop. Default: the subscription's lastSeq."`
 	Keep    bool   `json:"-" query:"keep" doc:"Keep the messages for redelivery. By default they are erased, along with earlier drops."`
 	DryRun  bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
 }
 
-// Purge drops a backlog up to a position, including messages in flight, with the cause "operator".
+// Purge drops a backlog up to a sequence number, including messages in flight, with the cause "operator".
 func (c *Client) Purge(ctx context.Context, req PurgeRequest) (DropResult, error) {
 	return call[DropResult](ctx, c, http.MethodDelete, PathSubscription+"/messages", req)
 }
@@ -177,7 +177,7 @@ type DeadLetter struct {
 	Subscription string    `json:"subscription" doc:"The original subscription."`
 	Owner        string    `json:"owner" doc:"Owner of that subscription."`
 	Shard        uint32    `json:"shard" doc:"Shard of that subscription."`
-	Seq          uint64    `json:"seq" doc:"The message's position in that subscription."`
+	Seq          uint64    `json:"seq" doc:"The message's sequence number in that subscription."`
 	Deliveries   uint32    `json:"deliveries" doc:"Number of failed deliveries."`
 	Time         time.Time `json:"time" doc:"When it was dead-lettered."`
 }
@@ -185,8 +185,8 @@ type DeadLetter struct {
 // RequeueRequest is the request of Client.Requeue. SubscriptionRef names the dead-letter queue.
 type RequeueRequest struct {
 	SubscriptionRef
-	At           uint64 `json:"at,omitempty" doc:"The first position. Default: the oldest message."`
-	Through      uint64 `json:"through,omitempty" doc:"The last position. Default: no bound."`
+	At           uint64 `json:"at,omitempty" doc:"The first sequence number. Default: the oldest message."`
+	Through      uint64 `json:"through,omitempty" doc:"The last sequence number. Default: no bound."`
 	Count        int    `json:"count,omitempty" doc:"Maximum number of messages. Default and upper bound: 100."`
 	Subscription string `json:"subscription,omitempty" doc:"Requeue only the dead letters of this subscription."`
 	Selector     string `json:"selector,omitempty" doc:"Requeue only the dead letters that match this JMS selector."`
@@ -210,6 +210,6 @@ type RequeueResult struct {
 
 // RequeueFailure is a dead letter that stays in its queue.
 type RequeueFailure struct {
-	Seq   uint64 `json:"seq" doc:"Its position in the dead-letter queue."`
+	Seq   uint64 `json:"seq" doc:"Its sequence number in the dead-letter queue."`
 	Error string `json:"error" doc:"Why it could not be moved."`
 }

@@ -17,15 +17,15 @@ const redeliverRetryTime = time.Minute
 // Redelivery is the progress or the result of Client.RedeliverAll.
 type Redelivery struct {
 	DryRun      bool   `json:"dryRun,omitempty"`
-	Through     uint64 `json:"through"`            // the last position that it covers
-	Selected    Amount `json:"selected"`           // the kept messages that matched at the start
+	Through     uint64 `json:"through"`            // the last sequence number that it covers
+	Selected    Amount `json:"selected"`           // the recoverable messages that matched at the start
 	Redelivered uint64 `json:"redelivered"`        // includes those of a concurrent redelivery to the same subscription
 	Remaining   uint64 `json:"remaining"`          // the messages that are left, if it has stopped at a full backlog
 	Full        string `json:"full,omitempty"`     // as in RedeliverPage
 	TooLarge    uint64 `json:"tooLarge,omitempty"` // as in RedeliverPage
 }
 
-// RedeliverAll counts the kept messages that req selects, and redelivers them. It continues after a failover. At a full
+// RedeliverAll counts the recoverable messages that req selects, and redelivers them. It continues after a failover. At a full
 // backlog it returns with Full set; with req.LeaveRoom it waits for a consumer to make room instead.
 // With req.DryRun it changes nothing, and returns the result that it would have now.
 //

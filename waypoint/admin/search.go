@@ -39,20 +39,20 @@ type SubscriptionSummary struct {
 	Address string `json:"address" doc:"The address that it subscribes to."`
 	Queue   bool   `json:"queue,omitempty" doc:"It is a queue."`
 
-	Messages      uint64  `json:"messages" doc:"Number of messages in the backlog."`
-	Bytes         uint64  `json:"bytes" doc:"Size of the backlog."`
-	OldestSeconds float64 `json:"oldestSeconds" doc:"Age of the oldest message in the backlog."`
-	Used          float64 `json:"used" doc:"The largest fraction of max-messages, max-bytes or max-age that the backlog has reached."`
-	Limit         string  `json:"limit,omitempty" doc:"The limit that it has reached, or will reach first. Absent if there is none."`
-	LimitSeconds  float64 `json:"limitSeconds,omitempty" doc:"Time until that limit is reached."`
-	In            float64 `json:"in" doc:"Messages published per second."`
-	Out           float64 `json:"out" doc:"Messages settled or expired per second."`
-	Dropped       uint64  `json:"dropped" doc:"Messages ever dropped."`
-	Consumers     uint64  `json:"consumers" doc:"Number of attached consumers."`
-	Blocked       string  `json:"blocked,omitempty" doc:"The name of its most important blocked reason."`
-	AllBlocked    string  `json:"-"` // the names of all its blocked reasons, for the node's search; not sent to clients
-	Unmatched     uint64  `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector has recently rejected."`
-	Error         string  `json:"error,omitempty" doc:"Why the shard's statistics are missing. The numbers are then zero."`
+	Messages           uint64  `json:"messages" doc:"Number of messages in the backlog."`
+	Bytes              uint64  `json:"bytes" doc:"Size of the backlog."`
+	OldestAgeSeconds   float64 `json:"oldestAgeSeconds" doc:"Age of the oldest message in the backlog."`
+	Used               float64 `json:"used" doc:"The largest fraction of max-messages, max-bytes or max-age that the backlog has reached."`
+	Limit              string  `json:"limit,omitempty" doc:"The limit that it has reached, or will reach first. Absent if there is none."`
+	TimeToLimitSeconds float64 `json:"timeToLimitSeconds,omitempty" doc:"Time until that limit is reached."`
+	In                 float64 `json:"in" doc:"Messages published per second."`
+	Out                float64 `json:"out" doc:"Messages settled or expired per second."`
+	Dropped            uint64  `json:"dropped" doc:"Messages ever dropped."`
+	Consumers          uint64  `json:"consumers" doc:"Number of attached consumers."`
+	Blocked            string  `json:"blocked,omitempty" doc:"The name of its most important blocked reason."`
+	AllBlocked         string  `json:"-"` // the names of all its blocked reasons, for the node's search; not sent to clients
+	Unmatched          uint64  `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector recently rejected."`
+	Error              string  `json:"error,omitempty" doc:"Why the shard's statistics are missing. The numbers are then zero."`
 }
 
 // Summary returns the main values of s.
@@ -63,14 +63,14 @@ func (s *Subscription) Summary() SubscriptionSummary {
 	}
 	out := SubscriptionSummary{
 		ID: s.ID, Name: s.Name, Owner: s.Owner, Address: s.Address, Queue: s.Owner == QueueOwner,
-		Messages: s.Messages, Bytes: s.Bytes, OldestSeconds: seconds(s.OldestAge), Used: s.Used(), Dropped: s.Dropped,
+		Messages: s.Messages, Bytes: s.Bytes, OldestAgeSeconds: seconds(s.OldestAge), Used: s.Used(), Dropped: s.Dropped,
 		Consumers: s.Consumers, Error: s.Error,
 	}
 	if s.AttachedNode != "" {
 		out.Consumers = max(out.Consumers, 1)
 	}
 	if f := s.Forecast; f != nil {
-		out.In, out.Out, out.Limit, out.LimitSeconds = f.In.Messages, f.Out.Messages, f.Limit, seconds(f.LimitIn)
+		out.In, out.Out, out.Limit, out.TimeToLimitSeconds = f.In.Messages, f.Out.Messages, f.Limit, seconds(f.TimeToLimit)
 	}
 	for _, r := range s.BlockedReasons {
 		out.AllBlocked += r.Reason + " "

@@ -43,11 +43,11 @@ type Subscription struct {
 	Bytes       uint64 `json:"bytes" doc:"Size of the backlog."`
 	OldestAge   string `json:"oldestAge,omitempty" doc:"Age of the oldest message in the backlog."`
 	InFlight    uint64 `json:"inFlight" doc:"Messages that are delivered and not yet acknowledged."`
-	PinnedBytes uint64 `json:"pinnedBytes" doc:"Bytes on disk from its oldest unacknowledged message on, and of its kept drops."`
-	Head        uint64 `json:"head,omitempty" doc:"Position of the newest message on its address."`
+	PinnedBytes uint64 `json:"pinnedBytes" doc:"Bytes on disk from its oldest unacknowledged message on, and of its recoverable drops."`
+	LastSeq     uint64 `json:"lastSeq,omitempty" doc:"Sequence number of the newest message on its address."`
 
 	AttachedNode  string     `json:"attachedNode,omitempty" doc:"The node that its subscriber is attached to."`
-	DetachedSince *time.Time `json:"detachedSince,omitempty" doc:"Since when it has had no subscriber."`
+	IdleSince     *time.Time `json:"idleSince,omitempty" doc:"Since when it has had no subscriber."`
 	Queue         bool       `json:"queue,omitempty" doc:"It is a queue, shared by all consumers of its address."`
 	Creator       string     `json:"creator,omitempty" doc:"The user whose caps a queue counts against."`
 	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client or an operator created, not the policy."`
@@ -68,10 +68,10 @@ type Subscription struct {
 	Unreported   uint64            `json:"unreported" doc:"Dropped messages not yet reported to the subscriber."`
 	UnknownGap   string            `json:"unknownGap,omitempty" doc:"Cause of an unacknowledged gap of unknown size: recovered, restored, or the limit of a history."` //nolint:lll // a tag cannot be wrapped
 
-	Kept           Amount `json:"kept" doc:"The dropped messages that can be recovered."`
+	Recoverable    Amount `json:"recoverable" doc:"The dropped messages that can still be redelivered."`
 	Redelivered    uint64 `json:"redelivered" doc:"Dropped messages ever redelivered."`
-	DroppedFrom    uint64 `json:"droppedFrom,omitempty" doc:"Lower bound of the positions in the drop log."`
-	DroppedThrough uint64 `json:"droppedThrough,omitempty" doc:"Upper bound of the positions in the drop log."`
+	DroppedFrom    uint64 `json:"droppedFrom,omitempty" doc:"Lower bound of the sequence numbers in the drop log."`
+	DroppedThrough uint64 `json:"droppedThrough,omitempty" doc:"Upper bound of the sequence numbers in the drop log."`
 
 	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"What a limit is doing, then why no messages flow."`
 	Overflowing    *OverflowState  `json:"overflowing,omitempty" doc:"Present while a limit keeps new messages out."`
@@ -79,9 +79,9 @@ type Subscription struct {
 	LimitDrops     *LimitDrops     `json:"limitDrops,omitempty" doc:"The part of dropped that backlog limits caused."`
 	PartitionLoss  *PartitionLoss  `json:"partitionLoss,omitempty" doc:"Messages it may have missed in a partition."`
 
-	Reason       string     `json:"reason,omitempty" doc:"Why it was, or is being, removed."`
-	Deleted      *time.Time `json:"deleted,omitempty" doc:"When it was deleted."`
-	DeletedUntil *time.Time `json:"deletedUntil,omitempty" doc:"Until when it can be undeleted."`
+	Reason          string     `json:"reason,omitempty" doc:"Why it was, or is being, removed."`
+	Deleted         *time.Time `json:"deleted,omitempty" doc:"When it was deleted."`
+	RestorableUntil *time.Time `json:"restorableUntil,omitempty" doc:"Until when it can be undeleted."`
 
 	ExpiresOnlyIfEmpty bool `json:"expiresOnlyIfEmpty,omitempty" doc:"It is a queue that expires-after does not remove while it has messages."`
 
@@ -125,11 +125,11 @@ type OverflowState struct {
 
 // Forecast gives the recent rates of a backlog, and the limit that the backlog will reach first if they continue.
 type Forecast struct {
-	Window  string `json:"window" doc:"The measured period: a minute, or less after a leader change."`
-	In      Rate   `json:"in" doc:"Rate of publishing."`
-	Out     Rate   `json:"out" doc:"Rate of settlement and expiry."`
-	Limit   string `json:"limit,omitempty" doc:"The limit that the backlog has reached, or will reach first. Absent if there is none."`
-	LimitIn string `json:"limitIn,omitempty" doc:"Time until that limit is reached; 0s if it has been reached."`
+	Window      string `json:"window" doc:"The measured period: a minute, or less after a leader change."`
+	In          Rate   `json:"in" doc:"Rate of publishing."`
+	Out         Rate   `json:"out" doc:"Rate of settlement and expiry."`
+	Limit       string `json:"limit,omitempty" doc:"The limit that the backlog has reached, or will reach first. Absent if there is none."`
+	TimeToLimit string `json:"timeToLimit,omitempty" doc:"Time until that limit is reached; 0s if it has been reached."`
 }
 
 // Rate is a throughput.
@@ -276,11 +276,11 @@ type Amount struct {
 type DeleteSubscriptionRequest struct {
 	SubscriptionRef
 	Now    bool `json:"-" query:"now" doc:"Delete permanently. This also applies to an already deleted subscription."`
-	DryRun bool `json:"-" query:"dry-run" doc:"Delete nothing. The response has deletedUntil if an undelete would be possible."`
+	DryRun bool `json:"-" query:"dry-run" doc:"Delete nothing. The response has restorableUntil if an undelete would be possible."`
 }
 
 // DeleteSubscription deletes a subscription and returns its last state. Unless req.Now is set, Undelete can restore it
-// until DeletedUntil. A queue cannot be restored, so deleting one that has a backlog requires req.Now.
+// until RestorableUntil. A queue cannot be restored, so deleting one that has a backlog requires req.Now.
 func (c *Client) DeleteSubscription(ctx context.Context, req DeleteSubscriptionRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodDelete, PathSubscription, req)
 }
@@ -334,7 +334,7 @@ const ReasonRefused = "refused"
 type BlockedReason struct {
 	Reason string     `json:"reason" doc:"A name such as paused or consumer-busy. The why operation lists them all."`
 	Text   string     `json:"text" doc:"The reason in words."`
-	Seq    uint64     `json:"seq,omitempty" doc:"Position of the message concerned."`
+	Seq    uint64     `json:"seq,omitempty" doc:"Sequence number of the message concerned."`
 	Since  *time.Time `json:"since,omitempty" doc:"Since when the reason applies."`
 	Until  *time.Time `json:"until,omitempty" doc:"End of a pause. Absent if it lasts until resumed."`
 

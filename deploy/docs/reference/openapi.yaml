@@ -405,7 +405,7 @@ components:
           description: A name such as paused or consumer-busy. The why operation lists them all.
           type: string
         seq:
-          description: Position of the message concerned.
+          description: Sequence number of the message concerned.
           format: int64
           minimum: 0
           type: integer
@@ -1308,7 +1308,7 @@ components:
           description: rejected, max-deliveries or expired.
           type: string
         seq:
-          description: The message's position in that subscription.
+          description: The message's sequence number in that subscription.
           format: int64
           minimum: 0
           type: integer
@@ -1413,17 +1413,11 @@ components:
           description: Time of the first drop.
           format: date-time
           type: string
-        folded:
-          description: The log has only these sums left, and no longer knows the single messages.
-          type: boolean
         from:
-          description: Lower bound of their positions.
+          description: Lower bound of their sequence numbers.
           format: int64
           minimum: 0
           type: integer
-        kept:
-          $ref: "#/components/schemas/Amount"
-          description: The part that can be recovered.
         last:
           description: Time of the last drop.
           format: date-time
@@ -1438,6 +1432,9 @@ components:
           format: int64
           minimum: 0
           type: integer
+        recoverable:
+          $ref: "#/components/schemas/Amount"
+          description: The part that can still be redelivered.
         redelivered:
           description: Number of messages that were redelivered.
           format: int64
@@ -1448,10 +1445,13 @@ components:
           format: int64
           minimum: 0
           type: integer
+        totalsOnly:
+          description: The log has only these totals, and no longer lists the individual messages.
+          type: boolean
       required:
         - from
         - through
-        - kept
+        - recoverable
         - redelivered
         - messages
         - bytes
@@ -1675,7 +1675,7 @@ components:
           description: The state holds if the message was for this subscription, which is not known.
           type: boolean
         copyOf:
-          description: Position of the original, if it is a redelivered copy.
+          description: Sequence number of the original, if it is a redelivered copy.
           format: int64
           minimum: 0
           type: integer
@@ -1698,7 +1698,7 @@ components:
           description: The user that owns the subscription; $operator for a queue.
           type: string
         seq:
-          description: The message's position.
+          description: The message's sequence number.
           format: int64
           minimum: 0
           type: integer
@@ -1764,12 +1764,12 @@ components:
         limit:
           description: The limit that the backlog has reached, or will reach first. Absent if there is none.
           type: string
-        limitIn:
-          description: Time until that limit is reached; 0s if it has been reached.
-          type: string
         out:
           $ref: "#/components/schemas/Rate"
           description: Rate of settlement and expiry.
+        timeToLimit:
+          description: Time until that limit is reached; 0s if it has been reached.
+          type: string
         window:
           description: "The measured period: a minute, or less after a leader change."
           type: string
@@ -2596,7 +2596,7 @@ components:
           description: Why it was dropped.
           type: string
         copyOf:
-          description: Position of the original, if it is a redelivered copy.
+          description: Sequence number of the original, if it is a redelivered copy.
           format: int64
           minimum: 0
           type: integer
@@ -2619,7 +2619,7 @@ components:
         message:
           description: Its sections by their AMQP names, with up to 4 KiB of a text body.
         seq:
-          description: Position in the backlog.
+          description: Sequence number.
           format: int64
           minimum: 0
           type: integer
@@ -2659,7 +2659,7 @@ components:
           description: Why it was dropped.
           type: string
         copyOf:
-          description: Position of the original, if it is a redelivered copy.
+          description: Sequence number of the original, if it is a redelivered copy.
           format: int64
           minimum: 0
           type: integer
@@ -2676,7 +2676,7 @@ components:
           minimum: 0
           type: integer
         seq:
-          description: Position in the backlog.
+          description: Sequence number.
           format: int64
           minimum: 0
           type: integer
@@ -3554,7 +3554,7 @@ components:
           minimum: 0
           type: integer
         tooLarge:
-          description: Messages that stay kept, because each alone exceeds max-bytes.
+          description: Messages that stay recoverable, because each alone exceeds max-bytes.
           format: int64
           minimum: 0
           type: integer
@@ -3712,7 +3712,7 @@ components:
           description: Why it could not be moved.
           type: string
         seq:
-          description: Its position in the dead-letter queue.
+          description: Its sequence number in the dead-letter queue.
           format: int64
           minimum: 0
           type: integer
@@ -3724,7 +3724,7 @@ components:
       additionalProperties: false
       properties:
         at:
-          description: "The first position. Default: the oldest message."
+          description: "The first sequence number. Default: the oldest message."
           format: int64
           minimum: 0
           type: integer
@@ -3742,7 +3742,7 @@ components:
           description: Requeue only the dead letters of this subscription.
           type: string
         through:
-          description: "The last position. Default: no bound."
+          description: "The last sequence number. Default: no bound."
           format: int64
           minimum: 0
           type: integer
@@ -4154,14 +4154,6 @@ components:
           description: When it was deleted.
           format: date-time
           type: string
-        deletedUntil:
-          description: Until when it can be undeleted.
-          format: date-time
-          type: string
-        detachedSince:
-          description: Since when it has had no subscriber.
-          format: date-time
-          type: string
         diskLimit:
           description: Size at which a shortage of disk space holds the backlog.
           format: int64
@@ -4173,12 +4165,12 @@ components:
           minimum: 0
           type: integer
         droppedFrom:
-          description: Lower bound of the positions in the drop log.
+          description: Lower bound of the sequence numbers in the drop log.
           format: int64
           minimum: 0
           type: integer
         droppedThrough:
-          description: Upper bound of the positions in the drop log.
+          description: Upper bound of the sequence numbers in the drop log.
           format: int64
           minimum: 0
           type: integer
@@ -4207,24 +4199,25 @@ components:
           format: int64
           minimum: 0
           type: integer
-        head:
-          description: Position of the newest message on its address.
-          format: int64
-          minimum: 0
-          type: integer
         id:
           description: Unique in the cluster.
           format: int64
           minimum: 0
           type: integer
+        idleSince:
+          description: Since when it has had no subscriber.
+          format: date-time
+          type: string
         inFlight:
           description: Messages that are delivered and not yet acknowledged.
           format: int64
           minimum: 0
           type: integer
-        kept:
-          $ref: "#/components/schemas/Amount"
-          description: The dropped messages that can be recovered.
+        lastSeq:
+          description: Sequence number of the newest message on its address.
+          format: int64
+          minimum: 0
+          type: integer
         limitDrops:
           $ref: "#/components/schemas/LimitDrops"
           description: The part of dropped that backlog limits caused.
@@ -4258,7 +4251,7 @@ components:
           $ref: "#/components/schemas/PartitionLoss"
           description: Messages it may have missed in a partition.
         pinnedBytes:
-          description: Bytes on disk from its oldest unacknowledged message on, and of its kept drops.
+          description: Bytes on disk from its oldest unacknowledged message on, and of its recoverable drops.
           format: int64
           minimum: 0
           type: integer
@@ -4268,11 +4261,18 @@ components:
         reason:
           description: Why it was, or is being, removed.
           type: string
+        recoverable:
+          $ref: "#/components/schemas/Amount"
+          description: The dropped messages that can still be redelivered.
         redelivered:
           description: Dropped messages ever redelivered.
           format: int64
           minimum: 0
           type: integer
+        restorableUntil:
+          description: Until when it can be undeleted.
+          format: date-time
+          type: string
         seeks:
           description: Number of seeks. Each restarts the counters above.
           format: int64
@@ -4332,7 +4332,7 @@ components:
         - acknowledged
         - dropped
         - unreported
-        - kept
+        - recoverable
         - redelivered
       type: object
     SubscriptionEdit:
@@ -4413,10 +4413,6 @@ components:
         limit:
           description: The limit that it has reached, or will reach first. Absent if there is none.
           type: string
-        limitSeconds:
-          description: Time until that limit is reached.
-          format: double
-          type: number
         messages:
           description: Number of messages in the backlog.
           format: int64
@@ -4425,7 +4421,7 @@ components:
         name:
           description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
           type: string
-        oldestSeconds:
+        oldestAgeSeconds:
           description: Age of the oldest message in the backlog.
           format: double
           type: number
@@ -4439,8 +4435,12 @@ components:
         queue:
           description: It is a queue.
           type: boolean
+        timeToLimitSeconds:
+          description: Time until that limit is reached.
+          format: double
+          type: number
         unmatched:
-          description: With the reason no-messages-yet, how many messages the selector has recently rejected.
+          description: With the reason no-messages-yet, how many messages the selector recently rejected.
           format: int64
           minimum: 0
           type: integer
@@ -4455,7 +4455,7 @@ components:
         - address
         - messages
         - bytes
-        - oldestSeconds
+        - oldestAgeSeconds
         - used
         - in
         - out
@@ -4780,7 +4780,7 @@ info:
 
     ## Blocked reasons
 
-    `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for `broker` and the last three.
+    `posthouse_leader_blocked_subscriptions` counts subscriptions by these names, except for `broker` and the last three.
     The command line does not list `empty` and `no-messages-yet` as blocked, unless the selector has recently rejected messages.
     A backlog at a limit has exactly one of the first four reasons, and that reason is always listed first.
 
@@ -4831,7 +4831,7 @@ info:
     | `acknowledged` | It has left the backlog without being dropped. Only find reports this state and the next two. |
     | `acknowledged-or-superseded` | It was acknowledged, or `last-value` has replaced it. |
     | `not-for-it` | It is older than the subscription, or was not selected. |
-    | `unknown` | The drop log has only sums left at its position, or a recovery or restore may have lost it. |
+    | `unknown` | The drop log has only sums left at its sequence number, or a recovery or restore may have lost it. |
 
     ## Events
 
@@ -4847,7 +4847,7 @@ info:
     | `held` | A failing message has held back later ones for a minute. | `seq`, `messages` |
     | `out-of-memory` | A subscription has its share of the memory for messages that are in flight or passed over. | `messages` |
     | `created` | A subscription becomes active. | `by` |
-    | `removed` | A subscription is deleted. | `reason`, `until` |
+    | `removed` | A subscription is deleted. | `reason`, `restorableUntil` |
     | `restored` | A subscription is undeleted. | |
 
     A leader change can repeat an event, or lose a `created` or `removed` event, so treat `GET /v1/subscriptions` as the
@@ -6865,12 +6865,12 @@ paths:
           schema:
             description: Its message-id, as peek prints it.
             type: string
-        - description: Its position. With message-id, the position at which the search starts.
+        - description: Its sequence number. With message-id, the sequence number at which the search starts.
           explode: false
           in: query
           name: seq
           schema:
-            description: Its position. With message-id, the position at which the search starts.
+            description: Its sequence number. With message-id, the sequence number at which the search starts.
             format: int64
             minimum: 0
             type: integer
@@ -7148,7 +7148,7 @@ paths:
       x-role: operator
   /v1/subscriptions/{name}:
     delete:
-      description: Returns the last state. The backlog stays, and the subscription can be undeleted, until `deletedUntil` (the setting `limits.undelete`). A queue cannot be undeleted, so deleting one with a backlog requires `now`.
+      description: Returns the last state. The backlog stays, and the subscription can be undeleted, until `restorableUntil` (the setting `limits.undelete`). A queue cannot be undeleted, so deleting one with a backlog requires `now`.
       operationId: delete-subscription
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -7181,12 +7181,12 @@ paths:
           schema:
             description: Delete permanently. This also applies to an already deleted subscription.
             type: boolean
-        - description: Delete nothing. The response has deletedUntil if an undelete would be possible.
+        - description: Delete nothing. The response has restorableUntil if an undelete would be possible.
           explode: false
           in: query
           name: dry-run
           schema:
-            description: Delete nothing. The response has deletedUntil if an undelete would be possible.
+            description: Delete nothing. The response has restorableUntil if an undelete would be possible.
             type: boolean
       responses:
         "200":
@@ -7603,21 +7603,21 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: "Position to start at. Default: the oldest message."
+        - description: "Sequence number to start at. Default: the oldest message."
           explode: false
           in: query
           name: at
           schema:
-            description: "Position to start at. Default: the oldest message."
+            description: "Sequence number to start at. Default: the oldest message."
             format: int64
             minimum: 0
             type: integer
-        - description: Bytes to skip of the message at that position.
+        - description: Bytes to skip of the message at that sequence number.
           explode: false
           in: query
           name: offset
           schema:
-            description: Bytes to skip of the message at that position.
+            description: Bytes to skip of the message at that sequence number.
             format: int64
             minimum: 0
             type: integer
@@ -7630,12 +7630,12 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: Read the dropped messages that are kept, instead of the backlog.
+        - description: Read the dropped messages that are recoverable, instead of the backlog.
           explode: false
           in: query
           name: dropped
           schema:
-            description: Read the dropped messages that are kept, instead of the backlog.
+            description: Read the dropped messages that are recoverable, instead of the backlog.
             type: boolean
         - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
           explode: false
@@ -7774,7 +7774,7 @@ paths:
       x-role: monitor
   /v1/subscriptions/{name}/messages:
     delete:
-      description: Drops all messages up to a position, including those in flight, with the cause `operator`.
+      description: Drops all messages up to a sequence number, including those in flight, with the cause `operator`.
       operationId: purge-messages
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -7800,12 +7800,12 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: "The last position to drop. Default: the subscription's head."
+        - description: "The last sequence number to drop. Default: the subscription's lastSeq."
           explode: false
           in: query
           name: through
           schema:
-            description: "The last position to drop. Default: the subscription's head."
+            description: "The last sequence number to drop. Default: the subscription's lastSeq."
             format: int64
             minimum: 1
             type: integer
@@ -7891,12 +7891,12 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: "Position to start at. Default: the oldest message."
+        - description: "Sequence number to start at. Default: the oldest message."
           explode: false
           in: query
           name: at
           schema:
-            description: "Position to start at. Default: the oldest message."
+            description: "Sequence number to start at. Default: the oldest message."
             format: int64
             minimum: 0
             type: integer
@@ -7930,12 +7930,12 @@ paths:
           schema:
             description: Return only the dead letters of this subscription. It searches as a selector does.
             type: string
-        - description: Read the dropped messages that are kept, instead of the backlog.
+        - description: Read the dropped messages that are recoverable, instead of the backlog.
           explode: false
           in: query
           name: dropped
           schema:
-            description: Read the dropped messages that are kept, instead of the backlog.
+            description: Read the dropped messages that are recoverable, instead of the backlog.
             type: boolean
         - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
           explode: false
@@ -8027,12 +8027,12 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: The message's position in the backlog.
+        - description: The message's sequence number.
           in: path
           name: seq
           required: true
           schema:
-            description: The message's position in the backlog.
+            description: The message's sequence number.
             format: int64
             minimum: 1
             type: integer
@@ -8221,21 +8221,21 @@ paths:
           schema:
             description: Only the messages that match this JMS selector.
             type: string
-        - description: "The first position. Default: the oldest kept message."
+        - description: "The first sequence number. Default: the oldest recoverable message."
           explode: false
           in: query
           name: from
           schema:
-            description: "The first position. Default: the oldest kept message."
+            description: "The first sequence number. Default: the oldest recoverable message."
             format: int64
             minimum: 0
             type: integer
-        - description: "The last position. Default: the subscription's head."
+        - description: "The last sequence number. Default: the subscription's lastSeq."
           explode: false
           in: query
           name: through
           schema:
-            description: "The last position. Default: the subscription's head."
+            description: "The last sequence number. Default: the subscription's lastSeq."
             format: int64
             minimum: 1
             type: integer

@@ -51,7 +51,7 @@ func TestOverdueDeliveriesFail(t *testing.T) {
 			if err := <-accepted; err != nil {
 				t.Errorf("accept: %v", err)
 			}
-			if n := Metric(t, r, "overdue_total"); n != 2 {
+			if n := Metric(t, r, "ack_timeouts_total"); n != 2 {
 				t.Errorf("got %v overdue deliveries, want 2", n)
 			}
 		})

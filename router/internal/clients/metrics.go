@@ -30,7 +30,7 @@ func newClientMetrics(r prometheus.Registerer) *clientMetrics {
 		durableLinks: auto.NewGauge(prometheus.GaugeOpts{Name: "durable_links", Help: "Client links attached to durable subscriptions."}),
 		published:    auto.NewCounter(opts{Name: "published_total", Help: "Messages published by this router's clients and edges."}),
 		durable:      auto.NewCounter(opts{Name: "delivered_durable_total", Help: "Messages delivered to durable subscribers."}),
-		overdue: auto.NewCounter(opts{Name: "overdue_total",
+		overdue: auto.NewCounter(opts{Name: "ack_timeouts_total",
 			Help: "Deliveries revoked from durable subscribers after the ack-timeout."}),
 		refused: auto.NewCounterVec(opts{Name: "refused_total",
 			Help: "Client connections and links refused because of a limit, a drain or a shutdown."}, []string{"what"}),

@@ -386,7 +386,7 @@ func TestEdgeWithdrawsDeliveries(t *testing.T) {
 		first.Consumer.Deliver(store.Delivery{Handle: late, Payload: Payload("1")})
 		m := Receive(t, r)
 		first.Consumer.Overdue([]store.Handle{late})
-		Eventually(t, "the delivery is withdrawn", func() bool { return Metric(t, routers[0], "overdue_total") == 1 })
+		Eventually(t, "the delivery is withdrawn", func() bool { return Metric(t, routers[0], "ack_timeouts_total") == 1 })
 		if err := r.AcceptMessage(Background(t), m); err != nil {
 			t.Fatal(err)
 		}
@@ -396,7 +396,7 @@ func TestEdgeWithdrawsDeliveries(t *testing.T) {
 		PublishJobs(t, Sender(t, routers[1], "jobs", nil), 0, 1)
 		Receive(t, worker)
 		c.Set(e, routers[0], true)
-		Eventually(t, "the job is withdrawn", func() bool { return Metric(t, e, "overdue_total") == 1 })
+		Eventually(t, "the job is withdrawn", func() bool { return Metric(t, e, "ack_timeouts_total") == 1 })
 	})
 }
 

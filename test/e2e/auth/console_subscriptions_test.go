@@ -85,7 +85,7 @@ func TestConsoleSearchesABacklogAndDownloadsAWholeMessage(t *testing.T) {
 		if err := sender.Send(ctx, m, nil); err != nil {
 			t.Fatal(err)
 		}
-		return fmt.Sprintf("?name=%s&seq=%d", ref.Name, must(n.API().Subscription(ctx, ref))(t).Head)
+		return fmt.Sprintf("?name=%s&seq=%d", ref.Name, must(n.API().Subscription(ctx, ref))(t).LastSeq)
 	}
 	for range 300 { // more than one request searches
 		must(sender.SendWithReceipt(ctx, goamqp.NewMessage(make([]byte, 60<<10)), nil))(t)

@@ -57,7 +57,7 @@ func TestG17OwnerRedeliversWithinItsPermissions(t *testing.T) {
 	}
 	for user, name := range map[string]string{reader: topic, worker: queue} {
 		dropBodies(t, n, name, "hello")
-		if drops := must(list(name))(t); drops.Total.Kept.Messages != 1 {
+		if drops := must(list(name))(t); drops.Total.Recoverable.Messages != 1 {
 			t.Errorf("the drops of %s are %+v, want 1 kept message", name, drops)
 		}
 		if done := must(redeliver(user, name))(t); done.Redelivered != 1 {
@@ -91,6 +91,6 @@ func TestG17ConsoleLetsAnOwnerBrowseAndRedeliverDrops(t *testing.T) {
 	v.post("messages"+dropped, "action", "redeliver", "seq", first, "confirm", "yes").want(http.StatusOK, "Redelivered 1 message")
 	v.get("messages?name="+name).want(http.StatusOK, "copy of "+first)
 	v.post(page, "action", "redeliver", "since", "2h").want(http.StatusOK, "Redeliver 1 message").want(http.StatusOK, "1 message left")
-	v.post(page, "action", "redeliver", "confirm", "yes", "through", fmt.Sprint(s.Head))
+	v.post(page, "action", "redeliver", "confirm", "yes", "through", fmt.Sprint(s.LastSeq))
 	v.want(http.StatusConflict, "1 message left").want(http.StatusConflict, "--follow")
 }

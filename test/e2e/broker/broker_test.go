@@ -331,7 +331,7 @@ func TestSubscriptionFeedsOut(t *testing.T) {
 	l.equal("messages at the broker", f.ids(), all[15:])
 
 	l.run("delete broker-rule r% --yes")
-	l.until("the bridge has left", func() bool { return l.subscription("s%").DetachedSince != nil })
+	l.until("the bridge has left", func() bool { return l.subscription("s%").IdleSince != nil })
 	l.publish(s, "later")
 	if s := l.subscription("s%"); s.Messages != 1 || s.Limits.MaxMessages != 10 {
 		t.Errorf("after the rule's removal, the subscription is %+v", s)

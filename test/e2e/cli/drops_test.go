@@ -18,12 +18,12 @@ func overflow(t *testing.T, n *cluster.Node) (name string) {
 	run(t, n, "subscription", "create", name, name, "--max-messages", "4")
 	run(t, n, "pub", name, "urgent", "--property", "kind=urgent")
 	run(t, n, "pub", name, "routine", "--count", "13")
-	cluster.Eventually(t, timeout, func() bool { return showSubscription(t, n, name).Kept.Messages == 10 },
+	cluster.Eventually(t, timeout, func() bool { return showSubscription(t, n, name).Recoverable.Messages == 10 },
 		func() string { return fmt.Sprintf("want 10 kept messages, got %+v", showSubscription(t, n, name)) })
 	return name
 }
 
-// firstDrop returns the position of the oldest kept message.
+// firstDrop returns the sequence number of the oldest recoverable message.
 func firstDrop(t *testing.T, n *cluster.Node, name string) string {
 	var kept []admin.Message
 	decode(t, run(t, n, "subscription", "peek", name, "--dropped", "--output", "json"), &kept)

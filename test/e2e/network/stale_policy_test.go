@@ -66,7 +66,7 @@ func TestPartitionedRouterKeepsPolicies(t *testing.T) {
 		t.Errorf("unexpected network status:\n%s", out)
 	}
 	age := func() float64 {
-		v, ok := far.Metric("posthouse_client_policy_stale_seconds")
+		v, ok := far.Metric("posthouse_store_client_policy_stale_seconds")
 		if !ok {
 			t.Fatal("there is no such metric")
 		}

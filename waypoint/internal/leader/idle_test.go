@@ -48,9 +48,9 @@ func TestIdleCursorIsLeftAloneUntilAMessageStallsIt(t *testing.T) {
 		wantActive(0)
 
 		router.publish("news", "1")
-		wantMetric(t, registry, "stalled_subscriptions", rpc.StallNoConsumer, 0)
+		wantMetric(t, registry, "blocked_subscriptions", rpc.StallNoConsumer, 0)
 		wantActive(1)
-		wantMetric(t, registry, "stalled_subscriptions", rpc.StallConsumerBusy, 1)
+		wantMetric(t, registry, "blocked_subscriptions", rpc.StallConsumerBusy, 1)
 	})
 }
 
@@ -63,8 +63,8 @@ func TestScrapeCountsTheSubscriptionsThatItSkips(t *testing.T) {
 		}
 		ts.pause(ts.subs, rpc.UntilResumed)
 		ts.subscribe("news", model.Limits{})
-		wantMetric(t, registry, "stalled_subscriptions", rpc.StallNoMessagesYet, float64(idle+1))
-		wantMetric(t, registry, "stalled_subscriptions", rpc.StallPaused, 1)
+		wantMetric(t, registry, "blocked_subscriptions", rpc.StallNoMessagesYet, float64(idle+1))
+		wantMetric(t, registry, "blocked_subscriptions", rpc.StallPaused, 1)
 		wantMetric(t, registry, "omitted_subscriptions", "", 0)
 
 		ts.connect("r1", 1).publish("news", "1")

@@ -43,11 +43,11 @@ func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 				if strings.Contains(want, reason+" ") {
 					found = 1
 				}
-				if got := metric(t, registry, "stalled_subscriptions", reason); got != found {
+				if got := metric(t, registry, "blocked_subscriptions", reason); got != found {
 					t.Fatalf("with stalls [%s], the metric is %v for %s", want, got, reason)
 				}
 				if found == 1 {
-					metric(t, registry, "subscription_stalled", reason)
+					metric(t, registry, "subscription_blocked", reason)
 				}
 			}
 		}

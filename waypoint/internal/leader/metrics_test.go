@@ -185,9 +185,9 @@ func TestOldAndLosingSubscriptionsHaveSeries(t *testing.T) {
 		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "old", 180)
 		wantMetric(t, registry, "subscription_dropped_messages_total", "max-age", 2)
 		noticed := float64(clustertime.WallNow(ts.raft)) / 1000
-		wantMetric(t, registry, "subscription_last_loss_timestamp_seconds", "losing", noticed)
+		wantMetric(t, registry, "subscription_last_limit_drop_timestamp_seconds", "losing", noticed)
 		time.Sleep(time.Minute)
-		wantMetric(t, registry, "subscription_last_loss_timestamp_seconds", "losing", noticed)
+		wantMetric(t, registry, "subscription_last_limit_drop_timestamp_seconds", "losing", noticed)
 	})
 }
 

@@ -43,8 +43,9 @@ func (a *Admin) Drops(ctx context.Context, caller *auth.Permissions, req admin.D
 func dropGroupView(g *pb.DropGroup) admin.DropGroup {
 	return admin.DropGroup{
 		Cause: g.Cause, First: optionalTime(g.First), Last: optionalTime(g.Last), From: g.From, Through: g.Through,
-		Amount: admin.Amount{Messages: g.Messages, Bytes: g.Bytes}, Kept: admin.Amount{Messages: g.Recoverable, Bytes: g.RecoverableBytes},
-		Redelivered: g.Redelivered, Moved: g.Moved, Folded: g.Folded,
+		Amount:      admin.Amount{Messages: g.Messages, Bytes: g.Bytes},
+		Recoverable: admin.Amount{Messages: g.Recoverable, Bytes: g.RecoverableBytes},
+		Redelivered: g.Redelivered, Moved: g.Moved, TotalsOnly: g.Folded,
 	}
 }
 
@@ -66,7 +67,7 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	if req.Through != 0 && req.From > req.Through {
 		return page, invalidf("from: %d is after through (%d); swap them", req.From, req.Through)
 	}
-	s, err := a.findWithHead(ctx, req.SubscriptionRef)
+	s, err := a.findWithLastSeq(ctx, req.SubscriptionRef)
 	if err != nil {
 		return page, err
 	}
@@ -82,7 +83,7 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 		return page, err
 	}
 	// A position beyond the head would include the copies, which could then be dropped and redelivered forever.
-	through := min(cmp.Or(req.Through, s.Head), s.Head)
+	through := min(cmp.Or(req.Through, s.LastSeq), s.LastSeq)
 	if through == 0 {
 		return admin.RedeliverPage{ID: s.ID}, nil // nothing was ever stored
 	}

@@ -145,7 +145,7 @@ func deadLetterView(annotations []byte) *admin.DeadLetter {
 func (a *Admin) Skip(ctx context.Context, req admin.SkipRequest) (result admin.DropResult, err error) {
 	defer a.translate(ctx, &err)
 	if req.Seq == 0 { // drop would purge the backlog
-		return result, invalidf("seq: a message's position is at least 1")
+		return result, invalidf("seq: a message's sequence number is at least 1")
 	}
 	return a.drop(ctx, req.SubscriptionRef, &pb.DropMessagesRequest{Seq: req.Seq, Erase: req.Erase}, req.DryRun)
 }
@@ -159,13 +159,13 @@ func (a *Admin) Purge(ctx context.Context, req admin.PurgeRequest) (_ admin.Drop
 // drop drops the message at req.Seq, or else all messages up to req.Through. If both are 0, it drops up to the current
 // head: a retry after a leader change must not drop messages that were published in the meantime.
 func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.DropMessagesRequest, dryRun bool) (admin.DropResult, error) {
-	s, err := a.findWithHead(ctx, ref)
+	s, err := a.findWithLastSeq(ctx, ref)
 	if err != nil {
 		return admin.DropResult{}, err
 	}
 	req.Sub = s.ID
 	if req.Seq == 0 && req.Through == 0 {
-		req.Through = s.Head
+		req.Through = s.LastSeq
 	}
 	if dryRun {
 		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.cfg.Leaders, s.Shard, &pb.DryRunDropRequest{Drop: req})
@@ -190,8 +190,8 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.Dro
 	}, nil
 }
 
-// findWithHead is like find, but fails if the shard's statistics are missing.
-func (a *Admin) findWithHead(ctx context.Context, ref admin.SubscriptionRef) (admin.Subscription, error) {
+// findWithLastSeq is like find, but fails if the shard's statistics are missing.
+func (a *Admin) findWithLastSeq(ctx context.Context, ref admin.SubscriptionRef) (admin.Subscription, error) {
 	s, err := a.find(ctx, metaRef(ref))
 	if err == nil && s.Error != "" {
 		err = admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.Error)

@@ -106,7 +106,7 @@ var searchOrders = map[string]func(x, y *summary) int{
 	"messages":  func(x, y *summary) int { return cmp.Compare(y.Messages, x.Messages) },
 	"bytes":     func(x, y *summary) int { return cmp.Compare(y.Bytes, x.Bytes) },
 	"used":      func(x, y *summary) int { return cmp.Compare(y.Used, x.Used) },
-	"age":       func(x, y *summary) int { return cmp.Compare(y.OldestSeconds, x.OldestSeconds) },
+	"age":       func(x, y *summary) int { return cmp.Compare(y.OldestAgeSeconds, x.OldestAgeSeconds) },
 	"in":        func(x, y *summary) int { return cmp.Compare(y.In, x.In) },
 	"out":       func(x, y *summary) int { return cmp.Compare(y.Out, x.Out) },
 	"dropped":   func(x, y *summary) int { return cmp.Compare(y.Dropped, x.Dropped) },
@@ -120,7 +120,7 @@ func secondsLeft(s *summary) float64 {
 	if s.Limit == "" {
 		return day
 	}
-	return min(s.LimitSeconds, day)
+	return min(s.TimeToLimitSeconds, day)
 }
 
 const (

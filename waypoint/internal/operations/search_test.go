@@ -17,10 +17,10 @@ import (
 func TestRiskOrderPutsTheMostUrgentSubscriptionsFirst(t *testing.T) {
 	want := []summary{
 		{ID: 1, Used: 1, Limit: "max-messages"},
-		{ID: 2, Used: .1, Limit: "max-bytes", LimitSeconds: 60},
-		{ID: 3, Used: .5, Limit: "max-messages", LimitSeconds: 3600},
+		{ID: 2, Used: .1, Limit: "max-bytes", TimeToLimitSeconds: 60},
+		{ID: 3, Used: .5, Limit: "max-messages", TimeToLimitSeconds: 3600},
 		{ID: 4, Used: .8},
-		{ID: 5, Used: .01, Limit: "max-age", LimitSeconds: 6 * 24 * 3600},
+		{ID: 5, Used: .01, Limit: "max-age", TimeToLimitSeconds: 6 * 24 * 3600},
 		{ID: 6},
 	}
 	got := slices.Clone(want)

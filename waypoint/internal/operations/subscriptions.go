@@ -191,7 +191,7 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 		return p, fmt.Errorf("shard %d returned %d results for one subscription", after.Shard, len(resp.Results))
 	}
 	isPaused := slices.ContainsFunc(before.BlockedReasons, func(b admin.BlockedReason) bool { return b.Reason == rpc.StallPaused })
-	isKept := before.Messages > 0 || before.Kept.Messages > 0 || isPaused
+	isKept := before.Messages > 0 || before.Recoverable.Messages > 0 || isPaused
 	p = admin.LimitsPreview{
 		Name: before.Name, Before: before.Limits, After: rpc.Limits(after.Limits).Bounds(),
 		Expires: wouldExpire(after, rpc.Limits(after.Limits), isKept && after.ExpiresOnlyIfEmpty), Drops: map[string]admin.Amount{},
@@ -245,7 +245,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	case req.DryRun:
 		restorable := !req.Now && s.Owner != model.QueueOwner && !s.NonDurable
 		if window := a.cfg.UndeleteWindow; window > 0 && restorable {
-			s.DeletedUntil = new(time.Now().Add(window).UTC())
+			s.RestorableUntil = new(time.Now().Add(window).UTC())
 		}
 		return s, nil
 	}
@@ -256,7 +256,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	// The subscription is not among the deleted ones if it cannot be undeleted.
 	if deleted, err := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: byID(s.ID), AnyOwner: true, Deleted: true}); err == nil {
 		s.Deleted = deleted.Deleted
-		s.DeletedUntil = deleted.DeletedUntil
+		s.RestorableUntil = deleted.RestorableUntil
 	}
 	return s, nil
 }
@@ -346,7 +346,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		Bound: i.Bound, ExclusiveNode: i.Claim.GetRouter(), ExpiresOnlyIfEmpty: i.Queue || i.ExpiresOnlyIfEmpty,
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, Creator: i.Creator, BlockedReasons: blockedReasons(i), Error: i.StatsError,
-		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),
+		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), RestorableUntil: optionalTime(i.DeletedUntil),
 	}
 	if loss := rpc.PartitionLossFromProto(i.Loss); loss != (rpc.PartitionLoss{}) {
 		s.PartitionLoss = &admin.PartitionLoss{
@@ -354,7 +354,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		}
 	}
 	if i.Router == "" && !i.Queue && i.Stats.GetLinks() == 0 && i.State == meta.Active.String() {
-		s.DetachedSince = optionalTime(i.DetachedAt)
+		s.IdleSince = optionalTime(i.DetachedAt)
 	}
 	if i.Editing && i.State == meta.Active.String() {
 		s.State = stateEditing
@@ -375,13 +375,13 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Bytes = x.Bytes
 	s.InFlight = x.InFlight
 	s.PinnedBytes = x.Pinned
-	s.Head = x.Head
+	s.LastSeq = x.Head
 	s.Enqueued = x.Stored
 	s.Acknowledged = x.Acked
 	s.Dropped = x.Dropped
 	s.Superseded = x.Superseded
 	s.Causes = x.Causes
-	s.Kept = admin.Amount{Messages: x.Recoverable.GetMessages(), Bytes: x.Recoverable.GetBytes()}
+	s.Recoverable = admin.Amount{Messages: x.Recoverable.GetMessages(), Bytes: x.Recoverable.GetBytes()}
 	s.Redelivered = x.Redelivered
 	s.DroppedFrom = x.DroppedFrom
 	s.DroppedThrough = x.DroppedThrough
@@ -407,7 +407,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	if f := x.Forecast; f != nil {
 		s.Forecast = &admin.Forecast{Window: wholeSeconds(f.WindowMs), In: rateView(f.In), Out: rateView(f.Out), Limit: f.Limit}
 		if f.Limit != "" {
-			s.Forecast.LimitIn = wholeSeconds(f.RemainingMs)
+			s.Forecast.TimeToLimit = wholeSeconds(f.RemainingMs)
 		}
 	}
 	return s
@@ -436,6 +436,6 @@ func EventView(e rpc.Event, node string) admin.Event {
 		Node: node, Time: time.UnixMilli(e.Time).UTC(),
 		Limit: e.Limit, Max: e.Max, Used: e.Used, Overflow: e.Overflow,
 		Seq: e.Seq, Messages: e.Messages, Causes: e.Causes, TotalDropped: e.Total,
-		By: e.By, Reason: e.Reason, Until: optionalTime(e.Until),
+		By: e.By, Reason: e.Reason, RestorableUntil: optionalTime(e.Until),
 	}
 }

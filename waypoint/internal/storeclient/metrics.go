@@ -33,7 +33,7 @@ func (c *counters) record(a *completion) {
 type collector struct{ client *Client }
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
-	return prometheus.NewDesc("posthouse_client_"+name, help, labels, nil)
+	return prometheus.NewDesc("posthouse_store_client_"+name, help, labels, nil)
 }
 
 var (

@@ -45,11 +45,11 @@ func TestMetricsFollowTheClientAndAreUnregisteredOnClose(t *testing.T) {
 			"credit_stalls_total{reason=window}": 0, "credit_stalls_total{reason=disk}": 0, "credit_stalls_total{reason=memory}": 0,
 			"shard_pressure{reason=disk}{shard=1}": 0, "shard_pressure{reason=memory}{shard=1}": 0,
 		} {
-			if v, ok := got["posthouse_client_"+name]; !ok || v != want {
+			if v, ok := got["posthouse_store_client_"+name]; !ok || v != want {
 				t.Errorf("%s is %v, want %v", name, v, want)
 			}
 		}
-		if v := got["posthouse_client_lease_seconds"]; v <= 0 || v > 1.5 {
+		if v := got["posthouse_store_client_lease_seconds"]; v <= 0 || v > 1.5 {
 			t.Errorf("the lease lasts %v s", v)
 		}
 	})

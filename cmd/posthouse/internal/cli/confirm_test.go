@@ -12,13 +12,13 @@ import (
 
 // Without a terminal and without --yes, a destructive command names its losses and sends nothing but previews.
 func TestDestructiveCommandsAskFirst(t *testing.T) {
-	billing := admin.Subscription{ID: 7, Name: "billing", Owner: "bob", Address: "orders", Messages: 500, Head: 500,
+	billing := admin.Subscription{ID: 7, Name: "billing", Owner: "bob", Address: "orders", Messages: 500, LastSeq: 500,
 		Limits: model.Limits{MaxMessages: 500}}
 	rule := admin.BrokerRuleChange{BrokerRule: model.BrokerRule{Name: "legacy", Address: "orders"},
 		MayDrop: []admin.BacklogAtRisk{{Name: "billing", Overflow: "drop-oldest"}}}
 	rule.DiscardUnmatched = true
 	letter := admin.Message{Seq: 1, DeadLetter: &admin.DeadLetter{Subscription: "billing", Owner: "bob"}}
-	dead := admin.Subscription{Name: "dead", Messages: 1, Head: 1}
+	dead := admin.Subscription{Name: "dead", Messages: 1, LastSeq: 1}
 	url, requests := clitest.FakeAPI(t, map[string]any{
 		"POST /v1/manifest?dry-run=true": admin.ApplyResult{Effect: admin.PolicyChange{
 			OrphanedQueues: []admin.OrphanedQueue{{Address: "jobs"}},

@@ -189,7 +189,7 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	}
 	past := pastWindow(-line[0].at)
 	future, current := past/4, valueOf(now.Amount)
-	if remaining := parseDuration(forecast.LimitIn); forecast.Limit == limitName && remaining <= 4*past {
+	if remaining := parseDuration(forecast.TimeToLimit); forecast.Limit == limitName && remaining <= 4*past {
 		future = (remaining + past/20).Truncate(past/4) + past/4
 	}
 	projection := project(current, growth, limit, future)

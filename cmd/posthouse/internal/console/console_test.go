@@ -75,7 +75,7 @@ func TestBacklogChart(t *testing.T) {
 		{Time: now.Add(-2 * time.Minute), Amount: admin.Amount{Messages: 0}},
 		{Time: now, Amount: admin.Amount{Messages: 600, Bytes: 768 << 10}},
 	}
-	growing := &admin.Forecast{In: admin.Rate{Messages: 15}, Out: admin.Rate{Messages: 10}, Limit: "max-messages", LimitIn: "1m0s"}
+	growing := &admin.Forecast{In: admin.Rate{Messages: 15}, Out: admin.Rate{Messages: 10}, Limit: "max-messages", TimeToLimit: "1m0s"}
 	draining := &admin.Forecast{Out: admin.Rate{Messages: 40}}
 	for name, test := range map[string]struct {
 		limits   model.Limits

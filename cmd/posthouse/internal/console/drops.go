@@ -29,10 +29,10 @@ func redeliverAction() action {
 func tryRedeliver(r *request, s *admin.Subscription, dryRun bool) (done admin.Redelivery, err error) {
 	req := admin.RedeliverRequest{SubscriptionRef: refOf(s), DropFilter: dropFilter(r.Form), Selector: r.Form("selector"), DryRun: dryRun}
 	if r.Form("seq") != "" {
-		req.From, err = r.position("seq")
+		req.From, err = r.seq("seq")
 		req.Through = req.From
 	} else if r.Form("confirm") == "yes" {
-		req.Through, err = r.position("through")
+		req.Through, err = r.seq("through")
 	}
 	if err != nil {
 		return done, err

@@ -80,7 +80,7 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 	if err != nil {
 		return nil, err
 	}
-	backlog := amount(last.Messages, last.Bytes) + loss.AndKept(last.Kept.Messages)
+	backlog := amount(last.Messages, last.Bytes) + loss.AndRecoverable(last.Recoverable.Messages)
 	if last.Error != "" {
 		backlog = "an unknown number of messages"
 	}
@@ -88,8 +88,8 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 		Question: "Delete " + s.Name + "?", Button: "Delete", Destructive: true,
 		Effects: []string{fmt.Sprintf("Deletes a backlog of %s, and detaches %s.", backlog, human.Plural(last.Summary().Consumers, "consumer"))},
 	}
-	if last.DeletedUntil != nil {
-		c.Effects = append(c.Effects, "You can restore it with its backlog for "+duration(time.Until(*last.DeletedUntil))+".")
+	if last.RestorableUntil != nil {
+		c.Effects = append(c.Effects, "You can restore it with its backlog for "+duration(time.Until(*last.RestorableUntil))+".")
 		return c, nil
 	}
 	c.Drops = last.Messages
@@ -107,7 +107,7 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 
 func deleteSubscription(r *request, s *admin.Subscription) (string, error) {
 	last, err := r.api.DeleteSubscription(r.ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: refOf(s), Now: r.Form("now") != ""})
-	if last.DeletedUntil != nil {
+	if last.RestorableUntil != nil {
 		return "Deleted " + s.Name + ". To restore it, open Recently deleted.", err
 	}
 	return "Deleted " + s.Name + ".", err

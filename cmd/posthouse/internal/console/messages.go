@@ -125,7 +125,7 @@ func errNotInBacklog(seq uint64) error {
 
 // trySkip skips the message that the form names, or only checks that it could. movedTo is its dead-letter address, if any.
 func trySkip(r *request, s *admin.Subscription, dryRun bool) (seq uint64, movedTo string, err error) {
-	if seq, err = r.position("seq"); err != nil {
+	if seq, err = r.seq("seq"); err != nil {
 		return 0, "", err
 	}
 	result, err := r.api.Skip(r.ctx, admin.SkipRequest{SubscriptionRef: refOf(s), Seq: seq, DryRun: dryRun})
@@ -158,12 +158,12 @@ func skip(r *request, s *admin.Subscription) (string, error) {
 
 // requeueRequest reads the form, which names one message in "seq", or else means all up to "through".
 func requeueRequest(r *request, s *admin.Subscription) (req admin.RequeueRequest, err error) {
-	req = admin.RequeueRequest{SubscriptionRef: refOf(s), Through: s.Head, To: strings.TrimSpace(r.Form("to"))}
+	req = admin.RequeueRequest{SubscriptionRef: refOf(s), Through: s.LastSeq, To: strings.TrimSpace(r.Form("to"))}
 	if r.Form("seq") != "" {
-		req.At, err = r.position("seq")
+		req.At, err = r.seq("seq")
 		req.Through = req.At
 	} else if r.Form("confirm") == "yes" {
-		req.Through, err = r.position("through")
+		req.Through, err = r.seq("through")
 	}
 	return req, err
 }

@@ -261,7 +261,7 @@ func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
 	case result.Backlog.Messages == 0 && result.Skipped.Messages == 0:
 		err = admin.Errorf(admin.ErrConflict, "nothing to do: the backlog is empty, and no message follows that position")
 	case to != "earliest":
-		c.Fields = url.Values{"position": {fmt.Sprint(cmp.Or(result.FirstSeq, s.Head+1))}}
+		c.Fields = url.Values{"position": {fmt.Sprint(cmp.Or(result.FirstSeq, s.LastSeq+1))}}
 	}
 	return c, err
 }
@@ -281,39 +281,39 @@ func seek(r *request, s *admin.Subscription) (string, error) {
 }
 
 func previewPurge(r *request, s *admin.Subscription) (*confirmation, error) {
-	result, err := r.api.Purge(r.ctx, admin.PurgeRequest{SubscriptionRef: refOf(s), Through: s.Head, DryRun: true})
-	if err == nil && (result.Messages+result.Erased == 0 || s.Head == 0) {
+	result, err := r.api.Purge(r.ctx, admin.PurgeRequest{SubscriptionRef: refOf(s), Through: s.LastSeq, DryRun: true})
+	if err == nil && (result.Messages+result.Erased == 0 || s.LastSeq == 0) {
 		err = admin.Errorf(admin.ErrConflict, "there is nothing to purge: the backlog is empty")
 	}
 	return &confirmation{
-		Question: "Purge " + s.Name + "?", Button: "Drop " + human.Plural(result.Messages, "message") + loss.AndKept(result.Erased),
+		Question: "Purge " + s.Name + "?", Button: "Drop " + human.Plural(result.Messages, "message") + loss.AndRecoverable(result.Erased),
 		Destructive: true,
 		Effects: []string{
 			fmt.Sprintf("Drops %s, including %s in flight.", amount(result.Messages, result.Bytes), human.Count(result.InFlight)),
-			"Erases them" + loss.AndKept(result.Erased) + ", so that they cannot be redelivered.",
+			"Erases them" + loss.AndRecoverable(result.Erased) + ", so that they cannot be redelivered.",
 			"Keeps the messages that arrive from now on.",
 			"Notifies the subscriber of a gap with the cause operator.",
 		},
-		Fields: url.Values{"through": {fmt.Sprint(s.Head)}},
+		Fields: url.Values{"through": {fmt.Sprint(s.LastSeq)}},
 	}, err
 }
 
-// position returns a field that holds the position of a message. It refuses 0, which the API reads as no bound.
-func (r *request) position(name string) (uint64, error) {
+// seq returns a field that holds the sequence number of a message. It refuses 0, which the API reads as no bound.
+func (r *request) seq(name string) (uint64, error) {
 	n, err := parseNumber(name, r.Form(name))
 	if err == nil && n == 0 {
-		err = admin.Errorf(admin.ErrInvalid, "%s: the position of a message is at least 1", name)
+		err = admin.Errorf(admin.ErrInvalid, "%s: the sequence number of a message is at least 1", name)
 	}
 	return n, err
 }
 
 func purge(r *request, s *admin.Subscription) (string, error) {
-	through, err := r.position("through")
+	through, err := r.seq("through")
 	if err != nil {
 		return "", err
 	}
 	result, err := r.api.Purge(r.ctx, admin.PurgeRequest{SubscriptionRef: refOf(s), Through: through})
-	return "Dropped " + human.Plural(result.Messages, "message") + loss.AndKept(result.Erased) + ".", err
+	return "Dropped " + human.Plural(result.Messages, "message") + loss.AndRecoverable(result.Erased) + ".", err
 }
 
 // formLimits returns the limits in the form. An empty field leaves its limit unset.

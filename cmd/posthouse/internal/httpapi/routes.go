@@ -158,7 +158,7 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 
 	route(api, "DELETE "+admin.PathSubscription, auth.Operator, operation{
 		id: "delete-subscription", summary: "Delete a subscription or queue", errors: []int{404, 409, 503},
-		description: "Returns the last state. The backlog stays, and the subscription can be undeleted, until `deletedUntil` " +
+		description: "Returns the last state. The backlog stays, and the subscription can be undeleted, until `restorableUntil` " +
 			"(the setting `limits.undelete`). A queue cannot be undeleted, so deleting one with a backlog requires `now`.",
 	}, a.DeleteSubscription)
 
@@ -224,7 +224,7 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 
 	route(api, "DELETE "+admin.PathSubscription+"/messages", auth.Operator, operation{
 		id: "purge-messages", summary: "Drop a backlog", errors: []int{404, 503},
-		description: "Drops all messages up to a position, including those in flight, with the cause `operator`.",
+		description: "Drops all messages up to a sequence number, including those in flight, with the cause `operator`.",
 	}, a.Purge)
 
 	route(api, "GET "+admin.PathDeadLetters, auth.Monitor, operation{

@@ -361,8 +361,8 @@ func OfRedelivery(r admin.Redelivery) error {
 	return nil
 }
 
-// AndKept continues the description of a backlog that is lost along with n dropped messages. It returns "" for 0.
-func AndKept(n uint64) string {
+// AndRecoverable continues the description of a backlog that is lost along with n dropped messages. It returns "" for 0.
+func AndRecoverable(n uint64) string {
 	if n == 0 {
 		return ""
 	}

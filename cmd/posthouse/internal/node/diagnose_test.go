@@ -114,7 +114,7 @@ func TestG18FullQueueSaysSoFirstAndRaisesACondition(t *testing.T) {
 		t.Fatal(err)
 	}
 	s, err := api.Subscription(t.Context(), admin.SubscriptionRef{Name: "jobs"})
-	if got := s.Summary(); got.Blocked != "rejecting" || got.Limit != "max-messages" || got.LimitSeconds != 0 {
+	if got := s.Summary(); got.Blocked != "rejecting" || got.Limit != "max-messages" || got.TimeToLimitSeconds != 0 {
 		t.Errorf("got %+v, %v; want a queue that rejects at max-messages", got, err)
 	}
 	cluster, err := api.ClusterDetails(t.Context())

@@ -374,7 +374,7 @@ func TestG18PreviewPromisesNoUndeleteOfANonDurableSubscription(t *testing.T) {
 	}
 	var preview admin.Subscription
 	code := n.call("DELETE", admin.PathSubscriptions+"/"+url.PathEscape(all[0].Name)+"?dry-run", "", &preview)
-	if code != 200 || preview.DeletedUntil != nil {
-		t.Errorf("the dry run got %d, and promises an undelete until %v", code, preview.DeletedUntil)
+	if code != 200 || preview.RestorableUntil != nil {
+		t.Errorf("the dry run got %d, and promises an undelete until %v", code, preview.RestorableUntil)
 	}
 }

@@ -77,7 +77,7 @@ func TestClientsReceiveEventsButCannotPublishThem(t *testing.T) {
 	if code := n.call("DELETE", admin.PathSubscriptions+"/billing", "", nil); code != 200 {
 		t.Fatalf("remove: %d", code)
 	}
-	want("billing", "removed", func(e *admin.Event) bool { return e.Reason == "removed by an operator" && e.Until != nil })
+	want("billing", "removed", func(e *admin.Event) bool { return e.Reason == "removed by an operator" && e.RestorableUntil != nil })
 
 	var refused *goamqp.Error
 	if _, err := session.NewSender(ctx, admin.EventsAddress, nil); !errors.As(err, &refused) ||

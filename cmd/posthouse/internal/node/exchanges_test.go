@@ -430,7 +430,7 @@ func TestDeclarationRenewsABoundQueue(t *testing.T) {
 	waitFor(t, "the renewal", func() bool {
 		m.want("PUT /queues/audit", expiring, "200", "")
 		n.call(http.MethodGet, subscriptionURL("audit"), "", &after)
-		return after.DetachedSince.Sub(*before.DetachedSince) > 50*time.Millisecond
+		return after.IdleSince.Sub(*before.IdleSince) > 50*time.Millisecond
 	})
 }
 

@@ -115,7 +115,7 @@ func TestKeyMetricsAreServed(t *testing.T) {
 		// Leadership and replication lag.
 		"posthouse_raft_leader{group=\"0\"} 1", "posthouse_raft_replica_lag_entries{*node=\"solo\"} 0",
 		// Credit stalls and router drops.
-		"posthouse_router_credit_stalls_total 0", "posthouse_client_credit_stalls_total{reason=\"window\"} 0",
+		"posthouse_router_credit_stalls_total 0", "posthouse_store_client_credit_stalls_total{reason=\"window\"} 0",
 		"posthouse_router_dropped_total{cause=\"window\"} 0",
 		"posthouse_router_refused_total{what=\"connections\"} 0",
 	}

@@ -199,7 +199,7 @@ func TestAPICreatesChangesAndRemovesASubscription(t *testing.T) {
 	}
 	if code := n.call("DELETE", admin.PathSubscriptions+"/billing", "", &s); code != 200 ||
 		s.Name != "billing" ||
-		s.DeletedUntil == nil || !s.DeletedUntil.After(time.Now()) {
+		s.RestorableUntil == nil || !s.RestorableUntil.After(time.Now()) {
 		t.Errorf("remove: %d %+v", code, s)
 	}
 	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 404 {
@@ -331,7 +331,7 @@ func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 			`{"name": "x", "address": "a", "limits": {"maxMessages": 5001}}`, 400, "5000"},
 		"peek at a bad position": {"GET", admin.PathSubscriptions + "/billing/messages?at=x", "", 400, "at: "},
 		"peek at no such name":   {"GET", admin.PathSubscriptions + "/nobody/messages", "", 404, "nobody"},
-		"skip position 0":        {"DELETE", admin.PathSubscriptions + "/billing/messages/0", "", 400, "position"},
+		"skip position 0":        {"DELETE", admin.PathSubscriptions + "/billing/messages/0", "", 400, "sequence number"},
 		"reject by policy": {"POST", admin.PathSubscriptions,
 			`{"name": "x", "address": "a", "limits": {"overflow": "reject"}}`, 400, "reject"},
 		"bad dry run": {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe",

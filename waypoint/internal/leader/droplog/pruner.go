@@ -108,9 +108,9 @@ func (p *Pruner) warn(u *shard.DropUsage, shortage string) {
 	}
 	p.warned[erasure] = true
 	if cur, ok := p.cfg.Machine.Cursor(u.Sub); ok {
-		p.cfg.Log.Warn("kept messages are erased early, and cannot be redelivered; see `posthouse subscription drops`",
+		p.cfg.Log.Warn("recoverable messages are erased early, and cannot be redelivered; see `posthouse subscription drops`",
 			"subscription", cur.Name, "id", u.Sub, "owner", cur.Owner, "address", cur.Address,
-			"short-of", shortage, "kept", cur.Recoverable.Messages)
+			"short-of", shortage, "recoverable", cur.Recoverable.Messages)
 	}
 }
 

@@ -25,10 +25,10 @@ type backlogCollector struct {
 
 	isDeadLetterAddress func(string) bool
 
-	messages, bytes, retained, kept, stalled, omitted *prometheus.Desc   // totals over all subscriptions
-	perSubscription                                   []*prometheus.Desc // parallel to subscriptionMetrics
-	slowConsumer                                      *prometheus.Desc
-	subscriptionStalled, subscriptionDropped          *prometheus.Desc
+	messages, bytes, retained, recoverable, blocked, omitted *prometheus.Desc   // totals over all subscriptions
+	perSubscription                                          []*prometheus.Desc // parallel to subscriptionMetrics
+	slowConsumer                                             *prometheus.Desc
+	subscriptionBlocked, subscriptionDropped                 *prometheus.Desc
 }
 
 // subscriptionMetrics have one series per subscription. If value returns false, the series is omitted.
@@ -43,9 +43,9 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) }},
 	{"oldest_message_age_seconds", "Age of the oldest message in the backlog; 0 if the backlog is empty.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return b.oldestAge.Seconds(), b.hasAge }},
-	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on, and of kept drops.", prometheus.GaugeValue,
+	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on, and of recoverable drops.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return always(b.pinned) }},
-	{"kept_bytes", "Size of the dropped messages that can be redelivered; absent if there are none.", prometheus.GaugeValue,
+	{"recoverable_bytes", "Size of the dropped messages that can be redelivered; absent if there are none.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Recoverable.Bytes)) }},
 	{"enqueued_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) }},
@@ -53,9 +53,9 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return always(b.Acked.Messages) }},
 	{"superseded_messages_total", "Messages that last-value replaced with newer ones; absent if there are none.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Superseded)) }},
-	{"lost_messages_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue,
+	{"limit_drops_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return always(b.lost) }},
-	{"last_loss_timestamp_seconds", "Unix time at which a limit last dropped messages, to within a scrape; absent if none has.",
+	{"last_limit_drop_timestamp_seconds", "Unix time at which a limit last dropped messages, to within a scrape; absent if none has.",
 		prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.lastLoss) / 1000) }},
 	{"time_to_limit_seconds", "Time until a limit is reached at the rates of the last minute; absent if none is approached.",
@@ -85,15 +85,15 @@ func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *back
 	}
 	b := &backlogCollector{
 		machine: cfg.Machine, clock: cfg.Raft, metrics: m, isDeadLetterAddress: cfg.IsDeadLetterAddress,
-		selector: seriesSelector{machine: cfg.Machine, clock: cfg.Raft, rates: cfg.Rates, maxSeries: cmp.Or(cfg.MaxSeries, defaultMaxSeries)},
-		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
-		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
-		retained: desc("retained_bytes", "Total size of the messages that policies retain for replay."),
-		kept:     desc("kept_bytes", "Total size of the dropped messages that can be redelivered."),
-		stalled: desc("stalled_subscriptions",
+		selector:    seriesSelector{machine: cfg.Machine, clock: cfg.Raft, rates: cfg.Rates, maxSeries: cmp.Or(cfg.MaxSeries, defaultMaxSeries)},
+		messages:    desc("backlog_messages", "Total backlog of all subscriptions."),
+		bytes:       desc("backlog_bytes", "Total backlog of all subscriptions."),
+		retained:    desc("retained_bytes", "Total size of the messages that policies retain for replay."),
+		recoverable: desc("recoverable_bytes", "Total size of the dropped messages that can be redelivered."),
+		blocked: desc("blocked_subscriptions",
 			"Subscriptions that get no messages, by reason. A subscription may have several reasons.", "reason"),
 		omitted:             desc("omitted_subscriptions", "Non-empty backlogs that have no series of their own; see metrics.max-backlogs."),
-		subscriptionStalled: subscriptionDesc("stalled", "1 while this reason applies.", "reason"),
+		subscriptionBlocked: subscriptionDesc("blocked", "1 while this reason applies.", "reason"),
 		subscriptionDropped: subscriptionDesc("dropped_messages_total", "Messages dropped, by cause; absent while 0.", "cause"),
 		slowConsumer: subscriptionDesc("slow_consumer_seconds",
 			"Time that the slowest consumer has spent on its oldest unacknowledged message; absent below 10 seconds."),
@@ -107,7 +107,7 @@ func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *back
 // Describe implements prometheus.Collector.
 func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 	descs := []*prometheus.Desc{
-		b.messages, b.bytes, b.retained, b.kept, b.stalled, b.omitted, b.subscriptionStalled, b.subscriptionDropped, b.slowConsumer,
+		b.messages, b.bytes, b.retained, b.recoverable, b.blocked, b.omitted, b.subscriptionBlocked, b.subscriptionDropped, b.slowConsumer,
 	}
 	for _, desc := range append(descs, b.perSubscription...) {
 		ch <- desc
@@ -118,11 +118,11 @@ func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	var all []backlog
 	var sum, retained shard.Totals
-	var kept uint64
-	stalled := map[string]int{} // subscriptions by reason
+	var recoverable uint64
+	blocked := map[string]int{} // subscriptions by reason
 	if b.metrics.leading.Load() {
 		for _, u := range b.machine.DropUsages() {
-			kept += u.DiskBytes
+			recoverable += u.DiskBytes
 		}
 		onlyCount := func(sub uint64, hasAcked bool) bool {
 			// It gets series only if it is among the first.
@@ -130,9 +130,9 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 				return false
 			}
 			if hasAcked {
-				stalled[rpc.StallEmpty]++
+				blocked[rpc.StallEmpty]++
 			} else {
-				stalled[rpc.StallNoMessagesYet]++
+				blocked[rpc.StallNoMessagesYet]++
 			}
 			return true
 		}
@@ -145,7 +145,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			}
 			sum = sum.Add(cur.Backlog)
 			for _, stall := range b.stallsOf(&cur) {
-				stalled[stall.Reason]++
+				blocked[stall.Reason]++
 			}
 			if !cur.Status.Removed { // a deleted subscription must not raise alerts while it can still be restored
 				topic, _ := b.machine.Topic(cur.Topic)
@@ -156,9 +156,9 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(b.messages, prometheus.GaugeValue, float64(sum.Messages))
 	ch <- prometheus.MustNewConstMetric(b.bytes, prometheus.GaugeValue, float64(sum.Bytes))
 	ch <- prometheus.MustNewConstMetric(b.retained, prometheus.GaugeValue, float64(retained.Bytes))
-	ch <- prometheus.MustNewConstMetric(b.kept, prometheus.GaugeValue, float64(kept))
+	ch <- prometheus.MustNewConstMetric(b.recoverable, prometheus.GaugeValue, float64(recoverable))
 	for _, reason := range rpc.StallReasons {
-		ch <- prometheus.MustNewConstMetric(b.stalled, prometheus.GaugeValue, float64(stalled[reason]), reason)
+		ch <- prometheus.MustNewConstMetric(b.blocked, prometheus.GaugeValue, float64(blocked[reason]), reason)
 	}
 	chosen, omitted := b.selector.choose(all)
 	ch <- prometheus.MustNewConstMetric(b.omitted, prometheus.GaugeValue, float64(omitted))
@@ -190,7 +190,7 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 		}
 	}
 	for _, stall := range stalls {
-		ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
+		ch <- prometheus.MustNewConstMetric(b.subscriptionBlocked, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
 		if stall.Reason == rpc.StallSlowConsumer {
 			seconds := float64(clustertime.WallNow(b.clock)-stall.Since) / 1000
 			ch <- prometheus.MustNewConstMetric(b.slowConsumer, prometheus.GaugeValue, seconds, labels...)

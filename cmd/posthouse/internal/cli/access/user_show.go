@@ -32,7 +32,7 @@ A user may show itself. Showing another user needs the role monitor.`,
 }
 
 func printAccount(w io.Writer, account admin.Account) {
-	t := output.NewTable(w, "WHERE", "RESOURCE", "USED", "CAP", "SHARED")
+	t := output.NewTable(w, "WHERE", "RESOURCE", "USED", "CAP", "SHARED BOUND")
 	for _, u := range account.Usage {
 		format := human.Count[int64]
 		if u.Bytes {

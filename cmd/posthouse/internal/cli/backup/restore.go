@@ -24,7 +24,7 @@ type restoreResult struct {
 	Data   string                  `json:"data"`
 	Others []string                `json:"otherMembers"` // to be started with empty data directories
 	Backup backup.Summary          `json:"backup"`
-	Report waypoint.RecoveryReport `json:"restored"`
+	Report waypoint.RecoveryReport `json:"contents"`
 }
 
 func newBackupRestore(env *command.Env) *cobra.Command {

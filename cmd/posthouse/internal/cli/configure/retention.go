@@ -36,7 +36,7 @@ func printRetentions(w io.Writer, all []admin.Retention) {
 		fmt.Fprintln(w, "nothing is retained; set retain-age or retain-bytes in a rule of the policy")
 		return
 	}
-	t := output.NewTable(w, "PATTERN", "RETAIN-AGE", "RETAIN-BYTES", "MESSAGES", "BYTES", "OLDEST", "SEQUENCES")
+	t := output.NewTable(w, "PATTERN", "RETAIN-AGE", "RETAIN-BYTES", "MESSAGES", "BYTES", "OLDEST", "SEQ RANGE")
 	for _, r := range all {
 		oldest, seqs := "-", cmp.Or(r.Error, "-")
 		if age, err := time.ParseDuration(r.OldestAge); err == nil {

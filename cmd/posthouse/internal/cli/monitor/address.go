@@ -33,7 +33,7 @@ func newAddressList(env *command.Env) *cobra.Command {
 		Short:   "List the addresses in use at all nodes",
 		Long: `List the addresses and patterns that contain each WORD, 500 at a time. Those whose messages reach no one come first.
 
-PUBLISHERS and SUBSCRIBERS count links. DURABLE counts the queue and the durable subscriptions. Receivers with a matching
+PUBLISHERS and SUBSCRIBERS count links. SUBSCRIPTIONS counts the queue and the durable subscriptions. Receivers with a matching
 pattern are included. UNROUTED counts the messages that had no receiver, until a day after the last one.
 If a node is unreachable or the cluster has no quorum, the command lists the rest and exits with 1.`,
 		Example: `  posthouse address ls orders
@@ -56,7 +56,7 @@ If a node is unreachable or the cluster has no quorum, the command lists the res
 }
 
 func printAddresses(w io.Writer, list admin.AddressList, offset uint64) {
-	t := output.NewTable(w, "ADDRESS", "PUBLISHERS", "SUBSCRIBERS", "DURABLE", "UNROUTED", "LAST UNROUTED")
+	t := output.NewTable(w, "ADDRESS", "PUBLISHERS", "SUBSCRIBERS", "SUBSCRIPTIONS", "UNROUTED", "LAST UNROUTED")
 	for _, a := range list.Rows {
 		last := ""
 		if a.Unrouted > 0 {
@@ -124,7 +124,7 @@ func printAddress(w io.Writer, a admin.Address) {
 	}
 	if len(a.Backlogs) > 0 {
 		fmt.Fprintln(w)
-		t := output.NewTable(w, "BACKLOG", "OWNER", "ADDRESS", "MESSAGES", "CONSUMERS", "BLOCKED")
+		t := output.NewTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "BACKLOG", "CONSUMERS", "BLOCKED")
 		for _, b := range a.Backlogs {
 			if output.IsIdle(b.Blocked, b.Unmatched) {
 				b.Blocked = ""

@@ -148,7 +148,7 @@ func printConnection(w io.Writer, c connectionDetails) {
 		output.OrNone(c.IdleTimeout), output.OrNone(c.ClientIdleTimeout)))
 	t.Row("  in", trafficText(&c.In))
 	t.Row("  out", trafficText(&c.Out))
-	t.Row("  write queue", fmt.Sprintf("%s deliveries, %s", human.Count(c.Queued), config.FormatSize(c.QueuedBytes)))
+	t.Row("  queued", fmt.Sprintf("%s deliveries, %s", human.Count(c.Queued), config.FormatSize(c.QueuedBytes)))
 	t.Row("  sessions, links", fmt.Sprintf("%d, %d", c.Sessions, c.Links))
 	t.Flush()
 	if len(c.LinkList) > 0 {

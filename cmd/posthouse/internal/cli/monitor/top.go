@@ -122,7 +122,7 @@ func (t *top) pollSubscriptions(ctx context.Context) error {
 func compareRisk(a, b *admin.Subscription) int {
 	switch x, y := output.IsAtRisk(a), output.IsAtRisk(b); {
 	case x && y:
-		return cmp.Or(cmp.Compare(output.LimitIn(a), output.LimitIn(b)), cmp.Compare(b.Used(), a.Used()))
+		return cmp.Or(cmp.Compare(output.TimeToLimit(a), output.TimeToLimit(b)), cmp.Compare(b.Used(), a.Used()))
 	case x:
 		return -1
 	case y:

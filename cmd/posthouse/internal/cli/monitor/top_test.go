@@ -35,8 +35,8 @@ func topAPI(t *testing.T, without string) string {
 			Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
 			Limits: model.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "consumer-busy"}, {Reason: "rejecting"}}})
 	}
-	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", LimitIn: "13m42s"}
-	subs[8].Forecast = &admin.Forecast{Limit: "max-messages", LimitIn: "0s"}
+	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", TimeToLimit: "13m42s"}
+	subs[8].Forecast = &admin.Forecast{Limit: "max-messages", TimeToLimit: "0s"}
 	subs[9].Forecast = &admin.Forecast{}
 	subs = append(subs, admin.Subscription{Name: "old", Limits: model.Limits{MaxMessages: 60_000, MaxAgeMS: 172_800_000},
 		Messages: 1, OldestAge: "47h45m0s"},

@@ -23,7 +23,7 @@ func (r *networkRates) lines(width, height int) []string {
 }
 
 func (r *networkRates) nodeLines(width int) []string {
-	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "CLIENTS", right: true}, {name: "LINKS", right: true},
+	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "CONNECTIONS", right: true}, {name: "LINKS", right: true},
 		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true},
 		{name: "BYTES IN", right: true}, {name: "BYTES OUT", right: true}}
 	var rows [][]string

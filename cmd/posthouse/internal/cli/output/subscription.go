@@ -38,18 +38,18 @@ func ReasonsText(list []admin.BlockedReason) string {
 // IsAtRisk reports whether s is at a limit, or will reach one at the current rates.
 func IsAtRisk(s *admin.Subscription) bool { return s.Forecast != nil && s.Forecast.Limit != "" }
 
-// LimitIn returns the time until s reaches a limit. s must be at risk.
-func LimitIn(s *admin.Subscription) time.Duration {
-	d, _ := time.ParseDuration(s.Forecast.LimitIn)
+// TimeToLimit returns the time until s reaches a limit. s must be at risk.
+func TimeToLimit(s *admin.Subscription) time.Duration {
+	d, _ := time.ParseDuration(s.Forecast.TimeToLimit)
 	return d
 }
 
 // TimeToLimitText formats when the limit will be reached.
 func TimeToLimitText(f *admin.Forecast) string {
-	if f.LimitIn == "0s" {
+	if f.TimeToLimit == "0s" {
 		return "now"
 	}
-	return "in " + f.LimitIn
+	return "in " + f.TimeToLimit
 }
 
 // LimitDrops returns s.LimitDrops, or zeros if there are none.

@@ -83,7 +83,7 @@ func newDeadLettersList(env *command.Env) *cobra.Command {
 		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.DeadLetterQueue, error) {
 			return env.Admin.DeadLetterQueues(ctx)
 		}, func(w io.Writer, all []admin.DeadLetterQueue) {
-			t := output.NewTable(w, "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
+			t := output.NewTable(w, "ADDRESS", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
 					t.Row(d.Address, ifKnown(s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
@@ -189,7 +189,7 @@ The filters are those of "dlq show". That lists only the first ten without --cou
 			return err
 		}
 		request := admin.RequeueRequest{
-			SubscriptionRef: queueRef(address), To: to, At: cmp.Or(seq, filters.at), Through: cmp.Or(seq, s.Head),
+			SubscriptionRef: queueRef(address), To: to, At: cmp.Or(seq, filters.at), Through: cmp.Or(seq, s.LastSeq),
 			Subscription: filters.subscription, Selector: filters.selector, MessageID: filters.messageID,
 		}
 		if filters.count > 0 {
@@ -217,7 +217,7 @@ The filters are those of "dlq show". That lists only the first ten without --cou
 	}
 	cmd.Flags().StringVar(&to, "to", "", "publish to this address instead")
 	filters.addDeadLetterFlags(cmd, 0)
-	addPositionFlag(cmd, "seq", "only the dead letter at this `POSITION`", &seq)
+	addSeqFlag(cmd, "seq", "only the dead letter at this `SEQ`", &seq)
 	command.GroupFlags(cmd.Flags(), "Filters", "seq")
 	cmd.MarkFlagsMutuallyExclusive("seq", "at")
 	cmd.MarkFlagsMutuallyExclusive("seq", "count")
@@ -227,7 +227,7 @@ The filters are those of "dlq show". That lists only the first ten without --cou
 // requeue requeues page by page, with a progress bar, and returns the totals.
 func requeue(env *command.Env, cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
 	all := &admin.RequeueResult{}
-	if s.Head == 0 {
+	if s.LastSeq == 0 {
 		return all, nil
 	}
 	bar := output.Progress(cmd.ErrOrStderr(), int(s.Messages), "requeuing")
@@ -256,10 +256,10 @@ func requeueFilter(filters *search, seq uint64) (text string) {
 		text += fmt.Sprintf(" with the ID %q", filters.messageID)
 	}
 	if filters.at != 0 {
-		text += fmt.Sprintf(" from position %d on", filters.at)
+		text += fmt.Sprintf(" from sequence number %d on", filters.at)
 	}
 	if seq != 0 {
-		text += fmt.Sprintf(" at position %d", seq)
+		text += fmt.Sprintf(" at sequence number %d", seq)
 	}
 	if filters.selector != "" {
 		text += " that matches the selector"
@@ -294,7 +294,7 @@ func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeu
 func printRequeued(env *command.Env, address, filter string, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {
-		failed = fmt.Errorf("could not requeue %s from %s; the first is at position %d: %s", human.Plural(len(all.Failed), "dead letter"),
+		failed = fmt.Errorf("could not requeue %s from %s; the first is at sequence number %d: %s", human.Plural(len(all.Failed), "dead letter"),
 			address, all.Failed[0].Seq, all.Failed[0].Error)
 	}
 	if filter != "" && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {

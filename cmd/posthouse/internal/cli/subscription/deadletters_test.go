@@ -12,7 +12,7 @@ import (
 
 func TestDeadLetters(t *testing.T) {
 	at := time.Date(2026, 2, 3, 4, 5, 6, 0, time.Local)
-	failed := admin.Subscription{Name: "failed", Owner: "$operator", Messages: 1234, Bytes: 3 << 20, Head: 99, Consumers: 2,
+	failed := admin.Subscription{Name: "failed", Owner: "$operator", Messages: 1234, Bytes: 3 << 20, LastSeq: 99, Consumers: 2,
 		Dropped: 7, Causes: map[string]uint64{"max-age": 3, "requeued": 4}, Limits: model.Limits{MaxMessages: 5000}}
 	messages := admin.Messages{Messages: []admin.Message{
 		{Seq: 7, Stored: at, State: "waiting", Text: `body="x"`,
@@ -32,7 +32,7 @@ func TestDeadLetters(t *testing.T) {
 		"POST " + of + "/requeue?dry-run=true&owner=%24operator": admin.RequeueResult{},
 		"GET /v1/subscriptions/billing": admin.Subscription{Name: "billing", Messages: 5,
 			Limits: model.Limits{MaxMessages: 5, Overflow: model.OverflowReject}},
-		"GET /v1/subscriptions/former?owner=%24operator":                       admin.Subscription{Name: "former", Head: 9},
+		"GET /v1/subscriptions/former?owner=%24operator":                       admin.Subscription{Name: "former", LastSeq: 9},
 		"GET /v1/subscriptions/former/messages?count=10&owner=%24operator":     admin.Messages{},
 		"DELETE /v1/subscriptions/former/messages?owner=%24operator&through=9": admin.DropResult{Name: "former", Messages: 5},
 		"POST " + of + "/requeue?owner=%24operator":                            admin.RequeueResult{Requeued: 12, Busy: 1},
@@ -57,7 +57,7 @@ func TestDeadLetters(t *testing.T) {
 		clitest.Invocation
 	}{
 		"ls": {two, clitest.Invocation{Args: []string{"ls"},
-			Want: []string{"other    0         -      0B ", "failed   1,234     5,000  3MiB ", " 3        2\n"}}},
+			Want: []string{"other    0        -      0B ", "failed   1,234    5,000  3MiB ", " 3        2\n"}}},
 		"show": {one, clitest.Invocation{Args: []string{"show"},
 			Want: []string{"7  2026-02-03 04:05:06  failed 5 times, subscription billing, address orders\n    body=\"x\"\n8  2026-02-03 04:05:06  rejected (who?), subscription bill\\x1b, address orders  (in flight)\n", "9  2026-02-03 04:05:06\n"}}},
 		"none yet": {two, clitest.Invocation{Args: []string{"requeue", "other"}, Want: []string{"other has not received any dead letters"}}},
@@ -68,7 +68,8 @@ func TestDeadLetters(t *testing.T) {
 		"preview": {one, clitest.Invocation{Args: []string{"requeue", "--dry-run"}, Code: exit.Failed,
 			Want: []string{"cannot move all dead letters: billing has no room for 1 message", `cannot move the dead letters for bill\x1b`}}},
 		"not all": {two, clitest.Invocation{Args: []string{"requeue", "failed", "--yes"}, Code: exit.Failed,
-			Want: []string{"requeued 1 dead letter from", "could not requeue 1 dead letter from failed; the first is at position 7: it is gone"}}},
+			Want: []string{"requeued 1 dead letter from",
+				"could not requeue 1 dead letter from failed; the first is at sequence number 7: it is gone"}}},
 		"no match": {idle, clitest.Invocation{Args: []string{"requeue", "--subscription", "biling", "--yes"}, Code: exit.Failed,
 			Want: []string{`failed has no dead letter of subscription "biling"`}}},
 		"purge":  {one, clitest.Invocation{Args: []string{"purge", "--yes"}, Want: []string{"dropped 1,234 messages of failed"}}},

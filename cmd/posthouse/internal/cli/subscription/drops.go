@@ -33,7 +33,7 @@ func (f *timeFlag) Set(text string) error {
 	return nil
 }
 
-const droppedUsage = "read the dropped messages that are kept, instead of the backlog"
+const droppedUsage = "read the dropped messages that are recoverable, instead of the backlog"
 
 func newDrops(env *command.Env, sel *selection) *cobra.Command {
 	var req admin.DropsRequest
@@ -65,30 +65,30 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 		fmt.Fprintf(w, "no drops found in %s\n", name)
 		return
 	}
-	t := output.NewTable(w, "FIRST", "LAST", "CAUSE", "POSITIONS", "MESSAGES", "RECOVERABLE", "REDELIVERED")
+	t := output.NewTable(w, "FIRST", "LAST", "CAUSE", "SEQ RANGE", "MESSAGES", "RECOVERABLE", "REDELIVERED")
 	for _, g := range d.Groups {
 		t.Row(timeText(g.First), timeText(g.Last), g.Cause, fmt.Sprintf("%d-%d", g.From, g.Through),
-			human.Count(g.Messages), human.Count(g.Kept.Messages), human.Count(g.Redelivered))
+			human.Count(g.Messages), human.Count(g.Recoverable.Messages), human.Count(g.Redelivered))
 	}
 	t.Flush()
 	fmt.Fprintf(w, "total: %s dropped, %s recoverable, %s redelivered\n",
-		human.Count(d.Total.Messages), human.Count(d.Total.Kept.Messages), human.Count(d.Total.Redelivered))
+		human.Count(d.Total.Messages), human.Count(d.Total.Recoverable.Messages), human.Count(d.Total.Redelivered))
 	if d.Omitted > 0 {
 		fmt.Fprintf(w, "the total includes %s, which --until shows\n", human.Plural(d.Omitted, "earlier row"))
 	}
 	if d.Total.Moved > 0 {
 		fmt.Fprintf(w, "%s went to or from a dead-letter queue\n", human.Plural(d.Total.Moved, "message"))
 	}
-	if erased := d.Total.Messages - d.Total.Kept.Messages - d.Total.Redelivered - d.Total.Moved; erased > 0 {
+	if erased := d.Total.Messages - d.Total.Recoverable.Messages - d.Total.Redelivered - d.Total.Moved; erased > 0 {
 		fmt.Fprintf(w, "%s erased: too old, purged, beyond keep-dropped-bytes, or for lack of space\n", human.Count(erased))
 	}
-	if slices.ContainsFunc(d.Groups, func(g admin.DropGroup) bool { return g.Folded }) {
+	if slices.ContainsFunc(d.Groups, func(g admin.DropGroup) bool { return g.TotalsOnly }) {
 		fmt.Fprintln(w, "warning: only the number of some drops is left, because the nodes' memory for recording them was full")
 	}
 	if d.Shortage != "" {
 		fmt.Fprintf(w, "warning: less is kept than the limits allow, because the %s is short\n", d.Shortage)
 	}
-	if d.Total.Kept.Messages > 0 {
+	if d.Total.Recoverable.Messages > 0 {
 		if req.Owner != "" {
 			name += fmt.Sprintf(" --owner '%s'", human.Escape(req.Owner))
 		}

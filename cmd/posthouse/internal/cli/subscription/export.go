@@ -43,7 +43,7 @@ exported messages again.`,
 			return nil
 		},
 	}
-	cmd.Flags().Uint64Var(&req.At, "at", 0, "position to start at (default: the oldest message)")
+	cmd.Flags().Uint64Var(&req.At, "at", 0, "sequence number to start at (default: the oldest message)")
 	cmd.Flags().BoolVar(&req.Dropped, "dropped", false, droppedUsage)
 	addDropFilter(cmd, &req.DropFilter)
 	return cmd
@@ -66,7 +66,7 @@ func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out,
 			return exported, err
 		}
 		for _, part := range page.Parts {
-			if part.Seq > s.Head {
+			if part.Seq > s.LastSeq {
 				return exported, nil
 			}
 			if part.Offset == 0 {

@@ -17,7 +17,7 @@ func TestExportLeavesOutMessagesThatWerePublishedAfterItBegan(t *testing.T) {
 		return admin.MessagePart{Seq: seq, Size: uint64(len(encoded)), Data: base64.StdEncoding.EncodeToString(encoded)}
 	}
 	url, _ := clitest.FakeAPI(t, map[string]any{
-		"GET /v1/subscriptions/billing":        admin.Subscription{Name: "billing", Head: 8},
+		"GET /v1/subscriptions/billing":        admin.Subscription{Name: "billing", LastSeq: 8},
 		"GET /v1/subscriptions/billing/export": admin.ExportPage{Parts: []admin.MessagePart{partAt(7), partAt(8), partAt(9)}, Next: 10},
 	})
 	code, out, stderr := posthouse.Run("subscription", "export", "billing", "--api", url)

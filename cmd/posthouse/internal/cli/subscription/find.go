@@ -23,7 +23,7 @@ func newFind(env *command.Env) *cobra.Command {
 has only sums left there, or that a recovery or restore may have lost the message.
 
 --message-id reads all messages that are still stored for the address, so an ID that is not found proves nothing.
---seq also works for a deleted message, such as the original of a redelivered copy. But addresses share positions, so the
+--seq also works for a deleted message, such as the original of a redelivered copy. But addresses share sequence numbers, so the
 answer then holds only if the message was for that subscription.`,
 		Example: "  posthouse find orders --message-id order-7\n  posthouse find orders --seq 4711 --output json",
 		Args:    cobra.ExactArgs(1),
@@ -42,7 +42,7 @@ answer then holds only if the message was for that subscription.`,
 		},
 	}
 	cmd.Flags().StringVar(&req.MessageID, "message-id", "", "the message's `ID`, as peek prints it")
-	cmd.Flags().Uint64Var(&req.Seq, "seq", 0, "the message's position; with --message-id, where the search starts")
+	cmd.Flags().Uint64Var(&req.Seq, "seq", 0, "the message's sequence number; with --message-id, where the search starts")
 	return cmd
 }
 
@@ -52,11 +52,11 @@ func printFindings(w io.Writer, found admin.Findings) {
 		fmt.Fprintln(w, "this proves nothing: a message is deleted once every subscription has acknowledged, dead-lettered or erased it")
 		return
 	}
-	t := output.NewTable(w, "POSITION", "SUBSCRIPTION", "OWNER", "STATE")
+	t := output.NewTable(w, "SEQ", "SUBSCRIPTION", "OWNER", "STATE")
 	for _, f := range found.Findings {
-		position := fmt.Sprint(f.Seq)
+		seq := fmt.Sprint(f.Seq)
 		if f.CopyOf != 0 {
-			position += fmt.Sprintf(" (copy of %d)", f.CopyOf)
+			seq += fmt.Sprintf(" (copy of %d)", f.CopyOf)
 		}
 		state := strings.ReplaceAll(f.State, "-", " ")
 		if f.Dropped != nil {
@@ -65,7 +65,7 @@ func printFindings(w io.Writer, found admin.Findings) {
 		if f.Conditional {
 			state += ", if it was for this subscription"
 		}
-		t.Row(position, f.Name, f.Owner, state)
+		t.Row(seq, f.Name, f.Owner, state)
 	}
 	t.Flush()
 }

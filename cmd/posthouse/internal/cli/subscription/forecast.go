@@ -17,7 +17,7 @@ import (
 // atRisk returns the subscriptions that are at a limit or will reach one at the current rates, soonest first.
 func atRisk(all []admin.Subscription) []admin.Subscription {
 	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return !output.IsAtRisk(&s) })
-	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(output.LimitIn(&a), output.LimitIn(&b)) })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(output.TimeToLimit(&a), output.TimeToLimit(&b)) })
 	return all
 }
 
@@ -26,7 +26,7 @@ func printRisk(w io.Writer, all []admin.Subscription) {
 		fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
 		return
 	}
-	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE", "BLOCKED")
+	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "LIMIT DROPS", "SINCE", "BLOCKED")
 	for i := range all {
 		s := &all[i]
 		t.Row(s.Name, s.Owner, s.Address, s.Forecast.Limit, output.TimeToLimitText(s.Forecast), human.Count(s.Messages),
@@ -38,16 +38,16 @@ func printRisk(w io.Writer, all []admin.Subscription) {
 
 // idle returns the subscriptions that have had no subscriber for at least minIdle, longest first.
 func idle(all []admin.Subscription, minIdle time.Duration, now time.Time) []admin.Subscription {
-	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.DetachedSince == nil || now.Sub(*s.DetachedSince) < minIdle })
-	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return a.DetachedSince.Compare(*b.DetachedSince) })
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.IdleSince == nil || now.Sub(*s.IdleSince) < minIdle })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return a.IdleSince.Compare(*b.IdleSince) })
 	return all
 }
 
 func printIdle(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "IDLE SINCE", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "DROPPED")
+	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "IDLE SINCE", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "LIMIT DROPS")
 	for i := range all {
 		s := &all[i]
-		t.Row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
+		t.Row(s.Name, s.Owner, s.Address, timeText(s.IdleSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
 			ifKnown(s, human.Count(s.Messages)), ifKnown(s, config.FormatSize(int64(s.Bytes))),
 			ifKnown(s, config.FormatSize(int64(s.PinnedBytes))),
 			human.Count(output.LimitDrops(s).Messages))
@@ -67,7 +67,7 @@ func forecastText(f *admin.Forecast) string {
 	switch {
 	case f.Limit == "":
 		return "none at the current rates"
-	case f.LimitIn == "0s":
+	case f.TimeToLimit == "0s":
 		return f.Limit + ", reached"
 	}
 	return f.Limit + ", reached " + output.TimeToLimitText(f) + " at the current rates"

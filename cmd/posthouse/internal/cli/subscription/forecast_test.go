@@ -16,8 +16,8 @@ func TestRiskAndIdleFiltersListTheMostUrgentFirst(t *testing.T) {
 		return &at
 	}
 	sub := func(name, limit, in string, left *time.Time) admin.Subscription {
-		return admin.Subscription{Name: name, DetachedSince: left,
-			Forecast: &admin.Forecast{Limit: limit, LimitIn: in, In: admin.Rate{Messages: 1234.5}, Out: admin.Rate{Messages: 0.25}}}
+		return admin.Subscription{Name: name, IdleSince: left,
+			Forecast: &admin.Forecast{Limit: limit, TimeToLimit: in, In: admin.Rate{Messages: 1234.5}, Out: admin.Rate{Messages: 0.25}}}
 	}
 	all := func() []admin.Subscription {
 		return []admin.Subscription{sub("later", "max-age", "26h0m0s", ago(time.Hour)), sub("never", "", "", ago(50*time.Hour)),

@@ -18,10 +18,10 @@ import (
 
 func newMessage(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "message NAME POSITION",
+		Use:   "message NAME SEQ",
 		Short: "Show or save one whole message without consuming it",
 		Long: `Show one message of a subscription or queue with all its properties and its whole body. JSON is indented, and a binary
-body is shown as a hex dump. "peek" and "why" show positions. Deliveries are not affected.
+body is shown as a hex dump. "peek" and "why" show sequence numbers. Deliveries are not affected.
 
 --body writes only the body: bytes and strings unchanged, and an AMQP map or list as JSON.`,
 		Example: `  posthouse subscription message billing 4711

@@ -19,26 +19,26 @@ import (
 func parseSeq(arg string) (uint64, error) {
 	seq, err := model.ParseCount(arg)
 	if err != nil || seq == 0 {
-		return 0, exit.Usagef("invalid position %q: must be a positive integer", arg)
+		return 0, exit.Usagef("invalid sequence number %q: must be a positive integer", arg)
 	}
 	return seq, nil
 }
 
-// addPositionFlag declares a flag for the position of a message. It refuses 0, which would select everything.
-func addPositionFlag(cmd *cobra.Command, name, usage string, position *uint64) {
+// addSeqFlag declares a flag for the sequence number of a message. It refuses 0, which would select everything.
+func addSeqFlag(cmd *cobra.Command, name, usage string, seq *uint64) {
 	cmd.Flags().Func(name, usage, func(text string) (err error) {
-		*position, err = parseSeq(text)
+		*seq, err = parseSeq(text)
 		return err
 	})
 }
 
 func newSkip(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "skip NAME POSITION",
+		Use:   "skip NAME SEQ",
 		Short: "Remove one message from a backlog",
 		Long: `Remove one message, for example one that its subscriber keeps failing on. If the policy has a dead-letter address for
 it, the message is moved there. Otherwise it is dropped, and "redeliver" can bring it back within keep-dropped.
-The subscriber is notified of a gap with the cause "operator". "peek" and "why" show positions.`,
+The subscriber is notified of a gap with the cause "operator". "peek" and "why" show sequence numbers.`,
 		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711 --yes",
 		Args:    cobra.ExactArgs(2),
 	}
@@ -53,7 +53,7 @@ The subscriber is notified of a gap with the cause "operator". "peek" and "why" 
 			r, err := env.Admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, Erase: *erase, DryRun: dryRun})
 			if r.NotFound && r.Erased == 0 {
 				err = fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed; "+
-					"a redelivered copy has a new position",
+					"a redelivered copy has a new sequence number",
 					seq, human.Escape(r.Name))
 			}
 			return r, err
@@ -132,8 +132,8 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 		return err
 	}
 	done := admin.DropResult{Name: s.Name}
-	if s.Head > 0 {
-		if done, err = env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Through: s.Head, Keep: keep}); err != nil {
+	if s.LastSeq > 0 {
+		if done, err = env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Through: s.LastSeq, Keep: keep}); err != nil {
 			return err
 		}
 	}

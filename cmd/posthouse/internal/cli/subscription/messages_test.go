@@ -19,12 +19,12 @@ func TestSubscriptionOperations(t *testing.T) {
 	messages := []admin.Message{{Seq: 7, Stored: stored, Size: 2048, State: "in-flight", Since: &out, Failures: 4,
 		Message: json.RawMessage(`{"body":"x"}`), Text: `body="x"`},
 		{Seq: 9, Stored: stored, Size: 10, State: "waiting", Text: "body=5\x1b", Message: json.RawMessage("{}")}}
-	s := admin.Subscription{Name: "billing", Messages: 1234, Bytes: 3 << 20, InFlight: 5, Head: 99}
+	s := admin.Subscription{Name: "billing", Messages: 1234, Bytes: 3 << 20, InFlight: 5, LastSeq: 99}
 	full := admin.Subscription{Messages: 5, Limits: model.Limits{MaxMessages: 5, Overflow: model.OverflowSuspend}}
 	paused := s
 	paused.BlockedReasons = []admin.BlockedReason{{Reason: "paused", Text: "paused by an operator"}, {Reason: "no-consumer", Text: "nobody"}}
 	until := time.Date(2026, 2, 3, 4, 15, 6, 0, time.Local)
-	removed := admin.Subscription{ID: 77, Name: "billing", Address: "orders", Messages: 5, Deleted: &stored, DeletedUntil: &until,
+	removed := admin.Subscription{ID: 77, Name: "billing", Address: "orders", Messages: 5, Deleted: &stored, RestorableUntil: &until,
 		Reason: "unsubscribed"}
 	// The encoded message has one data section with the body "split".
 	start := admin.MessagePart{Seq: 7, Size: 10, Data: "AFN1oAVz"}
@@ -77,7 +77,7 @@ func TestSubscriptionOperations(t *testing.T) {
 		"skip dry":     {Args: []string{"skip", "billing", "7", "--dry-run"}, Want: []string{"would drop message 7 of billing"}},
 		"skip gone": {Args: []string{"skip", "billing", "8", "--yes"}, Code: exit.Failed,
 			Want: []string{"message 8 is not in the backlog of billing"}},
-		"skip what": {Args: []string{"skip", "billing", "x"}, Code: exit.Usage, Want: []string{`invalid position "x"`}},
+		"skip what": {Args: []string{"skip", "billing", "x"}, Code: exit.Usage, Want: []string{`invalid sequence number "x"`}},
 		"purge":     {Args: []string{"purge", "billing", "--yes"}, Want: []string{"dropped 1,230 messages of billing"}},
 		"purge dry": {Args: []string{"purge", "billing", "--dry-run"},
 			Want: []string{"would drop 1,233 messages of billing (3MiB, 4 in flight)"}},

@@ -20,8 +20,8 @@ func newPeek(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "peek NAME",
 		Short: "List or search the messages in a backlog without consuming them",
-		Long: `Show the oldest messages in a backlog, those from a given position, or those that match a selector. Each has its position,
-storage time, size, state, failed deliveries and the start of its content. Deliveries are not affected.
+		Long: `Show the oldest messages in a backlog, those from a given sequence number, or those that match a selector. Each has its
+sequence number, storage time, size, state, failed deliveries and the start of its content. Deliveries are not affected.
 
 "posthouse subscription message" shows one whole message.`,
 		Example: `  posthouse subscription peek billing
@@ -80,7 +80,7 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 			fmt.Fprintf(w, "searched %s; continue with --at %d\n", searched, found.Next)
 		}
 		if truncated {
-			fmt.Fprintf(w, "`posthouse subscription message NAME POSITION%s` shows a whole message\n", flag)
+			fmt.Fprintf(w, "`posthouse subscription message NAME SEQ%s` shows a whole message\n", flag)
 		}
 	})
 }

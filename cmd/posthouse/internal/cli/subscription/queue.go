@@ -100,7 +100,7 @@ func warnOfDurablePatterns(w io.Writer, queues []admin.Subscription) {
 }
 
 func printQueues(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "QUEUE", "MESSAGES", "LIMIT", "SIZE", "IN FLIGHT", "CONSUMERS", "OLDEST", "DROPPED", "BLOCKED")
+	t := output.NewTable(w, "QUEUE", "BACKLOG", "LIMIT", "SIZE", "IN FLIGHT", "CONSUMERS", "OLDEST", "DROPPED", "BLOCKED")
 	for _, s := range all {
 		t.Row(s.Name, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
 			ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers),

@@ -38,9 +38,9 @@ half of its limits, which leaves room for new messages.`,
 		},
 	}
 	flags := cmd.Flags()
-	addPositionFlag(cmd, "from", "only messages from this `POSITION` on", &req.From)
-	addPositionFlag(cmd, "through", "only messages up to this `POSITION`", &req.Through)
-	addPositionFlag(cmd, "seq", "only the message at this `POSITION`", &seq)
+	addSeqFlag(cmd, "from", "only messages from this `SEQ` on", &req.From)
+	addSeqFlag(cmd, "through", "only messages up to this `SEQ`", &req.Through)
+	addSeqFlag(cmd, "seq", "only the message at this `SEQ`", &seq)
 	cmd.MarkFlagsMutuallyExclusive("seq", "from")
 	cmd.MarkFlagsMutuallyExclusive("seq", "through")
 	addDropFilter(cmd, &req.DropFilter)

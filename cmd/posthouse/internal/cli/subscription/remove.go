@@ -40,7 +40,7 @@ backlog requires --now. The command asks before it removes anything that cannot 
 			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
 			what := fmt.Sprintf("%s on %s, with a backlog of %s%s", s.Name, s.Address, backlogText(&s), attachedText(&s))
 			p := command.Preview{Print: func() error { return env.Out.Printf(s, "would remove %s\n", what) }}
-			if now || s.DeletedUntil == nil {
+			if now || s.RestorableUntil == nil {
 				p.Losses = []string{"permanently removes " + what}
 				request.ID = s.ID // the confirmation is for this subscription, even if another takes its name
 				p.Drops = s.Messages
@@ -56,10 +56,10 @@ backlog requires --now. The command asks before it removes anything that cannot 
 			return err
 		}
 		undo := ""
-		if s.DeletedUntil != nil && !now {
-			undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.DeletedUntil.Local().Format(time.TimeOnly))
+		if s.RestorableUntil != nil && !now {
+			undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.RestorableUntil.Local().Format(time.TimeOnly))
 		}
-		size := human.Plural(s.Messages, "message") + loss.AndKept(s.Kept.Messages)
+		size := human.Plural(s.Messages, "message") + loss.AndRecoverable(s.Recoverable.Messages)
 		if s.Error != "" {
 			size = backlogText(&s)
 		}
@@ -81,7 +81,8 @@ func backlogText(s *admin.Subscription) string {
 	if s.Error != "" {
 		return "an unknown number of messages (" + s.Error + ")"
 	}
-	return fmt.Sprintf("%s (%s)", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes))) + loss.AndKept(s.Kept.Messages)
+	backlog := fmt.Sprintf("%s (%s)", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes)))
+	return backlog + loss.AndRecoverable(s.Recoverable.Messages)
 }
 
 func attachedText(s *admin.Subscription) string {
@@ -118,10 +119,10 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 
 // printDeleted lists the subscriptions that can be restored.
 func printDeleted(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "RESTORABLE UNTIL", "REASON")
+	t := output.NewTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "DELETED", "RESTORABLE UNTIL", "REASON")
 	for _, s := range all {
 		t.Row(s.Name, s.ID, s.Owner, s.Address, ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))),
-			timeText(s.Deleted), timeText(s.DeletedUntil), s.Reason)
+			timeText(s.Deleted), timeText(s.RestorableUntil), s.Reason)
 	}
 	t.Flush()
 }

@@ -27,7 +27,7 @@ type search struct {
 // addFlags declares the flags. A defaultCount of 0 means all messages.
 func (s *search) addFlags(cmd *cobra.Command, defaultCount int) {
 	flags := cmd.Flags()
-	flags.Uint64Var(&s.at, "at", 0, "position to start at (default: the oldest message)")
+	flags.Uint64Var(&s.at, "at", 0, "sequence number to start at (default: the oldest message)")
 	flags.IntVar(&s.count, "count", defaultCount, "maximum number of messages")
 	flags.StringVar(&s.selector, "selector", "", command.SelectorUsage)
 	cmd.PreRun = command.WarnOfSelector

@@ -284,7 +284,7 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Source())
 	t := output.NewTable(w, "  owner", s.Owner)
 	if s.Creator != "" {
-		t.Row("  charged to", s.Creator)
+		t.Row("  creator", s.Creator)
 	}
 	if s.Selector != "" {
 		t.Row("  selector", human.Escape(s.Selector))
@@ -318,8 +318,8 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 		t.Row("  active", fmt.Sprintf("%d at %s; %d on standby",
 			s.Consumers-s.Standby, output.OrNone(strings.Join(s.ActiveNodes, ", ")), s.Standby))
 	}
-	if s.DetachedSince != nil {
-		t.Row("  idle since", timeText(s.DetachedSince))
+	if s.IdleSince != nil {
+		t.Row("  idle since", timeText(s.IdleSince))
 	}
 	if s.PartitionLoss != nil {
 		t.Row("  partition loss", partitionLossText(s.PartitionLoss))
@@ -346,15 +346,16 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	}
 	t.Row("  dropped", droppedText(&s))
 	if s.DroppedThrough != 0 {
-		t.Row("  dropped range", fmt.Sprintf("positions %d-%d; see `posthouse subscription drops %s`", s.DroppedFrom, s.DroppedThrough, s.Name))
-		t.Row("  recoverable", fmt.Sprintf("%s, %s; %s redelivered", human.Plural(s.Kept.Messages, "message"),
-			config.FormatSize(int64(s.Kept.Bytes)), human.Count(s.Redelivered)))
+		t.Row("  dropped range", fmt.Sprintf("sequence numbers %d-%d; see `posthouse subscription drops %s`",
+			s.DroppedFrom, s.DroppedThrough, s.Name))
+		t.Row("  recoverable", fmt.Sprintf("%s, %s; %s redelivered", human.Plural(s.Recoverable.Messages, "message"),
+			config.FormatSize(int64(s.Recoverable.Bytes)), human.Count(s.Redelivered)))
 	}
 	if s.UnknownGap != "" {
 		t.Row("  gap", output.UnknownGapText(s.UnknownGap)+"; not yet reported to the subscriber")
 	}
 	if s.LimitDrops != nil {
-		t.Row("  dropped by limits", limitDropsText(s.LimitDrops))
+		t.Row("  limit drops", limitDropsText(s.LimitDrops))
 	}
 	if s.Forecast != nil {
 		t.Row("  flow", flowText(s.Forecast))

@@ -106,7 +106,7 @@ func TestSubscriptionCommands(t *testing.T) {
 
 // restorable returns the dry run of removing s, if it can be undeleted.
 func restorable(s admin.Subscription) admin.Subscription {
-	s.DeletedUntil = new(time.Now())
+	s.RestorableUntil = new(time.Now())
 	return s
 }
 
