@@ -56,9 +56,9 @@ func TestListsFit100ColumnsAndHaveDistinctHeadings(t *testing.T) {
 		Messages: 12_345_678, Bytes: 123_456_789_012, PinnedBytes: 123_456_789_012, InFlight: 10_000, Consumers: 100,
 		Dropped: 1_234_567, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, Limits: model.Limits{MaxMessages: 12_345_678},
 		BlockedReasons: []admin.BlockedReason{{Reason: "unacknowledged"}, {Reason: "slow-consumer"}},
-		Forecast: &admin.Forecast{Limit: "max-messages", LimitIn: "26h13m42s",
+		Forecast: &admin.Forecast{Limit: "max-messages", TimeToLimit: "26h13m42s",
 			In: admin.Rate{Messages: 12_345}, Out: admin.Rate{Messages: 12_345}},
-		DetachedSince: &yesterday, DeletedUntil: &yesterday, Reason: "removed by an operator",
+		IdleSince: &yesterday, RestorableUntil: &yesterday, Reason: "removed by an operator",
 	}
 	for _, printList := range []func(io.Writer, []admin.Subscription){printSubscriptions, printRisk, printIdle, printDeleted, printQueues} {
 		var out strings.Builder
@@ -163,7 +163,7 @@ func TestSubscriptionCommands(t *testing.T) {
 
 // restorable returns the dry run of removing s, if it can be undeleted.
 func restorable(s admin.Subscription) admin.Subscription {
-	s.DeletedUntil = new(time.Now())
+	s.RestorableUntil = new(time.Now())
 	return s
 }
 
