@@ -1,7 +1,7 @@
 # Shortcuts for common commands. CI runs .ci/run.
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 
-.PHONY: build help test test-e2e lint check soak demo fuzz bench bench-compare bench-scale docs site
+.PHONY: build help test test-e2e lint check soak demo fuzz bench bench-compare bench-scale docs screenshots site
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
 help: ## list these targets
@@ -29,6 +29,8 @@ bench-scale: ## rates and memory as backlog, subscriptions and message size grow
 docs: ## regenerate the reference pages in deploy/docs
 	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./cmd/... ./test/docs
 	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./test/compat # it reads those pages
+screenshots: ## regenerate the console's pictures in deploy/docs, about 3 minutes; needs chromium
+	POSTHOUSE_TEST_UPDATE=1 go -C test/e2e/console test -count=1 -v -run '^TestScreenshots$$' .
 site: ## the documentation site, in ./dist/site; needs mkdocs and mkdocs-material
 	mkdocs build
 

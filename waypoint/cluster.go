@@ -124,11 +124,11 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 			problems[0] = problems[0].WithRemedy("its disk is full; %s", remedyOneFullDisk)
 		}
 		c.Nodes = append(c.Nodes, m)
-		c.AddConditions(problems...)
 		if p.Drained && !p.Leaving {
-			c.AddConditions(admin.NodeDrained.Newf("node %s is drained", p.Name).
+			problems = append(problems, admin.NodeDrained.Newf("node %s is drained", p.Name).
 				WithRemedy("`posthouse cluster resume %s` returns it to service", p.Name))
 		}
+		c.AddConditions(admin.AboutNode(p.Name, problems...)...)
 	}
 	broken := brokenLinks(groups[MetaGroup].Reports) // every member has a report in meta
 	for _, link := range broken {

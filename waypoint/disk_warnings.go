@@ -18,7 +18,8 @@ func diskConditions(roster raft.Roster, groups []Group) []admin.Condition {
 	conditions := slices.Concat(stopped, pressureConditions(groups, rpc.LevelLow, admin.DiskLow, "throttled"))
 	for _, p := range roster.Nodes {
 		if !p.Leaving {
-			conditions = append(conditions, memberDiskWarnings(roster, groups, p.Name, len(stopped) == 0)...)
+			warnings := memberDiskWarnings(roster, groups, p.Name, len(stopped) == 0)
+			conditions = append(conditions, admin.AboutNode(p.Name, warnings...)...)
 		}
 	}
 	return conditions

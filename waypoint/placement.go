@@ -153,6 +153,7 @@ func replicasWarnings(roster raft.Roster, configured map[string]int) []admin.Con
 	for _, p := range roster.Nodes {
 		if n := configured[p.Name]; n != 0 && n != roster.Replicas {
 			c := admin.Configuration.Newf("node %s has cluster.replicas %d, which applies only to a new cluster", p.Name, n)
+			c.Node = p.Name
 			return []admin.Condition{
 				c.WithRemedy("run `posthouse cluster rebalance --replicas %d` to apply it, or set it to the cluster's %d", n, roster.Replicas),
 			}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/storeclient"
 )
@@ -72,7 +73,7 @@ func (w *Waypoint) Status() (s Status) {
 
 // Conditions returns those that concern the shards which this node leads. It may visit all their subscriptions.
 func (w *Waypoint) Conditions() (conditions []admin.Condition) {
-	var dropping, suspended, rejecting []string
+	var dropping, suspended, rejecting []leader.NamedSubscription
 	var outOfMemory []uint32
 	omitted := 0
 	for _, s := range w.shards {
@@ -90,31 +91,38 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	}
 	if len(outOfMemory) > 0 {
 		c := admin.CannotStore.Newf("publishes to %s are stopped for lack of memory on %s", groupNames(outOfMemory), w.cfg.Raft.Name())
+		c.Node = w.cfg.Raft.Name()
 		conditions = append(conditions, c.WithRemedy("check whether the disks are slow, or raise the setting memory"))
 	}
 	if len(dropping) > 0 {
-		conditions = append(conditions, admin.Dropping.Newf("%s dropped messages at a limit within the last minute", subscriptionsHave(dropping)))
+		conditions = append(conditions, subscriptionsHave(admin.Dropping, dropping, "dropped messages at a limit within the last minute"))
 	}
 	if len(suspended) > 0 {
-		c := admin.Dropping.Newf("%s reached a limit, and new messages are dropped", subscriptionsHave(suspended))
+		c := subscriptionsHave(admin.Dropping, suspended, "reached a limit, and new messages are dropped")
 		conditions = append(conditions, c.WithRemedy("consume the backlog or raise the limits; "+
 			"with the overflow suspend, then run `posthouse subscription resume NAME`"))
 	}
 	if len(rejecting) > 0 {
-		conditions = append(conditions, admin.Rejecting.Newf("%s reached a limit, and publishes are rejected", subscriptionsHave(rejecting)))
+		conditions = append(conditions, subscriptionsHave(admin.Rejecting, rejecting, "reached a limit, and publishes are rejected"))
 	}
 	if omitted > 0 {
-		conditions = append(conditions, admin.MetricsOmitted.Newf("node %s exports no metrics for %d of its backlogs", w.cfg.Raft.Name(), omitted))
+		c := admin.MetricsOmitted.Newf("node %s exports no metrics for %d of its backlogs", w.cfg.Raft.Name(), omitted)
+		c.Node = w.cfg.Raft.Name()
+		conditions = append(conditions, c)
 	}
 	return conditions
 }
 
-// subscriptionsHave returns the beginning of a sentence about one or more subscriptions.
-func subscriptionsHave(names []string) string {
-	if len(names) == 1 {
-		return fmt.Sprintf("the subscription %.100q has", names[0])
+// subscriptionsHave returns a condition about one or more subscriptions. event follows "has" or "have" in its message.
+func subscriptionsHave(kind admin.ConditionKind, subs []leader.NamedSubscription, event string) admin.Condition {
+	first := slices.MinFunc(subs, func(a, b leader.NamedSubscription) int { return cmp.Compare(a.Name, b.Name) })
+	if len(subs) > 1 {
+		return kind.Newf("%d subscriptions, such as %.100q, have %s", len(subs), first.Name, event)
 	}
-	return fmt.Sprintf("%d subscriptions, such as %.100q, have", len(names), slices.Min(names))
+	c := kind.Newf("the subscription %.100q has %s", first.Name, event)
+	c.Subscription = first.Name
+	c.SubscriptionID = first.ID
+	return c
 }
 
 // missesLeader reports whether this node is not ready because it has no session with a shard's leader.

@@ -12,6 +12,10 @@ type Condition struct {
 	Severity Severity      `json:"severity" enum:"critical,degraded,warning" doc:"How serious it is."`
 	Message  string        `json:"message" doc:"What is wrong."`
 	Remedy   string        `json:"remedy" doc:"What to do."`
+
+	Node           string `json:"node,omitempty" doc:"The node that the condition is about, if it is about exactly one."`
+	Subscription   string `json:"subscription,omitempty" doc:"The subscription or queue that it is about, if it is about exactly one."`
+	SubscriptionID uint64 `json:"subscriptionId,omitempty" doc:"The ID of that subscription. Its name is unique only for its owner."`
 }
 
 // String returns the message and the remedy.
@@ -24,6 +28,14 @@ func (c Condition) Line() string { return string(c.Severity) + ": " + c.String()
 func (c Condition) WithRemedy(format string, args ...any) Condition {
 	c.Remedy = fmt.Sprintf(format, args...)
 	return c
+}
+
+// AboutNode sets the Node of each condition, and returns the conditions.
+func AboutNode(node string, conditions ...Condition) []Condition {
+	for i := range conditions {
+		conditions[i].Node = node
+	}
+	return conditions
 }
 
 // Severity says how serious a Condition is.

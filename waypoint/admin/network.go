@@ -139,9 +139,10 @@ const RateInterval = 5 * time.Second
 type NetworkRates struct {
 	Nodes       []NodeRates   `json:"nodes" doc:"The routers that responded, by name."`
 	Unreachable []Unreachable `json:"unreachable,omitempty" doc:"The routers that did not respond."`
+	LastKnown   []NodeRates   `json:"lastKnown,omitempty" doc:"Earlier rates of routers that no longer respond, with zeros up to now."`
 }
 
-// NodeRates holds the rates of one router. They cover the last hour, or the time since the router started.
+// NodeRates holds the rates of one router, for at most the last hour.
 type NodeRates struct {
 	Node        string          `json:"node" doc:"Node name."`
 	Connections int             `json:"connections" doc:"Client connections. An edge router counts as one."`

@@ -85,7 +85,8 @@ func TestG13ConsoleNeedsAValidSession(t *testing.T) {
 
 	v := visit(t, n)
 	v.get("download").want(http.StatusOK, loginForm)
-	for _, path := range strings.Fields("subscriptions subscription messages dead-letters connections links network policy users publish") {
+	for _, path := range strings.Fields("subscriptions subscription queues new-queue messages dead-letters connections links network " +
+		"policy users publish") {
 		v.get(path).want(http.StatusOK, loginForm).post(path).want(http.StatusOK, loginForm)
 	}
 	v.post("login", "user", user, "password", "wrong").want(http.StatusForbidden, "wrong password")
@@ -164,6 +165,15 @@ func TestG13ConsolePermitsOnlyWhatTheAPIPermits(t *testing.T) {
 	for _, token := range []string{"", monitor.csrf, visit(t, n).csrf} {
 		operator.post("subscription"+query, append(purge, "csrf", token)...).want(http.StatusForbidden, "nothing was changed")
 	}
+	queue := admin.SubscriptionRef{Name: unique("console-queue")}
+	createQueue := []string{"action", "create", "address", queue.Name}
+	monitor.post("new-queue", createQueue...).want(http.StatusForbidden, "requires the role operator")
+	operator.post("new-queue", append(createQueue, "csrf", monitor.csrf)...).want(http.StatusForbidden, "nothing was changed")
+	if _, err := api.Subscription(deadline(t), queue); !errors.Is(err, admin.ErrNotFound) {
+		t.Errorf("after the refused forms, looking up the queue returns %v", err)
+	}
+	operator.post("new-queue", createQueue...).want(http.StatusOK, "The queue "+queue.Name+" is ready")
+
 	operator.header = http.Header{"Sec-Fetch-Site": {"cross-site"}, "Sec-Fetch-Dest": {"document"}}
 	operator.get("subscription"+query+"&action=purge&confirm=yes&through=9").want(http.StatusOK, "Purge") // a link from an alert
 	operator.post("subscription"+query, purge...).want(http.StatusForbidden, "cross-site request refused")

@@ -413,7 +413,7 @@ func TestPagesSupportKeyboardThemesAndNarrowScreens(t *testing.T) {
 	b.MustSetViewport(360, 800, 1, false)
 	for _, path := range []string{
 		"", "subscriptions", "subscription?name=" + long, "messages?name=" + long, "dead-letters", "connections", "connection?id=a/2",
-		"links", "network", "policy?address=" + long, "users", "publish", "login",
+		"links", "network", "policy?address=" + long, "users", "publish", "login", "queues", "new-queue",
 	} {
 		b.visit(path)
 		if b.screenshot(); !b.MustEval(`() => document.documentElement.scrollWidth <= innerWidth && !document.getElementById('error')`).Bool() {

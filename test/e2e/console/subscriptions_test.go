@@ -2,10 +2,12 @@ package console
 
 import (
 	"testing"
+	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestOperatorCanCreateDeleteAndRestoreASubscription(t *testing.T) {
@@ -29,6 +31,55 @@ func TestOperatorCanCreateDeleteAndRestoreASubscription(t *testing.T) {
 	b.see("#list", injection)
 	b.click("Restore")
 	wantBacklog(t, n, injection, 3)
+}
+
+func TestOperatorCanCreateAQueueAndFollowItsWarning(t *testing.T) {
+	n := cluster.Start(t, cluster.Options{Nodes: 1}).Nodes[0]
+	subscribe(t, n, "jobs", "orders") // it has the queue's name, so a link needs more than the name
+	b := open(t, n)
+	b.visit("queues")
+	b.see("#list", "There are no queues yet")
+	b.click("New queue")
+	b.fill("[name=address]", "jobs")
+	b.fill("[name=max-messages]", "lots")
+	b.click("^Create$")
+	b.see("[role=alert]", "max-messages:")
+	b.fill("[name=max-messages]", "3")
+	b.MustElement("[name=overflow]").MustSelect("drop-oldest")
+	b.click("^Create$")
+	b.see("[role=status]", "The queue jobs is ready")
+	publish(t, n, "jobs", 5)
+	b.see("#list", "100%")
+	b.see(".pager", "1–1 of 1")
+
+	b.visit("")
+	b.see("#warnings", "has dropped messages")
+	b.click("^Show jobs$")
+	b.see("#heading", "Queue")
+	b.see("#drops", "2 messages")
+}
+
+// The console was not open while the node ran, so only the members' periodic copy can provide its history.
+func TestDeadNodeStaysInTheChartsAndIsLinked(t *testing.T) {
+	c := cluster.Start(t, cluster.Options{})
+	subscribe(t, c.Nodes[0], "billing", "orders")
+	publish(t, c.Nodes[2], "orders", 500)
+	time.Sleep(time.Minute + 2*admin.RateInterval) // any query of the rates would itself make a copy
+	c.Nodes[2].Kill()
+
+	b := open(t, c.Nodes[0])
+	b.visit("queues")
+	b.see("#health", "Node c is down")
+	b.click("^Show node c$")
+	b.see("tr:target", "down")
+	// A layer without traffic has no line.
+	const hasLineOfC = `() => document.querySelector('#rates .color2 polyline').points.length > 0`
+	b.see("#rates", "Unreachable: c")
+	b.until(hasLineOfC)
+
+	c.Nodes[2].Restart()
+	b.until(`() => !document.querySelector('#rates').innerText.includes('Unreachable')`)
+	b.until(hasLineOfC)
 }
 
 func TestOperatorCanFindReadAndSkipAFailingMessage(t *testing.T) {

@@ -246,7 +246,7 @@ func TestG18SubscriptionIsRejectingUntilItFallsToTheLowMark(t *testing.T) {
 		want := func(names string) {
 			t.Helper()
 			ts.sleep(2 * stallInterval)
-			if got := strings.Join(ts.leader.Rejecting(), " "); got != names {
+			if got := strings.Join(namesOf(ts.leader.Rejecting()), " "); got != names {
 				t.Fatalf("got the rejecting subscriptions %q, want %q", got, names)
 			}
 		}
@@ -262,4 +262,11 @@ func TestG18SubscriptionIsRejectingUntilItFallsToTheLowMark(t *testing.T) {
 		consumer.accept(sub, 1, deliveries[1])
 		want("")
 	})
+}
+
+func namesOf(subs []NamedSubscription) (names []string) {
+	for _, s := range subs {
+		names = append(names, s.Name)
+	}
+	return names
 }

@@ -62,9 +62,15 @@ func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 // Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
 func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 
-// Dropping returns the names of the subscriptions that have dropped messages at a limit within inspect.DropPeriod, and of
+// NamedSubscription identifies a subscription in a warning.
+type NamedSubscription struct {
+	ID   uint64
+	Name string
+}
+
+// Dropping returns the subscriptions that have dropped messages at a limit within inspect.DropPeriod, and
 // those that are suspended instead. It reads the state machine, so it includes the drops under earlier leaders.
-func (l *Leader) Dropping() (recent, suspended []string) {
+func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 	for _, drop := range l.cfg.Machine.LimitDrops() {
 		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < inspect.DropPeriod.Milliseconds()
 		if !isRecent && !drop.Suspended {
@@ -74,25 +80,25 @@ func (l *Leader) Dropping() (recent, suspended []string) {
 		switch {
 		case !exists || !alarm.Reportable(&cur):
 		case drop.Suspended:
-			suspended = append(suspended, cur.Name)
+			suspended = append(suspended, NamedSubscription{cur.Sub, cur.Name})
 		default:
-			recent = append(recent, cur.Name)
+			recent = append(recent, NamedSubscription{cur.Sub, cur.Name})
 		}
 	}
 	return recent, suspended
 }
 
-// Rejecting returns the names of the subscriptions that reject publishes at a limit. It visits all subscriptions.
-func (l *Leader) Rejecting() (names []string) {
+// Rejecting returns the subscriptions that reject publishes at a limit. It visits all subscriptions.
+func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
 	// An empty backlog rejects only what exceeds its limits alone, such as a large transaction. refusing lists those backlogs.
 	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
 	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
 		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {
-			names = append(names, cur.Name)
+			subs = append(subs, NamedSubscription{cur.Sub, cur.Name})
 		}
 	}
-	return names
+	return subs
 }
 
 // OmittedBacklogs returns metrics.Metrics.OmittedBacklogs.

@@ -94,3 +94,11 @@ func TestSearchMatchesEveryBlockedReason(t *testing.T) {
 		}
 	}
 }
+
+// A search for the type queue must find the same queues as `posthouse queue ls`.
+func TestQueueWithBindingsIsSummarizedAsAQueue(t *testing.T) {
+	bound := admin.Subscription{Name: "jobs", Owner: "shop", Shared: true, Bound: true}
+	if !bound.Summary().Queue {
+		t.Error("a queue that is bound to an exchange is summarized as a subscription")
+	}
+}

@@ -112,7 +112,7 @@ const maxStacked = 6
 // burstSamples is the number of the highest rates that may exceed the scale of a chart.
 const burstSamples = 3
 
-// rateChart stacks the rates of the nodes. So the history that a restarted node has lost shows as a missing color, and is
+// rateChart stacks the rates of the nodes. If a node's history is incomplete, the gap thus shows as a missing color, and is
 // not mistaken for a drop in traffic.
 func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRates) []float32) *chart {
 	length := 0

@@ -67,6 +67,8 @@ var pages = []page{
 	{path: "find", section: "Subscriptions", load: loadFind},
 	{path: "new-subscription", section: "Subscriptions", load: loadNewSubscription, actions: creationActions},
 	{path: "deleted", section: "Subscriptions", live: true, load: loadDeleted, actions: deletedActions},
+	{path: "queues", section: "Queues", live: true, load: loadQueues},
+	{path: "new-queue", section: "Queues", load: loadNewQueue, actions: queueCreationActions},
 	{path: "dead-letters", section: "Dead letters", live: true, load: loadDeadLetters},
 	{path: "connections", section: "Connections", live: true, load: loadConnections},
 	{path: "connection", section: "Connections", live: true, load: loadConnection, actions: connectionActions},

@@ -176,3 +176,18 @@ func TestBacklogAtALimitIsNotFlowing(t *testing.T) {
 		}
 	}
 }
+
+func TestConditionsLinkToTheirSubjects(t *testing.T) {
+	for want, condition := range map[string]admin.Condition{
+		"/console/subscription?id=7&name=a%26b": {Kind: admin.Dropping, Subscription: "a&b", SubscriptionID: 7},
+		"/console/subscriptions?sort=risk":      {Kind: admin.Rejecting},
+		"/console/brokers":                      {Kind: admin.RuleStalled},
+		"/console/network":                      {Kind: admin.LinkBroken},
+		"/console/#node-b":                      {Kind: admin.DiskLow, Node: "b"},
+		"/console/#members":                     {Kind: admin.NoQuorum},
+	} {
+		if got := subjectLink(condition).URL; got != want {
+			t.Errorf("%+v links to %s, want %s", condition, got, want)
+		}
+	}
+}

@@ -42,6 +42,7 @@ var templateFuncs = template.FuncMap{
 	"stalled": func(l admin.Link) bool { return l.Stalled != nil && time.Since(l.Stalled.Since) >= admin.MinStall },
 	"status":  statusOfSubscription,
 
+	"subjectLink":     subjectLink,
 	"limitState":      human.LimitState,
 	"selectorWarning": selector.Warning,
 }

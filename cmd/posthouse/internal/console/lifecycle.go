@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// This file creates, deletes and restores subscriptions.
+// This file creates, deletes and restores subscriptions and queues.
 
 func loadNewSubscription(r *request) (any, error) {
 	r.Title = "New subscription"
@@ -66,6 +66,23 @@ func create(r *request) (string, error) {
 	}
 	s, err := r.api.CreateSubscription(r.ctx, req)
 	return fmt.Sprintf("Created %s. It stores the messages of %s from now on.", s.Name, s.Address), err
+}
+
+func loadNewQueue(r *request) (any, error) {
+	r.Title = "New queue"
+	return r.limitForm(nil), nil
+}
+
+var queueCreationActions = map[string]action{"create": {run: createQueue, next: "queues"}}
+
+func createQueue(r *request) (string, error) {
+	limits, err := r.formLimits()
+	if err := cmp.Or(err, r.checkQuorum()); err != nil {
+		return "", err
+	}
+	// The API also succeeds if the queue exists with these limits, so the notice does not say "created".
+	s, err := r.api.CreateQueue(r.ctx, admin.CreateQueueRequest{Address: strings.TrimSpace(r.Form("address")), Limits: limits})
+	return fmt.Sprintf("The queue %s is ready. It stores every message that is published to its address.", s.Name), err
 }
 
 func deleteAction() action {

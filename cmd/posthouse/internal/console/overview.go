@@ -48,10 +48,12 @@ func loadOverview(r *request) (any, error) {
 	for _, n := range o.Rates.Nodes {
 		o.In, o.Out, o.Connections = o.In+latest(n.In), o.Out+latest(n.Out), o.Connections+n.Connections
 	}
-	// An unreachable node keeps its color, so that the others keep theirs.
-	nodes := slices.Clone(o.Rates.Nodes)
+	nodes := slices.Concat(o.Rates.Nodes, o.Rates.LastKnown)
+	// An unreachable node keeps its color even without a history, so that the others keep theirs.
 	for _, u := range o.Rates.Unreachable {
-		nodes = append(nodes, admin.NodeRates{Node: u.Node})
+		if !slices.ContainsFunc(nodes, func(n admin.NodeRates) bool { return n.Node == u.Node }) {
+			nodes = append(nodes, admin.NodeRates{Node: u.Node})
+		}
 	}
 	slices.SortFunc(nodes, func(a, b admin.NodeRates) int { return cmp.Compare(a.Node, b.Node) })
 	o.Published = rateChart("Messages published per second", nodes, func(n *admin.NodeRates) []float32 { return n.In })

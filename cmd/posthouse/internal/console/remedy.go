@@ -79,3 +79,21 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 	}
 	return view
 }
+
+// subjectLink returns the link from a condition of the cluster to what it is about.
+func subjectLink(c admin.Condition) remedy {
+	switch {
+	case c.Subscription != "":
+		return remedy{Label: "Show " + c.Subscription, URL: pageURL("subscription", "name", c.Subscription, "id", c.SubscriptionID)}
+	case c.Kind == admin.Dropping, c.Kind == admin.Rejecting:
+		return remedy{Label: "Show the subscriptions at risk", URL: pageURL("subscriptions", "sort", "risk")}
+	case c.Kind == admin.RuleStalled:
+		return remedy{Label: "Show the broker rules", URL: pageURL("brokers")}
+	case c.Kind == admin.LinkBroken:
+		return remedy{Label: "Show the network", URL: pageURL("network")}
+	case c.Node != "":
+		return remedy{Label: "Show node " + c.Node, URL: pageURL("") + "#node-" + c.Node}
+	}
+	// The remaining conditions are about several members, or about the whole cluster.
+	return remedy{Label: "Show the members", URL: pageURL("") + "#members"}
+}

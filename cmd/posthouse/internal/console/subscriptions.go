@@ -18,20 +18,25 @@ import (
 // pageSize is the number of rows on a page of a list.
 const pageSize = 50
 
-// subscriptionList is the data of subscriptions.html.
+// subscriptionList is the data of subscriptions.html and queues.html.
 type subscriptionList struct {
 	admin.SearchResult
 	Pager pager
 	Stale bool // the values are from a snapshot that is no longer new
 }
 
-func loadSubscriptions(r *request) (any, error) {
+func loadSubscriptions(r *request) (any, error) { return searchSubscriptions(r, r.Query("type")) }
+
+func loadQueues(r *request) (any, error) { return searchSubscriptions(r, "queue") }
+
+// searchSubscriptions returns a page of the list. listedType is the value of admin.SearchRequest.Type.
+func searchSubscriptions(r *request, listedType string) (subscriptionList, error) {
 	offset, err := parseNumber("offset", r.Query("offset"))
 	if err := cmp.Or(err, r.checkQuorum()); err != nil {
-		return nil, err
+		return subscriptionList{}, err
 	}
 	result, err := r.api.Search(r.ctx, admin.SearchRequest{
-		Text: r.Query("q"), Type: r.Query("type"), Sort: r.Query("sort"), Reverse: r.Query("reverse") != "",
+		Text: r.Query("q"), Type: listedType, Sort: r.Query("sort"), Reverse: r.Query("reverse") != "",
 		Offset: offset, Limit: pageSize,
 	})
 	list := subscriptionList{

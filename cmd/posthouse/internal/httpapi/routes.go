@@ -348,6 +348,7 @@ func addNetworkRoutes(api *server, in *inspect.Service) {
 
 	route(api, "GET "+admin.PathRates, auth.Monitor, operation{
 		id: "get-rates", summary: "Get the message rates of all interior routers during the last hour", errors: []int{503},
-		description: "Each router keeps its own history in memory, and loses it when it restarts.",
+		description: "Each router keeps its own history in memory. The members copy that history every minute, " +
+			"so that it remains available when the router fails or restarts.",
 	}, withoutRequest(in.Rates))
 }

@@ -30,11 +30,14 @@ type memberReport struct {
 func (s *Service) localReport(context.Context, none) (memberReport, error) {
 	r := memberReport{Status: s.Node(), Conditions: slices.Concat(s.cfg.Certificates(), s.cfg.Waypoint.Conditions())}
 	if s.router.IsShortOfMemory() {
-		r.Conditions = append(r.Conditions, admin.MemoryLow.Newf("node %s is short of memory for messages, so publishers are throttled, "+
-			"and large messages may wait", s.name))
+		c := admin.MemoryLow.Newf("node %s is short of memory for messages, so publishers are throttled, "+
+			"and large messages may wait", s.name)
+		c.Node = s.name
+		r.Conditions = append(r.Conditions, c)
 	}
 	if mismatch := r.Status.ConfigMismatch; mismatch != "" {
 		c := admin.Configuration.Newf("node %s was started with another member list: %s", s.name, mismatch)
+		c.Node = s.name
 		r.Conditions = append(r.Conditions, c.WithRemedy("the node reads cluster.nodes only at startup, so after you have "+
 			"corrected the list, this warning stays until the node's next restart"))
 	}
@@ -71,12 +74,17 @@ func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
 // replicas of a member that has just stopped seem live for another second.
 func readinessConditions(members []admin.Member) (conditions []admin.Condition) {
 	for _, m := range members {
+		var c admin.Condition
 		switch {
 		case m.Status == nil:
-			conditions = append(conditions, admin.NodeDown.Newf("node %s does not respond at its router (%s)", m.Name, m.Router))
+			c = admin.NodeDown.Newf("node %s does not respond at its router (%s)", m.Name, m.Router)
 		case !m.Status.Ready:
-			conditions = append(conditions, admin.NotReady.Newf("node %s is not ready: %s", m.Name, strings.Join(m.Status.Reasons, "; ")))
+			c = admin.NotReady.Newf("node %s is not ready: %s", m.Name, strings.Join(m.Status.Reasons, "; "))
+		default:
+			continue
 		}
+		c.Node = m.Name
+		conditions = append(conditions, c)
 	}
 	return conditions
 }
@@ -122,6 +130,7 @@ func memoryWarnings(members []admin.Member) (warnings []admin.Condition) {
 		if m.Status != nil && m.Status.MemoryLimit < largest/5*4 {
 			c := admin.Configuration.Newf("node %s has a memory of %s, but must hold the subscriptions that a member with %s admits",
 				m.Name, config.FormatSize(m.Status.MemoryLimit), config.FormatSize(largest))
+			c.Node = m.Name
 			warnings = append(warnings, c.WithRemedy("set the same memory on all members"))
 		}
 	}

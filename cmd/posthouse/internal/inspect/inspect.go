@@ -64,6 +64,7 @@ type Service struct {
 	handlers map[string]handler
 	traces   traceTable
 	rates    rateHistory
+	archive  rateArchive
 	accounts singleflight.Group // by user
 
 	ctx     context.Context // of queries from other nodes, and of the sampling of rates; Close cancels it
@@ -114,6 +115,11 @@ func New(cfg Config) *Service {
 	sample := func() { s.rates.add(s.router.Traffic(0), time.Now()) }
 	sample()
 	s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, sample) })
+	if isMember := cfg.Disk != nil; isMember {
+		// An operator often opens the console only after a node has failed, and by then the node cannot be asked.
+		archive := func() { _, _ = s.networkRates(s.ctx, none{}) } // it cannot fail
+		s.queries.Go(func() { tick.Every(s.ctx, archiveInterval, archive) })
+	}
 	return s
 }
 

@@ -2,7 +2,9 @@ package inspect
 
 import (
 	"context"
+	"maps"
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -19,6 +21,7 @@ func (s *Service) networkRates(ctx context.Context, _ none) (out admin.NetworkRa
 	ctx, cancel := context.WithTimeout(ctx, detailsTimeout)
 	defer cancel()
 	out.Nodes, out.Unreachable = callInterior[admin.NodeRates](ctx, s, opLocalRates)
+	out.Nodes, out.LastKnown = s.archive.merge(out.Nodes, time.Now())
 	return out, nil
 }
 
@@ -75,4 +78,66 @@ func (h *rateHistory) get() admin.NodeRates {
 	rates := h.rates
 	rates.In, rates.Out = append([]float32{}, rates.In...), append([]float32{}, rates.Out...)
 	return rates
+}
+
+// archiveInterval is how often a member copies the rates of all routers. The archive lacks at most this much of the history
+// of a router that has failed.
+const archiveInterval = time.Minute
+
+// rateArchive keeps a copy of each router's rates, because a router loses its own history when it stops. It is safe for
+// concurrent use.
+type rateArchive struct {
+	mu     sync.Mutex
+	byNode map[string]archivedRates
+}
+
+type archivedRates struct {
+	in, out  []float32
+	received time.Time
+}
+
+// merge archives the responses of the routers. It returns them as current, extended with the rates from before each router's
+// restart. lastKnown has the archived rates of the routers that have not responded.
+func (a *rateArchive) merge(responses []admin.NodeRates, now time.Time) (current, lastKnown []admin.NodeRates) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.byNode == nil {
+		a.byNode = map[string]archivedRates{}
+	}
+	maps.DeleteFunc(a.byNode, func(_ string, r archivedRates) bool { return now.Sub(r.received) > time.Hour })
+	silent := maps.Clone(a.byNode)
+	current = slices.Clone(responses)
+	for i := range current {
+		n := &current[i]
+		if old, exists := a.byNode[n.Node]; exists {
+			in, out := old.asOf(now)
+			n.In = overlay(in, n.In)
+			n.Out = overlay(out, n.Out)
+		}
+		a.byNode[n.Node] = archivedRates{in: n.In, out: n.Out, received: now}
+		delete(silent, n.Node)
+	}
+	for _, node := range slices.Sorted(maps.Keys(silent)) {
+		in, out := silent[node].asOf(now)
+		lastKnown = append(lastKnown, admin.NodeRates{Node: node, In: in, Out: out, To: map[string]admin.Rate{}})
+	}
+	return current, lastKnown
+}
+
+// asOf returns the rates of the hour before now, with a zero for each interval since they were received.
+func (r archivedRates) asOf(now time.Time) (in, out []float32) {
+	// Count the boundaries between intervals. Rounding the elapsed time would yield 0 for every one of a series of quick calls.
+	elapsed := now.Truncate(admin.RateInterval).Sub(r.received.Truncate(admin.RateInterval))
+	zeros := make([]float32, min(max(int(elapsed/admin.RateInterval), 0), maxRates))
+	extend := func(rates []float32) []float32 {
+		rates = append(slices.Clone(rates), zeros...)
+		return rates[max(len(rates)-maxRates, 0):]
+	}
+	return extend(r.in), extend(r.out)
+}
+
+// overlay returns recent, preceded by the entries of old that reach further back. Both series end now.
+func overlay(old, recent []float32) []float32 {
+	earlier := max(len(old)-len(recent), 0)
+	return append(old[:earlier:earlier], recent...)
 }

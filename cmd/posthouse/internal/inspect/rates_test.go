@@ -29,3 +29,45 @@ func TestRateHistoryFillsPausesAndKeepsOneHour(t *testing.T) {
 		t.Errorf("got %d rates that start with %v, want one hour", len(got.In), got.In[:2])
 	}
 }
+
+func TestRateArchiveKeepsTheHistoryOfAStoppedRouter(t *testing.T) {
+	var archive rateArchive
+	now := time.Now()
+	merge := func(elapsed time.Duration, responses ...admin.NodeRates) (current, lastKnown []admin.NodeRates) {
+		now = now.Add(elapsed)
+		return archive.merge(responses, now)
+	}
+	b := func(rates ...float32) admin.NodeRates { return admin.NodeRates{Node: "b", In: rates, Out: rates} }
+	want := func(when string, got []admin.NodeRates, rates ...float32) {
+		t.Helper()
+		if len(got) != 1 || got[0].Node != "b" || !slices.Equal(got[0].In, rates) || !slices.Equal(got[0].Out, rates) {
+			t.Errorf("%s: got %v, want %v", when, got, rates)
+		}
+	}
+
+	merge(0, b(1, 2))
+	current, _ := merge(5*time.Second, b(1, 2, 3))
+	want("while b runs", current, 1, 2, 3)
+
+	_, lastKnown := merge(10 * time.Second)
+	want("while b is down", lastKnown, 1, 2, 3, 0, 0)
+
+	current, lastKnown = merge(5*time.Second, b(7))
+	want("after the restart", current, 1, 2, 3, 0, 0, 7)
+	if len(lastKnown) > 0 {
+		t.Errorf("b has responded, but is also in %v", lastKnown)
+	}
+
+	for range 4 {
+		merge(time.Second, b(7))
+	}
+	current, _ = merge(time.Second, b(7, 8))
+	want("after frequent queries", current, 1, 2, 3, 0, 0, 7, 8)
+
+	if _, lastKnown = merge(time.Hour - 5*time.Second); len(lastKnown[0].In) != maxRates || lastKnown[0].In[0] != 8 {
+		t.Errorf("got %v, want one hour that starts with 8", lastKnown)
+	}
+	if _, lastKnown = merge(time.Minute); len(lastKnown) > 0 {
+		t.Errorf("b is still archived after an hour: %v", lastKnown)
+	}
+}

@@ -139,7 +139,7 @@ func (n *Node) certConditions() (conditions []admin.Condition) {
 			conditions = append(conditions, admin.CRLStale.Newf("node %s has refused its CRL file, and uses the previous lists: %v", n.cfg.Node, err))
 		}
 	}
-	return conditions
+	return admin.AboutNode(n.cfg.Node, conditions...)
 }
 
 // ReloadCertificates reads all certificate, key, CA and CRL files again and logs the result. Established connections
