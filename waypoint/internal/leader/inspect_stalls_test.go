@@ -43,11 +43,11 @@ func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 				if strings.Contains(want, reason+" ") {
 					found = 1
 				}
-				if got := metric(t, registry, "stalled_subscriptions", reason); got != found {
+				if got := metric(t, registry, "blocked_subscriptions", reason); got != found {
 					t.Fatalf("with stalls [%s], the metric is %v for %s", want, got, reason)
 				}
 				if found == 1 {
-					metric(t, registry, "subscription_stalled", reason)
+					metric(t, registry, "subscription_blocked", reason)
 				}
 			}
 		}
@@ -246,7 +246,7 @@ func TestG18SubscriptionIsRejectingUntilItFallsToTheLowMark(t *testing.T) {
 		want := func(names string) {
 			t.Helper()
 			ts.sleep(2 * stallInterval)
-			if got := strings.Join(ts.leader.Rejecting(), " "); got != names {
+			if got := strings.Join(namesOf(ts.leader.Rejecting()), " "); got != names {
 				t.Fatalf("got the rejecting subscriptions %q, want %q", got, names)
 			}
 		}
@@ -262,4 +262,11 @@ func TestG18SubscriptionIsRejectingUntilItFallsToTheLowMark(t *testing.T) {
 		consumer.accept(sub, 1, deliveries[1])
 		want("")
 	})
+}
+
+func namesOf(subs []NamedSubscription) (names []string) {
+	for _, s := range subs {
+		names = append(names, s.Name)
+	}
+	return names
 }

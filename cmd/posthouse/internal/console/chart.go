@@ -112,7 +112,7 @@ const maxStacked = 6
 // burstSamples is the number of the highest rates that may exceed the scale of a chart.
 const burstSamples = 3
 
-// rateChart stacks the rates of the nodes. So the history that a restarted node has lost shows as a missing color, and is
+// rateChart stacks the rates of the nodes. If a node's history is incomplete, the gap thus shows as a missing color, and is
 // not mistaken for a drop in traffic.
 func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRates) []float32) *chart {
 	length := 0
@@ -189,7 +189,7 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	}
 	past := pastWindow(-line[0].at)
 	future, current := past/4, valueOf(now.Amount)
-	if remaining := parseDuration(forecast.LimitIn); forecast.Limit == limitName && remaining <= 4*past {
+	if remaining := parseDuration(forecast.TimeToLimit); forecast.Limit == limitName && remaining <= 4*past {
 		future = (remaining + past/20).Truncate(past/4) + past/4
 	}
 	projection := project(current, growth, limit, future)

@@ -75,7 +75,7 @@ func TestBacklogChart(t *testing.T) {
 		{Time: now.Add(-2 * time.Minute), Amount: admin.Amount{Messages: 0}},
 		{Time: now, Amount: admin.Amount{Messages: 600, Bytes: 768 << 10}},
 	}
-	growing := &admin.Forecast{In: admin.Rate{Messages: 15}, Out: admin.Rate{Messages: 10}, Limit: "max-messages", LimitIn: "1m0s"}
+	growing := &admin.Forecast{In: admin.Rate{Messages: 15}, Out: admin.Rate{Messages: 10}, Limit: "max-messages", TimeToLimit: "1m0s"}
 	draining := &admin.Forecast{Out: admin.Rate{Messages: 40}}
 	for name, test := range map[string]struct {
 		limits   model.Limits
@@ -173,6 +173,21 @@ func TestBacklogAtALimitIsNotFlowing(t *testing.T) {
 		got := statusOfSubscription(admin.SubscriptionSummary{Blocked: reason, Consumers: 1, In: 250, Out: 10})
 		if want := (badge{reason, level}); got != want {
 			t.Errorf("got %v, want %v", got, want)
+		}
+	}
+}
+
+func TestConditionsLinkToTheirSubjects(t *testing.T) {
+	for want, condition := range map[string]admin.Condition{
+		"/console/subscription?id=7&name=a%26b": {Kind: admin.Dropping, Subscription: "a&b", SubscriptionID: 7},
+		"/console/subscriptions?sort=risk":      {Kind: admin.Rejecting},
+		"/console/brokers":                      {Kind: admin.RuleStalled},
+		"/console/network":                      {Kind: admin.LinkBroken},
+		"/console/#node-b":                      {Kind: admin.DiskLow, Node: "b"},
+		"/console/#members":                     {Kind: admin.NoQuorum},
+	} {
+		if got := subjectLink(condition).URL; got != want {
+			t.Errorf("%+v links to %s, want %s", condition, got, want)
 		}
 	}
 }

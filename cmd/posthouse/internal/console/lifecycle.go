@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// This file creates, deletes and restores subscriptions.
+// This file creates, deletes and restores subscriptions and queues.
 
 func loadNewSubscription(r *request) (any, error) {
 	r.Title = "New subscription"
@@ -68,6 +68,23 @@ func create(r *request) (string, error) {
 	return fmt.Sprintf("Created %s. It stores the messages of %s from now on.", s.Name, s.Address), err
 }
 
+func loadNewQueue(r *request) (any, error) {
+	r.Title = "New queue"
+	return r.limitForm(nil), nil
+}
+
+var queueCreationActions = map[string]action{"create": {run: createQueue, next: "queues"}}
+
+func createQueue(r *request) (string, error) {
+	limits, err := r.formLimits()
+	if err := cmp.Or(err, r.checkQuorum()); err != nil {
+		return "", err
+	}
+	// The API also succeeds if the queue exists with these limits, so the notice does not say "created".
+	s, err := r.api.CreateQueue(r.ctx, admin.CreateQueueRequest{Address: strings.TrimSpace(r.Form("address")), Limits: limits})
+	return fmt.Sprintf("The queue %s is ready. It stores every message that is published to its address.", s.Name), err
+}
+
 func deleteAction() action {
 	a := onSubscription(previewDeletion, deleteSubscription)
 	a.next = "subscriptions"
@@ -80,7 +97,7 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 	if err != nil {
 		return nil, err
 	}
-	backlog := amount(last.Messages, last.Bytes) + loss.AndKept(last.Kept.Messages)
+	backlog := amount(last.Messages, last.Bytes) + loss.AndRecoverable(last.Recoverable.Messages)
 	if last.Error != "" {
 		backlog = "an unknown number of messages"
 	}
@@ -88,8 +105,8 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 		Question: "Delete " + s.Name + "?", Button: "Delete", Destructive: true,
 		Effects: []string{fmt.Sprintf("Deletes a backlog of %s, and detaches %s.", backlog, human.Plural(last.Summary().Consumers, "consumer"))},
 	}
-	if last.DeletedUntil != nil {
-		c.Effects = append(c.Effects, "You can restore it with its backlog for "+duration(time.Until(*last.DeletedUntil))+".")
+	if last.RestorableUntil != nil {
+		c.Effects = append(c.Effects, "You can restore it with its backlog for "+duration(time.Until(*last.RestorableUntil))+".")
 		return c, nil
 	}
 	c.Drops = last.Messages
@@ -107,7 +124,7 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 
 func deleteSubscription(r *request, s *admin.Subscription) (string, error) {
 	last, err := r.api.DeleteSubscription(r.ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: refOf(s), Now: r.Form("now") != ""})
-	if last.DeletedUntil != nil {
+	if last.RestorableUntil != nil {
 		return "Deleted " + s.Name + ". To restore it, open Recently deleted.", err
 	}
 	return "Deleted " + s.Name + ".", err

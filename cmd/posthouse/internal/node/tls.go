@@ -139,7 +139,7 @@ func (n *Node) certConditions() (conditions []admin.Condition) {
 			conditions = append(conditions, admin.CRLStale.Newf("node %s has refused its CRL file, and uses the previous lists: %v", n.cfg.Node, err))
 		}
 	}
-	return conditions
+	return admin.AboutNode(n.cfg.Node, conditions...)
 }
 
 // ReloadCertificates reads all certificate, key, CA and CRL files again and logs the result. Established connections
@@ -210,7 +210,7 @@ func (n *Node) verifyRaftPeer(nc net.Conn, name string) error {
 		}
 		return nil
 	}
-	err := fmt.Errorf("the certificate is valid for %q, not %.100q", names, name)
+	err := fmt.Errorf("the certificate is valid for %q, not %.100q", strings.Join(names, ", "), name)
 	n.guard.LoginFailed(auth.Actor{Via: auth.ViaRouter, Router: name, Remote: nc.RemoteAddr().String()}, err)
 	return err
 }
