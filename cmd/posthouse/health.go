@@ -25,14 +25,14 @@ func newHealth() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "health",
 		Short: "Check that the local node is alive, or ready",
-		Long: `Check that the node on this machine is alive (/healthz) or, with --ready, that it can serve clients (/readyz).
-Being alive does not depend on a quorum. The command needs no login, so it suits a container's health check.
-A drained node fails --ready, because it refuses clients. To wait for it in a rolling restart, add --drained-ok.
+		Long: `Check that the node on this machine is alive (/healthz) or, with --ready, that it can serve clients (/readyz). A node counts
+as alive even without a quorum. The command needs no login, so you can use it as a container's health check. A drained node
+fails --ready, because it refuses clients. To wait for a drained node in a rolling restart, add --drained-ok.
 
-Without --metrics, the address is the node's metrics.listen, or else its admin.listen. Both are read from the environment
-and from the file in $POSTHOUSE_CONFIG. The flags that the node was started with are not visible to this command.
+Without --metrics, the command connects to the node's metrics.listen, or else to its admin.listen. It reads both settings
+from the environment and from the file in $POSTHOUSE_CONFIG, and cannot see the flags that the node was started with.
 
-Exit codes: 0 alive or ready, 1 not.`,
+Exits with 0 if the check succeeds, and with 1 if it fails.`,
 		Example: "  posthouse health\n  posthouse health --ready --metrics 127.0.0.1:9672",
 		Args:    cobra.NoArgs,
 		// This replaces the root's hook, so that the settings of client commands cannot fail a health check.

@@ -69,57 +69,57 @@ const (
 var limitFields = []LimitField{
 	{
 		Name: "max-messages", number: 1, Unit: Count, Default: 100_000, Cap: 10_000_000,
-		Usage: "waiting messages; all with overflow reject",
+		Usage: "maximum number of waiting messages; with overflow reject, in-flight messages count too",
 		At:    func(l *Limits) *uint64 { return &l.MaxMessages },
 	},
 	{
 		Name: "max-bytes", number: 2, Unit: Bytes, Default: 1 << 30, Cap: 100 << 30,
-		Usage: "size of the backlog",
+		Usage: "maximum size of the backlog",
 		At:    func(l *Limits) *uint64 { return &l.MaxBytes },
 	},
 	{
 		Name: "max-age", number: 3, Unit: Millis, Default: 7 * dayMS, Cap: Unlimited,
-		Usage: "age of the oldest message",
+		Usage: "retention period: maximum age of a message in the backlog",
 		At:    func(l *Limits) *uint64 { return &l.MaxAgeMS },
 	},
 	{
 		Name: "max-in-flight", number: 4, Unit: Count, Default: 1000, Cap: 10_000, onlyPaces: true,
-		Usage: "unacknowledged deliveries per consumer",
+		Usage: "maximum unacknowledged deliveries per consumer",
 		At:    func(l *Limits) *uint64 { return &l.MaxInFlight },
 	},
 	{
 		Name: "max-deliveries", number: 6, Unit: Count, Default: Unlimited, Cap: Unlimited,
-		Usage: "failed deliveries per message",
+		Usage: "failed deliveries after which a message is dropped or dead-lettered",
 		At:    func(l *Limits) *uint64 { return &l.MaxDeliveries },
 	},
 	{
 		Name: "ack-timeout", number: 7, Unit: Millis, Default: Unlimited, Cap: Unlimited,
-		Usage: "time to acknowledge before redelivery",
+		Usage: "time that a consumer has to acknowledge a message before redelivery",
 		At:    func(l *Limits) *uint64 { return &l.AckTimeoutMS },
 	},
 	{
 		Name: "redelivery-delay", number: 140, Unit: Millis, Default: promptDelayMS, Cap: Unlimited, onlyPaces: true,
-		Usage: "wait after a failed delivery, doubling each time",
+		Usage: "backoff after a failed delivery, which doubles with each failure",
 		At:    func(l *Limits) *uint64 { return &l.RedeliveryDelayMS },
 	},
 	{
 		Name: "max-redelivery-delay", number: 141, Unit: Millis, Default: 5000, Cap: Unlimited, onlyPaces: true,
-		Usage: "wait at which redelivery-delay stops doubling",
+		Usage: "longest backoff, at which redelivery-delay stops doubling",
 		At:    func(l *Limits) *uint64 { return &l.MaxRedeliveryDelayMS },
 	},
 	{
 		Name: "max-active-consumers", number: 130, Unit: Count, Default: Unlimited, Cap: Unlimited, onlyPaces: true,
-		Usage: "consumers that get messages while the others stand by",
+		Usage: "number of consumers that get messages while the others stand by",
 		At:    func(l *Limits) *uint64 { return &l.MaxActiveConsumers },
 	},
 	{
 		Name: "keep-dropped", number: 150, Unit: Millis, Default: dayMS, Cap: 7 * dayMS, HasOff: true,
-		Usage: "time for which dropped messages can be recovered",
+		Usage: "how long dropped messages stay recoverable",
 		At:    func(l *Limits) *uint64 { return &l.KeepDroppedMS },
 	},
 	{
 		Name: "keep-dropped-bytes", number: 151, Unit: Bytes, Default: 128 << 20, Cap: 10 << 30, HasOff: true,
-		Usage: "size of the dropped messages that are kept",
+		Usage: "maximum size of the recoverable dropped messages",
 		At:    func(l *Limits) *uint64 { return &l.KeepDroppedBytes },
 	},
 	{
@@ -134,7 +134,7 @@ var limitFields = []LimitField{
 	},
 	{
 		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,
-		Usage: "time without a subscriber before deletion",
+		Usage: "time without a subscriber before automatic deletion",
 		At:    func(l *Limits) *uint64 { return &l.ExpiresAfterMS },
 	},
 }

@@ -51,7 +51,7 @@ func TestRootHelpGroupsEveryCommandByTask(t *testing.T) {
 
 func TestHelpGroupsFlagsAndListsTheGlobalOnesOnce(t *testing.T) {
 	help := posthouse.Step(t, "sub --help", 0)
-	clitest.WantOrder(t, help, "\nFlags:", "--count", "\nDurable subscription:", "--durable", "\nLimits:", "--max-messages", "--overflow",
+	clitest.WantOrder(t, help, "\nFlags:", "--count", "\nDurable subscription:", "--durable", "\nRetention limits:", "--max-messages", "--overflow",
 		"\nFurther limits:", "--max-in-flight", "posthouse options")
 	if strings.Contains(help, "--tls-ca") {
 		t.Errorf("the help of sub repeats the global flags:\n%s", help)

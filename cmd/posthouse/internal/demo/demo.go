@@ -46,7 +46,7 @@ func New() *cobra.Command {
 		Long: `Start three nodes as child processes on 127.0.0.1 and publish to a durable subscription whose subscriber is
 disconnected. Half-way through, kill -9 the leader of its shard. The publisher at that node moves to another and resends.
 Then subscribe at another node and verify that every accepted message arrives exactly once and in order.
-Finally, show a backlog limit at work, and recover the messages that it has dropped.
+Finally, exceed a retention limit, and recover the messages that the limit has dropped.
 
 The demo cleans up after itself. It exits with 0 if nothing was lost or duplicated.
 

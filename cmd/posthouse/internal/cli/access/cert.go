@@ -81,7 +81,7 @@ func newCertIssue(env *command.Env) *cobra.Command {
 	f.StringArrayVar(&r.Hosts, "host", nil, "host name or IP address by which clients reach the node (repeatable)")
 	f.StringVar(&r.User, "user", "", "name of the user that the certificate identifies")
 	f.StringVar(&valid, "valid", "365d", "validity period, capped at the CA's expiry")
-	f.BoolVar(&r.Overwrite, "force", false, "replace an existing certificate; to keep its names, use cert renew")
+	f.BoolVar(&r.Overwrite, "force", false, "replace an existing certificate; to keep its names, use cert renew instead")
 	return cmd
 }
 
@@ -109,7 +109,7 @@ func newCertRenew(env *command.Env) *cobra.Command {
 		}, printCertificate),
 	}
 	f := cmd.Flags()
-	f.StringVar(&dir, "dir", "", "directory of the CA (default: that of FILE, or ../ca from there)")
+	f.StringVar(&dir, "dir", "", "directory of the CA (default: the directory of FILE, or ../ca from there)")
 	f.StringVar(&key, "key", "", "file for the new key (default: FILE with the extension .key)")
 	f.StringVar(&valid, "valid", "365d", "validity period, capped at the CA's expiry")
 	f.BoolVar(&newCA, "new-ca", false, "renew a certificate that another CA has signed")

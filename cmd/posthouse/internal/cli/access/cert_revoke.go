@@ -23,8 +23,8 @@ func newCertRevoke(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "revoke FILE|SERIAL",
 		Short: "Revoke a user's certificate",
-		Long: `Refuse one client certificate at all nodes, and close the connections that logged in with it. Its user keeps its
-subscriptions and its other credentials. This does not affect the certificates with which nodes connect to each other.
+		Long: `Make all nodes refuse one client certificate, and close the connections that logged in with it. The certificate's user keeps its
+subscriptions and its other credentials. Revocation does not affect the certificates that nodes use to connect to each other.
 
 "posthouse user credentials" shows the serial numbers in use. "cert issue" and "cert renew" print them too.`,
 		Example: `  posthouse cert revoke certs/billing.crt

@@ -25,8 +25,8 @@ func newIssuer(env *command.Env) *cobra.Command {
 		Use:     "ls",
 		Aliases: []string{"list"},
 		Short:   "List the issuers, and the state of their keys",
-		Long: `List the issuers. Meta's leader fetches their keys every five minutes, and FETCHED is its last success. After a failure,
-the earlier keys stay in use.`,
+		Long: `List the issuers. The leader of the meta group fetches each issuer's keys every five minutes, and FETCHED shows the last
+successful fetch. If a fetch fails, the previous keys stay in use.`,
 		Example: "  posthouse issuer ls\n  posthouse issuer ls --output json | jq '.[].keys'",
 		Args:    cobra.NoArgs,
 		RunE:    command.RunAndPrint(env, list, printIssuers),

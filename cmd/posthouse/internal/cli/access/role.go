@@ -90,8 +90,8 @@ func newRoleSet(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set NAME",
 		Short: "Change a role's permissions",
-		Long: `Change a role's permissions. Each flag replaces all patterns of its kind, and the other kinds stay as they are.
-Links that are no longer permitted are detached.`,
+		Long: `Change a role's permissions. Each flag that you pass replaces all patterns of that permission. The other permissions stay
+unchanged. Links that are no longer permitted are detached.`,
 		Example: `  posthouse role set shop --send 'orders/#' --send 'returns/#'
   posthouse role set billing --create ''   # no patterns`,
 		Args: cobra.ExactArgs(1),

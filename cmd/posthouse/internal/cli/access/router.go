@@ -17,18 +17,19 @@ func newRouter(env *command.Env) *cobra.Command {
 		Use:     "router",
 		Aliases: []string{"routers"},
 		Short:   "List the grants that admit routers and edges",
-		Long: `With cluster.tls, an interior router or edge that is not a cluster member needs a grant to join the network. The grant
-lists the users that may connect to it, and the addresses that it may use. A final * in the name of a router or user
-matches any suffix; of several matching grants, the one with the longest name applies.
+		Long: `With cluster.tls, an interior router or edge that is not a cluster member needs a grant to join the network. The grant lists
+the users that may connect to the router, and the addresses that the router may use. A final * in the name of a router or
+user matches any suffix. If several grants match a router, the grant with the longest name applies.
 
-"posthouse apply" creates and changes grants, and "posthouse delete router" removes one. Their section of a manifest is:
+"posthouse apply" creates and changes grants, and "posthouse delete router" removes a grant. In a manifest, grants look like
+this:
 
   routers:
     - {name: "shop-*", users: ["till-*"], addresses: ["orders/#", "prices/#"]}
     - {name: relay, interior: true, users: ["*"], addresses: ["#"]}
 
-A router receives the password verifiers of its users, so list only those that it needs. Only an interior router can
-affect routing. "posthouse network" shows the routers that are connected.`,
+A router receives the password verifiers of the users in its grant, so list only the users that it needs. Only an interior
+router can affect routing. "posthouse network" shows the routers that are connected.`,
 		Example: "  posthouse router ls",
 	}, newRouterList(env))
 }

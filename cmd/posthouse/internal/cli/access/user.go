@@ -69,8 +69,8 @@ func newUserRemove(env *command.Env) *cobra.Command {
 		Use:     "rm NAME",
 		Aliases: []string{"remove", "delete"},
 		Short:   "Remove a user and its tokens",
-		Long: `Remove a user and its tokens, and close its connections. Its durable subscriptions remain and keep storing messages
-until you remove them. The last administrator cannot be removed.`,
+		Long: `Remove a user and its tokens, and close the user's connections. The user's durable subscriptions remain, and keep storing
+messages until you remove them. The last administrator cannot be removed.`,
 		Example: "  posthouse user rm billing",
 		Args:    cobra.ExactArgs(1),
 	}
@@ -136,7 +136,7 @@ func newUserAdd(env *command.Env) *cobra.Command {
 		Use:     "add NAME",
 		Aliases: []string{"create"},
 		Short:   "Add a user",
-		Long:    "Add a user. A terminal prompts for its password, which needs at least 8 characters.",
+		Long:    "Add a user. In a terminal, the command prompts for the password, which must have at least 8 characters.",
 		Example: `  posthouse user add alice --role operator
   posthouse user add billing --role orders --password-stdin < billing.password
   posthouse user add prometheus --role monitor --no-password   # then: posthouse token add prometheus`,
@@ -244,13 +244,15 @@ func newUserPasswd(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "passwd NAME",
 		Short: "Change or remove a user's password",
-		Long: `Change or remove a user's password. The command asks before it closes the connections that logged in with an earlier one.
-Setting the same password again changes nothing. The user's API tokens stay valid.
+		Long: `Change or remove a user's password. If open connections logged in with an earlier password, the command asks for
+confirmation, and then closes them. Setting the same password again changes nothing. The user's API tokens stay valid.
 
-With --keep-old, both passwords work and no one is disconnected. Move the clients to the new one, check with
-"posthouse user credentials", and then run "posthouse user retire-password".
+To rotate a password without disconnecting clients, pass --keep-old, which makes both passwords work. Move the clients to
+the new password, check with "posthouse user credentials" that none uses the old password, and then run
+"posthouse user retire-password".
 
-If this command logs in as that user with a password from a context, it updates the context too.`,
+If you change your own password, and your login comes from a context that stores the password, the command also updates that
+context.`,
 		Example: "  posthouse user passwd alice\n  posthouse user passwd billing --keep-old --password-stdin < billing.password",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -289,7 +291,7 @@ If this command logs in as that user with a password from a context, it updates 
 		},
 	}
 	flags.add(cmd)
-	cmd.Flags().BoolVar(&keepOld, "keep-old", false, "keep the replaced password valid until you retire it")
+	cmd.Flags().BoolVar(&keepOld, "keep-old", false, "keep the old password valid until you run \"user retire-password\"")
 	confirm = command.NewConfirmation(cmd)
 	return cmd
 }

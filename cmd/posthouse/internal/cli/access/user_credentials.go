@@ -32,8 +32,8 @@ func newUserCredentials(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "credentials NAME",
 		Short: "Show which passwords and certificates a user's connections use",
-		Long: `Count a user's open AMQP connections at all nodes by the credential with which they logged in. Requests to the admin API,
-and clients that are not connected now, are not counted. "posthouse connection ls" shows each connection.`,
+		Long: `Count a user's open AMQP connections on all nodes, grouped by the credential that they logged in with. The counts do not include
+requests to the admin API, or clients that are currently disconnected. "posthouse connection ls" shows each connection.`,
 		Example: "  posthouse user credentials billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (credentialList, error) {
@@ -91,8 +91,8 @@ func newUserRetirePassword(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "retire-password NAME",
 		Short: "Remove the older of a user's two passwords",
-		Long: `Remove the password that "posthouse user passwd --keep-old" has kept. If connections still use it, the command asks before
-it closes them. The user's other connections stay open.`,
+		Long: `Remove the old password that "posthouse user passwd --keep-old" has left valid. If connections still use the old password,
+the command asks for confirmation, and then closes them. The user's other connections stay open.`,
 		Example: "  posthouse user retire-password billing",
 		Args:    cobra.ExactArgs(1),
 	}

@@ -17,12 +17,12 @@ import (
 func newUserShow(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show NAME",
-		Short: "Show what a user holds, and its caps",
-		Long: `Show what a user holds in the cluster and at each node. CAP is the user's cap in the policy, and SHARED is the bound for
-all users together. "reserved bytes" is the sum of max-bytes over the user's subscriptions and queues, and "stored bytes"
-is the sum of their backlogs.
+		Short: "Show a user's resource usage and caps",
+		Long: `Show the resources that a user is using, in the cluster and on each node. CAP is the user's cap in the policy, and SHARED is
+the maximum for all users together. "reserved bytes" is the sum of the max-bytes limits of the user's subscriptions and
+queues, and "stored bytes" is the total size of their backlogs.
 
-A user may show itself. Showing another user needs the role monitor.`,
+Every user may see its own usage. To see another user's usage, you need the role monitor.`,
 		Example: "  posthouse user show billing\n  posthouse user show billing --output json | jq '.usage[] | select(.cap)'",
 		Args:    cobra.ExactArgs(1),
 		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Account, error) {

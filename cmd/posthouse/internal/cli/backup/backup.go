@@ -29,8 +29,8 @@ func newBackup(env *command.Env) *cobra.Command {
 	return command.Group(&cobra.Command{
 		Use:   "backup",
 		Short: "Back up a cluster, and restore it",
-		Long: `A backup holds a cluster's users, policy, subscriptions, queues, cursors and messages as they were at one instant.
-It is not encrypted, so protect it like the data directories.`,
+		Long: `A backup contains a cluster's users, policy, subscriptions, queues, cursors and messages as they were at one point in time.
+A backup is not encrypted, so protect it as you protect the data directories.`,
 		Example: `  posthouse backup create monday.backup
   posthouse backup verify monday.backup
   posthouse backup restore monday.backup --config node-a.yaml`,
@@ -41,28 +41,31 @@ func newBackupCreate(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create FILE",
 		Short: "Write a backup of the running cluster",
-		Long: `Stream a backup from the member at --api to FILE, or to standard output if FILE is "-", and verify it on the way.
-It holds every message that was accepted before the command began and is still unacknowledged. The cluster keeps
-serving; it pauses briefly at the start. The command needs the role backup or administrator, and a quorum in every shard.
-Any member will do: it reads the shards that it does not store from their leaders.
+		Long: `Stream a backup from the member at --api to FILE, or to standard output if FILE is "-", and verify the data as it arrives.
+The backup contains every message that was accepted before the command began and is still unacknowledged. The cluster keeps
+serving clients, apart from a brief pause at the start.
 
-FILE appears only when the backup is complete and synced, and only its owner can read it. With "-", the summary goes to
-standard error, and only the exit code shows whether the output is complete. --timeout bounds each wait for data, not
+The command needs the role backup or administrator, and a quorum in every shard. You can connect to any member, because a
+member reads the shards that it does not store from their leaders. --timeout limits each wait for data, not the duration of
 the whole backup.
 
-Until then the data is in a hidden file beside FILE, .FILE.*.partial, which remains only after SIGKILL or a crash. If
-FILE is a symbolic link, --force replaces its target. For a device or a named pipe, use "-" and redirect the output.
+The command first writes to a hidden file next to FILE, named .FILE.*.partial. FILE appears only when the backup is complete
+and synced to disk, and only its owner can read it. The hidden file is left behind only after SIGKILL or a crash. If FILE is
+a symbolic link, --force replaces the link's target.
 
-With --keep N, FILE is a directory for this cluster's backups, and the new one is named posthouse-TIME.backup. Once it is
-complete, the oldest are deleted so that N remain. Backups beyond N and partial files are deleted first, so run one
-command at a time.`,
+To write to a device or a named pipe, use "-" and redirect the output. With "-", the summary goes to standard error, and
+only the exit code shows whether the output is complete.
+
+With --keep N, FILE is a directory for this cluster's backups, and the new backup is named posthouse-TIME.backup. When the
+new backup is complete, the oldest backups are deleted so that N remain. Before it writes, the command also deletes partial
+files and any backups beyond the newest N, so run only one command at a time on a directory.`,
 		Example: `  posthouse backup create monday.backup
   posthouse backup create /var/backups/posthouse --keep 7
   posthouse backup create - | age -r "$RECIPIENT" > monday.backup.age`,
 		Args: cobra.ExactArgs(1),
 	}
 	force := cmd.Flags().Bool("force", false, "replace FILE if it exists")
-	keep := cmd.Flags().Int("keep", 0, "add the backup to the directory FILE, and keep the newest `N` there")
+	keep := cmd.Flags().Int("keep", 0, "treat FILE as a directory of backups, and keep only the newest `N` in it")
 	cmd.MarkFlagsMutuallyExclusive("force", "keep")
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
 		if !signal.Ignored(syscall.SIGHUP) { // as under nohup
@@ -106,11 +109,12 @@ command at a time.`,
 func newBackupVerify(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "verify FILE",
-		Short: "Check a backup and show what it holds",
-		Long: `Read a whole backup from FILE, or from standard input if FILE is "-", and check its structure and checksums.
-The command needs no cluster. If FILE is a directory of "backup create --keep", it lists the backups and reads the newest.
+		Short: "Check a backup and show what it contains",
+		Long: `Read a whole backup from FILE, or from standard input if FILE is "-", and check its structure and checksums. The command
+does not need a running cluster. If FILE is a directory that "backup create --keep" writes to, the command lists the backups
+in it, and checks the newest.
 
-Exit codes: 0 intact, 1 truncated, corrupt or from a newer version.`,
+Exits with 0 if the backup is intact, and with 1 if it is truncated, corrupt or from a newer version.`,
 		Example: `  posthouse backup verify monday.backup
   age -d -i key.txt monday.backup.age | posthouse backup verify -`,
 		Args:        cobra.ExactArgs(1),

@@ -31,21 +31,24 @@ func newBackupRestore(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
 		Short: "Create a new cluster from a backup",
-		Long: `Restore a backup from FILE, or from standard input if FILE is "-", into the empty data directory of a stopped node.
-Run it on one node, with the configuration that the node will serve with. Then start that node, and the other members
-in its cluster.nodes with empty data directories; they copy the data from it. The command refuses if one of them is
-running with data: a node that has only lost its disk needs no restore, just an empty data directory.
+		Long: `Restore a backup from FILE, or from standard input if FILE is "-", into the empty data directory of a stopped node. If FILE
+is a directory that "backup create --keep" writes to, the newest backup in it is restored.
 
-The new cluster can have any size, node names and cluster.id, but needs the backup's cluster.shards. It has the users,
-passwords, API tokens and policy of the backup. Its broker rules are disabled until "posthouse broker rule enable".
+Run the command on one node, with the configuration that the node will run with. Then start that node, and start the other
+members in its cluster.nodes with empty data directories. They copy the data from the restored node. The command refuses to
+restore if one of those members is running with data. If a single node has lost its disk, you do not need a restore: start
+that node with an empty data directory.
 
-This node's volume must hold the whole backup, at the uncompressed size that "posthouse backup verify" shows. That is
-also true with cluster.replicas: the node frees the space of a shard once that has moved to its members.
+The new cluster can have any size, any node names and any cluster.id, but its cluster.shards must match the backup. The new
+cluster has the users, passwords, API tokens and policy of the backup. Its broker rules are disabled until you run
+"posthouse broker rule enable".
 
-The whole backup is verified before anything is written. A pipe is copied to a temporary file in $TMPDIR for that. After
-an interrupted restore the node does not start; run the command again.
+This node's volume must have room for the whole backup, at the uncompressed size that "posthouse backup verify" shows. This
+applies even with cluster.replicas, because the node frees the space of a shard only after the shard has moved to the
+members that will store it.
 
-If FILE is a directory of "backup create --keep", the newest backup in it is restored.`,
+The whole backup is verified before anything is written. For this check, input from a pipe is copied to a temporary file in
+$TMPDIR. If a restore is interrupted, the node does not start until you run the command again.`,
 		Example: `  posthouse backup restore monday.backup --config node-a.yaml
   posthouse backup restore monday.backup --data ./posthouse-data
   age -d -i key.txt monday.backup.age | posthouse backup restore - --config node-a.yaml`,

@@ -41,9 +41,9 @@ The modes of a rule are:
              stored until the broker accepts them. Otherwise publishers wait for the broker's outcome, and the address
              becomes balanced: each message goes to one broker or consumer.
   in         Receive from the broker while the address has a consumer, a queue or a durable subscription. The broker
-             keeps each message until one of those has accepted it.
+             keeps each message until one of these receivers has accepted it.
   waypoint   Use the broker as the address's queue. Publishers at any node send to it, and consumers receive from it.
-             Consumers that are attached already must attach again.
+             Consumers that are already attached must attach again.
 
 With "forward: true", the broker is another Posthouse cluster, and the address may be a pattern.`,
 		Example: "  posthouse broker ls\n  posthouse broker rule disable jobs",
@@ -63,7 +63,7 @@ func newBrokerList(env *command.Env) *cobra.Command {
 		Aliases: []string{"list"},
 		Short:   "List the brokers and their rules, with state, rates and last errors",
 		Long: `List the brokers, and each direction of each rule. The counters restart when a rule moves to another node.
-REFUSED counts every attempt of a message. The states are:
+REFUSED counts each refused attempt, so one message can count several times. The states are:
 
   connecting     the first attempt is running
   active         messages can flow

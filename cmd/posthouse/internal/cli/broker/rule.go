@@ -79,10 +79,10 @@ func awaitBridges(ctx context.Context, env *command.Env, rules ...model.BrokerRu
 func newBrokerRuleDisable(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "disable NAME...",
-		Short: "Disconnect broker rules, and keep them",
-		Long: `Disconnect broker rules until "enable". Their addresses behave as if the broker were down: messages stay at the broker, or in
-the queue or subscription that feeds the rule, within its limits. Publishers that would wait for the broker's outcome are
-rejected or get no credit.`,
+		Short: "Disconnect broker rules without deleting them",
+		Long: `Disconnect broker rules until you run "enable". Their addresses behave as if the broker were down. Messages stay at the
+broker, or in the queue or subscription that feeds the rule, within its retention limits. Publishers that would wait for the
+broker's outcome are rejected, or get no credit.`,
 		Example: "  posthouse broker rule disable jobs",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, names []string) error {
@@ -99,8 +99,9 @@ func newBrokerRuleEnable(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "enable NAME...",
 		Short: "Start disabled broker rules",
-		Long: `Start broker rules that "disable", a restore or a recovery has disabled. Never enable the rules of a trial copy: it would take
-the original cluster's messages from the broker. The command asks if a backlog could drop messages.`,
+		Long: `Start broker rules that were disabled by "disable", by a restore or by a recovery. Never enable the rules in a test copy of
+a cluster, because the copy would take the original cluster's messages from the broker. The command asks for confirmation if
+a backlog could drop messages.`,
 		Example: "  posthouse broker rule enable jobs audit",
 		Args:    cobra.MinimumNArgs(1),
 	}

@@ -24,19 +24,21 @@ func newClusterCompare(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "compare",
 		Short: "Check that all replicas have the same state",
-		Long: `Compare the replicas of each group, and show the result. Each replica hashes its state at the same entry of the log, at
-up to disk.scrub-rate. The cluster also does this by itself, after a member has started and then every disk.scrub.
+		Long: `Compare the replicas of each Raft group, and show the result. Each replica computes a hash of its state at the same log
+entry, and reads no faster than disk.scrub-rate. The cluster also runs this consistency check automatically, after a member
+has started and then at the interval disk.scrub.
 
-The command exits with 1 if a replica differs or could not be compared. A replica that differs avoids leading, but votes
-and keeps its data, because two nodes with a new bug could outvote the correct one. So report the difference, with a
-support bundle. Then:
+The command exits with 1 if a replica differs or could not be compared. A replica that differs avoids becoming the leader.
+It still votes and keeps its data, because it may be the correct replica: two nodes with a new bug could outvote it. Report
+any difference as a bug, with a support bundle. Then:
 
   - Normally, give the node a new copy with "posthouse cluster replace NAME". Keep its old data directory.
-  - If you suspect the majority instead, as after an upgrade of those nodes, see "posthouse cluster recover --help".`,
+  - If you suspect that the majority is wrong, for example because those nodes were just upgraded, see
+    "posthouse cluster recover --help".`,
 		Example: "  posthouse cluster compare\n  posthouse cluster compare --last",
 		Args:    cobra.NoArgs,
 	}
-	last := cmd.Flags().Bool("last", false, "show the last result, and start no comparison")
+	last := cmd.Flags().Bool("last", false, "show the last result instead of starting a new comparison")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		env.Target.Roam(env.Admin)
 		view, err := env.Admin.ClusterDetails(cmd.Context())

@@ -20,14 +20,15 @@ func newClusterExportShards(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "export-shards FILE",
 		Short: "Write a stopped node's shards to a file, for a recovery on another node",
-		Long: `Write this node's copies of meta and of its shards to FILE, or to standard output if FILE is "-". Pass the file to
-"posthouse cluster recover --import" on the node that you recover. Run the command with the configuration that serve uses.
+		Long: `Write this node's replicas of the meta group and of its shards to FILE, or to standard output if FILE is "-". Pass the file
+to "posthouse cluster recover --import" on the node that you recover. Run the command with the same configuration as
+"posthouse serve".
 
-Stop all members first, and do not start them with their old data directories again: the file lacks whatever they accept
-later. The command verifies the directory, leaves out damaged copies, and changes nothing.
+Stop all members first. Do not start them with their old data directories again, because the file would lack any messages
+that they accept later. The command verifies the data directory, leaves out damaged replicas, and changes nothing.
 
-The file is not a backup. It holds messages and password verifiers, and is not encrypted. If root runs the command, it
-continues as the owner of the data directory, who must be able to create FILE.`,
+The file is not a backup. It contains messages and password verifiers, and is not encrypted. If you run the command as root,
+it switches to the user who owns the data directory, so that user must be able to create FILE.`,
 		Example: `  posthouse cluster export-shards b.shards --config /etc/posthouse/posthouse.yaml
   posthouse cluster export-shards - --config /etc/posthouse/posthouse.yaml | ssh a 'umask 077; cat > b.shards'`,
 		Args: cobra.ExactArgs(1),

@@ -62,7 +62,7 @@ func newClusterInit(env *command.Env) *cobra.Command {
 	var i clusterInit
 	cmd := &cobra.Command{
 		Use:   "init {--nodes | --add} NAME=HOST,...",
-		Short: "Write the configuration and certificates of a new cluster, or of further nodes",
+		Short: "Write the configuration and certificates for a new cluster or additional nodes",
 		Long: `Write a directory for each node of a new cluster, with TLS and logins required. Also create a CA and the password of the
 first administrator, "admin", and select a new context that logs in as that user. Nothing is started or overwritten.
 
@@ -73,17 +73,19 @@ first administrator, "admin", and select a new context that logs in as that user
 The service must be able to read its files. With the deb or rpm package, copy them with
 ` + "`install -g posthouse -m 0640`" + `.
 
-The nodes listen on 5671 (AMQP with TLS), 8672 (admin API), 9672 (metrics and health), 7100 and 7101 (between nodes), and
-on 127.0.0.1:5672 (AMQP without TLS). Each further node on the same host adds 10 to these ports. Nodes with a loopback
-host listen only there, and store their data in DIR/NODE/data.
+The nodes listen on 5671 (AMQP with TLS), 8672 (admin API), 9672 (metrics and health), 7100 and 7101 (between nodes), and on
+127.0.0.1:5672 (AMQP without TLS). For each additional node on the same host, these ports increase by 10. A node whose HOST
+is a loopback address listens only on that address, and stores its data in DIR/NODE/data.
 
-The number of shards can never be changed. By default there are 3, and every member stores all of them. If the cluster may
-need more space than one disk has, pass --grow-to. Above 3 members it chooses 12 shards with 3 replicas each, so that further
-members add space. With --zones, the replicas of a shard go to distinct racks or data centers; use at least three.
+The number of shards can never be changed. By default there are 3 shards, and every member stores all of them. If the
+cluster may need more space than one disk has, pass --grow-to with the number of members that it may reach. For more than 3
+members, the command chooses 12 shards with 3 replicas each, so that additional members add space. With --zones, the
+replicas of a shard are placed in different racks or data centers. Use at least three zones.
 
-With --add, write the directories of further nodes into an existing DIR, with its CA. Their cluster.nodes lists every node
-that has a directory there, so first delete the directories of removed nodes. Repeat --host and --data if you used them.
-Then start the new nodes, and run "posthouse cluster add".`,
+With --add, the command writes the directories of additional nodes into an existing DIR, and uses the CA in DIR. The setting
+cluster.nodes of the new nodes lists every node that has a directory in DIR, so first delete the directories of nodes that
+you have removed. If you created the cluster with --host or --data, pass these flags again. Then start the new nodes, and
+run "posthouse cluster add".`,
 		Example: `  posthouse cluster init --name prod --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3
   posthouse cluster init --nodes a=a.example.com,b=b.example.com,c=c.example.com --host mq.example.com
   posthouse cluster init --nodes a=10.0.1.1,b=10.0.2.1,c=10.0.3.1 --zones a=rack-1,b=rack-2,c=rack-3 --grow-to 6
@@ -119,13 +121,13 @@ Then start the new nodes, and run "posthouse cluster add".`,
 		},
 	}
 	f := cmd.Flags()
-	f.StringSliceVar(&i.layout.nodes, "nodes", nil, "the nodes, as `NAME=HOST,...`; clients and other nodes reach each at HOST")
-	f.StringSliceVar(&i.add, "add", nil, "further nodes of the cluster in --dir, as `NAME=HOST,...`")
+	f.StringSliceVar(&i.layout.nodes, "nodes", nil, "the nodes, as `NAME=HOST,...`; clients and other nodes connect to each node at its HOST")
+	f.StringSliceVar(&i.add, "add", nil, "nodes to add to the cluster in --dir, as `NAME=HOST,...`")
 	f.StringSliceVar(&i.layout.zones, "zones", nil, "the rack or data center of each new node, as `NAME=ZONE,...`")
 	i.shards.declare(f)
 	f.StringVar(&i.dir, "dir", "posthouse-cluster", "directory to write, which must be new or empty except with --add")
 	f.StringVar(&i.name, "name", "posthouse", "name of the cluster and of the context")
-	f.StringArrayVar(&i.hosts, "host", nil, "further `HOST` in every node's certificate, such as a load balancer (repeatable)")
+	f.StringArrayVar(&i.hosts, "host", nil, "additional `HOST` for every node's certificate, such as a load balancer (repeatable)")
 	f.StringVar(&i.layout.data, "data", "", "data directory on the nodes (default "+defaultDataDir+")")
 	f.IntVar(&i.layout.portOffset, "port-offset", 0, "number to add to every port")
 	f.StringVar(&i.valid, "valid", "365d", "validity period of the nodes' certificates")

@@ -19,8 +19,9 @@ import (
 
 const (
 	addressHelp = `HOST alone means the ports 7100 (Raft) and 7101 (router). For other ports, write NAME=HOST:RAFT-PORT:ROUTER-PORT.`
-	changeHelp  = `The command shows the progress until the change has finished. If you interrupt it, the cluster continues the work; run
-it again to keep watching. It needs a quorum. Without one, see "posthouse cluster recover --help".`
+	changeHelp  = `The command shows the progress until the change has finished. If you interrupt the command, the cluster continues the
+change, and you can run the command again to keep watching. The change needs a quorum. If the quorum is lost, see
+"posthouse cluster recover --help".`
 )
 
 // newMemberCommands returns the commands that change the member list.
@@ -34,12 +35,12 @@ func newClusterAdd(env *command.Env) *cobra.Command {
 	return changeCommand(env, &cobra.Command{
 		Use:   "add NAME=HOST...",
 		Short: "Add members to the cluster",
-		Long: `Add nodes to the cluster. Start each one first, with an empty data directory and a cluster.nodes that lists the members
-and itself. It receives a copy of its shards, and then votes.
+		Long: `Add nodes to the cluster. First start each new node with an empty data directory, and with a cluster.nodes setting that
+lists the current members and the new node. The new node receives a copy of its shards, and then becomes a voter.
 
-By default every member stores every shard: three members tolerate one failure and five tolerate two, but more members
-add no capacity. After "posthouse cluster rebalance --replicas 3", new members take over replicas from the others
-instead. They then add capacity, and the cluster tolerates one failure.
+By default, every member stores every shard. Three members then tolerate one failure and five tolerate two, but additional
+members add no capacity. After "posthouse cluster rebalance --replicas 3", new members take over replicas from the other
+members instead. New members then add capacity, and the cluster tolerates one failure.
 
 ` + addressHelp,
 		Example: `  posthouse cluster add d=10.0.0.4 e=10.0.0.5
@@ -62,12 +63,13 @@ func newClusterRemove(env *command.Env) *cobra.Command {
 		Use:     "remove NAME...",
 		Aliases: []string{"rm"},
 		Short:   "Remove members from the cluster",
-		Long: `Remove members, whether they are running or not. A running member first hands over its groups and disconnects its
-clients. If the members that stay lack some of its shards, those replicas move to them, one at a time. It then exits
-with 78, and keeps the files of the replicas that have not moved. It can return only with an empty data directory.
+		Long: `Remove members, whether they are running or not. A running member first hands over the leadership of its Raft groups, and
+disconnects its clients. If the remaining members lack some of its shards, those replicas move to the remaining members, one
+at a time. The removed node then exits with code 78, and keeps the files of the replicas that have not moved. It can rejoin
+the cluster only with an empty data directory.
 
-The command shows how many failures the cluster tolerates before and after, and asks for confirmation. It refuses a
-removal that would lose the quorum.`,
+The command shows how many failures the cluster tolerates before and after the removal, and asks for confirmation. It
+refuses a removal that would cost the cluster its quorum.`,
 		Example: `  posthouse cluster remove d e --dry-run
   posthouse cluster remove d e`,
 		Args: cobra.MinimumNArgs(1),
@@ -83,12 +85,12 @@ func newClusterReplace(env *command.Env) *cobra.Command {
 		Short: "Replace a member, its address or its disk",
 		Long: `Replace a member, in one of three ways:
 
-  OLD NEW=HOST  Add NEW and remove OLD in one change. Start NEW first, as for "add". If OLD is running, it votes until
-                NEW does, so the cluster tolerates as many failures as before.
-  NAME=HOST     Move a member to another address. Stop it first, and start it there with its data directory or an empty
-                one. Its own cluster.nodes must have the new address.
+  OLD NEW=HOST  Add NEW and remove OLD in one change. Start NEW first, as for "add". If OLD is running, it remains a voter
+                until NEW becomes a voter, so the cluster tolerates as many failures as before.
+  NAME=HOST     Move a member to another address. First stop the member, and put the new address in its own cluster.nodes.
+                Then start it at the new address, with either its old data directory or an empty one.
   NAME          Give a member an empty data directory at the same address. The command checks that this is safe, and
-                lists the steps. If the member is not healthy, it waits until the data has been copied.
+                lists the steps. If the member is not healthy, the command waits until the data has been copied.
 
 ` + addressHelp,
 		Example: `  posthouse cluster replace c d=10.0.0.4
@@ -114,10 +116,11 @@ func newClusterDrain(env *command.Env) *cobra.Command {
 	return changeCommand(env, &cobra.Command{
 		Use:   "drain NAME",
 		Short: "Move leaders and clients away from a member",
-		Long: `Prepare a member for maintenance. It hands over the groups that it leads, disconnects its clients over amqp.drain, and
-refuses new ones. Its /readyz fails, so that load balancers avoid it. It still stores data and votes.
+		Long: `Prepare a member for maintenance. The member hands over the leadership of its Raft groups, gives its clients up to
+amqp.drain to finish their work, disconnects them, and refuses new clients. Its /readyz check fails, so that load
+balancers avoid it. A drained member still stores data and votes.
 
-The member stays drained, even after a restart, until "posthouse cluster resume".`,
+The member stays drained, even after a restart, until you run "posthouse cluster resume".`,
 		Example: "  posthouse cluster drain b",
 		Args:    cobra.ExactArgs(1),
 	}, func(args []string) (change memberChange, err error) {
@@ -130,7 +133,7 @@ func newClusterResume(env *command.Env) *cobra.Command {
 	return changeCommand(env, &cobra.Command{
 		Use:     "resume NAME",
 		Short:   "Return a drained member to service",
-		Long:    "Let a drained member accept clients and lead groups again.",
+		Long:    "Let a drained member accept clients and lead Raft groups again.",
 		Example: "  posthouse cluster resume b",
 		Args:    cobra.ExactArgs(1),
 	}, func(args []string) (change memberChange, err error) {
@@ -144,15 +147,16 @@ func newClusterRebalance(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "rebalance",
 		Short: "Spread the replicas and the leaders over the members",
-		Long: `Spread the shards' replicas evenly over the members and their zones, and move each group's leadership to its preferred
-member. Replicas move one at a time, and an old one is deleted only after the new one votes. Clients stay where they are.
+		Long: `Spread the shards' replicas evenly over the members and their zones, and move the leadership of each Raft group to the
+group's preferred member. Replicas move one at a time, and an old replica is deleted only after the new replica has become a
+voter. Client connections do not move.
 
---replicas sets how many members store each shard. With 3 the cluster tolerates one failure, however many members it has,
-and with 5 it tolerates two. With 0 every member stores every shard. The command asks for confirmation before it lowers
-the replicas or the failures tolerated.
+--replicas sets how many members store each shard. With 3 replicas, the cluster tolerates one failure, however many members
+it has. With 5 replicas, it tolerates two. With 0, every member stores every shard. The command asks for confirmation before
+it lowers the number of replicas or the number of failures that the cluster tolerates.
 
-"add" and "remove" spread the replicas too, and the cluster spreads the leaders by itself after ten seconds. So you need
-this command only to change --replicas, or after you have changed a member's zone.`,
+You need this command only to change --replicas, or after you have changed a member's zone. "add" and "remove" already
+spread the replicas, and the cluster spreads the leaders automatically after ten seconds.`,
 		Example: `  posthouse cluster rebalance --replicas 3 --dry-run
   posthouse cluster rebalance --replicas 3
   posthouse cluster rebalance`,

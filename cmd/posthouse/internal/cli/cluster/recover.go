@@ -23,20 +23,22 @@ func newClusterRecover(env *command.Env) *cobra.Command {
 	var flags recoveryFlags
 	cmd := &cobra.Command{
 		Use:   "recover",
-		Short: "Make a working cluster from the surviving data directories",
-		Long: `Make this node's data directory the only copy of the cluster, after the data of a quorum has been lost for good.
-Stop the node, and run the command on its machine with the configuration that serve uses.
+		Short: "Rebuild a cluster from surviving data directories after losing the quorum",
+		Long: `Rebuild the cluster from this node's data directory, when so many members have lost their data that the quorum is gone. Stop
+the node, and run the command on the node's machine, with the same configuration as "posthouse serve".
 
-This is a last resort. Messages that only the lost nodes had are gone, and the other members' old data directories can
-never be used again. If those nodes are only down, start them instead.
+This is a last resort for disaster recovery. Messages that only the lost nodes stored are gone, and the old data directories
+of the other members can never be used again. If the other members are only down, start them instead.
 
-The command first verifies the directory, contacts the other members, and shows what may be lost. If several directories
-have survived, stop all members, run "posthouse cluster export-shards" on the others, and pass their files with --import.
-The command uses the newest copy of each shard. With cluster.replicas that is required, because no member has every
-shard; this node's volume must have room for all of them.
+The command first verifies the data directory, contacts the other members, and shows what may be lost.
 
-Recover exactly one node. Then start it, and start the other members with empty data directories. An interrupted
-recovery must be repeated before the node can start.`,
+If several data directories have survived, stop all members, run "posthouse cluster export-shards" on the other survivors,
+and pass the resulting files with --import. The command then uses the newest copy of each shard. If the cluster uses
+cluster.replicas, you must import these files, because no member stores every shard. This node's volume must have room for
+all shards.
+
+Recover exactly one node. Then start that node, and start the other members with empty data directories. If a recovery is
+interrupted, you must repeat it before the node can start.`,
 		Example: `  posthouse cluster recover --config /etc/posthouse/posthouse.yaml --dry-run
   posthouse cluster recover --config /etc/posthouse/posthouse.yaml
   posthouse cluster recover --config /etc/posthouse/posthouse.yaml --import b.shards --import c.shards --lost d,e`,
@@ -104,11 +106,11 @@ type recoveryFlags struct {
 
 func (f *recoveryFlags) add(cmd *cobra.Command) {
 	set := cmd.Flags()
-	set.StringArrayVar(&f.imports, "import", nil, "a `FILE` from \"cluster export-shards\" on another survivor; repeat it for each")
-	set.StringSliceVar(&f.lost, "lost", nil, "the `NODES` whose data is lost for good, so that there is no file to import from them")
-	set.IntSliceVar(&f.giveUp, "give-up-shard", nil, "the `NUMBERS` of shards without an undamaged copy, which lose all their messages")
-	set.BoolVar(&f.allowIncomplete, "allow-incomplete", false, "go on although a group has only a partial copy, or meta is damaged or missing")
-	set.BoolVar(&f.allowStale, "allow-stale", false, "go on although a newer copy has existed, whose additional messages are lost")
+	set.StringArrayVar(&f.imports, "import", nil, "a `FILE` that \"cluster export-shards\" wrote on another surviving member (repeatable)")
+	set.StringSliceVar(&f.lost, "lost", nil, "the `NODES` whose data is permanently lost, so that there is no file to import from them")
+	set.IntSliceVar(&f.giveUp, "give-up-shard", nil, "the `NUMBERS` of shards that have no undamaged copy; all their messages are lost")
+	set.BoolVar(&f.allowIncomplete, "allow-incomplete", false, "continue even if a group has only a partial copy, or meta is damaged or missing")
+	set.BoolVar(&f.allowStale, "allow-stale", false, "continue even if a newer copy existed; messages that only that copy had are lost")
 }
 
 func newRecovery(n offline.Node, progress *recoveryProgress) node.Recovery {

@@ -22,12 +22,12 @@ func newSupportBundle(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "support-bundle [FILE]",
 		Short: "Collect diagnostics for a bug report",
-		Long: `Write a zip archive with the status, settings, metrics, recent log and profiles of the members, and of any other nodes
-in --api. It begins with conditions.txt, and needs no quorum.
-What fails or exceeds --timeout is printed, and listed in missing.txt. Settings, logs and profiles need
+		Long: `Write a zip archive with the status, settings, metrics, recent log and profiles of the members, and of any other nodes in
+--api. The first file in the archive is conditions.txt. The command works without a quorum. If collecting an item fails or
+exceeds --timeout, the command prints the failure, and lists it in missing.txt. Collecting settings, logs and profiles needs
 the role administrator.
 
-The archive has no passwords, tokens, keys or message bodies. It does name users, hosts, addresses and selectors.`,
+The archive contains no passwords, tokens, keys or message bodies. It does contain user names, hosts, addresses and selectors.`,
 		Example: "  posthouse support-bundle\n  posthouse support-bundle outage.zip --timeout 5s",
 		Args:    cobra.MaximumNArgs(1),
 	}

@@ -19,11 +19,13 @@ type upgradeResult struct {
 func newClusterFinishUpgrade(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "finish-upgrade",
-		Short: "Turn on the new version's features, and give up rolling back",
-		Long: `Raise the cluster's feature level to the highest one that all members support. Until then the cluster writes only
-what the previous version can read, so you can roll back. Afterwards older versions refuse to start.
+		Short: "Enable the new version's features, after which you cannot roll back",
+		Long: `Finish a rolling upgrade by raising the cluster's feature level to the highest level that all members support. Until you run
+this command, the cluster writes only data that the previous version can read, so you can roll back. Afterwards, older
+versions refuse to start.
 
-Upgrade all members first, and make sure that they are running. A version without a new feature level needs no finishing.`,
+First upgrade all members, and make sure that they are running. If the new version has no new feature level, you do not need
+this command.`,
 		Example: "  posthouse cluster finish-upgrade --dry-run\n  posthouse cluster finish-upgrade",
 		Args:    cobra.NoArgs,
 	}

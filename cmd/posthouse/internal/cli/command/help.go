@@ -33,7 +33,7 @@ func GroupFlags(flags *pflag.FlagSet, heading string, names ...string) {
 func newOptionsTopic(global *pflag.FlagSet) *cobra.Command {
 	return &cobra.Command{
 		Use:   "options",
-		Short: "The flags of every command: which node, how to log in, and the output format",
+		Short: "Flags for every command: which node to use, how to log in, and the output format",
 		Long: `Every command takes these flags. A flag overrides the environment variable in brackets, which overrides the current
 context. "posthouse context" saves a node and a login, so that you need not repeat them.
 

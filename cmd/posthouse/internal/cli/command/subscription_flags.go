@@ -24,8 +24,8 @@ func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
 		}
 		GroupFlags(flags, "Further limits", f.Name)
 	}
-	overflow := flags.String("overflow", "", "`MODE` at a limit: drop-oldest, drop-newest, suspend, or reject if the policy allows it")
-	GroupFlags(flags, "Limits", human.MainLimits...)
+	overflow := flags.String("overflow", "", "`MODE` for a full backlog: drop-oldest, drop-newest, suspend, or reject (if the policy allows)")
+	GroupFlags(flags, "Retention limits", human.MainLimits...)
 	return func() (err error) {
 		for _, f := range model.LimitFields() {
 			if !flags.Changed(f.Name) {

@@ -23,13 +23,15 @@ func newDelete(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "delete KIND NAME",
 		Short: "Delete a broker, a broker rule or a router grant",
-		Long: `Delete one object that "posthouse apply" has created. Also take it out of the manifest, or that creates it again. The kinds are:
+		Long: `Delete one object that "posthouse apply" has created. Also remove the object from your manifest, or the next apply creates
+it again. KIND is one of:
 
-  broker        A broker that no rule uses, with its credentials.
-  broker-rule   A rule. Messages stay at the broker, or in the backlog that fed the rule, which keeps filling. Without its last
-                waypoint or unstored out rule, an address is again what the policy says. By default that is a topic, which
-                discards messages that have no subscriber. So stop the publishers first, or declare the address a queue.
-  router        A router grant. The routers that no other grant admits are disconnected.`,
+  broker        A broker, with its credentials. You can delete a broker only if no rule uses it.
+  broker-rule   A broker rule. Messages stay at the broker, or in the backlog that fed the rule, which keeps filling.
+                When you delete an address's last waypoint rule, or its last out rule that stores no messages, the policy
+                decides the address's type again. The default type is a topic, which discards messages that have no
+                subscriber. So stop the publishers first, or declare the address a queue.
+  router        A router grant. Routers that no other grant admits are disconnected.`,
 		Example: "  posthouse delete broker-rule jobs\n  posthouse delete router 'shop-*'",
 		Args:    cobra.ExactArgs(2),
 	}

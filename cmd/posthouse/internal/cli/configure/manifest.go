@@ -41,15 +41,16 @@ func newExport(env *command.Env) *cobra.Command {
 	}
 	cmd := &cobra.Command{
 		Use:   "export",
-		Short: "Print the cluster's configuration as a file for apply",
-		Long: `Print the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules as a manifest, the file that
-"posthouse apply" takes. It lists the subscriptions and queues that an operator has created or given limits.
+		Short: "Print the cluster's configuration as a manifest for apply",
+		Long: `Print the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules as a manifest, which is the
+file that "posthouse apply" reads. The manifest includes a subscription or queue only if an operator created it or set its
+limits. The command needs the role administrator.
 
-No secret is printed. Each is replaced by an optional environment variable, such as USER_BILLING_PASSWORD. Set those to apply
-the file to another cluster. The command needs the role administrator.
+Secrets are not printed. Each secret is replaced by a reference to an optional environment variable, such as
+USER_BILLING_PASSWORD. Set these variables when you apply the manifest to another cluster.
 
-With --policy the role monitor suffices. That output has the policy's version, so "apply" refuses the file if the policy has
-changed since. Remove the version line to overwrite any policy.`,
+With --policy, the role monitor is enough. The output then includes the policy's version, so "apply" refuses the file if the
+policy has changed since the export. To overwrite the policy in any case, remove the version line.`,
 		Example:     "  posthouse export > manifest.yaml\n  posthouse export --policy > policy.yaml",
 		Annotations: map[string]string{command.AcceptsYAML: "yes"},
 		Args:        cobra.NoArgs,
@@ -76,7 +77,7 @@ changed since. Remove the version line to overwrite any policy.`,
 func newSchema() *cobra.Command {
 	return &cobra.Command{
 		Use:   "schema",
-		Short: "Print the JSON Schema of the file for apply",
+		Short: "Print the JSON Schema of a manifest",
 		Long: `Print the JSON Schema of a manifest. Editors use it for completion and checks if the manifest begins with this line:
 
   # yaml-language-server: $schema=manifest.schema.json`,
@@ -108,11 +109,13 @@ func newDiff(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "diff -f FILE",
 		Short: "Show what apply would change",
-		Long: `Validate a manifest, and show field by field what "posthouse apply" would change, and what that would drop. A secret that
-differs is reported, but not shown. The command needs the role administrator, or monitor if the file has only the policy,
-with up to about 1,000 rules.
+		Long: `Validate a manifest, and show field by field what "posthouse apply" would change, and which messages the change would drop.
+If a secret differs, the command reports the difference, but does not show the secret.
 
-Exits with 0 if nothing would change, 1 if something would, and 2 on an error.`,
+The command needs the role administrator. The role monitor is enough if the manifest contains only the policy, with up to
+about 1,000 rules.
+
+Exits with 0 if nothing would change, 1 if something would change, and 2 on an error.`,
 		Example: "  posthouse diff -f manifest.yaml\n  posthouse diff -f manifest.yaml --prune",
 		Args:    cobra.NoArgs,
 	}
@@ -141,20 +144,23 @@ func isChange(c admin.Change) bool { return c.Action != admin.ActionUnchanged }
 func newApply(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "apply -f FILE",
-		Short: "Change the cluster's configuration to match a file",
-		Long: `Create and change the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules that a manifest
-describes. The whole file is validated first. Applying it again changes nothing, and disconnects no one. The command asks
-before it lowers a limit, drops messages, closes connections, or deletes something that holds messages or credentials.
-It needs the role administrator.
+		Short: "Change the cluster's configuration to match a manifest",
+		Long: `Create or update the policy, roles, issuers, users, grants, subscriptions, queues, brokers and broker rules that a manifest
+describes. A manifest is a YAML or JSON file. The whole file is validated before anything changes. Applying the same
+manifest again changes nothing, and disconnects no clients.
+
+The command asks for confirmation before it lowers a limit, drops messages, closes connections, or deletes an object that
+holds messages or credentials. It needs the role administrator.
 
 ` + example + `
-A section that the file lacks is left alone. A field that an entry lacks is unset. "policies" replaces all rules;
-"posthouse policy --help" has an example.
+A section that you omit from the manifest is left unchanged in the cluster. A field that you omit from an entry becomes
+unset. The section "policies" replaces all policy rules; "posthouse policy --help" has an example.
 
---prune also deletes what the file's sections do not list. It never deletes a queue, a subscription that a client has
-created, the user who applies the file, the last administrator, or the revocation of a certificate.
+With --prune, the command also deletes the objects that are missing from the sections that the manifest contains. It never
+deletes a queue, a subscription that a client has created, the user who applies the manifest, the last administrator, or the
+revocation of a certificate.
 
-"posthouse export" prints a file to start from, and "posthouse schema" describes every field.`,
+"posthouse export" prints a manifest to start from, and "posthouse schema" describes every field.`,
 		Example: `  posthouse apply -f manifest.yaml
   posthouse apply -f manifest.yaml --prune --dry-run
   posthouse export | posthouse --context staging apply -f -`,
@@ -223,7 +229,7 @@ func newInput(env *command.Env, cmd *cobra.Command) *input {
 	in := &input{env: env}
 	cmd.Flags().StringVarP(&in.path, "filename", "f", "", "the manifest, YAML or JSON; - reads standard input")
 	_ = cmd.MarkFlagRequired("filename") // fails only for an unknown flag
-	cmd.Flags().BoolVar(&in.prune, "prune", false, "also delete what the file's sections do not list")
+	cmd.Flags().BoolVar(&in.prune, "prune", false, "also delete objects that are missing from the sections that the manifest contains")
 	return in
 }
 

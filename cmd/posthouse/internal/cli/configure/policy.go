@@ -25,7 +25,7 @@ func newPolicy(env *command.Env) *cobra.Command {
 If several rules match an address, the most specific one applies. In a pattern, * matches one word between / or .
 separators, and a final # matches any number of words. Separators must match exactly, so jobs/# does not match jobs.x.
 
-"posthouse apply" changes the policy. Its part of a manifest looks like this:
+"posthouse apply" changes the policy. In a manifest, the policy looks like this:
 
 ` + policyExample + `
 A field that a rule omits comes from "default", and then from the built-in defaults. "posthouse policy explain" lists all fields.`,
@@ -57,7 +57,7 @@ func newPolicyList(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
-		Short:   "List the rules, one per line",
+		Short:   "List the policy's rules, one per line",
 		Example: "  posthouse policy ls",
 		Args:    cobra.NoArgs,
 		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) (admin.PolicyDocument, error) {
@@ -99,8 +99,8 @@ func newPolicyExplain(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "explain ADDRESS",
 		Short: "Show which rule applies to an address, and why",
-		Long: `Show which rule applies to an address, the source of each setting (the rule, the default, or built in), its
-namespace and shard, and the limits that a new subscription would get.`,
+		Long: `Show which policy rule applies to an address, and where each setting comes from: the rule, the policy's default, or the built-in
+default. The command also shows the address's namespace and shard, and the limits that a new subscription would get.`,
 		Example: "  posthouse policy explain orders/eu/new",
 		Args:    cobra.ExactArgs(1),
 		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Explanation, error) {

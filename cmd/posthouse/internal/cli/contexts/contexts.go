@@ -57,17 +57,18 @@ func newContext(env *command.Env) *cobra.Command {
 		Use:     "context",
 		Aliases: []string{"contexts", "ctx"},
 		Short:   "Save and select connection settings",
-		Long: `A context holds the addresses of a cluster, its CA and a login. Commands use the current context, or the one that
---context or $POSTHOUSE_CONTEXT names. Flags override a context. So do environment variables, unless you pass --context.
+		Long: `A context stores the addresses of a cluster, its CA and a login. Commands use the current context, or the context that
+--context or $POSTHOUSE_CONTEXT names. Flags override a context. Environment variables also override a context, unless you
+pass --context.
 
---url and --api take several nodes, with commas between them. A command uses the first that is ready. It never repeats a change
-at another node: if its node fails meanwhile, check whether the change took effect.
+--url and --api accept a comma-separated list of nodes, and a command uses the first node that is ready. A command never
+retries a change at another node. If the node fails during a change, check whether the change took effect.
 
-With --url or --api you can reach another node of the same cluster: the context's login is used if the connection has TLS
-and the context's CA has signed the node's certificate. It is sent to no other server.
+You can pass --url or --api to reach another node of the same cluster. The context's login is sent to that node only if the
+connection uses TLS and the context's CA has signed the node's certificate.
 
-Contexts are stored in $POSTHOUSE_CONTEXTS, by default posthouse/contexts.yaml in your configuration directory (~/.config
-on Linux). Only you can read the file. Its passwords and tokens are not encrypted.`,
+Contexts are stored in $POSTHOUSE_CONTEXTS, by default posthouse/contexts.yaml in your configuration directory (~/.config on Linux).
+Only you can read the file, but the passwords and tokens in it are not encrypted.`,
 		Example: `  posthouse context add prod --url amqps://10.0.0.1 --api https://10.0.0.1:8672 --tls-ca ca.crt --user alice
   posthouse context use prod
   posthouse cluster status --context staging`,
@@ -79,11 +80,13 @@ func newContextAdd(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add NAME",
 		Short: "Save connection settings as a context",
-		Long: `Save --url, --api, --tls-ca, --tls-cert, --tls-key, --user and --allow-plaintext as a context, with the password or
-token from --password-file or --token-file. Of the environment, only $POSTHOUSE_PASSWORD (with --user) or $POSTHOUSE_TOKEN
-(without it) is saved. The PEM files and the file of an issuer's token are not copied, so keep them in place.
+		Long: `Save --url, --api, --tls-ca, --tls-cert, --tls-key, --user and --allow-plaintext as a context, with the password or token
+from --password-file or --token-file. The only environment variable that is saved is $POSTHOUSE_PASSWORD if you pass --user,
+or $POSTHOUSE_TOKEN if you do not. PEM files, and a file that contains an issuer's token, are not copied, so do not move or
+delete them.
 
-With --user and no password, a terminal prompts for it. If none is saved, each command prompts.`,
+If you pass --user without a password in a terminal, the command prompts for the password. If the context has no saved
+password, each later command prompts for it.`,
 		Example: `  posthouse context add prod --url amqps://10.0.0.1 --api https://10.0.0.1:8672 --tls-ca ca.crt --user alice --use
   posthouse context add ci --api https://10.0.0.1:8672 --tls-ca ca.crt --token-file ci.token
   posthouse context add local --url amqp://127.0.0.1 --api http://127.0.0.1:8672`,
@@ -135,8 +138,8 @@ func newContextSet(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "set NAME",
 		Short: "Change a context's addresses, CA or password",
-		Long: `Replace those of a context's settings that you pass with --url, --api, --tls-ca and --password-file, and keep the others.
-To change anything else, use "posthouse context add --force".`,
+		Long: `Change the settings of a context that you pass with --url, --api, --tls-ca or --password-file, and leave the other settings
+unchanged. To change anything else, use "posthouse context add --force".`,
 		Example: "  posthouse context set prod --api 10.0.0.1:8672,10.0.0.2:8672\n  posthouse context set prod --password-file new.password",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {

@@ -38,14 +38,15 @@ func newBench(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench [WORKLOAD...]",
 		Short: "Measure throughput and latency",
-		Long: `Measure the workloads stored (a durable subscription), direct (a non-durable subscriber) and request (request-reply),
-or only the named ones. Without --rate it sends as fast as it can, which slows the cluster's other clients.
+		Long: `Measure three workloads, or only the ones that you name: stored (a durable subscription), direct (a non-durable subscriber)
+and request (request-reply). Without --rate, the command sends as fast as it can, which slows the cluster's other clients.
 
-It uses random topics under --prefix, where the user needs the permissions send, receive and create. It removes its
-subscriptions, also after Ctrl-C. If it is killed, they expire after a minute.
+The command uses random topics under --prefix, where the user needs the permissions send, receive and create. It removes its
+subscriptions when it ends, even after Ctrl-C. If the command is killed, the subscriptions expire after a minute.
 
-A wildcard subscription, forwarding rule or history that matches the prefix gets every message too, which can push out its
-own. So the command asks for confirmation if one matches, or if it cannot check your --prefix through the admin API.
+A wildcard subscription, forwarding rule or history that matches the prefix also gets every test message, and may drop real
+messages to make room. The command therefore asks for confirmation if it finds such a match, or if it cannot check your
+--prefix through the admin API.
 
 Exits with 1 if a message is refused, missing or duplicated.`,
 		Example: `  posthouse bench
@@ -58,13 +59,13 @@ Exits with 1 if a message is refused, missing or duplicated.`,
 	}
 	b.confirm = command.NewConfirmationWithoutDryRun(cmd)
 	f := cmd.Flags()
-	f.StringVar(&b.cfg.Prefix, "prefix", "posthouse-bench", "beginning of the addresses")
+	f.StringVar(&b.cfg.Prefix, "prefix", "posthouse-bench", "prefix of the addresses that the benchmark uses")
 	f.Var((*command.Duration)(&b.cfg.Duration), "duration", "how long each workload publishes")
 	f.StringVar(&b.maxBytes, "max-bytes", "1GiB", "end a workload early after this much data, or after 10 million messages")
 
 	f.StringVar(&b.size, "size", "1KiB", "size of a message's JSON body")
 	f.IntVar(&b.cfg.Pairs, "pairs", 1, "number of publishers, each with its own address and consumer")
-	f.IntVarP(&b.cfg.Window, "window", "w", 1000, "most messages on their way in each pair, within 16 MiB and the policy's limits")
+	f.IntVarP(&b.cfg.Window, "window", "w", 1000, "maximum messages in flight per pair, within 16 MiB and the policy's limits")
 	f.IntVar(&b.cfg.Rate, "rate", 0, "messages per second of all pairs together (default: no limit)")
 	command.GroupFlags(f, "Load", "size", "pairs", "window", "rate")
 	return cmd

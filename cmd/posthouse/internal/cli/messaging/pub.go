@@ -56,29 +56,37 @@ func newPub(env *command.Env) *cobra.Command {
 		Use:     "pub ADDRESS [BODY]",
 		Aliases: []string{"publish"},
 		Short:   "Publish messages",
-		Long: `Publish BODY once or --count times, or publish a file, each line of standard input, or an exported backlog.
+		Long: `Publish messages to ADDRESS. The command can publish BODY (once, or --count times), a file, each line of standard input, or
+an exported backlog.
 
-The command waits for every outcome. "Accepted" means that each queue or durable subscription on ADDRESS has the message on a
-quorum of disks. Exits with 3 if a message was refused or its outcome is unknown. With text output and access to the admin API
-as a monitor, it warns if ADDRESS has no receiver at all.
+The command waits for the outcome of every message. "Accepted" means that each queue or durable subscription on ADDRESS has
+stored the message on a quorum of disks. The exit code is 3 if a message was refused or its outcome is unknown. The command
+also warns if ADDRESS has no receiver at all. That warning needs text output, the admin API and the role monitor.
 
-If its node fails, the command moves to another node of --url and resends the messages that have no outcome. Queues and
-durable subscriptions store each only once; other receivers can get a second copy. It stops after --timeout without an outcome.
+If the connected node fails, the command reconnects to another node in --url, and resends the messages that have no outcome
+yet. Queues and durable subscriptions store a resent message only once, but other receivers can get a duplicate. The command
+gives up if no outcome arrives within --timeout.
 
-With --producer you can also rerun the command safely, at any node, within the address's deduplication window (by default
-10 minutes and 100,000 messages). Beyond the window, it tells you which --from to rerun with. Message IDs then derive from
-each message's number and content, so use another producer name to publish the same messages again.
+--producer makes the command idempotent: you can rerun it at any node without storing duplicates. This works within the
+address's deduplication window, by default 10 minutes and 100,000 messages. If an interrupted run has exceeded the window,
+the command tells you which --from to pass when you rerun it. With --producer, a message's ID is derived from its number and
+content. To publish the same messages again on purpose, use another producer name.
 
---import reads the output of "posthouse subscription export" or "posthouse queue export", and publishes the messages in order,
-with their original content and properties. It stops at the first line that is invalid or not accepted, and tells you how
-to continue. Up to --window later messages may have been sent by then. An import is not deduplicated, because exported
-messages can share an ID. So a reconnect can duplicate up to --window messages, and the command warns when it resends any.
+--import reads the output of "posthouse subscription export" or "posthouse queue export", and publishes the messages in
+order, with their original content and properties. The import stops at the first line that is invalid or not accepted, and
+tells you how to continue. Up to --window later messages may already have been sent by then. An import is not deduplicated,
+because exported messages can share an ID. A reconnect can therefore duplicate up to --window messages, and the command
+warns you when it resends any.
 
-An import fails before it sends anything if ADDRESS has no queue, subscription or subscriber. Afterwards it compares the
-counters of the backlogs, and exits with 3 if they show that a limit or a selector has lost messages. If selectors divide the
-messages among several subscriptions, the counters prove nothing, and the command only warns. These checks need the admin API
-and the role monitor. Without those, write ADDRESS as /queues/NAME, which creates the queue if necessary, and count the messages
-yourself. An import also exits with 3 if the absolute-expiry-time of any message has passed.`,
+An import also makes these checks:
+
+  - Before it sends anything, the import fails if ADDRESS has no queue, subscription or subscriber.
+  - Afterwards, it exits with 3 if the counters of the backlogs show that messages were lost to a limit or a selector.
+    If selectors divide the messages among several subscriptions, the counters prove nothing, so the command only warns.
+  - It exits with 3 if the absolute-expiry-time of any message has passed.
+
+The first two checks need the admin API and the role monitor. If you lack either, write ADDRESS as /queues/NAME, which
+creates the queue if necessary, and count the imported messages yourself.`,
 		Example: `  posthouse pub orders 'order 4711'
   posthouse pub orders --count 100000 --size 1KiB --window 1000
   tail -f app.log | posthouse pub logs --lines
@@ -102,12 +110,12 @@ yourself. An import also exits with 3 if the absolute-expiry-time of any message
 	f.StringVar(&p.subject, "subject", "", "message subject")
 	f.Var((*command.Duration)(&p.ttl), "ttl", "time to live of a stored message, such as 30s or 7d")
 	f.Var((*command.Duration)(&p.delay), "delay", "time before the message may be delivered, such as 30s or 12h")
-	f.IntVar(&p.priority, "priority", 4, "from 0 to 9; higher ones go first where priority-delivery is on")
+	f.IntVar(&p.priority, "priority", 4, "priority from 0 to 9; where priority-delivery is on, higher priorities are delivered first")
 	f.StringVar(&p.groupID, "group-id", "", "message group; the messages of a group go to one consumer, in order")
 	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
 	command.GroupFlags(f, "Message", messageFlags...)
 
-	f.StringVar(&p.producer, "producer", "", "producer name, which makes it safe to rerun the command")
+	f.StringVar(&p.producer, "producer", "", "producer name for deduplication, which makes it safe to rerun the command")
 	f.IntVar(&p.from, "from", 1, "with --producer or --import FILE, the number of the first message to publish")
 	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
 	p.frames.addFlags(f)

@@ -44,27 +44,33 @@ func newSub(env *command.Env) *cobra.Command {
 		Use:     "sub ADDRESS",
 		Aliases: []string{"subscribe"},
 		Short:   "Subscribe and print messages",
-		Long: `Subscribe to ADDRESS, and print and acknowledge each message.
-If a part of one cannot be decoded, --output json adds the complete AMQP message in base64, as "encoded".
+		Long: `Subscribe to ADDRESS, and print and acknowledge each message. If part of a message cannot be decoded, --output json adds the
+complete AMQP message in base64, in the field "encoded".
 
-ADDRESS may be a pattern, in which * matches one word and a final # any number. Each message is then preceded by its
-address and a tab. With --durable or --since it may also be a list, such as orders.paid,orders.refund.#.
-To list or manage subscriptions, use "posthouse subscription". Put -- before an address named like one of its commands.
+ADDRESS may be a wildcard pattern, in which * matches one word and a final # matches any number of words. With a pattern,
+the command prints the address and a tab before each message. With --durable or --since, ADDRESS may also be a list, such as
+orders.paid,orders.refund.#.
 
-With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
-subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
-Limits such as --max-messages stay with the subscription, and drop what exceeds them. So the command asks before it lowers
-one. To read only some messages, use --count.
-Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.
-With --shared several commands attach to NAME at once, and each message goes to one of them. --unsubscribe then fails
-while another consumer is attached.
+With --durable NAME, the subscription remains after the command exits (Ctrl-C, --count or --idle), unless you pass
+--unsubscribe. The cluster stores messages for the subscription, and delivers them when you subscribe with the same NAME again,
+at any node. If messages were lost to a limit or a network partition, the command reports the gap before the next message.
 
-With --since the command first prints the messages that a policy has retained (retain-age, retain-bytes), and then the new
-ones. It leaves nothing behind, unless --durable is given too; --since then applies only if NAME is new.
+Retention limits such as --max-messages are saved with the subscription, and messages that exceed them are dropped. The
+command therefore asks for confirmation before it lowers a limit. To read only a few messages, use --count instead.
 
-If its node fails, the command moves to another node of --url. It can then print a message again, if the acknowledgement
-was lost. --idle counts only while the command is attached. It waits out an outage of any length, except that with --idle
-it fails after --timeout.`,
+With --shared, several consumers can attach to NAME at once, and each message goes to one of them. --unsubscribe fails while
+another consumer is attached.
+
+With --since, the command first replays the messages that the policy has retained (retain-age, retain-bytes), and then
+prints new messages. No subscription remains afterwards, unless you also pass --durable. In that case, --since applies only
+if the subscription NAME does not exist yet.
+
+If the connected node fails, the command reconnects to another node in --url. A message can then be printed twice, if its
+acknowledgement was lost. Without --idle, the command keeps trying to reconnect for as long as the outage lasts. With
+--idle, the outage does not count as idle time, and the command fails if it cannot attach again within --timeout.
+
+To list or manage subscriptions, use "posthouse subscription". If an address has the name of one of those subcommands, such
+as ls, put -- before the address.`,
 		Example: `  posthouse sub orders
   posthouse sub orders --durable billing --max-messages 100000 --max-age 3d
   posthouse sub orders --durable billing --count 10 --output json
@@ -81,7 +87,7 @@ it fails after --timeout.`,
 	f.Var((*command.Duration)(&s.idle), "idle", "exit after this long without a message")
 	f.StringVar(&s.selector, "selector", "", command.SelectorUsage)
 	cmd.PreRun = command.WarnOfSelector
-	f.StringVar(&s.since, "since", "", "start with retained messages: earliest, a duration ago (1h), a time, or a sequence number")
+	f.StringVar(&s.since, "since", "", "replay retained messages from: earliest, a duration ago (1h), a time, or a sequence number")
 	f.StringVar(&s.snippet, "print", "", "print an equivalent program instead of subscribing: go, jms, python or rhea")
 
 	f.StringVar(&s.durable, "durable", "", "name of the durable subscription to create or resume")

@@ -20,7 +20,7 @@ func newAddress(env *command.Env) *cobra.Command {
 	return command.Group(&cobra.Command{
 		Use:     "address",
 		Aliases: []string{"addresses"},
-		Short:   "Show who publishes and subscribes, and what reaches no one",
+		Short:   "Show the publishers, subscribers and unrouted messages of addresses",
 		Example: "  posthouse address ls --unrouted\n  posthouse address show orders",
 	}, newAddressList(env), newAddressShow(env))
 }
@@ -31,11 +31,13 @@ func newAddressList(env *command.Env) *cobra.Command {
 		Use:     "ls [WORD...]",
 		Aliases: []string{"list"},
 		Short:   "List the addresses in use at all nodes",
-		Long: `List the addresses and patterns that contain each WORD, 500 at a time. Those whose messages reach no one come first.
+		Long: `List the addresses and patterns that contain every WORD, 500 at a time. Addresses whose messages reach no receiver come first.
 
-PUBLISHERS and SUBSCRIBERS count links. DURABLE counts the queue and the durable subscriptions. Receivers with a matching
-pattern are included. UNROUTED counts the messages that had no receiver, until a day after the last one.
-If a node is unreachable or the cluster has no quorum, the command lists the rest and exits with 1.`,
+PUBLISHERS and SUBSCRIBERS count links. DURABLE counts the queue and the durable subscriptions. The counts include receivers
+whose pattern matches the address. UNROUTED counts the messages that had no receiver, and is cleared a day after the last
+such message.
+
+If a node is unreachable or the cluster has no quorum, the command lists what it can, and exits with 1.`,
 		Example: `  posthouse address ls orders
   posthouse address ls --unrouted
   posthouse address ls --output json | jq '.rows[] | select(.publishers == 0)'`,
@@ -77,12 +79,13 @@ func newAddressShow(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show ADDRESS",
 		Short: "Show the publishers, receivers, and unrouted or refused messages of an address",
-		Long: `Show the links, the queue and the durable subscriptions of an address, and who published messages that had no receiver
-or were refused. The nodes remember those until a day after the last one.
+		Long: `Show the links, the queue and the durable subscriptions of an address, and who published messages that had no receiver or
+were refused. The nodes remember these publishers until a day after the last such message.
 
-A publisher with the address "(any)" has an anonymous link, and has recently used this address. The deliveries of such a link,
-or of a pattern, include those of its other addresses.
-If a node is unreachable or the cluster has no quorum, the command shows the rest and exits with 1.`,
+A publisher whose address is shown as "(any)" has an anonymous link, and has recently sent to this address. For an anonymous
+link or a pattern, the count of deliveries includes the link's other addresses.
+
+If a node is unreachable or the cluster has no quorum, the command shows what it can, and exits with 1.`,
 		Example: "  posthouse address show orders\n  posthouse address show ordres --output json | jq .unroutedFrom",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

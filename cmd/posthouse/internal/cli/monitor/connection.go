@@ -167,8 +167,8 @@ func newConnectionClose(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "close ID",
 		Short: "Close a connection",
-		Long: `Close a connection with amqp:connection:forced and the given reason. Most clients reconnect; to keep one out, change
-its password or use a firewall. Durable subscriptions remain, and unsettled messages are redelivered.`,
+		Long: `Close a connection with the error amqp:connection:forced and the given reason. Durable subscriptions remain, and unsettled
+messages are redelivered. Most clients reconnect automatically. To keep a client out, change its password or use a firewall.`,
 		Example: "  posthouse connection close a/17 --reason 'node a is being replaced'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -25,11 +25,11 @@ func newDeadLetters(env *command.Env) *cobra.Command {
 		Use:     "dlq",
 		Aliases: []string{"dead-letters"},
 		Short:   "List, show, requeue and purge dead letters",
-		Long: `A dead letter is a message that a subscriber rejected, that reached max-deliveries, or that expired (with
-dead-letter-expired). It moves to the policy's dead-letter-address, with an annotation that records its origin.
+		Long: `A dead letter is a message that a subscriber rejected, that reached max-deliveries, or that expired (if the policy sets
+dead-letter-expired). The message moves to the policy's dead-letter-address, with an annotation that records its origin.
 
-That address is an ordinary queue: any client can consume it, and the policy sets its limits.
-You can omit ADDRESS if there is only one dead-letter queue.`,
+A dead-letter queue is an ordinary queue: any client can consume from it, and the policy sets its limits. In these commands,
+you can omit ADDRESS if there is only one dead-letter queue.`,
 		Example: "  posthouse dlq ls\n  posthouse dlq show --count 3\n  posthouse dlq requeue --subscription billing",
 	}, newDeadLettersList(env), newDeadLettersShow(env), newDeadLettersRequeue(env), newDeadLettersPurge(env))
 }
@@ -156,15 +156,18 @@ func newDeadLettersRequeue(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "requeue [ADDRESS]",
 		Short: "Send dead letters back to their subscriptions",
-		Long: `Send each dead letter back to the subscription that dropped it, and to no other. It joins the end of the backlog as
-it was published. The command covers the dead letters that exist when it starts, except those in flight to a consumer.
-No failure during the command loses or duplicates a message. The subscription's limits apply: if it is full and its
-overflow is drop-oldest, each requeued message drops its oldest one. The command asks before that.
+		Long: `Send each dead letter back to the subscription that it came from. No other subscription receives it. The message is appended
+to the backlog in the form in which it was published. The command moves the dead letters that exist when it starts, except
+those that are in flight to a consumer. A failure during the command neither loses nor duplicates a message.
 
-A dead letter whose subscription no longer exists stays in the queue. --to publishes dead letters to an address
-instead, as new messages for all its subscribers.
+The subscription's retention limits apply. If the backlog is full and its overflow mode is drop-oldest, each requeued
+message evicts the oldest message. The command asks for confirmation in that case.
 
-The filters are those of "dlq show". That lists only the first ten without --count, whereas requeue moves all.`,
+If the original subscription no longer exists, the dead letter stays in the queue. With --to, the command instead publishes
+the dead letters to an address, as new messages for all subscribers of that address.
+
+The filters are the same as for "dlq show". Without --count, "dlq show" lists only the first ten matches, but requeue moves
+all of them.`,
 		Example: `  posthouse dlq requeue
   posthouse dlq requeue --subscription billing
   posthouse dlq requeue --selector "customer = 'acme'" --count 10
@@ -215,7 +218,7 @@ The filters are those of "dlq show". That lists only the first ten without --cou
 		}
 		return printRequeued(env, address, filter, all)
 	}
-	cmd.Flags().StringVar(&to, "to", "", "publish to this address instead")
+	cmd.Flags().StringVar(&to, "to", "", "publish the dead letters to this address instead of their original subscriptions")
 	filters.addDeadLetterFlags(cmd, 0)
 	addPositionFlag(cmd, "seq", "only the dead letter at this `POSITION`", &seq)
 	command.GroupFlags(cmd.Flags(), "Filters", "seq")

@@ -39,11 +39,12 @@ func newDrops(env *command.Env, sel *selection) *cobra.Command {
 	var req admin.DropsRequest
 	cmd := &cobra.Command{
 		Use:   "drops NAME",
-		Short: "List what was dropped, when and why, and what can be recovered",
-		Long: `List the drops of a subscription or queue. Messages that overflowed, failed or were skipped are kept within the limits
-keep-dropped and keep-dropped-bytes, and "redeliver" brings them back. Those that expired or were purged are only counted.
+		Short: "List dropped messages: when, why, and whether they are recoverable",
+		Long: `List the messages that a subscription or queue has dropped. Messages that overflowed, failed or were skipped stay
+recoverable within the limits keep-dropped and keep-dropped-bytes, and "redeliver" puts them back into the backlog. Messages
+that expired or were purged are only counted.
 
-Drops are recorded in runs, and a run that overlaps --since and --until is selected as a whole.`,
+Drops are recorded in runs of messages. If part of a run lies between --since and --until, the whole run is selected.`,
 		Example: "  posthouse subscription drops billing\n  posthouse subscription drops billing --since 2h --cause rejected",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -28,8 +28,9 @@ func (e *editFlags) add(cmd *cobra.Command) {
 	cmd.Short = "Change a subscription's limits, addresses, selector or sharing"
 	cmd.Long += `
 
-New addresses or a new selector apply to later messages. The backlog stays, and consumers keep running, even if they still
-ask for the old ones. All addresses must be in the subscription's namespace. --shared cannot be undone.`
+A change of the addresses or the selector applies only to later messages. The backlog stays, and consumers keep running,
+even if they still request the old addresses or selector. All addresses must be in the subscription's namespace. --shared
+cannot be undone.`
 	cmd.Example += "\n  posthouse subscription set billing --add-address orders.refunded\n  posthouse subscription set billing --shared"
 	flags := cmd.Flags()
 	flags.StringArrayVar(&e.addresses, "address", nil, "replace all addresses with this `ADDRESS`, pattern or comma-separated list")

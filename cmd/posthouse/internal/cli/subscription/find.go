@@ -17,14 +17,18 @@ func newFind(env *command.Env) *cobra.Command {
 	var req admin.FindRequest
 	cmd := &cobra.Command{
 		Use:   "find ADDRESS",
-		Short: "Show what became of a message in each subscription",
-		Long: `Show for each subscription and queue of an address whether a message waits, is in flight, was acknowledged or was dropped.
-"not for it" means that the message is older than the subscription, or was not selected. "unknown" means that the drop log
-has only sums left there, or that a recovery or restore may have lost the message.
+		Short: "Show what happened to a message in each subscription",
+		Long: `For each subscription and queue of an address, show whether a message is waiting, is in flight, was acknowledged or was
+dropped. Two other states are possible:
 
---message-id reads all messages that are still stored for the address, so an ID that is not found proves nothing.
---seq also works for a deleted message, such as the original of a redelivered copy. But addresses share positions, so the
-answer then holds only if the message was for that subscription.`,
+  not for it  The message is older than the subscription, or the subscription did not select it.
+  unknown     The drop log has only totals left for that position, or a recovery or restore may have lost the message.
+
+--message-id searches only the messages that are still stored for the address. If the ID is not found, the message may still
+have been published, and deleted since.
+
+--seq also works for a deleted message, such as the original of a redelivered copy. However, several addresses share one
+sequence of positions, so the answer for a deleted message is valid only if the message was meant for that subscription.`,
 		Example: "  posthouse find orders --message-id order-7\n  posthouse find orders --seq 4711 --output json",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

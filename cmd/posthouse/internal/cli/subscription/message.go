@@ -20,10 +20,10 @@ func newMessage(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "message NAME POSITION",
 		Short: "Show or save one whole message without consuming it",
-		Long: `Show one message of a subscription or queue with all its properties and its whole body. JSON is indented, and a binary
-body is shown as a hex dump. "peek" and "why" show positions. Deliveries are not affected.
+		Long: `Show one message of a subscription or queue, with all its properties and its whole body. JSON is indented, and a binary body
+is shown as a hex dump. Deliveries are not affected. To find a message's POSITION, use "peek" or "why".
 
---body writes only the body: bytes and strings unchanged, and an AMQP map or list as JSON.`,
+--body writes only the body. Bytes and strings are written unchanged, and an AMQP map or list is written as JSON.`,
 		Example: `  posthouse subscription message billing 4711
   posthouse subscription message billing 4711 --body > invoice.pdf
   posthouse subscription message billing 4711 --encoded > 4711.amqp`,

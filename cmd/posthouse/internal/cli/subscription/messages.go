@@ -36,13 +36,15 @@ func newSkip(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "skip NAME POSITION",
 		Short: "Remove one message from a backlog",
-		Long: `Remove one message, for example one that its subscriber keeps failing on. If the policy has a dead-letter address for
-it, the message is moved there. Otherwise it is dropped, and "redeliver" can bring it back within keep-dropped.
-The subscriber is notified of a gap with the cause "operator". "peek" and "why" show positions.`,
+		Long: `Remove one message from the backlog, for example a poison message that the subscriber keeps failing on. If the policy sets a
+dead-letter address, the message is moved there. Otherwise the message is dropped, and stays recoverable with "redeliver"
+within the limit keep-dropped.
+
+The subscriber is notified of a gap with the cause "operator". To find a message's POSITION, use "peek" or "why".`,
 		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711 --yes",
 		Args:    cobra.ExactArgs(2),
 	}
-	erase := cmd.Flags().Bool("erase", false, "neither keep nor dead-letter the message; also for one that is already dropped")
+	erase := cmd.Flags().Bool("erase", false, "delete the message permanently, without dead-lettering it; also works on a dropped message")
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		seq, err := parseSeq(args[1])
@@ -101,8 +103,8 @@ The subscriber is notified of a gap with the cause "operator". The subscription 
 
 // addPurgeFlags adds the flags and the help that all purge commands share, and returns the function that purges.
 func addPurgeFlags(env *command.Env, cmd *cobra.Command) func(admin.SubscriptionRef) error {
-	cmd.Long += "\n\nThe messages are erased, and so are earlier drops that could still be recovered, unless you pass --keep."
-	keep := cmd.Flags().Bool("keep", false, "keep the messages and earlier drops for redelivery, within keep-dropped")
+	cmd.Long += "\n\nUnless you pass --keep, the messages are erased permanently, together with any earlier drops that are still recoverable."
+	keep := cmd.Flags().Bool("keep", false, "leave the purged messages and earlier drops recoverable, within keep-dropped")
 	confirm := command.NewConfirmation(cmd)
 	return func(ref admin.SubscriptionRef) error { return purge(env, cmd, ref, *keep, confirm) }
 }

@@ -21,8 +21,9 @@ func newPause(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "pause NAME",
 		Short: "Pause delivery",
-		Long: `Pause delivery to a subscriber. Its link stays attached and receives the flow property posthouse:paused. It can still
-acknowledge the messages it has. The backlog grows, and its limits apply.`,
+		Long: `Pause delivery to a subscriber. The subscriber's link stays attached, and receives the flow property posthouse:paused. The
+subscriber can still acknowledge the messages that it has received. The backlog keeps growing, and its retention limits
+still apply.`,
 		Example: `  posthouse subscription pause billing
   posthouse subscription pause billing --until 30m
   posthouse subscription pause billing --until '2026-03-01 06:00'`,

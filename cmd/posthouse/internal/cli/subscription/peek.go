@@ -20,10 +20,11 @@ func newPeek(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "peek NAME",
 		Short: "List or search the messages in a backlog without consuming them",
-		Long: `Show the oldest messages in a backlog, those from a given position, or those that match a selector. Each has its position,
-storage time, size, state, failed deliveries and the start of its content. Deliveries are not affected.
+		Long: `Show the oldest messages in a backlog, the messages from a given position on, or the messages that match a selector. For
+each message, the command shows the position, the time when it was stored, the size, the state, the number of failed
+deliveries and the start of the content. Deliveries are not affected.
 
-"posthouse subscription message" shows one whole message.`,
+To see a whole message, use "posthouse subscription message".`,
 		Example: `  posthouse subscription peek billing
   posthouse subscription peek billing --selector "customer = 'acme'"
   posthouse subscription peek billing --message-id order-7

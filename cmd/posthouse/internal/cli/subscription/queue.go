@@ -28,7 +28,7 @@ func newQueue(env *command.Env) *cobra.Command {
 		Use:     "queue",
 		Aliases: []string{"queues"},
 		Short:   "Manage queues",
-		Long:    `Manage queues. A queue is a subscription that is named by its address, so "posthouse subscription" accepts it too.`,
+		Long:    `Manage queues. A queue is a subscription whose name is its address, so "posthouse subscription" also works on queues.`,
 		Example: "  posthouse queue ls",
 	}, append(verbs, newQueueCreate(env), newQueueList(env), newQueueRemove(env))...)
 }
@@ -51,10 +51,12 @@ func newQueueCreate(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create ADDRESS",
 		Short: "Create a queue",
-		Long: `Create a queue. It stores every message that is published to the address after the command returns, and the address's
-receivers compete for them. An existing queue is not changed, and the command fails if one of the given limits differs.
+		Long: `Create a queue. The queue stores every message that is published to ADDRESS after the command returns, and delivers each
+message to one of its consumers. If the queue already exists, the command does not change it, and fails if a limit that you
+pass differs from the queue's limit.
 
-If the address is a topic with subscribers, or the policy forbids auto-creating queues, set type: queue in the policy first.`,
+If the address is a topic that has subscribers, or if the policy forbids auto-creating queues, first set "type: queue" for
+the address in the policy.`,
 		Example: "  posthouse queue create jobs\n  posthouse queue create mail --max-messages 50000 --max-deliveries 5",
 		Args:    cobra.ExactArgs(1),
 	}
@@ -114,12 +116,12 @@ func newQueueRemove(env *command.Env) *cobra.Command {
 		Use:     "rm ADDRESS",
 		Aliases: []string{"remove", "delete"},
 		Short:   "Remove a queue and its messages",
-		Long: `Remove a queue and its messages permanently, and detach its consumers. If a policy declares the queue, or a client asks
-for a queue at that address, its next use creates it again.
+		Long: `Remove a queue and its messages permanently, and detach its consumers. If the policy declares the queue, or if a client asks
+for a queue at that address, the queue is created again on its next use.
 
-Otherwise publishes to the address are rejected for limits.undelete (10 minutes by default), and then it is a topic. To use
-it as a topic at once, set type: topic in the policy. If the pattern of a durable subscription matches the address, it is a
-topic at once.`,
+Otherwise, messages to the address are rejected for the time that limits.undelete sets (10 minutes by default). After that
+time, the address becomes a topic. It becomes a topic immediately if you set "type: topic" in the policy, or if the pattern
+of a durable subscription matches the address.`,
 		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
 		Args:    cobra.ExactArgs(1),
 	}

@@ -18,12 +18,12 @@ func newRedeliver(env *command.Env, sel *selection) *cobra.Command {
 	var seq uint64
 	cmd := &cobra.Command{
 		Use:   "redeliver NAME",
-		Short: "Put dropped messages back into their backlog",
-		Long: `Append copies of the recoverable drops to the backlog, in their original order. No other subscription gets them, and no
-waiting message is evicted. Each drop is redelivered once, so the command is safe to repeat.
+		Short: "Put dropped messages back into the backlog",
+		Long: `Append copies of the recoverable dropped messages to the backlog, in their original order. No other subscription receives the
+copies, and no waiting message is evicted. Each dropped message is redelivered only once, so the command is safe to repeat.
 
-At a full backlog the command stops and fails. With --follow it waits for the consumer instead, and fills the backlog only to
-half of its limits, which leaves room for new messages.`,
+If the backlog becomes full, the command stops and fails. With --follow, the command instead waits for the consumer to make
+room. It then fills the backlog only to half of its retention limits, to leave room for new messages.`,
 		Example: "  posthouse subscription redeliver billing --since 2h --dry-run\n  posthouse subscription redeliver billing --follow",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -46,7 +46,7 @@ half of its limits, which leaves room for new messages.`,
 	addDropFilter(cmd, &req.DropFilter)
 	flags.StringVar(&req.Selector, "selector", "", command.SelectorUsage)
 	cmd.PreRun = command.WarnOfSelector
-	flags.BoolVar(&req.LeaveRoom, "follow", false, "continue as the consumer makes room")
+	flags.BoolVar(&req.LeaveRoom, "follow", false, "wait for the consumer to make room, instead of failing when the backlog is full")
 	flags.BoolVar(&req.DryRun, "dry-run", false, "show what would be redelivered, and change nothing")
 	return cmd
 }

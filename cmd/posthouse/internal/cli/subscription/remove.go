@@ -22,11 +22,13 @@ func newSubscriptionRemove(env *command.Env, sel *selection) *cobra.Command {
 		Use:     "rm NAME",
 		Aliases: []string{"remove", "delete"},
 		Short:   "Remove a durable subscription and its backlog",
-		Long: `Remove a durable subscription. Its name is free at once, but "undelete" can restore it for a while (limits.undelete, by
-default 10m). Until then its backlog remains and grows within its limits.
+		Long: `Remove a durable subscription. You can reuse its name immediately. For the time that limits.undelete sets (10 minutes by
+default), "undelete" can restore the subscription. During that time, the backlog remains, and keeps growing within its
+retention limits.
 
---now deletes it permanently, even if it was already removed. A queue cannot be restored, so removing one that has a
-backlog requires --now. The command asks before it removes anything that cannot be restored.`,
+--now deletes the subscription permanently, even if it has already been removed. A queue cannot be restored, so you must
+pass --now to remove a queue that has a backlog. The command asks for confirmation before it removes anything that cannot be
+restored.`,
 		Example: `  posthouse subscription rm billing --dry-run
   posthouse subscription rm billing
   posthouse subscription rm billing --now --yes`,
@@ -96,9 +98,9 @@ func newSubscriptionUndelete(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "undelete NAME",
 		Short: "Restore a removed subscription with its backlog",
-		Long: `Restore a subscription that an operator removed, or that a client deleted by closing its link instead of detaching.
-The backlog is complete, except for what its limits dropped. If the name is in use again, choose another with --as.
-"ls --deleted" lists the subscriptions that can be restored.`,
+		Long: `Restore a subscription that an operator removed, or that a client deleted by closing its link instead of detaching it. The
+restored backlog is complete, except for messages that its limits have dropped. If another subscription now has the same
+name, choose a new name with --as. "ls --deleted" lists the subscriptions that can be restored.`,
 		Example: `  posthouse subscription ls --deleted
   posthouse subscription undelete billing
   posthouse subscription undelete billing --as billing-before`,
@@ -112,7 +114,7 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 			return env.Out.Printf(s, "restored %s on %s with %s\n", s.Name, s.Address, human.Plural(s.Messages, "message"))
 		},
 	}
-	cmd.Flags().StringVar(&as, "as", "", "restore it under this name")
+	cmd.Flags().StringVar(&as, "as", "", "restore the subscription under this name")
 	return cmd
 }
 

@@ -19,12 +19,15 @@ func newSeek(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "seek NAME --to POSITION",
 		Short: "Move a subscription back to replay messages, or forward to skip them",
-		Long: `Move a subscription or queue to another position. Its consumers may stay attached. They get every message published from there on,
-acknowledged or not, after those that they have already prefetched. Unacknowledged messages before the position are dropped,
-and reported as a gap with the cause "seek". "redeliver" can bring them back within keep-dropped.
+		Long: `Move a subscription or queue to another position. Its consumers may stay attached. After the messages that they have already
+prefetched, they receive every message from the new position on, even if it was acknowledged before.
 
-Going back needs a policy with retain-age or retain-bytes; "posthouse policy retention" shows what is retained. A position
-that is older than that is refused, and so is one that would put the backlog over its limits.`,
+Unacknowledged messages before the new position are dropped, and reported as a gap with the cause "seek". They stay
+recoverable with "redeliver" within the limit keep-dropped.
+
+To move backward, the address needs a policy rule with retain-age or retain-bytes. "posthouse policy retention" shows which
+messages are retained. The command refuses a position that is older than the retained messages, or that would put the
+backlog over its retention limits.`,
 		Example: `  posthouse subscription seek billing --to -2h --dry-run
   posthouse subscription seek billing --to '2030-01-31 08:00' --yes
   posthouse subscription seek billing --to latest`,

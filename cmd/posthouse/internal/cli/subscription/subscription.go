@@ -39,10 +39,10 @@ func newSubscription(env *command.Env) *cobra.Command {
 	}
 	sel := new(selection)
 	s.PersistentFlags().StringVar(&sel.owner, "owner", "",
-		"the subscription's owner: needed to create one, or if several users have one of this name")
+		"user who owns the subscription; needed for create, or if several users use this name")
 	existing := append(sharedVerbs(env, sel), newSubscriptionRemove(env, sel), newSubscriptionUndelete(env, sel))
 	for _, cmd := range existing {
-		cmd.Flags().Uint64Var(&sel.id, "id", 0, "subscription ID, if several have this name")
+		cmd.Flags().Uint64Var(&sel.id, "id", 0, "subscription ID, if several subscriptions have this name")
 	}
 	return command.Group(s, append([]*cobra.Command{newSubscriptionList(env, sel), newSubscriptionCreate(env, sel)}, existing...)...)
 }
@@ -153,15 +153,20 @@ func newSubscriptionCreate(env *command.Env, sel *selection) *cobra.Command {
 	var limits model.Limits
 	cmd := &cobra.Command{
 		Use:   "create NAME ADDRESS",
-		Short: "Create a durable subscription ahead of its subscriber",
-		Long: `Create a durable subscription. It stores every message that is published after the command returns.
-ADDRESS is an address, a pattern, or a comma-separated list of them within one namespace.
-A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.
-For a JMS client with a client ID, name it CLIENT-ID/NAME. For other clients, CONTAINER-ID/LINK-NAME works the same way.
-Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".
+		Short: "Create a durable subscription before its subscriber connects",
+		Long: `Create a durable subscription. The subscription stores every message that is published after the command returns. ADDRESS is
+an address, a pattern, or a comma-separated list of addresses and patterns within one namespace.
 
-A broker rule with the mode in fills an address while any of its backlogs has room. So a further subscription can make a full
-one drop messages. The command then names them, and asks.`,
+Only the subscription's owner can attach to it. --owner is required, except on a node without logins, where the default
+owner is "anonymous".
+
+A client attaches with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does. For a
+JMS client that has a client ID, name the subscription CLIENT-ID/NAME. For other clients, you can name it
+CONTAINER-ID/LINK-NAME instead of setting the link property.
+
+A broker rule with the mode "in" keeps receiving messages while any backlog of its address has room. A new subscription can
+therefore cause a full backlog of the same address to drop messages. In that case, the command lists the affected backlogs,
+and asks for confirmation.`,
 		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
   posthouse subscription create workers orders --shared
   posthouse subscription create ledger 'orders.paid,orders.refund.#'
@@ -208,10 +213,12 @@ func newSet(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set NAME",
 		Short: "Change the limits of a subscription",
-		Long: `Change the given limits and keep the others. The subscriber does not need to reconnect. A limit below the current
-backlog takes effect at once: with drop-oldest, the leader drops the oldest messages and notifies the subscriber.
-The command asks before it lowers a limit or drops messages. --dry-run shows the effect and changes nothing.
-Limits set here override those that a client requests, until --reset clears them.`,
+		Long: `Change the limits that you pass, and leave the others unchanged. The subscriber does not need to reconnect. Limits that you
+set here override the limits that a client requests, until you clear them with --reset.
+
+If the backlog already exceeds a new retention limit, the limit takes effect immediately: with the overflow mode
+drop-oldest, the oldest messages are dropped, and the subscriber is notified. The command asks for confirmation before it
+lowers a limit or drops messages. --dry-run shows the effect and changes nothing.`,
 		Example: `  posthouse subscription set billing --max-messages 200000
   posthouse subscription set billing --max-age 12h --dry-run`,
 		Args: cobra.ExactArgs(1),

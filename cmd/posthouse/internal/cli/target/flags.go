@@ -122,7 +122,7 @@ type Flags struct {
 func (f *Flags) Add(set *pflag.FlagSet) {
 	set.StringVar(&f.contextName, "context", "", "saved connection settings to use instead of the current context [$POSTHOUSE_CONTEXT]")
 	set.StringVar(&f.URL, "url", "", "nodes for pub and sub, comma-separated (default "+AMQP.defaultURL+") [$POSTHOUSE_URL]")
-	set.StringVar(&f.API, "api", "", "admin APIs for other commands, likewise (default "+AdminAPI.defaultURL+") [$POSTHOUSE_API]")
+	set.StringVar(&f.API, "api", "", "admin API URLs for other commands, comma-separated (default "+AdminAPI.defaultURL+") [$POSTHOUSE_API]")
 	set.StringVar(&f.CA, "tls-ca", "", "PEM file of the CAs to trust instead of the system's [$POSTHOUSE_TLS_CA]")
 	set.StringVar(&f.Cert, "tls-cert", "", "PEM file of a client certificate, with which pub and sub log in [$POSTHOUSE_TLS_CERT]")
 	set.StringVar(&f.Key, "tls-key", "", "PEM file of the client certificate's key [$POSTHOUSE_TLS_KEY]")
