@@ -87,7 +87,7 @@
 // ignores the peer's unsettled map, answers with none (2.6.3 asks for an empty one), and discards a transfer that has
 // the resume flag (2.7.5). It sends nothing to a peer whose map is incomplete (2.7.3).
 //
-// SASL frames may be up to 8 KiB instead of 512 bytes (5.3.1), because tokens are often sent as passwords.
+// SASL frames may be up to 17 KiB instead of 512 bytes (5.3.1), because tokens are often sent as passwords.
 //
 // Two further deviations concern applications that forward messages, such as package router. They pass on unknown
 // annotations, because 3.2.10 addresses the final receiver. They also accept a message marked durable on a topic
