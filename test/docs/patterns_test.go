@@ -22,7 +22,7 @@ import (
 // The wildcards in a line of expected output.
 const (
 	anyText    = "..."
-	anyPadding = "\t"
+	anyPadding = "\v" // a character that no page contains
 )
 
 var (

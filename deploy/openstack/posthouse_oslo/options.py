@@ -16,7 +16,7 @@ OPTIONS = [
         (COMPATIBLE, "Send as the amqp:// driver does, and receive from that driver and from all modes. Use it during a migration."),
     ]),
     cfg.BoolOpt("ssl", default=False,
-                help="Connect with TLS, and verify the node's certificate. Setting ssl_ca_file or ssl_cert_file implies it."),
+                help="Connect with TLS, and verify the node's certificate. Setting ssl_ca_file, ssl_cert_file or token_file implies it."),
     cfg.StrOpt("ssl_ca_file", help="PEM file of the CA that signed the nodes' certificates. The default is the system's CAs."),
     cfg.StrOpt("ssl_cert_file", help="PEM file of a client certificate. It is the login if the URL names no user."),
     cfg.StrOpt("ssl_key_file", help="PEM file of the client certificate's key, unless ssl_cert_file contains the key."),

@@ -3,6 +3,8 @@ package configure
 import (
 	"fmt"
 	"io"
+	"strconv"
+	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -76,7 +78,11 @@ func printExplanation(w io.Writer, e admin.Explanation) {
 	case len(e.Shadowed) == 0:
 		fmt.Fprintf(w, "%s: rule %q applies; no other rule matches\n\n", human.Escape(e.Address), e.Rule)
 	default:
-		fmt.Fprintf(w, "%s: rule %q applies; it is more specific than %q\n\n", human.Escape(e.Address), e.Rule, e.Shadowed)
+		var others []string
+		for _, pattern := range e.Shadowed {
+			others = append(others, strconv.Quote(pattern))
+		}
+		fmt.Fprintf(w, "%s: rule %q applies; it is more specific than %s\n\n", human.Escape(e.Address), e.Rule, strings.Join(others, ", "))
 	}
 	t := output.NewTable(w, "FIELD", "VALUE", "SOURCE")
 	for _, f := range e.Fields {
