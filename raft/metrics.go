@@ -52,10 +52,11 @@ func (s groupSample) metrics(label string) (all []prometheus.Metric) {
 	gauge("proposals", "Commands queued or in flight.", float64(s.Proposals))
 	gauge("stopped", "1 if this replica was removed or has failed.", boolValue(s.stopped))
 	gauge("stalled", "1 while a stall keeps this node from serving the group; /readyz gives the reason.", boolValue(s.stalled))
-	gauge("clock_jump_pending_seconds", "Size of the wall clock jump or downtime that expiry does not count yet.", s.pendingJump.Seconds())
+	gauge("clock_jump_pending_seconds",
+		"Length of a wall clock jump or of downtime that does not count towards expiry yet.", s.pendingJump.Seconds())
 	counter("elected_total", "Elections won by this replica.", &c.elected)
 	counter("overloaded_total", "Commands refused because the proposal queue was full.", &c.overloaded)
-	counter("watchdog_handovers_total", "Times that this replica handed over because it was stalled as leader.", &c.handovers)
+	counter("watchdog_handovers_total", "Times that this replica handed over leadership because it was stalled.", &c.handovers)
 	counter("transfers_failed_total", "Snapshot transfers that were interrupted.", &c.transfers.Failed)
 	counter("transfer_bytes_total", "Snapshot bytes sent to other replicas.", &c.transfers.BytesSent)
 	counter("installed_total", "Snapshots installed from a leader.", &c.transfers.Installed)

@@ -48,7 +48,8 @@ var (
 	descMembers   = prometheus.NewDesc("posthouse_cluster_members", "Nodes in the member list.", nil, nil)
 	descMember    = prometheus.NewDesc("posthouse_cluster_member_info", "1 for each node in the member list.", []string{"member"}, nil)
 	descHasLeader = prometheus.NewDesc("posthouse_cluster_has_leader",
-		"1 if this member knows a leader of the group. Every member reports every group, whether it stores it or not.", []string{"group"}, nil)
+		"1 if this member knows a leader of the Raft group. Every member reports every group, even without a replica.",
+		[]string{"group"}, nil)
 	descShards = prometheus.NewDesc("posthouse_cluster_member_shards", "Shards in which this member votes.", nil, nil)
 	descMoves  = prometheus.NewDesc("posthouse_cluster_moves",
 		"Replicas that have yet to move, by state: planned, moving or blocked.", []string{"state"}, nil)

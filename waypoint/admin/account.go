@@ -15,19 +15,19 @@ func (c *Client) Account(ctx context.Context, ref NameRef) (Account, error) {
 type Account struct {
 	Name              string          `json:"name" doc:"User name."`
 	Removed           bool            `json:"removed,omitempty" doc:"The user does not exist, but subscriptions or queues are charged to its name."`
-	Logins            []Login         `json:"logins,omitempty" doc:"The issuers' tokens that log in as the user."`
+	Logins            []Login         `json:"logins,omitempty" doc:"The issuer tokens that can log in as this user."`
 	Usage             []ResourceUsage `json:"usage" doc:"The resources of the whole cluster, followed by those of each node."`
-	Unreachable       []Unreachable   `json:"unreachable,omitempty" doc:"Nodes whose resources are missing."`
+	Unreachable       []Unreachable   `json:"unreachable,omitempty" doc:"Nodes that did not respond, so their usage is missing."`
 	UnreachableShards []uint32        `json:"unreachableShards,omitempty" doc:"Shards whose part of the usage is missing."`
 }
 
 // ResourceUsage is what one user holds of one resource.
 type ResourceUsage struct {
-	Resource string `json:"resource" doc:"Its name, as in refusals."`
+	Resource string `json:"resource" doc:"The resource's name, as it appears in error messages."`
 	Node     string `json:"node,omitempty" doc:"Absent for a resource of the whole cluster."`
 	Bytes    bool   `json:"bytes,omitempty" doc:"The amounts are bytes, not counts."`
-	Used     int64  `json:"used" doc:"What the user holds, or -1 if it has reserved an unlimited amount."`
-	CapName  string `json:"capName,omitempty" doc:"The field of the policy that can cap it."`
+	Used     int64  `json:"used" doc:"The amount in use, or -1 if the user has reserved an unlimited amount."`
+	CapName  string `json:"capName,omitempty" doc:"The policy field that caps this resource."`
 	Cap      int64  `json:"cap,omitempty" doc:"The most that this user may hold. Absent if unlimited."`
 	Bound    int64  `json:"bound,omitempty" doc:"The most that all users may hold together. Absent if unlimited."`
 }
@@ -72,7 +72,7 @@ type AccountSummary struct {
 	Connections   uint64        `json:"connections" doc:"Its connections at all nodes."`
 	Links         uint64        `json:"links" doc:"Its links at all nodes."`
 	Subscriptions uint64        `json:"subscriptions" doc:"Its durable subscriptions and created queues."`
-	Fullest       ResourceUsage `json:"fullest,omitzero" doc:"The resource nearest to its limit, except for those of single shards."`
+	Fullest       ResourceUsage `json:"fullest,omitzero" doc:"The resource nearest to its limit. Per-shard resources are ignored."`
 }
 
 // Consider makes u the fullest resource if it is nearer to its limit than the current one.

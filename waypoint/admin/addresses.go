@@ -53,7 +53,7 @@ type AddressSummary struct {
 	Subscribers   int       `json:"subscribers" doc:"Receiving links, including those with a matching pattern."`
 	Subscriptions int       `json:"subscriptions" doc:"Its queue and durable subscriptions, including those with a matching pattern."`
 	Unrouted      uint64    `json:"unrouted" doc:"Messages that had no receiver, as far as the nodes remember."`
-	LastUnrouted  time.Time `json:"lastUnrouted,omitzero" doc:"When the last of them was published."`
+	LastUnrouted  time.Time `json:"lastUnrouted,omitzero" doc:"When the last unrouted message was published."`
 }
 
 // ReachesNoOne reports whether messages have gone unrouted, and the address still has no receiver.
@@ -90,15 +90,15 @@ type Address struct {
 type Refusal struct {
 	UnroutedSource
 	Address string `json:"address" doc:"Where the messages were sent."`
-	Error   string `json:"error" doc:"Why the last one was refused, up to 300 bytes."`
+	Error   string `json:"error" doc:"Why the last message was refused, up to 300 bytes."`
 }
 
 // UnroutedSource counts the messages of one user at one node that had no receiver, or that a Refusal describes.
 type UnroutedSource struct {
 	Node        string    `json:"node" doc:"The node that the publishers were connected to."`
-	User        string    `json:"user" doc:"Their user."`
-	ContainerID string    `json:"containerId" doc:"The AMQP container ID of the last one, up to 96 bytes."`
+	User        string    `json:"user" doc:"The publishers' user."`
+	ContainerID string    `json:"containerId" doc:"The AMQP container ID of the last publisher, up to 96 bytes."`
 	Messages    uint64    `json:"messages" doc:"Number of messages."`
-	First       time.Time `json:"first" doc:"When the first was published."`
-	Last        time.Time `json:"last" doc:"When the last was published."`
+	First       time.Time `json:"first" doc:"When the first message was published."`
+	Last        time.Time `json:"last" doc:"When the last message was published."`
 }

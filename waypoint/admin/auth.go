@@ -50,7 +50,7 @@ type User struct {
 	Roles       []string `json:"roles" doc:"The user has the permissions of all these roles, and no others."`
 	HasPassword bool     `json:"hasPassword" doc:"False if the user logs in only with a client certificate or a token."`
 	Tokens      int      `json:"tokens" doc:"Number of API tokens."`
-	Passwords   []string `json:"passwords,omitempty" doc:"Names the current password, and then the old one, as a connection's credential does."`
+	Passwords   []string `json:"passwords,omitempty" doc:"IDs of the current and the old password, as in a connection's credential."`
 	Revokes     []string `json:"revokes,omitempty" doc:"Only from update-user: the passwords that the change makes invalid."`
 }
 
@@ -78,7 +78,7 @@ type UpdateUserRequest struct {
 	Roles    *[]string `json:"roles,omitempty" doc:"Replaces the user's roles."`
 
 	KeepOldPassword   bool `json:"keepOldPassword,omitempty" doc:"The password that is replaced stays valid. A user can have two."`
-	RetireOldPassword bool `json:"retireOldPassword,omitempty" doc:"Remove the password that an earlier request has kept."`
+	RetireOldPassword bool `json:"retireOldPassword,omitempty" doc:"Remove the old password that keepOldPassword left valid."`
 	DryRun            bool `json:"-" query:"dry-run" doc:"Report the result, and change nothing."`
 }
 
@@ -152,7 +152,7 @@ type Token struct {
 	Description string     `json:"description,omitempty" doc:"What it is for."`
 	Created     time.Time  `json:"created" doc:"Creation time."`
 	Expires     *time.Time `json:"expires,omitempty" doc:"Absent if it never expires."`
-	Secret      string     `json:"secret,omitempty" doc:"The bearer token. Only its creation returns it."`
+	Secret      string     `json:"secret,omitempty" doc:"The bearer token. It is returned only when the token is created."`
 }
 
 // Tokens lists the API tokens of all users, without their secrets.
@@ -188,7 +188,7 @@ func (c *Client) DeleteToken(ctx context.Context, req DeleteTokenRequest) (Token
 type RouterGrant struct {
 	Name      string   `json:"name" doc:"Node name. A final * matches any suffix, and the longest matching name applies."`
 	Interior  bool     `json:"interior,omitempty" doc:"Admit an interior router, which can affect routing, instead of an edge."`
-	Users     []string `json:"users,omitempty" doc:"Users that may connect; it gets their verifiers. A final * matches any suffix."`
+	Users     []string `json:"users,omitempty" doc:"Users that may connect. The router gets their verifiers. A final * matches any suffix."`
 	Addresses []string `json:"addresses,omitempty" doc:"Address patterns that it may publish to, receive from and forward."`
 }
 

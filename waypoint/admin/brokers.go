@@ -19,10 +19,10 @@ const (
 type Broker struct {
 	Name           string   `json:"name" doc:"The broker's name."`
 	URLs           []string `json:"urls" doc:"The URLs of its nodes."`
-	Site           string   `json:"site" doc:"This cluster's name there, if the broker is a Posthouse hub."`
+	Site           string   `json:"site" doc:"This cluster's name at the hub, if the broker is a Posthouse hub."`
 	Hostname       string   `json:"hostname,omitempty" doc:"The hostname in the open frame, which selects a virtual host."`
 	User           string   `json:"user,omitempty" doc:"The user that logs in."`
-	HasCA          bool     `json:"hasCA" doc:"A CA of its own verifies the broker, instead of the system's roots."`
+	HasCA          bool     `json:"hasCA" doc:"The broker is verified with a custom CA, not the system's roots."`
 	HasCertificate bool     `json:"hasCertificate" doc:"Posthouse presents a client certificate."`
 }
 
@@ -36,7 +36,7 @@ type BrokerList struct {
 // BrokerRuleStatus is a rule with its bridges.
 type BrokerRuleStatus struct {
 	model.BrokerRule
-	Bridges []Bridge `json:"bridges" doc:"One for each direction. There are more while the rule moves to another node."`
+	Bridges []Bridge `json:"bridges" doc:"One bridge per direction, or more while the rule moves to another node."`
 }
 
 // Problem describes why the rule does not move messages, or returns "" if it does or only lacks consumers.
@@ -75,13 +75,13 @@ type Bridge struct {
 	Node      string           `json:"node,omitempty" doc:"The node that runs it."`
 	URL       string           `json:"url,omitempty" doc:"The broker's URL that it is connected to."`
 
-	LastError     string    `json:"lastError,omitempty" doc:"The last failure, which may be over."`
+	LastError     string    `json:"lastError,omitempty" doc:"The last failure, which may have been resolved."`
 	LastErrorTime time.Time `json:"lastErrorTime,omitzero" doc:"When that happened."`
 
 	Unsettled int    `json:"unsettled" doc:"Messages that wait for an outcome."`
 	Accepted  uint64 `json:"accepted" doc:"Messages that were forwarded and accepted."`
 	Discarded uint64 `json:"discarded" doc:"Accepted messages of a forwarding rule that had no subscriber at the receiving side."`
-	Refused   uint64 `json:"refused" doc:"Other outcomes. A message that is retried counts each time."`
+	Refused   uint64 `json:"refused" doc:"Messages that were not accepted. A retried message counts each time."`
 	Looped    uint64 `json:"looped" doc:"Messages that were not forwarded, because they had passed the address before."`
 	Rate      Rate   `json:"rate" doc:"Accepted messages during the last seconds."`
 
@@ -122,7 +122,7 @@ func (c *BrokerRuleChange) WaitsFor() string {
 type BacklogAtRisk struct {
 	Name     string `json:"name" doc:"Subscription name."`
 	Owner    string `json:"owner" doc:"The subscription's owner."`
-	Overflow string `json:"overflow" doc:"What it does at a limit."`
+	Overflow string `json:"overflow" doc:"The subscription's overflow mode."`
 }
 
 // UpdateBrokerRule disables or enables a rule.

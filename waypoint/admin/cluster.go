@@ -24,7 +24,7 @@ type Node struct {
 
 	Upstream    string     `json:"upstream,omitempty" doc:"For an edge router, the interior router it is connected to."`
 	Partitioned bool       `json:"partitioned" doc:"The node has no lease, so it may not know the newest subscriptions."`
-	StaleSince  *time.Time `json:"staleSince,omitempty" doc:"Since when the node has used a policy that may be out of date."`
+	StaleSince  *time.Time `json:"staleSince,omitempty" doc:"Since when the node's policy may have been out of date."`
 
 	Ready   bool     `json:"ready" doc:"The node serves durable traffic, has caught up since it started, and votes."`
 	Reasons []string `json:"reasons,omitempty" doc:"Why the node is not ready."`
@@ -63,30 +63,30 @@ func (c *Client) ClusterDetails(ctx context.Context) (Cluster, error) {
 
 // ClusterRequest selects what a Cluster contains.
 type ClusterRequest struct {
-	Details bool `json:"-" query:"details" doc:"Also query each member, for its status and the conditions that only it knows."`
+	Details bool `json:"-" query:"details" doc:"Also query each member for its own status and its local conditions."`
 }
 
 // Cluster is one member's view of the cluster.
 type Cluster struct {
 	ID      string   `json:"id" doc:"Cluster ID."`
-	Node    string   `json:"node" doc:"The member whose view this is."`
+	Node    string   `json:"node" doc:"The member that reports this status."`
 	Version uint64   `json:"version" doc:"Version of the member list. It is 0 until this node has formed or joined the cluster."`
 	Nodes   []Member `json:"nodes" doc:"The members, by name."`
 	Removed []string `json:"removed,omitempty" doc:"Names of former members."`
 	Groups  []Group  `json:"groups" doc:"The Raft groups: meta, then the shards."`
 
 	Replicas int           `json:"replicas" doc:"How many members store each shard. 0 means all of them."`
-	Moves    []ReplicaMove `json:"moves,omitempty" doc:"The replicas that have yet to move, those that are moving first."`
+	Moves    []ReplicaMove `json:"moves,omitempty" doc:"The replicas that have yet to move. Moves in progress come first."`
 	Zones    []Zone        `json:"zones,omitempty" doc:"The zones of the members, by name."`
 
 	FeatureLevel      uint32 `json:"featureLevel" doc:"The feature level at which the cluster runs."`
 	FailuresTolerated int    `json:"failuresTolerated" doc:"How many more members can fail before some group loses its quorum."`
 
 	Health     string      `json:"health" doc:"healthy, degraded, or the kind of the first critical condition."`
-	Degraded   bool        `json:"degraded" doc:"No node should be stopped now. Warnings and cannot-store do not cause that."`
-	Conditions []Condition `json:"conditions" doc:"What an operator should know, the most urgent first. Complete only with details."`
+	Degraded   bool        `json:"degraded" doc:"No node should be stopped now. Warnings and cannot-store do not set this."`
+	Conditions []Condition `json:"conditions" doc:"Current problems, the most urgent first. Complete only with details."`
 
-	FeatureLevelBlockers []string `json:"featureLevelBlockers,omitempty" doc:"Why the level stays below one that a member supports."`
+	FeatureLevelBlockers []string `json:"featureLevelBlockers,omitempty" doc:"Why the feature level cannot be raised yet."`
 	NextFeatureLevel     uint32   `json:"nextFeatureLevel,omitempty" doc:"The higher level that all members are ready for, if any."`
 }
 
@@ -142,7 +142,7 @@ func (s MemberState) Healthy() bool { return s == MemberVoter || s == MemberDrai
 // Member is a node that holds replicas.
 type Member struct {
 	Name        string      `json:"name" doc:"Node name."`
-	Zone        string      `json:"zone,omitempty" doc:"Its setting zone."`
+	Zone        string      `json:"zone,omitempty" doc:"The member's zone setting."`
 	State       MemberState `json:"state" doc:"The first that applies of leaving, refused, down, damaged, joining, behind, drained and voter."`
 	Drained     bool        `json:"drained,omitempty" doc:"It has been drained, whatever its state."`
 	Raft        string      `json:"raft,omitempty" doc:"Address of its Raft port."`
@@ -171,7 +171,7 @@ type Group struct {
 	Problem  string    `json:"problem,omitempty" doc:"Why the group has no leader. Absent if it has one."`
 
 	Voters            []string `json:"voters" doc:"The nodes that vote in the group's Raft configuration, whether live or not."`
-	FailuresTolerated int      `json:"failuresTolerated" doc:"Healthy voters that all reach each other, beyond a quorum. 0 without a leader."`
+	FailuresTolerated int      `json:"failuresTolerated" doc:"How many more voters can fail without loss of quorum. 0 without a leader."`
 	PreferredLeader   string   `json:"preferredLeader,omitempty" doc:"The node that leads once the leaders are balanced."`
 
 	Placement []string `json:"placement,omitempty" doc:"The members that store it after the started moves. Absent if all members do."`
@@ -212,7 +212,7 @@ type Replica struct {
 	Damaged    bool   `json:"damaged,omitempty" doc:"It has lost data, and does not serve until it is copied from the others."`
 	Problem    string `json:"problem,omitempty" doc:"Describes the damage, or why the replica has stopped."`
 
-	Differs     bool      `json:"differs,omitempty" doc:"The last comparison found that its state is not that of the majority."`
+	Differs     bool      `json:"differs,omitempty" doc:"The last comparison found that its state differs from the majority's."`
 	Compared    time.Time `json:"compared,omitzero" doc:"When the group's replicas were last compared."`
 	Comparing   bool      `json:"comparing,omitempty" doc:"A comparison with this replica is requested or under way."`
 	HashedBytes int64     `json:"hashedBytes,omitempty" doc:"Bytes of its state that the latest comparison has read so far."`
@@ -233,7 +233,7 @@ type ReplicaMove struct {
 
 // Zone is a set of members that may fail together.
 type Zone struct {
-	Name     string   `json:"name" doc:"The members' setting zone."`
+	Name     string   `json:"name" doc:"Zone name, from the members' zone setting."`
 	Nodes    []string `json:"nodes" doc:"Names of the members."`
 	NeededBy []uint32 `json:"neededBy,omitempty" doc:"The groups that would have no quorum if the zone failed now. 0 is meta."`
 }

@@ -83,7 +83,7 @@ type Connection struct {
 	Remote      string    `json:"remote" doc:"The client's network address."`
 	TLS         string    `json:"tls,omitempty" doc:"TLS version. Absent without TLS."`
 	SASL        string    `json:"sasl,omitempty" doc:"SASL mechanism. Absent without SASL."`
-	Credential  string    `json:"credential,omitempty" doc:"What the client logged in with, such as password ID, certificate SERIAL, or both."`
+	Credential  string    `json:"credential,omitempty" doc:"The credential used to log in: password ID, certificate SERIAL, or both."`
 	Since       time.Time `json:"since" doc:"When the connection opened."`
 
 	IdleTimeout       string `json:"idleTimeout,omitempty" doc:"How long the node lets the client be silent."`
@@ -162,12 +162,12 @@ type Link struct {
 	Withheld   uint32 `json:"withheld,omitempty" doc:"Publisher credit withheld because disk or memory is low."`
 	Window     uint32 `json:"window" doc:"Transfers that the session window still allows."`
 	Queued     int    `json:"queued,omitempty" doc:"Deliveries waiting to be written to the client."`
-	Waiting    int    `json:"waiting,omitempty" doc:"Messages waiting for credit or, from a publisher, to be stored."`
+	Waiting    int    `json:"waiting,omitempty" doc:"Messages waiting for credit or, on a publisher link, for storage."`
 	Backlog    uint64 `json:"backlog,omitempty" doc:"Backlog of the durable subscription."`
 	Available  uint32 `json:"available,omitempty" doc:"Messages that the publisher reports as waiting for credit."`
 	Unsettled  int    `json:"unsettled" doc:"Deliveries that are currently unsettled."`
 	Deliveries uint64 `json:"deliveries" doc:"Deliveries since the link attached."`
-	Dropped    uint64 `json:"dropped,omitempty" doc:"Messages dropped because too many waited, or for too long."`
+	Dropped    uint64 `json:"dropped,omitempty" doc:"Messages dropped because too many were waiting, or they waited too long."`
 
 	Stalled *LinkStall `json:"stalled,omitempty" doc:"Present while the link has work and makes no progress."`
 }

@@ -30,7 +30,7 @@ type Drops struct {
 	Groups   []DropGroup `json:"groups" doc:"The latest 500 groups, oldest first."`
 	Omitted  uint64      `json:"omitted,omitempty" doc:"Number of earlier groups."`
 	Total    DropGroup   `json:"total" doc:"The sum of all groups, including the omitted ones."`
-	Shortage string      `json:"shortage,omitempty" doc:"Why less is kept than the limits allow: disk or quota."`
+	Shortage string      `json:"shortage,omitempty" doc:"Why fewer messages are recoverable than the limits allow: disk or quota."`
 }
 
 // DropGroup describes drops that have one cause and are close in time.
@@ -41,7 +41,7 @@ type DropGroup struct {
 	From    uint64     `json:"from" doc:"Lower bound of their sequence numbers."`
 	Through uint64     `json:"through" doc:"Upper bound. The range can include other messages of the shard."`
 	Amount
-	Recoverable Amount `json:"recoverable" doc:"The part that can still be redelivered."`
+	Recoverable Amount `json:"recoverable" doc:"The dropped messages that can still be redelivered."`
 	Redelivered uint64 `json:"redelivered" doc:"Number of messages that were redelivered."`
 	Moved       uint64 `json:"moved,omitempty" doc:"Number of messages that went to or from a dead-letter queue."`
 	TotalsOnly  bool   `json:"totalsOnly,omitempty" doc:"The log has only these totals, and no longer lists the individual messages."`
@@ -57,7 +57,7 @@ type RedeliverRequest struct {
 	LeaveRoom bool   `json:"-" query:"leave-room" doc:"Fill the backlog only to half of its limits, to leave room for new messages."`
 	DryRun    bool   `json:"-" query:"dry-run" doc:"Count the page's messages, whether or not they fit, and change nothing."`
 
-	CountedMessages uint64 `json:"-" query:"counted-messages" doc:"For a dry run: the messages of the earlier pages, which take room."`
+	CountedMessages uint64 `json:"-" query:"counted-messages" doc:"For a dry run: the number of messages counted on earlier pages."`
 	CountedBytes    uint64 `json:"-" query:"counted-bytes" doc:"Their size."`
 }
 
@@ -75,7 +75,7 @@ type RedeliverPage struct {
 	Amount
 	Next     uint64 `json:"next,omitempty" doc:"The value of from for the next page. Absent on the last page."`
 	Full     string `json:"full,omitempty" doc:"Why the next message does not fit: max-messages, max-bytes, disk, suspended or memory."`
-	Fitting  uint64 `json:"fitting,omitempty" doc:"For a dry run: how many of the messages fit. full is about the first that does not."`
+	Fitting  uint64 `json:"fitting,omitempty" doc:"For a dry run: how many messages fit. full says why the next one does not."`
 	TooLarge uint64 `json:"tooLarge,omitempty" doc:"Messages that stay recoverable, because each alone exceeds max-bytes."`
 	Total    uint64 `json:"total" doc:"Messages ever redelivered to the subscription. Unlike messages, it is exact after a retry."`
 

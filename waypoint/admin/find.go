@@ -31,7 +31,7 @@ type Finding struct {
 	Name        string `json:"name" doc:"Subscription name."`
 	Owner       string `json:"owner" doc:"The user that owns the subscription; $operator for a queue."`
 	State       string `json:"state" doc:"One of the message states that the overview lists."`
-	Conditional bool   `json:"conditional,omitempty" doc:"The state holds if the message was for this subscription, which is not known."`
+	Conditional bool   `json:"conditional,omitempty" doc:"state applies only if the message matched the subscription, which is unknown."`
 	DropState   string `json:"dropState,omitempty" doc:"For a drop: recoverable, erased, redelivered, dead-lettered or requeued."`
 	DropInfo
 }

@@ -17,7 +17,7 @@ type Issuer struct {
 	Audience   string     `json:"audience" doc:"The aud claim that a token must have."`
 	Keys       []string   `json:"keys" doc:"The IDs of the keys in use."`
 	StaticKeys bool       `json:"staticKeys,omitempty" doc:"The keys come from the manifest, and are not fetched."`
-	FetchedAt  *time.Time `json:"fetchedAt,omitempty" doc:"The last successful fetch. Absent if meta's current leader has had none."`
+	FetchedAt  *time.Time `json:"fetchedAt,omitempty" doc:"The last successful fetch. Absent if the current meta leader has had none."`
 	Error      string     `json:"error,omitempty" doc:"Why the latest fetch has failed."`
 }
 

@@ -45,17 +45,17 @@ func policySections() []string {
 // Manifest describes what operators configure in a cluster. Each object in it is complete: a field that it omits is
 // unset.
 type Manifest struct {
-	Sections []string `json:"sections" doc:"The sections that it describes, named as in a manifest file. The others are left alone."`
+	Sections []string `json:"sections" doc:"The sections to apply, named as in a manifest file. Other sections stay unchanged."`
 
 	Policy        PolicyDocument              `json:"policy" doc:"As in get-policy: default, policies, default-user, and the users' caps."`
 	Roles         []CreateRoleRequest         `json:"roles,omitempty" doc:"The roles that are not built in."`
 	Issuers       []ManifestIssuer            `json:"issuers,omitempty" doc:"The token issuers."`
-	Users         []ManifestUser              `json:"users,omitempty" doc:"The users. If there is none, no user is pruned."`
+	Users         []ManifestUser              `json:"users,omitempty" doc:"The users. If the list is empty, no user is pruned."`
 	Routers       []RouterGrant               `json:"routers,omitempty" doc:"The router grants."`
 	Subscriptions []CreateSubscriptionRequest `json:"subscriptions,omitempty" doc:"Durable subscriptions, with the operator's limits."`
 	Queues        []ManifestQueue             `json:"queues,omitempty" doc:"Queues, with the operator's limits."`
 	Brokers       []ManifestBroker            `json:"brokers,omitempty" doc:"The external brokers."`
-	BrokerRules   []model.BrokerRule          `json:"brokerRules,omitempty" doc:"Their rules."`
+	BrokerRules   []model.BrokerRule          `json:"brokerRules,omitempty" doc:"The broker rules."`
 
 	RevokedCertificates []RevokedCertificate `json:"revokedCertificates,omitempty" doc:"Client certificates to revoke. They are never pruned."`
 }
@@ -79,7 +79,7 @@ type ManifestUser struct {
 	Password    Secret   `json:"password,omitzero" doc:"Absent if the user logs in only with a client certificate or a token."`
 	OldPassword Secret   `json:"oldPassword,omitzero" doc:"A second valid password, while clients move to the first."`
 
-	Logins []Login `json:"logins,omitempty" doc:"The issuers' tokens that log in as the user."`
+	Logins []Login `json:"logins,omitempty" doc:"The issuer tokens that can log in as this user."`
 }
 
 // ManifestQueue is a queue in a manifest.
@@ -108,9 +108,9 @@ func (c *Client) Manifest(ctx context.Context) (Manifest, error) {
 
 // ApplyRequest is the request of Client.Apply.
 type ApplyRequest struct {
-	Manifest Manifest `json:"manifest" secret:"true" doc:"The wanted state."`
+	Manifest Manifest `json:"manifest" secret:"true" doc:"The desired state."`
 	Prune    bool     `json:"prune,omitempty" doc:"Also delete the objects that its sections do not list."`
-	Plan     string   `json:"plan,omitempty" doc:"The plan of a dry run. If the changes would now be others, the request is a conflict."`
+	Plan     string   `json:"plan,omitempty" doc:"The plan from a dry run. If the changes now differ from it, the request is a conflict."`
 	DryRun   bool     `json:"-" query:"dry-run" doc:"Report the changes and their effect, and change nothing."`
 
 	Delete ObjectRef `json:"delete,omitzero" doc:"One object to delete, as pruning would. The manifest must then be empty."`
@@ -143,10 +143,10 @@ type ApplyResult struct {
 	DryRun    bool      `json:"dryRun,omitempty" doc:"Nothing was changed."`
 	Error     string    `json:"error,omitempty" doc:"Why the manifest was not applied, or only in part."`
 	Condition string    `json:"condition,omitempty" doc:"The AMQP error condition of that error."`
-	Problems  []Problem `json:"problems,omitempty" doc:"What is wrong with the manifest. If there is any, nothing was changed."`
+	Problems  []Problem `json:"problems,omitempty" doc:"Errors in the manifest. If there are any, nothing was changed."`
 	Plan      string    `json:"plan,omitempty" doc:"Identifies the list of changes."`
 	Changes   []Change  `json:"changes" doc:"One for each object that is listed or pruned."`
-	Warnings  []string  `json:"warnings,omitempty" doc:"What is allowed, but may not be intended."`
+	Warnings  []string  `json:"warnings,omitempty" doc:"Settings that are valid, but may be unintended."`
 
 	Effect      PolicyChange       `json:"effect,omitzero" doc:"The joint effect of the new policy and the new limits."`
 	BrokerRules []BrokerRuleChange `json:"brokerRules,omitempty" doc:"The rules that start, change, or get another backlog to fill."`
@@ -191,7 +191,7 @@ type Change struct {
 	Owner   string        `json:"owner,omitempty" doc:"A subscription's owner."`
 	Action  string        `json:"action" enum:"created,changed,unchanged,deleted" doc:"What happens to it."`
 	Fields  []FieldChange `json:"fields,omitempty" doc:"The fields that differ. Secrets are not shown."`
-	Loss    string        `json:"loss,omitempty" doc:"What the change destroys, apart from the result's effect."`
+	Loss    string        `json:"loss,omitempty" doc:"What the change destroys, in addition to the result's effect."`
 	Revokes []string      `json:"revokes,omitempty" doc:"The passwords or the certificate whose connections the change closes."`
 	Drops   uint64        `json:"drops,omitempty" doc:"The number of messages in a subscription that is deleted."`
 	Pending bool          `json:"pending,omitempty" doc:"The request failed before this change was confirmed."`

@@ -25,7 +25,7 @@ type ChangeMembersRequest struct {
 	Replicas  *int     `json:"replicas,omitempty" doc:"How many members store each shard from now on: 3, 5, or 0 for all of them."`
 	DryRun    bool     `json:"-" query:"dry-run" doc:"Check the change, and change nothing."`
 
-	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"Finish an upgrade by raising the feature level to this one. There is no way back."`
+	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"Finish an upgrade by raising the feature level to this value. Irreversible."`
 }
 
 // Peer is the name and the addresses of a member, as in the setting cluster.nodes.
@@ -45,5 +45,5 @@ type MemberChange struct {
 	Warnings []string      `json:"warnings,omitempty" doc:"Weaknesses of the placement once the change has finished."`
 
 	ToleratedBefore int `json:"failuresToleratedBefore" doc:"How many more failures the cluster tolerated before the change."`
-	ToleratedAfter  int `json:"failuresToleratedAfter" doc:"The same once the change has finished, if no member fails or returns."`
+	ToleratedAfter  int `json:"failuresToleratedAfter" doc:"How many it tolerates after the change, if no member fails or returns."`
 }

@@ -34,10 +34,10 @@ type PeekRequest struct {
 	Count uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default: 10. A page holds at most 100."`
 
 	Selector  string `json:"-" query:"selector" doc:"Return only the messages that match this JMS selector."`
-	MessageID string `json:"-" query:"message-id" doc:"Return only the messages with this message-id. It searches as a selector does."`
+	MessageID string `json:"-" query:"message-id" doc:"Return only the messages with this message-id. Searches like a selector."`
 	DroppedBy string `json:"-" query:"dropped-by" doc:"Return only the dead letters of this subscription. It searches as a selector does."`
 
-	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are recoverable, instead of the backlog."`
+	Dropped bool `json:"-" query:"dropped" doc:"Read the recoverable messages instead of the backlog."`
 	DropFilter
 }
 
@@ -69,11 +69,11 @@ type Message struct {
 	Expires  *time.Time `json:"expires,omitempty" doc:"When its time to live ends."`
 	Size     uint64     `json:"size" doc:"Size of the encoded message."`
 	State    string     `json:"state" doc:"Delivery state. The peek operation lists the values."`
-	Since    *time.Time `json:"since,omitempty" doc:"When a message that is in flight was delivered, or a dropped one dropped."`
+	Since    *time.Time `json:"since,omitempty" doc:"When the message was delivered (if in flight) or dropped (if dropped)."`
 	Failures uint32     `json:"failures,omitempty" doc:"Number of failed deliveries."`
 
 	Message    json.RawMessage `json:"message" doc:"Its sections by their AMQP names, with up to 4 KiB of a text body."`
-	Text       string          `json:"text" doc:"The same as one line, with a shorter body."`
+	Text       string          `json:"text" doc:"The message as one line of text, with a shorter body."`
 	DeadLetter *DeadLetter     `json:"deadLetter,omitempty" doc:"Its origin, if it is a dead letter."`
 	DropInfo
 }
@@ -92,7 +92,7 @@ type ExportRequest struct {
 	Offset uint64 `json:"-" query:"offset" doc:"Bytes to skip of the message at that sequence number."`
 	Count  uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default and upper bound: 100."`
 
-	Dropped bool `json:"-" query:"dropped" doc:"Read the dropped messages that are recoverable, instead of the backlog."`
+	Dropped bool `json:"-" query:"dropped" doc:"Read the recoverable messages instead of the backlog."`
 	DropFilter
 }
 
@@ -123,7 +123,7 @@ type MessagePart struct {
 type SkipRequest struct {
 	SubscriptionRef
 	Seq    uint64 `json:"-" path:"seq" minimum:"1" doc:"The message's sequence number."`
-	Erase  bool   `json:"-" query:"erase" doc:"Neither keep nor dead-letter the message. It may be one that was dropped earlier."`
+	Erase  bool   `json:"-" query:"erase" doc:"Delete the message permanently, without dead-lettering. Also erases a recoverable message."`
 	DryRun bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
 }
 
@@ -136,7 +136,7 @@ func (c *Client) Skip(ctx context.Context, req SkipRequest) (DropResult, error) 
 type PurgeRequest struct {
 	SubscriptionRef
 	Through uint64 `json:"-" query:"through" minimum:"1" doc:"The last sequence number to drop. Default: the subscription's lastSeq."`
-	Keep    bool   `json:"-" query:"keep" doc:"Keep the messages for redelivery. By default they are erased, along with earlier drops."`
+	Keep    bool   `json:"-" query:"keep" doc:"Leave the messages recoverable. By default they and all recoverable messages are erased."`
 	DryRun  bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
 }
 
@@ -149,7 +149,7 @@ func (c *Client) Purge(ctx context.Context, req PurgeRequest) (DropResult, error
 type DropResult struct {
 	Name     string `json:"name" doc:"Subscription name."`
 	Messages uint64 `json:"messages" doc:"Number of messages that this request dropped, or would drop."`
-	Erased   uint64 `json:"erased,omitempty" doc:"Number of earlier drops that it erased, or would erase."`
+	Erased   uint64 `json:"erased,omitempty" doc:"Number of recoverable messages that were erased, or would be."`
 	NotFound bool   `json:"notFound,omitempty" doc:"The message to skip is not in the backlog."`
 	DryRun   bool   `json:"dryRun,omitempty" doc:"Nothing was dropped."`
 	Bytes    uint64 `json:"bytes,omitempty" doc:"In a dry run, the size of the messages."`
@@ -172,7 +172,7 @@ type DeadLetterQueue struct {
 // DeadLetter records which subscription dead-lettered a message, and why.
 type DeadLetter struct {
 	Reason       string    `json:"reason" doc:"rejected, max-deliveries or expired."`
-	Error        string    `json:"error,omitempty" doc:"The error with which the subscriber rejected it or last failed it."`
+	Error        string    `json:"error,omitempty" doc:"The error from the subscriber's rejection or last failed delivery."`
 	Address      string    `json:"address" doc:"The original address."`
 	Subscription string    `json:"subscription" doc:"The original subscription."`
 	Owner        string    `json:"owner" doc:"Owner of that subscription."`

@@ -14,8 +14,8 @@ func (c *Client) Network(ctx context.Context) (Network, error) {
 // Network is one interior router's view of the router network.
 type Network struct {
 	ID         string        `json:"id" doc:"Cluster ID."`
-	Node       string        `json:"node" doc:"The router whose view this is."`
-	StaleSince *time.Time    `json:"staleSince,omitempty" doc:"Since when it has used a policy that may be out of date."`
+	Node       string        `json:"node" doc:"The router that reports this topology."`
+	StaleSince *time.Time    `json:"staleSince,omitempty" doc:"Since when the router's policy may have been out of date."`
 	Nodes      []NetworkNode `json:"nodes" doc:"All interior routers."`
 
 	DuplicateEdges map[string][]string `json:"duplicateEdges,omitempty" doc:"Edge names connected to several routers at once."`
@@ -147,6 +147,6 @@ type NodeRates struct {
 	Node        string          `json:"node" doc:"Node name."`
 	Connections int             `json:"connections" doc:"Client connections. An edge router counts as one."`
 	In          []float32       `json:"in" doc:"Messages per second from clients: one entry per 5 seconds, oldest first."`
-	Out         []float32       `json:"out" doc:"Messages per second to clients, likewise."`
-	To          map[string]Rate `json:"to" doc:"The latest rate to each neighbor: direct messages, and all bytes but Raft's."`
+	Out         []float32       `json:"out" doc:"Messages per second to clients, in the same format as in."`
+	To          map[string]Rate `json:"to" doc:"The latest rate to each neighbor: direct messages, and all bytes except Raft traffic."`
 }

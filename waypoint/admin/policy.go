@@ -79,10 +79,10 @@ type LimitsChange struct {
 	Owner   string        `json:"owner" doc:"The subscription's owner."`
 	Address string        `json:"address" doc:"The subscription's address."`
 	Limits  []FieldChange `json:"limits" doc:"The limits that change."`
-	Lowers  string        `json:"lowers,omitempty" doc:"Describes those that become lower, for people."`
+	Lowers  string        `json:"lowers,omitempty" doc:"A human-readable description of the limits that are lowered."`
 	Expires bool          `json:"expires,omitempty" doc:"It is removed at once: it has been idle for expires-after."`
 	Drops   uint64        `json:"drops" doc:"Messages that are dropped at once."`
-	Error   string        `json:"error,omitempty" doc:"Why drops is unknown."`
+	Error   string        `json:"error,omitempty" doc:"Why the number of dropped messages is unknown."`
 }
 
 // OrphanedQueue is a queue whose address a new policy makes a topic. Its consumers are detached, and its backlog stays

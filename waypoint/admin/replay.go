@@ -19,7 +19,7 @@ type SeekResult struct {
 	DryRun bool   `json:"dryRun,omitempty" doc:"Nothing was changed."`
 
 	Backlog  Amount `json:"backlog" doc:"The backlog after the seek."`
-	Replayed Amount `json:"replayed" doc:"The part of it that was not in the backlog before."`
+	Replayed Amount `json:"replayed" doc:"The part of the new backlog that was not in the old backlog."`
 	Skipped  Amount `json:"skipped" doc:"The part of the old backlog that is dropped, with the cause seek."`
 
 	FirstSeq    uint64     `json:"firstSeq,omitempty" doc:"Sequence number of the next message. Absent if the backlog is empty."`
@@ -55,8 +55,8 @@ func (c *Client) Retentions(ctx context.Context) ([]Retention, error) {
 // RetentionChange is a history from which a new policy deletes messages.
 type RetentionChange struct {
 	Pattern string   `json:"pattern" doc:"The pattern of the rule that retains them."`
-	Removed bool     `json:"removed,omitempty" doc:"The rule retains nothing any more."`
+	Removed bool     `json:"removed,omitempty" doc:"The rule no longer retains any messages."`
 	Drops   uint64   `json:"drops" doc:"Retained messages that are deleted at once."`
 	Except  []string `json:"except,omitempty" doc:"Narrower rules that retain some of the messages, so drops is an upper bound."`
-	Error   string   `json:"error,omitempty" doc:"Why drops is unknown."`
+	Error   string   `json:"error,omitempty" doc:"Why the number of deleted messages is unknown."`
 }

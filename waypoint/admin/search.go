@@ -43,7 +43,7 @@ type SubscriptionSummary struct {
 	Bytes              uint64  `json:"bytes" doc:"Size of the backlog."`
 	OldestAgeSeconds   float64 `json:"oldestAgeSeconds" doc:"Age of the oldest message in the backlog."`
 	Used               float64 `json:"used" doc:"The largest fraction of max-messages, max-bytes or max-age that the backlog has reached."`
-	Limit              string  `json:"limit,omitempty" doc:"The limit that it has reached, or will reach first. Absent if there is none."`
+	Limit              string  `json:"limit,omitempty" doc:"The limit that the backlog has reached, or will reach first. Absent if none."`
 	TimeToLimitSeconds float64 `json:"timeToLimitSeconds,omitempty" doc:"Time until that limit is reached."`
 	In                 float64 `json:"in" doc:"Messages published per second."`
 	Out                float64 `json:"out" doc:"Messages settled or expired per second."`

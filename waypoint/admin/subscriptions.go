@@ -34,8 +34,8 @@ type Subscription struct {
 	Generation uint64       `json:"generation" doc:"Increases with each link that attaches to it."`
 	Created    time.Time    `json:"created" doc:"Creation time."`
 	Limits     model.Limits `json:"limits" doc:"The limits in force."`
-	DiskLimit  uint64       `json:"diskLimit,omitempty" doc:"Size at which a shortage of disk space holds the backlog."`
-	Warning    string       `json:"warning,omitempty" doc:"Notes such as a request that a cap lowers, or a max-bytes above the disk volume."`
+	DiskLimit  uint64       `json:"diskLimit,omitempty" doc:"Size to which low disk space limits the backlog."`
+	Warning    string       `json:"warning,omitempty" doc:"A warning, such as a limit lowered by a cap, or max-bytes above the disk size."`
 
 	DurablePattern string `json:"durablePattern,omitempty" doc:"A durable subscription's pattern that matches this undeclared queue."`
 
@@ -43,7 +43,7 @@ type Subscription struct {
 	Bytes       uint64 `json:"bytes" doc:"Size of the backlog."`
 	OldestAge   string `json:"oldestAge,omitempty" doc:"Age of the oldest message in the backlog."`
 	InFlight    uint64 `json:"inFlight" doc:"Messages that are delivered and not yet acknowledged."`
-	PinnedBytes uint64 `json:"pinnedBytes" doc:"Bytes on disk from its oldest unacknowledged message on, and of its recoverable drops."`
+	PinnedBytes uint64 `json:"pinnedBytes" doc:"Bytes on disk since the oldest unacknowledged message, plus recoverable messages."`
 	LastSeq     uint64 `json:"lastSeq,omitempty" doc:"Sequence number of the newest message on its address."`
 
 	AttachedNode  string     `json:"attachedNode,omitempty" doc:"The node that its subscriber is attached to."`
@@ -53,7 +53,7 @@ type Subscription struct {
 	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client or an operator created, not the policy."`
 	Shared        bool       `json:"shared,omitempty" doc:"It is a subscription whose consumers share its messages."`
 	Bound         bool       `json:"bound,omitempty" doc:"It is a queue that is bound to exchanges, and so a shared subscription."`
-	ExclusiveNode string     `json:"exclusiveNode,omitempty" doc:"For an exclusive queue, the node of the connection that it ends with."`
+	ExclusiveNode string     `json:"exclusiveNode,omitempty" doc:"For an exclusive queue, the node of the connection that owns it."`
 	NonDurable    bool       `json:"nonDurable,omitempty" doc:"It is shared, and is removed with its last consumer."`
 	Consumers     uint64     `json:"consumers,omitempty" doc:"Number of consumers of a queue or a shared subscription."`
 	ActiveNodes   []string   `json:"activeNodes,omitempty" doc:"With max-active-consumers: the nodes that have an active consumer."`
@@ -73,10 +73,10 @@ type Subscription struct {
 	DroppedFrom    uint64 `json:"droppedFrom,omitempty" doc:"Lower bound of the sequence numbers in the drop log."`
 	DroppedThrough uint64 `json:"droppedThrough,omitempty" doc:"Upper bound of the sequence numbers in the drop log."`
 
-	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"What a limit is doing, then why no messages flow."`
+	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"The effect of a reached limit, then why no messages flow."`
 	Overflowing    *OverflowState  `json:"overflowing,omitempty" doc:"Present while a limit keeps new messages out."`
 	Forecast       *Forecast       `json:"forecast,omitempty" doc:"Recent rates. Absent until they are measured or a limit is reached."`
-	LimitDrops     *LimitDrops     `json:"limitDrops,omitempty" doc:"The part of dropped that backlog limits caused."`
+	LimitDrops     *LimitDrops     `json:"limitDrops,omitempty" doc:"The messages that were dropped because of backlog limits."`
 	PartitionLoss  *PartitionLoss  `json:"partitionLoss,omitempty" doc:"Messages it may have missed in a partition."`
 
 	Reason          string     `json:"reason,omitempty" doc:"Why it was, or is being, removed."`
@@ -199,7 +199,7 @@ type BacklogSample struct {
 type CreateSubscriptionRequest struct {
 	Name     string       `json:"name" doc:"The name that subscribers give in the link property posthouse:subscription."`
 	Address  string       `json:"address" doc:"An address, a pattern, or a comma-separated list of them within one namespace."`
-	Owner    string       `json:"owner,omitempty" doc:"The user that may attach. Required if logins are; otherwise anonymous by default."`
+	Owner    string       `json:"owner,omitempty" doc:"The user that may attach. Required if logins are required. Default: anonymous."`
 	Selector string       `json:"selector,omitempty" doc:"JMS selector. Default: every message."`
 	Start    string       `json:"start,omitempty" doc:"latest (default), earliest, a sequence number, an RFC 3339 time, or -2h."`
 	Limits   model.Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
@@ -288,7 +288,7 @@ func (c *Client) DeleteSubscription(ctx context.Context, req DeleteSubscriptionR
 // UndeleteRequest is the request of Client.Undelete.
 type UndeleteRequest struct {
 	SubscriptionRef
-	As string `json:"as,omitempty" doc:"A new name, for when the old one has been taken."`
+	As string `json:"as,omitempty" doc:"A new name, in case the old name is now in use."`
 }
 
 // Undelete restores a deleted subscription with its backlog. If several had the name, it restores the latest.
@@ -339,7 +339,7 @@ type BlockedReason struct {
 	Until  *time.Time `json:"until,omitempty" doc:"End of a pause. Absent if it lasts until resumed."`
 
 	Unmatched uint64 `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector has recently rejected."`
-	Command   string `json:"command,omitempty" doc:"A command that helps."`
+	Command   string `json:"command,omitempty" doc:"A suggested command to run."`
 }
 
 // String returns the reason in words, with the command for its remedy.

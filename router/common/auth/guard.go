@@ -84,11 +84,12 @@ func NewGuard(cfg Config) *Guard {
 		return c
 	}
 	g := &Guard{
-		cfg:          cfg,
-		deletions:    deletionPaces{users: map[string]*rate.Limiter{}},
-		hashing:      account.Slots{Count: max(runtime.GOMAXPROCS(0)/2, 1)},
-		failedLogins: counter("failed_logins_total", "Logins that were refused, including those that found the waiting list full."),
-		denials:      counter("denials_total", "Operations that were refused for lack of a permission."),
+		cfg:       cfg,
+		deletions: deletionPaces{users: map[string]*rate.Limiter{}},
+		hashing:   account.Slots{Count: max(runtime.GOMAXPROCS(0)/2, 1)},
+		failedLogins: counter("failed_logins_total",
+			"Logins that were refused, including logins refused because too many others were waiting."),
+		denials: counter("denials_total", "Operations that were refused for lack of a permission."),
 	}
 	g.members.Store(&Members{})
 	g.formation.Store(new(""))

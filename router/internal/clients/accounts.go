@@ -104,10 +104,12 @@ type usageMetrics struct {
 func newUsageMetrics(usage func() []account.Usage) *usageMetrics {
 	labels := []string{"user", "resource"}
 	return &usageMetrics{
-		usage:    usage,
-		held:     prometheus.NewDesc("user_used", "What a user holds of a resource at this node. Memory and buffers are in bytes.", labels, nil),
-		caps:     prometheus.NewDesc("user_cap", "The policy's cap on what a user holds at this node. Absent without a cap.", labels, nil),
-		refusals: prometheus.NewDesc("user_refusals_total", "Requests of a user for a resource that were refused or delayed.", labels, nil),
+		usage: usage,
+		held: prometheus.NewDesc("user_used",
+			"A user's usage of a resource at this node. Memory and buffers are in bytes.", labels, nil),
+		caps: prometheus.NewDesc("user_cap",
+			"The policy's cap on a user's usage at this node; absent if there is no cap.", labels, nil),
+		refusals: prometheus.NewDesc("user_refusals_total", "A user's requests for a resource that were refused or delayed.", labels, nil),
 	}
 }
 

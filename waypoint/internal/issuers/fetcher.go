@@ -186,7 +186,8 @@ func (f *Fetcher) Fetches() *pb.KeyFetchesResponse {
 }
 
 var keysAge = prometheus.NewDesc("posthouse_auth_issuer_keys_age_seconds",
-	"Time since meta's leader has fetched an issuer's keys, or else since it began to try.", []string{"issuer"}, nil)
+	"Time since the meta group's leader last fetched an issuer's keys, or since its first attempt if none has succeeded.",
+	[]string{"issuer"}, nil)
 
 // Describe implements prometheus.Collector.
 func (f *Fetcher) Describe(descs chan<- *prometheus.Desc) { descs <- keysAge }

@@ -28,7 +28,7 @@ func newMetrics(r prometheus.Registerer, m *Machine) *metrics {
 	}
 	met := &metrics{
 		registerer: r,
-		lost:       counter("routers_lost_total", "Router leases whose expiry this node committed."),
+		lost:       counter("routers_lost_total", "Router leases that have expired. The node that commits the expiry counts it."),
 	}
 	met.list = []prometheus.Collector{
 		met.lost, newUserMetrics(m),

@@ -77,10 +77,10 @@ type userMetrics struct {
 
 func newUserMetrics(m *Machine) *userMetrics {
 	return &userMetrics{m, prometheus.NewDesc("posthouse_meta_user_cap_used_ratio",
-		"Fraction of a cap that a user's durable subscriptions use; at 1 the user gets no more. Only for the users nearest to a cap.",
+		"Fraction of a cap (quota) that a user's durable subscriptions use; 1 means exhausted. Only for the users nearest to a cap.",
 		[]string{"user", "cap"}, nil),
 		prometheus.NewDesc("posthouse_meta_user_used",
-			"What a user holds in the cluster, as a count or in bytes. Only for the users nearest to a cap, or with the most subscriptions.",
+			"A user's cluster-wide usage, as a count or in bytes. Only for the users nearest to a cap, or with the most subscriptions.",
 			[]string{"user", "resource"}, nil)}
 }
 

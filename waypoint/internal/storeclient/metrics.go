@@ -45,11 +45,12 @@ var (
 	descPressure = desc("shard_pressure", "Pressure on the shard's publishers, by reason: "+
 		"1 warned, 2 throttled, 3 rejected.", "shard", "reason")
 	descDeliveryBytes = desc("delivery_bytes", "Bytes of deliveries in the router's memory.")
-	descLease         = desc("lease_seconds", "Remaining time of the lease; 0 without one.")
-	descPartitioned   = desc("partitioned", "1 while this router is partitioned from meta's leader.")
+	descLease         = desc("lease_seconds", "Remaining time of this router's lease from the meta group; 0 if it has no lease.")
+	descPartitioned   = desc("partitioned", "1 while this router cannot reach the leader of the meta group.")
 	descStale         = desc("policy_stale_seconds",
 		"Time since the lease expired, during which the policy may be outdated; 0 with a lease.")
-	descPartitionedPublishes = desc("partitioned_publishes_total", "Publishes delivered to live subscribers only, during a partition.")
+	descPartitionedPublishes = desc("partitioned_publishes_total",
+		"Messages delivered only to connected subscribers, during a network partition.")
 )
 
 // Describe implements prometheus.Collector.

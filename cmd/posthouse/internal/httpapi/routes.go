@@ -207,13 +207,13 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	}, withCaller(a.Peek), waypoint.OwnerView.Peek)
 
 	ownerRoute(api, "GET "+admin.PathFind, auth.Operator, operation{
-		id: "find-message", summary: "Show what became of a message in each subscription", errors: []int{503},
+		id: "find-message", summary: "Show the state of a message in each subscription", errors: []int{503},
 		description: "It also needs the receive permission on the address. Continue until `next` is absent. Only stored " +
 			"messages are found by `message-id`, so an empty result proves nothing.",
 	}, withCaller(a.Find), waypoint.OwnerView.Find)
 
 	ownerRoute(api, "GET "+admin.PathSubscription+"/export", auth.Operator, operation{
-		id: "export-messages", summary: "Read a backlog's whole messages without consuming them", errors: []int{404, 503},
+		id: "export-messages", summary: "Export complete messages without consuming them", errors: []int{404, 503},
 		description: "It also needs the receive permission on the address. A large message spans several pages.",
 	}, withCaller(a.Export), waypoint.OwnerView.Export)
 
@@ -242,12 +242,12 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 
 func addDropRoutes(api *server, a *waypoint.Admin) {
 	ownerRoute(api, "GET "+admin.PathSubscription+"/drops", auth.Monitor, operation{
-		id: "list-drops", summary: "List what a subscription has dropped", errors: []int{404, 503},
+		id: "list-drops", summary: "List a subscription's dropped messages", errors: []int{404, 503},
 		description: "Drops are recorded in runs, and a run that overlaps the period is selected as a whole.",
 	}, withCaller(a.Drops), waypoint.OwnerView.Drops)
 
 	ownerRoute(api, "POST "+admin.PathSubscription+"/redeliver", auth.Operator, operation{
-		id: "redeliver-messages", summary: "Append copies of dropped messages to their backlog", errors: []int{404, 503},
+		id: "redeliver-messages", summary: "Redeliver recoverable messages to their backlog", errors: []int{404, 503},
 		description: "One request handles one page, never evicts a message, and is safe to repeat. Continue until `next` is " +
 			"absent. It also needs the receive permission on the address, and for a queue or another user's subscription " +
 			"the send permission.",

@@ -21,7 +21,7 @@ func addUserRoutes(api *server, a *waypoint.Admin) {
 	}, withoutRequest(a.Users))
 
 	route(api, "GET "+admin.PathUser, auth.LoggedIn, operation{
-		id: "get-account", summary: "Get what a user holds, and its caps", errors: []int{404, 503},
+		id: "get-account", summary: "Get a user's resource usage and caps", errors: []int{404, 503},
 		description: "A user may get its own account. Any other needs the role monitor.",
 	}, func(ctx context.Context, ref admin.NameRef) (admin.Account, error) {
 		if ref.Name != callerOf(ctx).permissions.User {

@@ -27,7 +27,7 @@ func addUsageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	})
 
 	route(api, "GET "+admin.PathAccounts, auth.Monitor, operation{
-		id: "list-accounts", summary: "List how near each user is to a cap or a shared bound",
+		id: "list-accounts", summary: "List how close each user is to a cap or a shared bound",
 		description: "It lists the users that have connected to a running node, own a subscription or queue, or have caps " +
 			"of their own. get-account has the details.",
 	}, func(ctx context.Context, _ struct{}) (admin.AccountList, error) {

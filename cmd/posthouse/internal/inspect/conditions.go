@@ -138,7 +138,7 @@ func memoryWarnings(members []admin.Member) (warnings []admin.Condition) {
 }
 
 var conditionsDesc = prometheus.NewDesc("posthouse_cluster_conditions",
-	"How many conditions of a kind `posthouse cluster status` shows at this member.", []string{"kind", "severity"}, nil)
+	"Number of conditions that `posthouse cluster status` shows at this member, by kind.", []string{"kind", "severity"}, nil)
 
 // ConditionMetric returns the collector of the list of conditions. Only a member may register it. Each scrape queries the
 // other members.

@@ -14,7 +14,7 @@ import (
 func New(r account.Resource, shard string, bound uint64, used func() uint64) prometheus.Collector {
 	opts := prometheus.GaugeOpts{
 		Name:        "posthouse_shared_bound_used_ratio",
-		Help:        "Fraction of a bound that all users together hold. From 0.9 on, a user with more than half gets no more.",
+		Help:        "Fraction of a shared bound that is in use. At 0.9 or above, a user who holds more than half cannot get more.",
 		ConstLabels: prometheus.Labels{"resource": r.Name, "shard": shard},
 	}
 	return prometheus.NewGaugeFunc(opts, func() float64 {

@@ -41,7 +41,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		Sent: auto.NewCounter(prometheus.CounterOpts{Name: "delivered_direct_total",
 			Help: "Copies sent to non-durable subscribers and to other routers."}),
 		dropped: auto.NewCounterVec(prometheus.CounterOpts{Name: "dropped_total",
-			Help: "Copies dropped for a single receiver, by cause."}, []string{"cause"}),
+			Help: "Copies of messages that were dropped for an individual receiver, by cause."}, []string{"cause"}),
 	}
 	for _, cause := range []Cause{
 		DropWindow, DropTime, DropSize, DropMemory, DropNoPath, DropLate, DropShare, DropWork, DropSlowPublisher, DropFailures,

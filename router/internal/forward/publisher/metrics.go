@@ -20,7 +20,8 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 	type opts = prometheus.CounterOpts
 	auto := promauto.With(r)
 	m := &metrics{
-		blocked: auto.NewCounter(opts{Name: "credit_stalls_total", Help: "Times that a publisher had to wait for admission by the store."}),
+		blocked: auto.NewCounter(opts{Name: "credit_stalls_total",
+			Help: "Times that a publisher had to wait until the store could take more messages."}),
 		creditReduced: auto.NewCounterVec(opts{Name: "credit_reduced_total",
 			Help: "Times that a publisher's credit was reduced because of disk or memory pressure or a lack of consumers, by reason.",
 		}, []string{"reason"}),

@@ -106,12 +106,13 @@ func New(cfg Config) *Metrics {
 	m.repeated = m.publishes.WithLabelValues("repeated")
 	m.duplicate = m.publishes.WithLabelValues("duplicate")
 	m.deferred = m.publishes.WithLabelValues("deferred")
-	m.DedupEvicted = vec("dedup_evicted_total", "Message IDs forgotten before the end of their window, for lack of memory.", "user")
+	m.DedupEvicted = vec("dedup_evicted_total",
+		"Message IDs evicted before the end of their deduplication window because memory was low.", "user")
 	m.deliveries = counter("deliveries_total", "Messages sent to subscribers' routers.")
-	m.redeliveries = counter("redeliveries_total", "Deliveries flagged as possibly seen before.")
+	m.redeliveries = counter("redeliveries_total", "Deliveries that are marked as possible duplicates.")
 	m.Outcomes = vec("outcomes_total", "Outcomes received from subscribers.", "outcome")
 	m.Dropped = vec("dropped_total", "Messages dropped, by cause, summed over subscriptions.", "cause")
-	m.Unindexed = counter("last_value_unindexed_total", "Messages whose key last-value ignored for lack of memory.")
+	m.Unindexed = counter("last_value_unindexed_total", "Messages whose last-value key was ignored because memory was low.")
 	m.DeadLetters = vec("dead_letters_total",
 		"Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause")
 	// Prometheus cannot see the first increase of a series that did not exist before.
@@ -133,12 +134,12 @@ func New(cfg Config) *Metrics {
 			"It includes the wait in the consumer's prefetch buffer, and restarts at a leader change.", 0.001, 3, 15)
 	m.batchSeconds = histogram("batch_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14)
 	m.Faults = counter("faults_total", "Operations that the state machine skipped as inconsistent.")
-	m.Pressure = gauge("pressure", "Disk or memory pressure: 0 none, 1 publishers are warned, 2 throttled, 3 refused.")
+	m.Pressure = gauge("pressure", "Disk or memory pressure: 0 none, 1 publishers are warned, 2 they are throttled, 3 they are refused.")
 	m.Full = gauge("full_subscriptions", "Subscriptions that reached a backlog limit and have not yet fallen to 90% of it.")
 	m.attached = gauge("attached", "Links attached to subscriptions.")
 	m.inFlight = gauge("in_flight", "Deliveries that are not yet acknowledged.")
 	whileLeading("leading", "1 while this replica is the leader.", func() int { return 1 })
-	whileLeading("disk_limited_backlogs", "Backlogs and histories that may not grow, because the disks are short.",
+	whileLeading("disk_limited_backlogs", "Backlogs and replay histories that are not allowed to grow because of low disk space.",
 		func() int { return len(machine.DiskLimited()) })
 	whileLeading("upload_bytes", "Stored bytes of partly uploaded messages.", func() int { _, n := machine.UploadUsage(); return int(n) })
 	whileLeading("dedup_bytes", "Approximate memory used for deduplication.", func() int { _, n := machine.Dedup.Usage(); return int(n) })

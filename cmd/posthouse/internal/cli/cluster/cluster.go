@@ -47,11 +47,12 @@ func newClusterStatus(env *command.Env) *cobra.Command {
 		Long: `Show the members and the Raft groups (meta and the shards), as seen by the node at --api. A member's state is one of:
 
   voter    it has the data of its groups, and counts towards their quorums
-  drained  the same, but it takes no clients and avoids leading
+  drained  it is a voter, but accepts no clients and avoids being a leader
   joining  it is receiving the data, and does not vote in all of its groups yet
   behind   it votes, but has not caught up yet
   damaged  one of its replicas is damaged, has stopped, or differs from the others
   down     it is not running, or is unreachable
+  refused  it is running, but cannot take part, usually because its settings, certificate or data do not match the cluster
   leaving  it is being removed
 
 The output starts with the cluster's health and its conditions, each with its severity and remedy. The exit code is:
@@ -59,15 +60,15 @@ The output starts with the cluster's health and its conditions, each with its se
   0  the cluster is healthy; there may be warnings
   1  do not stop a node now: a member is down, is not ready or cannot reach another member, a group has no leader,
      or another condition is critical
-  5  messages cannot be stored, usually because the disks are full; a node may be stopped, as to enlarge its volume
+  5  messages cannot be stored, usually because the disks are full; you may stop a node, for example to enlarge its volume
 
---wait waits only until a node may be stopped, and then exits with 0.
+With --wait, the command waits until it is safe to stop a node, and then exits with 0, even if messages cannot be stored.
 
-If the shards are placed on some of the members, VOTERS shows where each one is, and a further table lists the replicas
-that have yet to move. A move does not make the cluster degraded. If the members have zones, the command also says whether
-the cluster can tolerate the loss of a whole zone.`,
+If each shard is stored on only some of the members, VOTERS shows which members store the shard, and another table lists the
+replicas that have yet to move. A move does not make the cluster degraded. If the members have zones, the command also shows
+whether the cluster can tolerate the loss of a whole zone.`,
 		Example: `  posthouse cluster status
-  posthouse cluster status --wait 10m   # until a node may be stopped, as between two restarts
+  posthouse cluster status --wait 10m   # wait until it is safe to stop the next node
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -25,11 +25,13 @@ func newTop(env *command.Env) *cobra.Command {
 		Short: "Watch nodes, shards, links and the subscriptions nearest to their limits",
 		Long: `Watch nodes, shards, the subscriptions nearest to their limits, and the stalled and busiest links. Press q or Ctrl-C to quit.
 
---traffic instead shows messages and bytes per second: from and to the clients of each router, between neighbors, and for the
-busiest addresses. An edge counts as one client of its interior router, and its deliveries are not broken down by address.
-Bytes between neighbors include transit traffic. Messages between them are only multicasts and those for the neighbor's consumers.
+With --traffic, the command instead shows messages and bytes per second: between each router and its clients, between
+neighboring routers, and for the busiest addresses. An edge counts as one client of its interior router, and the edge's
+deliveries are not broken down by address. Between neighbors, the byte rate includes transit traffic, but the message rate
+counts only multicast messages and messages for the neighbor's own consumers.
 
---once measures the rates for a second or for --interval, prints one report, and exits with 1 if a part of it is unavailable.`,
+With --once, the command measures the rates for one second (or for --interval, if you pass it), prints one report, and exits.
+The exit code is 1 if part of the report is unavailable.`,
 		Example: `  posthouse top
   posthouse top --traffic
   posthouse top --once --output json | jq '.subscriptions[0].name'

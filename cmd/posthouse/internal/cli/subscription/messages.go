@@ -44,7 +44,7 @@ The subscriber is notified of a gap with the cause "operator". To find a message
 		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711 --yes",
 		Args:    cobra.ExactArgs(2),
 	}
-	erase := cmd.Flags().Bool("erase", false, "delete the message permanently, without dead-lettering it; also works on a dropped message")
+	erase := cmd.Flags().Bool("erase", false, "delete the message permanently, without dead-lettering; also erases a recoverable message")
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		seq, err := parseSeq(args[1])
@@ -103,8 +103,8 @@ The subscriber is notified of a gap with the cause "operator". The subscription 
 
 // addPurgeFlags adds the flags and the help that all purge commands share, and returns the function that purges.
 func addPurgeFlags(env *command.Env, cmd *cobra.Command) func(admin.SubscriptionRef) error {
-	cmd.Long += "\n\nUnless you pass --keep, the messages are erased permanently, together with any earlier drops that are still recoverable."
-	keep := cmd.Flags().Bool("keep", false, "leave the purged messages and earlier drops recoverable, within keep-dropped")
+	cmd.Long += "\n\nUnless you pass --keep, the messages are erased permanently, together with all recoverable messages."
+	keep := cmd.Flags().Bool("keep", false, "leave purged and previously dropped messages recoverable, up to the keep-dropped limits")
 	confirm := command.NewConfirmation(cmd)
 	return func(ref admin.SubscriptionRef) error { return purge(env, cmd, ref, *keep, confirm) }
 }

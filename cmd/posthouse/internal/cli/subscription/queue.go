@@ -76,7 +76,10 @@ func newQueueList(env *command.Env) *cobra.Command {
 		Use:     "ls",
 		Aliases: []string{"list"},
 		Short:   "List queues with their messages and consumers",
-		Long:    "List queues with their messages and consumers. A queue that a policy declares appears once it has been used.",
+		Long: `List queues with their backlogs and consumers. A queue that the policy declares is listed only after its first use.
+
+USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
+BLOCKED shows the main reason why the queue is blocked.`,
 		Example: "  posthouse queue ls\n  posthouse queue ls --output json | jq '.[] | select(.messages > 1000)'",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -72,11 +72,11 @@ func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
 		Use:     "ls",
 		Aliases: []string{"list"},
 		Short:   "List durable subscriptions and queues with their backlogs and limits",
-		Long: `List durable subscriptions and queues with their backlogs and limits. A user without the role monitor sees its own
-subscriptions, and the queues that it may receive from.
+		Long: `List durable subscriptions and queues with their backlogs and limits. A user without the role monitor sees only the
+subscriptions that the user owns, and the queues that the user may receive from.
 
-USED shows how close the backlog is to the nearest of max-messages, max-bytes and max-age. STATUS shows the main reason why
-the subscription is blocked, or else the number of its consumers.`,
+USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
+STATUS shows the main reason why the subscription is blocked. If it is not blocked, STATUS shows the number of consumers.`,
 		Example: `  posthouse subscription ls
   posthouse subscription ls --owner alice
   posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'
@@ -151,8 +151,8 @@ func newShow(env *command.Env, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "show NAME",
 		Short: "Show the details of a subscription or queue",
-		Long: `Show the details of a subscription or queue. Of its limits, it shows the four main ones, and the others that differ from
-their built-in defaults. --output json always has all of them.`,
+		Long: `Show the details of a subscription or queue. The output includes the four main limits, and any other limit that
+differs from its built-in default. To see every limit, pass --all-limits or --output json.`,
 		Example: "  posthouse subscription show billing\n  posthouse subscription show billing --all-limits",
 		Args:    cobra.ExactArgs(1),
 		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
