@@ -4,7 +4,7 @@ components:
     Account:
       properties:
         logins:
-          description: The issuers' tokens that log in as the user.
+          description: The issuer tokens that can log in as this user.
           items:
             $ref: "#/components/schemas/Login"
           type:
@@ -17,7 +17,7 @@ components:
           description: The user does not exist, but subscriptions or queues are charged to its name.
           type: boolean
         unreachable:
-          description: Nodes whose resources are missing.
+          description: Nodes that did not respond, so their usage is missing.
           items:
             $ref: "#/components/schemas/Unreachable"
           type:
@@ -77,7 +77,7 @@ components:
           type: integer
         fullest:
           $ref: "#/components/schemas/ResourceUsage"
-          description: The resource nearest to its limit, except for those of single shards.
+          description: The resource nearest to its limit. Per-shard resources are ignored.
         links:
           description: Its links at all nodes.
           format: int64
@@ -113,7 +113,7 @@ components:
           description: Why the durable subscriptions and queues are missing.
           type: string
         lastUnrouted:
-          description: When the last of them was published.
+          description: When the last unrouted message was published.
           format: date-time
           type: string
         publisherLinks:
@@ -217,7 +217,7 @@ components:
           description: An address or a pattern. _temp/NODE stands for all temporary addresses of a node.
           type: string
         lastUnrouted:
-          description: When the last of them was published.
+          description: When the last unrouted message was published.
           format: date-time
           type: string
         publishers:
@@ -301,9 +301,9 @@ components:
           description: One object to delete, as pruning would. The manifest must then be empty.
         manifest:
           $ref: "#/components/schemas/Manifest"
-          description: The wanted state.
+          description: The desired state.
         plan:
-          description: The plan of a dry run. If the changes would now be others, the request is a conflict.
+          description: The plan from a dry run. If the changes now differ from it, the request is a conflict.
           type: string
         prune:
           description: Also delete the objects that its sections do not list.
@@ -343,14 +343,14 @@ components:
           description: Identifies the list of changes.
           type: string
         problems:
-          description: What is wrong with the manifest. If there is any, nothing was changed.
+          description: Errors in the manifest. If there are any, nothing was changed.
           items:
             $ref: "#/components/schemas/Problem"
           type:
             - array
             - "null"
         warnings:
-          description: What is allowed, but may not be intended.
+          description: Settings that are valid, but may be unintended.
           items:
             type: string
           type:
@@ -365,7 +365,7 @@ components:
           description: Subscription name.
           type: string
         overflow:
-          description: What it does at a limit.
+          description: The subscription's overflow mode.
           type: string
         owner:
           description: The subscription's owner.
@@ -399,7 +399,7 @@ components:
     BlockedReason:
       properties:
         command:
-          description: A command that helps.
+          description: A suggested command to run.
           type: string
         reason:
           description: A name such as paused or consumer-busy. The why operation lists them all.
@@ -448,7 +448,7 @@ components:
           minimum: 0
           type: integer
         lastError:
-          description: The last failure, which may be over.
+          description: The last failure, which may have been resolved.
           type: string
         lastErrorTime:
           description: When that happened.
@@ -473,7 +473,7 @@ components:
           $ref: "#/components/schemas/Rate"
           description: Accepted messages during the last seconds.
         refused:
-          description: Other outcomes. A message that is retried counts each time.
+          description: Messages that were not accepted. A retried message counts each time.
           format: int64
           minimum: 0
           type: integer
@@ -512,7 +512,7 @@ components:
     Broker:
       properties:
         hasCA:
-          description: A CA of its own verifies the broker, instead of the system's roots.
+          description: The broker is verified with a custom CA, not the system's roots.
           type: boolean
         hasCertificate:
           description: Posthouse presents a client certificate.
@@ -524,7 +524,7 @@ components:
           description: The broker's name.
           type: string
         site:
-          description: This cluster's name there, if the broker is a Posthouse hub.
+          description: This cluster's name at the hub, if the broker is a Posthouse hub.
           type: string
         urls:
           description: The URLs of its nodes.
@@ -729,7 +729,7 @@ components:
           description: The address in Posthouse. With a subscription, that one's by default.
           type: string
         bridges:
-          description: One for each direction. There are more while the rule moves to another node.
+          description: One bridge per direction, or more while the rule moves to another node.
           items:
             $ref: "#/components/schemas/Bridge"
           type:
@@ -850,7 +850,7 @@ components:
             - revoked-certificate
           type: string
         loss:
-          description: What the change destroys, apart from the result's effect.
+          description: What the change destroys, in addition to the result's effect.
           type: string
         name:
           description: Its name, pattern or address.
@@ -894,7 +894,7 @@ components:
             - array
             - "null"
         featureLevel:
-          description: Finish an upgrade by raising the feature level to this one. There is no way back.
+          description: Finish an upgrade by raising the feature level to this value. Irreversible.
           format: int32
           minimum: 0
           type: integer
@@ -953,14 +953,14 @@ components:
     Cluster:
       properties:
         conditions:
-          description: What an operator should know, the most urgent first. Complete only with details.
+          description: Current problems, the most urgent first. Complete only with details.
           items:
             $ref: "#/components/schemas/Condition"
           type:
             - array
             - "null"
         degraded:
-          description: No node should be stopped now. Warnings and cannot-store do not cause that.
+          description: No node should be stopped now. Warnings and cannot-store do not set this.
           type: boolean
         failuresTolerated:
           description: How many more members can fail before some group loses its quorum.
@@ -972,7 +972,7 @@ components:
           minimum: 0
           type: integer
         featureLevelBlockers:
-          description: Why the level stays below one that a member supports.
+          description: Why the feature level cannot be raised yet.
           items:
             type: string
           type:
@@ -992,7 +992,7 @@ components:
           description: Cluster ID.
           type: string
         moves:
-          description: The replicas that have yet to move, those that are moving first.
+          description: The replicas that have yet to move. Moves in progress come first.
           items:
             $ref: "#/components/schemas/ReplicaMove"
           type:
@@ -1004,7 +1004,7 @@ components:
           minimum: 0
           type: integer
         node:
-          description: The member whose view this is.
+          description: The member that reports this status.
           type: string
         nodes:
           description: The members, by name.
@@ -1057,6 +1057,9 @@ components:
         message:
           description: What is wrong.
           type: string
+        node:
+          description: The node that the condition is about, if it is about exactly one.
+          type: string
         remedy:
           description: What to do.
           type: string
@@ -1067,6 +1070,14 @@ components:
             - degraded
             - warning
           type: string
+        subscription:
+          description: The subscription or queue that it is about, if it is about exactly one.
+          type: string
+        subscriptionId:
+          description: The ID of that subscription. Its name is unique only for its owner.
+          format: int64
+          minimum: 0
+          type: integer
       required:
         - kind
         - severity
@@ -1082,7 +1093,7 @@ components:
           description: The client's AMQP container ID.
           type: string
         credential:
-          description: What the client logged in with, such as password ID, certificate SERIAL, or both.
+          description: "The credential used to log in: password ID, certificate SERIAL, or both."
           type: string
         id:
           description: NODE/NUMBER.
@@ -1239,7 +1250,7 @@ components:
           description: The name that subscribers give in the link property posthouse:subscription.
           type: string
         owner:
-          description: The user that may attach. Required if logins are; otherwise anonymous by default.
+          description: "The user that may attach. Required if logins are required. Default: anonymous."
           type: string
         selector:
           description: "JMS selector. Default: every message."
@@ -1299,7 +1310,7 @@ components:
           minimum: 0
           type: integer
         error:
-          description: The error with which the subscriber rejected it or last failed it.
+          description: The error from the subscriber's rejection or last failed delivery.
           type: string
         owner:
           description: Owner of that subscription.
@@ -1434,7 +1445,7 @@ components:
           type: integer
         recoverable:
           $ref: "#/components/schemas/Amount"
-          description: The part that can still be redelivered.
+          description: The dropped messages that can still be redelivered.
         redelivered:
           description: Number of messages that were redelivered.
           format: int64
@@ -1470,7 +1481,7 @@ components:
           description: Nothing was dropped.
           type: boolean
         erased:
-          description: Number of earlier drops that it erased, or would erase.
+          description: Number of recoverable messages that were erased, or would be.
           format: int64
           minimum: 0
           type: integer
@@ -1509,7 +1520,7 @@ components:
           minimum: 0
           type: integer
         shortage:
-          description: "Why less is kept than the limits allow: disk or quota."
+          description: "Why fewer messages are recoverable than the limits allow: disk or quota."
           type: string
         total:
           $ref: "#/components/schemas/DropGroup"
@@ -1672,7 +1683,7 @@ components:
           description: Why it was dropped.
           type: string
         conditional:
-          description: The state holds if the message was for this subscription, which is not known.
+          description: state applies only if the message matched the subscription, which is unknown.
           type: boolean
         copyOf:
           description: Sequence number of the original, if it is a redelivered copy.
@@ -1843,7 +1854,7 @@ components:
           minimum: 0
           type: integer
         failuresTolerated:
-          description: Healthy voters that all reach each other, beyond a quorum. 0 without a leader.
+          description: How many more voters can fail without loss of quorum. 0 without a leader.
           format: int64
           type: integer
         id:
@@ -1941,7 +1952,7 @@ components:
           description: Why the latest fetch has failed.
           type: string
         fetchedAt:
-          description: The last successful fetch. Absent if meta's current leader has had none.
+          description: The last successful fetch. Absent if the current meta leader has had none.
           format: date-time
           type: string
         keys:
@@ -1990,46 +2001,46 @@ components:
       description: A subscription's limits. A request leaves omitted limits unchanged; a response omits those that are off.
       properties:
         ackTimeout:
-          description: "Limit: time to acknowledge before redelivery, such as \"36h\". In a request, \"none\" turns it off."
+          description: "Limit: time that a consumer has to acknowledge a message before redelivery, such as \"36h\". In a request, \"none\" turns it off."
           type: string
         expiresAfter:
-          description: "Limit: time without a subscriber before deletion, such as \"36h\". In a request, \"none\" turns it off."
+          description: "Limit: time without a subscriber before automatic deletion, such as \"36h\". In a request, \"none\" turns it off."
           type: string
         keepDropped:
-          description: "Limit: time for which dropped messages can be recovered, such as \"36h\". In a request, \"off\" turns it off."
+          description: "Limit: how long dropped messages stay recoverable, such as \"36h\". In a request, \"off\" turns it off."
           type: string
         keepDroppedBytes:
-          description: "Limit: size of the dropped messages that are kept. 1 keeps nothing."
+          description: "Limit: maximum size of the recoverable dropped messages. 1 keeps nothing."
           format: int64
           type: integer
         lastValue:
           description: Whether to keep only the newest message for each key.
           type: boolean
         maxActiveConsumers:
-          description: "Limit: consumers that get messages while the others stand by. In a request, -1 turns it off."
+          description: "Limit: number of consumers that get messages while the others stand by. In a request, -1 turns it off."
           format: int64
           type: integer
         maxAge:
-          description: "Limit: age of the oldest message, such as \"36h\". In a request, \"none\" turns it off."
+          description: "Limit: retention period: maximum age of a message in the backlog, such as \"36h\". In a request, \"none\" turns it off."
           type: string
         maxBytes:
-          description: "Limit: size of the backlog. In a request, -1 turns it off."
+          description: "Limit: maximum size of the backlog. In a request, -1 turns it off."
           format: int64
           type: integer
         maxDeliveries:
-          description: "Limit: failed deliveries per message. In a request, -1 turns it off."
+          description: "Limit: failed deliveries after which a message is dropped or dead-lettered. In a request, -1 turns it off."
           format: int64
           type: integer
         maxInFlight:
-          description: "Limit: unacknowledged deliveries per consumer. In a request, -1 turns it off."
+          description: "Limit: maximum unacknowledged deliveries per consumer. In a request, -1 turns it off."
           format: int64
           type: integer
         maxMessages:
-          description: "Limit: waiting messages; all with overflow reject. In a request, -1 turns it off."
+          description: "Limit: maximum number of waiting messages; with overflow reject, in-flight messages count too. In a request, -1 turns it off."
           format: int64
           type: integer
         maxRedeliveryDelay:
-          description: "Limit: wait at which redelivery-delay stops doubling, such as \"36h\". In a request, \"none\" turns it off."
+          description: "Limit: longest backoff, at which redelivery-delay stops doubling, such as \"36h\". In a request, \"none\" turns it off."
           type: string
         overflow:
           description: What happens when the backlog reaches a limit.
@@ -2043,7 +2054,7 @@ components:
           description: Whether to deliver messages with a higher priority first.
           type: boolean
         redeliveryDelay:
-          description: "Limit: wait after a failed delivery, doubling each time, such as \"36h\". In a request, \"none\" turns it off."
+          description: "Limit: backoff after a failed delivery, which doubles with each failure, such as \"36h\". In a request, \"none\" turns it off."
           type: string
       type: object
     LimitsChange:
@@ -2057,7 +2068,7 @@ components:
           minimum: 0
           type: integer
         error:
-          description: Why drops is unknown.
+          description: Why the number of dropped messages is unknown.
           type: string
         expires:
           description: "It is removed at once: it has been idle for expires-after."
@@ -2070,7 +2081,7 @@ components:
             - array
             - "null"
         lowers:
-          description: Describes those that become lower, for people.
+          description: A human-readable description of the limits that are lowered.
           type: string
         name:
           description: Subscription name.
@@ -2145,7 +2156,7 @@ components:
           minimum: 0
           type: integer
         dropped:
-          description: Messages dropped because too many waited, or for too long.
+          description: Messages dropped because too many were waiting, or they waited too long.
           format: int64
           minimum: 0
           type: integer
@@ -2204,7 +2215,7 @@ components:
           description: Authenticated user.
           type: string
         waiting:
-          description: Messages waiting for credit or, from a publisher, to be stored.
+          description: Messages waiting for credit or, on a publisher link, for storage.
           format: int64
           type: integer
         window:
@@ -2288,7 +2299,7 @@ components:
     Manifest:
       properties:
         brokerRules:
-          description: Their rules.
+          description: The broker rules.
           items:
             $ref: "#/components/schemas/BrokerRule"
           type:
@@ -2341,7 +2352,7 @@ components:
             - array
             - "null"
         sections:
-          description: The sections that it describes, named as in a manifest file. The others are left alone.
+          description: The sections to apply, named as in a manifest file. Other sections stay unchanged.
           items:
             type: string
           type:
@@ -2355,7 +2366,7 @@ components:
             - array
             - "null"
         users:
-          description: The users. If there is none, no user is pruned.
+          description: The users. If the list is empty, no user is pruned.
           items:
             $ref: "#/components/schemas/ManifestUser"
           type:
@@ -2457,7 +2468,7 @@ components:
     ManifestUser:
       properties:
         logins:
-          description: The issuers' tokens that log in as the user.
+          description: The issuer tokens that can log in as this user.
           items:
             $ref: "#/components/schemas/Login"
           type:
@@ -2529,7 +2540,7 @@ components:
           $ref: "#/components/schemas/Node"
           description: Its own status. Present if details were requested and it has responded.
         zone:
-          description: Its setting zone.
+          description: The member's zone setting.
           type: string
       required:
         - name
@@ -2543,7 +2554,7 @@ components:
     MemberChange:
       properties:
         failuresToleratedAfter:
-          description: The same once the change has finished, if no member fails or returns.
+          description: How many it tolerates after the change, if no member fails or returns.
           format: int64
           type: integer
         failuresToleratedBefore:
@@ -2624,7 +2635,7 @@ components:
           minimum: 0
           type: integer
         since:
-          description: When a message that is in flight was delivered, or a dropped one dropped.
+          description: When the message was delivered (if in flight) or dropped (if dropped).
           format: date-time
           type: string
         size:
@@ -2640,7 +2651,7 @@ components:
           format: date-time
           type: string
         text:
-          description: The same as one line, with a shorter body.
+          description: The message as one line of text, with a shorter body.
           type: string
       required:
         - seq
@@ -2732,7 +2743,7 @@ components:
           description: Cluster ID.
           type: string
         node:
-          description: The router whose view this is.
+          description: The router that reports this topology.
           type: string
         nodes:
           description: All interior routers.
@@ -2742,7 +2753,7 @@ components:
             - array
             - "null"
         staleSince:
-          description: Since when it has used a policy that may be out of date.
+          description: Since when the router's policy may have been out of date.
           format: date-time
           type: string
       required:
@@ -2858,6 +2869,13 @@ components:
       type: object
     NetworkRates:
       properties:
+        lastKnown:
+          description: Earlier rates of routers that no longer respond, with zeros up to now.
+          items:
+            $ref: "#/components/schemas/NodeRates"
+          type:
+            - array
+            - "null"
         nodes:
           description: The routers that responded, by name.
           items:
@@ -2994,7 +3012,7 @@ components:
             - array
             - "null"
         staleSince:
-          description: Since when the node has used a policy that may be out of date.
+          description: Since when the node's policy may have been out of date.
           format: date-time
           type: string
         started:
@@ -3039,7 +3057,7 @@ components:
           description: Node name.
           type: string
         out:
-          description: Messages per second to clients, likewise.
+          description: Messages per second to clients, in the same format as in.
           items:
             format: float
             type: number
@@ -3049,7 +3067,7 @@ components:
         to:
           additionalProperties:
             $ref: "#/components/schemas/Rate"
-          description: "The latest rate to each neighbor: direct messages, and all bytes but Raft's."
+          description: "The latest rate to each neighbor: direct messages, and all bytes except Raft traffic."
           type: object
       required:
         - node
@@ -3353,7 +3371,7 @@ components:
       description: Settings for the addresses that match a pattern, written as in a manifest.
       properties:
         ack-timeout:
-          description: "Cap on this limit: time to acknowledge before redelivery."
+          description: "Cap on this limit: time that a consumer has to acknowledge a message before redelivery."
         allow-reject: {}
         auto-create-queues:
           description: One of true, false.
@@ -3364,59 +3382,59 @@ components:
         deduplicate-messages: {}
         deduplicate-window: {}
         default-ack-timeout:
-          description: "Default of this limit: time to acknowledge before redelivery."
+          description: "Default of this limit: time that a consumer has to acknowledge a message before redelivery."
         default-expires-after:
-          description: "Default of this limit: time without a subscriber before deletion."
+          description: "Default of this limit: time without a subscriber before automatic deletion."
         default-keep-dropped:
-          description: "Default of this limit: time for which dropped messages can be recovered."
+          description: "Default of this limit: how long dropped messages stay recoverable."
         default-keep-dropped-bytes:
-          description: "Default of this limit: size of the dropped messages that are kept."
+          description: "Default of this limit: maximum size of the recoverable dropped messages."
         default-last-value:
           description: "Default of this limit: keep only the newest message for each key."
         default-max-active-consumers:
-          description: "Default of this limit: consumers that get messages while the others stand by."
+          description: "Default of this limit: number of consumers that get messages while the others stand by."
         default-max-age:
-          description: "Default of this limit: age of the oldest message."
+          description: "Default of this limit: retention period: maximum age of a message in the backlog."
         default-max-bytes:
-          description: "Default of this limit: size of the backlog."
+          description: "Default of this limit: maximum size of the backlog."
         default-max-deliveries:
-          description: "Default of this limit: failed deliveries per message."
+          description: "Default of this limit: failed deliveries after which a message is dropped or dead-lettered."
         default-max-in-flight:
-          description: "Default of this limit: unacknowledged deliveries per consumer."
+          description: "Default of this limit: maximum unacknowledged deliveries per consumer."
         default-max-messages:
-          description: "Default of this limit: waiting messages; all with overflow reject."
+          description: "Default of this limit: maximum number of waiting messages; with overflow reject, in-flight messages count too."
         default-max-redelivery-delay:
-          description: "Default of this limit: wait at which redelivery-delay stops doubling."
+          description: "Default of this limit: longest backoff, at which redelivery-delay stops doubling."
         default-overflow:
           description: One of drop-oldest, reject, drop-newest, suspend.
         default-priority-delivery:
           description: "Default of this limit: deliver messages with a higher priority first."
         default-redelivery-delay:
-          description: "Default of this limit: wait after a failed delivery, doubling each time."
+          description: "Default of this limit: backoff after a failed delivery, which doubles with each failure."
         distribution:
           description: One of multicast, closest, balanced.
         expires-after:
-          description: "Cap on this limit: time without a subscriber before deletion."
+          description: "Cap on this limit: time without a subscriber before automatic deletion."
         isolated:
           description: One of direct, refuse.
         keep-dropped:
-          description: "Cap on this limit: time for which dropped messages can be recovered."
+          description: "Cap on this limit: how long dropped messages stay recoverable."
         keep-dropped-bytes:
-          description: "Cap on this limit: size of the dropped messages that are kept."
+          description: "Cap on this limit: maximum size of the recoverable dropped messages."
         max-active-consumers:
-          description: "Cap on this limit: consumers that get messages while the others stand by."
+          description: "Cap on this limit: number of consumers that get messages while the others stand by."
         max-age:
-          description: "Cap on this limit: age of the oldest message."
+          description: "Cap on this limit: retention period: maximum age of a message in the backlog."
         max-bytes:
-          description: "Cap on this limit: size of the backlog."
+          description: "Cap on this limit: maximum size of the backlog."
         max-deliveries:
-          description: "Cap on this limit: failed deliveries per message."
+          description: "Cap on this limit: failed deliveries after which a message is dropped or dead-lettered."
         max-in-flight:
-          description: "Cap on this limit: unacknowledged deliveries per consumer."
+          description: "Cap on this limit: maximum unacknowledged deliveries per consumer."
         max-messages:
-          description: "Cap on this limit: waiting messages; all with overflow reject."
+          description: "Cap on this limit: maximum number of waiting messages; with overflow reject, in-flight messages count too."
         max-redelivery-delay:
-          description: "Cap on this limit: wait at which redelivery-delay stops doubling."
+          description: "Cap on this limit: longest backoff, at which redelivery-delay stops doubling."
         namespace-depth: {}
         outage:
           description: One of wait, reject.
@@ -3424,7 +3442,7 @@ components:
         priority:
           description: One of own, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9.
         redelivery-delay:
-          description: "Cap on this limit: wait after a failed delivery, doubling each time."
+          description: "Cap on this limit: backoff after a failed delivery, which doubles with each failure."
         retain-age: {}
         retain-bytes: {}
         settlement:
@@ -3523,7 +3541,7 @@ components:
           minimum: 0
           type: integer
         fitting:
-          description: "For a dry run: how many of the messages fit. full is about the first that does not."
+          description: "For a dry run: how many messages fit. full says why the next one does not."
           format: int64
           minimum: 0
           type: integer
@@ -3579,17 +3597,17 @@ components:
           description: Where the messages were sent.
           type: string
         containerId:
-          description: The AMQP container ID of the last one, up to 96 bytes.
+          description: The AMQP container ID of the last publisher, up to 96 bytes.
           type: string
         error:
-          description: Why the last one was refused, up to 300 bytes.
+          description: Why the last message was refused, up to 300 bytes.
           type: string
         first:
-          description: When the first was published.
+          description: When the first message was published.
           format: date-time
           type: string
         last:
-          description: When the last was published.
+          description: When the last message was published.
           format: date-time
           type: string
         messages:
@@ -3601,7 +3619,7 @@ components:
           description: The node that the publishers were connected to.
           type: string
         user:
-          description: Their user.
+          description: The publishers' user.
           type: string
       required:
         - address
@@ -3642,7 +3660,7 @@ components:
           description: It has lost data, and does not serve until it is copied from the others.
           type: boolean
         differs:
-          description: The last comparison found that its state is not that of the majority.
+          description: The last comparison found that its state differs from the majority's.
           type: boolean
         hashedBytes:
           description: Bytes of its state that the latest comparison has read so far.
@@ -3791,16 +3809,16 @@ components:
           format: int64
           type: integer
         capName:
-          description: The field of the policy that can cap it.
+          description: The policy field that caps this resource.
           type: string
         node:
           description: Absent for a resource of the whole cluster.
           type: string
         resource:
-          description: Its name, as in refusals.
+          description: The resource's name, as it appears in error messages.
           type: string
         used:
-          description: What the user holds, or -1 if it has reserved an unlimited amount.
+          description: The amount in use, or -1 if the user has reserved an unlimited amount.
           format: int64
           type: integer
       required:
@@ -3866,7 +3884,7 @@ components:
           minimum: 0
           type: integer
         error:
-          description: Why drops is unknown.
+          description: Why the number of deleted messages is unknown.
           type: string
         except:
           description: Narrower rules that retain some of the messages, so drops is an upper bound.
@@ -3879,7 +3897,7 @@ components:
           description: The pattern of the rule that retains them.
           type: string
         removed:
-          description: The rule retains nothing any more.
+          description: The rule no longer retains any messages.
           type: boolean
       required:
         - pattern
@@ -3958,7 +3976,7 @@ components:
           description: Node name. A final * matches any suffix, and the longest matching name applies.
           type: string
         users:
-          description: Users that may connect; it gets their verifiers. A final * matches any suffix.
+          description: Users that may connect. The router gets their verifiers. A final * matches any suffix.
           items:
             type: string
           type:
@@ -4041,7 +4059,7 @@ components:
           type: string
         replayed:
           $ref: "#/components/schemas/Amount"
-          description: The part of it that was not in the backlog before.
+          description: The part of the new backlog that was not in the old backlog.
         skipped:
           $ref: "#/components/schemas/Amount"
           description: The part of the old backlog that is dropped, with the cause seek.
@@ -4117,7 +4135,7 @@ components:
           description: It is a queue that a client or an operator created, not the policy.
           type: boolean
         blockedReasons:
-          description: What a limit is doing, then why no messages flow.
+          description: The effect of a reached limit, then why no messages flow.
           items:
             $ref: "#/components/schemas/BlockedReason"
           type:
@@ -4155,7 +4173,7 @@ components:
           format: date-time
           type: string
         diskLimit:
-          description: Size at which a shortage of disk space holds the backlog.
+          description: Size to which low disk space limits the backlog.
           format: int64
           minimum: 0
           type: integer
@@ -4186,7 +4204,7 @@ components:
           description: Why the shard's statistics are missing. The counters are then zero.
           type: string
         exclusiveNode:
-          description: For an exclusive queue, the node of the connection that it ends with.
+          description: For an exclusive queue, the node of the connection that owns it.
           type: string
         expiresOnlyIfEmpty:
           description: It is a queue that expires-after does not remove while it has messages.
@@ -4220,7 +4238,7 @@ components:
           type: integer
         limitDrops:
           $ref: "#/components/schemas/LimitDrops"
-          description: The part of dropped that backlog limits caused.
+          description: The messages that were dropped because of backlog limits.
         limits:
           $ref: "#/components/schemas/Limits"
           description: The limits in force.
@@ -4251,7 +4269,7 @@ components:
           $ref: "#/components/schemas/PartitionLoss"
           description: Messages it may have missed in a partition.
         pinnedBytes:
-          description: Bytes on disk from its oldest unacknowledged message on, and of its recoverable drops.
+          description: Bytes on disk since the oldest unacknowledged message, plus recoverable messages.
           format: int64
           minimum: 0
           type: integer
@@ -4311,7 +4329,7 @@ components:
           minimum: 0
           type: integer
         warning:
-          description: Notes such as a request that a cap lowers, or a max-bytes above the disk volume.
+          description: A warning, such as a limit lowered by a cap, or max-bytes above the disk size.
           type: string
       required:
         - id
@@ -4411,7 +4429,7 @@ components:
           format: double
           type: number
         limit:
-          description: The limit that it has reached, or will reach first. Absent if there is none.
+          description: The limit that the backlog has reached, or will reach first. Absent if none.
           type: string
         messages:
           description: Number of messages in the backlog.
@@ -4433,7 +4451,7 @@ components:
           description: The user that owns it; $operator for a queue.
           type: string
         queue:
-          description: It is a queue.
+          description: It is a queue, with or without bindings to exchanges.
           type: boolean
         timeToLimitSeconds:
           description: Time until that limit is reached.
@@ -4479,7 +4497,7 @@ components:
           description: Identifies the token. It is not secret.
           type: string
         secret:
-          description: The bearer token. Only its creation returns it.
+          description: The bearer token. It is returned only when the token is created.
           type: string
         user:
           description: The user that it authenticates.
@@ -4520,7 +4538,7 @@ components:
       additionalProperties: false
       properties:
         as:
-          description: A new name, for when the old one has been taken.
+          description: A new name, in case the old name is now in use.
           type: string
       type: object
     Unreachable:
@@ -4538,14 +4556,14 @@ components:
     UnroutedSource:
       properties:
         containerId:
-          description: The AMQP container ID of the last one, up to 96 bytes.
+          description: The AMQP container ID of the last publisher, up to 96 bytes.
           type: string
         first:
-          description: When the first was published.
+          description: When the first message was published.
           format: date-time
           type: string
         last:
-          description: When the last was published.
+          description: When the last message was published.
           format: date-time
           type: string
         messages:
@@ -4557,7 +4575,7 @@ components:
           description: The node that the publishers were connected to.
           type: string
         user:
-          description: Their user.
+          description: The publishers' user.
           type: string
       required:
         - node
@@ -4617,7 +4635,7 @@ components:
           description: New password. The empty string removes the password.
           type: string
         retireOldPassword:
-          description: Remove the password that an earlier request has kept.
+          description: Remove the old password that keepOldPassword left valid.
           type: boolean
         roles:
           description: Replaces the user's roles.
@@ -4657,7 +4675,7 @@ components:
           description: User name.
           type: string
         passwords:
-          description: Names the current password, and then the old one, as a connection's credential does.
+          description: IDs of the current and the old password, as in a connection's credential.
           items:
             type: string
           type:
@@ -4690,7 +4708,7 @@ components:
     Zone:
       properties:
         name:
-          description: The members' setting zone.
+          description: Zone name, from the members' zone setting.
           type: string
         neededBy:
           description: The groups that would have no quorum if the zone failed now. 0 is meta.
@@ -4722,8 +4740,8 @@ components:
       type: http
 info:
   description: |
-    Every node serves this API at `admin.listen` (127.0.0.1:8672 by default). A member answers for the whole cluster.
-    The Go package `waypoint/admin` is a client for it.
+    Every node serves this API on `admin.listen` (127.0.0.1:8672 by default). Any member can answer requests about the whole cluster.
+    To call the API from Go, use the package `waypoint/admin`. These examples use `curl`:
 
         curl -s localhost:8672/v1/subscriptions | jq '.[] | {name, messages, dropped}'
         curl -s 'localhost:8672/v1/links?address=orders' | jq '.links[] | select(.stalled)'
@@ -4731,127 +4749,153 @@ info:
 
     ## Authentication
 
-    Unless the node listens only on loopback, it uses TLS and requires a login: HTTP basic authentication, or an API token
-    from `posthouse token add` as `Authorization: Bearer TOKEN`. Each operation names its role in `x-role`. `administrator`
-    includes `operator`, which includes `monitor`. After repeated failed logins, that user's requests from that address are delayed.
-    A node runs up to 16 requests of one user at once, and further ones wait. If they cannot, the status is 429.
-    A node that has not received
-    the cluster's users yet responds with 503.
+    Unless the node listens only on loopback, the API uses TLS and requires a login. Use HTTP basic authentication, or create an API token
+    with `posthouse token add` and send it as `Authorization: Bearer TOKEN`.
+
+    The `x-role` field of each operation names the role that the operation requires. The role `administrator` includes `operator`, and
+    `operator` includes `monitor`.
+
+    After repeated failed logins of a user from one IP address, the node delays that user's requests from that address. A node runs up to
+    16 requests of one user at a time, and further requests wait. If a request cannot wait, or has waited too long, it gets status 429.
+    A node that has not yet received the list of users from the cluster responds with status 503.
 
     ## Conventions
 
-    - Times are RFC 3339. Durations are strings such as `30s` or `7d`. Sizes are in bytes.
-    - One leading `/` is stripped from every address. Escape a `/` in a subscription name as `%2F`.
-    - A queue appears as a subscription of the user `$operator`, named after its address, with `"queue": true`.
-    - Unknown or repeated parameters and unknown fields are rejected. A `DELETE` takes its options in the query string.
-      A body may have up to 64 KiB, or 8 MiB for a manifest. Without the role `administrator`, a manifest may have 256 KiB,
-      and any body 5,000 array elements and object members.
-    - `dry-run` reports what a request would do and changes nothing. An operation that changes state and does not support
-      `dry-run` rejects the request.
-    - Every error has the body `{"condition": "amqp:not-found", "message": "..."}`.
+    - Times are in RFC 3339 format. Durations are strings such as `30s` or `7d`. Sizes are in bytes.
+    - The API removes one leading `/` from every address. If a subscription name contains a `/`, escape it as `%2F`.
+    - A queue appears as a subscription with `"queue": true`. Its owner is `$operator`, and its name is the queue's address.
+    - The API rejects unknown parameters, repeated parameters and unknown fields.
+    - A `DELETE` request takes its options in the query string.
+    - A request body may have up to 64 KiB, or 8 MiB for a manifest. For a user without the role `administrator`, a manifest may have up to
+      256 KiB, and any body may have up to 5,000 array elements and object members in total.
+    - With `dry-run`, an operation reports what it would do, and changes nothing. If an operation changes state and does not support
+      `dry-run`, it rejects a request that has this parameter.
+    - Every error response has a body of the form `{"condition": "amqp:not-found", "message": "..."}`.
 
-    ## Changing the members
+    ## Adding and removing members
 
-    `POST /v1/cluster/members` commits a change and returns the `version` of the member list. The copying continues in the
-    background. An addition or removal has finished when `GET /v1/cluster` has at least that `version`, each new member has the
-    `state` `voter`, and no removed one is listed.
+    `POST /v1/cluster/members` commits a change of the member list, and returns the list's new `version`. The cluster then copies data in the
+    background. To find out whether the change has finished, poll `GET /v1/cluster` until all of these are true:
+
+    - The response has at least that `version`.
+    - Each new member has the `state` `voter`.
+    - No removed member is listed.
+
+    For example:
 
         curl -s localhost:8672/v1/cluster/members -d '{"add": [{"name": "d", "raft": "10.0.0.4:7100", "router": "10.0.0.4:7101"}]}'
         curl -s 'localhost:8672/v1/cluster?details=true' | jq '{health, failuresTolerated, conditions}'
 
-    ## Protection from web pages
+    ## Cross-site requests and host names
 
-    A request with another site's `Origin` gets 403. Without TLS, so does a request whose `Host` is not an IP address, `localhost`, the
-    machine's or the node's name, a host in `cluster.nodes`, or a name in `admin.hosts`. Add the name of your load balancer
-    or Kubernetes Service there. `/healthz`, `/readyz` and `/metrics` respond under any name. The same names apply to
-    WebSocket connections that arrive on loopback without TLS.
+    To keep web pages from calling the API through a visitor's browser, the node responds with status 403 if a request has the `Origin`
+    header of another site.
+
+    Without TLS, the node also responds with status 403 unless the `Host` header is one of these:
+
+    - an IP address, or `localhost`
+    - the name of the machine or of the node
+    - a host in `cluster.nodes`
+    - a name in `admin.hosts`
+
+    If you reach the API through a load balancer or a Kubernetes Service, add its name to `admin.hosts`. The paths `/healthz`, `/readyz` and
+    `/metrics` respond under any host name. The check of the host name also applies to WebSocket connections that arrive on loopback without
+    TLS.
 
     ## Other paths on this listener
 
-    - `GET /console/` is the web console. It has its own login page, and other sites may link to it.
+    - `GET /console/` serves the web console. The console has its own login page, and other sites may link to it.
     - `GET /v1/openapi.json` returns this document.
-    - `GET /metrics` returns Prometheus metrics (role `monitor`). `metrics.listen` serves it and the health checks without a login.
-    - `GET /debug/pprof/` returns Go profiles (role `administrator`).
-    - `GET /debug/settings` and `GET /debug/log` return the node's settings and recent log (role `administrator`). Their formats may change.
+    - `GET /metrics` returns Prometheus metrics, and requires the role `monitor`. The separate listener `metrics.listen` serves the metrics and
+      the health checks without a login.
+    - `GET /debug/pprof/` returns Go profiles, and requires the role `administrator`.
+    - `GET /debug/settings` and `GET /debug/log` return the node's settings and its recent log, and require the role `administrator`. The
+      formats of these responses may change.
     - `GET /` redirects a browser to the console.
-    - `GET /amqp` and `GET /` serve AMQP 1.0 over WebSocket, with the subprotocol `amqp` and binary messages. The status is
-      426 without an upgrade, 400 for another subprotocol, and 403 for a web page that is not in `amqp.websocket.origins`.
-      Clients log in with SASL. Prefer `amqp.websocket.listen`, so that a firewall can keep clients off this listener.
+    - `GET /amqp` and `GET /` serve AMQP 1.0 over WebSocket, with the subprotocol `amqp` and binary messages. Clients log in with SASL.
+      The status is 426 if the request is not a WebSocket upgrade, 400 if it asks for another subprotocol, and 403 if it comes from a web page
+      whose origin is not in `amqp.websocket.origins`. Prefer the separate listener `amqp.websocket.listen` for WebSocket clients, so that a
+      firewall can block their access to the admin listener.
 
     ## Blocked reasons
 
-    `posthouse_leader_blocked_subscriptions` counts subscriptions by these names, except for `broker` and the last three.
-    The command line does not list `empty` and `no-messages-yet` as blocked, unless the selector has recently rejected messages.
-    A backlog at a limit has exactly one of the first four reasons, and that reason is always listed first.
+    A blocked reason explains why a subscription is not delivering or not storing messages. A subscription can have several reasons. If its
+    backlog is at a limit, the subscription has exactly one of `suspended`, `rejecting`, `dropping` and `full`, and that reason is always
+    listed first.
+
+    The metric `posthouse_leader_blocked_subscriptions` counts subscriptions by these reasons, except for `broker`, `not-a-queue`, `no-quorum`
+    and `refused`. The command line does not list a subscription as blocked for `empty` or `no-messages-yet`, unless the subscription's
+    selector has recently filtered out messages.
 
     | reason | meaning |
     |---|---|
-    | `suspended` | The overflow policy `suspend` has suspended it. It stores nothing new until it is resumed. |
-    | `rejecting` | Publishes are rejected, because the backlog is at its limit. |
-    | `dropping` | A limit has dropped messages in the last minute, or `drop-newest` is dropping new ones. Deliveries continue. |
-    | `full` | The backlog has no room for a message of its average size, but is not dropping or rejecting yet. Deliveries continue. |
-    | `broker` | A broker rule that the subscription feeds, or that fills it, is down, blocked or disabled. Only members report this. |
+    | `suspended` | The overflow mode `suspend` has suspended the subscription. The subscription stores no new messages until it is resumed. |
+    | `rejecting` | Published messages are rejected, because the backlog is at its limit. |
+    | `dropping` | A limit has dropped messages in the last minute, or the overflow mode `drop-newest` is dropping new messages. Deliveries continue. |
+    | `full` | The backlog has no room for another message of average size, but is not dropping or rejecting messages yet. Deliveries continue. |
+    | `broker` | A broker rule that reads from the subscription, or that publishes to it, is down, blocked or disabled. Only members report this reason. |
     | `paused` | An operator has paused the subscription. |
-    | `poison` | A message has failed at least three times. |
-    | `empty` | There is nothing to deliver. |
-    | `no-messages-yet` | No matching message has ever arrived. Check the address and the selector. |
-    | `no-consumer` | No subscriber is attached. |
-    | `consumer-busy` | The consumer asks for no more messages (it grants no credit), usually because its prefetch is full. |
-    | `unacknowledged` | All that can be sent, or `max-in-flight` messages per consumer, are delivered and not acknowledged. |
-    | `held` | Message `seq` has failed, and later messages of its group or of an ordered subscription wait for it. |
-    | `memory` | The subscription has its share of the memory for messages that are in flight or passed over, and looks no further ahead. |
-    | `parked` | The client marked the remaining messages undeliverable on this link. They wait for another link. |
-    | `too-large` | Message `seq` exceeds the receiver's `max-message-size` and waits for another receiver. |
-    | `unselected` | No active consumer's selector matches some messages of the queue. The oldest is `seq`. |
-    | `reserved` | Messages wait for particular consumers, because of their message group or of selectors. The oldest is `seq`. |
-    | `backoff` | Messages wait for their `redelivery-delay`. The next one, `seq`, is due at `until`. |
-    | `delayed` | The remaining messages have a delivery delay. The next one, `seq`, is due at `until`. For five minutes after an outage, this includes those that have expired in it. |
-    | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
-    | `slow-consumer` | One consumer has spent over 10 seconds on one message, and may be hung. |
-    | `slow-reader` | The delivery buffer of the client's node is full. |
-    | `dead-letters` | Dead letters wait in the backlog, because their queue is full or has no quorum. |
-    | `transaction` | Messages are locked by a transaction that waits for the decision of another shard. |
-    | `disk` | The disks are short, so the backlog may not grow. Deliveries continue. |
-    | `not-a-queue` | The policy no longer makes the address a queue. Its backlog is frozen. |
-    | `no-quorum` | The shard or meta has no leader. |
-    | `refused` | A message for the subscription was refused in the last day. Only the why operation reports this, also while other messages flow. |
+    | `poison` | The delivery of a message has failed at least three times. |
+    | `empty` | There are no messages to deliver. |
+    | `no-messages-yet` | No matching message has ever arrived. If you expected messages, check the address and the selector. |
+    | `no-consumer` | No consumer is attached. |
+    | `consumer-busy` | The consumer is not asking for more messages (it grants no credit), usually because its prefetch buffer is full. |
+    | `unacknowledged` | The subscription is waiting for acknowledgements. Either all deliverable messages are in flight, or each consumer has `max-in-flight` unacknowledged messages. |
+    | `held` | Message `seq` has failed. To preserve ordering, the later messages of its message group, or of an ordered subscription, wait for it. |
+    | `memory` | The subscription has used up its share of the memory for tracking messages that are in flight or that consumers have skipped. It therefore does not look further ahead in its backlog. |
+    | `parked` | The consumer has marked the remaining messages as undeliverable on its link. The messages wait for another link. |
+    | `too-large` | Message `seq` exceeds the consumer's `max-message-size`, and waits for another consumer. |
+    | `unselected` | Some messages in the queue do not match the selector of any active consumer. The oldest of them is `seq`. |
+    | `reserved` | Some messages can go only to particular consumers, because of their message group or because of selectors, and are waiting for those consumers. The oldest of them is `seq`. |
+    | `backoff` | Messages are waiting for their `redelivery-delay`. The next message, `seq`, is due at the time `until`. |
+    | `delayed` | The remaining messages have a delivery delay. The next message, `seq`, is due at the time `until`. For five minutes after an outage, this reason also covers messages that expired during the outage. |
+    | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not yet reconnected to the new leader. |
+    | `slow-consumer` | A consumer has spent more than 10 seconds on one message, and may be hung. |
+    | `slow-reader` | The delivery buffer is full on the node that the consumer is connected to. |
+    | `dead-letters` | Dead letters are waiting in the backlog, because their dead-letter queue is full or has no quorum. |
+    | `transaction` | Messages are locked by a transaction that is waiting for the commit decision of another shard. |
+    | `disk` | Disk space is low, so the backlog is not allowed to grow. Deliveries continue. |
+    | `not-a-queue` | The policy no longer defines the address as a queue. The queue's backlog is frozen. |
+    | `no-quorum` | The subscription's shard or the meta group has no leader. |
+    | `refused` | A message for the subscription was refused within the last day. Only the `why` operation reports this reason, and it does so even while other messages are flowing. |
 
     ## Message states
 
     | state | meaning |
     |---|---|
-    | `waiting` | It waits for delivery. |
-    | `in-flight` | It is delivered and not acknowledged. |
-    | `parked` | The client marked it undeliverable on the current link. |
-    | `moving` | It is being moved to or from a dead-letter queue. |
-    | `delayed` | It waits for its delivery delay or its redelivery delay. |
-    | `locked` | A transaction that is being committed acknowledges or rejects the message. |
-    | `in-doubt` | The leader has changed, and the client's node has not yet reported whether it has the message. |
-    | `dropped` | It was dropped. Peek shows it only while it is kept for redelivery. |
-    | `acknowledged` | It has left the backlog without being dropped. Only find reports this state and the next two. |
-    | `acknowledged-or-superseded` | It was acknowledged, or `last-value` has replaced it. |
-    | `not-for-it` | It is older than the subscription, or was not selected. |
-    | `unknown` | The drop log has only sums left at its sequence number, or a recovery or restore may have lost it. |
+    | `waiting` | The message is waiting to be delivered. |
+    | `in-flight` | The message has been delivered, but has not been acknowledged. |
+    | `parked` | The consumer has marked the message as undeliverable on its current link. |
+    | `moving` | The message is being moved to or from a dead-letter queue. |
+    | `delayed` | The message is waiting for its delivery delay or its redelivery delay. |
+    | `locked` | A transaction that acknowledges or rejects the message is being committed. |
+    | `in-doubt` | The shard's leader has changed, and the consumer's node has not yet reported whether it has the message. |
+    | `dropped` | The message was dropped. The `peek` operation shows a dropped message only while it is recoverable. |
+    | `acknowledged` | The message has left the backlog without being dropped. Only the `find` operation reports this state and the next two. |
+    | `acknowledged-or-superseded` | The message was either acknowledged, or replaced by a newer message because of `last-value`. |
+    | `not-for-it` | The subscription never contained the message, because the message is older than the subscription or did not match its selector. |
+    | `unknown` | The state cannot be determined. Either the drop log has only totals left for that part of the backlog, or a recovery or restore may have lost the message. |
 
     ## Events
 
-    Nodes publish subscription events on the topic `$events.subscription`. A user with the receive permission there may subscribe to it.
-    The body is an `Event` in JSON. `event`, `subscription` and `address` are also application properties.
+    Nodes publish events about subscriptions on the topic `$events.subscription`. Any user who has the receive permission on that topic can
+    subscribe to it. The body of each message is an `Event` object in JSON. The fields `event`, `subscription` and `address` are also set as
+    application properties. Nodes also write the events to their logs.
 
     | event | when | fields |
     |---|---|---|
-    | `limit-near` | A queue whose overflow is `drop-oldest`, such as a dead-letter queue, reaches 80% of `max-messages` or `max-bytes`. It repeats only after the queue was down to 70%. | `limit`, `max`, `used`, `overflow` |
-    | `limit-reached` | A backlog reaches `max-messages` or `max-bytes`, or starts to lose messages to `max-age`. | `limit`, `max`, `used`, `overflow` |
-    | `limit-cleared` | It is back at 90% or less and not suspended. For `max-age`: no message has aged out for a tenth of it, and for at least 10 minutes. | `limit`, `max`, `used` |
-    | `dropped` | Messages were dropped, for any cause but rejection by the subscriber. At most one event per 10 s. | `messages`, `causes`, `totalDropped` |
-    | `held` | A failing message has held back later ones for a minute. | `seq`, `messages` |
-    | `out-of-memory` | A subscription has its share of the memory for messages that are in flight or passed over. | `messages` |
+    | `limit-near` | A queue with the overflow mode `drop-oldest`, such as a dead-letter queue, reaches 80% of `max-messages` or `max-bytes`. The event is repeated only after the queue has fallen to 70%. | `limit`, `max`, `used`, `overflow` |
+    | `limit-reached` | A backlog reaches `max-messages` or `max-bytes`, or starts to lose messages because of `max-age`. | `limit`, `max`, `used`, `overflow` |
+    | `limit-cleared` | The backlog has fallen to 90% of the limit or less, and is not suspended. For `max-age`, the event means that no message has exceeded `max-age` for a tenth of that time, and for at least 10 minutes. | `limit`, `max`, `used` |
+    | `dropped` | Messages were dropped, for any cause except rejection by the consumer. There is at most one such event every 10 s. | `messages`, `causes`, `totalDropped` |
+    | `held` | A message that keeps failing has blocked later messages for a minute. | `seq`, `messages` |
+    | `out-of-memory` | A subscription has used up its share of the memory for tracking messages that are in flight or that consumers have skipped. | `messages` |
     | `created` | A subscription becomes active. | `by` |
     | `removed` | A subscription is deleted. | `reason`, `restorableUntil` |
     | `restored` | A subscription is undeleted. | |
 
-    A leader change can repeat an event, or lose a `created` or `removed` event, so treat `GET /v1/subscriptions` as the
-    truth. Events also go to the log. Subscriptions to the event topic itself cause only `created`, `removed` and `restored`.
+    When a leader changes, an event can be repeated, and a `created` or `removed` event can be lost. Use `GET /v1/subscriptions` when you need
+    the authoritative state. A subscription to the event topic itself causes only the events `created`, `removed` and `restored`.
   title: Posthouse admin API
   version: v1
 openapi: 3.1.0
@@ -4926,7 +4970,7 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: The user lacks a role or permission, or a web page may have sent the request.
-      summary: List how near each user is to a cap or a shared bound
+      summary: List how close each user is to a cap or a shared bound
       tags:
         - accounts
       x-role: monitor
@@ -5190,12 +5234,12 @@ paths:
       description: A member returns its own view. Other nodes return the view of meta's leader.
       operationId: get-cluster
       parameters:
-        - description: Also query each member, for its status and the conditions that only it knows.
+        - description: Also query each member for its own status and its local conditions.
           explode: false
           in: query
           name: details
           schema:
-            description: Also query each member, for its status and the conditions that only it knows.
+            description: Also query each member for its own status and its local conditions.
             type: boolean
       responses:
         "200":
@@ -6037,7 +6081,7 @@ paths:
       x-role: monitor
   /v1/network/rates:
     get:
-      description: Each router keeps its own history in memory, and loses it when it restarts.
+      description: Each router keeps its own history in memory. The members copy that history every minute, so that it remains available when the router fails or restarts.
       operationId: get-rates
       responses:
         "200":
@@ -6914,7 +6958,7 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Show what became of a message in each subscription
+      summary: Show the state of a message in each subscription
       tags:
         - search
       x-role: operator
@@ -7478,7 +7522,7 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: List what a subscription has dropped
+      summary: List a subscription's dropped messages
       tags:
         - subscriptions
       x-role: monitor
@@ -7630,12 +7674,12 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: Read the dropped messages that are recoverable, instead of the backlog.
+        - description: Read the recoverable messages instead of the backlog.
           explode: false
           in: query
           name: dropped
           schema:
-            description: Read the dropped messages that are recoverable, instead of the backlog.
+            description: Read the recoverable messages instead of the backlog.
             type: boolean
         - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
           explode: false
@@ -7695,7 +7739,7 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Read a backlog's whole messages without consuming them
+      summary: Export complete messages without consuming them
       tags:
         - subscriptions
       x-role: operator
@@ -7809,12 +7853,12 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: Keep the messages for redelivery. By default they are erased, along with earlier drops.
+        - description: Leave the messages recoverable. By default they and all recoverable messages are erased.
           explode: false
           in: query
           name: keep
           schema:
-            description: Keep the messages for redelivery. By default they are erased, along with earlier drops.
+            description: Leave the messages recoverable. By default they and all recoverable messages are erased.
             type: boolean
         - description: Report what would be dropped, and drop nothing.
           explode: false
@@ -7916,12 +7960,12 @@ paths:
           schema:
             description: Return only the messages that match this JMS selector.
             type: string
-        - description: Return only the messages with this message-id. It searches as a selector does.
+        - description: Return only the messages with this message-id. Searches like a selector.
           explode: false
           in: query
           name: message-id
           schema:
-            description: Return only the messages with this message-id. It searches as a selector does.
+            description: Return only the messages with this message-id. Searches like a selector.
             type: string
         - description: Return only the dead letters of this subscription. It searches as a selector does.
           explode: false
@@ -7930,12 +7974,12 @@ paths:
           schema:
             description: Return only the dead letters of this subscription. It searches as a selector does.
             type: string
-        - description: Read the dropped messages that are recoverable, instead of the backlog.
+        - description: Read the recoverable messages instead of the backlog.
           explode: false
           in: query
           name: dropped
           schema:
-            description: Read the dropped messages that are recoverable, instead of the backlog.
+            description: Read the recoverable messages instead of the backlog.
             type: boolean
         - description: "Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."
           explode: false
@@ -8036,12 +8080,12 @@ paths:
             format: int64
             minimum: 1
             type: integer
-        - description: Neither keep nor dead-letter the message. It may be one that was dropped earlier.
+        - description: Delete the message permanently, without dead-lettering. Also erases a recoverable message.
           explode: false
           in: query
           name: erase
           schema:
-            description: Neither keep nor dead-letter the message. It may be one that was dropped earlier.
+            description: Delete the message permanently, without dead-lettering. Also erases a recoverable message.
             type: boolean
         - description: Report what would be dropped, and drop nothing.
           explode: false
@@ -8253,12 +8297,12 @@ paths:
           schema:
             description: Count the page's messages, whether or not they fit, and change nothing.
             type: boolean
-        - description: "For a dry run: the messages of the earlier pages, which take room."
+        - description: "For a dry run: the number of messages counted on earlier pages."
           explode: false
           in: query
           name: counted-messages
           schema:
-            description: "For a dry run: the messages of the earlier pages, which take room."
+            description: "For a dry run: the number of messages counted on earlier pages."
             format: int64
             minimum: 0
             type: integer
@@ -8308,7 +8352,7 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Append copies of dropped messages to their backlog
+      summary: Redeliver recoverable messages to their backlog
       tags:
         - subscriptions
       x-role: operator
@@ -9065,7 +9109,7 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
-      summary: Get what a user holds, and its caps
+      summary: Get a user's resource usage and caps
       tags:
         - users
       x-role: any
