@@ -153,7 +153,7 @@ groups:
         expr: max by (job) (max_over_time(posthouse_leader_disk_limited_backlogs[5m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "The disks are short, so the largest backlogs drop or reject messages."
+          summary: "Disk space is low, so the largest backlogs drop or reject messages."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklimitsbacklogs
 
       - alert: PosthouseDiskAlmostFull

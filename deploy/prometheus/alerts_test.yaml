@@ -240,7 +240,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: posthouse}
             exp_annotations:
-              summary: The disks are short, so the largest backlogs drop or reject messages.
+              summary: Disk space is low, so the largest backlogs drop or reject messages.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklimitsbacklogs
 
   - name: the level rises to warn and then to low

@@ -37,7 +37,8 @@ type SubscriptionSummary struct {
 	Name    string `json:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
 	Owner   string `json:"owner" doc:"The user that owns it; $operator for a queue."`
 	Address string `json:"address" doc:"The address that it subscribes to."`
-	Queue   bool   `json:"queue,omitempty" doc:"It is a queue, with or without bindings to exchanges."`
+	Queue   bool   `json:"queue,omitempty" doc:"It is a queue, shared by all consumers of its address."`
+	Bound   bool   `json:"bound,omitempty" doc:"It is a queue that is bound to exchanges, and so a shared subscription."`
 
 	Messages           uint64  `json:"messages" doc:"Number of messages in the backlog."`
 	Bytes              uint64  `json:"bytes" doc:"Size of the backlog."`
@@ -62,7 +63,7 @@ func (s *Subscription) Summary() SubscriptionSummary {
 		return d.Seconds()
 	}
 	out := SubscriptionSummary{
-		ID: s.ID, Name: s.Name, Owner: s.Owner, Address: s.Address, Queue: s.Owner == QueueOwner || s.Bound,
+		ID: s.ID, Name: s.Name, Owner: s.Owner, Address: s.Address, Queue: s.Owner == QueueOwner, Bound: s.Bound,
 		Messages: s.Messages, Bytes: s.Bytes, OldestAgeSeconds: seconds(s.OldestAge), Used: s.Used(), Dropped: s.Dropped,
 		Consumers: s.Consumers, Error: s.Error,
 	}

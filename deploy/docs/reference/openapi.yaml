@@ -4401,6 +4401,9 @@ components:
         blocked:
           description: The name of its most important blocked reason.
           type: string
+        bound:
+          description: It is a queue that is bound to exchanges, and so a shared subscription.
+          type: boolean
         bytes:
           description: Size of the backlog.
           format: int64
@@ -4451,7 +4454,7 @@ components:
           description: The user that owns it; $operator for a queue.
           type: string
         queue:
-          description: It is a queue, with or without bindings to exchanges.
+          description: It is a queue, shared by all consumers of its address.
           type: boolean
         timeToLimitSeconds:
           description: Time until that limit is reached.

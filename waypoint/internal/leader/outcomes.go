@@ -175,7 +175,7 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 		// Outcomes have no flow control, so the only way to bound the annotations is to redeliver without them.
 		if !q.warned {
 			q.warned = true
-			q.log.Warn("memory or disk is short; discarding the annotations of some outcomes", "subscription", c.name)
+			q.log.Warn("memory or disk space is low; discarding the annotations of some outcomes", "subscription", c.name)
 		}
 		return false
 	}

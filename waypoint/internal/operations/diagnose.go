@@ -134,7 +134,7 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	}
 	if limit := i.Stats.GetDiskLimit(); limit > 0 {
 		list = append(list, admin.BlockedReason{Reason: rpc.StallDisk, Text: fmt.Sprintf(
-			"the disks are short and this backlog is among the largest, so %s applies at %d bytes: consume or purge it, or add disk space",
+			"disk space is low and this backlog is among the largest, so %s applies at %d bytes: consume or purge it, or add disk space",
 			rpc.Limits(i.Limits).Enforced().Overflow, limit)})
 	}
 	if i.QueueDisabled {

@@ -48,7 +48,9 @@ func (a *Admin) search(ctx context.Context, req admin.SearchRequest,
 		result.Total++
 		result.Backlog.Messages += s.Messages
 		result.Backlog.Bytes += s.Bytes
-		if (req.Type == "" || s.Queue == (req.Type == "queue")) && containsAll(s, words) {
+		isQueue := s.Queue || s.Bound // as in `posthouse queue ls`
+		hasType := req.Type == "" || isQueue == (req.Type == "queue")
+		if hasType && containsAll(s, words) {
 			matches = append(matches, s)
 		}
 	}

@@ -96,9 +96,20 @@ func TestSearchMatchesEveryBlockedReason(t *testing.T) {
 }
 
 // A search for the type queue must find the same queues as `posthouse queue ls`.
-func TestQueueWithBindingsIsSummarizedAsAQueue(t *testing.T) {
-	bound := admin.Subscription{Name: "jobs", Owner: "shop", Shared: true, Bound: true}
-	if !bound.Summary().Queue {
-		t.Error("a queue that is bound to an exchange is summarized as a subscription")
+func TestSearchForQueuesFindsQueuesWithBindings(t *testing.T) {
+	var rows []summary
+	for _, s := range []admin.Subscription{
+		{ID: 1, Name: "jobs", Owner: admin.QueueOwner, Queue: true},
+		{ID: 2, Name: "bound", Owner: "shop", Shared: true, Bound: true},
+		{ID: 3, Name: "billing", Owner: "shop", Shared: true},
+	} {
+		rows = append(rows, s.Summary())
+	}
+	var a Admin
+	a.index.latest = &indexSnapshot{rows: rows}
+	a.index.running = a.index.latest // so that no scan starts
+	result, err := a.Search(t.Context(), admin.SearchRequest{Type: "queue"})
+	if err != nil || !slices.Equal(result.Rows, rows[:2]) {
+		t.Errorf("got %+v, %v; want the queues jobs and bound", result.Rows, err)
 	}
 }

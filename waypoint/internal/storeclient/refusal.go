@@ -63,13 +63,13 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 			"shorten the delay, or raise the limit with `posthouse subscription set %[1]s --max-age DURATION`",
 			r.Subscription, model.FormatDuration(time.Duration(r.Limit)*time.Millisecond), model.FormatDuration(time.Duration(r.Used)*time.Millisecond))
 	case r.LimitName == rpc.LimitDiskShare:
-		e.Description = fmt.Sprintf("not stored: the disks are short and this user stores most of the messages, so it may fill each "+
+		e.Description = fmt.Sprintf("not stored: disk space is low and this user stores most of the messages, so it may fill each "+
 			"backlog only up to %d bytes; consume or purge its backlogs, or add disk space", r.Limit)
 	case r.LimitName == rpc.LimitUploadSpace:
 		e.Description = fmt.Sprintf("not stored: unfinished large messages take more of the disks (%d bytes) than remains available "+
 			"(%d bytes); send fewer of them at a time, or add disk space", r.Used, r.Limit)
 	case reason == model.ReasonDisk && r.Subscription != "":
-		e.Description = fmt.Sprintf("not stored: the disks are short, so the backlog of %s may not grow beyond %d bytes; "+
+		e.Description = fmt.Sprintf("not stored: disk space is low, so the backlog of %s may not grow beyond %d bytes; "+
 			"consume or purge it, or add disk space", r.Subscription, r.Limit)
 	case reason == model.ReasonDisk && r.Nodes != "":
 		e.Description = "not stored: the disk is full on " + r.Nodes + "; consume or purge a backlog, or add disk space"

@@ -26,7 +26,7 @@ var policySections = []section{
 		ruleFields(true), func(m *admin.Manifest) *model.Rule { return &m.Policy.Default }),
 	list(admin.SectionPolicies, "policy", "The policy's rules. The most specific match applies. The list replaces all rules.",
 		ruleFields(false), func(m *admin.Manifest) *[]model.Rule { return &m.Policy.Rules }),
-	mapping(admin.SectionDefaultUser, "The caps of users that have none of their own.",
+	mapping(admin.SectionDefaultUser, "The caps that apply unless a user's own entry sets them.",
 		capFields(func(c *model.UserCaps) *model.UserCaps { return c }),
 		func(m *admin.Manifest) *model.UserCaps { return &m.Policy.DefaultUser }),
 }

@@ -39,7 +39,7 @@ type LimitsConfig struct {
 	Log       *slog.Logger
 }
 
-// Limits stops the largest backlogs from growing while the disks are short (G15). It gives each of them a disk
+// Limits stops the largest backlogs from growing while disk space is low (G15). It gives each of them a disk
 // limit, which the limiter and ingest enforce like max-bytes, with the cause "disk".
 //
 //   - A disk limit is never below the size that the backlog has when it is set, so setting it drops nothing.
@@ -183,7 +183,7 @@ func (d *Limits) logChange(cur *shard.Cursor) {
 		log.Info("a backlog is no longer limited by disk space")
 		return
 	}
-	log.Warn("the disks are short, so one of the largest backlogs stops growing; consume or remove it, or add disk space",
+	log.Warn("disk space is low, so one of the largest backlogs stops growing; consume or remove it, or add disk space",
 		"bytes", cur.Status.DiskLimit, "overflow", cur.Limits.Overflow.String())
 }
 

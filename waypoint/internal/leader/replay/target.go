@@ -310,7 +310,7 @@ func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 			qualifier, backlog.Bytes, "bytes", "max-bytes", model.Bytes.Format(l.MaxBytes))
 	case shard.Excess(t.cursor.SizeLimits(), backlog).Bytes > 0:
 		return rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
-			"the backlog would have %s%d bytes, but the disks are short, which limits it to %d; "+
+			"the backlog would have %s%d bytes, but disk space is low, which limits it to %d; "+
 				"free disk space, or choose a later position", qualifier, backlog.Bytes, t.cursor.Status.DiskLimit)
 	}
 	return nil

@@ -32,7 +32,7 @@ func topAPI(t *testing.T, without string) string {
 	var subs []admin.Subscription
 	for i := range 60 {
 		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders",
-			Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
+			Messages: uint64(i * 1000), Bytes: 5 << 20, Dropped: 1_234_567, AttachedNode: "post-1",
 			Limits: model.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "consumer-busy"}, {Reason: "rejecting"}}})
 	}
 	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", TimeToLimit: "13m42s"}

@@ -173,7 +173,7 @@ func subscriptionLines(width int, subs []admin.Subscription) []string {
 			limit = roughTimeToLimit(s.Forecast)
 		}
 		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), output.UsedText(s), limit,
-			human.Count(output.LimitDrops(s).Messages), output.AttachmentText(s), output.FirstReason(s.BlockedReasons)}
+			human.Count(s.Dropped), output.AttachmentText(s), output.FirstReason(s.BlockedReasons)}
 	}
 	return t.lines(width, rows)
 }
