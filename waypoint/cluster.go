@@ -113,7 +113,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 			}
 			for _, r := range g.Reports {
 				if r.Node == m.Name && r.Live && !m.Live {
-					m.Live, m.FreeDisk, m.Disk, m.FeatureLevel = true, r.DiskFree, r.DiskLevel.String(), r.FeatureLevel
+					m.Live, m.DiskFree, m.Disk, m.FeatureLevel = true, r.DiskFree, r.DiskLevel.String(), r.FeatureLevel
 				}
 			}
 		}

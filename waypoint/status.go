@@ -100,7 +100,7 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	if len(suspended) > 0 {
 		c := subscriptionsHave(admin.Dropping, suspended, "reached a limit, and new messages are dropped")
 		conditions = append(conditions, c.WithRemedy("consume the backlog or raise the limits; "+
-			"with the overflow suspend, then run `posthouse subscription resume NAME`"))
+			"if the overflow mode is suspend, also run `posthouse subscription resume NAME`"))
 	}
 	if len(rejecting) > 0 {
 		conditions = append(conditions, subscriptionsHave(admin.Rejecting, rejecting, "reached a limit, and publishes are rejected"))

@@ -24,26 +24,26 @@ const Standard = 1 << 30
 // The tag `from` names the smallest kind of node that has the budget: edge, router or member.
 type Budgets struct {
 	Program     int64 `from:"edge" doc:"the program itself, without any load"`
-	Messages    int64 `from:"edge" doc:"messages that arrive, wait to be stored, or wait for a receiver"`
+	Messages    int64 `from:"edge" doc:"messages that are arriving, waiting to be stored, or waiting for a receiver"`
 	Connections int64 `from:"edge" doc:"connections, sessions, links and open transactions"`
-	Buffers     int64 `from:"edge" doc:"unfinished frames, and output that clients have not read"`
-	Addresses   int64 `from:"edge" doc:"the addresses and patterns of the whole network's non-durable receivers"`
+	Buffers     int64 `from:"edge" doc:"partly received AMQP frames, and outgoing data that clients have not read yet"`
+	Addresses   int64 `from:"edge" doc:"the addresses and patterns that non-durable receivers use, anywhere in the network"`
 
-	Deliveries int64 `from:"router" doc:"stored messages that consumers have not read"`
-	Windows    int64 `from:"router" doc:"stored messages on their way from the shards"`
-	Payloads   int64 `from:"router" doc:"recent deliveries, which further subscriptions share"`
-	Uploads    int64 `from:"router" doc:"parts of large messages on their way to the shards"`
+	Deliveries int64 `from:"router" doc:"stored messages that have reached this node and are waiting to be sent to its consumers"`
+	Windows    int64 `from:"router" doc:"stored messages that are in transit from the shard leaders to this node"`
+	Payloads   int64 `from:"router" doc:"a cache of delivered messages, so that a shard sends a message only once for many subscriptions"`
+	Uploads    int64 `from:"router" doc:"parts of large published messages that are waiting to be sent to the shards"`
 
 	Subscriptions int64 `from:"member" doc:"durable subscriptions and queues, without their messages"`
-	Dispatch      int64 `from:"member" doc:"the records of messages that are in flight, passed over or dropped"`
-	Publishes     int64 `from:"member" doc:"messages that wait at this node's leaders"`
-	Deduplication int64 `from:"member" doc:"deduplication keys"`
-	Sites         int64 `from:"member" doc:"the record of what other clusters have forwarded"`
+	Dispatch      int64 `from:"member" doc:"the state of messages that are in flight, dropped, or skipped for now (such as delayed ones)"`
+	Publishes     int64 `from:"member" doc:"published messages that are waiting to be stored by the shards that this node leads"`
+	Deduplication int64 `from:"member" doc:"the IDs of recently published messages, which are used to detect duplicates"`
+	Sites         int64 `from:"member" doc:"a record of the messages that other clusters have forwarded, which is used to detect duplicates"`
 	Recent        int64 `from:"member" doc:"a cache of the newest stored messages"`
-	Reads         int64 `from:"member" doc:"messages that are read ahead from disk"`
+	Reads         int64 `from:"member" doc:"stored messages that have been read from disk in advance of their delivery"`
 	Log           int64 `from:"member" doc:"a cache of the newest Raft entries"`
-	Memtables     int64 `from:"member" doc:"the database's recent writes"`
-	Blocks        int64 `from:"member" doc:"a cache of the database's files"`
+	Memtables     int64 `from:"member" doc:"the embedded database's write buffers"`
+	Blocks        int64 `from:"member" doc:"a cache of the embedded database's files"`
 }
 
 // Divide returns the budgets of a node with total bytes of memory, which must be at least 192 MiB. A node may come to lead

@@ -172,7 +172,7 @@ func TestG13ConsolePermitsOnlyWhatTheAPIPermits(t *testing.T) {
 	if _, err := api.Subscription(deadline(t), queue); !errors.Is(err, admin.ErrNotFound) {
 		t.Errorf("after the refused forms, looking up the queue returns %v", err)
 	}
-	operator.post("new-queue", createQueue...).want(http.StatusOK, "The queue "+queue.Name+" is ready")
+	operator.post("new-queue", createQueue...).want(http.StatusOK, "The queue "+queue.Name+" exists")
 
 	operator.header = http.Header{"Sec-Fetch-Site": {"cross-site"}, "Sec-Fetch-Dest": {"document"}}
 	operator.get("subscription"+query+"&action=purge&confirm=yes&through=9").want(http.StatusOK, "Purge") // a link from an alert

@@ -47,7 +47,7 @@ func TestOperatorCanCreateAQueueAndFollowItsWarning(t *testing.T) {
 	b.fill("[name=max-messages]", "3")
 	b.MustElement("[name=overflow]").MustSelect("drop-oldest")
 	b.click("^Create$")
-	b.see("[role=status]", "The queue jobs is ready")
+	b.see("[role=status]", "The queue jobs exists")
 	publish(t, n, "jobs", 5)
 	b.see("#list", "100%")
 	b.see(".pager", "1–1 of 1")
@@ -64,7 +64,7 @@ func TestDeadNodeStaysInTheChartsAndIsLinked(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{})
 	subscribe(t, c.Nodes[0], "billing", "orders")
 	publish(t, c.Nodes[2], "orders", 500)
-	time.Sleep(time.Minute + 2*admin.RateInterval) // any query of the rates would itself make a copy
+	time.Sleep(3 * admin.RateInterval) // any query of the rates would itself make a copy
 	c.Nodes[2].Kill()
 
 	b := open(t, c.Nodes[0])

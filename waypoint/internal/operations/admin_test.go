@@ -33,6 +33,14 @@ func TestQueueInALeaderlessShardIsStillAQueue(t *testing.T) {
 	}
 }
 
+func TestResumeHintHasTheNameOnlyIfItIsSafeInAShell(t *testing.T) {
+	for name, want := range map[string]string{"app/billing-eu": "app/billing-eu", "a; reboot": "NAME", "$(reboot)": "NAME", "--help": "NAME"} {
+		if got := stallCommand(name, &pb.Stall{Reason: rpc.StallSuspended}); got != "posthouse subscription resume "+want {
+			t.Errorf("%q: got %q", name, got)
+		}
+	}
+}
+
 func TestDiagnosisSuspectsTheAddressOnlyAfterAWhile(t *testing.T) {
 	for advice, info := range map[string]*pb.SubscriptionInfo{
 		"; check the address":                  {Address: "jobs", Queue: true},

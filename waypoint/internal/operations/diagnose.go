@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -123,7 +124,7 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	}
 	for _, s := range i.Stats.GetStalls() {
 		r := admin.BlockedReason{Reason: s.Reason, Text: stallText(i, s), Seq: s.Seq, Since: optionalTime(s.Since)}
-		r.Command = stallCommand(s)
+		r.Command = stallCommand(i.Name, s)
 		if s.Reason == rpc.StallNoMessagesYet {
 			r.Unmatched = s.Count
 		}
@@ -154,18 +155,24 @@ func insertRootCause(list []admin.BlockedReason, cause admin.BlockedReason) []ad
 	return slices.Insert(list, 0, cause)
 }
 
-// stallCommand returns the command for the remedy that stallText ends with, or "".
-func stallCommand(s *pb.Stall) string {
+// plainName matches the names that a shell and the CLI take literally.
+var plainName = regexp.MustCompile(`^\w[\w./:@-]*$`)
+
+// stallCommand returns the command for the remedy that stallText ends with, or "". name is that of the subscription.
+func stallCommand(name string, s *pb.Stall) string {
+	if !plainName.MatchString(name) {
+		name = "NAME" // a client chooses the name, and an operator pastes the command into a shell
+	}
 	switch s.Reason {
 	case rpc.StallPoison, rpc.StallHeld, rpc.StallTooLarge:
 		return "posthouse subscription skip"
 	case rpc.StallSlowConsumer:
 		return "posthouse link ls --stalled"
 	case rpc.StallSuspended:
-		return "posthouse subscription resume"
+		return "posthouse subscription resume " + name
 	case rpc.StallPaused:
 		if s.Until == rpc.UntilResumed {
-			return "posthouse subscription resume"
+			return "posthouse subscription resume " + name
 		}
 	}
 	return ""

@@ -170,7 +170,8 @@ func (x *subscriptionIndex) get(ctx context.Context, scan func(context.Context) 
 	case <-running.done:
 		return running, running.err
 	case <-ctx.Done():
-		return nil, admin.Errorf(admin.ErrUnavailable, "the node is still reading the subscriptions; try again in a few seconds")
+		return nil, admin.Errorf(admin.ErrUnavailable, "the node is still reading the subscriptions, which requires a quorum; "+
+			"try again in a few seconds, or see `posthouse cluster status`")
 	}
 }
 

@@ -66,9 +66,9 @@ func newChart(label string, past, future time.Duration, peak, unit float64, form
 	for t := -past / interval * interval; t <= future; t += interval {
 		text := "now"
 		if t < 0 {
-			text = "−" + duration(-t)
+			text = "−" + human.Duration(-t)
 		} else if t > 0 {
-			text = "+" + duration(t)
+			text = "+" + human.Duration(t)
 		}
 		c.XTicks = append(c.XTicks, axisTick{fmt.Sprintf("%.2f%%", c.x(t)), text, t/interval%2 == 0})
 	}

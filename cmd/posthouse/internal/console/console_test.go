@@ -15,17 +15,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func TestDuration(t *testing.T) {
-	for d, want := range map[time.Duration]string{
-		-time.Second: "0s", 59 * time.Second: "59s", time.Minute: "1m", 610 * time.Second: "10m 10s", 10 * time.Minute: "10m",
-		200*time.Minute + 7*time.Second: "3h 20m", 50 * time.Hour: "2d 2h",
-	} {
-		if got := duration(d); got != want {
-			t.Errorf("duration(%v) = %q, want %q", d, got, want)
-		}
-	}
-}
-
 func TestLoginRedirectsOnlyToPages(t *testing.T) {
 	if next := "/console/subscription?name=a%2Fb"; localURL(next) != next {
 		t.Errorf("localURL(%q) = %q", next, localURL(next))

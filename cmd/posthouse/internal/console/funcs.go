@@ -31,9 +31,9 @@ var templateFuncs = template.FuncMap{
 	"plural":   func(n any, noun string) string { return human.Plural(int64(number(n)), noun) },
 	"size":     func(n any) string { return size(number(n)) },
 	"rate":     func(n any) string { return rate(number(n)) },
-	"seconds":  func(n any) string { return duration(time.Duration(number(n) * float64(time.Second))) },
-	"since":    func(t time.Time) string { return duration(time.Since(t)) },
-	"duration": func(text string) string { return duration(parseDuration(text)) },
+	"seconds":  func(n any) string { return human.Duration(time.Duration(number(n) * float64(time.Second))) },
+	"since":    func(t time.Time) string { return human.Duration(time.Since(t)) },
+	"duration": func(text string) string { return human.Duration(parseDuration(text)) },
 	"meter": func(used, total any) meter {
 		return meter(number(used) / max(number(total), math.SmallestNonzeroFloat64))
 	},
@@ -58,22 +58,6 @@ func size(bytes float64) string {
 }
 
 func rate(perSecond float64) string { return human.Rate(math.Round(perSecond*10) / 10) }
-
-// duration formats a duration with its two largest units, as in "3h 20m".
-func duration(d time.Duration) string {
-	s := int64(max(d, 0).Round(time.Second).Seconds())
-	units := []struct {
-		name    string
-		seconds int64
-	}{{"d", 86400}, {"h", 3600}, {"m", 60}, {"s", 1}}
-	for i, u := range units[:len(units)-1] {
-		if next := units[i+1]; s >= u.seconds {
-			text := fmt.Sprintf("%d%s %d%s", s/u.seconds, u.name, s%u.seconds/next.seconds, next.name)
-			return strings.TrimSuffix(text, " 0"+next.name)
-		}
-	}
-	return fmt.Sprintf("%ds", s)
-}
 
 // parseDuration parses a duration in a response. An absent one is 0.
 func parseDuration(text string) time.Duration {

@@ -80,9 +80,9 @@ func createQueue(r *request) (string, error) {
 	if err := cmp.Or(err, r.checkQuorum()); err != nil {
 		return "", err
 	}
-	// The API also succeeds if the queue exists with these limits, so the notice does not say "created".
+	// The API also succeeds if the queue exists with these limits, and is perhaps full, so the notice promises nothing more.
 	s, err := r.api.CreateQueue(r.ctx, admin.CreateQueueRequest{Address: strings.TrimSpace(r.Form("address")), Limits: limits})
-	return fmt.Sprintf("The queue %s is ready. It stores every message that is published to its address.", s.Name), err
+	return fmt.Sprintf("The queue %s exists.", s.Name), err
 }
 
 func deleteAction() action {
@@ -106,7 +106,7 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 		Effects: []string{fmt.Sprintf("Deletes a backlog of %s, and detaches %s.", backlog, human.Plural(last.Summary().Consumers, "consumer"))},
 	}
 	if last.RestorableUntil != nil {
-		c.Effects = append(c.Effects, "You can restore it with its backlog for "+duration(time.Until(*last.RestorableUntil))+".")
+		c.Effects = append(c.Effects, "You can restore it with its backlog for "+human.Duration(time.Until(*last.RestorableUntil))+".")
 		return c, nil
 	}
 	c.Drops = last.Messages

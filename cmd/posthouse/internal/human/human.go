@@ -51,6 +51,22 @@ func Age(d time.Duration) string {
 	return fmt.Sprintf("%dd", int(d.Hours()/24))
 }
 
+// Duration formats a duration with its two largest units, as in "3h 20m".
+func Duration(d time.Duration) string {
+	s := int64(max(d, 0).Round(time.Second).Seconds())
+	units := []struct {
+		name    string
+		seconds int64
+	}{{"d", 86400}, {"h", 3600}, {"m", 60}, {"s", 1}}
+	for i, u := range units[:len(units)-1] {
+		if next := units[i+1]; s >= u.seconds {
+			text := fmt.Sprintf("%d%s %d%s", s/u.seconds, u.name, s%u.seconds/next.seconds, next.name)
+			return strings.TrimSuffix(text, " 0"+next.name)
+		}
+	}
+	return fmt.Sprintf("%ds", s)
+}
+
 // Limit formats the value of a limit.
 func Limit(unit model.Unit, n uint64) string {
 	switch {

@@ -92,6 +92,7 @@ const (
 	opMeasureHops   = "measure-hops"
 	opLocalTraffic  = "local-traffic"
 	opLocalRates    = "local-rates"
+	opLatestRates   = "latest-rates"
 	opLocalBridges  = "local-bridges"
 	opLocalUsage    = "local-usage"
 
@@ -119,6 +120,7 @@ func New(cfg Config) *Service {
 		// An operator often opens the console only after a node has failed, and by then the node cannot be asked.
 		archive := func() { _, _ = s.networkRates(s.ctx, none{}) } // it cannot fail
 		s.queries.Go(func() { tick.Every(s.ctx, archiveInterval, archive) })
+		s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, s.archiveLatestRates) })
 	}
 	return s
 }
@@ -145,6 +147,7 @@ func newService(cfg Config) *Service {
 		opTracePaths:    handlerOf(s.tracePaths),
 		opTraffic:       handlerOf(s.traffic),
 		opLocalRates:    handlerOf(s.localRates),
+		opLatestRates:   handlerOf(s.latestRates),
 		opLocalBridges:  handlerOf(s.localBridges),
 		opLocalUsage:    handlerOf(s.localUsage),
 		opRates:         handlerOf(s.networkRates),

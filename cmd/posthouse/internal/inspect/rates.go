@@ -31,6 +31,25 @@ func (s *Service) localRates(context.Context, none) (admin.NodeRates, error) {
 	return rates, nil
 }
 
+// latestEntries is the length of a response to opLatestRates. Consecutive responses overlap, so that a lost one leaves no gap.
+const latestEntries = 3
+
+// latestRates returns only the end of this router's history, which is cheap enough to request after every sample.
+func (s *Service) latestRates(context.Context, none) (admin.NodeRates, error) {
+	rates := s.rates.get()
+	first := max(len(rates.In)-latestEntries, 0)
+	return admin.NodeRates{Node: s.name, In: rates.In[first:], Out: rates.Out[first:]}, nil
+}
+
+// archiveLatestRates keeps the archive current between the full copies. Otherwise a router that crashes would appear to have
+// lost its traffic up to archiveInterval before the crash.
+func (s *Service) archiveLatestRates() {
+	ctx, cancel := context.WithTimeout(s.ctx, detailsTimeout)
+	defer cancel()
+	responses, _ := callInterior[admin.NodeRates](ctx, s, opLatestRates)
+	s.archive.merge(responses, time.Now())
+}
+
 // maxRates is the number of entries that cover an hour.
 const maxRates = int(time.Hour / admin.RateInterval)
 
@@ -80,8 +99,8 @@ func (h *rateHistory) get() admin.NodeRates {
 	return rates
 }
 
-// archiveInterval is how often a member copies the rates of all routers. The archive lacks at most this much of the history
-// of a router that has failed.
+// archiveInterval is how often a member copies the whole history of all routers. That copy fills in what archiveLatestRates
+// has missed, for example during a partition.
 const archiveInterval = time.Minute
 
 // rateArchive keeps a copy of each router's rates, because a router loses its own history when it stops. It is safe for

@@ -71,3 +71,21 @@ func TestRateArchiveKeepsTheHistoryOfAStoppedRouter(t *testing.T) {
 		t.Errorf("b is still archived after an hour: %v", lastKnown)
 	}
 }
+
+func TestLatestRatesKeepTheArchiveCompleteUntilACrash(t *testing.T) {
+	var archive rateArchive
+	b, now := &Service{name: "b"}, time.Now()
+	for _, total := range []uint64{0, 5, 15, 30, 50, 75} {
+		b.rates.add(router.Traffic{In: router.Flow{Messages: total}}, now)
+		latest, _ := b.latestRates(t.Context(), none{})
+		if len(latest.In) > latestEntries {
+			t.Errorf("the response has %d entries", len(latest.In))
+		}
+		archive.merge([]admin.NodeRates{latest}, now)
+		now = now.Add(admin.RateInterval)
+	}
+	_, lastKnown := archive.merge(nil, now)
+	if want := []float32{1, 2, 3, 4, 5, 0}; len(lastKnown) != 1 || !slices.Equal(lastKnown[0].In, want) {
+		t.Errorf("got %v, want %v", lastKnown, want)
+	}
+}

@@ -93,8 +93,8 @@ func (a *Stalls) reportHold(cur *shard.Cursor, h dispatch.Hold) {
 func (a *Stalls) reportMemory(cur *shard.Cursor, c DispatchState) {
 	e := a.cfg.newEvent(rpc.EventOutOfMemory, cur)
 	e.Messages = uint64(c.Entries)
-	a.cfg.Log.Warn("a subscription has used up its share of the memory for messages that are in flight or passed over, and sends "+
-		"no later ones; consume or purge those messages, or raise the memory setting",
+	a.cfg.Log.Warn("a subscription has used up its share of the memory for tracking messages that are in flight or skipped, so it "+
+		"delivers no later messages; consume or purge the tracked messages, or raise the memory setting",
 		"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "messages", e.Messages, "bytes", c.Bytes)
 	a.cfg.Events(e)
 }

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -83,7 +84,7 @@ whether the cluster can tolerate the loss of a whole zone.`,
 			problems := strings.Join(admin.Sentences(s.Problems()), "\n  ")
 			switch {
 			case s.Degraded:
-				return errors.New("the cluster is degraded:\n  " + problems)
+				return fmt.Errorf("the cluster is %s:\n  %s", healthText(s), problems)
 			case s.Health != admin.Healthy && wait == 0:
 				return exit.With(exit.Full, errors.New("the cluster cannot store messages:\n  "+problems))
 			}
@@ -175,7 +176,7 @@ func printMembers(w io.Writer, s admin.Cluster) {
 		if s.HasPlacement() {
 			row = append(row, n.ShardCount)
 		}
-		t.Row(append(row, n.LeaderCount, clients, n.Disk, output.FreeDisk(n), version, level)...)
+		t.Row(append(row, n.LeaderCount, clients, n.Disk, output.DiskFree(n), version, level)...)
 	}
 	t.Flush()
 }
@@ -207,7 +208,10 @@ func printGroups(w io.Writer, s admin.Cluster, showsRaft bool) {
 // toleranceText says how many failures a cluster tolerates.
 func toleranceText(s admin.Cluster) string {
 	if leaderless(s) {
-		return "the cluster is not serving all groups"
+		if slices.ContainsFunc(s.Groups, func(g admin.Group) bool { return g.Leader != "" }) {
+			return "some groups have no leader, so the cluster works only in part"
+		}
+		return "no group has a leader, so the cluster cannot store messages"
 	}
 	text := "the cluster can tolerate " + human.Plural(s.FailuresTolerated, "more failure")
 	switch needed := s.NeededZones(); {

@@ -74,6 +74,25 @@ func TestClusterStatusStartsWithTheVerdict(t *testing.T) {
 	}
 }
 
+func TestClusterStatusWithoutAQuorumAgreesWithItsVerdict(t *testing.T) {
+	c := clusterOf(voter("a"))
+	c.AddConditions(admin.NoQuorum.Newf("the cause"))
+	status := func() (out, stderr string) {
+		url, _ := clitest.FakeAPI(t, map[string]any{getDetails: c})
+		_, out, stderr = posthouse.Run("cluster", "status", "--api", url)
+		return out, stderr
+	}
+	c.Groups[0].Leader = ""
+	out, _ := status()
+	clitest.WantOrder(t, out, "is unhealthy (no-quorum)", "some groups have no leader")
+
+	for i := range c.Groups {
+		c.Groups[i].Leader = ""
+	}
+	out, stderr := status()
+	clitest.WantOrder(t, out+stderr, "is unhealthy (no-quorum)", "no group has a leader", "the cluster is unhealthy (no-quorum):")
+}
+
 func TestClusterStatusShowsTermsAndIndexesOnlyOnRequest(t *testing.T) {
 	c := clusterOf(voter("a"))
 	c.Groups[0].Term = 77

@@ -127,7 +127,7 @@ func printAddress(w io.Writer, a admin.Address) {
 	}
 	if len(a.Backlogs) > 0 {
 		fmt.Fprintln(w)
-		t := output.NewTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "BACKLOG", "CONSUMERS", "BLOCKED")
+		t := output.NewTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "BACKLOG", "CONSUMERS", "STATUS")
 		for _, b := range a.Backlogs {
 			if output.IsIdle(b.Blocked, b.Unmatched) {
 				b.Blocked = ""
@@ -135,7 +135,8 @@ func printAddress(w io.Writer, a admin.Address) {
 			if b.Error != "" {
 				t.Row(b.Name, b.Owner, b.Address, "", "", b.Error)
 			} else {
-				t.Row(b.Name, b.Owner, b.Address, human.Count(b.Messages), human.Count(b.Consumers), b.Blocked)
+				status := cmp.Or(b.Blocked, human.Plural(b.Consumers, "consumer"))
+				t.Row(b.Name, b.Owner, b.Address, human.Count(b.Messages), human.Count(b.Consumers), status)
 			}
 		}
 		t.Flush()

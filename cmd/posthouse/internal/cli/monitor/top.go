@@ -196,7 +196,8 @@ func (t *top) once(cmd *cobra.Command) error {
 		Traffic       *networkRates        `json:"traffic,omitzero"`
 		Errors        map[string]string    `json:"errors,omitempty"`
 	}{t.cluster, t.subscriptions, t.links, t.traffic, t.errors}
-	err := t.Out.Printf(report, "%s\n", strings.Join(t.lines(output.StandardWidth, output.StandardHeight, time.Now()), "\n"))
+	lines := t.lines(output.Width(t.Out.Stdout), output.StandardHeight, time.Now())
+	err := t.Out.Printf(report, "%s\n", strings.Join(lines, "\n"))
 	if err == nil && len(t.errors) > 0 {
 		err = errors.New(strings.Join(t.errorLines(), "; "))
 	}

@@ -74,3 +74,13 @@ func TestTrafficViewQuitsOnQAndRestoresTheScreen(t *testing.T) {
 	}
 	x.Await(t, leaveScreen)
 }
+
+func TestTopOnceUsesTheWidthOfTheTerminal(t *testing.T) {
+	x := clitest.NewTerminal(t, 200, 24)
+	root := posthouse()
+	root.SetOut(x.Program)
+	if code := command.Main(t.Context(), root, []string{"top", "--once", "--interval", "1ms", "--api", topAPI(t, "")}, os.Stderr); code != 0 {
+		t.Fatalf("exit %d", code)
+	}
+	x.Await(t, "billing-59-"+strings.Repeat("x", 59))
+}

@@ -21,8 +21,8 @@ import (
 // topAPI serves a degraded cluster with more rows and longer names than fit. The request named by without fails.
 func topAPI(t *testing.T, without string) string {
 	cluster := admin.Cluster{ID: "prod", Node: "post-1", Nodes: []admin.Member{
-		{Name: "post-1", Connected: true, Live: true, FreeDisk: 107 << 30, Disk: "ok", LeaderCount: 9},
-		{Name: "post-2.a-rather-long-domain.example.com", Connected: true, Live: true, FreeDisk: 1 << 30, Disk: "low"}, {Name: "post-3"}}}
+		{Name: "post-1", Connected: true, Live: true, DiskFree: 107 << 30, Disk: "ok", LeaderCount: 9},
+		{Name: "post-2.a-rather-long-domain.example.com", Connected: true, Live: true, DiskFree: 1 << 30, Disk: "low"}, {Name: "post-3"}}}
 	for i := range 9 {
 		cluster.Groups = append(cluster.Groups,
 			admin.Group{Name: fmt.Sprint("shard ", i), Leader: "post-1",
@@ -31,7 +31,7 @@ func topAPI(t *testing.T, without string) string {
 	cluster.Groups[8].Leader = ""
 	var subs []admin.Subscription
 	for i := range 60 {
-		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders",
+		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders", State: "active",
 			Messages: uint64(i * 1000), Bytes: 5 << 20, Dropped: 1_234_567, AttachedNode: "post-1",
 			Limits: model.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "consumer-busy"}, {Reason: "rejecting"}}})
 	}
@@ -59,9 +59,9 @@ func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
 		t.Fatalf("exit %d: %s", code, stderr)
 	}
 	clitest.WantOrder(t, out, "degraded, seen from node post-1", "degraded: node post-3 is down", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
-		"post-1 leads shard 0, shard 1,", "1 replica down: shard 0, shard 1,", "NO LEADER: shard 8\n",
+		"post-1 leads shard 0, shard 1,", "shard 0, shard 1,", "shard 7 and\n  shard 8 each have 1 replica down\n", "NO LEADER: shard 8\n",
 		"largest replica lag, in log entries: 1,234 in shard 0, on node post-2\n",
-		"SUBSCRIPTION", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m ", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "consumer-busy",
+		"SUBSCRIPTION", "REACHED", "STATUS", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m ", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "consumer-busy",
 		"billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
 	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")
 	for _, line := range lines {
@@ -145,6 +145,13 @@ func TestTopShowsTheWholeRemedy(t *testing.T) {
 	got := strings.Join(conditionLines(40, []admin.Condition{condition}), "\n")
 	want := "warning: node a is short of disk;\n  enlarge its volume, or lower the\n  limits"
 	if got != want {
+		t.Errorf("got:\n%s\nwant:\n%s", got, want)
+	}
+}
+
+func TestWrappingKeepsAShardWithItsNumber(t *testing.T) {
+	got := strings.Join(wrapWords("a leads meta, shard 10, shard 11", 20), "\n")
+	if want := "a leads meta,\n  shard 10, shard 11"; got != want {
 		t.Errorf("got:\n%s\nwant:\n%s", got, want)
 	}
 }

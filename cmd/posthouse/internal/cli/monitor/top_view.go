@@ -3,6 +3,7 @@ package monitor
 import (
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -67,9 +68,12 @@ func conditionLines(width int, conditions []admin.Condition) (out []string) {
 	return out
 }
 
+// unbreakable matches a word. The name of a shard, such as "shard 2", counts as one word.
+var unbreakable = regexp.MustCompile(`(?:shard \d|\S)+`)
+
 // wrapWords breaks text into lines of at most width characters, and indents all but the first. A longer word stays whole.
 func wrapWords(text string, width int) (lines []string) {
-	for word := range strings.FieldsSeq(text) {
+	for _, word := range unbreakable.FindAllString(text, -1) {
 		last := len(lines) - 1
 		switch {
 		case last < 0:
@@ -119,7 +123,7 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		if n.State == admin.MemberRefused {
 			replicas = string(n.State)
 		}
-		rows[i] = []string{n.Name, output.UpDown(n.Connected), replicas, strconv.Itoa(n.LeaderCount), n.Disk, output.FreeDisk(n),
+		rows[i] = []string{n.Name, output.UpDown(n.Connected), replicas, strconv.Itoa(n.LeaderCount), n.Disk, output.DiskFree(n),
 			human.Count(x.links), human.Rate(x.in), human.Rate(x.out)}
 	}
 	return t.lines(width, rows)
@@ -128,11 +132,12 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 // groupLines describes the leaders, the replicas that are down, and the largest lag. Groups that have something in common
 // share a sentence, because there are many groups.
 func groupLines(width int, groups []admin.Group) (out []string) {
-	byLeader, byProblem := map[string][]string{}, map[string][]string{}
+	var leaderless []string
+	byLeader, byReplicasDown := map[string][]string{}, map[int][]string{}
 	largestLag, lagText := uint64(0), "none"
 	for _, g := range groups {
 		if g.Leader == "" {
-			byProblem["NO LEADER"] = append(byProblem["NO LEADER"], g.Name)
+			leaderless = append(leaderless, g.Name)
 		} else {
 			byLeader[g.Leader] = append(byLeader[g.Leader], g.Name)
 		}
@@ -146,8 +151,7 @@ func groupLines(width int, groups []admin.Group) (out []string) {
 			}
 		}
 		if down > 0 {
-			problem := human.Plural(down, "replica") + " down"
-			byProblem[problem] = append(byProblem[problem], g.Name)
+			byReplicasDown[down] = append(byReplicasDown[down], g.Name)
 		}
 	}
 	var leaders []string
@@ -155,36 +159,45 @@ func groupLines(width int, groups []admin.Group) (out []string) {
 		leaders = append(leaders, node+" leads "+strings.Join(byLeader[node], ", "))
 	}
 	out = wrapWords(strings.Join(leaders, "; "), width)
-	for _, problem := range slices.Sorted(maps.Keys(byProblem)) {
-		out = append(out, wrapWords(problem+": "+strings.Join(byProblem[problem], ", "), width)...)
+	for _, down := range slices.Sorted(maps.Keys(byReplicasDown)) {
+		out = append(out, wrapWords(replicasDownText(byReplicasDown[down], down), width)...)
+	}
+	if len(leaderless) > 0 {
+		out = append(out, wrapWords("NO LEADER: "+strings.Join(leaderless, ", "), width)...)
 	}
 	return append(out, "largest replica lag, in log entries: "+lagText)
 }
 
+// replicasDownText returns a sentence such as "meta, shard 1 and shard 2 each have 1 replica down".
+func replicasDownText(groups []string, down int) string {
+	last, replicas := len(groups)-1, human.Plural(down, "replica")
+	if last == 0 {
+		return fmt.Sprintf("%s has %s down", groups[0], replicas)
+	}
+	return fmt.Sprintf("%s and %s each have %s down", strings.Join(groups[:last], ", "), groups[last], replicas)
+}
+
 func subscriptionLines(width int, subs []admin.Subscription) []string {
 	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true},
-		{name: "USED", right: true}, {name: "LIMIT", right: true},
-		{name: "DROPPED", right: true}, {name: "ATTACHED", minWidth: 8}, {name: "BLOCKED", minWidth: 13}}
+		{name: "USED", right: true}, {name: "REACHED", right: true},
+		{name: "DROPPED", right: true}, {name: "ATTACHED", minWidth: 6}, {name: "STATUS", minWidth: 13}}
 	rows := make([][]string, len(subs))
 	for i := range subs {
 		s := &subs[i]
-		limit := ""
+		reached := ""
 		if output.IsAtRisk(s) {
-			limit = roughTimeToLimit(s.Forecast)
+			reached = roughTimeToLimit(s)
 		}
-		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), output.UsedText(s), limit,
-			human.Count(s.Dropped), output.AttachmentText(s), output.FirstReason(s.BlockedReasons)}
+		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), output.UsedText(s), reached,
+			human.Count(s.Dropped), output.AttachmentText(s), output.StatusText(s)}
 	}
 	return t.lines(width, rows)
 }
 
 // roughTimeToLimit keeps only the largest unit, as in "in 13m", so that the table fits 80 columns.
-func roughTimeToLimit(f *admin.Forecast) string {
-	text := output.TimeToLimitText(f)
-	if unit := strings.IndexAny(text, "hm"); unit >= 0 {
-		return text[:unit+1]
-	}
-	return text
+func roughTimeToLimit(s *admin.Subscription) string {
+	words := strings.Fields(output.TimeToLimitText(s))
+	return strings.Join(words[:min(len(words), 2)], " ")
 }
 
 func linkLines(width int, links []ratedLink) []string {

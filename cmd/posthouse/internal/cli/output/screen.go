@@ -78,6 +78,16 @@ func (s Screen) Size() (width, height int) {
 	return width, height
 }
 
+// Width returns the columns of stream if it is a terminal, and otherwise StandardWidth.
+func Width(stream io.Writer) int {
+	terminal := Terminal(stream)
+	if terminal == nil {
+		return StandardWidth
+	}
+	width, _ := Screen{terminal}.Size()
+	return width
+}
+
 // Draw replaces the screen's content in one write, to avoid flicker.
 func (s Screen) Draw(lines []string) error {
 	frame := toTop + strings.Join(lines, clearLine+"\r\n") + clearLine + clearRest

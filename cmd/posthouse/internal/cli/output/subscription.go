@@ -36,10 +36,19 @@ func ReasonsText(list []admin.BlockedReason) string {
 	return strings.Join(names, ",")
 }
 
-// FirstReason returns the first name of ReasonsText, for a table that has room for only one. `subscription why` gives all.
-func FirstReason(list []admin.BlockedReason) string {
-	first, _, _ := strings.Cut(ReasonsText(list), ",")
-	return first
+// StatusText returns the most important fact about a subscription, for the column STATUS: that it is being changed, the main
+// reason why it is blocked, or else how many consumers it has. `subscription why` gives all the reasons.
+func StatusText(s *admin.Subscription) string {
+	reason, _, _ := strings.Cut(ReasonsText(s.BlockedReasons), ",")
+	switch {
+	case s.State != "active":
+		return s.State
+	case reason != "":
+		return reason
+	case s.Error != "":
+		return "?"
+	}
+	return human.Plural(s.Summary().Consumers, "consumer")
 }
 
 // UsedText formats how close a backlog is to its nearest limit, as a percentage.
@@ -54,12 +63,17 @@ func TimeToLimit(s *admin.Subscription) time.Duration {
 	return d
 }
 
-// TimeToLimitText formats when the limit will be reached.
-func TimeToLimitText(f *admin.Forecast) string {
-	if f.TimeToLimit == "0s" {
-		return "now"
+// TimeToLimitText formats when s reaches its limit: "in 3h 20m", "now" or "recently". s must be at risk.
+func TimeToLimitText(s *admin.Subscription) string {
+	if remaining := TimeToLimit(s); remaining > 0 {
+		return "in " + human.Duration(remaining)
 	}
-	return "in " + f.TimeToLimit
+	// The reason "dropping" lasts for a minute after the last drop, even if the backlog has shrunk since.
+	mayHaveRecovered := s.Summary().Blocked == "dropping" && s.Overflowing == nil && s.Used() < 1
+	if mayHaveRecovered {
+		return "recently"
+	}
+	return "now"
 }
 
 // LimitDrops returns s.LimitDrops, or zeros if there are none.

@@ -34,10 +34,10 @@ func UpDown(up bool) string {
 	return "down"
 }
 
-// FreeDisk formats a member's free disk space, or returns "" if it is unknown.
-func FreeDisk(n admin.Member) string {
-	if n.FreeDisk <= 0 {
+// DiskFree formats a member's free disk space, or returns "" if it is unknown.
+func DiskFree(n admin.Member) string {
+	if n.DiskFree <= 0 {
 		return ""
 	}
-	return config.FormatSize(n.FreeDisk)
+	return config.FormatSize(n.DiskFree)
 }

@@ -78,12 +78,16 @@ func newDeadLettersList(env *command.Env) *cobra.Command {
 		Use:     "ls",
 		Aliases: []string{"list"},
 		Short:   "List dead-letter queues and their sizes",
+		Long: `List dead-letter queues with their backlogs and limits.
+
+DISCARDED counts the dead letters that were dropped without being requeued, for example by a limit or a purge. DROPPED in
+"posthouse queue ls" also counts the requeued ones.`,
 		Example: "  posthouse dlq ls",
 		Args:    cobra.NoArgs,
 		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.DeadLetterQueue, error) {
 			return env.Admin.DeadLetterQueues(ctx)
 		}, func(w io.Writer, all []admin.DeadLetterQueue) {
-			t := output.NewTable(w, "ADDRESS", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
+			t := output.NewTable(w, "ADDRESS", "BACKLOG", "MAX-MESSAGES", "SIZE", "MAX-BYTES", "OLDEST", "DISCARDED", "CONSUMERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
 					t.Row(d.Address, ifKnown(s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),

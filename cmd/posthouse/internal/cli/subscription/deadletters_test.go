@@ -57,7 +57,8 @@ func TestDeadLetters(t *testing.T) {
 		clitest.Invocation
 	}{
 		"ls": {two, clitest.Invocation{Args: []string{"ls"},
-			Want: []string{"other    0        -      0B ", "failed   1,234    5,000  3MiB ", " 3        2\n"}}},
+			Want: []string{"MAX-MESSAGES  SIZE  MAX-BYTES  OLDEST  DISCARDED", "other    0        -             0B ",
+				"failed   1,234    5,000         3MiB ", " 3          2\n"}}},
 		"show": {one, clitest.Invocation{Args: []string{"show"},
 			Want: []string{"7  2026-02-03 04:05:06  failed 5 times, subscription billing, address orders\n    body=\"x\"\n8  2026-02-03 04:05:06  rejected (who?), subscription bill\\x1b, address orders  (in flight)\n", "9  2026-02-03 04:05:06\n"}}},
 		"none yet": {two, clitest.Invocation{Args: []string{"requeue", "other"}, Want: []string{"other has not received any dead letters"}}},

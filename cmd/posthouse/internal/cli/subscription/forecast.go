@@ -29,7 +29,7 @@ func printRisk(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "NAME", "OWNER", "LIMIT", "REACHED", "BACKLOG", "IN/S", "OUT/S", "LIMIT DROPS")
 	for i := range all {
 		s := &all[i]
-		t.Row(s.Name, s.Owner, s.Forecast.Limit, output.TimeToLimitText(s.Forecast), human.Count(s.Messages),
+		t.Row(s.Name, s.Owner, s.Forecast.Limit, output.TimeToLimitText(s), human.Count(s.Messages),
 			human.Rate(s.Forecast.In.Messages), human.Rate(s.Forecast.Out.Messages), human.Count(output.LimitDrops(s).Messages))
 	}
 	t.Flush()
@@ -62,14 +62,15 @@ func timeText(at *time.Time) string {
 }
 
 // forecastText describes the next limit that a backlog will reach.
-func forecastText(f *admin.Forecast) string {
+func forecastText(s *admin.Subscription) string {
+	f := s.Forecast
 	switch {
 	case f.Limit == "":
 		return "none at the current rates"
 	case f.TimeToLimit == "0s":
-		return f.Limit + ", reached"
+		return f.Limit + ", reached " + output.TimeToLimitText(s)
 	}
-	return f.Limit + ", reached " + output.TimeToLimitText(f) + " at the current rates"
+	return f.Limit + ", reached " + output.TimeToLimitText(s) + " at the current rates"
 }
 
 // flowText describes the rates at which a backlog fills and drains.

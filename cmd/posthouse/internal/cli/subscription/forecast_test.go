@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -32,7 +33,7 @@ func TestRiskAndIdleFiltersListTheMostUrgentFirst(t *testing.T) {
 	}
 	var b strings.Builder
 	printRisk(&b, atRisk(all()))
-	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m0s") ||
+	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m ") ||
 		!strings.Contains(b.String(), "1,235") || !strings.Contains(b.String(), "0.25") {
 		t.Errorf("%s\n%s", got, b.String())
 	}
@@ -40,5 +41,25 @@ func TestRiskAndIdleFiltersListTheMostUrgentFirst(t *testing.T) {
 	printIdle(&b, idle(all(), 24*time.Hour, now))
 	if got := strings.Join(shown(b.String()), " "); got != "never full" {
 		t.Errorf("%s\n%s", got, b.String())
+	}
+}
+
+func TestForecastSaysWhenTheLimitIsReached(t *testing.T) {
+	for _, test := range []struct {
+		reason, timeToLimit string
+		messages            uint64
+		want                string
+	}{
+		{"no-consumer", "382h1m31s", 10, "max-messages, reached in 15d 22h at the current rates"},
+		{"dropping", "0s", 1500, "max-messages, reached recently"},
+		{"dropping", "0s", 2000, "max-messages, reached now"},
+		{"rejecting", "0s", 1900, "max-messages, reached now"},
+	} {
+		s := admin.Subscription{Messages: test.messages, Limits: model.Limits{MaxMessages: 2000},
+			BlockedReasons: []admin.BlockedReason{{Reason: test.reason}},
+			Forecast:       &admin.Forecast{Limit: "max-messages", TimeToLimit: test.timeToLimit}}
+		if got := forecastText(&s); got != test.want {
+			t.Errorf("%s with %d messages: got %q, want %q", test.reason, test.messages, got, test.want)
+		}
 	}
 }

@@ -79,7 +79,7 @@ func newQueueList(env *command.Env) *cobra.Command {
 		Long: `List queues with their backlogs and consumers. A queue that the policy declares is listed only after its first use.
 
 USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
-BLOCKED shows the main reason why the queue is blocked.`,
+STATUS shows the main reason why the queue is blocked. If it is not blocked, STATUS shows the number of consumers.`,
 		Example: "  posthouse queue ls\n  posthouse queue ls --output json | jq '.[] | select(.messages > 1000)'",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -105,10 +105,10 @@ func warnOfDurablePatterns(w io.Writer, queues []admin.Subscription) {
 }
 
 func printQueues(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "QUEUE", "BACKLOG", "SIZE", "USED", "IN FLIGHT", "CONSUMERS", "DROPPED", "BLOCKED")
+	t := output.NewTable(w, "QUEUE", "BACKLOG", "SIZE", "USED", "IN FLIGHT", "CONSUMERS", "DROPPED", "STATUS")
 	for _, s := range all {
 		t.Row(s.Name, ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, output.UsedText(&s)),
-			ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers), ifKnown(&s, lossText(&s)), output.FirstReason(s.BlockedReasons))
+			ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers), ifKnown(&s, lossText(&s)), output.StatusText(&s))
 	}
 	t.Flush()
 }
@@ -159,8 +159,8 @@ of a durable subscription matches the address.`,
 			}
 		}
 		return env.Out.Printf(s, "removed %s\n"+
-			"unless a client creates the queue again, its address rejects publishes for limits.undelete, "+
-			"and is then a topic\n", describe(&s))
+			"unless a client creates the queue again, its address rejects publishes for 10 minutes by default\n"+
+			"(the setting limits.undelete), and is then a topic\n", describe(&s))
 	}
 	return cmd
 }

@@ -75,6 +75,7 @@ func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
 		Long: `List durable subscriptions and queues with their backlogs and limits. A user without the role monitor sees only the
 subscriptions that the user owns, and the queues that the user may receive from.
 
+ADDRESS shows "(queue)" for a queue, because the name of a queue is its address.
 USED shows how full the backlog is, as a percentage of max-messages, max-bytes or max-age, whichever percentage is highest.
 STATUS shows the main reason why the subscription is blocked. If it is not blocked, STATUS shows the number of consumers.`,
 		Example: `  posthouse subscription ls
@@ -118,22 +119,18 @@ STATUS shows the main reason why the subscription is blocked. If it is not block
 func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "USED", "DROPPED", "STATUS")
 	for _, s := range all {
-		t.Row(s.Name, s.Owner, shortList(s.Source()), ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))),
-			ifKnown(&s, output.UsedText(&s)), ifKnown(&s, lossText(&s)), statusText(&s))
+		t.Row(s.Name, s.Owner, addressText(&s), ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))),
+			ifKnown(&s, output.UsedText(&s)), ifKnown(&s, lossText(&s)), output.StatusText(&s))
 	}
 	t.Flush()
 }
 
-// statusText returns the most important fact about a subscription: that it is being changed, what blocks it, or else
-// how many consumers it has.
-func statusText(s *admin.Subscription) any {
-	if s.State != "active" {
-		return s.State
+// addressText returns the cell for ADDRESS. A queue is named by its address, and repeating a long name would widen the table.
+func addressText(s *admin.Subscription) string {
+	if s.Queue {
+		return "(queue)"
 	}
-	if reason := output.FirstReason(s.BlockedReasons); reason != "" {
-		return reason
-	}
-	return ifKnown(s, human.Plural(s.Summary().Consumers, "consumer"))
+	return shortList(s.Source())
 }
 
 // shortList abbreviates a long list of addresses, which would widen every row of a table.
@@ -307,11 +304,7 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	} else {
 		fmt.Fprintf(w, "%s on %s\n", s.Name, s.Source())
 	}
-	state := s.State
-	if atLimit := human.LimitState(s.Summary().Blocked); atLimit != "" {
-		state += ", but " + atLimit
-	}
-	t := output.NewTable(w, "  state", state)
+	t := output.NewTable(w, "  state", stateText(&s))
 	if s.Error != "" {
 		t.Row("  statistics", "unavailable: "+s.Error)
 	} else {
@@ -360,6 +353,19 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	t.Flush()
 }
 
+// stateText returns the state of a subscription, including a pause and the effect of a limit that the backlog has reached.
+func stateText(s *admin.Subscription) string {
+	state, conjunction := s.State, ", but "
+	isPaused := slices.ContainsFunc(s.BlockedReasons, func(r admin.BlockedReason) bool { return r.Reason == "paused" })
+	if isPaused && state == "active" {
+		state, conjunction = "paused", ", and "
+	}
+	if atLimit := human.LimitState(s.Summary().Blocked); atLimit != "" {
+		state += conjunction + atLimit
+	}
+	return state
+}
+
 // addBacklogRows adds the backlog, its limits, and the reasons why it does not move.
 func addBacklogRows(t *output.Table, s *admin.Subscription, allLimits bool) {
 	t.Row("  backlog", fmt.Sprintf("%s, %s", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes))))
@@ -404,7 +410,7 @@ func addCounterRows(t *output.Table, s *admin.Subscription) {
 	}
 	if s.Forecast != nil {
 		t.Row("  flow", flowText(s.Forecast))
-		t.Row("  next limit", forecastText(s.Forecast))
+		t.Row("  next limit", forecastText(s))
 	}
 	if s.Overflowing != nil {
 		t.Row("  overflowing", overflowText(s))

@@ -11,13 +11,18 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestShowNamesAMissingBindingAndTheStateAtALimit(t *testing.T) {
-	blockedBy := func(reason string) admin.Subscription {
-		return admin.Subscription{State: "active", BlockedReasons: []admin.BlockedReason{{Reason: reason}}}
+	blockedBy := func(reasons ...string) admin.Subscription {
+		s := admin.Subscription{State: "active"}
+		for _, reason := range reasons {
+			s.BlockedReasons = append(s.BlockedReasons, admin.BlockedReason{Reason: reason})
+		}
+		return s
 	}
 	for want, s := range map[string]admin.Subscription{
 		"audit on (no bindings)\n":                                               {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
@@ -25,6 +30,8 @@ func TestShowNamesAMissingBindingAndTheStateAtALimit(t *testing.T) {
 		"active, but rejecting publishes at a limit\n":                           blockedBy("rejecting"),
 		"active, but dropping messages at a limit (now or in the last minute)\n": blockedBy("dropping"),
 		"active, but full\n":                                                     blockedBy("full"),
+		"paused\n":                                                               blockedBy("paused"),
+		"paused, and suspended by a limit\n":                                     blockedBy("suspended", "paused"),
 		"active\n":                                                               blockedBy("no-consumer"),
 	} {
 		var got strings.Builder
@@ -74,6 +81,16 @@ func TestListsFit100ColumnsAndHaveDistinctHeadings(t *testing.T) {
 	}
 }
 
+func TestListPrintsTheNameOfAQueueOnce(t *testing.T) {
+	const name = "notifications.email.outbound.retry"
+	var out strings.Builder
+	printSubscriptions(&out, []admin.Subscription{{Name: name, Address: name, Owner: admin.QueueOwner, Queue: true, State: "active"}})
+	row := strings.Split(out.String(), "\n")[1]
+	if strings.Count(row, name) != 1 || len(row) > 100 {
+		t.Errorf("want the name once, within 100 columns:\n%s", &out)
+	}
+}
+
 func TestListShowsTheMostImportantStatus(t *testing.T) {
 	paused := []admin.BlockedReason{{Reason: "paused"}, {Reason: "no-consumer"}}
 	for want, s := range map[string]admin.Subscription{
@@ -83,7 +100,7 @@ func TestListShowsTheMostImportantStatus(t *testing.T) {
 		"0 consumers": {State: "active", BlockedReasons: []admin.BlockedReason{{Reason: "empty"}}},
 		"?":           {State: "active", Error: "timeout"},
 	} {
-		if got := statusText(&s); got != want {
+		if got := output.StatusText(&s); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
