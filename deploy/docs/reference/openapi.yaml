@@ -2501,6 +2501,10 @@ components:
         disk:
           description: ok, warn (publishers are notified), low (throttled) or full (rejected).
           type: string
+        diskFree:
+          description: Free disk space in bytes.
+          format: int64
+          type: integer
         drained:
           description: It has been drained, whatever its state.
           type: boolean
@@ -2508,10 +2512,6 @@ components:
           description: The highest feature level that it supports. Absent unless live.
           format: int32
           minimum: 0
-          type: integer
-        freeDisk:
-          description: Free disk space in bytes.
-          format: int64
           type: integer
         leaderCount:
           description: Number of groups that it leads.
@@ -2547,7 +2547,7 @@ components:
         - state
         - connected
         - live
-        - freeDisk
+        - diskFree
         - leaderCount
         - shardCount
       type: object
@@ -6084,7 +6084,7 @@ paths:
       x-role: monitor
   /v1/network/rates:
     get:
-      description: Each router keeps its own history in memory. The members copy that history every minute, so that it remains available when the router fails or restarts.
+      description: Each router keeps its own history in memory. The members copy the new rates every 5 seconds, so that the history remains available when the router fails or restarts. The rates of the last 10 seconds before a failure may be missing, and are then reported as zero.
       operationId: get-rates
       responses:
         "200":
