@@ -149,7 +149,7 @@ type Member struct {
 	Router      string      `json:"router,omitempty" doc:"Address of its router port."`
 	Connected   bool        `json:"connected" doc:"Its router is reachable."`
 	Live        bool        `json:"live" doc:"Its replicas have reported recently."`
-	DiskFree    int64       `json:"diskFree" doc:"Free disk space in bytes."`
+	DiskFree    int64       `json:"diskFree" doc:"Free disk space in bytes, or 0 if live is false."`
 	Disk        string      `json:"disk,omitempty" doc:"ok, warn (publishers are notified), low (throttled) or full (rejected)."`
 	LeaderCount int         `json:"leaderCount" doc:"Number of groups that it leads."`
 	ShardCount  int         `json:"shardCount" doc:"Number of shards in which it votes."`

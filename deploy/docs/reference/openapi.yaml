@@ -2502,7 +2502,7 @@ components:
           description: ok, warn (publishers are notified), low (throttled) or full (rejected).
           type: string
         diskFree:
-          description: Free disk space in bytes.
+          description: Free disk space in bytes, or 0 if live is false.
           format: int64
           type: integer
         drained:
@@ -6084,7 +6084,7 @@ paths:
       x-role: monitor
   /v1/network/rates:
     get:
-      description: Each router keeps its own history in memory. The members copy the new rates every 5 seconds, so that the history remains available when the router fails or restarts. The rates of the last 10 seconds before a failure may be missing, and are then reported as zero.
+      description: Each router keeps its own history in memory. The members copy the new rates every 5 seconds, so that the history remains available when the router fails or restarts. The rates of the last 10 seconds before a failure may be missing, and are then reported as zero. A member that restarts loses its copies, so ask another member for the earlier history.
       operationId: get-rates
       responses:
         "200":

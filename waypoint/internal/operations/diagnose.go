@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -155,14 +154,9 @@ func insertRootCause(list []admin.BlockedReason, cause admin.BlockedReason) []ad
 	return slices.Insert(list, 0, cause)
 }
 
-// plainName matches the names that a shell and the CLI take literally.
-var plainName = regexp.MustCompile(`^\w[\w./:@-]*$`)
-
 // stallCommand returns the command for the remedy that stallText ends with, or "". name is that of the subscription.
 func stallCommand(name string, s *pb.Stall) string {
-	if !plainName.MatchString(name) {
-		name = "NAME" // a client chooses the name, and an operator pastes the command into a shell
-	}
+	name = model.HintArgument(name, "NAME")
 	switch s.Reason {
 	case rpc.StallPoison, rpc.StallHeld, rpc.StallTooLarge:
 		return "posthouse subscription skip"

@@ -82,7 +82,7 @@ func TestClusterStatusWithoutAQuorumAgreesWithItsVerdict(t *testing.T) {
 		_, out, stderr = posthouse.Run("cluster", "status", "--api", url)
 		return out, stderr
 	}
-	c.Groups[0].Leader = ""
+	c.Groups = append(c.Groups, admin.Group{Name: "shard 2"})
 	out, _ := status()
 	clitest.WantOrder(t, out, "is unhealthy (no-quorum)", "some groups have no leader")
 

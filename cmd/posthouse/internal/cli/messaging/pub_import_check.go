@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -134,7 +135,7 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 		before := d.before[id]
 		if limitDrops(backlog) > limitDrops(before) {
 			drops = append(drops, fmt.Sprintf("a limit of %q dropped %s during the import; see `posthouse subscription drops %s`",
-				backlog.Name, human.Plural(limitDrops(backlog)-limitDrops(before), "message"), backlog.Name))
+				backlog.Name, human.Plural(limitDrops(backlog)-limitDrops(before), "message"), model.HintArgument(backlog.Name, "NAME")))
 		} else if backlog.Enqueued > before.Enqueued {
 			storedInAll += backlog.Enqueued - before.Enqueued
 			storedInOne = max(storedInOne, backlog.Enqueued-before.Enqueued)

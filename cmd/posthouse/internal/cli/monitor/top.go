@@ -25,6 +25,9 @@ func newTop(env *command.Env) *cobra.Command {
 		Short: "Watch nodes, shards, links and the subscriptions nearest to their limits",
 		Long: `Watch nodes, shards, the subscriptions nearest to their limits, and the stalled and busiest links. Press q or Ctrl-C to quit.
 
+USED shows how full a backlog is. REACHED shows when the backlog will reach a limit at the current rates, rounded down to
+whole minutes, hours or days; "posthouse subscription ls --risk" is more precise.
+
 With --traffic, the command instead shows messages and bytes per second: between each router and its clients, between
 neighboring routers, and for the busiest addresses. An edge counts as one client of its interior router, and the edge's
 deliveries are not broken down by address. Between neighbors, the byte rate includes transit traffic, but the message rate

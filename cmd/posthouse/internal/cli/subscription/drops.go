@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -61,9 +62,8 @@ Drops are recorded in runs of messages. If part of a run lies between --since an
 }
 
 func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
-	name := human.Escape(req.Name)
 	if d.Total.Messages == 0 {
-		fmt.Fprintf(w, "no drops found in %s\n", name)
+		fmt.Fprintf(w, "no drops found in %s\n", human.Escape(req.Name))
 		return
 	}
 	t := output.NewTable(w, "FIRST", "LAST", "CAUSE", "SEQ RANGE", "MESSAGES", "RECOVERABLE", "REDELIVERED")
@@ -90,8 +90,9 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 		fmt.Fprintf(w, "warning: less is kept than the limits allow, because the %s is short\n", d.Shortage)
 	}
 	if d.Total.Recoverable.Messages > 0 {
+		name := model.HintArgument(req.Name, "NAME")
 		if req.Owner != "" {
-			name += fmt.Sprintf(" --owner '%s'", human.Escape(req.Owner))
+			name += " --owner " + model.HintArgument(req.Owner, "OWNER")
 		}
 		fmt.Fprintf(w, "read them with `posthouse subscription peek %s --dropped`\n", name)
 		fmt.Fprintf(w, "get them back with `posthouse subscription redeliver %s`\n", name)

@@ -50,7 +50,12 @@ func newResume(env *command.Env, sel *selection) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
 			return env.Admin.Resume(ctx, sel.ref(args[0]))
-		}, printPauseState("resumed")),
+		}, func(w io.Writer, s admin.Subscription) {
+			printPauseState("resumed")(w, s)
+			if warning := loss.OfResuming(&s); warning != "" {
+				fmt.Fprintln(w, "warning:", warning)
+			}
+		}),
 	}
 }
 
@@ -80,8 +85,5 @@ func printPauseState(otherwise string) func(io.Writer, admin.Subscription) {
 			}
 		}
 		fmt.Fprintf(w, "%s: %s\n", human.Escape(s.Name), human.Escape(text))
-		if warning := loss.OfResuming(&s); warning != "" {
-			fmt.Fprintln(w, "warning:", warning)
-		}
 	}
 }

@@ -123,7 +123,7 @@ for a queue at that address, the queue is created again on its next use.
 
 Otherwise, messages to the address are rejected for the time that limits.undelete sets (10 minutes by default). After that
 time, the address becomes a topic. It becomes a topic immediately if you set "type: topic" in the policy, or if the pattern
-of a durable subscription matches the address.`,
+of an existing durable subscription matches the address.`,
 		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
 		Args:    cobra.ExactArgs(1),
 	}

@@ -360,8 +360,12 @@ func stateText(s *admin.Subscription) string {
 	if isPaused && state == "active" {
 		state, conjunction = "paused", ", and "
 	}
-	if atLimit := human.LimitState(s.Summary().Blocked); atLimit != "" {
-		state += conjunction + atLimit
+	blocked := s.Summary().Blocked
+	switch atLimit := human.LimitState(blocked); {
+	case blocked == "suspended" && state == "active":
+		return atLimit // "active, but suspended" would contradict itself
+	case atLimit != "":
+		return state + conjunction + atLimit
 	}
 	return state
 }
@@ -398,7 +402,7 @@ func addCounterRows(t *output.Table, s *admin.Subscription) {
 	t.Row("  dropped", droppedText(s))
 	if s.DroppedThrough != 0 {
 		t.Row("  dropped range", fmt.Sprintf("sequence numbers %d-%d; see `posthouse subscription drops %s`",
-			s.DroppedFrom, s.DroppedThrough, s.Name))
+			s.DroppedFrom, s.DroppedThrough, model.HintArgument(s.Name, "NAME")))
 		t.Row("  recoverable", fmt.Sprintf("%s, %s; %s redelivered", human.Plural(s.Recoverable.Messages, "message"),
 			config.FormatSize(int64(s.Recoverable.Bytes)), human.Count(s.Redelivered)))
 	}
@@ -436,7 +440,7 @@ func overflowText(s *admin.Subscription) string {
 	text := fmt.Sprintf("since %s, at %s; %s dropped", s.Overflowing.Since.Local().Format(time.DateTime),
 		s.Overflowing.Cause, human.Plural(s.Overflowing.Dropped, "new message"))
 	if s.Limits.Overflow == model.OverflowSuspend {
-		text += "; run `posthouse subscription resume " + s.Name + "`"
+		text += "; run `posthouse subscription resume " + model.HintArgument(s.Name, "NAME") + "`"
 	}
 	return text
 }

@@ -26,7 +26,7 @@ func TestShowNamesAMissingBindingAndTheStateAtALimit(t *testing.T) {
 	}
 	for want, s := range map[string]admin.Subscription{
 		"audit on (no bindings)\n":                                               {Name: "audit", Bound: true, Address: "exchanges/logs/$unbound"},
-		"active, but suspended by a limit\n":                                     blockedBy("suspended"),
+		"  suspended by a limit\n":                                               blockedBy("suspended"),
 		"active, but rejecting publishes at a limit\n":                           blockedBy("rejecting"),
 		"active, but dropping messages at a limit (now or in the last minute)\n": blockedBy("dropping"),
 		"active, but full\n":                                                     blockedBy("full"),
@@ -212,4 +212,12 @@ func TestShowHidesTheLimitsThatHaveTheirDefaults(t *testing.T) {
 	for _, f := range model.LimitFields() {
 		posthouse.Step(t, "subscription show billing --all-limits --api "+url, 0, f.Name+" ")
 	}
+}
+
+func TestSuggestedCommandsLeaveOutNamesThatAShellWouldInterpret(t *testing.T) {
+	const hostile = "x;reboot"
+	var out strings.Builder
+	printDetails(&out, admin.Subscription{Name: hostile, State: "active", DroppedThrough: 9, Overflowing: &admin.OverflowState{},
+		Limits: model.Limits{Overflow: model.OverflowSuspend}}, false)
+	clitest.WantOrder(t, out.String(), "subscription drops NAME`", "subscription resume NAME`")
 }
