@@ -69,11 +69,17 @@ func replaceVaryingTexts(lines []string, instruction string) error {
 		for i, line := range lines {
 			if !strings.HasPrefix(line, "$ ") {
 				isUsed = isUsed || strings.Contains(line, quoted[1])
-				lines[i] = padding.ReplaceAllString(strings.ReplaceAll(line, quoted[1], anyText), anyPadding)
+				lines[i] = strings.ReplaceAll(line, quoted[1], anyText)
 			}
 		}
 		if !isUsed {
 			return fmt.Errorf("the comment says that %s varies, but the output does not have that text", quoted[0])
+		}
+	}
+	// The padding is replaced last, because a quoted text may span several columns.
+	for i, line := range lines {
+		if !strings.HasPrefix(line, "$ ") {
+			lines[i] = padding.ReplaceAllString(line, anyPadding)
 		}
 	}
 	return nil
