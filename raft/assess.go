@@ -29,9 +29,9 @@ type Assessment struct {
 	Outdated []string // the nodes that have run again since their groups were exported
 	Replicas []ReplicaAssessment
 	Members  []MemberAssessment // the other members
-	// Objection says why the cluster must not be recovered from this directory now, and what to do instead. It is ""
+	// RefusalReason says why the cluster must not be recovered from this directory now, and what to do instead. It is ""
 	// if the members that respond give no such reason.
-	Objection string
+	RefusalReason string
 }
 
 // ReplicaAssessment describes the copy of one group that a recovery would use.
@@ -50,21 +50,21 @@ type ReplicaAssessment struct {
 	Stale       bool  // the group had moved away from the replica
 	Confirmed   bool  // the copies of a majority of the voters show that this one has every committed entry
 
-	Holders []string // the members that stored the group
-	Unheard []string // the members without an import that may have a better copy
+	Holders   []string // the members that stored the group
+	Unchecked []string // the members without an import that may have a better copy
 
 	own membership.Copy // in this directory
 }
 
 // MemberAssessment describes the response of another member.
 type MemberAssessment struct {
-	Name     string
-	Err      error    // why there is no response, or nil
-	Exported bool     // one of the imports is from this member
-	Foreign  bool     // the member belongs to another formation
-	Removed  bool     // it reports that this directory's node was removed, and nothing about its data
-	HasData  bool     // it has entries of this formation
-	Newer    []uint32 // the groups in which it has more entries than this directory
+	Name           string
+	Err            error    // why there is no response, or nil
+	Exported       bool     // one of the imports is from this member
+	OtherFormation bool     // the member belongs to another formation
+	Removed        bool     // it reports that this directory's node was removed, and nothing about its data
+	HasData        bool     // it has entries of this formation
+	Newer          []uint32 // the groups in which it has more entries than this directory
 }
 
 // Assess reads a data directory that no Node is using, and requests the status of the other members, on which that has
@@ -105,14 +105,14 @@ func Assess(ctx context.Context, cfg Config, groups []uint32, imports []Inventor
 		a.Merged = a.Merged || len(r.Holders) < len(roster.Nodes)
 	}
 	a.compare(n.Name(), rec, responses)
-	if a.Merged && a.Objection == "" {
-		a.Objection = mergeObjection(survivors, responses)
+	if a.Merged && a.RefusalReason == "" {
+		a.RefusalReason = mergeRefusalReason(survivors, responses)
 	}
 	return a, context.Cause(ctx)
 }
 
-// mergeObjection returns why the survivors' copies must not be merged now, or "".
-func mergeObjection(survivors membership.Inventories, responses []*membership.NodeStatus) string {
+// mergeRefusalReason returns why the survivors' copies must not be merged now, or "".
+func mergeRefusalReason(survivors membership.Inventories, responses []*membership.NodeStatus) string {
 	own := survivors[0]
 	listed, wasListed := own.Roster.Node(own.Node())
 	if wasListed && (membership.Survivor{Directory: own.Directory, Since: listed.Since}).RemovedIn(survivors.Roster()) {
@@ -164,7 +164,7 @@ func assessReplica(survivors membership.Inventories, id uint32) ReplicaAssessmen
 	r := ReplicaAssessment{
 		Group: id, Node: membership.NodeOf(c.Replica), Source: c.Source, LastIndex: c.Index, LastWrite: c.LastWrite,
 		Committed: c.Commit.Index, CommittedBy: c.Commit.Node, Voter: c.Complete, Confirmed: c.Confirmed, Stale: c.Stale,
-		Holders: c.Holders, Unheard: c.Unheard, own: survivors[0].Held(id),
+		Holders: c.Holders, Unchecked: c.Unchecked, own: survivors[0].CurrentCopy(id),
 	}
 	if c.Damage != "" {
 		r.Damage = errors.New(c.Damage)
@@ -186,7 +186,7 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 			// The node has joined no cluster, or its directory may never serve again. Its data does not count.
 			continue
 		case theirs.Formation != own.Formation:
-			m.Foreign = true
+			m.OtherFormation = true
 			switch {
 			case own.Succeeds(theirs):
 				// This directory was recovered from the member's formation, which matters only if that still has a
@@ -195,11 +195,11 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 					original = append(original, name)
 				}
 			case theirs.Generation == 0:
-				a.Objection = fmt.Sprintf("node %s belongs to another cluster, which has formed from empty data directories; to keep the "+
+				a.RefusalReason = fmt.Sprintf("node %s belongs to another cluster, which has formed from empty data directories; to keep the "+
 					"data in this directory, stop all other members, move their data directories away, and repeat this command; "+
 					"to keep that cluster instead, move this data directory away and start the node with an empty one", name)
 			default:
-				a.Objection = fmt.Sprintf("node %s belongs to a cluster that was already recovered, restored or started again; to join "+
+				a.RefusalReason = fmt.Sprintf("node %s belongs to a cluster that was already recovered, restored or started again; to join "+
 					"that one, move this data directory away and start the node with an empty one; to keep the data in this directory "+
 					"instead, stop all other members, move their data directories away, and repeat this command", name)
 			}
@@ -232,20 +232,20 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 	usable := !a.Interrupted && a.Excluded == ""
 	switch {
 	case len(removedBy) > 0:
-		a.Objection = fmt.Sprintf("node %s was removed from the cluster, and current members are running (%s); this directory is "+
+		a.RefusalReason = fmt.Sprintf("node %s was removed from the cluster, and current members are running (%s); this directory is "+
 			"out of date; if the cluster has lost its quorum, recover a current member", self, strings.Join(removedBy, ", "))
 	case len(original) > 0:
-		a.Objection = fmt.Sprintf("this directory was already recovered, but the original cluster has a quorum and is serving (%s); %s",
+		a.RefusalReason = fmt.Sprintf("this directory was already recovered, but the original cluster has a quorum and is serving (%s); %s",
 			strings.Join(original, ", "), abandonRemedy)
-	case a.Objection != "" || len(withData) == 0:
+	case a.RefusalReason != "" || len(withData) == 0:
 		// Keep the objection about another formation. Or no responding member has data that a recovery could lose.
 	case !slices.ContainsFunc(a.Replicas, func(r ReplicaAssessment) bool { return !r.hasQuorum(usable, same) }):
 		// Every group has a quorum.
-		a.Objection = fmt.Sprintf("the cluster needs no recovery, which could lose messages: a quorum of its members has data "+
+		a.RefusalReason = fmt.Sprintf("the cluster needs no recovery, which could lose messages: a quorum of its members has data "+
 			"(reachable: %s); start this node instead, with an empty data directory if this one is refused", strings.Join(withData, ", "))
 	case len(leaders) > 0:
 		// Some groups have lost their quorum, but others have a leader.
-		a.Objection = fmt.Sprintf("a part of the cluster still accepts messages, which a recovery would lose; stop %s first, "+
+		a.RefusalReason = fmt.Sprintf("a part of the cluster still accepts messages, which a recovery would lose; stop %s first, "+
 			"and then compare the nodes with --dry-run", strings.Join(withData, ", "))
 	}
 }

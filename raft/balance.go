@@ -34,19 +34,19 @@ func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, e
 	if !slices.ContainsFunc(voters, func(v string) bool { return eligible[v] }) {
 		return "", false
 	}
-	home := func(id uint32) string { return cmp.Or(r.Leaders[id], placement.DefaultLeader(id, voters)) }
-	if eligible[home(group)] {
-		return home(group), true
+	assignedLeader := func(id uint32) string { return cmp.Or(r.Leaders[id], placement.DefaultLeader(id, voters)) }
+	if eligible[assignedLeader(group)] {
+		return assignedLeader(group), true
 	}
 	// Every leader must reach the same assignment without coordination. So count the groups at their homes, and replay
 	// the choices of the displaced groups with lower IDs.
 	leads := map[string]int{}
 	for _, id := range groups {
-		leads[home(id)]++
+		leads[assignedLeader(id)]++
 	}
 	// This leader knows only about its own voters, and assumes that the other nodes are available.
 	isUnavailable := func(node string) bool { return slices.Contains(voters, node) && !eligible[node] }
-	idlest := func(nodes []string) string {
+	leastLoaded := func(nodes []string) string {
 		nodes = slices.DeleteFunc(slices.Clone(nodes), isUnavailable)
 		return slices.MinFunc(nodes, func(a, b string) int { return cmp.Compare(leads[a], leads[b]) })
 	}
@@ -56,11 +56,11 @@ func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, e
 			nodes = r.Placement[id]
 		}
 		canMove := slices.ContainsFunc(nodes, func(node string) bool { return !isUnavailable(node) })
-		if id < group && isUnavailable(home(id)) && canMove {
-			leads[idlest(nodes)]++
+		if id < group && isUnavailable(assignedLeader(id)) && canMove {
+			leads[leastLoaded(nodes)]++
 		}
 	}
-	return idlest(voters), true
+	return leastLoaded(voters), true
 }
 
 // shouldLead reports whether a node may lead the group although other voters could.
@@ -129,7 +129,7 @@ func (b *balancer) check() {
 		return
 	}
 	stalls := g.stallReports()
-	voters, fit := b.survey(inst, stalls)
+	voters, fit := b.findFitVoters(inst, stalls)
 	if inst.replaceStalledLeader(stalls, voters, fit) || !g.Leadership().Leader {
 		// The leader has tried to hand over, or has no epoch. The candidates must prove to be stable again.
 		b.since = nil
@@ -186,10 +186,10 @@ func (b *balancer) check() {
 	}
 }
 
-// survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, intact,
+// findFitVoters returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, intact,
 // caught up and with free disk space. It also updates since, which leaves out followers that have more stalls or lost members
 // than this leader or that stalled recently, and this leader if its disk is full and another voter is fit.
-func (b *balancer) survey(inst *instance, stalls membership.StallReports) (voters, fit []string) {
+func (b *balancer) findFitVoters(inst *instance, stalls membership.StallReports) (voters, fit []string) {
 	minIndex := inst.caughtUpIndex()
 	lost := b.group.reach().Lost
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
@@ -204,7 +204,7 @@ func (b *balancer) survey(inst *instance, stalls membership.StallReports) (voter
 	for _, r := range reports {
 		eligible := r.Self || (r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull)
 		// A stranded node has no router connection to a quorum of the voters.
-		if !eligible || stalls.Stranded(r.Node, voters) {
+		if !eligible || stalls.Isolated(r.Node, voters) {
 			continue
 		}
 		fit = append(fit, r.Node)

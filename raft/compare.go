@@ -31,9 +31,9 @@ var comparisonKey = []byte{0, 3}
 
 const (
 	compareCheckInterval = time.Second
-	// comparePatience is how long a verdict waits for a live replica to begin hashing. A round is also not repeated
+	// hashStartTimeout is how long a verdict waits for a live replica to begin hashing. A round is also not repeated
 	// sooner, unless the operator asks for that.
-	comparePatience = 10 * time.Second
+	hashStartTimeout = 10 * time.Second
 )
 
 // comparison is the replicated record of a round. It is immutable.
@@ -47,9 +47,9 @@ type comparison struct {
 	Differs  []string `json:",omitempty"` // replicas, sorted
 }
 
-// outvoted returns the replicas whose hash lacks a majority. Those that differed before have half a vote, so that they do not
+// minorityReplicas returns the replicas whose hash lacks a majority. Those that differed before have half a vote, so that they do not
 // discredit a correct replica while the third is down. If they have no hash, they still count as different.
-func outvoted(hashes map[string]string, differedBefore []string) (differs []string) {
+func minorityReplicas(hashes map[string]string, differedBefore []string) (differs []string) {
 	votes, total := map[string]int{}, 0
 	for replica, hash := range hashes {
 		weight := 2
@@ -182,18 +182,18 @@ func (c *comparer) check() {
 	hasSchedule := g.cfg.CompareInterval > 0
 	// Like the scrub, a round also follows each start: the files may have changed while the node was down.
 	followsStart := seen.restarted && hasSchedule
-	needsRepeat := (seen.interrupted || followsStart) && age >= comparePatience
+	needsRepeat := (seen.interrupted || followsStart) && age >= hashStartTimeout
 	isScheduled := hasSchedule && age >= g.cfg.CompareInterval
 	// A round keeps obsolete files, and a full disk would interrupt it again and again.
 	isDue := (needsRepeat || isScheduled) && !seen.fullDisk
 	isRequested := request > latest.Request
 	hasNewHashes := !maps.Equal(seen.hashes, latest.Hashes)
 	switch {
-	case seen.hashing || (seen.awaitsHash && age < comparePatience):
+	case seen.hashing || (seen.awaitsHash && age < hashStartTimeout):
 		// With only two of three hashes, a mismatch would also blame the correct replica.
 	case hasNewHashes && len(seen.hashes) > 1:
 		// One hash alone proves nothing.
-		c.propose(epoch, c.judge(latest, seen.hashes, reports))
+		c.propose(epoch, c.withVerdict(latest, seen.hashes, reports))
 	case (isRequested || isDue) && seen.live > 1:
 		// A replica that is alone has nothing to be compared with.
 		c.propose(epoch, comparison{Round: g.Now(), Request: request, Finished: latest.Finished, Differs: latest.Differs})
@@ -238,8 +238,8 @@ func surveyRound(round comparison, reports []Report) roundSurvey {
 	return s
 }
 
-// judge returns a round with its verdict, and logs a change of the verdict.
-func (c *comparer) judge(round comparison, hashes map[string]string, members []Report) comparison {
+// withVerdict returns a round with its verdict, and logs a change of the verdict.
+func (c *comparer) withVerdict(round comparison, hashes map[string]string, members []Report) comparison {
 	g := c.group
 	hasLeft := func(replica string) bool {
 		return !slices.ContainsFunc(members, func(m Report) bool { return m.Replica == replica })
@@ -247,7 +247,7 @@ func (c *comparer) judge(round comparison, hashes map[string]string, members []R
 	before := round.Differs
 	round.Hashes = hashes
 	round.Finished = g.Timeline().Wall(g.Now())
-	round.Differs = slices.DeleteFunc(outvoted(hashes, before), hasLeft)
+	round.Differs = slices.DeleteFunc(minorityReplicas(hashes, before), hasLeft)
 	switch {
 	case slices.Equal(before, round.Differs):
 	case len(round.Differs) > 0:

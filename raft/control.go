@@ -23,7 +23,7 @@ import (
 // see lineage.contacted.
 //
 // A node that is not a member gets a brief response, from which it learns that it has not been added yet or was removed.
-// Its request is otherwise only checked for a stranger; see stranger.go.
+// Its request is otherwise only checked for a stranger; see unlisted_caller.go.
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
 func (c *Config) idleReportInterval() time.Duration {
@@ -178,7 +178,7 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	if request.RosterVersion < roster.Version || request.Membership.Formation != s.Membership.Formation {
 		s.Roster = &roster
 	}
-	s.Disowns = lineage{n}.disowns(request.Membership)
+	s.Disowns = lineage{n}.rejectsFormation(request.Membership)
 	if n.peers.Member(from) == nil {
 		// The requester is not a member, and gets the brief response. A removed node learns only of its own removal.
 		if s.Roster != nil && slices.Contains(roster.Removed, from) {
@@ -191,7 +191,7 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 		if request.Membership.Member() && !request.Excluded {
 			// The requester belongs to a cluster, but this node does not list it. If that proves this directory to be
 			// an old copy, notice stops all replicas.
-			s.Refused = n.strangers.notice(request.Self, request.Membership.Formation)
+			s.Refused = n.unlistedCallers.handleCall(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
 		// A probe has no incarnation to verify, and must have no effect on this node.
@@ -246,7 +246,7 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 		return fmt.Errorf("found node %s at the address of %s", membership.NodeOf(s.Self), p.Name)
 	}
 	// If the peer belongs to another formation, meet may exclude this node or move it to that formation.
-	if err := (lineage{n}).meet(s); err != nil {
+	if err := (lineage{n}).handlePeerStatus(s); err != nil {
 		return err
 	}
 	// Adopt the Roster before the checks below. It is all that a contact contributes, and it is how this node learns of

@@ -127,11 +127,11 @@ type groupCut struct {
 	group  *Group
 	leader *cutClient // nil before connect
 	remote bool       // the export is the leader's, and owns the connection
-	export armedExport
+	export pendingExport
 }
 
-// armedExport is an Export that may only be closed until await has succeeded.
-type armedExport interface {
+// pendingExport is an Export that may only be closed until await has succeeded.
+type pendingExport interface {
 	Export
 	await(ctx context.Context) error
 }

@@ -37,7 +37,7 @@ func (g *Group) KnownLeader() (node string, term uint64) {
 	l := g.Leadership()
 	roster := g.node.roster.current()
 	self := g.node.Name()
-	hearsFromLeader := !g.dormancy.placedElsewhere(roster) && !roster.Receives(g.id, self)
+	hearsFromLeader := !g.dormancy.placedElsewhere(roster) && !roster.IsMoveTarget(g.id, self)
 	if l.LeaderNode != "" || hearsFromLeader {
 		return l.LeaderNode, l.Term
 	}

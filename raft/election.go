@@ -75,8 +75,8 @@ func (inst *instance) Campaigns(term uint64) bool {
 	return inst.group.instance() == inst && inst.raft.State() == hraft.Candidate && inst.raft.CurrentTerm() < term
 }
 
-// Place returns a voter's position, from 0, in the order in which the voters campaign.
-func (inst *instance) Place(id string) int {
+// CampaignRank returns a voter's position, from 0, in the order in which the voters campaign.
+func (inst *instance) CampaignRank(id string) int {
 	g := inst.group
 	voters := slices.DeleteFunc(g.Members(), func(m Member) bool { return !m.Voter })
 	index := slices.IndexFunc(voters, func(m Member) bool { return m.Replica == id })

@@ -30,7 +30,7 @@ func (n *Node) form() error {
 			// A promise cannot be withdrawn, so check for an existing cluster before making it. This delays or stops
 			// only a node that has a listener and no configured peers.
 			var ok bool
-			if ok, err = n.strangers.mayFound(); !ok {
+			if ok, err = n.unlistedCallers.mayFormCluster(); !ok {
 				next = m
 			}
 			err = errors.Join(err, n.checkFounders())

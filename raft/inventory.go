@@ -72,7 +72,7 @@ func (n *Node) inventory() (Inventory, error) {
 func withDamage(v Inventory, store *storage.Store) Inventory {
 	for _, id := range store.Groups() {
 		if damage := store.Log(id).Damage(); damage != nil {
-			c := v.Held(id)
+			c := v.CurrentCopy(id)
 			c.Damage = damage.Error()
 			v.Replaced = withEntry(v.Replaced, id, c)
 		}

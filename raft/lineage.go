@@ -44,8 +44,8 @@ var (
 	errNewCluster = errors.New("it serves in another cluster, which has formed from empty data directories")
 )
 
-// meet handles the status of a peer. It returns an error if the status must not count for anything else.
-func (l lineage) meet(s *membership.NodeStatus) error {
+// handlePeerStatus handles the status of a peer. It returns an error if the status must not count for anything else.
+func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 	n := l.node
 	own := n.record().Membership
 	theirs := s.Membership
@@ -71,7 +71,7 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 	}
 	// The peer belongs to another formation. Decide whether this node yields.
 	switch {
-	case s.Excluded || l.disowns(theirs):
+	case s.Excluded || l.rejectsFormation(theirs):
 		// Neither an excluded directory nor a recovery of a former member may fence this node.
 	case s.Serving && s.Disowns:
 		// Disowns is the peer's result of disowns for this node: this node's formation was recovered from a member that
@@ -104,8 +104,8 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 	return errOtherFormation
 }
 
-// disowns reports whether another formation was recovered from a directory that this node knows to be removed or replaced.
-func (l lineage) disowns(theirs membership.Membership) bool {
+// rejectsFormation reports whether another formation was recovered from a directory that this node knows to be removed or replaced.
+func (l lineage) rejectsFormation(theirs membership.Membership) bool {
 	rec := l.node.record()
 	formation, s, ok := theirs.Fork(rec.Membership)
 	// Configuration indexes are comparable only within one formation, so only the recovered one can show a replacement.
@@ -165,7 +165,7 @@ func (l lineage) confirm() error {
 func (l lineage) contacted(request *membership.NodeStatus) {
 	n := l.node
 	if n.cfg.Authenticated {
-		_ = l.meet(request) // this node may be unable to reach the sender
+		_ = l.handlePeerStatus(request) // this node may be unable to reach the sender
 	}
 	// If the sender claims to supersede this node, a response from its address settles that without delay.
 	if !request.Excluded && n.excluded.Err() == nil && request.Membership.Supersedes(n.record().Membership, false) {
@@ -234,7 +234,7 @@ func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) err
 
 // awaitPeers delays the start of a replica until each peer has been polled, so that two old members that return
 // together are fenced before they elect a leader. It waits at most liveTimeout, and not at all if the group has a leader.
-// A pending node also listens for strangers (see stranger.go). It waits for as long as one from a predecessor calls, or
+// A pending node also listens for strangers (see unlisted_caller.go). It waits for as long as one from a predecessor calls, or
 // a peer serves in a cluster that has formed from empty directories. It then confirms its recovery.
 func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())
@@ -246,7 +246,7 @@ func (l lineage) awaitPeers(g *Group) error {
 	})
 	newCluster := func(p peerset.State) bool { return p.Err == errNewCluster.Error() }
 	for n := l.node; g.ctx.Err() == nil && n.record().Membership.Pending && n.excluded.Err() == nil; {
-		if n.strangers.mayConfirm() && !slices.ContainsFunc(n.peers.Members(), newCluster) {
+		if n.unlistedCallers.mayConfirm() && !slices.ContainsFunc(n.peers.Members(), newCluster) {
 			return l.confirm()
 		}
 		tick.Sleep(g.ctx, reportInterval)

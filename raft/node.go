@@ -25,25 +25,25 @@ import (
 
 // Node runs this process's replicas of all groups in a cluster. It is safe for concurrent use.
 type Node struct {
-	cfg         Config
-	self        string // name/directory id
-	incarnation membership.Incarnation
-	names       []string // all configured nodes including this one, sorted
-	logger      *slog.Logger
-	logLimiter  logLimiter // for messages that all groups would log at once
-	metrics     *metrics
-	ctx         context.Context
-	cancel      context.CancelFunc
-	excluded    context.Context // see Excluded
-	setExcluded context.CancelCauseFunc
-	peers       *peerset.Set
-	roster      *rosterStore
-	strangers   *strangerWatch
-	wg          sync.WaitGroup // control, watchdog
-	mux         *stream.Mux    // nil without a listener
-	control     *stream.Set    // accepted control connections, and the streams of cuts
-	formed      chan struct{}
-	wake        chan struct{} // capacity 1; wakes maintainMembership
+	cfg             Config
+	self            string // name/directory id
+	incarnation     membership.Incarnation
+	names           []string // all configured nodes including this one, sorted
+	logger          *slog.Logger
+	logLimiter      logLimiter // for messages that all groups would log at once
+	metrics         *metrics
+	ctx             context.Context
+	cancel          context.CancelFunc
+	excluded        context.Context // see Excluded
+	setExcluded     context.CancelCauseFunc
+	peers           *peerset.Set
+	roster          *rosterStore
+	unlistedCallers *unlistedCallers
+	wg              sync.WaitGroup // control, watchdog
+	mux             *stream.Mux    // nil without a listener
+	control         *stream.Set    // accepted control connections, and the streams of cuts
+	formed          chan struct{}
+	wake            chan struct{} // capacity 1; wakes maintainMembership
 
 	incoming atomic.Int64 // estimated bytes of the snapshots that are being received
 
@@ -108,7 +108,7 @@ func newNode(cfg Config) (*Node, error) {
 	n.excluded, n.setExcluded = context.WithCancelCause(context.Background())
 	n.peers = peerset.New(n.ctx, cfg.liveTimeout(), n.poll)
 	n.roster = newRosterStore(n)
-	n.strangers = &strangerWatch{node: n, opened: time.Now()}
+	n.unlistedCallers = &unlistedCallers{node: n, opened: time.Now()}
 	n.names = membership.Names(membership.SeedRoster(id.Node, cfg.Peers))
 	return n, nil
 }
@@ -141,7 +141,7 @@ func (n *Node) start() {
 	}
 	n.wg.Go(n.maintainMembership)
 	n.wg.Go(n.watchdog)
-	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.upkeep) })
+	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.reconcile) })
 }
 
 // routeAndAdmit is route, with calls of Config.VerifyName before and of Config.Admit before the connection is served.
@@ -149,10 +149,10 @@ func (n *Node) start() {
 func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, membership.NodeOf(p.From)); err != nil {
-			// A stranger (see stranger.go) that is refused here never reaches respond, so notice its poll now.
+			// A stranger (see unlisted_caller.go) that is refused here never reaches respond, so notice its poll now.
 			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
 			if errors.Is(err, ErrUnlisted) && pollsThisNode {
-				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error()))
+				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.unlistedCallers.handleCall(p.From, p.Formation), err.Error()))
 			}
 			return nil, stream.Refuse(stream.StatusRefused, err.Error())
 		}
@@ -210,10 +210,10 @@ func (n *Node) Formed() <-chan struct{} { return n.formed }
 
 // JoinStatus describes what a node waits for before it is part of a cluster.
 type JoinStatus struct {
-	Unlisted   bool     // the cluster exists, and this node waits to be added to its Roster
-	WaitingFor []string // configured nodes that are unreachable; a new cluster needs all of them
-	Stranger   string   // a member of an existing cluster that has contacted this node, and is not configured; or ""
-	Problem    string   // a condition that the operator must fix, or ""
+	Unlisted       bool     // the cluster exists, and this node waits to be added to its Roster
+	WaitingFor     []string // configured nodes that are unreachable; a new cluster needs all of them
+	UnlistedCaller string   // a member of an existing cluster that has contacted this node, and is not configured; or ""
+	Problem        string   // a condition that the operator must fix, or ""
 }
 
 // JoinStatus returns the zero value once Formed is closed. It does not block.
@@ -225,7 +225,7 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 	s.Unlisted = n.unlisted
 	s.Problem = n.problem
 	n.mu.Unlock()
-	s.Stranger, _ = n.strangers.latest()
+	s.UnlistedCaller, _ = n.unlistedCallers.latest()
 	peers := n.peers.Members()
 	s.Unlisted = s.Unlisted || slices.ContainsFunc(peers, func(p peerset.State) bool { return p.NotAdded })
 	for _, p := range peers {

@@ -33,27 +33,27 @@ import (
 // attempt starts over, and moves the groups further. It compares copies by the inventory in the mark, because step 3
 // makes every group look newer than any other copy.
 
-// leap raises a term or an index above those of the old formation. The counter rises by less than one per tick on
-// average, so the number of ticks since leapEpoch is high enough. Unlike a number derived from the data, it also exceeds
+// counterBump raises a term or an index above those of the old formation. The counter rises by less than one per tick on
+// average, so the number of ticks since bumpOrigin is high enough. Unlike a number derived from the data, it also exceeds
 // what an earlier recovery or restore of the same data has used. If the clock is evidently wrong, leap adds gap instead.
-type leap struct {
-	tick time.Duration
-	gap  uint64
+type counterBump struct {
+	tick        time.Duration
+	minIncrease uint64
 }
 
 var (
-	leapEpoch = time.Date(2026, time.January, 1, 0, 0, 0, 0, time.UTC)
-	termLeap  = leap{10 * time.Millisecond, 1 << 16}
-	indexLeap = leap{10 * time.Microsecond, 1 << 36}
+	bumpOrigin = time.Date(2026, time.January, 1, 0, 0, 0, 0, time.UTC)
+	termBump   = counterBump{10 * time.Millisecond, 1 << 16}
+	indexBump  = counterBump{10 * time.Microsecond, 1 << 36}
 	// Group 0 writes few entries, and IDs are derived from its indexes. This keeps them below 2^41 for decades.
-	firstGroupLeap = leap{time.Millisecond, 1 << 30}
+	metaIndexBump = counterBump{time.Millisecond, 1 << 30}
 )
 
-func (l leap) from(old uint64, now time.Time) uint64 {
-	if ticks := uint64(max(now.Sub(leapEpoch), 0) / l.tick); ticks > max(old, l.gap) {
+func (l counterBump) from(old uint64, now time.Time) uint64 {
+	if ticks := uint64(max(now.Sub(bumpOrigin), 0) / l.tick); ticks > max(old, l.minIncrease) {
 		return ticks
 	}
-	return old + l.gap
+	return old + l.minIncrease
 }
 
 // RecoveryConfig configures Recover. Store, Machines and Fatal are required.
@@ -75,10 +75,10 @@ type RecoveryConfig struct {
 	// Imports holds what was exported from the directories of other members of this formation. Recover uses the newest
 	// undamaged copy of each group, even if it is partial or stale; Assess reports that. A restore has no imports.
 	Imports []Import
-	// GiveUp names the groups that may be recovered without an undamaged copy. An absent one starts empty. A damaged one
+	// AllowDataLoss names the groups that may be recovered without an undamaged copy. An absent one starts empty. A damaged one
 	// loses its log, and also its state if that refers to payloads. For any other such group, Recover returns
 	// ErrGroupMissing or the damage.
-	GiveUp []uint32
+	AllowDataLoss []uint32
 
 	// Repair, if not nil, is called once all logs are applied. apply applies a command to a group's state machine, at
 	// an index that the old formation has never used, and returns the result of StateMachine.Apply. It retains the
@@ -113,7 +113,7 @@ func Recover(ctx context.Context, cfg RecoveryConfig) error {
 	if err := r.applyLogs(ctx); err != nil {
 		return err
 	}
-	if err := r.skipAhead(ctx); err != nil {
+	if err := r.bumpTermsAndIndexes(ctx); err != nil {
 		return err
 	}
 	if cfg.Repair != nil {
@@ -123,7 +123,7 @@ func Recover(ctx context.Context, cfg RecoveryConfig) error {
 	}
 	// Move Repair's commands from the logs into the snapshots.
 	for _, g := range r.groups {
-		if err := r.seal(ctx, g, g.state.Applied()); err != nil {
+		if err := r.resetLogAt(ctx, g, g.state.Applied()); err != nil {
 			return err
 		}
 	}
@@ -293,30 +293,30 @@ func applyStored(g *Group, index uint64) (any, error) {
 	return result.value, result.err
 }
 
-// skipAhead chooses the new formation's first term and index, and moves every group there.
-func (r *recovery) skipAhead(ctx context.Context) error {
+// bumpTermsAndIndexes chooses the new formation's first term and index, and moves every group there.
+func (r *recovery) bumpTermsAndIndexes(ctx context.Context) error {
 	now := r.node.cfg.Clock()
 	term := max(r.node.record().Membership.Generation, r.cfg.Source.Generation)
 	for _, g := range r.groups {
 		_, pos, _ := g.fsm.current()
 		term = max(term, g.log.Term(), pos.term)
 	}
-	r.term = termLeap.from(term, now)
+	r.term = termBump.from(term, now)
 	for _, g := range r.groups {
-		l := indexLeap
+		l := indexBump
 		if g.id == 0 {
-			l = firstGroupLeap
+			l = metaIndexBump
 		}
-		if err := r.seal(ctx, g, l.from(g.state.Applied(), now)); err != nil {
+		if err := r.resetLogAt(ctx, g, l.from(g.state.Applied(), now)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// seal empties a group's log, and records a snapshot at index with this replica as the only voter. The order matters:
+// resetLogAt empties a group's log, and records a snapshot at index with this replica as the only voter. The order matters:
 // raftstore.ReconcileLog deletes a log that ends before the record, together with its payloads.
-func (r *recovery) seal(ctx context.Context, g *Group, index uint64) error {
+func (r *recovery) resetLogAt(ctx context.Context, g *Group, index uint64) error {
 	id := membership.ServerID(r.node.self, g.log.Generation())
 	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}
 	record := snapshot.MakeRecord(&hraft.SnapshotMeta{Index: index, Term: r.term, ConfigurationIndex: index,

@@ -40,7 +40,7 @@ func PrepareExport(ctx context.Context, cfg RecoveryConfig) (v Inventory, groups
 		return v, nil, err
 	}
 	for _, g := range r.groups {
-		if v.Held(g.id).Usable() {
+		if v.CurrentCopy(g.id).Usable() {
 			groups = append(groups, g.id)
 		}
 	}
@@ -65,7 +65,7 @@ func (r *recovery) checkCopies() error {
 		c := r.survivors.Choose(g.id)
 		damage := replicaDamage(g.id, g.log, g.state)
 		switch {
-		case c.Usable() || slices.Contains(r.cfg.GiveUp, g.id):
+		case c.Usable() || slices.Contains(r.cfg.AllowDataLoss, g.id):
 		case damage != nil:
 			return damage
 		default:
@@ -121,7 +121,7 @@ func (r *recovery) recordCopies(ids []uint32, source Inventory) error {
 	return r.node.updateRecord(func(rec *journal.Record) {
 		v := *rec.Inventory
 		for _, id := range ids {
-			v.Replaced = withEntry(v.Replaced, id, source.Held(id))
+			v.Replaced = withEntry(v.Replaced, id, source.CurrentCopy(id))
 		}
 		rec.Inventory = &v
 	})

@@ -206,7 +206,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 		return nil
 	}
 	// Being listed is not enough. If the name was removed and added again, it belongs to another directory.
-	if !membership.Retains(r, rec.Roster, n.Name()) {
+	if !membership.IsStillMember(r, rec.Roster, n.Name()) {
 		n.exclude(fmt.Sprintf("node %s is no longer a member of the cluster; to use the machine again, move the data "+
 			"directory away, start with an empty one, and run \"posthouse cluster add\"", n.Name()))
 		return nil
@@ -215,7 +215,9 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 		return err
 	}
 	// Rollback detection forgets the directories of the nodes that this Roster removes.
-	gone := func(directory string) bool { return !membership.Retains(r, rec.Roster, membership.NodeOf(directory)) }
+	gone := func(directory string) bool {
+		return !membership.IsStillMember(r, rec.Roster, membership.NodeOf(directory))
+	}
 	err := n.updateRecord(func(rec *journal.Record) {
 		rec.Roster = r
 		maps.DeleteFunc(rec.Seen, func(directory string, _ membership.Incarnation) bool { return gone(directory) })
@@ -319,17 +321,17 @@ func (rs *rosterStore) propose(change func(Roster) (Roster, error), done func(an
 	return err == nil, err
 }
 
-// upkeep commits the result of membership.Upkeep, if this node leads membership.RosterGroup. It is called every
+// reconcile commits the result of membership.Upkeep, if this node leads membership.RosterGroup. It is called every
 // reportInterval.
-func (rs *rosterStore) upkeep() {
+func (rs *rosterStore) reconcile() {
 	n := rs.node
 	g := n.group(membership.RosterGroup)
 	leads := g != nil && g.Leadership().Leader
-	if !leads || !membership.NeedsUpkeep(rs.current(), n.groupIDs(), n.zoneReports()) {
+	if !leads || !membership.NeedsReconcile(rs.current(), n.groupIDs(), n.zoneReports()) {
 		return
 	}
 	_, err := rs.update(n.ctx, func(r Roster) (Roster, error) {
-		return membership.Upkeep(r, n.withOwnStatus(n.peers.Statuses())), nil
+		return membership.Reconcile(r, n.withOwnStatus(n.peers.Statuses())), nil
 	})
 	if err != nil && !errors.Is(err, ErrNotLeader) && n.ctx.Err() == nil {
 		n.logger.Warn("cannot update the member list", "error", err)

@@ -61,7 +61,7 @@ func (h snapshotHost) AcceptsTerm(term uint64) bool {
 	return inst != nil && inst.raft.CurrentTerm() <= term
 }
 
-func (h snapshotHost) FallBehind() { h.group.catchUp.reached.Store(false) }
+func (h snapshotHost) MarkBehind() { h.group.catchUp.reached.Store(false) }
 
 func (h snapshotHost) AdmitOffer(im *storage.Import, size, others int64) error {
 	return h.group.space.admitOffer(im, size, others)

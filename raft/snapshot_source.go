@@ -17,12 +17,12 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// relapseWindow is the time within which a second suspension shows that a source is degraded, and has not merely paused.
-const relapseWindow = time.Minute
+// repeatSuspensionWindow is the time within which a second suspension shows that a source is degraded, and has not merely paused.
+const repeatSuspensionWindow = time.Minute
 
 // sourceTerm returns GroupStatus.SourceTerm. It is 0 if the leadership must not come back to this replica.
 func (g *Group) sourceTerm() uint64 {
-	isDegraded := g.status.wasSuspendedTwiceWithin(relapseWindow)
+	isDegraded := g.status.wasSuspendedTwiceWithin(repeatSuspensionWindow)
 	g.node.mu.Lock()
 	defer g.node.mu.Unlock()
 	if isDegraded || g.node.closed {
@@ -91,6 +91,6 @@ func (inst *instance) canYieldTo(p peerset.State) bool {
 	l := g.Leadership()
 	gs := p.Last.Group(g.id)
 	follows := p.Live && gs.Term == l.Term && gs.Last >= inst.caughtUpIndex() && inst.trans.Responds(gs.Replica)
-	isStalled := p.Last.SyncTime > g.stallLimit()/2 || g.stallReports().Stranded(p.Name, g.CommittedVoters())
+	isStalled := p.Last.SyncTime > g.stallLimit()/2 || g.stallReports().Isolated(p.Name, g.CommittedVoters())
 	return l.Leader && follows && !isStalled
 }

@@ -22,8 +22,8 @@ type Stall = membership.Stall
 // StallTimeout is how long work may make no progress before its leader counts as stalled.
 const StallTimeout = membership.StallTimeout
 
-// handoverNotice is how long Group.Stalled keeps reporting a handover, so that a periodic health check sees it.
-const handoverNotice = 10 * time.Second
+// handoverReportTime is how long Group.Stalled keeps reporting a handover, so that a periodic health check sees it.
+const handoverReportTime = 10 * time.Second
 
 // AllGroups is the Group of a Stall that affects all traffic to a node.
 const AllGroups = ^uint32(0)
@@ -97,7 +97,7 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	if len(best) == 0 {
 		senders := g.senders(voters)
 		best = stalls.Replacements(self, senders, candidates)
-		stalledWith = stalls.Partners(self, senders, membership.Stalled)
+		stalledWith = stalls.StalledWith(self, senders, membership.Stalled)
 	}
 	if len(best) == 0 || last.Within(membership.HandoverInterval) {
 		return false
@@ -141,7 +141,7 @@ func (g *Group) Stalled() string {
 		}
 	}
 	// A handover is recorded before the transfer, so a failed attempt counts too.
-	if h := g.status.lastHandover(); h.From == self && h.Within(handoverNotice) {
+	if h := g.status.lastHandover(); h.From == self && h.Within(handoverReportTime) {
 		return fmt.Sprintf("this node made no progress as leader and handed over %v ago", h.Age.Truncate(time.Second))
 	}
 	var voters, live []string
@@ -161,7 +161,7 @@ func (g *Group) Stalled() string {
 	// Replacements is empty unless the leader is stalled and a live voter would do better.
 	senders := g.senders(voters)
 	if leader == self && len(stalls.Replacements(self, senders, live)) > 0 {
-		return fmt.Sprintf("this node leads and makes no progress with %s", strings.Join(stalls.Partners(self, senders, membership.Stalled), ", "))
+		return fmt.Sprintf("this node leads and makes no progress with %s", strings.Join(stalls.StalledWith(self, senders, membership.Stalled), ", "))
 	}
 	return ""
 }

@@ -16,7 +16,7 @@ const truncateInterval = 500 * time.Millisecond
 func (g *Group) truncate() {
 	g.receiver.Expire()
 	g.space.check()
-	g.sender.Review()
+	g.sender.CheckTransfers()
 	if inst := g.instance(); inst != nil && g.wantsSnapshot() {
 		g.snapshot(inst)
 	}

@@ -38,9 +38,9 @@ func (n *Node) watchdog() {
 	last := time.Now()
 	tick.Poll(n.ctx, interval, idleInterval, func() (idle bool) {
 		now := time.Now()
-		excused := excusedTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
+		exempt := exemptTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
 		completed, _ := n.cfg.Store.SyncTimes()
-		excused = max(excused, slowTime(now.Sub(last), n.cfg.HangLimit, n.cfg.allowanceFor(completed)))
+		exempt = max(exempt, slowTime(now.Sub(last), n.cfg.HangLimit, n.cfg.allowanceFor(completed)))
 		last = now
 		n.updateAllowances()
 		idle = true
@@ -48,7 +48,7 @@ func (n *Node) watchdog() {
 			g.watchdog.handoverOp.Advance() // a handover has its own timeout, and never ends the process
 			ops := g.watchdog.operations()
 			for _, o := range ops {
-				o.Excuse(excused)
+				o.Exempt(exempt)
 				idle = idle && o.Idle()
 			}
 			n.handleHealth(g, assessHealth(ops, g.stallLimit(), n.cfg.HangLimit))
@@ -57,9 +57,9 @@ func (n *Node) watchdog() {
 	})
 }
 
-// excusedTime returns how much of the time since the watchdog's last tick is not the disk's fault. That is all of it if
+// exemptTime returns how much of the time since the watchdog's last tick is not the disk's fault. That is all of it if
 // writers are waiting for space, or if the tick is so late that the process must have been paused.
-func excusedTime(passed, stall time.Duration, waiting bool) time.Duration {
+func exemptTime(passed, stall time.Duration, waiting bool) time.Duration {
 	if waiting || passed >= stall {
 		return passed
 	}

@@ -25,14 +25,14 @@ func TestOperationWithoutProgressIsStalledAndThenHung(t *testing.T) {
 		want(healthy)
 		time.Sleep(time.Millisecond)
 		want(stalled)
-		busy.Excuse(time.Second) // excused time still counts as a stall
+		busy.Exempt(time.Second) // excused time still counts as a stall
 		time.Sleep(9500 * time.Millisecond)
 		want(stalled)
 		time.Sleep(time.Second)
 		want(hung)
 		busy.End()
 		want(healthy)
-		busy.Excuse(time.Hour) // no effect while idle
+		busy.Exempt(time.Hour) // no effect while idle
 		busy.Begin()
 		for range 10 { // slow, but advancing
 			time.Sleep(9 * time.Second)
@@ -48,7 +48,7 @@ func TestOperationWithoutProgressIsStalledAndThenHung(t *testing.T) {
 }
 
 // After the process was paused its disk writes look old, but the disk is not at fault.
-func TestExcusedTime(t *testing.T) {
+func TestExemptTime(t *testing.T) {
 	const stall = time.Second
 	for _, tc := range []struct {
 		name    string
@@ -61,7 +61,7 @@ func TestExcusedTime(t *testing.T) {
 		{"no space", 100 * time.Millisecond, true, 100 * time.Millisecond},
 		{"process was paused", time.Minute, false, time.Minute},
 	} {
-		if got := excusedTime(tc.passed, stall, tc.waiting); got != tc.want {
+		if got := exemptTime(tc.passed, stall, tc.waiting); got != tc.want {
 			t.Errorf("%s: %v, want %v", tc.name, got, tc.want)
 		}
 	}

@@ -72,7 +72,7 @@ func (r *Router) Usage() []account.Usage { return r.clients.Usage() }
 func (r *Router) Bridges() []BridgeStatus { return r.bridges.Status() }
 
 // ListedAddress returns the name under which an address appears in listings. All temporary addresses of a node share one.
-func ListedAddress(address string) string { return naming.Listed(address) }
+func ListedAddress(address string) string { return naming.ListingName(address) }
 
 // DiscardEntry counts the messages of one user to one address that had no receiver, or that were refused.
 type DiscardEntry = publisher.DiscardEntry

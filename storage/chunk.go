@@ -37,12 +37,12 @@ func (h Header) Append(b []byte) []byte {
 	p := binary.BigEndian.AppendUint32(make([]byte, 0, headerLen+8), h.Version)
 	p = append(p, h.ID[:]...)
 	p = binary.BigEndian.AppendUint64(p, h.Index)
-	return append(b, anywhere.seal(p)...)
+	return append(b, noSeed.seal(p)...)
 }
 
 // ParseHeader decodes a Header. It returns ErrChunk for damaged bytes or an unknown version.
 func ParseHeader(b []byte) (h Header, err error) {
-	p, err := anywhere.unseal(b)
+	p, err := noSeed.unseal(b)
 	if err != nil || len(p) != headerLen {
 		return h, fmt.Errorf("%w: damaged header", ErrChunk)
 	}
@@ -115,7 +115,7 @@ func (c *chunkWriter) finish(p exportPosition, last bool) (chunk []byte, sum uin
 		c.b = binary.BigEndian.AppendUint64(c.b, p.keys+uint64(c.count))
 		c.b = binary.BigEndian.AppendUint64(c.b, p.bytes+c.bytes)
 	}
-	c.b = anywhere.seal(c.b)
+	c.b = noSeed.seal(c.b)
 	return c.b, binary.BigEndian.Uint64(c.b[len(c.b)-8:])
 }
 
@@ -129,7 +129,7 @@ type chunkReader struct {
 }
 
 func openChunk(chunk []byte, h Header, p exportPosition) (*chunkReader, error) {
-	b, err := anywhere.unseal(chunk)
+	b, err := noSeed.unseal(chunk)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrChunk, err)
 	}

@@ -79,7 +79,7 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 	// The order matters. Every reference in an extent must be in the snapshot, and every deletion that the snapshot
 	// reflects must be counted in this round.
 	states := s.openStates()
-	limits, copied := make([]uint64, len(states)), make([]keyRun, len(states))
+	limits, copied := make([]uint64, len(states)), make([]numberRange, len(states))
 	for i, st := range states {
 		// Both are read before the snapshot: the last entry to check, and the entries that have gained references.
 		limits[i] = st.retiredThrough()
@@ -187,7 +187,7 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 
 // recheck makes the extents that overlap a range of entries due. References that were copied since the previous round are
 // not in its snapshot, so their deletions may not have been counted.
-func (c *collector) recheck(entries keyRun) {
+func (c *collector) recheck(entries numberRange) {
 	for i := range c.extents {
 		if e := &c.extents[i]; e.first <= entries.last && e.last >= entries.first {
 			e.deleted = e.live
@@ -275,7 +275,7 @@ func (c *collector) checkNext(limit uint64) bool {
 
 // check measures an extent, deletes what is dead, and moves a sparse segment. It reports whether any payload is live.
 // If shorten is set, it ends the extent after about a segment's worth of payloads.
-func (c *collector) check(e *extent, shorten bool) (live bool) {
+func (c *collector) check(e *extent, limitSize bool) (live bool) {
 	st := c.st
 	b := st.s.stateDB.NewBatch()
 	summaries, payloads := keyDeleter{s: st.s, b: b}, keyDeleter{s: st.s, b: b}
@@ -289,7 +289,7 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 		e.liveSize += w.size
 		first = w.last + 1
 		seen += windowBytes // an estimate, which is enough to bound the work of one check
-		if shorten && int64(seen) >= st.s.cfg.SegmentBytes {
+		if limitSize && int64(seen) >= st.s.cfg.SegmentBytes {
 			e.last = w.last
 		}
 	}

@@ -154,8 +154,8 @@ func (g *guard) wrap(name string, f vfs.File, created bool) vfs.File {
 	return &guardFile{File: f, g: g, name: name, class: disk.ClassOf(name), manifest: created && isManifest(g.PathBase(name))}
 }
 
-// suspect returns the file that was last opened for reading.
-func (g *guard) suspect() string {
+// lastOpenedFile returns the file that was last opened for reading.
+func (g *guard) lastOpenedFile() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.lastOpened

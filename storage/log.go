@@ -132,7 +132,7 @@ func (l *Log) readRecord(g *segment, i uint64) (Entry, error) {
 	if err := errors.Join(readAt(f, b, int64(start)), f.Close()); err != nil {
 		return Entry{}, err
 	}
-	e, _, err := parseRecord(b, l.place(g.number), i)
+	e, _, err := parseRecord(b, l.checksumSeed(g.number), i)
 	return e, err
 }
 
@@ -180,7 +180,7 @@ func (l *Log) Append(entries []Entry) error {
 	l.prepareSegment(entries[0].Index)
 	offset := l.writeRecords(entries)
 	l.syncRecords(entries)
-	l.expose(entries, offset)
+	l.makeVisible(entries, offset)
 	l.finishAppend(start)
 	return nil
 }
@@ -199,10 +199,10 @@ func (l *Log) StartAppend(entries []Entry) (finish func(), err error) {
 	}
 	start := time.Now()
 	l.prepareSegment(entries[0].Index)
-	l.exposeUnwritten(entries)
+	l.makeUnwrittenVisible(entries)
 	return func() {
 		defer done()
-		l.expose(entries, l.writeRecords(entries))
+		l.makeVisible(entries, l.writeRecords(entries))
 		l.syncRecords(entries)
 		l.finishAppend(start)
 	}, nil
@@ -249,9 +249,9 @@ func (l *Log) syncRecords(entries []Entry) {
 	l.s.fail("cannot write log", l.writer.markSynced(&entries[len(entries)-1]))
 }
 
-// exposeUnwritten lets readers see entries before they are written. The segment does not list them yet, because a scrub
+// makeUnwrittenVisible lets readers see entries before they are written. The segment does not list them yet, because a scrub
 // would take their absence from the file for damage.
-func (l *Log) exposeUnwritten(entries []Entry) {
+func (l *Log) makeUnwrittenVisible(entries []Entry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	last := &entries[len(entries)-1]
@@ -260,8 +260,8 @@ func (l *Log) exposeUnwritten(entries []Entry) {
 	l.lastTerm = last.Term
 }
 
-// expose lets readers see the entries that were written at an offset of the last segment.
-func (l *Log) expose(entries []Entry, offset int64) {
+// makeVisible lets readers see the entries that were written at an offset of the last segment.
+func (l *Log) makeVisible(entries []Entry, offset int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.unwritten = nil
@@ -310,7 +310,7 @@ func (l *Log) startSegment(first uint64) {
 	l.s.fail("cannot write log", err)
 	tail, err := l.s.fs.OpenReadWrite(l.path(disk.Tail), vfs.WriteCategoryUnspecified)
 	l.s.fail("cannot write log", err)
-	l.writer = &segmentWriter{number: g.number, file: f, place: l.place(g.number), tail: tail, tailPlace: l.place(0)}
+	l.writer = &segmentWriter{number: g.number, file: f, seed: l.checksumSeed(g.number), tail: tail, tailSeed: l.checksumSeed(0)}
 	l.s.fail("cannot write log", l.writer.write([]byte(segmentMagic)))
 	l.mu.Lock()
 	removed := l.list.cut(first) // an emptied log can restart below the end of its retired segments

@@ -126,7 +126,7 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		return "", nil
 	}
 	if err == nil {
-		l.list, err = parseSegmentList(b, l.place(0))
+		l.list, err = parseSegmentList(b, l.checksumSeed(0))
 	}
 	if err != nil {
 		return path, err
@@ -175,8 +175,8 @@ func (l *Log) loadSegment(g *segment) error {
 	}
 	var term uint64
 	if g.sealed() {
-		g.offsets, term, err = g.verify(f, l.place(g.number))
-	} else if term, err = g.recover(f, l.place(g.number), info.Size()); err == nil {
+		g.offsets, term, err = g.verify(f, l.checksumSeed(g.number))
+	} else if term, err = g.recover(f, l.checksumSeed(g.number), info.Size()); err == nil {
 		err = f.SyncData() // a killed process may have written entries without syncing them
 	}
 	l.lastTerm = cmp.Or(term, l.lastTerm) // an empty segment has no term

@@ -18,7 +18,7 @@ type tailWatermark struct {
 	index, term uint64
 }
 
-func (t tailWatermark) encode(at place) []byte {
+func (t tailWatermark) encode(at checksumSeed) []byte {
 	b := make([]byte, 0, 4*8)
 	for _, n := range []uint64{t.segment, t.index, t.term} {
 		b = binary.BigEndian.AppendUint64(b, n)
@@ -34,7 +34,7 @@ func (l *Log) raiseToTail(m watermark) watermark {
 		return m
 	}
 	if err == nil {
-		b, err = l.place(0).unseal(b)
+		b, err = l.checksumSeed(0).unseal(b)
 	}
 	r := reader{b: b}
 	t := tailWatermark{segment: r.uint64(), index: r.uint64(), term: r.uint64()}

@@ -198,9 +198,9 @@ func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, er
 		}
 		at, err := r.position(p)
 		gap := at - end
-		isClose := gap >= 0 && gap <= maxReadGap && waste+gap <= maxReadWaste
+		isNearby := gap >= 0 && gap <= maxReadGap && waste+gap <= maxReadWaste
 		// This payload starts the next read, which also reports the error. The first payload always passes.
-		if err != nil || !isClose {
+		if err != nil || !isNearby {
 			break
 		}
 		starts = append(starts, at-start)

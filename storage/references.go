@@ -27,21 +27,21 @@ import (
 // ends with the later entry's index and the series.
 const seriesSuffixLen = 8
 
-// keyRun is an inclusive range of numbers within a series.
-type keyRun struct{ first, last uint64 }
+// numberRange is an inclusive range of numbers within a series.
+type numberRange struct{ first, last uint64 }
 
 // union returns the smallest range that includes both. The zero value is empty.
-func (r keyRun) union(o keyRun) keyRun {
-	if r == (keyRun{}) || o == (keyRun{}) {
+func (r numberRange) union(o numberRange) numberRange {
+	if r == (numberRange{}) || o == (numberRange{}) {
 		return cmp.Or(r, o)
 	}
-	return keyRun{min(r.first, o.first), max(r.last, o.last)}
+	return numberRange{min(r.first, o.first), max(r.last, o.last)}
 }
 
 // summary describes the references to the payloads of one or more entries.
 type summary struct {
 	references, bytes uint64
-	runs              map[string]*keyRun // by series
+	runs              map[string]*numberRange // by series
 }
 
 func (s *summary) addRun(series []byte, first, last uint64) {
@@ -51,9 +51,9 @@ func (s *summary) addRun(series []byte, first, last uint64) {
 		return
 	}
 	if s.runs == nil {
-		s.runs = make(map[string]*keyRun)
+		s.runs = make(map[string]*numberRange)
 	}
-	s.runs[string(series)] = &keyRun{first, last}
+	s.runs[string(series)] = &numberRange{first, last}
 }
 
 func (s *summary) addReference(key []byte, p Pointer) {

@@ -85,7 +85,7 @@ func (l *Log) scrub(p *scrubPass, damaged func(*CorruptError)) error {
 		path := l.segmentPath(g.number)
 		f, err := l.s.fs.FS.Open(path, vfs.SequentialReadsOption) // bypass the guard, as scrubTable does
 		if err == nil {
-			_, _, err = g.verify(pacedFile{File: f, p: p}, l.place(g.number))
+			_, _, err = g.verify(pacedFile{File: f, p: p}, l.checksumSeed(g.number))
 			err = errors.Join(err, f.Close())
 		}
 		if err != nil && !isDamage(err) && !errors.Is(err, syscall.EIO) {

@@ -66,7 +66,7 @@ func (g *segment) bytesFrom(i uint64) int64 {
 func entrySize(e *Entry) int { return recordHeaderLen + len(e.Data) + len(e.Extensions) }
 
 // appendRecordHeader appends the part of an entry's record that precedes its data.
-func appendRecordHeader(b []byte, p place, e *Entry, flags byte) []byte {
+func appendRecordHeader(b []byte, p checksumSeed, e *Entry, flags byte) []byte {
 	// UnixNano is undefined for the zero time, so MinInt64 stands for it.
 	at := int64(math.MinInt64)
 	if !e.AppendedAt.IsZero() {
@@ -95,7 +95,7 @@ func recordLen(header []byte) int64 {
 var errInvalidRecord = errors.New("invalid record")
 
 // parseRecord verifies and decodes the record of the entry at index. The entry aliases b.
-func parseRecord(b []byte, p place, index uint64) (e Entry, flags byte, err error) {
+func parseRecord(b []byte, p checksumSeed, index uint64) (e Entry, flags byte, err error) {
 	r := reader{b: b}
 	if len(b) < recordHeaderLen || recordLen(b) != int64(len(b)) || r.uint32() != p.checksum(b[4:]) {
 		return e, 0, fmt.Errorf("entry %d: %w: %w", index, errInvalidRecord, errChecksum)
@@ -146,7 +146,7 @@ func isDamage(err error) bool { return errors.Is(err, errInvalidRecord) || isNot
 
 // scanSegment verifies the records of the entries first to last in a file of the given size. It calls visit with each
 // entry, which is valid only during the call, its flags, and the end of its record.
-func scanSegment(f io.ReaderAt, p place, size int64, first, last uint64, visit func(e *Entry, flags byte, end uint32)) error {
+func scanSegment(f io.ReaderAt, p checksumSeed, size int64, first, last uint64, visit func(e *Entry, flags byte, end uint32)) error {
 	r := bufio.NewReaderSize(io.NewSectionReader(f, 0, size), int(min(size, 256<<10)))
 	b := make([]byte, len(segmentMagic))
 	if _, err := io.ReadFull(r, b); err != nil {
@@ -182,7 +182,7 @@ func scanSegment(f io.ReaderAt, p place, size int64, first, last uint64, visit f
 }
 
 // verify reads all valid records of a segment, and its table if it is sealed. It returns the offsets and the last term.
-func (g segment) verify(f io.ReaderAt, p place) (offsets []uint32, lastTerm uint64, err error) {
+func (g segment) verify(f io.ReaderAt, p checksumSeed) (offsets []uint32, lastTerm uint64, err error) {
 	offsets = []uint32{uint32(len(segmentMagic))}
 	err = scanSegment(f, p, g.size, g.first, g.last, func(e *Entry, _ byte, end uint32) {
 		offsets = append(offsets, end)
@@ -201,7 +201,7 @@ func (g segment) verify(f io.ReaderAt, p place) (offsets []uint32, lastTerm uint
 
 // recover finds the end of a segment that was not sealed: the last complete Append. Only the watermarks can tell
 // whether more had been synced. It returns the last term.
-func (g *segment) recover(f io.ReaderAt, p place, size int64) (lastTerm uint64, err error) {
+func (g *segment) recover(f io.ReaderAt, p checksumSeed, size int64) (lastTerm uint64, err error) {
 	offsets := []uint32{uint32(len(segmentMagic))}
 	err = scanSegment(f, p, size, g.first, math.MaxUint64, func(e *Entry, flags byte, end uint32) {
 		offsets = append(offsets, end)
@@ -224,9 +224,9 @@ func (g *segment) recover(f io.ReaderAt, p place, size int64) (lastTerm uint64, 
 type segmentWriter struct {
 	number    uint64 // of the segment
 	file      vfs.File
-	place     place
+	seed      checksumSeed
 	tail      vfs.File // the log's tail watermark
-	tailPlace place
+	tailSeed  checksumSeed
 	size      int64
 	allocated int64
 	buffer    []byte // reused by writeRecords
@@ -244,7 +244,7 @@ func (w *segmentWriter) writeRecords(entries []Entry) error {
 		if i == len(entries)-1 {
 			flags = recordEndsAppend
 		}
-		b = appendRecordHeader(b, w.place, e, flags)
+		b = appendRecordHeader(b, w.seed, e, flags)
 		if len(b)+len(e.Data) <= maxCopiedData {
 			b = append(b, e.Data...)
 		} else {
@@ -262,7 +262,7 @@ func (w *segmentWriter) writeRecords(entries []Entry) error {
 
 // markSynced writes the tail watermark. last must be synced.
 func (w *segmentWriter) markSynced(last *Entry) error {
-	_, err := w.tail.WriteAt(tailWatermark{segment: w.number, index: last.Index, term: last.Term}.encode(w.tailPlace), 0)
+	_, err := w.tail.WriteAt(tailWatermark{segment: w.number, index: last.Index, term: last.Term}.encode(w.tailSeed), 0)
 	return err
 }
 

@@ -42,7 +42,7 @@ type segmentList struct {
 	segments []*segment // ordered by index, without overlap; only the last one can be unsealed
 }
 
-func (sl *segmentList) encode(at place) []byte {
+func (sl *segmentList) encode(at checksumSeed) []byte {
 	b := []byte{layoutVersion}
 	add := func(numbers ...uint64) {
 		for _, n := range numbers {
@@ -60,7 +60,7 @@ func (sl *segmentList) encode(at place) []byte {
 	return at.seal(b)
 }
 
-func parseSegmentList(b []byte, at place) (sl segmentList, err error) {
+func parseSegmentList(b []byte, at checksumSeed) (sl segmentList, err error) {
 	if b, err = at.unseal(b); err != nil {
 		return sl, fmt.Errorf("%w: %w", errInvalidRecord, err)
 	}
@@ -138,7 +138,7 @@ func (sl *segmentList) setFirst(i uint64) {
 func (l *Log) writeList(removed []*segment) {
 	l.listMu.Lock()
 	l.mu.RLock()
-	b := l.list.encode(l.place(0))
+	b := l.list.encode(l.checksumSeed(0))
 	first := l.list.first
 	l.mu.RUnlock()
 	disk.Point(l.s.cfg.FS, "list.before")

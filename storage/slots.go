@@ -25,7 +25,7 @@ func (f slotFormat) frame(number uint64, content []byte) ([]byte, error) {
 	b := append(make([]byte, 0, n+8), f.magic...)
 	b = binary.BigEndian.AppendUint64(b, number)
 	b = binary.BigEndian.AppendUint32(b, uint32(n))
-	return anywhere.seal(append(b, content...)), nil
+	return noSeed.seal(append(b, content...)), nil
 }
 
 func (f slotFormat) header() int { return len(f.magic) + 8 + 4 }
@@ -41,7 +41,7 @@ func (f slotFormat) parse(b []byte) (number uint64, content []byte, err error) {
 	if n < header || n+8 > len(b) {
 		return 0, nil, errRecord
 	}
-	if b, err = anywhere.unseal(b[:n+8]); err != nil {
+	if b, err = noSeed.unseal(b[:n+8]); err != nil {
 		return 0, nil, err
 	}
 	return number, b[header:], nil

@@ -14,24 +14,24 @@ import (
 
 var errChecksum = errors.New("checksum mismatch")
 
-// place identifies where data belongs, and is mixed into its checksum. So intact data fails the check in any other
-// place, such as after a misdirected write, or in blocks that a deleted file has left behind.
-type place uint32
+// checksumSeed identifies where data belongs, and is mixed into its checksum. So intact data fails the check in any other
+// checksumSeed, such as after a misdirected write, or in blocks that a deleted file has left behind.
+type checksumSeed uint32
 
-// anywhere is the place of data that names its own, or that moves between nodes.
-const anywhere place = 0
+// noSeed is the place of data that names its own, or that moves between nodes.
+const noSeed checksumSeed = 0
 
-// place returns the place of one of the log's segments, or for the number 0 that of its other files.
-func (l *Log) place(segment uint64) place {
-	return place(checksum(fmt.Appendf(nil, "%s/%d/%d", l.s.identity.Replica, l.group, segment)))
+// checksumSeed returns the place of one of the log's segments, or for the number 0 that of its other files.
+func (l *Log) checksumSeed(segment uint64) checksumSeed {
+	return checksumSeed(checksum(fmt.Appendf(nil, "%s/%d/%d", l.s.identity.Replica, l.group, segment)))
 }
 
 // seal appends a checksum, which unseal verifies and removes.
-func (p place) seal(b []byte) []byte {
+func (p checksumSeed) seal(b []byte) []byte {
 	return binary.BigEndian.AppendUint64(b, xxhash.Sum64(b)^uint64(p))
 }
 
-func (p place) unseal(b []byte) ([]byte, error) {
+func (p checksumSeed) unseal(b []byte) ([]byte, error) {
 	n := len(b) - 8
 	if n < 0 || binary.BigEndian.Uint64(b[n:]) != xxhash.Sum64(b[:n])^uint64(p) {
 		return nil, errChecksum
@@ -40,7 +40,7 @@ func (p place) unseal(b []byte) ([]byte, error) {
 }
 
 // checksum returns the CRC-32C of b, seeded with the place.
-func (p place) checksum(b []byte) uint32 { return crc32.Update(uint32(p), castagnoli, b) }
+func (p checksumSeed) checksum(b []byte) uint32 { return crc32.Update(uint32(p), castagnoli, b) }
 
 // replaceFile atomically and durably replaces a small file.
 func replaceFile(fs vfs.FS, dir, name string, content []byte) error {

@@ -26,7 +26,7 @@ type State struct {
 
 	mu             sync.Mutex        // held while committing or replacing the state
 	deletedRanges  []pebble.KeyRange // references deleted since the collector's last round; guarded by mu
-	copied         keyRun            // the entries that have gained references since then; guarded by mu
+	copied         numberRange       // the entries that have gained references since then; guarded by mu
 	applied        atomic.Uint64
 	restored       atomic.Pointer[Restored]
 	watermarkLimit atomic.Uint64 // upper bound for the watermark of the applied index
@@ -202,11 +202,11 @@ func (st *State) takeDeletedRanges() []pebble.KeyRange {
 }
 
 // takeCopied returns the range of the entries that have gained references since the last call.
-func (st *State) takeCopied() (entries keyRun) {
+func (st *State) takeCopied() (entries numberRange) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	entries = st.copied
-	st.copied = keyRun{}
+	st.copied = numberRange{}
 	return entries
 }
 

@@ -208,7 +208,7 @@ func FuzzChunk(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		testenv.LimitCost(t, len(b))
 		// Add a valid checksum, so that the decoder gets past it.
-		if r, err := openChunk(anywhere.seal(append([]byte(nil), b...)), h, exportPosition{}); err == nil {
+		if r, err := openChunk(noSeed.seal(append([]byte(nil), b...)), h, exportPosition{}); err == nil {
 			if _, err := r.verify(exportPosition{}); err != nil && !errors.Is(err, ErrChunk) {
 				t.Fatal(err)
 			}
@@ -218,8 +218,8 @@ func FuzzChunk(f *testing.F) {
 		parseHardState(b)
 		parseSnapshotRecord(b)
 		parseRestored(b)
-		parseRecord(b, anywhere, 1)
-		parseSegmentList(anywhere.seal(bytes.Clone(b)), anywhere)
+		parseRecord(b, noSeed, 1)
+		parseSegmentList(noSeed.seal(bytes.Clone(b)), noSeed)
 		CutPointer(b)
 		new(summary).merge(b)
 	})

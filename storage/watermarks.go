@@ -144,14 +144,14 @@ func (m *watermarkFile) close() error {
 // watermarkLoop updates the watermarks while data changes. To spare a slow disk, it pauses for at least ten times the
 // duration of the last update.
 func (s *Store) watermarkLoop() {
-	var restUntil time.Time
+	var cooldownUntil time.Time
 	for {
 		select {
 		case <-s.ctx.Done():
 			return
 		case <-s.dirty:
 		}
-		if !tick.Sleep(s.ctx, max(tick.Until(s.cfg.WatermarkInterval), time.Until(restUntil))) {
+		if !tick.Sleep(s.ctx, max(tick.Until(s.cfg.WatermarkInterval), time.Until(cooldownUntil))) {
 			return
 		}
 		// The update covers the changes during the sleep. A change during the update causes another one.
@@ -162,7 +162,7 @@ func (s *Store) watermarkLoop() {
 		start := time.Now()
 		s.fail("cannot write votes", s.votes.mirror())
 		s.fail("cannot write watermarks", s.updateWatermarks())
-		restUntil = time.Now().Add(10 * time.Since(start))
+		cooldownUntil = time.Now().Add(10 * time.Since(start))
 	}
 }
 

@@ -72,7 +72,7 @@ func (a *BridgeAssigner) Assigned() (bridges []model.Bridge) {
 		}
 	})
 	for i := range bridges {
-		bridges[i].Returns = a.w.client.Returns(bridges[i].Rule.Name)
+		bridges[i].ReverseBacklogs = a.w.client.ReverseBacklogs(bridges[i].Rule.Name)
 	}
 	return bridges
 }

@@ -31,7 +31,7 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 			refusals[p.Name] = fmt.Sprintf("node %s is running, but its replicas do not report from %s; see its log for the reason", p.Name, p.Address)
 		}
 	}
-	describeCluster(c, w.transitions.smooth(time.Now(), roster, groups), groups, refusals)
+	describeCluster(c, w.transitions.maskPlannedChanges(time.Now(), roster, groups), groups, refusals)
 	c.Moves = moveViews(w.cfg.Raft.Moves(roster))
 	c.AddConditions(w.clockWarnings()...)
 	if roster.Version > 0 {
@@ -347,9 +347,9 @@ func joinProblem(name string, roster raft.Roster, s raft.JoinStatus, secure bool
 		return "this node is not a member of the cluster yet; " + add
 	case s.Problem != "":
 		return "this node cannot join the cluster: " + s.Problem
-	case s.Stranger != "" && len(s.WaitingFor) > 0:
+	case s.UnlistedCaller != "" && len(s.WaitingFor) > 0:
 		return fmt.Sprintf("node %s of an existing cluster has contacted this node, but cluster.nodes does not list it, and there is "+
-			"no contact with %s; list the current members in cluster.nodes, and restart", s.Stranger, strings.Join(s.WaitingFor, ", "))
+			"no contact with %s; list the current members in cluster.nodes, and restart", s.UnlistedCaller, strings.Join(s.WaitingFor, ", "))
 	case len(s.WaitingFor) == 0:
 		return "the cluster has not formed yet"
 	}

@@ -58,8 +58,8 @@ func quorumValue(reports []raft.Report, absent int64, value func(raft.Report) in
 type quorumSpace int
 
 const (
-	spaceUnclear quorumSpace = iota // it depends on members that are not live
-	spaceAmple
+	spaceUnknown quorumSpace = iota // it depends on members that are not live
+	spaceSufficient
 	spaceShort
 )
 
@@ -85,9 +85,9 @@ func quorumSpaceOf(reports []raft.Report) quorumSpace {
 	}
 	switch quorum := voters/2 + 1; {
 	case ample >= quorum:
-		return spaceAmple
+		return spaceSufficient
 	case live < quorum:
-		return spaceUnclear
+		return spaceUnknown
 	case live-ample > voters-quorum:
 		// Every quorum has a short disk, whatever the absent members have.
 		return spaceShort
@@ -95,7 +95,7 @@ func quorumSpaceOf(reports []raft.Report) quorumSpace {
 		// An absent member may have space, but without it all publishers are throttled.
 		return spaceShort
 	}
-	return spaceUnclear
+	return spaceUnknown
 }
 
 // quorumVolume returns the size in bytes that the volumes of a majority of the voters reach. It leaves out the voters

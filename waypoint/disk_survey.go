@@ -22,12 +22,12 @@ import (
 const (
 	// surveyInterval is how often the disks are checked.
 	surveyInterval = 200 * time.Millisecond
-	// surveyTimePerTopic spaces out the measurements while the disks are short: with 100,000 topics they are 1 s apart.
-	surveyTimePerTopic = 10 * time.Microsecond
+	// surveyTimePerFeed spaces out the measurements while the disks are short: with 100,000 topics they are 1 s apart.
+	surveyTimePerFeed = 10 * time.Microsecond
 	// idleSurveyInterval is how often the backlogs are measured otherwise.
 	idleSurveyInterval = 5 * time.Second
-	// askTimeout bounds the wait for another member's comparison.
-	askTimeout = time.Second
+	// comparisonRequestTimeout bounds the wait for another member's comparison.
+	comparisonRequestTimeout = time.Second
 	// reclaimTime is how long the disks may take to return the space of deleted messages.
 	reclaimTime = 10 * time.Second
 )
@@ -50,10 +50,10 @@ type diskSurveyor struct {
 	low, warn   int64 // disk.low and disk.warn
 	full        int64 // the free bytes below which publishes are refused
 	measured    time.Time
-	topics      int // at that time
-	backlogs    reclaimWatch
-	recoverable reclaimWatch // of dropped messages
-	drops       dropAllotter
+	feeds       int // at that time
+	backlogs    reclaimTracker
+	recoverable reclaimTracker // of dropped messages
+	drops       dropAllocator
 }
 
 // comparison is the result of comparing the backlogs on one member's volume. It is immutable.
@@ -85,10 +85,10 @@ func (d *diskSurveyor) run(ctx context.Context, w *Waypoint) {
 	d.w = w
 	d.low, d.warn = w.cfg.Store.WarnRange()
 	d.full = w.cfg.Store.FullSpace()
-	d.drops = dropAllotter{warn: d.warn, runs: w.dropRuns()}
+	d.drops = dropAllocator{warn: d.warn, extents: w.dropExtents()}
 	tick.Every(ctx, surveyInterval, func() {
 		shards := d.selectShards()
-		d.drops.allot(shards, time.Now())
+		d.drops.allocate(shards, time.Now())
 		d.watchRecoverable(shards, time.Now())
 		d.latest.Store(d.compare(shards, time.Now()))
 		var uploaded uint64
@@ -141,10 +141,10 @@ func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.Upl
 // limit passes a comparison, which may be nil, to a shard's leader if the shard is short.
 func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	switch {
-	case s.space == spaceAmple:
+	case s.space == spaceSufficient:
 		s.disk.survey.Store(noShortage)
 		s.disk.share.Store(nil)
-	case s.space == spaceUnclear:
+	case s.space == spaceUnknown:
 		s.disk.survey.Store(nil)
 		s.disk.share.Store(nil)
 	case c == nil:
@@ -174,7 +174,7 @@ func (d *diskSurveyor) comparisonFor(ctx context.Context, s surveyedShard, asked
 			continue
 		}
 		if _, ok := asked[r.Node]; !ok {
-			asked[r.Node] = d.ask(ctx, r.Node, s.group.ID())
+			asked[r.Node] = d.requestComparison(ctx, r.Node, s.group.ID())
 		}
 		if c := asked[r.Node]; c != nil {
 			return c
@@ -183,9 +183,9 @@ func (d *diskSurveyor) comparisonFor(ctx context.Context, s surveyedShard, asked
 	return nil
 }
 
-// ask returns another member's comparison, or nil if it has none or does not respond.
-func (d *diskSurveyor) ask(ctx context.Context, node string, group uint32) *comparison {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+// requestComparison returns another member's comparison, or nil if it has none or does not respond.
+func (d *diskSurveyor) requestComparison(ctx context.Context, node string, group uint32) *comparison {
+	ctx, cancel := context.WithTimeout(ctx, comparisonRequestTimeout)
 	defer cancel()
 	result, err := d.w.hub.CallNode(ctx, node, group, &pb.DiskSurveyRequest{})
 	response, ok := result.(*pb.DiskSurveyResponse)
@@ -202,8 +202,8 @@ func (d *diskSurveyor) ask(ctx context.Context, node string, group uint32) *comp
 	return c
 }
 
-// serveBefore returns a handler that answers the requests of ask, and passes all others to next.
-func (d *diskSurveyor) serveBefore(next rpc.Handler) rpc.Handler {
+// wrapHandler returns a handler that answers the requests of ask, and passes all others to next.
+func (d *diskSurveyor) wrapHandler(next rpc.Handler) rpc.Handler {
 	return func(from string, req proto.Message, reply func(proto.Message, error)) {
 		if _, ok := req.(*pb.DiskSurveyRequest); !ok {
 			next(from, req, reply)
@@ -233,15 +233,15 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	switch age := now.Sub(d.measured); {
 	case !slices.ContainsFunc(shards, isShort):
 		if age >= idleSurveyInterval {
-			d.measure(shards, now) // for the reclaimWatch: meta may purge a removed backlog before this node sees the shortage
+			d.measure(shards, now) // for the reclaimTracker: meta may purge a removed backlog before this node sees the shortage
 		}
 		return nil
 	case slices.ContainsFunc(shards, isBehind):
 		return nil // that replica may lack the largest backlog
-	case age < time.Duration(d.topics)*surveyTimePerTopic:
+	case age < time.Duration(d.feeds)*surveyTimePerFeed:
 		return d.latest.Load()
 	}
-	topics, reclaiming := d.measure(shards, now)
+	feeds, reclaiming := d.measure(shards, now)
 	var occupied, volume uint64
 	for _, s := range shards {
 		if s.isCompared() {
@@ -250,12 +250,12 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 			volume = smallerVolume(volume, quorumVolume(s.disks))
 		}
 	}
-	threshold := largestBacklogs(topics, occupied, volume)
+	threshold := largestBacklogs(feeds, occupied, volume)
 	if threshold == 0 {
 		return &comparison{survey: noShortage}
 	}
 	// A share drops nothing, so it need not wait for reclaimed space.
-	c := &comparison{share: d.shareOf(majorityUser(topics), shards)}
+	c := &comparison{share: d.shareOf(majorityUser(feeds), shards)}
 	// No backlog must pay for one that is gone, or for kept messages whose space has not returned yet (G17).
 	if !reclaiming && !d.erasingMayEndShortage(shards) {
 		c.survey = &leader.DiskSurvey{Threshold: threshold}
@@ -265,7 +265,7 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 
 // isCompared reports whether the shard's backlogs are compared. Those of an unclear shard are, or else the restart of
 // one of its voters would make smaller backlogs the largest.
-func (s surveyedShard) isCompared() bool { return s.space != spaceAmple }
+func (s surveyedShard) isCompared() bool { return s.space != spaceSufficient }
 
 // shareOf divides a thirty-second of the space between disk.warn and disk.low among a user's backlogs. It returns nil for a
 // name without a login. The parts shrink as the user adds backlogs, so that even 100,000 take under half of that space.
@@ -283,12 +283,12 @@ func (d *diskSurveyor) shareOf(user string, shards []surveyedShard) *leader.Disk
 }
 
 // majorityUser returns the user who is charged for more than half of the stored bytes, or "".
-func majorityUser(topics []shard.TopicSize) string {
+func majorityUser(feeds []shard.FeedSize) string {
 	var stored account.Tally
-	for _, t := range topics {
+	for _, t := range feeds {
 		stored.Add(t.Payer, int64(t.Needed))
 	}
-	for _, t := range topics {
+	for _, t := range feeds {
 		if stored.Held(t.Payer) > stored.Total()/2 {
 			return t.Payer
 		}
@@ -297,18 +297,18 @@ func majorityUser(topics []shard.TopicSize) string {
 }
 
 // measure returns the topics to compare, and whether this node's disk is about to regain space.
-func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared []shard.TopicSize, reclaiming bool) {
-	var total shard.TopicSize
+func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared []shard.FeedSize, reclaiming bool) {
+	var total shard.FeedSize
 	d.measured = now
-	d.topics = 0
+	d.feeds = 0
 	for _, s := range shards {
-		topics := s.machine.TopicSizes()
-		d.topics += len(topics)
+		feeds := s.machine.FeedSizes()
+		d.feeds += len(feeds)
 		if s.isCompared() {
-			compared = append(compared, topics...)
+			compared = append(compared, feeds...)
 		}
 		isStopped := d.w.hub.Shards().Stopped(s.group.ID())
-		for _, t := range topics {
+		for _, t := range feeds {
 			total.Needed += t.Needed
 			if isStopped {
 				total.Needed += t.Removed // nothing can purge it, so its space is not about to return
@@ -324,16 +324,16 @@ func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared 
 // bytes. It returns 0 if messages occupy under a tenth of the volume, because limiting them would not help. It sorts topics.
 //
 // occupied is an upper bound on the disk space of all messages. The topics may add up to more, because they share payloads.
-func largestBacklogs(topics []shard.TopicSize, occupied, volume uint64) (threshold uint64) {
+func largestBacklogs(feeds []shard.FeedSize, occupied, volume uint64) (threshold uint64) {
 	var stored, chosen uint64
-	for _, t := range topics {
+	for _, t := range feeds {
 		stored += t.Needed
 	}
 	if volume == 0 || min(stored, occupied) < volume/10 {
 		return 0
 	}
-	slices.SortFunc(topics, func(a, b shard.TopicSize) int { return cmp.Compare(b.Largest, a.Largest) })
-	for _, t := range topics {
+	slices.SortFunc(feeds, func(a, b shard.FeedSize) int { return cmp.Compare(b.Largest, a.Largest) })
+	for _, t := range feeds {
 		chosen += t.Needed
 		if 4*chosen >= 3*stored {
 			return t.Largest
@@ -368,17 +368,17 @@ func (d *diskSurveyor) erasingMayEndShortage(shards []surveyedShard) bool {
 	return d.recoverable.peak > 0 && !slices.ContainsFunc(shards, staysShort)
 }
 
-// reclaimWatch recognizes the time between the deletion of many messages and the return of their disk space.
-type reclaimWatch struct {
+// reclaimTracker recognizes the time between the deletion of many messages and the return of their disk space.
+type reclaimTracker struct {
 	peak uint64    // the most bytes that were stored
 	fell time.Time // since when much less than peak is needed; zero if it is not
 }
 
 // observe reports whether the needed bytes have fallen a tenth below their peak within the last reclaimTime. Removed
 // subscriptions count as deleted, because meta purges them when a disk is short.
-func (r *reclaimWatch) observe(needed, removed uint64, now time.Time) (reclaiming bool) {
+func (r *reclaimTracker) observe(needed, removed uint64, now time.Time) (reclaiming bool) {
 	if !r.fell.IsZero() && now.Sub(r.fell) >= reclaimTime {
-		*r = reclaimWatch{}
+		*r = reclaimTracker{}
 	}
 	r.peak = max(r.peak, needed+removed)
 	nearPeak := r.peak - r.peak/10

@@ -10,32 +10,32 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// topicsOf returns topics with one backlog each.
-func topicsOf(backlogs ...uint64) (topics []shard.TopicSize) {
+// feedsOf returns topics with one backlog each.
+func feedsOf(backlogs ...uint64) (feeds []shard.FeedSize) {
 	for _, size := range backlogs {
-		topics = append(topics, shard.TopicSize{Needed: size, Largest: size})
+		feeds = append(feeds, shard.FeedSize{Needed: size, Largest: size})
 	}
-	return topics
+	return feeds
 }
 
 func TestG15OnlyTheLargestBacklogsAreChosen(t *testing.T) {
 	const volume = 1000
 	for _, test := range []struct {
 		name           string
-		topics         []shard.TopicSize
+		feeds          []shard.FeedSize
 		occupied, want uint64
 	}{
 		{"nothing is stored", nil, 0, 0},
-		{"one large backlog", topicsOf(1, 400, 0, 20), 500, 400},
-		{"exactly three quarters", topicsOf(100, 300), 500, 300},
-		{"just under three quarters", topicsOf(100, 300, 1), 500, 100},
-		{"equal backlogs", topicsOf(100, 100, 100, 100, 5), 500, 100},
-		{"two backlogs in one topic", append(topicsOf(90), shard.TopicSize{Needed: 300, Largest: 150}), 500, 150},
-		{"a tenth of the volume", topicsOf(100), 500, 100},
-		{"under a tenth of the volume", topicsOf(99), 500, 0},
-		{"topics that share their payloads", topicsOf(50, 50, 50), 60, 0},
+		{"one large backlog", feedsOf(1, 400, 0, 20), 500, 400},
+		{"exactly three quarters", feedsOf(100, 300), 500, 300},
+		{"just under three quarters", feedsOf(100, 300, 1), 500, 100},
+		{"equal backlogs", feedsOf(100, 100, 100, 100, 5), 500, 100},
+		{"two backlogs in one topic", append(feedsOf(90), shard.FeedSize{Needed: 300, Largest: 150}), 500, 150},
+		{"a tenth of the volume", feedsOf(100), 500, 100},
+		{"under a tenth of the volume", feedsOf(99), 500, 0},
+		{"topics that share their payloads", feedsOf(50, 50, 50), 60, 0},
 	} {
-		if got := largestBacklogs(test.topics, test.occupied, volume); got != test.want {
+		if got := largestBacklogs(test.feeds, test.occupied, volume); got != test.want {
 			t.Errorf("%s: backlogs stop growing from %d bytes, want %d", test.name, got, test.want)
 		}
 	}
@@ -44,9 +44,9 @@ func TestG15OnlyTheLargestBacklogsAreChosen(t *testing.T) {
 func TestG15OneShortDiskIsNotAQuorum(t *testing.T) {
 	levels := map[string]storage.SpaceLevel{"warn": storage.SpaceWarn, "low": storage.SpaceLow, "full": storage.SpaceFull}
 	for disks, want := range map[string]quorumSpace{
-		"ok": spaceAmple, "ok ok full": spaceAmple, "ok ok down": spaceAmple,
+		"ok": spaceSufficient, "ok ok full": spaceSufficient, "ok ok down": spaceSufficient,
 		"warn": spaceShort, "ok warn warn": spaceShort, "warn warn down": spaceShort, "ok low down": spaceShort,
-		"ok warn down": spaceUnclear, "full down down": spaceUnclear, "ok down down": spaceUnclear, "": spaceUnclear,
+		"ok warn down": spaceUnknown, "full down down": spaceUnknown, "ok down down": spaceUnknown, "": spaceUnknown,
 	} {
 		reports := []raft.Report{{Live: true, DiskLevel: storage.SpaceFull}} // not a voter
 		for disk := range strings.FieldsSeq(disks) {
@@ -59,7 +59,7 @@ func TestG15OneShortDiskIsNotAQuorum(t *testing.T) {
 }
 
 func TestG15NoBacklogIsChosenWhileSpaceReturns(t *testing.T) {
-	var watch reclaimWatch
+	var watch reclaimTracker
 	now := time.Now()
 	for _, step := range []struct {
 		name            string
@@ -82,11 +82,11 @@ func TestG15NoBacklogIsChosenWhileSpaceReturns(t *testing.T) {
 }
 
 func TestG15MajorityUserNeedsMoreThanHalfOfTheBytes(t *testing.T) {
-	topics := []shard.TopicSize{{Payer: "alice", Needed: 40}, {Payer: "bob", Needed: 20}, {Payer: "bob", Needed: 20}}
-	if got := majorityUser(topics); got != "" {
+	feeds := []shard.FeedSize{{Payer: "alice", Needed: 40}, {Payer: "bob", Needed: 20}, {Payer: "bob", Needed: 20}}
+	if got := majorityUser(feeds); got != "" {
 		t.Errorf("%q has the majority with exactly half", got)
 	}
-	if got := majorityUser(append(topics, shard.TopicSize{Payer: "bob", Needed: 1})); got != "bob" {
+	if got := majorityUser(append(feeds, shard.FeedSize{Payer: "bob", Needed: 1})); got != "bob" {
 		t.Errorf("%q has the majority, want bob", got)
 	}
 }

@@ -20,7 +20,7 @@ func voterDisks(free ...int64) (disks []raft.Report) {
 }
 
 func TestG17KeptMessagesFollowTheQuorumsDisk(t *testing.T) {
-	a := dropAllotter{warn: 200}
+	a := dropAllocator{warn: 200}
 	oneSmall := voterDisks(900, 900, 90)
 	oneSmall[2].DiskTotal = 100
 	oneDown := func(level storage.SpaceLevel, free int64) []raft.Report {
@@ -44,7 +44,7 @@ func TestG17KeptMessagesFollowTheQuorumsDisk(t *testing.T) {
 		"one low, one down":     {oneDown(storage.SpaceLow, 50), 0, true},
 		"no voter is known yet": {nil, math.MaxInt64, false},
 	} {
-		if space, tight := a.diskSpace(c.disks), a.isTight(c.disks); space != c.space || tight != c.tight {
+		if space, tight := a.diskSpace(c.disks), a.lacksSpaceForCopies(c.disks); space != c.space || tight != c.tight {
 			t.Errorf("%s: kept messages may take %d, and copies are refused: %t; want %d and %t", name, space, tight, c.space, c.tight)
 		}
 	}
@@ -53,7 +53,7 @@ func TestG17KeptMessagesFollowTheQuorumsDisk(t *testing.T) {
 func TestG17BacklogsAreLimitedOnlyIfKeptMessagesFreeTooLittle(t *testing.T) {
 	short := []surveyedShard{{disks: voterDisks(150, 150, 150), space: spaceShort}}
 	for recoverable, want := range map[uint64]bool{0: false, 40: false, 60: true} {
-		d := diskSurveyor{warn: 200, drops: dropAllotter{recoverableBytes: recoverable}}
+		d := diskSurveyor{warn: 200, drops: dropAllocator{recoverableBytes: recoverable}}
 		now := time.Now()
 		d.watchRecoverable(nil, now)
 		d.watchRecoverable(short, now)

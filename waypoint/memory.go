@@ -27,5 +27,7 @@ func (w *Waypoint) dedupMessages() uint64 {
 	return uint64(w.perShard(w.cfg.Memory.Deduplication) / shard.DedupBytes(1) * 8 / 10)
 }
 
-// dropRuns returns how many runs the drop logs of all shards may have. They get a quarter of the memory for dispatch.
-func (w *Waypoint) dropRuns() uint64 { return uint64(w.cfg.Memory.Dispatch / 4 / shard.DropRunMemory) }
+// dropExtents returns how many runs the drop logs of all shards may have. They get a quarter of the memory for dispatch.
+func (w *Waypoint) dropExtents() uint64 {
+	return uint64(w.cfg.Memory.Dispatch / 4 / shard.DropExtentMemory)
+}

@@ -16,7 +16,7 @@ import (
 // extra one, and says nothing about the node's health.
 func dependsOn(roster raft.Roster, group uint32, node string) bool {
 	isOnAllMembers := roster.Placement[group] == nil
-	return (isOnAllMembers || roster.Hosts(group, node)) && !roster.Receives(group, node)
+	return (isOnAllMembers || roster.Hosts(group, node)) && !roster.IsMoveTarget(group, node)
 }
 
 func moveViews(moves []raft.Move) (views []admin.ReplicaMove) {

@@ -111,7 +111,7 @@ func TestReplicasSettingWithoutEffectIsReported(t *testing.T) {
 // isDegradedAt describes a cluster at the given time after the start of a test.
 func isDegradedAt(tr *transitions, elapsed time.Duration, roster raft.Roster, groups []Group) bool {
 	var c admin.Cluster
-	describeCluster(&c, tr.smooth(time.Unix(0, 0).Add(elapsed), roster, groups), groups, nil)
+	describeCluster(&c, tr.maskPlannedChanges(time.Unix(0, 0).Add(elapsed), roster, groups), groups, nil)
 	return c.Degraded
 }
 
@@ -147,10 +147,10 @@ func TestOnlyABriefHandoverKeepsTheLeader(t *testing.T) {
 		var tr transitions
 		start := time.Unix(0, 0)
 		roster := placedRoster("a b c d e", "b c d")
-		tr.smooth(start, roster, placedGroups(roster))
+		tr.maskPlannedChanges(start, roster, placedGroups(roster))
 		groups := placedGroups(roster, tc.down...)
 		groups[1].Status.LeaderNode = ""
-		tr.smooth(start.Add(tc.elapsed), roster, groups)
+		tr.maskPlannedChanges(start.Add(tc.elapsed), roster, groups)
 		if got := groups[1].Status.LeaderNode; got != tc.want {
 			t.Errorf("%s: the leader is %q, want %q", name, got, tc.want)
 		}

@@ -270,13 +270,13 @@ func (r *recovery) resolveTransactions() (aborts map[uint32][]*shard.EndTransact
 		}
 		return &r.shards[id-1].Transactions
 	}
-	aborts, doubts := map[uint32][]*shard.EndTransaction{}, map[shard.TransactionID]bool{}
+	aborts, inDoubtIDs := map[uint32][]*shard.EndTransaction{}, map[shard.TransactionID]bool{}
 	for _, s := range r.shards {
 		for _, p := range s.Transactions.AllPrepared() {
 			id := shard.TransactionIDFromProto(p.Transaction.Id)
 			if decider := transactions(id.Decider); decider == nil || !decider.Committed(id) {
 				aborts[s.id] = append(aborts[s.id], &shard.EndTransaction{Action: pb.ShardEndTransaction_ABORT, Id: p.Transaction.Id})
-				doubts[id] = true
+				inDoubtIDs[id] = true
 			}
 		}
 		for _, d := range s.Transactions.Decisions() {
@@ -284,11 +284,11 @@ func (r *recovery) resolveTransactions() (aborts map[uint32][]*shard.EndTransact
 			for _, participant := range d.Participants {
 				if t := transactions(participant); t != nil {
 					if _, prepared := t.Prepared(id); !prepared {
-						doubts[id] = true
+						inDoubtIDs[id] = true
 					}
 				}
 			}
 		}
 	}
-	return aborts, len(doubts)
+	return aborts, len(inDoubtIDs)
 }

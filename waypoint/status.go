@@ -33,7 +33,7 @@ func (w *Waypoint) Status() (s Status) {
 			s.NotReady = append(s.NotReady, fmt.Sprintf("no lease from meta's leader (%s, for %v)", c.Mode, s.Stale.Truncate(time.Second)))
 		}
 		for _, shard := range c.Shards {
-			if w.missesLeader(shard) {
+			if w.lacksLeaderSession(shard) {
 				s.NotReady = append(s.NotReady, fmt.Sprintf("the leader of shard %d is unreachable", shard.Shard))
 			}
 		}
@@ -95,15 +95,15 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 		conditions = append(conditions, c.WithRemedy("check whether the disks are slow, or raise the setting memory"))
 	}
 	if len(dropping) > 0 {
-		conditions = append(conditions, subscriptionsHave(admin.Dropping, dropping, "dropped messages at a limit within the last minute"))
+		conditions = append(conditions, subscriptionsCondition(admin.Dropping, dropping, "dropped messages at a limit within the last minute"))
 	}
 	if len(suspended) > 0 {
-		c := subscriptionsHave(admin.Dropping, suspended, "reached a limit, and new messages are dropped")
+		c := subscriptionsCondition(admin.Dropping, suspended, "reached a limit, and new messages are dropped")
 		conditions = append(conditions, c.WithRemedy("consume the backlog or raise the limits; "+
 			"if the overflow mode is suspend, also run `posthouse subscription resume NAME`"))
 	}
 	if len(rejecting) > 0 {
-		conditions = append(conditions, subscriptionsHave(admin.Rejecting, rejecting, "reached a limit, and publishes are rejected"))
+		conditions = append(conditions, subscriptionsCondition(admin.Rejecting, rejecting, "reached a limit, and publishes are rejected"))
 	}
 	if omitted > 0 {
 		c := admin.MetricsOmitted.Newf("node %s exports no metrics for %d of its backlogs", w.cfg.Raft.Name(), omitted)
@@ -113,8 +113,8 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	return conditions
 }
 
-// subscriptionsHave returns a condition about one or more subscriptions. event follows "has" or "have" in its message.
-func subscriptionsHave(kind admin.ConditionKind, subs []leader.NamedSubscription, event string) admin.Condition {
+// subscriptionsCondition returns a condition about one or more subscriptions. event follows "has" or "have" in its message.
+func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscription, event string) admin.Condition {
 	first := slices.MinFunc(subs, func(a, b leader.NamedSubscription) int { return cmp.Compare(a.Name, b.Name) })
 	if len(subs) > 1 {
 		return kind.Newf("%d subscriptions, such as %.100q, have %s", len(subs), first.Name, event)
@@ -125,8 +125,8 @@ func subscriptionsHave(kind admin.ConditionKind, subs []leader.NamedSubscription
 	return c
 }
 
-// missesLeader reports whether this node is not ready because it has no session with a shard's leader.
-func (w *Waypoint) missesLeader(shard storeclient.ShardStatus) bool {
+// lacksLeaderSession reports whether this node is not ready because it has no session with a shard's leader.
+func (w *Waypoint) lacksLeaderSession(shard storeclient.ShardStatus) bool {
 	watch := w.hub.Shards()
 	if !watch.Placed() {
 		return shard.Leader == ""

@@ -19,9 +19,9 @@ const transitionTime = 2 * time.Second
 //
 // The zero value is ready for use, and is safe for concurrent use. The monitor's samples keep it current.
 type transitions struct {
-	mu       sync.Mutex
-	leaders  map[uint32]lastLeader
-	arrivals map[arrival]time.Time // when the roster last had the move
+	mu               sync.Mutex
+	leaders          map[uint32]lastLeader
+	incomingReplicas map[incomingReplica]time.Time // when the roster last had the move
 }
 
 type lastLeader struct {
@@ -29,20 +29,20 @@ type lastLeader struct {
 	at   time.Time
 }
 
-// arrival is a replica that moves to a node.
-type arrival struct {
+// incomingReplica is a replica that moves to a node.
+type incomingReplica struct {
 	group uint32
 	node  string
 }
 
-// smooth gives each group that is changing its leader the previous one. It returns a roster in which the moves that
+// maskPlannedChanges gives each group that is changing its leader the previous one. It returns a roster in which the moves that
 // have just finished are still moving.
-func (t *transitions) smooth(now time.Time, roster raft.Roster, groups []Group) raft.Roster {
+func (t *transitions) maskPlannedChanges(now time.Time, roster raft.Roster, groups []Group) raft.Roster {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.leaders == nil {
 		t.leaders = map[uint32]lastLeader{}
-		t.arrivals = map[arrival]time.Time{}
+		t.incomingReplicas = map[incomingReplica]time.Time{}
 	}
 	roster = t.withRecentMoves(now, roster)
 	for i, g := range groups {
@@ -68,15 +68,15 @@ func usesPlacement(roster raft.Roster) bool { return roster.Placement != nil || 
 
 func (t *transitions) withRecentMoves(now time.Time, roster raft.Roster) raft.Roster {
 	// Planned moves count too, because a small replica can move between two samples.
-	unfinished := map[arrival]bool{}
+	unfinished := map[incomingReplica]bool{}
 	for _, m := range slices.Concat(roster.Moving, roster.Planned) {
-		unfinished[arrival{m.Group, m.To}] = true
-		t.arrivals[arrival{m.Group, m.To}] = now
+		unfinished[incomingReplica{m.Group, m.To}] = true
+		t.incomingReplicas[incomingReplica{m.Group, m.To}] = now
 	}
 	roster.Moving = slices.Clone(roster.Moving)
-	for a, seen := range t.arrivals {
+	for a, seen := range t.incomingReplicas {
 		if now.Sub(seen) >= transitionTime {
-			delete(t.arrivals, a)
+			delete(t.incomingReplicas, a)
 		} else if !unfinished[a] {
 			roster.Moving = append(roster.Moving, raft.RosterMove{Group: a.group, To: a.node})
 		}

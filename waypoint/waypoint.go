@@ -288,7 +288,7 @@ func (w *Waypoint) openMeta() error {
 		Trusts:           w.cfg.Guard.Trusts,
 		Removed:          w.cfg.Guard.Removed,
 		Audit:            w.cfg.Guard.Audit,
-		DeletionPace:     w.cfg.Guard.DeletionPace,
+		DeletionLimiter:  w.cfg.Guard.DeletionLimiter,
 		Keys:             keys,
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
 		MaxSubscriptions: w.cfg.MaxSubscriptions,
@@ -406,7 +406,7 @@ func (w *Waypoint) openShard(id uint32) error {
 	if err != nil {
 		return err
 	}
-	w.hub.Handle(id, w.disk.serveBefore(s.leader.Handle))
+	w.hub.Handle(id, w.disk.wrapHandler(s.leader.Handle))
 	s.unwatch = s.group.Watch(s.leader.Lead)
 	w.shards = append(w.shards, s)
 	return nil

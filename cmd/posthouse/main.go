@@ -19,14 +19,14 @@ import (
 )
 
 func main() {
-	ctx, hurry := signalContexts()
+	ctx, skipDrain := signalContexts()
 	stderr := logqueue.New(os.Stderr)
-	flushAndExit(stderr, command.Main(ctx, newRoot(hurry, stderr), os.Args[1:], stderr))
+	flushAndExit(stderr, command.Main(ctx, newRoot(skipDrain, stderr), os.Args[1:], stderr))
 }
 
 // newRoot returns the root command with all of its subcommands.
-func newRoot(hurry context.Context, stderr *logqueue.Queue) *cobra.Command {
-	return cli.New(newServe(hurry, stderr), demo.New(), newConfig(), newHealth(), newPause(), newPreflight())
+func newRoot(skipDrain context.Context, stderr *logqueue.Queue) *cobra.Command {
+	return cli.New(newServe(skipDrain, stderr), demo.New(), newConfig(), newHealth(), newPause(), newPreflight())
 }
 
 // flushAndExit ends the process. It waits briefly for the last lines of the log, whose reader may be stuck.
@@ -37,9 +37,9 @@ func flushAndExit(stderr *logqueue.Queue, code int) {
 
 // signalContexts returns two contexts: the first SIGINT or SIGTERM cancels stop, and the second cancels hurry. A third
 // signal has its default effect and kills the process.
-func signalContexts() (stop, hurry context.Context) {
+func signalContexts() (stop, skipDrain context.Context) {
 	stop, first := context.WithCancel(context.Background())
-	hurry, second := context.WithCancel(context.Background())
+	skipDrain, second := context.WithCancel(context.Background())
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
 	go func() {
@@ -49,5 +49,5 @@ func signalContexts() (stop, hurry context.Context) {
 		signal.Stop(signals)
 		second()
 	}()
-	return stop, hurry
+	return stop, skipDrain
 }

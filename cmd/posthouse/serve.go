@@ -28,7 +28,7 @@ import (
 )
 
 // newServe returns the serve command. Canceling hurry ends the gradual part of the shutdown.
-func newServe(hurry context.Context, stderr *logqueue.Queue) *cobra.Command {
+func newServe(skipDrain context.Context, stderr *logqueue.Queue) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
 		Short: "Run a node",
@@ -75,7 +75,7 @@ Exit codes:
 		if err != nil {
 			return exit.With(exit.Config, err)
 		}
-		return serve(cmd.Context(), hurry, hangups, cfg, stderr)
+		return serve(cmd.Context(), skipDrain, hangups, cfg, stderr)
 	}
 	return cmd
 }
@@ -122,7 +122,7 @@ func withoutGoSyntax(_ []string, a slog.Attr) slog.Attr {
 	return slog.String(a.Key, strings.Join(items, ","))
 }
 
-func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Config, stderr *logqueue.Queue) error {
+func serve(ctx, skipDrain context.Context, hangups <-chan os.Signal, cfg *config.Config, stderr *logqueue.Queue) error {
 	queued := stderr.Logger(func(w io.Writer) slog.Handler { return newLogHandler(cfg.Log, w) })
 	limited := loglimit.New(queued.Handler())
 	defer limited.Flush()
@@ -145,7 +145,7 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	node.LimitMemory(cfg.Memory)
 	node.TuneGC(cfg.Memory)
 	for {
-		if err := runNode(ctx, hurry, hangups, cfg, log, fatal); !errors.Is(err, node.ErrReopen) {
+		if err := runNode(ctx, skipDrain, hangups, cfg, log, fatal); !errors.Is(err, node.ErrReopen) {
 			return err
 		} else if ctx.Err() != nil {
 			return nil
@@ -154,7 +154,7 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 }
 
 // runNode opens the node, runs it and closes it.
-func runNode(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Config, log *slog.Logger, fatal func(string, error)) error {
+func runNode(ctx, skipDrain context.Context, hangups <-chan os.Signal, cfg *config.Config, log *slog.Logger, fatal func(string, error)) error {
 	n, err := node.Open(ctx, cfg, cli.Version, log, fatal)
 	if errors.Is(err, context.Canceled) {
 		log.Info("node was stopped while starting", "node", cfg.Node, "error", err)
@@ -179,7 +179,7 @@ func runNode(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.C
 	} else if report != "" {
 		log.Warn("this node crashed before this start; `posthouse support-bundle` includes the report", "report", report)
 	}
-	defer context.AfterFunc(hurry, n.SkipDrain)()
+	defer context.AfterFunc(skipDrain, n.SkipDrain)()
 	closed := make(chan struct{})
 	defer close(closed)
 	go func() {

@@ -216,9 +216,9 @@ func (t *Timeline) Confirm(seenBy int64) *Timeline {
 	return next
 }
 
-// Presumed returns the timeline as it will be if everything that is pending lasts. It returns t if t is Settled.
+// AssumeConfirmed returns the timeline as it will be if everything that is pending lasts. It returns t if t is Settled.
 // The clocks may be wrong, so nothing may be deleted because of it.
-func (t *Timeline) Presumed() *Timeline { return t.Confirm(math.MaxInt64) }
+func (t *Timeline) AssumeConfirmed() *Timeline { return t.Confirm(math.MaxInt64) }
 
 // confirm makes a jump effective. All of it moves Offset, but only the part that was time passing adds to ages.
 func (t *Timeline) confirm(j Jump) {

@@ -197,7 +197,7 @@ func (c *StreamChecker) item(parent *openValue) (need int) {
 	case parent.depth == 0:
 		c.r.b = c.token
 		c.r.sectionType(SectionFooter, c.body) // the section matters only if it is no body
-	case textKey && looksReserved(header[width:]):
+	case textKey && resemblesReservedKey(header[width:]):
 		c.r.reservedKey()
 	case footerKey:
 		c.r.checkAnnotationKeyType(code)

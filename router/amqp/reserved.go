@@ -19,8 +19,8 @@ func WithoutReserved(state DeliveryState) DeliveryState {
 	return m
 }
 
-// looksReserved reports whether a client could read key as a reserved one. Some ASCII decoders ignore the high bit.
-func looksReserved(key []byte) bool {
+// resemblesReservedKey reports whether a client could read key as a reserved one. Some ASCII decoders ignore the high bit.
+func resemblesReservedKey(key []byte) bool {
 	if len(key) < len(ReservedPrefix) {
 		return false
 	}
@@ -46,7 +46,7 @@ func (r *reader) checkAnnotationKey(x Section) {
 	code := r.code()
 	r.checkAnnotationKeyType(code)
 	key := r.raw()
-	if r.err != nil || typeOf[code] != typeText || !looksReserved(key[1+formats[code].width:]) {
+	if r.err != nil || typeOf[code] != typeText || !resemblesReservedKey(key[1+formats[code].width:]) {
 		return
 	}
 	if _, valid := key.Text(); !valid || x == SectionFooter {

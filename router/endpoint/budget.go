@@ -118,9 +118,9 @@ func (b *Budget) HasRoom(percent int64) bool {
 // Exhausted reports whether usage has reached the limit, or nine tenths of it for a user who holds more than half.
 func (b *Budget) Exhausted() bool { return !b.HasRoom(0) }
 
-// Crowded reports whether the user should take only memory that it will soon release. That is so from half of the limit
+// UnderPressure reports whether the user should take only memory that it will soon release. That is so from half of the limit
 // on. A user who holds little is exempt for as long as possible, so that it does not pay for the others.
-func (b *Budget) Crowded() bool {
+func (b *Budget) UnderPressure() bool {
 	if b == nil || b.used.Load() < b.limit/2 {
 		return false
 	}
@@ -130,7 +130,7 @@ func (b *Budget) Crowded() bool {
 // Charge adds n bytes to the usage. It never blocks, and may exceed the limit.
 func (b *Budget) Charge(n int64) {
 	b.use(n)
-	b.attribute(n)
+	b.addHeld(n)
 }
 
 // Release subtracts n bytes that were added by Charge.
@@ -155,8 +155,8 @@ func (b *Budget) use(n int64) {
 	}
 }
 
-// attribute changes only Held.
-func (b *Budget) attribute(n int64) {
+// addHeld changes only Held.
+func (b *Budget) addHeld(n int64) {
 	if b != nil && b.user != "" {
 		b.held.Add(n)
 	}

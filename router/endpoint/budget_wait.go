@@ -23,18 +23,18 @@ import (
 type frameClass uint8
 
 const (
-	framePassing    frameClass = iota // step 3
-	frameUnfinished                   // steps 1 and 2
-	frameBacklogged                   // it begins a message on a link that is marked by SetBacklogged or HoldBack
-	frameOnTrunk                      // see Config.Trunk
+	framePassThrough frameClass = iota // step 3
+	frameUnfinished                    // steps 1 and 2
+	frameBacklogged                    // it begins a message on a link that is marked by SetBacklogged or HoldBack
+	frameOnTrunk                       // see Config.Trunk
 )
 
 // The room that must remain for each step, in percent of the limit.
 const (
-	heldBackHeadroom   = 12
-	unfinishedHeadroom = 8
-	turnHeadroom       = 4
-	passingHeadroom    = 2
+	heldBackHeadroom    = 12
+	unfinishedHeadroom  = 8
+	turnHeadroom        = 4
+	passThroughHeadroom = 2
 )
 
 const (
@@ -69,7 +69,7 @@ func (f *nextFrame) class() frameClass {
 	case f.first && f.receiver.backlogged.Load() > 0, f.pausable && f.receiver.heldBack.Load() > 0:
 		return frameBacklogged
 	case f.last, f.stream != nil && f.stream.unreadBytes() <= flowingStreamBytes:
-		return framePassing
+		return framePassThrough
 	}
 	return frameUnfinished
 }
@@ -83,12 +83,12 @@ func (b *Budget) admits(f *nextFrame) (ok, needsTurn bool) {
 	switch {
 	case class == frameOnTrunk:
 		return !b.Exhausted(), false
-	case class == frameBacklogged && b.Crowded():
+	case class == frameBacklogged && b.UnderPressure():
 		return false, false
 	case f.heldBack && !b.HasRoom(heldBackHeadroom):
 		return false, false
-	case class == framePassing, f.last:
-		return b.HasRoom(passingHeadroom), false
+	case class == framePassThrough, f.last:
+		return b.HasRoom(passThroughHeadroom), false
 	case b.HasRoom(unfinishedHeadroom):
 		return true, false
 	case !b.HasRoom(turnHeadroom):
@@ -226,7 +226,7 @@ func (r *Receiver) SetBacklogged(on bool) {
 
 // SetCloseWhenOutOfMemory makes the connection close with amqp:connection:forced where an unsettled delivery of the link would
 // be rejected for lack of memory (see [Budget]). It does not apply to the deliveries of a transaction.
-func (r *Receiver) SetCloseWhenOutOfMemory(on bool) { r.neverRefuses.Store(on) }
+func (r *Receiver) SetCloseWhenOutOfMemory(on bool) { r.closeWhenOutOfMemory.Store(on) }
 
 // HoldBack is like SetBacklogged for messages that wait for a consumer, who may depend on further frames of the
 // connection. If that is possible, the reader stops only when the Budget is nearly exhausted, and after budgetWaitTimeout

@@ -152,9 +152,9 @@ type Authentication struct {
 	External func(chains [][]*x509.Certificate) (identity string, err error)
 	// IsKnown, if set, reports whether External has an identity for a certificate. If not, ANONYMOUS ignores the certificate.
 	IsKnown func(chains [][]*x509.Certificate) bool
-	// Presented, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. It is
+	// OnCertificate, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. It is
 	// called before Finish, and only if there is a certificate.
-	Presented func(chains [][]*x509.Certificate)
+	OnCertificate func(chains [][]*x509.Certificate)
 	// Finish, if set, receives the result of the client's SASL attempt and returns the result in force. It is not called
 	// if the connection fails first.
 	Finish func(err error) error
@@ -165,8 +165,8 @@ type SCRAMKeys struct {
 	Salt                 []byte
 	Iterations           int
 	StoredKey, ServerKey []byte
-	// Proved, if set, is called when a client has proved this password, before [Authentication.Finish].
-	Proved func()
+	// OnVerified, if set, is called when a client has proved this password, before [Authentication.Finish].
+	OnVerified func()
 }
 
 // ErrTemporary is wrapped by an [Authentication] error to say that the credentials could not be checked and the client

@@ -36,8 +36,8 @@ type accountCharges struct {
 	attachBytes int64                           // see Config.MaxAttachBytes
 }
 
-// refundLocked releases and empties h, except for memory that is pinned.
-func (a *accountCharges) refundLocked(h *holding) {
+// releaseChargeLocked releases and empties h, except for memory that is pinned.
+func (a *accountCharges) releaseChargeLocked(h *holding) {
 	a.buffers.Load().Release(account.Buffers, uint64(h.buffers))
 	h.buffers = 0
 	h.due = h.pins > 0
@@ -70,7 +70,7 @@ func (r *Receiver) addPins(n int32) {
 	for _, h := range []*holding{&r.held, &r.session.held, &c.charges.held} {
 		h.pins += n
 		if h.due {
-			c.charges.refundLocked(h)
+			c.charges.releaseChargeLocked(h)
 		}
 	}
 }
@@ -108,8 +108,8 @@ func (c *Conn) takeLocked(frame, overhead int64) *amqp.Error {
 	return nil
 }
 
-// takeRemnantLocked charges what remains of a refused session or link. If that fails, it closes the connection.
-func (c *Conn) takeRemnantLocked(size int64, refusal *amqp.Error) bool {
+// chargeRefusedLocked charges what remains of a refused session or link. If that fails, it closes the connection.
+func (c *Conn) chargeRefusedLocked(size int64, refusal *amqp.Error) bool {
 	if c.charges.buffers.Load().Take(account.Buffers, uint64(size)) != nil {
 		c.failLocked(refusal)
 		return false
@@ -117,21 +117,21 @@ func (c *Conn) takeRemnantLocked(size int64, refusal *amqp.Error) bool {
 	return true
 }
 
-// refundAllLocked releases the charges of a connection that has ended.
-func (c *Conn) refundAllLocked() {
+// releaseAllChargesLocked releases the charges of a connection that has ended.
+func (c *Conn) releaseAllChargesLocked() {
 	for _, s := range c.sessions.byLocalChannel {
 		if s != nil {
 			s.unchargeLocked()
 		}
 	}
-	c.charges.refundLocked(&c.charges.held)
+	c.charges.releaseChargeLocked(&c.charges.held)
 	c.records.closeLocked()
 }
 
 // unchargeLocked releases the charges of a session and its links.
 func (s *Session) unchargeLocked() {
 	s.conn.charges.attachBytes -= s.size
-	s.conn.charges.refundLocked(&s.held)
+	s.conn.charges.releaseChargeLocked(&s.held)
 	s.inDispositions = dispositionRanges{}
 	s.chargeDispositionsLocked()
 	for _, l := range s.byHandle {
@@ -191,7 +191,7 @@ func (s *Session) chargeBeginLocked(f amqp.Frame, b *amqp.Begin) *amqp.Error {
 	b.OfferedCapabilities = nil
 	b.DesiredCapabilities = nil
 	b.Properties = nil
-	if c.takeRemnantLocked(sessionOverhead+growth, refusal) {
+	if c.chargeRefusedLocked(sessionOverhead+growth, refusal) {
 		s.held.buffers += sessionOverhead
 		c.charges.held.buffers += growth
 	}

@@ -29,7 +29,7 @@ func (c *Conn) LimitBuffers() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.charges.buffers.Store(c.charges.account)
-	c.records.setLenderLocked(c.charges.account)
+	c.records.setBufferAccountLocked(c.charges.account)
 }
 
 // borrow charges size bytes, unless the buffers of all users would exceed percent of their bound.
@@ -53,40 +53,40 @@ func (r *Receiver) BorrowCache(size int64) bool {
 	return true
 }
 
-// affordSize returns the size of the next read buffer, given the preferred one, and adjusts the charge. It returns false
+// reserveReadBuffer returns the size of the next read buffer, given the preferred one, and adjusts the charge. It returns false
 // if the reader must wait.
-func (rd *reader) affordSize(size int) (int, bool) {
-	lender := rd.c.charges.buffers.Load()
-	if lender == nil {
+func (rd *reader) reserveReadBuffer(size int) (int, bool) {
+	bufferAccount := rd.c.charges.buffers.Load()
+	if bufferAccount == nil {
 		return size, true
 	}
 	// One charge covers the largest frame, so a reader never waits while it holds a buffer.
-	lease := uint64(max(largeChunk, rd.c.cfg.MaxFrameSize))
+	bufferCharge := uint64(max(largeChunk, rd.c.cfg.MaxFrameSize))
 	required := rd.w-rd.r >= smallChunk
 	switch {
 	case size <= smallChunk:
-	case rd.lease > 0:
+	case rd.bufferCharge > 0:
 		// An unfinished message must go on: the holders of all other buffers may be waiting for its memory.
-		if required || rd.transfer.More || lender.Within(account.Buffers, 0, cachePercent) {
+		if required || rd.transfer.More || bufferAccount.Within(account.Buffers, 0, cachePercent) {
 			return size, true
 		}
 	case required:
-		if lender.Take(account.Buffers, lease) != nil {
+		if bufferAccount.Take(account.Buffers, bufferCharge) != nil {
 			return 0, false
 		}
-		rd.lease = lease
+		rd.bufferCharge = bufferCharge
 		return size, true
-	case borrow(lender, lease, cachePercent):
-		rd.lease = lease
+	case borrow(bufferAccount, bufferCharge, cachePercent):
+		rd.bufferCharge = bufferCharge
 		return size, true
 	}
-	rd.releaseLease()
+	rd.releaseBufferCharge()
 	return smallChunk, true
 }
 
-func (rd *reader) releaseLease() {
-	rd.c.charges.buffers.Load().Release(account.Buffers, rd.lease)
-	rd.lease = 0
+func (rd *reader) releaseBufferCharge() {
+	rd.c.charges.buffers.Load().Release(account.Buffers, rd.bufferCharge)
+	rd.bufferCharge = 0
 }
 
 // awaitBuffer pauses a reader that could not get a buffer.
@@ -118,16 +118,16 @@ func (rd *reader) dropEventBuffers() {
 // writeWithBuffer calls writePending with a large buffer if it can borrow one.
 func (w *writer) writeWithBuffer() (done bool) {
 	defer func() { w.buf = nil }()
-	lender := w.c.charges.buffers.Load()
+	bufferAccount := w.c.charges.buffers.Load()
 	size := uint64(2 * maxWriteBuffered)
 	if !w.writev {
 		size += 2 * maxWritePieces // flush joins the pieces
 	}
-	w.frugal = !borrow(lender, size, writerPercent)
-	if w.frugal {
+	w.smallWrites = !borrow(bufferAccount, size, writerPercent)
+	if w.smallWrites {
 		return w.writePending()
 	}
-	defer lender.Release(account.Buffers, size)
+	defer bufferAccount.Release(account.Buffers, size)
 	buf := writeBuffers.Get().(*[]byte)
 	w.buf = (*buf)[:0]
 	done = w.writePending()

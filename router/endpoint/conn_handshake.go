@@ -75,7 +75,7 @@ func (c *Conn) startTLS() error {
 	rd.w = 0
 	t := tls.Server(WithPrefix(c.socket, buffered), c.cfg.TLS)
 	if err := t.Handshake(); err != nil {
-		if _, holdsChain := errors.AsType[*tls.CertificateVerificationError](err); holdsChain {
+		if _, isCertificateError := errors.AsType[*tls.CertificateVerificationError](err); isCertificateError {
 			// The decoded chain can be 75 times as large as what the peer sent, and must not stay while the socket lingers.
 			err = errors.New(err.Error())
 		}

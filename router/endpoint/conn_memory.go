@@ -12,11 +12,11 @@ type deliveryRecords struct {
 	freePrefixes freeList[Message]
 }
 
-// setLenderLocked sets the account that pays for the free lists.
-func (r *deliveryRecords) setLenderLocked(lender *account.Account) {
-	r.freeIn.lender = lender
-	r.freeOut.lender = lender
-	r.freePrefixes.lender = lender
+// setBufferAccountLocked sets the account that pays for the free lists.
+func (r *deliveryRecords) setBufferAccountLocked(bufferAccount *account.Account) {
+	r.freeIn.bufferAccount = bufferAccount
+	r.freeOut.bufferAccount = bufferAccount
+	r.freePrefixes.bufferAccount = bufferAccount
 }
 
 // trimLocked calls freeList.trim on each free list.

@@ -14,10 +14,10 @@ import (
 
 // reader is the receiving half of a connection. It is owned by the goroutine that called Run.
 type reader struct {
-	c     *Conn
-	chunk *chunk
-	r, w  int    // chunk.b[r:w] is read but not yet processed
-	lease uint64 // bytes of account.Buffers for a large chunk
+	c            *Conn
+	chunk        *chunk
+	r, w         int    // chunk.b[r:w] is read but not yet processed
+	bufferCharge uint64 // bytes of account.Buffers for a large chunk
 
 	smallReads         int // consecutive small reads; -1 after a read that filled the buffer
 	handshakeDeadline  time.Time
@@ -64,7 +64,7 @@ func (rd *reader) begin() { rd.chunk = newChunk(smallChunk) }
 
 func (rd *reader) end() {
 	rd.chunk.release()
-	rd.releaseLease()
+	rd.releaseBufferCharge()
 	// A pinned link keeps the connection in memory, but must not keep its buffers and its other links.
 	c := rd.c
 	c.mu.Lock()
@@ -270,7 +270,7 @@ func (rd *reader) prepareBuffer() bool {
 	case rd.smallReads < 0:
 		size = max(size, largeChunk)
 	}
-	size, ok := rd.affordSize(size)
+	size, ok := rd.reserveReadBuffer(size)
 	if !ok {
 		return false
 	}

@@ -77,7 +77,7 @@ func (c *Conn) failLocked(err *amqp.Error) {
 		return
 	}
 	c.closeLocked(err)
-	c.sessions.loseAllLocked(err)
+	c.sessions.notifyAllEndedLocked(err)
 }
 
 // minPeerIdleTimeout is the shortest idle-time-out that a peer may request.
@@ -197,7 +197,7 @@ func (c *Conn) receiveCloseLocked(f amqp.Frame) {
 			c.closing.sentErr = s.unsentErrorLocked()
 		}
 	}
-	c.sessions.loseAllLocked(nil)
+	c.sessions.notifyAllEndedLocked(nil)
 	c.closing.needed = true
 	c.closing.discarding = true
 	c.opening.deferred = false

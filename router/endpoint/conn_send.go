@@ -96,7 +96,7 @@ func (w *writer) appendFramesLocked() {
 }
 
 func (w *writer) full() bool {
-	if w.frugal {
+	if w.smallWrites {
 		return len(w.buf)+w.pieceBytes >= smallWrite
 	}
 	return len(w.buf) >= maxWriteBuffered || w.pieceBytes >= maxWritePieces

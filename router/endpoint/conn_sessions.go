@@ -21,8 +21,8 @@ func (t *sessionTable) hasLinkLocked(match func(*link) bool) bool {
 	})
 }
 
-// loseAllLocked notifies the Handler that all sessions have ended.
-func (t *sessionTable) loseAllLocked(err *amqp.Error) {
+// notifyAllEndedLocked notifies the Handler that all sessions have ended.
+func (t *sessionTable) notifyAllEndedLocked(err *amqp.Error) {
 	for _, s := range t.byLocalChannel {
 		if s != nil {
 			s.notifyEndedLocked(err)

@@ -29,7 +29,7 @@ func (c *Conn) probeHost() {
 // owes TCP an answer, and has given none for the tolerance.
 func (c *Conn) isBusy(inactive, tolerance time.Duration) bool {
 	socket := rawSocket(c.socket)
-	return inactive < c.cfg.BusyTimeout && socket != nil && socketAnswers(socket, tolerance)
+	return inactive < c.cfg.BusyTimeout && socket != nil && socketIsResponsive(socket, tolerance)
 }
 
 // idleDeadline returns when to call checkSilenceLocked next.

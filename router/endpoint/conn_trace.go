@@ -21,7 +21,7 @@ type Trace struct {
 	mu       sync.Mutex
 	frames   []TracedFrame
 	size     int // bytes held by frames
-	missed   uint64
+	dropped  uint64
 	ended    bool
 	transfer amqp.Transfer // scratch
 }
@@ -35,7 +35,7 @@ type TracedFrame struct {
 	Body    []byte // the encoded performative; empty for a heartbeat
 	Payload int    // payload size in bytes
 	Head    []byte // the first bytes of the payload
-	Missed  uint64 // frames dropped just before this one
+	Dropped uint64 // frames dropped just before this one
 }
 
 // Limits of a Trace's buffer.
@@ -90,7 +90,7 @@ func (t *Trace) Ready() <-chan struct{} { return t.ready }
 
 // Next removes and returns up to limit captured frames, without blocking. missed is the number of frames dropped after
 // the last one returned. ended reports that the connection has ended and no frames remain.
-func (t *Trace) Next(limit int) (frames []TracedFrame, missed uint64, ended bool) {
+func (t *Trace) Next(limit int) (frames []TracedFrame, dropped uint64, ended bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	limit = min(limit, len(t.frames))
@@ -102,8 +102,8 @@ func (t *Trace) Next(limit int) (frames []TracedFrame, missed uint64, ended bool
 		tick.Wake(t.ready)
 		return frames, 0, false
 	}
-	missed, t.frames, t.missed = t.missed, nil, 0
-	return frames, missed, t.ended
+	dropped, t.frames, t.dropped = t.dropped, nil, 0
+	return frames, dropped, t.ended
 }
 
 func (f *TracedFrame) size() int { return len(f.Body) + len(f.Head) }
@@ -174,11 +174,11 @@ func (t *Trace) add(f TracedFrame, body []byte, extra [][]byte) {
 	body = body[:len(body)-len(payload)]
 	f.Payload = f.Size - amqp.FrameHeaderSize - len(body)
 	if len(t.frames) >= maxTraceFrames || t.size+len(body)+min(f.Payload, t.payload) > maxTraceBytes {
-		t.missed++
+		t.dropped++
 		return
 	}
-	f.Missed = t.missed
-	t.missed = 0
+	f.Dropped = t.dropped
+	t.dropped = 0
 	f.Body = slices.Clone(body)
 	if t.payload > 0 && f.Payload > 0 {
 		f.Head = slices.Clone(payload[:min(len(payload), t.payload)])

@@ -115,9 +115,9 @@ func TestTracesAreBoundedAndCountTheFramesTheyMiss(t *testing.T) {
 			t.Errorf("%d frames and %d missed, want %d and %d", len(frames), missed, maxTraceFrames, more)
 		}
 		peer.attachAs(amqp.RoleReceiver, 0, "in")
-		if frames, missed, _ = trace.Next(1 << 20); len(frames) != 2 || frames[0].Missed != 0 || missed != 0 {
+		if frames, missed, _ = trace.Next(1 << 20); len(frames) != 2 || frames[0].Dropped != 0 || missed != 0 {
 			t.Errorf("after the overflow: got %d frames, %d missed before and %d after; want 2, 0, 0",
-				len(frames), frames[0].Missed, missed)
+				len(frames), frames[0].Dropped, missed)
 		}
 		for range MaxTraces - 1 {
 			if _, err := peer.c.Trace(0); err != nil {

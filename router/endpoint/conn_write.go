@@ -14,13 +14,13 @@ import (
 type writer struct {
 	c *Conn
 	// buf holds the bytes of the pending write, except for the large payloads in pieces.
-	buf        []byte
-	pieces     []piece
-	pieceBytes int     // total size of pieces
-	copies     []piece // small payloads to copy into buf after unlocking
-	vectors    net.Buffers
-	writev     bool
-	frugal     bool // memory is scarce, so writes are small (conn_buffers.go)
+	buf         []byte
+	pieces      []piece
+	pieceBytes  int     // total size of pieces
+	copies      []piece // small payloads to copy into buf after unlocking
+	vectors     net.Buffers
+	writev      bool
+	smallWrites bool // memory is scarce, so writes are small (conn_buffers.go)
 
 	transfer    amqp.Transfer
 	flow        amqp.Flow
@@ -35,7 +35,7 @@ type writer struct {
 type writerState struct {
 	parked       bool          // the writer is waiting on wake
 	wakeDeferred bool          // a Batch will wake the writer
-	frugal       bool          // see writer.frugal
+	smallWrites  bool          // see writer.frugal
 	wake         chan struct{} // wakes the parked writer
 	done         chan struct{} // closed when the writer has returned
 }
@@ -93,7 +93,7 @@ func (w *writer) writePending() bool {
 	c := w.c
 	for {
 		c.mu.Lock()
-		c.writer.frugal = w.frugal
+		c.writer.smallWrites = w.smallWrites
 		w.appendFramesLocked()
 		pending := len(w.buf) > 0
 		if pending {
@@ -187,7 +187,7 @@ func (w *writer) flush() error {
 	switch {
 	case len(w.pieces) == 0:
 		_, err = c.nc.Write(w.buf)
-	case w.writev || w.frugal:
+	case w.writev || w.smallWrites:
 		w.vectors = w.vectors[:0]
 		at := 0
 		for _, p := range w.pieces {

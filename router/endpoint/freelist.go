@@ -7,8 +7,8 @@ type freeList[T any] struct {
 	items  []*T
 	minLen int // minimum length since the last trim
 
-	lender *account.Account // pays for the objects beyond freeListStep; may be nil
-	steps  int              // borrowed from lender
+	bufferAccount *account.Account // pays for the objects beyond freeListStep; may be nil
+	steps         int              // borrowed from lender
 }
 
 const (
@@ -36,7 +36,7 @@ func (f *freeList[T]) put(v *T, limit int) bool {
 		return false
 	}
 	if len(f.items) >= (f.steps+1)*freeListStep {
-		if !borrow(f.lender, freeListStep*cachedObjectSize, cachePercent) {
+		if !borrow(f.bufferAccount, freeListStep*cachedObjectSize, cachePercent) {
 			return false
 		}
 		f.steps++
@@ -57,12 +57,12 @@ func (f *freeList[T]) trim(all bool) {
 	}
 	f.minLen = n
 	unused := max(f.steps-n/freeListStep, 0)
-	f.lender.Release(account.Buffers, uint64(unused)*freeListStep*cachedObjectSize)
+	f.bufferAccount.Release(account.Buffers, uint64(unused)*freeListStep*cachedObjectSize)
 	f.steps -= unused
 }
 
 // close drops all objects, and stops borrowing.
 func (f *freeList[T]) close() {
 	f.trim(true)
-	f.lender = nil
+	f.bufferAccount = nil
 }

@@ -326,7 +326,7 @@ func (l *link) unchargeLocked() {
 	c := l.session.conn
 	c.sessions.links--
 	c.charges.attachBytes -= l.size
-	c.charges.refundLocked(&l.held)
+	c.charges.releaseChargeLocked(&l.held)
 	l.size = 0
 	if l.refused {
 		c.sessions.refusedLinks--

@@ -140,7 +140,7 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 		return
 	}
 	if l = s.addLinkLocked(!a.Role, a.Name); l == nil {
-		c.charges.refundLocked(&held)
+		c.charges.releaseChargeLocked(&held)
 		s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no free handle for the attach response"))
 		return
 	}
@@ -168,13 +168,13 @@ func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	}
 	held := holding{buffers: size + linkOverhead}
 	growth := tableGrowth(s.byRemote, a.Handle)
-	if !c.takeRemnantLocked(held.buffers+growth, err) {
+	if !c.chargeRefusedLocked(held.buffers+growth, err) {
 		return
 	}
 	s.held.buffers += growth
 	l := s.addLinkLocked(!a.Role, a.Name)
 	if l == nil {
-		c.charges.refundLocked(&held)
+		c.charges.releaseChargeLocked(&held)
 		s.failLocked(err)
 		return
 	}

@@ -233,7 +233,7 @@ func (ch *chunk) canSlice(payload []byte) bool {
 // retainForMessage adds a message's reference. The whole chunk is charged once while any message references it.
 // Each of those counts in full for its user, because each alone keeps the chunk.
 func (ch *chunk) retainForMessage(budget *Budget) {
-	budget.attribute(int64(len(ch.b)))
+	budget.addHeld(int64(len(ch.b)))
 	ch.refs.Add(1)
 	if ch.messages.Add(1) == 1 {
 		budget.use(int64(len(ch.b)))
@@ -242,7 +242,7 @@ func (ch *chunk) retainForMessage(budget *Budget) {
 
 // releaseForMessage undoes retainForMessage.
 func (ch *chunk) releaseForMessage(budget *Budget) {
-	budget.attribute(-int64(len(ch.b)))
+	budget.addHeld(-int64(len(ch.b)))
 	if ch.messages.Add(-1) == 0 {
 		budget.use(-int64(len(ch.b)))
 	}

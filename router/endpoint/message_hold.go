@@ -28,14 +28,14 @@ func (m *Message) footprint() int64 {
 	return m.charge + m.extra
 }
 
-// isForeign reports whether b belongs to a user who did not send m. m may be nil.
-func (b *Budget) isForeign(m *Message) bool {
+// isFromOtherUser reports whether b belongs to a user who did not send m. m may be nil.
+func (b *Budget) isFromOtherUser(m *Message) bool {
 	return b != nil && b.user != "" && m != nil && m.budget != nil && m.budget != b
 }
 
 // MayHold reports whether the user has room for m, or is charged for it already.
 func (b *Budget) MayHold(m *Message) bool {
-	if !b.isForeign(m) || !b.Exhausted() {
+	if !b.isFromOtherUser(m) || !b.Exhausted() {
 		return true
 	}
 	m.holders.mu.Lock()
@@ -51,17 +51,17 @@ func (m *Message) ChargeExtra(n int64) {
 	m.extra += n
 	m.budget.use(n)
 	if len(h.all) == 0 {
-		m.budget.attribute(n)
+		m.budget.addHeld(n)
 	}
 	for _, x := range h.all {
-		x.budget.attribute(n)
+		x.budget.addHeld(n)
 	}
 }
 
 // Hold charges m to the user instead of its sender, until a matching Unhold. The caller must keep a reference to m for
 // as long. [Sender.Send] does this for the deliveries that it queues.
 func (b *Budget) Hold(m *Message) {
-	if !b.isForeign(m) {
+	if !b.isFromOtherUser(m) {
 		return
 	}
 	h := &m.holders
@@ -73,15 +73,15 @@ func (b *Budget) Hold(m *Message) {
 	}
 	if len(h.all) == 0 {
 		h.all = h.first[:0]
-		m.budget.attribute(-m.footprint())
+		m.budget.addHeld(-m.footprint())
 	}
 	h.all = append(h.all, holder{budget: b, holds: 1})
-	b.attribute(m.footprint())
+	b.addHeld(m.footprint())
 }
 
 // Unhold undoes one Hold.
 func (b *Budget) Unhold(m *Message) {
-	if !b.isForeign(m) {
+	if !b.isFromOtherUser(m) {
 		return
 	}
 	h := &m.holders
@@ -93,9 +93,9 @@ func (b *Budget) Unhold(m *Message) {
 		return
 	}
 	h.all = slices.Delete(h.all, i, i+1)
-	b.attribute(-m.footprint())
+	b.addHeld(-m.footprint())
 	if len(h.all) == 0 {
-		m.budget.attribute(m.footprint())
+		m.budget.addHeld(m.footprint())
 	}
 }
 

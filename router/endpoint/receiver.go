@@ -32,11 +32,11 @@ type Receiver struct {
 	unsettled list[inDelivery, *inDelivery]
 	cur       partial
 
-	partialSize  atomic.Int64 // memory used by cur; read by partialSet.evict
-	backlogged   atomic.Int32 // see SetBacklogged
-	heldBack     atomic.Int32 // see HoldBack
-	refusing     bool         // messages that are held back are refused instead of pausing for memory; guarded by Conn.mu
-	neverRefuses atomic.Bool  // see SetCloseWhenOutOfMemory
+	partialSize          atomic.Int64 // memory used by cur; read by partialSet.evict
+	backlogged           atomic.Int32 // see SetBacklogged
+	heldBack             atomic.Int32 // see HoldBack
+	refusing             bool         // messages that are held back are refused instead of pausing for memory; guarded by Conn.mu
+	closeWhenOutOfMemory atomic.Bool  // see SetCloseWhenOutOfMemory
 }
 
 // partial is the delivery that a Receiver is currently receiving.

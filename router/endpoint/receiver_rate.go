@@ -18,10 +18,10 @@ import (
 //
 // It is guarded by Conn.mu.
 type creditMeter struct {
-	rate     *account.Rate // nil if the link is not metered
-	deferred uint32        // granted by the Handler, and not yet passed on
-	portion  uint32        // size of the last reservation; 0 before the first
-	unpaid   bool          // the first credit has not been used
+	rate      *account.Rate // nil if the link is not metered
+	deferred  uint32        // granted by the Handler, and not yet passed on
+	batchSize uint32        // size of the last reservation; 0 before the first
+	unpaid    bool          // the first credit has not been used
 
 	timer *time.Timer // not nil while a portion waits for its turn
 	due   time.Time
@@ -57,7 +57,7 @@ func (r *Receiver) meterLocked() {
 		m.deferred = 0
 		return
 	}
-	if serialDistance(r.count, r.limit) > m.portion/2 || !r.usableLocked() {
+	if serialDistance(r.count, r.limit) > m.batchSize/2 || !r.usableLocked() {
 		return
 	}
 	m.due = time.Now().Add(m.reserve())
@@ -68,17 +68,17 @@ func (r *Receiver) meterLocked() {
 func (m *creditMeter) reserve() time.Duration {
 	debt := m.rate.Reserve(0)
 	switch {
-	case m.portion == 0:
-		m.portion = 1
+	case m.batchSize == 0:
+		m.batchSize = 1
 		m.unpaid = true
 		return debt
 	case debt > time.Second/turnsPerSecond:
-		m.portion /= 2
+		m.batchSize /= 2
 	default:
-		m.portion = uint32(min(2*uint64(m.portion), m.limit/turnsPerSecond))
+		m.batchSize = uint32(min(2*uint64(m.batchSize), m.limit/turnsPerSecond))
 	}
-	m.portion = min(max(m.portion, 1), m.deferred)
-	return m.rate.Reserve(uint64(m.portion))
+	m.batchSize = min(max(m.batchSize, 1), m.deferred)
+	return m.rate.Reserve(uint64(m.batchSize))
 }
 
 // awaitTurnLocked passes on the reserved portion when it is due, or within a second of a change of the limit.
@@ -86,8 +86,8 @@ func (r *Receiver) awaitTurnLocked() {
 	m := &r.meter
 	wait := time.Until(m.due)
 	if wait <= 0 || m.rate.Limit() != m.limit {
-		m.deferred -= m.portion
-		r.limit += m.portion
+		m.deferred -= m.batchSize
+		r.limit += m.batchSize
 		r.announceCreditLocked(true)
 		return
 	}
@@ -119,15 +119,15 @@ func (r *Receiver) stopMeterLocked() {
 	var unused uint32
 	if !m.unpaid {
 		// Credit beyond the last portion may be from a time without a limit.
-		unused = min(serialDistance(r.count, r.limit), m.portion)
+		unused = min(serialDistance(r.count, r.limit), m.batchSize)
 		if m.timer != nil {
-			unused = m.portion // it still waits for its turn
+			unused = m.batchSize // it still waits for its turn
 		}
 	}
 	if m.timer != nil {
 		m.timer.Stop()
 		m.timer = nil
 	}
-	m.portion = 0
+	m.batchSize = 0
 	m.rate.Refund(uint64(unused))
 }

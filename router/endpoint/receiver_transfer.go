@@ -274,7 +274,7 @@ func (r *Receiver) refuseLocked() {
 		return
 	}
 	cur.in = nil
-	if _, inTransaction := cur.state.(amqp.TransactionalState); r.neverRefuses.Load() && !inTransaction {
+	if _, inTransaction := cur.state.(amqp.TransactionalState); r.closeWhenOutOfMemory.Load() && !inTransaction {
 		s.conn.closing.byApplication = true
 		s.conn.closeLocked(amqp.Errorf(amqp.ErrCondConnectionForced,
 			"the node is out of memory; connect again, and resend the unsettled messages"))

@@ -201,8 +201,8 @@ func (c *Conn) checkUser(mechanism, user, password string) error {
 // finishAuth records the mechanism and, on success, the identity. It wraps err in ErrAuthentication.
 func (c *Conn) finishAuth(mechanism amqp.Symbol, identity string, err error) error {
 	c.login.mechanism = string(mechanism)
-	if chains := c.verifiedChains(); len(chains) > 0 && c.cfg.Authenticate.Presented != nil {
-		c.cfg.Authenticate.Presented(chains)
+	if chains := c.verifiedChains(); len(chains) > 0 && c.cfg.Authenticate.OnCertificate != nil {
+		c.cfg.Authenticate.OnCertificate(chains)
 	}
 	if finish := c.cfg.Authenticate.Finish; finish != nil {
 		err = finish(err)

@@ -119,8 +119,8 @@ func (x scramExchange) verify(proof string, passwords []SCRAMKeys) (user, signat
 		if authzID := conv.AuthzID(); authzID != "" && authzID != conv.Username() {
 			return "", "", fmt.Errorf("%.64q may not act as %.64q", conv.Username(), authzID)
 		}
-		if keys.Proved != nil {
-			keys.Proved()
+		if keys.OnVerified != nil {
+			keys.OnVerified()
 		}
 		return conv.Username(), signature, nil
 	}

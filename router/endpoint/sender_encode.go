@@ -22,7 +22,7 @@ const (
 // overtake any frame.
 func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	c := s.session.conn
-	if o.Tap != nil || o.State != nil || c.writer.frugal {
+	if o.Tap != nil || o.State != nil || c.writer.smallWrites {
 		// The size of a stream or a state is not known here, and a frugal writer has no memory for the buffer.
 		return false
 	}

@@ -160,7 +160,7 @@ func (s *Session) mustPauseLocked() bool {
 // unlimited windows may have written a whole message in front of the flow that its own consumer needs to receive that
 // message, so pausing would deadlock. Buffering stops when the Budget is crowded.
 func (c *Conn) readsAheadLocked() bool {
-	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.Crowded() {
+	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.UnderPressure() {
 		return false
 	}
 	return c.sessions.hasLinkLocked(func(l *link) bool { return l.snd != nil })

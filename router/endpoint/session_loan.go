@@ -20,8 +20,8 @@ import (
 // burstTime is the time within which a session must use half of Config.WindowBytes in order to borrow.
 const burstTime = time.Second
 
-// loanTerm is how long a session keeps its loan after it was last busy.
-const loanTerm = 2 * time.Second
+// loanIdleTimeout is how long a session keeps its loan after it was last busy.
+const loanIdleTimeout = 2 * time.Second
 
 // windowLoan is the part of a session's window beyond Config.WindowBytes. Conn.mu guards it.
 type windowLoan struct {
@@ -68,7 +68,7 @@ func (w *windowLoan) end(budget *Budget) {
 
 // borrowLocked raises the loan of a busy session to at most useful bytes. It takes half of what the other sessions have left, so that
 // the next one finds something too.
-func (s *Session) borrowLocked(useful int64) {
+func (s *Session) borrowLocked(maxBytes int64) {
 	cfg, w := &s.conn.cfg, &s.loan
 	if !cfg.WidenWindow || !w.isBusy(cfg) {
 		return
@@ -77,16 +77,16 @@ func (s *Session) borrowLocked(useful int64) {
 	spare := budget.limit/2 - budget.used.Load() // before any user is Crowded
 	lentToOthers := budget.lentToWindows.Load() - w.bytes
 	available := spare/2 - lentToOthers
-	if more := min(available/2, useful) - w.bytes; more > 0 {
+	if more := min(available/2, maxBytes) - w.bytes; more > 0 {
 		w.bytes += more
 		budget.lentToWindows.Add(more)
 	}
 	if w.bytes > 0 && w.expiry == nil {
-		w.expiry = time.AfterFunc(loanTerm, s.expireLoan)
+		w.expiry = time.AfterFunc(loanIdleTimeout, s.expireLoan)
 	}
 }
 
-// expireLoan ends the loan and narrows the window, if the session has not been busy for loanTerm.
+// expireLoan ends the loan and narrows the window, if the session has not been busy for loanIdleTimeout.
 func (s *Session) expireLoan() {
 	c := s.conn
 	c.mu.Lock()
@@ -94,14 +94,14 @@ func (s *Session) expireLoan() {
 	if s.loan.expiry == nil {
 		return // the session has ended
 	}
-	if remaining := loanTerm - time.Since(s.loan.lastBusy); remaining > 0 {
+	if remaining := loanIdleTimeout - time.Since(s.loan.lastBusy); remaining > 0 {
 		s.loan.expiry.Reset(remaining)
 		return
 	}
 	isWithinMessage := func(l *link) bool { return l != nil && l.rcv != nil && l.rcv.cur.open }
 	if s.backpressuredLocked() || slices.ContainsFunc(s.byHandle, isWithinMessage) {
 		// The peer is not idle. It is held back, or it is Proton, which stops for seconds to copy a large message.
-		s.loan.expiry.Reset(loanTerm)
+		s.loan.expiry.Reset(loanIdleTimeout)
 		return
 	}
 	s.loan.end(c.cfg.Budget)

@@ -66,13 +66,13 @@ func TestIdleSessionLosesItsWideWindow(t *testing.T) {
 
 		peer.write(0, firstTransfer(id), payload...)
 		id++
-		time.Sleep(5 * loanTerm)
+		time.Sleep(5 * loanIdleTimeout)
 		if cfg.Budget.lentToWindows.Load() == 0 {
 			t.Error("the loan ended within a message")
 		}
 		peer.write(0, &amqp.Transfer{Settled: amqp.Some(true)})
 
-		time.Sleep(loanTerm)
+		time.Sleep(loanIdleTimeout)
 		if narrow := next[*amqp.Flow](peer).IncomingWindow; narrow != minWindow || wide < 4*minWindow {
 			t.Errorf("the window went from %d to %d frames, want from a wide one to %d", wide, narrow, minWindow)
 		}

@@ -37,15 +37,15 @@ func socketPeerClosed(socket syscall.RawConn) (closed bool) {
 	return closed || err != nil
 }
 
-// socketAnswers reports whether the TCP peer has answered all probes and data, or anything within the tolerance.
-func socketAnswers(socket syscall.RawConn, tolerance time.Duration) (answers bool) {
+// socketIsResponsive reports whether the TCP peer has answered all probes and data, or anything within the tolerance.
+func socketIsResponsive(socket syscall.RawConn, tolerance time.Duration) (answers bool) {
 	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
 		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
 		if err != nil {
 			return
 		}
-		owesAnswer := info.Retransmits > 0 || info.Probes > 0
-		answers = !owesAnswer || time.Duration(info.Last_ack_recv)*time.Millisecond < tolerance
+		hasUnacked := info.Retransmits > 0 || info.Probes > 0
+		answers = !hasUnacked || time.Duration(info.Last_ack_recv)*time.Millisecond < tolerance
 	})
 	return answers
 }

@@ -24,9 +24,9 @@ func (r *Receiver) SetStreamHead(size uint64) {
 	r.streamHead = size
 }
 
-// crowdedStreamThreshold replaces a higher threshold while the Budget is crowded. A connection that interleaves many
+// pressureStreamThreshold replaces a higher threshold while the Budget is crowded. A connection that interleaves many
 // large messages must buffer this much of each.
-const crowdedStreamThreshold = 1 << 20
+const pressureStreamThreshold = 1 << 20
 
 // bufferingHeadroom is the room, in percent of the Budget, below which a user who holds little streams early too. A few
 // large unfinished messages could otherwise take all that is kept for the other users.
@@ -35,7 +35,7 @@ const bufferingHeadroom = 25
 // isShortOfMemoryLocked reports whether unfinished messages should be passed on as early as possible.
 func (r *Receiver) isShortOfMemoryLocked() bool {
 	budget := r.session.conn.cfg.Budget
-	return budget.Crowded() || !budget.HasRoom(bufferingHeadroom)
+	return budget.UnderPressure() || !budget.HasRoom(bufferingHeadroom)
 }
 
 // startsStreamLocked reports whether an unfinished message becomes a Stream with the frame that takes its size from before
@@ -51,7 +51,7 @@ func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	cfg := &r.session.conn.cfg
 	isClient := !cfg.Internal && !cfg.Trunk
 	hasHead := r.streamHead > 0 && before >= r.streamHead
-	mayStartEarly := hasHead || (isClient && after > crowdedStreamThreshold)
+	mayStartEarly := hasHead || (isClient && after > pressureStreamThreshold)
 	return mayStartEarly && r.isShortOfMemoryLocked()
 }
 

@@ -61,7 +61,7 @@ func (row selectorRow) measure(node string, length time.Duration) (rate float64,
 	for i := range row.count {
 		text, key := row.selector(i)
 		link := subscription(topic, fmt.Sprint(topic, "-", i))
-		links = append(links, endpointtest.Selecting(link, text))
+		links = append(links, endpointtest.WithSelector(link, text))
 		m := amqp.Message{ApplicationProperties: amqp.Map{{Key: "recipient", Value: key}}, Value: strings.Repeat("x", 128)}
 		payloads = append(payloads, m.Append(nil))
 	}

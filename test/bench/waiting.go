@@ -174,7 +174,7 @@ func (b blocker) mark(m *amqp.Message) {
 func (s *subscriber) consume(node, queue, selector string, credit uint32, n int) error {
 	attach := subscription(queue, "")
 	if selector != "" {
-		attach = endpointtest.Selecting(attach, selector)
+		attach = endpointtest.WithSelector(attach, selector)
 	}
 	if err := s.attach(node, credit, attach); err != nil {
 		return err

@@ -44,13 +44,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "crash-blames-the-oldest-delivery", guarantee: "G16",
-		edits: []edit{{"waypoint/internal/dispatch/outcome.go", `o.Counted = c.blame(e)`, `c.blame(e)`}},
+		edits: []edit{{"waypoint/internal/dispatch/outcome.go", `o.Counted = c.recordAbandoned(e)`, `c.recordAbandoned(e)`}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG16CrashesCountOnlyAgainstTheirCause",
 		assertion: `is blamed for a crash`,
 	},
 	{
 		name: "lone-worker-repeats-every-job", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/dispatch/outcome.go", `c.repeaters++`, ``}},
+		edits: []edit{{"waypoint/internal/dispatch/outcome.go", `c.repeatedlyFailed++`, ``}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14LoneWorkerGetsPastFailingJobs",
 		assertion: `no good job after`,
 	},
@@ -122,7 +122,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "small-copy-overtakes-a-large-one", guarantee: "G3",
-		edits: []edit{{"router/internal/forward/neighbor/bulk.go", `l.bulk.diverted[routeOf(d)] = diversion{x, x.taken}`, ``}},
+		edits: []edit{{"router/internal/forward/neighbor/bulk.go", `l.bulk.lastPositions[routeOf(d)] = bulkPosition{x, x.enqueued}`, ``}},
 		pkg:   "./router/internal/forward/neighbor", test: "TestG03SmallCopyDoesNotOvertakeALargeOne",
 		assertion: `received \[small\], want \[\]`,
 	},
@@ -146,7 +146,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "bridge-echoes-a-topic", guarantee: "G5",
-		edits: []edit{{"router/internal/bridge/trace.go", `(has(copied) || has(cameIn))`, `has(copied)`}},
+		edits: []edit{{"router/internal/bridge/trace.go", `(has(traceCopied) || has(traceFromBroker))`, `has(traceCopied)`}},
 		pkg:   "./test/e2e/broker", test: "TestG05TopicBridgedBothWaysDeliversEachMessageOnce",
 		assertion: `messages sent to the broker`,
 	},
@@ -227,13 +227,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "emptied-founder-forms-a-cluster", guarantee: "G12",
-		edits: []edit{{"raft/stranger.go", `if len(n.names) > 1 ||`, `if len(n.names) > 0 ||`}},
+		edits: []edit{{"raft/unlisted_caller.go", `if len(n.names) > 1 ||`, `if len(n.names) > 0 ||`}},
 		pkg:   "./test/sim", test: "TestG12EmptiedFounderFormsNoSecondCluster",
 		assertion: `a has formed a second cluster`,
 	},
 	{
 		name: "outdated-recovery-does-not-listen", guarantee: "G12",
-		edits: []edit{{"raft/lineage.go", `if n.strangers.mayConfirm() && `, `if `}},
+		edits: []edit{{"raft/lineage.go", `if n.unlistedCallers.mayConfirm() && `, `if `}},
 		pkg:   "./test/sim", test: "TestG12CopyFromBeforeGrowthYields",
 		assertion: `the recovered copy leads`,
 	},
@@ -455,7 +455,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "leader-sync-behind-the-watermark", guarantee: "G1",
-		edits: []edit{{"storage/log.go", `l.expose(entries, l.writeRecords(entries))`, `l.expose(entries, l.writeRecords(entries)); l.finishAppend(start)`}},
+		edits: []edit{{"storage/log.go", `l.makeVisible(entries, l.writeRecords(entries))`, `l.makeVisible(entries, l.writeRecords(entries)); l.finishAppend(start)`}},
 		pkg:   "./test/sim", test: "TestG01LeaderThatLosesAnUnsyncedEntryIsNotDamaged",
 		assertion: `before it was synced`,
 	},
@@ -589,7 +589,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "pattern-mixes-message-ids", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/leader/ingest/dedup.go", `p.topic.scopeProducer(key.Producer)`, `key.Producer`}},
+		edits: []edit{{"waypoint/internal/leader/ingest/dedup.go", `p.feed.scopeProducer(key.Producer)`, `key.Producer`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG01PatternDeduplicatesPerAddress",
 		assertion: `want one message for each of 3 addresses`,
 	},
@@ -602,7 +602,7 @@ var mutants = []mutant{
 	{
 		name: "stranded-leader-stays", guarantee: "G8",
 		edits: []edit{{"raft/control.go", ` Stalls: n.ownStalls(),`, ``}},
-		pkg:   "./test/sim", test: "TestG08StrandedNodeTransfersLeadership",
+		pkg:   "./test/sim", test: "TestG08IsolatedNodeTransfersLeadership",
 		assertion: `during the fault: the leaders are "abc", want`,
 	},
 	{
@@ -741,7 +741,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "stale-copy-not-marked", guarantee: "G4",
-		edits: []edit{{"router/internal/clients/durable.go", `m.Stale = d.server.absence.mayBeStale(m.ArrivedAt, time.Now())`, ``}},
+		edits: []edit{{"router/internal/clients/durable.go", `m.Stale = d.server.staleDetector.mayBeStale(m.ArrivedAt, time.Now())`, ``}},
 		pkg:   "./router/internal/clients", test: "TestG04DeliveryThatWaitedThroughAFreezeIsMarked",
 		assertion: `want a redelivery`,
 	},
@@ -784,7 +784,7 @@ var mutants = []mutant{
 	{
 		name: "dedup-key-not-stored", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/apply_streams.go", `	if p.Key != nil {
-		ac.recordDedupKey(k.topic, p.Key, k.page)
+		ac.recordDedupKey(k.feed, p.Key, k.page)
 	}
 `, ``}},
 		pkg: "./waypoint/internal/leader", test: "TestG04DuplicateIsStoredOnce",
@@ -923,7 +923,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "old-message-pins-the-disk", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/leader/disk/trim.go", `Through: through}, remaining`, `Through: min(through, topic.Floor.Seq)}, remaining`}},
+		edits: []edit{{"waypoint/internal/leader/disk/trim.go", `Through: through}, remaining`, `Through: min(through, feed.Floor.Seq)}, remaining`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG14StoredBytesFollowTheBacklog",
 		assertion: `messages are stored for a backlog of`,
 	},
@@ -941,7 +941,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "seek-skips-silently", guarantee: "G6",
-		edits: []edit{{"waypoint/internal/shard/seek.go", `c.gap.add(ac.result.Index, c.topic.id, r, cause)`, ``}},
+		edits: []edit{{"waypoint/internal/shard/seek.go", `c.gap.add(ac.result.Index, c.feed.id, r, cause)`, ``}},
 		pkg:   "./waypoint/internal/leader", test: "TestG06SeekForwardReportsTheSkippedMessages",
 		assertion: `gap 5 suspended:2 seek:3`,
 	},
@@ -978,7 +978,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "recovered-backlog-looks-new", guarantee: "G4",
-		edits: []edit{{"waypoint/internal/shard/recover.go", `c.highWaterMark = max(c.highWaterMark, c.topic.head.Seq)`, ``}},
+		edits: []edit{{"waypoint/internal/shard/recover.go", `c.highWaterMark = max(c.highWaterMark, c.feed.head.Seq)`, ``}},
 		pkg:   "./test/sim", test: "TestG04RecoveryOfSkewedGroupsKeepsStoredMessages",
 		assertion: `delivery \d+ of \d+: .*Redelivered:false`,
 	},
@@ -1008,7 +1008,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "removed-member-outranks-its-removal", guarantee: "G13",
-		edits: []edit{{"router/common/auth/members.go", `case m.disowns(held) && `, `case false && `}},
+		edits: []edit{{"router/common/auth/members.go", `case m.hasRemovedSourceOf(held) && `, `case false && `}},
 		pkg:   "./router/common/auth", test: "TestG13RemovalOutranksTheRemovedMember",
 		assertion: `wrong list`,
 	},
@@ -1057,7 +1057,7 @@ var mutants = []mutant{
 	{
 		name: "short-disk-limits-nothing", guarantee: "G15",
 		edits: []edit{{"waypoint/internal/leader/disk/limits.go", `DiskLimit = diskLimitFor(cur.Backlog)`, `DiskLimit = 1 << 60`}},
-		pkg:   "./waypoint/internal/leader", test: "TestG15ShortDiskIsALimit",
+		pkg:   "./waypoint/internal/leader", test: "TestG15LowDiskSpaceLimitsBacklogs",
 		assertion: `the large backlog has dropped`,
 	},
 	{
@@ -1076,8 +1076,8 @@ var mutants = []mutant{
 		assertion: `has not kept it after a drop|has erased kept messages`,
 	},
 	{
-		name: "system-run-begins-again-with-new-credit", guarantee: "G05",
-		edits: []edit{{"router/internal/forward/subscriber/run.go", `messages := payloads[c.Sent:][:c.Messages]`, `messages := payloads[:c.Messages]`}},
+		name: "system-bundle-begins-again-with-new-credit", guarantee: "G05",
+		edits: []edit{{"router/internal/forward/subscriber/bundle.go", `messages := payloads[c.Sent:][:c.Messages]`, `messages := payloads[:c.Messages]`}},
 		pkg:   systemPkg, test: systemTest,
 		assertion: `has got the presettled message`,
 	},

@@ -179,7 +179,7 @@ func TestG01BackupKeepsDeadLetters(t *testing.T) {
 		const rejectedPerBackup = 100
 		count := testenv.Size(2, 4)
 		messages := 2 * count * rejectedPerBackup // so that both queues have some in every backup
-		source, dead := topics[0], topics[1]
+		source, dead := shardAddresses[0], shardAddresses[1]
 		c := &tokenCluster{Cluster: Start(t, Options{Waypoint: true, TuneWaypoint: func(_ string, wc *waypoint.Config) {
 			wc.Policy.Rules = []model.Rule{{Pattern: source, Type: model.Queue, DeadLetterAddress: dead}, {Pattern: dead, Type: model.Queue}}
 		}})}

@@ -116,8 +116,8 @@ func TestFullSubscriptionDoesNotRefuseARequeueForAnother(t *testing.T) {
 }
 
 func TestG14FullSubscriptionsDoNotWaitForEachOther(t *testing.T) {
-	first := topicIn(1)
-	second := topicIn(2)
+	first := addressIn(1)
+	second := addressIn(2)
 	for name, test := range map[string]struct {
 		depth    uint64
 		patterns [2]string

@@ -46,8 +46,8 @@ func startPlaced(t *testing.T, nodes string, tune func(node string, wc *waypoint
 
 const placedWarnSpace = 24 << 20
 
-// topicIn returns an address that a shard stores.
-func topicIn(shard uint32) string {
+// addressIn returns an address that a shard stores.
+func addressIn(shard uint32) string {
 	for i := 0; ; i++ {
 		if name := fmt.Sprint("topic", i); waypoint.Slot(name)%3+1 == int(shard) {
 			return name
@@ -107,24 +107,24 @@ func TestG15NothingWaitsForAStoppedShard(t *testing.T) {
 				t.Fatalf("%s does not name the stopped shard: %v", what, got)
 			}
 		}
-		c.subscribe(topicIn(lost))
-		c.fill(topicIn(lost), messageSize)
+		c.subscribe(addressIn(lost))
+		c.fill(addressIn(lost), messageSize)
 
 		c.PowerLoss(0, 1, victims...)
 		failed := time.Now()
 		inFlight := make(answerChan, 1)
 		client := c.Node("a").Waypoint().Store()
-		client.Publish(store.Publish{Address: topicIn(lost), Payload: command("late", 300), Receipt: inFlight})
-		wantStopped("a change of retention that began too early", c.retain(topicIn(lost)+"/early"))
+		client.Publish(store.Publish{Address: addressIn(lost), Payload: command("late", 300), Receipt: inFlight})
+		wantStopped("a change of retention that began too early", c.retain(addressIn(lost)+"/early"))
 		if r := await(t, "an outcome", inFlight); r.Kind == store.Committed || time.Since(failed) > resumeWithin {
 			t.Fatalf("the publish in flight held its memory for %v: %+v", time.Since(failed), r)
 		}
 
 		start := time.Now()
-		wantStopped("a publish", client.Admit(topicIn(lost)).Err)
-		wantStopped("a change of retention", c.retain(topicIn(lost)))
+		wantStopped("a publish", client.Admit(addressIn(lost)).Err)
+		wantStopped("a change of retention", c.retain(addressIn(lost)))
 		operator := c.Node("a").Admin()
-		_, err := operator.CreateSubscription(t.Context(), anonymous, admin.CreateSubscriptionRequest{Name: "new", Address: topicIn(lost)})
+		_, err := operator.CreateSubscription(t.Context(), anonymous, admin.CreateSubscriptionRequest{Name: "new", Address: addressIn(lost)})
 		wantStopped("a creation", err)
 		if !errors.Is(err, admin.ErrUnavailable) {
 			t.Errorf("the creation failed with %#v, want ErrUnavailable", err)
@@ -134,9 +134,9 @@ func TestG15NothingWaitsForAStoppedShard(t *testing.T) {
 			t.Fatalf("the list is %+v, %v; want only the first subscription", list, err)
 		}
 		wantStopped("the list", list[0].Error)
-		c.subscribe(topicIn(healthy))
-		c.fill(topicIn(healthy), messageSize)
-		if err := c.retain(topicIn(healthy)); err != nil {
+		c.subscribe(addressIn(healthy))
+		c.fill(addressIn(healthy), messageSize)
+		if err := c.retain(addressIn(healthy)); err != nil {
 			t.Errorf("a change of retention in another shard: %v", err)
 		}
 		if took := time.Since(start); took > time.Second {
@@ -150,10 +150,10 @@ func TestG15NothingWaitsForAStoppedShard(t *testing.T) {
 			if reasons := c.Node("a").Waypoint().Status().NotReady; len(reasons) > 0 {
 				t.Fatalf("a is not ready: %v", reasons)
 			}
-			return client.Admit(topicIn(lost)).Kind == store.Durable
+			return client.Admit(addressIn(lost)).Kind == store.Durable
 		})
-		c.fill(topicIn(lost), messageSize)
-		if s := c.show(topicIn(lost)); s.Bytes < 2*messageSize {
+		c.fill(addressIn(lost), messageSize)
+		if s := c.show(addressIn(lost)); s.Bytes < 2*messageSize {
 			t.Errorf("an accepted message is missing: %+v", s)
 		}
 	})
@@ -171,22 +171,22 @@ func TestG15NoPublishWaitsForAShardThatIsLostWithMeta(t *testing.T) {
 			spared := slices.IndexFunc(victims, func(name string) bool { return c.isOnAll(healthy, name) })
 			victims = slices.Delete(victims, spared, spared+1)
 		}
-		c.subscribe(topicIn(lost))
-		c.subscribe(topicIn(healthy))
+		c.subscribe(addressIn(lost))
+		c.subscribe(addressIn(healthy))
 		client := c.Node("a").Waypoint().Store()
 
 		c.PowerLoss(0, 1, victims...)
 		for range 2 {
 			time.Sleep(resumeWithin)
-			c.fill(topicIn(healthy), messageSize)
-			if a := client.Admit(topicIn(lost)); a.Kind != store.Reject {
+			c.fill(addressIn(healthy), messageSize)
+			if a := client.Admit(addressIn(lost)); a.Kind != store.Reject {
 				t.Fatalf("a publish to the lost shard still waits, and holds its link's credit: %+v", a)
 			}
 		}
 
 		c.Up(victims[0])
-		c.Await("the shard accepts publishes", func() bool { return client.Admit(topicIn(lost)).Kind == store.Durable })
-		c.fill(topicIn(lost), messageSize)
+		c.Await("the shard accepts publishes", func() bool { return client.Admit(addressIn(lost)).Kind == store.Durable })
+		c.fill(addressIn(lost), messageSize)
 	})
 }
 
@@ -195,10 +195,10 @@ func TestG08LeaderHandsOverForAMemberWithoutTheShard(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startPlaced(t, "abcde", nil)
 		shard := c.shardWhere(func(shard uint32) bool { return !c.isOnAll(shard, "a") })
-		c.subscribe(topicIn(shard))
+		c.subscribe(addressIn(shard))
 		c.Peers.DropLarger("a", c.leader(shard), 200)
 		fault := time.Now()
-		if r := c.publish(topicIn(shard)); r.Kind != store.Committed || time.Since(fault) > resumeWithin {
+		if r := c.publish(addressIn(shard)); r.Kind != store.Committed || time.Since(fault) > resumeWithin {
 			t.Errorf("publishing did not resume within %v: %+v after %v", resumeWithin, r, time.Since(fault))
 		}
 	})
@@ -212,18 +212,18 @@ func TestG15ShortDisksLimitOnlyTheirOwnShards(t *testing.T) {
 		const short = 1
 		followers := c.followers(short)
 		ample := c.shardWhere(func(shard uint32) bool { return !c.isOnAll(shard, followers...) })
-		small := topicIn(short) + "/small"
-		for _, name := range []string{topicIn(short), small, topicIn(ample)} {
+		small := addressIn(short) + "/small"
+		for _, name := range []string{addressIn(short), small, addressIn(ample)} {
 			c.subscribe(name)
 		}
-		c.fill(topicIn(ample), 7<<20)
+		c.fill(addressIn(ample), 7<<20)
 		for _, name := range followers {
 			c.Node(name).FS.SetFree(placedWarnSpace + 4<<20)
 		}
 		c.fill(small, messageSize)
-		c.fill(topicIn(short), 5<<20)
-		c.Await("the largest backlog on the short disks is limited", func() bool { return c.show(topicIn(short)).DiskLimit > 0 })
-		for _, name := range []string{small, topicIn(ample)} {
+		c.fill(addressIn(short), 5<<20)
+		c.Await("the largest backlog on the short disks is limited", func() bool { return c.show(addressIn(short)).DiskLimit > 0 })
+		for _, name := range []string{small, addressIn(ample)} {
 			c.fill(name, 2*messageSize)
 			if s := c.show(name); s.DiskLimit > 0 || s.Dropped > 0 {
 				t.Errorf("another backlog is limited: %+v", s)
@@ -231,7 +231,7 @@ func TestG15ShortDisksLimitOnlyTheirOwnShards(t *testing.T) {
 		}
 
 		c.Node(followers[0]).FS.SetFree(1 << 30)
-		c.Await("the limit is lifted", func() bool { return c.show(topicIn(short)).DiskLimit == 0 })
+		c.Await("the limit is lifted", func() bool { return c.show(addressIn(short)).DiskLimit == 0 })
 	})
 }
 
@@ -254,7 +254,7 @@ func TestG12DiscardedReplicaFreesItsSpaceDespiteARead(t *testing.T) {
 		const backlog = 1 << 20
 		for _, shard := range waypointGroups[1:] {
 			// Messages that arrive while no consumer is attached are not cached, so they have to be read.
-			topic := topicIn(shard)
+			topic := addressIn(shard)
 			first := (&stallCluster{Cluster: c.Cluster, t: t, topic: topic}).consume("a", topic)
 			detached := make(chan *amqp.Error, 1)
 			first.sub.Detach(store.DetachInfo{Event: store.ConnectionClose}, func(err *amqp.Error) { detached <- err })

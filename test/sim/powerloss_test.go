@@ -36,7 +36,7 @@ func TestG01PowerLossOfAllNodesLosesNoAcceptedMessage(t *testing.T) {
 		c := startLowOnSpace(t, Options{Waypoint: true, Think: 30 * time.Millisecond})
 		var publishers []*PublisherLoad
 		var subscribers []*SubscriberLoad
-		for i, topic := range topics {
+		for i, topic := range shardAddresses {
 			subscribers = append(subscribers, c.StartSubscriber("reader of "+topic, topic, rng))
 			publishers = append(publishers, c.StartPublisher(c.Names()[i], topic))
 		}
@@ -98,8 +98,8 @@ func TestG01PowerLossOfAllReplicasKeepsCommandsInOrder(t *testing.T) {
 	})
 }
 
-// topics has one address in each of shards 1, 2 and 3.
-var topics = func() []string {
+// shardAddresses has one address in each of shards 1, 2 and 3.
+var shardAddresses = func() []string {
 	var list []string
 	for i := 0; len(list) < 3; i++ {
 		if topic := fmt.Sprint("topic ", i); waypoint.Slot(topic)%3 == len(list) {

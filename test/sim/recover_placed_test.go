@@ -44,7 +44,7 @@ func (c *Cluster) exportShards(names ...string) (exports []shardExport) {
 // recoverWith runs raft.Recover on a node that is down.
 func (c *Cluster) recoverWith(name string, exports []shardExport, giveUp ...uint32) error {
 	cfg := c.recoveryConfig(name)
-	cfg.GiveUp = giveUp
+	cfg.AllowDataLoss = giveUp
 	for _, e := range exports {
 		r, err := backup.NewReader(bytes.NewReader(e.file))
 		c.must(err)
@@ -104,11 +104,11 @@ func TestG01RecoveryTakesTheBestCopyOfEachGroup(t *testing.T) {
 			t.Fatalf("an absent group was taken for an empty one: %v", err)
 		}
 		exports := c.exportShards(c.sources()...)
-		if a := c.assess(c.behind, "", exports[0]); a.Interrupted || !slices.Equal(a.Replicas[1].Unheard, c.current) {
+		if a := c.assess(c.behind, "", exports[0]); a.Interrupted || !slices.Equal(a.Replicas[1].Unchecked, c.current) {
 			t.Errorf("without the exports of %v: %+v", c.current, a)
 		}
 		a := c.assess(c.behind, "", exports...)
-		if !a.Replicas[0].Confirmed || !a.Replicas[1].Confirmed || !slices.Equal(a.Replicas[2].Unheard, c.lost) || len(a.Outdated) > 0 {
+		if !a.Replicas[0].Confirmed || !a.Replicas[1].Confirmed || !slices.Equal(a.Replicas[2].Unchecked, c.lost) || len(a.Outdated) > 0 {
 			t.Errorf("only group 2 can have lost commands: %+v", a)
 		}
 		c.must(c.recoverWith(c.behind, exports))

@@ -390,8 +390,8 @@ func (c *Cluster) assess(name, objection string, exports ...shardExport) raft.As
 		inventories = append(inventories, e.inventory)
 	}
 	a, err := raft.Assess(context.Background(), raft.Config{Store: store, Peers: c.peers(), Dial: c.dialer(name)}, c.opts.Groups, inventories)
-	if err != nil || !strings.Contains(a.Objection, objection) || (objection == "" && a.Objection != "") {
-		t.Fatalf("%s: objection %q, error %v; want %q", name, a.Objection, err, objection)
+	if err != nil || !strings.Contains(a.RefusalReason, objection) || (objection == "" && a.RefusalReason != "") {
+		t.Fatalf("%s: objection %q, error %v; want %q", name, a.RefusalReason, err, objection)
 	}
 	return a
 }
@@ -428,7 +428,7 @@ func TestDamagedGroupIsRecoveredOnlyOnRequest(t *testing.T) {
 		if err := raft.Recover(context.Background(), cfg); !errors.Is(err, storage.ErrCorrupt) {
 			t.Fatalf("recovery of a damaged directory: %v", err)
 		}
-		cfg.GiveUp = []uint32{0}
+		cfg.AllowDataLoss = []uint32{0}
 		if err := errors.Join(raft.Recover(context.Background(), cfg), cfg.Store.Close()); err != nil {
 			t.Fatal(err)
 		}

@@ -198,8 +198,8 @@ type skewWorkload struct {
 }
 
 var (
-	skewTopics = []string{topics[0], topics[1], topics[2], "deep.x", "deep.y"}
-	skewQueues = []string{"q0", "q1", "q2"}
+	skewAddresses = []string{shardAddresses[0], shardAddresses[1], shardAddresses[2], "deep.x", "deep.y"}
+	skewQueues    = []string{"q0", "q1", "q2"}
 )
 
 // randomPolicy returns a policy with a low default limit, which operators raise.
@@ -210,7 +210,7 @@ func (w *skewWorkload) randomPolicy() admin.PolicyDocument {
 		p.Rules = append(p.Rules, model.Rule{Pattern: address, Type: model.Queue})
 	}
 	if w.rng.IntN(2) == 0 {
-		p.Rules = append(p.Rules, model.Rule{Pattern: topics[0], RetainAgeMS: 3_600_000})
+		p.Rules = append(p.Rules, model.Rule{Pattern: shardAddresses[0], RetainAgeMS: 3_600_000})
 	}
 	return admin.PolicyDocument{Policy: p}
 }
@@ -243,7 +243,7 @@ func (w *skewWorkload) randomOperation() func() {
 	case kind == 1:
 		return consume(queueRequest(pick(w.rng, skewQueues)), 0)
 	case kind <= 4 || len(w.live) == 0: // this may replace a subscription
-		return consume(durableRequest(pick(w.rng, []string{"one", "two", "three", "shared1", "shared2"}), pick(w.rng, skewTopics)), 0)
+		return consume(durableRequest(pick(w.rng, []string{"one", "two", "three", "shared1", "shared2"}), pick(w.rng, skewAddresses)), 0)
 	}
 	s := w.live[w.rng.IntN(len(w.live))]
 	ref := admin.SubscriptionRef{ID: s.ID}
@@ -415,7 +415,7 @@ func testRecoveryOfSkewedGroups(t *testing.T, seed uint64) {
 func TestG01RouterOutlivesRestore(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		time.Sleep(30 * 365 * 24 * time.Hour) // Recover takes the bubble's first date for an unset clock
-		topic, queue, start, guard := topics[0], topics[1], time.Now(), auth.NewGuard(auth.Config{})
+		topic, queue, start, guard := shardAddresses[0], shardAddresses[1], time.Now(), auth.NewGuard(auth.Config{})
 		c := Start(t, Options{Nodes: []string{"a"}, Waypoint: true, Log: slog.LevelError, TuneWaypoint: func(_ string, wc *waypoint.Config) {
 			wc.Policy.Rules = []model.Rule{{Pattern: queue, Type: model.Queue}}
 		}})
@@ -444,7 +444,7 @@ func TestG01RouterOutlivesRestore(t *testing.T) {
 		seqs := map[store.Handle]bool{} // of the messages that are not in the backup
 		for range 2 {
 			addUser("lost")
-			c.attachAt(r, durableRequest("lost", topics[2])).close()
+			c.attachAt(r, durableRequest("lost", shardAddresses[2])).close()
 			var links []*watchedLink
 			var held [][]store.Delivery
 			for _, req := range requests {
@@ -479,7 +479,7 @@ func TestG01RouterOutlivesRestore(t *testing.T) {
 				}
 			}
 			c.Await("the router has the restored addresses and users", func() bool {
-				return r.Store().Admit(topics[2]).Kind == store.Direct && guard.UserID("lost") == "" && guard.UserID("old") != ""
+				return r.Store().Admit(shardAddresses[2]).Kind == store.Direct && guard.UserID("lost") == "" && guard.UserID("old") != ""
 			})
 			for _, req := range requests {
 				l := c.attachAt(r, req)
@@ -516,14 +516,14 @@ func TestBackupAgeCountsForMaxAgeButNotExpiresAfter(t *testing.T) {
 		}})
 		create := func(name string, limits model.Limits) uint64 {
 			s, err := c.operator().CreateSubscription(t.Context(), auth.NewGuard(auth.Config{}).User(auth.Anonymous),
-				admin.CreateSubscriptionRequest{Name: name, Address: topics[0], Limits: limits})
+				admin.CreateSubscriptionRequest{Name: name, Address: shardAddresses[0], Limits: limits})
 			c.must(err)
 			return s.ID
 		}
 		const hour = 3_600_000
 		aging, expiring := create("aging", model.Limits{MaxAgeMS: hour}), create("expiring", model.Limits{ExpiresAfterMS: 40_000})
 		create("patient", model.Limits{MaxAgeMS: 3 * hour, ExpiresAfterMS: hour})
-		c.publishAt(c.Node("a").Waypoint(), topics[0], "m")
+		c.publishAt(c.Node("a").Waypoint(), shardAddresses[0], "m")
 		backup := c.images()
 		c.Down("a")
 		time.Sleep(2 * time.Hour)
@@ -589,7 +589,7 @@ func TestRestoreKeepsTransactionsAtomic(t *testing.T) {
 			c.Await("all transactions are finished", func() bool {
 				return c.gauge("leading") == 3 && c.gauge("transactions_in_doubt")+c.gauge("transactions_finishing") == 0
 			})
-			for _, address := range topics {
+			for _, address := range shardAddresses {
 				c.drain(address)
 			}
 		}

@@ -64,11 +64,11 @@ func decodeToken(payload []byte) (k token) {
 
 func startTokenCluster(t *testing.T, tokens int) *tokenCluster {
 	c := &tokenCluster{
-		queues: topics[:2], journal: topics[2], tokens: tokens, stop: make(chan struct{}), started: make(chan string),
+		queues: shardAddresses[:2], journal: shardAddresses[2], tokens: tokens, stop: make(chan struct{}), started: make(chan string),
 		results: map[int64]store.ResultKind{}, metrics: map[string]*prometheus.Registry{},
 	}
 	c.Cluster = startLowOnSpace(t, Options{Waypoint: true, TuneWaypoint: func(node string, wc *waypoint.Config) {
-		for _, address := range topics {
+		for _, address := range shardAddresses {
 			wc.Policy.Rules = append(wc.Policy.Rules, model.Rule{Pattern: address, Type: model.Queue})
 		}
 		c.mu.Lock()
@@ -78,7 +78,7 @@ func startTokenCluster(t *testing.T, tokens int) *tokenCluster {
 	}})
 	c.loads = append(c.loads, c)
 	for _, name := range c.Names() {
-		for _, address := range topics {
+		for _, address := range shardAddresses {
 			c.Await(name+" admits "+address, func() bool { return admitsDurably(c.Node(name).Waypoint().Store(), address) })
 		}
 	}

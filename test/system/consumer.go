@@ -159,7 +159,7 @@ func selecting(attach amqp.Attach, d definition) amqp.Attach {
 	if d.color == "" {
 		return attach
 	}
-	return endpointtest.Selecting(attach, d.selector())
+	return endpointtest.WithSelector(attach, d.selector())
 }
 
 // prefetch records a link's messages as they arrive, and passes them on. It closes jobs when the link has ended or ctx is

@@ -89,7 +89,7 @@ func (a actor) readTelemetry(ctx context.Context) {
 		attach := amqp.Attach{Source: &amqp.Source{Address: a.plan.telemetryAddress()}, Target: &amqp.Target{}, SndSettleMode: amqp.SenderMixed}
 		switch {
 		case link.onlyEven:
-			attach = endpointtest.Selecting(attach, "even = TRUE")
+			attach = endpointtest.WithSelector(attach, "even = TRUE")
 		case maySplit && a.chance(15):
 			attach.Source.Address += ".#"
 		case maySplit && a.chance(15):

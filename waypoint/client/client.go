@@ -25,12 +25,12 @@ type Client struct {
 	close      func() error
 
 	ids messageIDs
-	// relay sends the messages of Publish, calls those of Request, and answers those of Reply. They are separate so that stored
+	// messagePublisher sends the messages of Publish, calls those of Request, and answers those of Reply. They are separate so that stored
 	// messages that wait for a quorum cannot hold up calls, which need none, and requests cannot hold up the replies they wait for.
-	relay   *Publisher
-	calls   *Publisher
-	answers *Publisher
-	replies replyRouter
+	messagePublisher *Publisher
+	requestPublisher *Publisher
+	replyPublisher   *Publisher
+	replies          replyRouter
 
 	mu        sync.Mutex
 	conn      *connection   // the latest; it may have ended
@@ -82,13 +82,13 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 	c.close = sync.OnceValue(c.closeAll)
 	c.ids.init()
 	c.replies.init(c)
-	c.relay = newPublisher(c, "", PublisherOptions{})
-	c.calls = newPublisher(c, "", PublisherOptions{})
-	c.calls.outbox.sendsOnce = true
-	c.answers = newPublisher(c, "", PublisherOptions{})
-	go c.relay.run(nil)
-	go c.calls.run(nil)
-	go c.answers.run(nil)
+	c.messagePublisher = newPublisher(c, "", PublisherOptions{})
+	c.requestPublisher = newPublisher(c, "", PublisherOptions{})
+	c.requestPublisher.outbox.sendsOnce = true
+	c.replyPublisher = newPublisher(c, "", PublisherOptions{})
+	go c.messagePublisher.run(nil)
+	go c.requestPublisher.run(nil)
+	go c.replyPublisher.run(nil)
 	go c.supervise(first.conn, first.err)
 	return c, nil
 }
@@ -112,7 +112,7 @@ func (c *Client) Close() error {
 func (c *Client) closeAll() error {
 	c.mu.Lock()
 	c.closing = true
-	closers := slices.AppendSeq([]io.Closer{c.relay, c.calls, c.answers}, maps.Keys(c.closers))
+	closers := slices.AppendSeq([]io.Closer{c.messagePublisher, c.requestPublisher, c.replyPublisher}, maps.Keys(c.closers))
 	c.mu.Unlock()
 	errs := make([]error, len(closers))
 	var wg sync.WaitGroup
@@ -127,8 +127,8 @@ func (c *Client) closeAll() error {
 
 var errClientClosed = fmt.Errorf("the client is %w", ErrClosed)
 
-// adopt makes Close close a publisher or a consumer. It fails if Close has begun.
-func (c *Client) adopt(closer io.Closer) error {
+// registerCloser makes Close close a publisher or a consumer. It fails if Close has begun.
+func (c *Client) registerCloser(closer io.Closer) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closing {
@@ -138,8 +138,8 @@ func (c *Client) adopt(closer io.Closer) error {
 	return nil
 }
 
-// forget undoes adopt.
-func (c *Client) forget(closer io.Closer) {
+// unregisterCloser undoes adopt.
+func (c *Client) unregisterCloser(closer io.Closer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.closers, closer)

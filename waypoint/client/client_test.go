@@ -113,7 +113,7 @@ func TestOnlyARepeatedGapIsReduced(t *testing.T) {
 		{name: "counters restarted", messages: 7, total: 7, want: 7},
 		{name: "another consumer's", isShared: true, messages: 5, total: 40, want: 5},
 	} {
-		f := gapFilter{keepsAll: test.isShared}
+		f := gapFilter{allowsRepeats: test.isShared}
 		f.filter(report(40, 40))
 		f.linkChanged()
 		if g := f.filter(report(test.messages, test.total)); g == nil || g.Messages != test.want {

@@ -106,8 +106,8 @@ func (c *connection) checkHealth(ctx context.Context) error {
 // recheckInterval is the time between health checks at a node that does not allow the link to quorumAddress.
 const recheckInterval = 5 * time.Second
 
-// awaitTrouble returns when the node may no longer be healthy, after checkHealth has found that it is.
-func (c *connection) awaitTrouble() {
+// awaitHealthChange returns when the node may no longer be healthy, after checkHealth has found that it is.
+func (c *connection) awaitHealthChange() {
 	if l := c.quorumLink; l != nil {
 		<-l.ctx.Done()
 		l.discard()

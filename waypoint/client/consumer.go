@@ -39,12 +39,12 @@ type Consumer struct {
 	// recreated is set from when a new link has had to create the durable subscription, until a gap has reported that.
 	recreated atomic.Bool
 
-	// turn is held by the goroutine that is in Receive or Close. It guards the fields below.
-	turn      chan struct{}
-	reading   *link // the link that Receive reads
-	fetching  int   // the credit of reading, plus its prefetched messages
-	delivered int
-	gaps      gapFilter
+	// receiveLock is held by the goroutine that is in Receive or Close. It guards the fields below.
+	receiveLock chan struct{}
+	reading     *link // the link that Receive reads
+	fetching    int   // the credit of reading, plus its prefetched messages
+	delivered   int
+	gaps        gapFilter
 }
 
 // Subscribe attaches a consumer. When it returns, a durable subscription or queue exists, and stores every later message.
@@ -62,7 +62,7 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 	defer cancel()
 	consumer := &Consumer{
 		client: c, subscription: s, created: time.Now(),
-		stopped: make(chan struct{}), attached: make(chan struct{}, 1), turn: make(chan struct{}, 1),
+		stopped: make(chan struct{}), attached: make(chan struct{}, 1), receiveLock: make(chan struct{}, 1),
 	}
 	if s.isReplay() {
 		consumer.replay = newReplayCursor()
@@ -76,10 +76,10 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 	consumer.close = sync.OnceValue(consumer.leave)
 	consumer.newest.Store(l)
 	consumer.reading = l
-	consumer.gaps.keepsAll = s.hasOtherConsumers() || s.isReplay()
+	consumer.gaps.allowsRepeats = s.hasOtherConsumers() || s.isReplay()
 	c.logOverriddenLimits(&s, consumer.Limits())
 	go consumer.keepAttached(l)
-	if err := c.adopt(consumer); err != nil {
+	if err := c.registerCloser(consumer); err != nil {
 		consumer.Close()
 		return nil, err
 	}
@@ -206,8 +206,8 @@ func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
 // receive is Receive with a prefetch that can differ from call to call.
 func (c *Consumer) receive(ctx context.Context, prefetch int) (*Delivery, error) {
 	select {
-	case c.turn <- struct{}{}:
-		defer func() { <-c.turn }()
+	case c.receiveLock <- struct{}{}:
+		defer func() { <-c.receiveLock }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
@@ -278,11 +278,11 @@ func (c *Consumer) awaitNextLink(ctx context.Context) {
 }
 
 // admit returns the delivery of a message from fetch, or nil if there is none that the application should start on.
-func (c *Consumer) admit(disguised *goamqp.Message) *Delivery {
-	if disguised == nil {
+func (c *Consumer) admit(wrapped *goamqp.Message) *Delivery {
+	if wrapped == nil {
 		return nil
 	}
-	d := newDelivery(c.client, c.reading, disguised, c.subscription.Address)
+	d := newDelivery(c.client, c.reading, wrapped, c.subscription.Address)
 	if d == nil {
 		return nil
 	}
@@ -314,12 +314,12 @@ func (c *Consumer) Close() error {
 }
 
 func (c *Consumer) leave() error {
-	defer c.client.forget(c)
+	defer c.client.unregisterCloser(c)
 	hasFailed := c.ctx.Err() != nil
 	c.cancel(fmt.Errorf("the consumer is %w", ErrClosed))
 	<-c.stopped
-	c.turn <- struct{}{}
-	defer func() { <-c.turn }()
+	c.receiveLock <- struct{}{}
+	defer func() { <-c.receiveLock }()
 	l := c.newest.Load()
 	if !l.isOpen() {
 		l.discard()

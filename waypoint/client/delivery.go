@@ -46,13 +46,13 @@ type Delivery struct {
 	// DecodeError is set if go-amqp cannot represent a part of the message. The other fields then lack that part.
 	DecodeError error
 
-	client    *Client
-	link      *link
-	disguised *goamqp.Message // what go-amqp has received, and needs for settling
-	replay    *replayCursor   // nil unless the consumer is a replay
-	replyID   any             // the correlation-id of a reply; it keeps its AMQP type, which the requester may compare too
-	recorder  *recorder       // set only by RunHandler, whose deliveries have no client or link
-	settled   atomic.Bool
+	client   *Client
+	link     *link
+	wrapped  *goamqp.Message // what go-amqp has received, and needs for settling
+	replay   *replayCursor   // nil unless the consumer is a replay
+	replyID  any             // the correlation-id of a reply; it keeps its AMQP type, which the requester may compare too
+	recorder *recorder       // set only by RunHandler, whose deliveries have no client or link
+	settled  atomic.Bool
 }
 
 // DeadLetter describes a message in a dead-letter queue.
@@ -80,12 +80,12 @@ const (
 )
 
 // newDelivery decodes a message that was received on l from the given address. It returns nil if the delivery was aborted.
-func newDelivery(c *Client, l *link, disguised *goamqp.Message, address string) *Delivery {
-	encoded, ok := encodedMessage(disguised)
+func newDelivery(c *Client, l *link, wrapped *goamqp.Message, address string) *Delivery {
+	encoded, ok := encodedMessage(wrapped)
 	if !ok {
 		return nil
 	}
-	d := &Delivery{Address: address, Attempt: 1, Encoded: encoded, client: c, link: l, disguised: disguised}
+	d := &Delivery{Address: address, Attempt: 1, Encoded: encoded, client: c, link: l, wrapped: wrapped}
 	d.Raw, d.DecodeError = decodeShared(encoded)
 	d.Message = fromAMQP(d.Raw)
 	if p := d.Raw.Properties; p != nil {
@@ -261,7 +261,7 @@ func (d *Delivery) settle(s settlement) error {
 		d.recorder.settle(s)
 		return nil
 	}
-	if !d.link.isOpen() || s.send(d.link.receiver, d.disguised) != nil {
+	if !d.link.isOpen() || s.send(d.link.receiver, d.wrapped) != nil {
 		return ErrDeliveryLost
 	}
 	if d.replay != nil {

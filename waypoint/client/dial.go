@@ -22,8 +22,8 @@ import (
 const (
 	// dialTimeout bounds the connection to one node, including the login, which a busy node delays by up to 9 seconds.
 	dialTimeout = 15 * time.Second
-	// headStart is how long a node may take before the next one is tried as well. A frozen node does not even refuse.
-	headStart = time.Second
+	// fallbackDelay is how long a node may take before the next one is tried as well. A frozen node does not even refuse.
+	fallbackDelay = time.Second
 )
 
 // dialResult is the result of an attempt to connect to one node.
@@ -54,13 +54,13 @@ func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
 		}
 		// Each node gets its head start. After the last one's, silent nodes are worth waiting for only if no node has given
 		// an answer to go by.
-		var impatience <-chan time.Time
+		var fallbackTimer <-chan time.Time
 		hasAnswer := fallback.conn != nil || slices.ContainsFunc(failures, isLoginError)
 		if started < len(nodes) || hasAnswer {
-			impatience = time.After(headStart)
+			fallbackTimer = time.After(fallbackDelay)
 		}
 		select {
-		case <-impatience:
+		case <-fallbackTimer:
 			if started == len(nodes) {
 				finished = len(nodes)
 			}

@@ -174,12 +174,12 @@ func (e *connectionLostError) Unwrap() error     { return e.cause }
 func (e *connectionLostError) isTemporary() bool { return true }
 
 // waitError returns the error for a wait that ctx has ended. obstacle says what the operation waited for, and can be nil.
-func waitError(ctx context.Context, obstacle error) error {
+func waitError(ctx context.Context, stallReason error) error {
 	cause := context.Cause(ctx)
-	if obstacle == nil {
+	if stallReason == nil {
 		return cause
 	}
-	return &classified{error: fmt.Errorf("%w: %w", cause, obstacle), temporary: IsTemporary(cause)}
+	return &classified{error: fmt.Errorf("%w: %w", cause, stallReason), temporary: IsTemporary(cause)}
 }
 
 // timeoutError is the error of an operation that has exceeded Options.Timeout. It matches context.DeadlineExceeded.

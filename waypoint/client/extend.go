@@ -21,7 +21,7 @@ func (d *Delivery) Extend() error {
 		return nil // RunHandler has no ack timeout
 	}
 	// go-amqp cannot send the state received (3.4.1), so the frame goes straight to the socket.
-	channel, id := parseDeliveryTag(d.disguised.DeliveryTag)
+	channel, id := parseDeliveryTag(d.wrapped.DeliveryTag)
 	frame := amqp.AppendFrame(nil, channel, &amqp.Disposition{Role: amqp.RoleReceiver, First: id, Last: id, State: amqp.Received{}})
 	// A link ends before its session does, so the frame cannot follow the session's end.
 	if !d.link.conn.socket.insertIf(d.link.isOpen, frame) {

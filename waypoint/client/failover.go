@@ -20,12 +20,12 @@ import (
 const outageLogInterval = 30 * time.Second
 
 // supervise replaces the connection whenever that helps, until c.ctx ends. trouble is why conn's node is not healthy, or nil.
-func (c *Client) supervise(conn *connection, trouble error) {
+func (c *Client) supervise(conn *connection, healthErr error) {
 	defer close(c.supervised)
 	for {
 		current := conn
 		stop := context.AfterFunc(c.ctx, func() { current.close(ErrClosed) })
-		next := c.awaitReplacement(conn, trouble)
+		next := c.awaitReplacement(conn, healthErr)
 		stop()
 		if next.conn == nil {
 			conn.close(ErrClosed)
@@ -41,18 +41,18 @@ func (c *Client) supervise(conn *connection, trouble error) {
 		conn.close(errors.New("the client has moved to " + next.conn.node.url))
 		c.options.Logger.Info("posthouse: connected", "node", next.conn.node.url)
 		conn = next.conn
-		trouble = next.err
+		healthErr = next.err
 	}
 }
 
 // awaitReplacement returns a new connection when conn has ended, or when its node lacks a quorum that another has. The result
 // has no connection if the client has stopped.
-func (c *Client) awaitReplacement(conn *connection, trouble error) dialResult {
-	for isHealthy := trouble == nil; conn.isOpen(); isHealthy = true {
+func (c *Client) awaitReplacement(conn *connection, healthErr error) dialResult {
+	for isHealthy := healthErr == nil; conn.isOpen(); isHealthy = true {
 		if isHealthy {
-			conn.awaitTrouble()
+			conn.awaitHealthChange()
 		}
-		if better := c.rideOut(conn); better.conn != nil {
+		if better := c.awaitRecoveryOrFailover(conn); better.conn != nil {
 			return better
 		}
 	}
@@ -62,13 +62,13 @@ func (c *Client) awaitReplacement(conn *connection, trouble error) dialResult {
 	return c.reconnect(conn)
 }
 
-// rideOut waits while conn's node drains or lacks a quorum. It returns a connection to a healthy node if moving there helps. It
+// awaitRecoveryOrFailover waits while conn's node drains or lacks a quorum. It returns a connection to a healthy node if moving there helps. It
 // returns none if conn's node has recovered, or conn has ended.
-func (c *Client) rideOut(conn *connection) dialResult {
+func (c *Client) awaitRecoveryOrFailover(conn *connection) dialResult {
 	var pause backoff
 	for attempt := 0; conn.isOpen(); attempt++ {
-		trouble := conn.checkHealth(conn.ctx)
-		if trouble == nil || !conn.isOpen() {
+		healthErr := conn.checkHealth(conn.ctx)
+		if healthErr == nil || !conn.isOpen() {
 			break
 		}
 		isDraining := conn.draining.Load()

@@ -96,7 +96,7 @@ func (r *frameReader) readFrame() error {
 func (r *frameReader) inspect(frame amqp.Frame) error {
 	switch code, _ := amqp.PerformativeCode(frame.Body); code {
 	case amqp.CodeTransfer:
-		return r.disguise(frame)
+		return r.wrapAsData(frame)
 	case amqp.CodeFlow, amqp.CodeDisposition:
 		return nil // frequent, and of no interest
 	}
@@ -123,8 +123,8 @@ func (r *frameReader) endLink(channel uint16, err *amqp.Error) {
 	}
 }
 
-// disguise rewrites a transfer frame so that its payload is one data section.
-func (r *frameReader) disguise(frame amqp.Frame) error {
+// wrapAsData rewrites a transfer frame so that its payload is one data section.
+func (r *frameReader) wrapAsData(frame amqp.Frame) error {
 	var transfer amqp.Transfer
 	payload, err := transfer.Decode(frame.Body)
 	if err != nil {
@@ -154,11 +154,11 @@ const abortedMarker = "aborted"
 
 // encodedMessage returns the bytes of a message that go-amqp has received through a frameReader. ok is false if the
 // delivery was aborted; it then needs no outcome.
-func encodedMessage(disguised *goamqp.Message) (encoded []byte, ok bool) {
-	if disguised.Value == abortedMarker {
+func encodedMessage(wrapped *goamqp.Message) (encoded []byte, ok bool) {
+	if wrapped.Value == abortedMarker {
 		return nil, false
 	}
-	return joinSections(disguised.Data), true
+	return joinSections(wrapped.Data), true
 }
 
 // joinSections returns the bytes of a message's data sections. The result may share memory with them.

@@ -152,9 +152,9 @@ func gapRangeOf(value any) GapRange {
 // gapFilter makes a consumer's gaps add up across its links. The application does not see a failover, so it could not tell
 // that a new link repeats the drops whose acknowledgement was lost.
 type gapFilter struct {
-	// keepsAll turns off the removal of repeats. Below the total that this consumer has seen, there can be drops that were
+	// allowsRepeats turns off the removal of repeats. Below the total that this consumer has seen, there can be drops that were
 	// reported only to another consumer, which has crashed. And each link of a replay has a total of its own.
-	keepsAll bool
+	allowsRepeats bool
 
 	total         uint64 // of the latest gap
 	mayRepeat     bool   // the current link is not the first, and has not reported a gap
@@ -162,7 +162,7 @@ type gapFilter struct {
 }
 
 func (f *gapFilter) linkChanged() {
-	f.mayRepeat = !f.keepsAll
+	f.mayRepeat = !f.allowsRepeats
 	f.wasUnattached = true
 }
 

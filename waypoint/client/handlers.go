@@ -59,13 +59,13 @@ type handlerPool struct {
 	handler  func(*Delivery) error
 	handlers sync.WaitGroup
 
-	mu       sync.Mutex
-	finished sync.Cond                // signals that a handler has ended
-	running  int                      // handlers
-	groups   map[groupKey][]*Delivery // the queued deliveries of each group that has a running handler
-	queued   int                      // the direct messages in all groups
-	quick    int                      // the handlers that have ended since the last slow one, up to the prefetch
-	gap      *Gap                     // of released deliveries, for the next handler: the consumer reports a gap only once
+	mu                sync.Mutex
+	finished          sync.Cond                // signals that a handler has ended
+	running           int                      // handlers
+	groups            map[groupKey][]*Delivery // the queued deliveries of each group that has a running handler
+	queued            int                      // the direct messages in all groups
+	fastHandlerStreak int                      // the handlers that have ended since the last slow one, up to the prefetch
+	gap               *Gap                     // of released deliveries, for the next handler: the consumer reports a gap only once
 }
 
 // groupKey identifies the deliveries that must not run at the same time. The zero value means none.
@@ -115,7 +115,7 @@ func (p *handlerPool) awaitRoom() (prefetch int) {
 	idle := maxRunning - p.running
 	if s.hasOtherConsumers() && s.Prefetch == 0 {
 		// Otherwise the first worker to start would take ten slow jobs, while the others had none.
-		return max(idle, p.quick)
+		return max(idle, p.fastHandlerStreak)
 	}
 	return max(idle, s.prefetch())
 }
@@ -181,9 +181,9 @@ func (p *handlerPool) finish(ctx context.Context, group groupKey, started time.T
 	defer p.mu.Unlock()
 	defer p.finished.Signal()
 	p.running--
-	p.quick = min(p.quick+1, defaultSharedPrefetch)
+	p.fastHandlerStreak = min(p.fastHandlerStreak+1, defaultSharedPrefetch)
 	if time.Since(started) >= slowHandler {
-		p.quick = 0
+		p.fastHandlerStreak = 0
 	}
 	for queue := p.groups[group]; len(queue) > 0; queue = queue[1:] {
 		if !queue[0].isStored() {

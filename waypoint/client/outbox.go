@@ -88,13 +88,13 @@ type outbox struct {
 	resendTimer *time.Timer // set while rejected messages wait to be sent again
 	stallTimer  *time.Timer // set while there may be pending messages
 	progress    time.Time   // of the last outcome, or of the first message since pending was empty
-	obstacle    error       // the latest reason for a lack of progress, or nil
+	stallReason error       // the latest reason for a lack of progress, or nil
 
 	failures     int // of asynchronous messages, since the last flush
 	firstFailure error
-	// hole is set when asynchronous messages have timed out, until add or flush has reported that. Otherwise a loop that
+	// asyncTimeoutErr is set when asynchronous messages have timed out, until add or flush has reported that. Otherwise a loop that
 	// publishes in order would continue behind them without noticing.
-	hole error
+	asyncTimeoutErr error
 }
 
 func newOutbox(address string, window int, timeout time.Duration, outage func() error) *outbox {
@@ -122,8 +122,8 @@ func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, 
 	defer o.mu.Unlock()
 	refusal := o.refusal
 	if isAsync {
-		refusal = cmp.Or(refusal, o.hole)
-		o.hole = nil
+		refusal = cmp.Or(refusal, o.asyncTimeoutErr)
+		o.asyncTimeoutErr = nil
 	}
 	if refusal != nil {
 		o.window.Release(r.weight)
@@ -220,7 +220,7 @@ func (o *outbox) linkEnded(cause error) {
 		}
 	}
 	o.next = o.pending.Front()
-	o.obstacle = cause
+	o.stallReason = cause
 }
 
 // countInDoubt returns the number of pending messages that were sent on an earlier link and got no outcome.
@@ -241,7 +241,7 @@ func (o *outbox) resendLater(r *Receipt, rejection *Error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	r.inFlight = false
-	o.obstacle = rejection
+	o.stallReason = rejection
 	if o.resendTimer != nil {
 		return
 	}
@@ -254,11 +254,11 @@ func (o *outbox) resendLater(r *Receipt, rejection *Error) {
 	})
 }
 
-// setObstacle records why no link can be attached, for the error of a message that times out.
-func (o *outbox) setObstacle(err error) {
+// setStallReason records why no link can be attached, for the error of a message that times out.
+func (o *outbox) setStallReason(err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.obstacle = err
+	o.stallReason = err
 }
 
 // settle completes a message with its outcome. err is nil if it was accepted.
@@ -266,7 +266,7 @@ func (o *outbox) settle(r *Receipt, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.progress = time.Now()
-	o.obstacle = nil
+	o.stallReason = nil
 	r.inFlight = false
 	o.finishLocked(r, err)
 }
@@ -323,13 +323,13 @@ func (o *outbox) abandon(r *Receipt, cause error) {
 }
 
 func (o *outbox) abandonLocked(r *Receipt, cause error) {
-	obstacle := cmp.Or(o.outage(), o.obstacle)
-	if obstacle == nil && o.sending != nil {
-		obstacle = errNoCredit
+	stallReason := cmp.Or(o.outage(), o.stallReason)
+	if stallReason == nil && o.sending != nil {
+		stallReason = errNoCredit
 	}
 	err := cause
-	if obstacle != nil && IsTemporary(cause) {
-		err = temporary(fmt.Errorf("%w: %w", cause, obstacle))
+	if stallReason != nil && IsTemporary(cause) {
+		err = temporary(fmt.Errorf("%w: %w", cause, stallReason))
 	}
 	if o.sending != r {
 		o.finishLocked(r, err)
@@ -365,7 +365,7 @@ func (o *outbox) checkProgress() {
 		for _, r := range o.snapshotLocked() {
 			if r.isAsync {
 				o.abandonLocked(r, timeoutError(o.timeout))
-				o.hole = fmt.Errorf("not sent, because earlier messages have failed: %w", timeoutError(o.timeout))
+				o.asyncTimeoutErr = fmt.Errorf("not sent, because earlier messages have failed: %w", timeoutError(o.timeout))
 			}
 		}
 		o.progress = time.Now()
@@ -390,7 +390,7 @@ func (o *outbox) flush(ctx context.Context) error {
 	}
 	o.failures = 0
 	o.firstFailure = nil
-	o.hole = nil
+	o.asyncTimeoutErr = nil
 	return err
 }
 

@@ -57,7 +57,7 @@ func (c *Client) Publish(ctx context.Context, address string, m Message) error {
 	}
 	out, err := c.addressed(address, m)
 	if err == nil {
-		err = c.relay.publish(ctx, out)
+		err = c.messagePublisher.publish(ctx, out)
 	}
 	return publishError(address, err)
 }
@@ -117,7 +117,7 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 		return nil, publishError(address, err)
 	}
 	go p.run(l)
-	if err := c.adopt(p); err != nil {
+	if err := c.registerCloser(p); err != nil {
 		p.Close()
 		return nil, err
 	}
@@ -203,7 +203,7 @@ func (p *Publisher) Close() error {
 // [ErrOutcomeUnknown] if they were sent.
 func (p *Publisher) Abort() {
 	p.cancel(errPublisherClosed)
-	p.client.forget(p)
+	p.client.unregisterCloser(p)
 }
 
 var errPublisherClosed = fmt.Errorf("the publisher is %w", ErrClosed)
@@ -240,7 +240,7 @@ func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, 
 		if e, ok := errors.AsType[*Error](err); ok && e.Info["property"] == propProducer && !p.anycast.Swap(true) {
 			return true
 		}
-		p.outbox.setObstacle(err)
+		p.outbox.setStallReason(err)
 		return retry(err)
 	}, p.open)
 	if err != nil {

@@ -49,7 +49,7 @@ func (c *Client) request(ctx context.Context, address string, m Message) (*Deliv
 	}
 	replies := c.replies.expect(m.ID)
 	defer c.replies.forget(m.ID)
-	r, err := c.calls.outbox.add(ctx, out, false)
+	r, err := c.requestPublisher.outbox.add(ctx, out, false)
 	if err != nil {
 		return nil, err
 	}
@@ -58,7 +58,7 @@ func (c *Client) request(ctx context.Context, address string, m Message) (*Deliv
 	for {
 		select {
 		case reply := <-replies:
-			c.calls.outbox.settle(r, nil) // it must not be sent again
+			c.requestPublisher.outbox.settle(r, nil) // it must not be sent again
 			return reply, nil
 		case <-outcome:
 			if r.err != nil {
@@ -71,7 +71,7 @@ func (c *Client) request(ctx context.Context, address string, m Message) (*Deliv
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}
-		c.calls.outbox.abandon(r, err)
+		c.requestPublisher.outbox.abandon(r, err)
 		if <-r.done; r.err != nil {
 			return nil, r.err
 		}
@@ -98,7 +98,7 @@ func (d *Delivery) Reply(ctx context.Context, m Message) error {
 		if out.Properties.CorrelationID == nil {
 			out.Properties.CorrelationID = d.replyID
 		}
-		err = d.client.answers.publish(ctx, out)
+		err = d.client.replyPublisher.publish(ctx, out)
 	}
 	if err != nil {
 		return fmt.Errorf("reply: %w", err)
@@ -152,12 +152,12 @@ func (r *replyRouter) attach(ctx context.Context) (*link, error) {
 func (r *replyRouter) route(l *link) {
 	defer l.discard()
 	for {
-		disguised, err := l.receiver.Receive(context.Background(), nil)
+		wrapped, err := l.receiver.Receive(context.Background(), nil)
 		if err != nil {
 			l.end(convertError(err))
 			return
 		}
-		reply := newDelivery(r.client, l, disguised, l.receiver.Address())
+		reply := newDelivery(r.client, l, wrapped, l.receiver.Address())
 		if reply == nil {
 			continue
 		}

@@ -26,7 +26,7 @@ type Process struct {
 
 // Serve runs the node until ctx is done or the node stops by itself, and closes it. Canceling hurry ends the gradual part of
 // the shutdown.
-func (p Process) Serve(ctx, hurry context.Context) error {
+func (p Process) Serve(ctx, skipDrain context.Context) error {
 	cfg, err := config.Load(p.ConfigFile, p.Environment, nil)
 	if err != nil {
 		return err
@@ -35,6 +35,6 @@ func (p Process) Serve(ctx, hurry context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer context.AfterFunc(hurry, n.SkipDrain)()
+	defer context.AfterFunc(skipDrain, n.SkipDrain)()
 	return errors.Join(n.Run(ctx), n.Close())
 }

@@ -7,7 +7,7 @@
 //	roster.go         the member list
 //	roster_change.go  which changes to it are valid and safe
 //	plan.go           which members store each group, and the moves that a change needs
-//	upkeep.go         the changes that the leader makes by itself: starting and finishing moves and removals
+//	reconcile.go         the changes that the leader makes by itself: starting and finishing moves and removals
 //	steps.go          how a leader moves its group towards it, without losing the quorum
 //	lineage.go        which of two formations yields after a recovery or a restore
 //	rollback.go       whether a restarted directory is an older copy

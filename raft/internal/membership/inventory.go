@@ -33,8 +33,8 @@ type Commit struct {
 // Node returns the name of the directory's node.
 func (v Inventory) Node() string { return NodeOf(v.Directory) }
 
-// Held returns the copy of a group that the directory holds now.
-func (v Inventory) Held(group uint32) Copy {
+// CurrentCopy returns the copy of a group that the directory holds now.
+func (v Inventory) CurrentCopy(group uint32) Copy {
 	if c, ok := v.Replaced[group]; ok {
 		return c
 	}

@@ -21,9 +21,9 @@ type Choice struct {
 	// Stale means that the group has moved away from all the nodes that have a complete copy.
 	Stale bool
 
-	Holders []string // the members that stored the group, sorted
-	Unheard []string // the members without an inventory that may have a better copy; empty if Confirmed
-	Commit  Commit   // the highest that is known
+	Holders   []string // the members that stored the group, sorted
+	Unchecked []string // the members without an inventory that may have a better copy; empty if Confirmed
+	Commit    Commit   // the highest that is known
 }
 
 // Check returns an error unless all directories share the history of the first. Otherwise their indexes, and the IDs
@@ -73,12 +73,12 @@ func (s Inventories) ranAgain(v Inventory) bool {
 
 // Choose returns the newest usable copy of a group. The first directory wins a tie, which saves an import.
 func (s Inventories) Choose(group uint32) Choice {
-	c := Choice{Copy: s[0].Held(group)}
+	c := Choice{Copy: s[0].CurrentCopy(group)}
 	roster := s.Roster()
 	placed := holders(roster, group)
 	completeOnHolder := false
 	for i, v := range s {
-		held := v.Held(group)
+		held := v.CurrentCopy(group)
 		better := !c.Usable() || held.Newer(c.Copy)
 		if held.Usable() && better {
 			c.Copy = held
@@ -90,7 +90,7 @@ func (s Inventories) Choose(group uint32) Choice {
 	}
 	for _, v := range s {
 		// A copy that an interrupted recovery has replaced still shows how far the group had come.
-		for _, other := range []Copy{v.Copies[group], v.Held(group)} {
+		for _, other := range []Copy{v.Copies[group], v.CurrentCopy(group)} {
 			if c.covers(other) && other.complete() {
 				c.Complete = true
 				completeOnHolder = completeOnHolder || slices.Contains(placed, NodeOf(other.Replica))
@@ -102,9 +102,9 @@ func (s Inventories) Choose(group uint32) Choice {
 	c.Stale = Placed(roster, group) && c.Complete && !completeOnHolder && !c.Confirmed
 	c.Holders = placed
 	for _, name := range Names(roster) {
-		heard := slices.ContainsFunc(s, func(v Inventory) bool { return v.Node() == name })
-		if !heard && c.mayBeBetterOn(name) {
-			c.Unheard = append(c.Unheard, name)
+		hasInventory := slices.ContainsFunc(s, func(v Inventory) bool { return v.Node() == name })
+		if !hasInventory && c.mayBeBetterOn(name) {
+			c.Unchecked = append(c.Unchecked, name)
 		}
 	}
 	return c

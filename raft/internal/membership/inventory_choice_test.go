@@ -78,8 +78,8 @@ func describe(s Inventories) string {
 	if !c.Usable() {
 		text = "none"
 	}
-	if len(c.Unheard) > 0 {
-		text += ", ask " + strings.Join(c.Unheard, "")
+	if len(c.Unchecked) > 0 {
+		text += ", ask " + strings.Join(c.Unchecked, "")
 	}
 	return text
 }

@@ -12,7 +12,7 @@ import (
 //
 //  1. An operator's change puts it into Planned. A node that is down never causes a plan, because it may return
 //     sooner than its replicas could be copied.
-//  2. When its turn comes (upkeep.go), it goes to Moving and is applied to Placement. The group's leader then adds the
+//  2. When its turn comes (reconcile.go), it goes to Moving and is applied to Placement. The group's leader then adds the
 //     new replica, promotes it, and removes the old one (steps.go).
 //  3. Once that is committed, it is deleted.
 //
@@ -126,7 +126,7 @@ func (r *Roster) replan(nodes, added []*NodeStatus) {
 	for i, m := range repairs {
 		usable := func(name string) bool { return statusOf(name, added) != nil || !cannotCopy(m.Group, name, nodes) }
 		if !usable(m.To) {
-			repairs[i] = placement.Detour(m, r.Placement.After(repairs...), target, placementNodes(r.staying()), usable)
+			repairs[i] = placement.Retarget(m, r.Placement.After(repairs...), target, placementNodes(r.staying()), usable)
 		}
 	}
 	r.Planned = slices.Concat(repairs, placement.Moves(r.Placement.After(repairs...), target, all))

@@ -118,7 +118,7 @@ func TestOnlyARepairOvertakesABlockedMove(t *testing.T) {
 			moveScene{hosts: "abd", voters: "a", leaving: "b", down: "bd", planned: move("b", "e")}, move("b", "e")},
 	} {
 		before := tc.scene.roster()
-		after := Upkeep(before, tc.scene.statuses())
+		after := Reconcile(before, tc.scene.statuses())
 		if !slices.Equal(after.Moving, tc.moving) {
 			t.Errorf("%s: the started moves are %v, want %v", tc.name, after.Moving, tc.moving)
 		}

@@ -56,8 +56,8 @@ func (r Roster) Hosts(group uint32, name string) bool {
 	return Staying(r, name)
 }
 
-// Receives reports whether a replica of the group is moving to the node. The group does not depend on that replica yet.
-func (r Roster) Receives(group uint32, name string) bool {
+// IsMoveTarget reports whether a replica of the group is moving to the node. The group does not depend on that replica yet.
+func (r Roster) IsMoveTarget(group uint32, name string) bool {
 	return slices.ContainsFunc(r.Moving, func(m placement.Move) bool { return m.Group == group && m.To == name })
 }
 
@@ -97,8 +97,8 @@ func ShouldLead(r Roster, group uint32, name string) bool {
 	return !p.Drained && !Departing(r, name) && !Surplus(r, group, name)
 }
 
-// Retains reports whether the node is a member in r, and has not been removed since version old.
-func Retains(r, old Roster, name string) bool {
+// IsStillMember reports whether the node is a member in r, and has not been removed since version old.
+func IsStillMember(r, old Roster, name string) bool {
 	before, _ := old.Node(name)
 	now, ok := r.Node(name)
 	return ok && now.Since == before.Since

@@ -334,7 +334,7 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	if group == RosterGroup {
 		name = "meta"
 	}
-	leader := bestInformed(group, k.nodes)
+	leader := leaderOrLongestLog(group, k.nodes)
 	if leader == nil {
 		return name + " is not running; try again when the cluster is ready"
 	}

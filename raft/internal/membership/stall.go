@@ -55,8 +55,8 @@ func (r StallReports) has(from, to string, match func(Stall) bool) bool {
 	return slices.ContainsFunc(r[from], func(s Stall) bool { return s.Node == to && match(s) })
 }
 
-// Partners returns the senders that have a matching stall with node, in either direction.
-func (r StallReports) Partners(node string, senders []string, match func(Stall) bool) []string {
+// StalledWith returns the senders that have a matching stall with node, in either direction.
+func (r StallReports) StalledWith(node string, senders []string, match func(Stall) bool) []string {
 	return slices.DeleteFunc(slices.Clone(senders), func(v string) bool {
 		return !r.has(v, node, match) && !r.has(node, v, match)
 	})
@@ -64,11 +64,11 @@ func (r StallReports) Partners(node string, senders []string, match func(Stall) 
 
 // Score returns the number of senders that have a matching stall with node.
 func (r StallReports) Score(node string, senders []string, match func(Stall) bool) int {
-	return len(r.Partners(node, senders, match))
+	return len(r.StalledWith(node, senders, match))
 }
 
-// Stranded reports whether node has no route to a quorum. That is certain, so there is no need to wait for a timeout.
-func (r StallReports) Stranded(node string, voters []string) bool {
+// Isolated reports whether node has no route to a quorum. That is certain, so there is no need to wait for a timeout.
+func (r StallReports) Isolated(node string, voters []string) bool {
 	return len(voters)-r.Score(node, voters, noRoute) <= len(voters)/2
 }
 

@@ -20,7 +20,7 @@ func parseStalls(pairs string) StallReports {
 	return r
 }
 
-func TestStranded(t *testing.T) {
+func TestIsolated(t *testing.T) {
 	for _, tc := range []struct{ name, voters, noRoute, want string }{
 		{"healthy", "abc", "", ""},
 		{"single node", "a", "", ""},
@@ -35,7 +35,7 @@ func TestStranded(t *testing.T) {
 	} {
 		voters, got := strings.Split(tc.voters, ""), ""
 		for _, v := range voters {
-			if parseStalls(tc.noRoute).Stranded(v, voters) {
+			if parseStalls(tc.noRoute).Isolated(v, voters) {
 				got += v
 			}
 		}

@@ -161,9 +161,9 @@ func GroupLeader(group uint32, nodes []*NodeStatus) (node *NodeStatus, replica *
 	return nil, nil
 }
 
-// bestInformed returns the status of a group's leader. Leaders move at any time, so without one it returns the running
+// leaderOrLongestLog returns the status of a group's leader. Leaders move at any time, so without one it returns the running
 // replica with the longest log. It returns nil if no replica is running.
-func bestInformed(group uint32, nodes []*NodeStatus) (best *GroupStatus) {
+func leaderOrLongestLog(group uint32, nodes []*NodeStatus) (best *GroupStatus) {
 	if _, leader := GroupLeader(group, nodes); leader != nil {
 		return leader
 	}

@@ -68,7 +68,7 @@ func (v GroupView) NextStep() (Step, bool) {
 		return Step{}, false
 	}
 	for _, m := range v.Members {
-		if v.canGoAtOnce(m) {
+		if v.canRemoveImmediately(m) {
 			return Step{RemoveServer, m.Replica}, true
 		}
 	}
@@ -86,8 +86,8 @@ func (v GroupView) NextStep() (Step, bool) {
 
 func (v GroupView) surplus(m Member) bool { return Surplus(v.Roster, v.Group, m.Node) }
 
-// canGoAtOnce reports whether a member adds nothing to the quorum, and need not wait for a successor.
-func (v GroupView) canGoAtOnce(m Member) bool {
+// canRemoveImmediately reports whether a member adds nothing to the quorum, and need not wait for a successor.
+func (v GroupView) canRemoveImmediately(m Member) bool {
 	move, isMoving := v.Roster.startedMove(v.Group)
 	switch {
 	case !m.Voter:
@@ -110,8 +110,8 @@ func (v GroupView) awaitsMoves(m Member) bool {
 	}
 	// A recovered node has surplus replicas. Each stands in for hosts that never came back, until those are replaced.
 	move, _ := v.Roster.startedMove(v.Group)
-	standsIn := m.Node != move.From && !Departing(v.Roster, m.Node)
-	return standsIn && v.Roster.hasMovesOf(v.Group)
+	isSubstitute := m.Node != move.From && !Departing(v.Roster, m.Node)
+	return isSubstitute && v.Roster.hasMovesOf(v.Group)
 }
 
 // movingLeader returns the leader if its own replica is moving away, and another voter can take over.
@@ -190,8 +190,8 @@ func (v GroupView) nextAddition() (Step, bool) {
 		}
 	}
 	// With placement, the other replica may be behind for lack of disk space. The move that cures that waits for this one.
-	awaitsSecond := sole && len(ready) == 1 && behind > 0 && v.Roster.Placement == nil
-	if len(ready) == 0 || awaitsSecond {
+	awaitsSecondCandidate := sole && len(ready) == 1 && behind > 0 && v.Roster.Placement == nil
+	if len(ready) == 0 || awaitsSecondCandidate {
 		return Step{}, false
 	}
 	return Step{AddVoter, ready[0]}, true

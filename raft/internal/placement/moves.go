@@ -57,9 +57,9 @@ func Moves(current, target Layout, nodes []Node) (moves []Move) {
 	return moves
 }
 
-// Detour returns m with another destination, for a replica that cannot wait for m.To. The layout after includes m, and
+// Retarget returns m with another destination, for a replica that cannot wait for m.To. The layout after includes m, and
 // target is the final one. Detour returns m itself unless a usable node spreads the group over the zones as well as m.To.
-func Detour(m Move, after, target Layout, nodes []Node, usable func(node string) bool) Move {
+func Retarget(m Move, after, target Layout, nodes []Node, usable func(node string) bool) Move {
 	domains := map[string]Node{}
 	for _, n := range nodes {
 		domains[n.Name] = n.failureDomain()

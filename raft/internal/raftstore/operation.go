@@ -9,8 +9,8 @@ import (
 // End, and the watchdog reads the elapsed time. Raft cannot detect such a stall, because its heartbeats continue while
 // the main loop is blocked (hashicorp/raft#503). It takes no lock, so timing a call is cheap. The zero value is idle.
 type Operation struct {
-	start   atomic.Int64 // nanoseconds since processStart, or 0 if idle
-	excused atomic.Int64 // nanoseconds that do not count towards the hang limit; see Excuse
+	start  atomic.Int64 // nanoseconds since processStart, or 0 if idle
+	exempt atomic.Int64 // nanoseconds that do not count towards the hang limit; see Excuse
 }
 
 var processStart = time.Now()
@@ -20,7 +20,7 @@ func sinceStart() int64 { return int64(time.Since(processStart)) + 1 }
 
 // Begin starts timing a call.
 func (o *Operation) Begin() {
-	o.excused.Store(0)
+	o.exempt.Store(0)
 	o.start.Store(sinceStart())
 }
 
@@ -31,7 +31,7 @@ func (o *Operation) End() { o.start.Store(0) }
 func (o *Operation) Idle() bool { return o.start.Load() == 0 }
 
 // Advance records progress, after which the hang limit starts again.
-func (o *Operation) Advance() { o.excused.Store(sinceStart() - o.start.Load()) }
+func (o *Operation) Advance() { o.exempt.Store(sinceStart() - o.start.Load()) }
 
 // Running returns the duration of the current operation, with and without excused time. Both are 0 if it is idle.
 func (o *Operation) Running() (total, counted time.Duration) {
@@ -40,12 +40,12 @@ func (o *Operation) Running() (total, counted time.Duration) {
 		return 0, 0
 	}
 	total = time.Duration(sinceStart() - b)
-	return total, max(total-time.Duration(o.excused.Load()), 0)
+	return total, max(total-time.Duration(o.exempt.Load()), 0)
 }
 
-// Excuse excludes d from the counted time of the current operation.
-func (o *Operation) Excuse(d time.Duration) {
+// Exempt excludes d from the counted time of the current operation.
+func (o *Operation) Exempt(d time.Duration) {
 	if o.start.Load() != 0 {
-		o.excused.Add(int64(d))
+		o.exempt.Add(int64(d))
 	}
 }

@@ -36,10 +36,10 @@ const (
 const (
 	// unknownVolumeRoom is the room for a pin if the file system does not report its free space.
 	unknownVolumeRoom = 8 << 30
-	// holdTime is how long one chunk can hold back the publishers. It is short, so that a follower that stalls releases them.
-	holdTime = 250 * time.Millisecond
-	// heldRate is the bytes per second by which the log may still grow while the publishers are held back.
-	heldRate = 1 << 20
+	// throttleTime is how long one chunk can hold back the publishers. It is short, so that a follower that stalls releases them.
+	throttleTime = 250 * time.Millisecond
+	// throttledRate is the bytes per second by which the log may still grow while the publishers are held back.
+	throttledRate = 1 << 20
 )
 
 // pinUsage returns the bytes by which the log exceeds its usual size, and the room for them.
@@ -74,28 +74,28 @@ func pinAllowance(room, sent, size int64) int64 {
 	return int64(float64(room) * float64(sent) / float64(max(sent+size/2, 1)))
 }
 
-// needsSlowerPublishers reports whether a copy would run out of room at the publishers' rate, although it is faster than
+// needsThrottle reports whether a copy would run out of room at the publishers' rate, although it is faster than
 // they are, and would not if they were held back. rate is that of the copy, in bytes per second.
-func (o *Sender) needsSlowerPublishers(export *storage.Export, sent, size int64, rate float64) bool {
+func (o *Sender) needsThrottle(export *storage.Export, sent, size int64, rate float64) bool {
 	if sent <= o.cfg.Log.BytesAfter(export.Header().Index) {
 		// The copy is no faster than the publishers, and a slow follower must not slow the cluster (G8).
 		return false
 	}
 	used, room := o.pinUsage()
 	secondsLeft := float64(max(size-sent, 0)) / rate
-	canFit := float64(room-used) >= heldRate*secondsLeft
+	canFit := float64(room-used) >= throttledRate*secondsLeft
 	return canFit && used > pinAllowance(room, sent, size)
 }
 
 // ShortOfLogSpace reports whether a copy needs the publishers to be held back. It does not block.
 func (o *Sender) ShortOfLogSpace() bool {
-	until := o.holdUntil.Load()
+	until := o.throttleUntil.Load()
 	return until != nil && time.Now().Before(*until)
 }
 
-// Review records the followers' progress, and removes the transfers that have finished, expired or run out of room.
+// CheckTransfers records the followers' progress, and removes the transfers that have finished, expired or run out of room.
 // The owner calls it periodically.
-func (o *Sender) Review() {
+func (o *Sender) CheckTransfers() {
 	free := o.cfg.Disk.Space().Free
 	o.mu.Lock()
 	o.reclaim.observe(free, o.cfg.Idle)

@@ -24,8 +24,8 @@ type Follower interface {
 	Applied() uint64
 	// AcceptsTerm reports whether the replica runs, and knows of no term after the given one.
 	AcceptsTerm(term uint64) bool
-	// FallBehind is called when the replica turns out to need the offered state.
-	FallBehind()
+	// MarkBehind is called when the replica turns out to need the offered state.
+	MarkBehind()
 	// AdmitOffer returns an error that wraps storage.ErrNoSpace if an import of size bytes is not expected to fit.
 	// others is the size of the snapshots that the node's other groups are receiving.
 	AdmitOffer(im *storage.Import, size, others int64) error
@@ -116,7 +116,7 @@ func (in *Receiver) receive(t *transferStream) error {
 		// The live state covers the snapshot, or an earlier attempt has staged it. The leader can send InstallSnapshot.
 		return t.send(messageStaged, nil)
 	}
-	in.follower.FallBehind()
+	in.follower.MarkBehind()
 	others := in.cfg.Incoming.Add(o.Size) - o.Size
 	err = in.stage(t, o, others)
 	in.cfg.Incoming.Add(-o.Size)

@@ -50,10 +50,10 @@ type Request struct {
 // Sender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up; see
 // pin.go. It is safe for concurrent use.
 type Sender struct {
-	cfg        Config
-	leader     Leader
-	holdUntil  atomic.Pointer[time.Time] // see ShortOfLogSpace
-	sourceTerm atomic.Uint64             // see SourceTerm; mu can be held during a wait for the disk
+	cfg           Config
+	leader        Leader
+	throttleUntil atomic.Pointer[time.Time] // see ShortOfLogSpace
+	sourceTerm    atomic.Uint64             // see SourceTerm; mu can be held during a wait for the disk
 
 	mu        sync.Mutex
 	transfers map[string]*transfer // by server ID
@@ -319,8 +319,8 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 		}
 		served += int64(len(chunk))
 		seconds := max(time.Since(began), time.Millisecond).Seconds()
-		if o.needsSlowerPublishers(export, sent, offered.Size, float64(served)/seconds) {
-			o.holdUntil.Store(new(time.Now().Add(holdTime)))
+		if o.needsThrottle(export, sent, offered.Size, float64(served)/seconds) {
+			o.throttleUntil.Store(new(time.Now().Add(throttleTime)))
 			if !warned {
 				warned = true
 				o.cfg.Logger.Warn("little disk space is left for the log that a new copy needs; slowing publishers until the copy ends")

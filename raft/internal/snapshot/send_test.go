@@ -46,7 +46,7 @@ func TestRemovedOrUnreachedReplicaDoesNotPinTheLog(t *testing.T) {
 		if tc.used {
 			s.lastActive = time.Now()
 		}
-		o.Review()
+		o.CheckTransfers()
 		pinned := o.NeedsRecord()
 		if retained := o.transfers[tc.to] == s; retained != tc.retained || pinned != tc.pinned {
 			t.Errorf("%s: transfer retained: %t, log pinned: %t", tc.name, retained, pinned)

@@ -20,8 +20,8 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 	resp *hraft.RequestPreVoteResponse) error {
 	t.round.Store(args)
 	turn := t.cfg.HeartbeatTimeout / turnsPerTimeout
-	place := t.replica.Place(t.cfg.ID)
-	ownTurn := time.Duration(place) * turn
+	rank := t.replica.CampaignRank(t.cfg.ID)
+	ownTurn := time.Duration(rank) * turn
 	// After this, Raft may have begun another round, and then ignores the response.
 	roundEnds := time.Now().Add(t.cfg.HeartbeatTimeout + t.cfg.DiskAllowance())
 	// Half a turn more keeps a repetition away from the start of another voter's turn.
@@ -30,7 +30,7 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 	// Even the first waits a little, since the others' last contact with the leader may have been slightly later.
 	tick.Sleep(t.ctx, turn/6+ownTurn)
 	for {
-		if wait := t.rivalsTime(place); wait > 0 {
+		if wait := t.earlierCandidateDelay(rank); wait > 0 {
 			tick.Sleep(t.ctx, wait+ownTurn) // if the rival fails, those that have waited for it take turns again
 		}
 		if t.round.Load() != args || !t.replica.Campaigns(args.Term) {
@@ -42,7 +42,7 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 		onSlowDisks := t.cfg.DiskAllowance() > 0
 		if resp.Granted {
 			// On a slow network, this request may have crossed that of a rival.
-			wait := t.rivalsTime(place)
+			wait := t.earlierCandidateDelay(rank)
 			if onSlowDisks && time.Since(sent) > pause {
 				// The voter may have been syncing a vote. That candidate's request or first heartbeat is then about to arrive.
 				wait = max(wait, pause)
@@ -58,25 +58,25 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 	}
 }
 
-// rival is another candidate that has this replica's pre-vote.
-type rival struct {
+// otherCandidate is another candidate that has this replica's pre-vote.
+type otherCandidate struct {
 	id      string
 	granted time.Time
 }
 
-// noteRival records a response of this replica, if it grants a pre-vote.
-func (t *Transport) noteRival(rpc hraft.RPC, r hraft.RPCResponse) {
+// recordGrantedPreVote records a response of this replica, if it grants a pre-vote.
+func (t *Transport) recordGrantedPreVote(rpc hraft.RPC, r hraft.RPCResponse) {
 	request, _ := rpc.Command.(*hraft.RequestPreVoteRequest)
 	if response, ok := r.Response.(*hraft.RequestPreVoteResponse); ok && response.Granted {
-		t.rival.Store(&rival{id: string(request.ID), granted: time.Now()})
+		t.otherCandidate.Store(&otherCandidate{id: string(request.ID), granted: time.Now()})
 	}
 }
 
-// rivalsTime returns how much longer to wait for a rival whose turn comes before place. The rival syncs its term and its
+// earlierCandidateDelay returns how much longer to wait for a rival whose turn comes before place. The rival syncs its term and its
 // vote before it asks for votes, which takes more than a turn on a slow disk.
-func (t *Transport) rivalsTime(place int) time.Duration {
-	r := t.rival.Load()
-	if r == nil || t.replica.Place(r.id) >= place {
+func (t *Transport) earlierCandidateDelay(rank int) time.Duration {
+	r := t.otherCandidate.Load()
+	if r == nil || t.replica.CampaignRank(r.id) >= rank {
 		return 0
 	}
 	return (t.cfg.HeartbeatTimeout+t.cfg.DiskAllowance())/2 - time.Since(r.granted)

@@ -30,8 +30,8 @@ type Replica interface {
 	CanCampaign() error
 	// Campaigns reports whether the replica still asks for pre-votes for a term.
 	Campaigns(term uint64) bool
-	// Place returns the position, from 0, of the voter with the given server ID in the order in which they campaign.
-	Place(id string) int
+	// CampaignRank returns the position, from 0, of the voter with the given server ID in the order in which they campaign.
+	CampaignRank(id string) int
 	// Leads reports whether the replica is the leader of follower id in term.
 	Leads(id hraft.ServerID, term uint64) bool
 	// WritesFor reports whether the replica is writing to its log as a follower of leader in term. It must not block.
@@ -74,8 +74,8 @@ type Transport struct {
 
 	handovers *handoverGuard
 
-	rival atomic.Pointer[rival]                       // the last candidate that this replica has granted a pre-vote, or nil
-	round atomic.Pointer[hraft.RequestPreVoteRequest] // the request of the latest round of pre-votes
+	otherCandidate atomic.Pointer[otherCandidate]              // the last candidate that this replica has granted a pre-vote, or nil
+	round          atomic.Pointer[hraft.RequestPreVoteRequest] // the request of the latest round of pre-votes
 
 	mu        sync.Mutex
 	idle      map[hraft.ServerAddress][]*rpcConn
@@ -155,7 +155,7 @@ func (t *Transport) Serve(accepted net.Conn) {
 		}
 		select {
 		case r := <-responses:
-			t.noteRival(rpc, r)
+			t.recordGrantedPreVote(rpc, r)
 			err = c.writeResponse(r, own)
 		case <-t.closed:
 			return

@@ -27,8 +27,8 @@ func numberLength(s string) int {
 // parseNumber parses a Java numeric literal: 10, 012, 0xA, 0b1010, 1_000, 10L, 1.5, .5, 1e3, 1.5f.
 func parseNumber(s string, negative bool) (value, error) {
 	s = strings.ToLower(s)
-	based := strings.HasPrefix(s, "0x") || strings.HasPrefix(s, "0b")
-	if !based && strings.ContainsAny(s, ".efd") {
+	hasBasePrefix := strings.HasPrefix(s, "0x") || strings.HasPrefix(s, "0b")
+	if !hasBasePrefix && strings.ContainsAny(s, ".efd") {
 		x, err := strconv.ParseFloat(strings.TrimSuffix(strings.TrimSuffix(s, "f"), "d"), 64)
 		if negative {
 			x = -x
@@ -36,7 +36,7 @@ func parseNumber(s string, negative bool) (value, error) {
 		return ofFloat(x), err
 	}
 	s = strings.TrimSuffix(s, "l")
-	if based { // may use all 64 bits
+	if hasBasePrefix { // may use all 64 bits
 		x, err := strconv.ParseUint(s, 0, 64)
 		if negative {
 			x = -x

@@ -234,16 +234,16 @@ func (p *parser) sum() node { return p.arithmetic(p.product, sums) }
 
 func (p *parser) product() node { return p.arithmetic(p.signed, products) }
 
-func (p *parser) arithmetic(read func() node, joins map[string]op) node {
+func (p *parser) arithmetic(read func() node, operators map[string]op) node {
 	start := p.tok
 	n := read()
-	if p.tok.kind != tokenOperator || joins[p.tok.value] == 0 {
+	if p.tok.kind != tokenOperator || operators[p.tok.value] == 0 {
 		return n
 	}
 	p.requireKind(exact, start, n)
 	all := node{op: opArithmetic, args: []node{n}}
-	for p.tok.kind == tokenOperator && joins[p.tok.value] != 0 {
-		join := joins[p.tok.value]
+	for p.tok.kind == tokenOperator && operators[p.tok.value] != 0 {
+		join := operators[p.tok.value]
 		p.advance()
 		start = p.tok
 		n = read()

@@ -95,10 +95,10 @@ func (p *pattern) extendMiddle(item int) {
 		word.loopAlways |= state
 	case anyChar:
 		word.loopInChar |= state
-		for half := range byte(16) {
-			word.low[half] |= state
-			if utf8.RuneStart(half << 4) {
-				word.high[half] |= state
+		for nibble := range byte(16) {
+			word.low[nibble] |= state
+			if utf8.RuneStart(nibble << 4) {
+				word.high[nibble] |= state
 			}
 		}
 	default:

@@ -170,9 +170,9 @@ func TestG13RemovalOutranksTheRemovedMember(t *testing.T) {
 	before, removal := list("old", "c", 1, "a b c", ""), list("old", "a", 4, "a b d", "c")
 	recovered, added := list("new", "c", 1000, "a b c", ""), list("old", "c", 5, "a b c d", "")
 	for name, tc := range map[string]struct {
-		lists  []Members
-		want   Members
-		misled bool
+		lists            []Members
+		want             Members
+		mustDiscardCache bool
 	}{
 		"removal first":           {[]Members{before, removal, recovered}, removal, false},
 		"removal last":            {[]Members{before, recovered, removal, recovered}, removal, true},
@@ -185,8 +185,8 @@ func TestG13RemovalOutranksTheRemovedMember(t *testing.T) {
 		for _, m := range tc.lists {
 			g.LearnMembers(m)
 		}
-		if got := *g.Members(); got.Version != tc.want.Version || g.Misled() != tc.misled {
-			t.Errorf("%s: wrong list %+v, misled: %t", name, got, g.Misled())
+		if got := *g.Members(); got.Version != tc.want.Version || g.MustDiscardCache() != tc.mustDiscardCache {
+			t.Errorf("%s: wrong list %+v, misled: %t", name, got, g.MustDiscardCache())
 		}
 	}
 }

@@ -15,8 +15,8 @@ const (
 	deletionsPerSecond = 100
 )
 
-// deletionPaces holds the limiters of the users who have recently destroyed messages.
-type deletionPaces struct {
+// deletionLimiters holds the limiters of the users who have recently destroyed messages.
+type deletionLimiters struct {
 	mu    sync.Mutex
 	users map[string]*rate.Limiter
 }
@@ -26,11 +26,11 @@ type deletionPaces struct {
 // must not be able to end ctx.
 func (g *Guard) AuditDeletion(ctx context.Context, a Actor, message string, attrs ...any) {
 	g.Audit(a, message, attrs...)
-	_ = g.DeletionPace(a.User).Wait(ctx) // the request has taken effect, so it cannot fail any more
+	_ = g.DeletionLimiter(a.User).Wait(ctx) // the request has taken effect, so it cannot fail any more
 }
 
-// DeletionPace returns the limiter of AuditDeletion, for callers that must not block. Use it at once, and only once.
-func (g *Guard) DeletionPace(user string) *rate.Limiter {
+// DeletionLimiter returns the limiter of AuditDeletion, for callers that must not block. Use it at once, and only once.
+func (g *Guard) DeletionLimiter(user string) *rate.Limiter {
 	if user == Anonymous && !g.cfg.Required {
 		// All clients have this name, and any of them could also fill the log through the admin API.
 		return rate.NewLimiter(rate.Inf, 0)

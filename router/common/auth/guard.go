@@ -40,12 +40,12 @@ type Config struct {
 
 // Guard holds a node's copy of the State, and authenticates and authorizes with it. It is safe for concurrent use.
 type Guard struct {
-	cfg       Config
-	hashes    atomic.Pointer[userHashes]
-	state     atomic.Pointer[State] // nil until one is received or loaded
-	members   atomic.Pointer[Members]
-	formation atomic.Pointer[string]
-	misled    atomic.Bool
+	cfg              Config
+	hashes           atomic.Pointer[userHashes]
+	state            atomic.Pointer[State] // nil until one is received or loaded
+	members          atomic.Pointer[Members]
+	formation        atomic.Pointer[string]
+	mustDiscardCache atomic.Bool
 
 	received atomic.Bool                      // Update has been called
 	startup  atomic.Pointer[startupDeadlines] // nil before Start
@@ -54,7 +54,7 @@ type Guard struct {
 
 	recent    recentUsers
 	failures  failureTable
-	deletions deletionPaces
+	deletions deletionLimiters
 	hashing   account.Slots // keeps password hashes to half of the cores
 
 	failedLogins *prometheus.CounterVec
@@ -85,7 +85,7 @@ func NewGuard(cfg Config) *Guard {
 	}
 	g := &Guard{
 		cfg:       cfg,
-		deletions: deletionPaces{users: map[string]*rate.Limiter{}},
+		deletions: deletionLimiters{users: map[string]*rate.Limiter{}},
 		hashing:   account.Slots{Count: max(runtime.GOMAXPROCS(0)/2, 1)},
 		failedLogins: counter("failed_logins_total",
 			"Logins that were refused, including logins refused because too many others were waiting."),

@@ -183,11 +183,11 @@ func (t *signedToken) checkClaims(audience string) error {
 // checkIDToken returns an error unless the token answers the console's request (OpenID Connect Core, section 3.1.3.7).
 func (t *signedToken) checkIDToken(nonce string) error {
 	client := t.issuer.Console.ID
-	switch party := t.text("azp"); {
+	switch authorizedParty := t.text("azp"); {
 	case nonce == "" || t.text("nonce") != nonce:
 		return errors.New("the token's nonce belongs to another sign-in; start again")
-	case party != "" && party != client:
-		return fmt.Errorf("the token was issued to client %.200q, not to %q", party, client)
+	case authorizedParty != "" && authorizedParty != client:
+		return fmt.Errorf("the token was issued to client %.200q, not to %q", authorizedParty, client)
 	}
 	return t.checkClaims(client)
 }

@@ -194,8 +194,8 @@ func (l *Login) Finish(err error) error {
 	anonymous := err == nil && l.user == nil
 	unchecked := errors.Is(err, ErrNoState) || errors.Is(err, ErrBusy)
 	// Stale tokens and new keys are common, and must not slow the other clients at their address.
-	noGuess := l.jwt != nil || errors.Is(err, ErrUnknownKey)
-	if !anonymous && !unchecked && !noGuess {
+	exemptFromDelay := l.jwt != nil || errors.Is(err, ErrUnknownKey)
+	if !anonymous && !unchecked && !exemptFromDelay {
 		if busy := l.delay(err != nil); busy != nil {
 			err = busy // a login that has not had its turn must not learn its result
 		}

@@ -17,9 +17,9 @@ type Members struct {
 	Source    string `json:"source,omitempty"`
 }
 
-// disowns reports whether other comes from a member that m has removed, and that now runs a cluster of its own. A recovery
+// hasRemovedSourceOf reports whether other comes from a member that m has removed, and that now runs a cluster of its own. A recovery
 // gives such a list a version above all of the real cluster's. Within one formation, the name may have been added again.
-func (m *Members) disowns(other *Members) bool {
+func (m *Members) hasRemovedSourceOf(other *Members) bool {
 	return m.Formation != other.Formation && slices.Contains(m.Removed, other.Source)
 }
 
@@ -46,10 +46,10 @@ func (g *Guard) LearnMembers(m Members) {
 	case g.ownsMembers:
 	case g.TrustsAll():
 		g.formation.Store(&m.Formation)
-	case m.Version > held.Version && !held.disowns(&m):
+	case m.Version > held.Version && !held.hasRemovedSourceOf(&m):
 		g.storeMembersLocked(&m)
-	case m.disowns(held) && !held.disowns(&m):
-		g.misled.Store(true)
+	case m.hasRemovedSourceOf(held) && !held.hasRemovedSourceOf(&m):
+		g.mustDiscardCache.Store(true)
 		g.storeMembersLocked(&m)
 	}
 }
@@ -58,9 +58,9 @@ func (g *Guard) LearnMembers(m Members) {
 // until the node has learned it.
 func (g *Guard) Formation() string { return *g.formation.Load() }
 
-// Misled reports whether LearnMembers has returned to an older version, because the newer one came from a removed member.
+// MustDiscardCache reports whether LearnMembers has returned to an older version, because the newer one came from a removed member.
 // The node may then have that member's users, addresses and terms too, which outrank the cluster's, and must discard them.
-func (g *Guard) Misled() bool { return g.misled.Load() }
+func (g *Guard) MustDiscardCache() bool { return g.mustDiscardCache.Load() }
 
 func (g *Guard) storeMembersLocked(m *Members) {
 	g.formation.Store(&m.Formation)

@@ -33,30 +33,30 @@ func (g *Guard) Load(encoded []byte) error { return g.install(encoded, false) }
 
 // awaitState returns the State against which to check a user's login, or ErrNoState.
 func (g *Guard) awaitState(ctx context.Context, user string) (*State, error) {
-	for g.mayStillLearn(user) && ctx.Err() == nil {
+	for g.shouldWaitForState(user) && ctx.Err() == nil {
 		time.Sleep(10 * time.Millisecond)
 	}
 	s := g.State()
-	if !g.canJudge(s, user) {
+	if !g.canCheckCredentials(s, user) {
 		return nil, ErrNoState
 	}
 	return s, nil
 }
 
-// mayStillLearn reports whether a login should wait for another State.
-func (g *Guard) mayStillLearn(user string) bool {
+// shouldWaitForState reports whether a login should wait for another State.
+func (g *Guard) shouldWaitForState(user string) bool {
 	switch deadlines := g.startup.Load(); {
 	case deadlines == nil:
 		return false
-	case !g.canJudge(g.State(), user):
+	case !g.canCheckCredentials(g.State(), user):
 		return time.Now().Before(deadlines.unknownUsers)
 	default:
 		return !g.received.Load() && time.Now().Before(deadlines.persistedState)
 	}
 }
 
-// canJudge reports whether s, which may be nil, can tell that a user's credentials are wrong.
-func (g *Guard) canJudge(s *State, user string) bool {
+// canCheckCredentials reports whether s, which may be nil, can tell that a user's credentials are wrong.
+func (g *Guard) canCheckCredentials(s *State, user string) bool {
 	switch {
 	case s == nil:
 		return false

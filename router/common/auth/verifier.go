@@ -55,10 +55,10 @@ func CheckPassword(password string) error {
 var errPasswordCharacter = errors.New("the password contains a character that SASL does not allow, such as a control character")
 
 // NewVerifier returns a verifier of password with a random salt. Its errors are those of CheckPassword.
-func NewVerifier(password string) (*Verifier, error) { return NewVerifierBeside(nil, password) }
+func NewVerifier(password string) (*Verifier, error) { return NewVerifierWithSaltOf(nil, password) }
 
-// NewVerifierBeside is like NewVerifier, but takes the salt and iterations of the user's other verifier, unless that is nil.
-func NewVerifierBeside(other *Verifier, password string) (*Verifier, error) {
+// NewVerifierWithSaltOf is like NewVerifier, but takes the salt and iterations of the user's other verifier, unless that is nil.
+func NewVerifierWithSaltOf(other *Verifier, password string) (*Verifier, error) {
 	if err := CheckPassword(password); err != nil {
 		return nil, err
 	}

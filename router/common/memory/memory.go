@@ -115,4 +115,4 @@ func MaxClients(total int64) (connections, links int) {
 	return bound(10_000, 96<<10), bound(50_000, 18<<10)
 }
 
-func clamp(size, least, most int64) int64 { return min(max(size, least), most) }
+func clamp(size, lower, upper int64) int64 { return min(max(size, lower), upper) }

@@ -270,7 +270,7 @@ func (p *Policy) checkBrokerRules() error {
 // applyBrokerRules overrides the type and distribution of the addresses that have a direct broker rule.
 func (p *Policy) applyBrokerRules() {
 	p.brokered = map[string]BrokerMode{}
-	p.findReturns()
+	p.findReverseBacklogs()
 	for i := range p.BrokerRules {
 		r := &p.BrokerRules[i]
 		if !r.Direct() {
@@ -310,8 +310,8 @@ type Bridge struct {
 	Rule      BrokerRule
 	Direction BrokerMode // BrokerOut or BrokerIn
 	Broker    *Broker    // nil if the rule's broker does not exist
-	// Returns is, for a forwarding rule, the Origin.Returns of its messages.
-	Returns []string
+	// ReverseBacklogs is, for a forwarding rule, the Origin.Returns of its messages.
+	ReverseBacklogs []string
 }
 
 // Directions returns the directions in which the rule moves messages.

@@ -44,16 +44,16 @@ func (r *BrokerRule) Reverses(other *BrokerRule) bool {
 	return Overlap(r.Address, other.Address) || Overlap(r.BrokerAddress, other.BrokerAddress)
 }
 
-// Returns lists the backlogs of the rules that reverse the named one. The policy must be prepared.
-func (p *Policy) Returns(rule string) []string { return p.returns[rule] }
+// ReverseBacklogs lists the backlogs of the rules that reverse the named one. The policy must be prepared.
+func (p *Policy) ReverseBacklogs(rule string) []string { return p.reverseBacklogs[rule] }
 
-func (p *Policy) findReturns() {
-	p.returns = map[string][]string{}
+func (p *Policy) findReverseBacklogs() {
+	p.reverseBacklogs = map[string][]string{}
 	for i := range p.BrokerRules {
 		r := &p.BrokerRules[i]
 		for j := range p.BrokerRules {
 			if other := &p.BrokerRules[j]; r.Reverses(other) {
-				p.returns[r.Name] = append(p.returns[r.Name], other.Backlog())
+				p.reverseBacklogs[r.Name] = append(p.reverseBacklogs[r.Name], other.Backlog())
 			}
 		}
 	}

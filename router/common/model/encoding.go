@@ -30,8 +30,8 @@ func (l Limits) Encode() []byte {
 	for i := range limitFields {
 		b = appendUint(b, limitFields[i].number, *limitFields[i].At(&l))
 	}
-	if l.promptFirstRetry {
-		b = appendUint(b, promptFirstRetryNumber, 1)
+	if l.fastFirstRetry {
+		b = appendUint(b, fastFirstRetryNumber, 1)
 	}
 	return appendUint(b, overflowNumber, uint64(l.Overflow))
 }
@@ -45,8 +45,8 @@ func DecodeLimits(b []byte) (Limits, error) {
 				return fmt.Errorf("unknown overflow %d", n)
 			}
 			l.Overflow = Overflow(n)
-		} else if number == promptFirstRetryNumber {
-			l.promptFirstRetry = n != 0
+		} else if number == fastFirstRetryNumber {
+			l.fastFirstRetry = n != 0
 		} else if i := slices.IndexFunc(limitFields, func(f LimitField) bool { return f.number == number }); i >= 0 {
 			*limitFields[i].At(&l) = n
 		}

@@ -23,7 +23,7 @@ func fill(v reflect.Value, next *uint64) {
 		case reflect.Uint8:
 			f.SetUint(uint64(OverflowSuspend))
 		case reflect.Bool:
-			if f.CanSet() { // a policy cannot set Limits.promptFirstRetry
+			if f.CanSet() { // a policy cannot set Limits.fastFirstRetry
 				f.SetBool(true)
 			}
 		case reflect.String:

@@ -151,7 +151,7 @@ func SubtractCauses(causes *[NumCauses]uint64, n uint64, likely Cause) {
 // GapRange is one part of a Gap. A merged range may hold fewer messages than lie between From and Through.
 type GapRange struct {
 	Version       uint64 // of its last drop
-	Topic         uint64 // the shard's ID for the address
+	Feed          uint64 // the shard's ID for the address
 	From, Through uint64 // positions in the shard, inclusive
 	Messages      uint64
 	Bytes         uint64

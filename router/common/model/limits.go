@@ -48,16 +48,16 @@ type Limits struct {
 	LastValue        uint64
 	PriorityDelivery uint64
 
-	// promptFirstRetry means that RedeliveryDelayMS applies only from the second failure on. It is part of the built-in
+	// fastFirstRetry means that RedeliveryDelayMS applies only from the second failure on. It is part of the built-in
 	// default for a subscription with max-deliveries, and cannot be requested.
-	promptFirstRetry bool
+	fastFirstRetry bool
 }
 
 const dayMS = 24 * 60 * 60 * 1000
 
 // The built-in redelivery delays. With max-deliveries they are longer, or a short outage would use up all attempts.
 const (
-	promptDelayMS     = 10
+	fastRetryDelayMS  = 10
 	limitedDelayMS    = 1000
 	maxLimitedDelayMS = 60_000
 )
@@ -83,7 +83,7 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.MaxAgeMS },
 	},
 	{
-		Name: "max-in-flight", number: 4, Unit: Count, Default: 1000, Cap: 10_000, onlyPaces: true,
+		Name: "max-in-flight", number: 4, Unit: Count, Default: 1000, Cap: 10_000, onlyAffectsTiming: true,
 		Usage: "maximum unacknowledged deliveries per consumer",
 		At:    func(l *Limits) *uint64 { return &l.MaxInFlight },
 	},
@@ -98,17 +98,17 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.AckTimeoutMS },
 	},
 	{
-		Name: "redelivery-delay", number: 140, Unit: Millis, Default: promptDelayMS, Cap: Unlimited, onlyPaces: true,
+		Name: "redelivery-delay", number: 140, Unit: Millis, Default: fastRetryDelayMS, Cap: Unlimited, onlyAffectsTiming: true,
 		Usage: "backoff after a failed delivery, which doubles with each failure",
 		At:    func(l *Limits) *uint64 { return &l.RedeliveryDelayMS },
 	},
 	{
-		Name: "max-redelivery-delay", number: 141, Unit: Millis, Default: 5000, Cap: Unlimited, onlyPaces: true,
+		Name: "max-redelivery-delay", number: 141, Unit: Millis, Default: 5000, Cap: Unlimited, onlyAffectsTiming: true,
 		Usage: "longest backoff, at which redelivery-delay stops doubling",
 		At:    func(l *Limits) *uint64 { return &l.MaxRedeliveryDelayMS },
 	},
 	{
-		Name: "max-active-consumers", number: 130, Unit: Count, Default: Unlimited, Cap: Unlimited, onlyPaces: true,
+		Name: "max-active-consumers", number: 130, Unit: Count, Default: Unlimited, Cap: Unlimited, onlyAffectsTiming: true,
 		Usage: "number of consumers that get messages while the others stand by",
 		At:    func(l *Limits) *uint64 { return &l.MaxActiveConsumers },
 	},
@@ -128,7 +128,7 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.LastValue },
 	},
 	{
-		Name: "priority-delivery", number: 161, Unit: Switch, Default: Off, HasOff: true, onlyPaces: true,
+		Name: "priority-delivery", number: 161, Unit: Switch, Default: Off, HasOff: true, onlyAffectsTiming: true,
 		Usage: "deliver messages with a higher priority first",
 		At:    func(l *Limits) *uint64 { return &l.PriorityDelivery },
 	},
@@ -141,8 +141,8 @@ var limitFields = []LimitField{
 
 // The field numbers, in the binary encoding, of the members that limitFields does not describe.
 const (
-	overflowNumber         = 5
-	promptFirstRetryNumber = 142
+	overflowNumber       = 5
+	fastFirstRetryNumber = 142
 )
 
 // LimitField describes one numeric member of Limits.
@@ -155,8 +155,8 @@ type LimitField struct {
 	HasOff  bool   // it can be Off, and cannot be Unlimited
 	At      func(*Limits) *uint64
 
-	number    protowire.Number // in the binary encoding; never reuse one
-	onlyPaces bool             // it decides when messages are delivered, and neither drops nor fails any
+	number            protowire.Number // in the binary encoding; never reuse one
+	onlyAffectsTiming bool             // it decides when messages are delivered, and neither drops nor fails any
 }
 
 // LimitFields returns the table of numeric limits. The caller must not modify it.
@@ -276,9 +276,9 @@ func (l Limits) RedeliveryDelay(failures uint32) time.Duration {
 	if first == 0 || failures == 0 {
 		return 0
 	}
-	if l.promptFirstRetry {
+	if l.fastFirstRetry {
 		if failures == 1 {
-			return min(duration(promptDelayMS), first)
+			return min(duration(fastRetryDelayMS), first)
 		}
 		failures--
 	}
@@ -324,7 +324,7 @@ func (l Limits) LoweredBy(next Limits) string {
 	for _, f := range limitFields {
 		from := cmp.Or(*f.At(&l), Unlimited)
 		to := cmp.Or(*f.At(&next), Unlimited)
-		if f.IsStricter(to, from) && !f.onlyPaces {
+		if f.IsStricter(to, from) && !f.onlyAffectsTiming {
 			lowered = append(lowered, fmt.Sprintf("%s from %s to %s", f.Name, f.Format(from), f.Format(to)))
 		}
 	}

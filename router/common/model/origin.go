@@ -56,8 +56,8 @@ type Origin struct {
 	Backlog Digest
 	// Patterns cover the addresses of the rule to which its user may forward.
 	Patterns []string
-	// Returns names the subscriptions that forward to where the message comes from, and will therefore skip it.
-	Returns []string
+	// ReverseBacklogs names the subscriptions that forward to where the message comes from, and will therefore skip it.
+	ReverseBacklogs []string
 }
 
 // Bytes returns the approximate memory of o, which is more than its encoding takes. o may be nil.
@@ -67,7 +67,7 @@ func (o *Origin) Bytes() int {
 	}
 	const structBytes, stringBytes = 192, 16
 	n := structBytes
-	for _, list := range [...][]string{o.Patterns, o.Returns} {
+	for _, list := range [...][]string{o.Patterns, o.ReverseBacklogs} {
 		for _, s := range list {
 			n += stringBytes + len(s)
 		}

@@ -27,7 +27,7 @@ type Policy struct {
 	deadLetterQueues *PatternMap[string] // each dead-letter address, under the pattern of its queues
 	deadLetterRules  []*Rule             // those with a dead-letter address
 	brokered         map[string]BrokerMode
-	returns          map[string][]string // see Returns
+	reverseBacklogs  map[string][]string // see Returns
 }
 
 // Rule configures the addresses that match Pattern. Zero fields are unset. The table in fields.go describes each field.

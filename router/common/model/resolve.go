@@ -95,7 +95,7 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 
 	effective = requested.Or(defaults)
 	if min(effective.MaxDeliveries, caps.MaxDeliveries) != Unlimited {
-		effective.spreadRetries(requested.Or(chosen), caps)
+		effective.applyDefaultBackoff(requested.Or(chosen), caps)
 	}
 	for _, f := range limitFields {
 		if !f.HasCap() {
@@ -246,12 +246,12 @@ func (r *Rule) relaxDefaults(defaults Limits) {
 	for _, f := range limitFields {
 		value := *f.At(&defaults)
 		// Pacing drops nothing, so a chosen value such as max-active-consumers: 1 need not compete with the built-in one.
-		if !f.onlyPaces {
+		if !f.onlyAffectsTiming {
 			value = cmp.Or(value, f.Default)
 		}
 		combined := f.At(&r.Defaults)
 		switch {
-		case f.onlyPaces:
+		case f.onlyAffectsTiming:
 			*combined = max(*combined, value)
 		case *combined == 0 || f.IsStricter(*combined, value):
 			// A switch that drops messages, such as last-value, stays on only if it is on for every element.
@@ -267,12 +267,12 @@ func (r *Rule) lowerCaps(caps Limits) {
 	}
 }
 
-// spreadRetries gives l the built-in redelivery delays for max-deliveries, except where someone has chosen others.
-func (l *Limits) spreadRetries(chosen, caps Limits) {
+// applyDefaultBackoff gives l the built-in redelivery delays for max-deliveries, except where someone has chosen others.
+func (l *Limits) applyDefaultBackoff(chosen, caps Limits) {
 	l.MaxRedeliveryDelayMS = cmp.Or(chosen.MaxRedeliveryDelayMS, maxLimitedDelayMS)
 	if chosen.RedeliveryDelayMS == 0 {
 		l.RedeliveryDelayMS = min(limitedDelayMS, l.MaxRedeliveryDelayMS, caps.MaxRedeliveryDelayMS)
-		l.promptFirstRetry = true
+		l.fastFirstRetry = true
 	}
 }
 

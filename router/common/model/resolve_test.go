@@ -49,7 +49,7 @@ func TestResolve(t *testing.T) {
 		{"a default above the cap is lowered silently", "tiny", Limits{}, builtin(func(l *Limits) { l.MaxMessages = 10 }), ""},
 		{"delivery limits by default", "jobs", Limits{}, builtin(func(l *Limits) {
 			l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = 5, hour, 2*hour
-			l.RedeliveryDelayMS, l.MaxRedeliveryDelayMS, l.promptFirstRetry = 1000, 60_000, true
+			l.RedeliveryDelayMS, l.MaxRedeliveryDelayMS, l.fastFirstRetry = 1000, 60_000, true
 		}), ""},
 		{"delivery limits as requested", "jobs", Limits{MaxDeliveries: Unlimited, AckTimeoutMS: 4 * hour, ExpiresAfterMS: Unlimited},
 			builtin(func(l *Limits) { l.AckTimeoutMS, l.ExpiresAfterMS = 3*hour, 2*hour }), "ack-timeout expires-after"},
@@ -164,7 +164,7 @@ func TestG16LimitedAttemptsOutlastAShortOutage(t *testing.T) {
 	}
 }
 
-func TestLoweredByLeavesOutLimitsThatOnlyPace(t *testing.T) {
+func TestLoweredByLeavesOutLimitsThatOnlyAffectTiming(t *testing.T) {
 	next := Limits{MaxDeliveries: 5, MaxInFlight: 1, MaxActiveConsumers: 1, RedeliveryDelayMS: 1, MaxRedeliveryDelayMS: 1}
 	if got, want := (Limits{}).LoweredBy(next), "max-deliveries from none to 5"; got != want {
 		t.Errorf("got %q, want %q", got, want)

@@ -18,8 +18,8 @@ type GapReport struct {
 	Mark    GapMark
 	Address string
 	Shard   uint32
-	// Unknown is the number of partitioned routers that have not yet reported how many publishes bypassed the subscription.
-	Unknown uint64
+	// PendingNodes is the number of partitioned routers that have not yet reported how many publishes bypassed the subscription.
+	PendingNodes uint64
 }
 
 // Annotation returns the value of the delivery's gap annotation.
@@ -48,8 +48,8 @@ func (g *GapReport) Annotation() amqp.Map {
 	if isUpperBound {
 		m = append(m, amqp.MapEntry{Key: "upper-bound", Value: true})
 	}
-	if g.Unknown > 0 {
-		m = append(m, amqp.MapEntry{Key: "partitioned-unknown", Value: g.Unknown})
+	if g.PendingNodes > 0 {
+		m = append(m, amqp.MapEntry{Key: "partitioned-unknown", Value: g.PendingNodes})
 	}
 	if g.UnknownCause != 0 {
 		m = append(m, amqp.MapEntry{Key: "unknown-cause", Value: g.UnknownCause.String()})
@@ -114,8 +114,8 @@ func (r *ReportedGaps) replace(first, end int, with ...GapSpan) {
 	}
 }
 
-// Fresh returns the parts of a span that have not been reported, in order.
-func (r *ReportedGaps) Fresh(span GapSpan) (parts []GapSpan) {
+// UnreportedParts returns the parts of a span that have not been reported, in order.
+func (r *ReportedGaps) UnreportedParts(span GapSpan) (parts []GapSpan) {
 	for _, s := range r.Spans {
 		if before := (GapSpan{span.After, min(s.After, span.Through)}); before.After < before.Through {
 			parts = append(parts, before)

@@ -49,8 +49,8 @@ func Queue(address string) amqp.Attach {
 	}}
 }
 
-// Selecting returns a with a JMS selector on its source.
-func Selecting(a amqp.Attach, selector string) amqp.Attach {
+// WithSelector returns a with a JMS selector on its source.
+func WithSelector(a amqp.Attach, selector string) amqp.Attach {
 	source := *a.Source
 	source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
 	a.Source = &source

@@ -29,20 +29,20 @@ type balancer struct {
 	address  *table.Address
 	balanced bool
 
-	mu           sync.Mutex
-	closed       bool                      // the address's distribution has changed
-	waiting      backlog                   // messages from local publishers
-	lastSeq      uint64                    // numbers them in order of arrival
-	unsettled    map[delivery.Receiver]int // copies without an outcome, by receiver
-	next         int                       // round-robin position among the local consumers
-	turns        turns
-	sites        []site // scratch buffer of sitesLocked
-	ready        readySet
-	publishers   map[table.Publisher]struct{}
-	remotes      map[delivery.Receiver]*remoteState // other routers as consumers of local messages
-	requests     map[string]pendingRequest          // other routers with messages for local consumers
-	reservations map[string]reservation             // local credit that was granted to other routers
-	drains       map[*subscriber.Subscriber]uint32  // consumers whose drain waits for the reservations to end, with Link.Flows
+	mu            sync.Mutex
+	closed        bool                      // the address's distribution has changed
+	waiting       backlog                   // messages from local publishers
+	lastSeq       uint64                    // numbers them in order of arrival
+	unsettled     map[delivery.Receiver]int // copies without an outcome, by receiver
+	next          int                       // round-robin position among the local consumers
+	fairScheduler fairScheduler
+	destinations  []destination // scratch buffer of destinationsLocked
+	ready         readySet
+	publishers    map[table.Publisher]struct{}
+	remotes       map[delivery.Receiver]*remoteState // other routers as consumers of local messages
+	requests      map[string]pendingRequest          // other routers with messages for local consumers
+	reservations  map[string]reservation             // local credit that was granted to other routers
+	drains        map[*subscriber.Subscriber]uint32  // consumers whose drain waits for the reservations to end, with Link.Flows
 }
 
 // NewBalancer returns the balancer of an address, or nil unless its distribution is Closest or Balanced.
@@ -52,10 +52,10 @@ func (g *Group) NewBalancer(a *table.Address, d store.Distribution) table.Balanc
 	}
 	return &balancer{
 		group: g, address: a, balanced: d == store.Balanced, unsettled: map[delivery.Receiver]int{},
-		ready:      readySet{index: map[delivery.Receiver]int{}},
-		turns:      turns{due: map[delivery.Receiver]float64{}},
-		publishers: map[table.Publisher]struct{}{},
-		remotes:    map[delivery.Receiver]*remoteState{}, requests: map[string]pendingRequest{},
+		ready:         readySet{index: map[delivery.Receiver]int{}},
+		fairScheduler: fairScheduler{due: map[delivery.Receiver]float64{}},
+		publishers:    map[table.Publisher]struct{}{},
+		remotes:       map[delivery.Receiver]*remoteState{}, requests: map[string]pendingRequest{},
 		reservations: map[string]reservation{}, drains: map[*subscriber.Subscriber]uint32{},
 	}
 }
@@ -174,33 +174,35 @@ func (bl *balancer) Offer(d *delivery.Delivery, b *endpoint.Batch) {
 // message. localOnly excludes other routers.
 func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint.Batch) bool {
 	for {
-		taker, again := bl.trySitesLocked(bl.sitesLocked(localOnly), d, b)
+		chosen, again := bl.tryDestinationsLocked(bl.destinationsLocked(localOnly), d, b)
 		if again {
 			// The ready set has shrunk, so the candidates are chosen again. Each round removes one, so this ends.
 			continue
 		}
-		if taker == nil {
+		if chosen == nil {
 			return false
 		}
-		if taker.peer == nil {
+		if chosen.peer == nil {
 			bl.next++
 		}
 		if !localOnly { // otherwise the sending router has chosen the site, and counts the turn
-			bl.turns.take(*taker)
+			bl.fairScheduler.take(*chosen)
 		}
 		return true
 	}
 }
 
-// trySitesLocked is one attempt of sendLocked. It returns the site that took the message, if any. again reports that a
+// tryDestinationsLocked is one attempt of sendLocked. It returns the site that took the message, if any. again reports that a
 // candidate has left the ready set. A site is this router or a peer.
-func (bl *balancer) trySitesLocked(sites []site, d *delivery.Delivery, b *endpoint.Batch) (taker *site, again bool) {
+func (bl *balancer) tryDestinationsLocked(
+	destinations []destination, d *delivery.Delivery, b *endpoint.Batch,
+) (chosen *destination, again bool) {
 	// Each pass tries the candidates with one score, and finds the next higher score on the way.
 	for score := 0; ; {
 		awaiting := false // a router with this score may still grant credit
 		nextScore := -1   // the next higher score
-		for i := range sites {
-			for q, location := range bl.candidatesLocked(sites[i]) {
+		for i := range destinations {
+			for q, location := range bl.candidatesLocked(destinations[i]) {
 				switch n := bl.scoreLocked(q, location); {
 				case n < score:
 					// An earlier pass has tried this candidate.
@@ -209,7 +211,7 @@ func (bl *balancer) trySitesLocked(sites []site, d *delivery.Delivery, b *endpoi
 						nextScore = n
 					}
 				case bl.trySendLocked(q, d, b):
-					return &sites[i], false
+					return &destinations[i], false
 				case !isRemote(q):
 					// trySendLocked has removed q from the ready set, which invalidates the iteration.
 					return nil, true
@@ -242,7 +244,7 @@ func (bl *balancer) scoreLocked(q delivery.Receiver, at table.Location) int {
 func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *endpoint.Batch) bool {
 	targets := bl.address.Targets()
 	switch {
-	case !isRemote(q) && targets.LocalYields:
+	case !isRemote(q) && targets.SkipLocal:
 		// This router is leaving, and another one has consumers.
 		bl.ready.remove(q)
 		return false
@@ -250,12 +252,12 @@ func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *
 		// That router is no longer a target, for example because it is leaving or has lost its consumers. A late
 		// outcome or grant from it can still lead here.
 		return false
-	case isRemote(q) && !bl.mayLendLocked(q):
+	case isRemote(q) && !bl.maySendRemoteLocked(q):
 		return false
 	}
 	bl.unsettled[q]++ // before sending, since the outcome may arrive at once
 	if isRemote(q) {
-		bl.lendLocked(q, d)
+		bl.beginTentativeLocked(q, d)
 	}
 	sent, unsettled := q.TrySend(d, b)
 	if !unsettled {
@@ -274,7 +276,7 @@ func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *
 // finishLocked accounts for a copy that has ended and will not come back.
 func (bl *balancer) finishLocked(q delivery.Receiver, d *delivery.Delivery) {
 	bl.decUnsettledLocked(q)
-	bl.releaseLoanLocked(q, d)
+	bl.releaseTentativeLocked(q, d)
 }
 
 func (bl *balancer) decUnsettledLocked(q delivery.Receiver) {
@@ -296,12 +298,12 @@ func (bl *balancer) Finished(q delivery.Receiver, d *delivery.Delivery, b *endpo
 func (bl *balancer) Credit(q delivery.Receiver, b *endpoint.Batch) { bl.feed(q, !isRemote(q), b) }
 
 // feed implements Credit, and reports whether q has refused a message. enters adds q to the ready set.
-func (bl *balancer) feed(q delivery.Receiver, enters bool, b *endpoint.Batch) (full bool) {
+func (bl *balancer) feed(q delivery.Receiver, addsToReadySet bool, b *endpoint.Batch) (full bool) {
 	for {
 		bl.mu.Lock()
 		// A late outcome must not bring back a consumer that has left.
 		consumer, _ := q.(*subscriber.Subscriber)
-		if _, ready := bl.ready.index[q]; enters && !ready && consumer.Capacity(1) > 0 {
+		if _, ready := bl.ready.index[q]; addsToReadySet && !ready && consumer.Capacity(1) > 0 {
 			bl.ready.add(consumer)
 		}
 		if !isRemote(q) {
@@ -329,8 +331,8 @@ func (bl *balancer) feed(q delivery.Receiver, enters bool, b *endpoint.Batch) (f
 func (bl *balancer) ConsumersChanged() {
 	bl.mu.Lock()
 	bl.pruneLocked()
-	if yields := bl.address.Targets().LocalYields; yields != bl.ready.yields {
-		bl.ready.yields = yields
+	if skipsLocal := bl.address.Targets().SkipLocal; skipsLocal != bl.ready.skipsLocal {
+		bl.ready.skipsLocal = skipsLocal
 		bl.ready.filledAt = 0 // the consumers that were removed must not wait for the next tick
 	}
 	publishers := slices.Collect(maps.Keys(bl.publishers))
@@ -404,11 +406,11 @@ func (bl *balancer) Close() {
 	bl.completeDrains()
 }
 
-// IsLent reports whether d's copy is at another node that may send it back.
-func (bl *balancer) IsLent(d *delivery.Delivery) bool {
+// IsTentative reports whether d's copy is at another node that may send it back.
+func (bl *balancer) IsTentative(d *delivery.Delivery) bool {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
-	return d.Lent
+	return d.Tentative
 }
 
 // Discard removes d from the messages that wait for a consumer.

@@ -21,10 +21,10 @@ const maxCandidates = 64
 
 // readySet holds the local consumers that may be able to take a message.
 type readySet struct {
-	list     []*subscriber.Subscriber
-	index    map[delivery.Receiver]int // into list
-	filledAt int64                     // Group.ticks plus 1 when all consumers last entered
-	yields   bool                      // the last Targets.LocalYields
+	list       []*subscriber.Subscriber
+	index      map[delivery.Receiver]int // into list
+	filledAt   int64                     // Group.ticks plus 1 when all consumers last entered
+	skipsLocal bool                      // the last Targets.SkipLocal
 }
 
 func (s *readySet) add(q *subscriber.Subscriber) {
@@ -79,28 +79,28 @@ func (bl *balancer) ConsumerLeft(q *subscriber.Subscriber) {
 	delete(bl.drains, q)
 }
 
-// sitesLocked returns the sites that may get a message, in the order of their turns. The result is valid until the next
+// destinationsLocked returns the sites that may get a message, in the order of their turns. The result is valid until the next
 // call.
-func (bl *balancer) sitesLocked(localOnly bool) []site {
+func (bl *balancer) destinationsLocked(localOnly bool) []destination {
 	bl.refillLocked()
-	sites := bl.sites[:0]
+	destinations := bl.destinations[:0]
 	// Reserved credit is closed to local publishers, but a message from another router may use it.
 	if localOnly || !bl.allReservedLocked() {
-		sites = append(sites, site{location: table.Location{Consumers: max(len(bl.ready.list), 1)}})
+		destinations = append(destinations, destination{location: table.Location{Consumers: max(len(bl.ready.list), 1)}})
 	}
 	if targets := bl.address.Targets(); !localOnly {
 		for i, q := range targets.Peers {
-			sites = append(sites, site{peer: q, location: targets.Locations[i]})
+			destinations = append(destinations, destination{peer: q, location: targets.Locations[i]})
 		}
-		bl.turns.sort(sites)
+		bl.fairScheduler.sort(destinations)
 	}
-	bl.sites = sites
-	return sites
+	bl.destinations = destinations
+	return destinations
 }
 
 // candidatesLocked iterates over the receivers of a site that are compared for one message. The loop must end when the ready
 // set changes.
-func (bl *balancer) candidatesLocked(s site) iter.Seq2[delivery.Receiver, table.Location] {
+func (bl *balancer) candidatesLocked(s destination) iter.Seq2[delivery.Receiver, table.Location] {
 	return func(yield func(delivery.Receiver, table.Location) bool) {
 		if s.peer != nil {
 			yield(s.peer, s.location)

@@ -47,12 +47,12 @@ func indexOf(peers []*neighbor.Link, q delivery.Receiver) int {
 
 // remoteState is what a balancer knows about the consumers at another router.
 type remoteState struct {
-	credit      int       // granted and not yet used
-	lent        int       // messages that may still come back
-	requestedAt time.Time // time of the outstanding request; zero if there is none
-	requested   int       // messages that were waiting then
-	awaitLoans  bool      // the grant arrived during loans; to keep order, sending waits until they have ended
-	full        bool      // its consumers take nothing: a message came back, or a request timed out
+	credit          int       // granted and not yet used
+	tentative       int       // messages that may still come back
+	requestedAt     time.Time // time of the outstanding request; zero if there is none
+	requested       int       // messages that were waiting then
+	awaitsTentative bool      // the grant arrived during loans; to keep order, sending waits until they have ended
+	full            bool      // its consumers take nothing: a message came back, or a request timed out
 }
 
 // NearTimeout is how long a closest address waits for a nearer router to grant credit before it uses a farther one. A
@@ -99,20 +99,20 @@ type reservation struct {
 	since  time.Time
 }
 
-// mayLendLocked reports whether another message may be sent to q's router. If it lacks credit, it requests some.
-func (bl *balancer) mayLendLocked(q delivery.Receiver) bool {
+// maySendRemoteLocked reports whether another message may be sent to q's router. If it lacks credit, it requests some.
+func (bl *balancer) maySendRemoteLocked(q delivery.Receiver) bool {
 	remote := bl.remotes[q]
 	if remote == nil {
 		remote = &remoteState{}
 		bl.remotes[q] = remote
 	}
 	switch {
-	case remote.awaitLoans:
+	case remote.awaitsTentative:
 		// An earlier message may still come back, and this one would overtake it.
 		return false
 	case remote.credit > 0:
 		return true
-	case remote.requestedAt.IsZero() && remote.lent == 0:
+	case remote.requestedAt.IsZero() && remote.tentative == 0:
 		// Nothing is outstanding, so one message goes as a probe. That saves the round trip of a request.
 		return true
 	}
@@ -135,34 +135,34 @@ func (bl *balancer) requestCreditLocked(q delivery.Receiver, remote *remoteState
 	bl.group.peers.RequestCredit(q.(*neighbor.Link).Node, bl.address.Name, s)
 }
 
-// lendLocked records that d is being sent to another router, and retains its bytes.
-func (bl *balancer) lendLocked(q delivery.Receiver, d *delivery.Delivery) {
+// beginTentativeLocked records that d is being sent to another router, and retains its bytes.
+func (bl *balancer) beginTentativeLocked(q delivery.Receiver, d *delivery.Delivery) {
 	d.Retain()
-	d.Lent = true
+	d.Tentative = true
 	remote := bl.remotes[q]
-	remote.lent++
+	remote.tentative++
 	remote.credit = max(remote.credit-1, 0)
 }
 
-// releaseLoanLocked ends the loan of a message that will not come back.
-func (bl *balancer) releaseLoanLocked(q delivery.Receiver, d *delivery.Delivery) {
-	if d.Lent {
-		bl.endLoanLocked(q, d)
+// releaseTentativeLocked ends the loan of a message that will not come back.
+func (bl *balancer) releaseTentativeLocked(q delivery.Receiver, d *delivery.Delivery) {
+	if d.Tentative {
+		bl.endTentativeLocked(q, d)
 		d.Release()
 	}
 }
 
-// endLoanLocked ends the loan of d. It returns false if sending to q was waiting only for that.
-func (bl *balancer) endLoanLocked(q delivery.Receiver, d *delivery.Delivery) (wait bool) {
-	d.Lent = false
+// endTentativeLocked ends the loan of d. It returns false if sending to q was waiting only for that.
+func (bl *balancer) endTentativeLocked(q delivery.Receiver, d *delivery.Delivery) (wait bool) {
+	d.Tentative = false
 	remote := bl.remotes[q]
 	if remote == nil {
 		return true
 	}
-	remote.lent--
+	remote.tentative--
 	// The end of the last loan unblocks a grant that arrived during the loans.
-	wait = !remote.awaitLoans || remote.lent > 0
-	remote.awaitLoans = remote.awaitLoans && remote.lent > 0
+	wait = !remote.awaitsTentative || remote.tentative > 0
+	remote.awaitsTentative = remote.awaitsTentative && remote.tentative > 0
 	return wait
 }
 
@@ -170,8 +170,8 @@ func (bl *balancer) endLoanLocked(q delivery.Receiver, d *delivery.Delivery) (wa
 func (bl *balancer) Placed(q delivery.Receiver, d *delivery.Delivery, b *endpoint.Batch) {
 	bl.mu.Lock()
 	next := false
-	if d.Lent {
-		next = !bl.endLoanLocked(q, d)
+	if d.Tentative {
+		next = !bl.endTentativeLocked(q, d)
 		d.Release()
 	}
 	bl.mu.Unlock()
@@ -183,12 +183,12 @@ func (bl *balancer) Placed(q delivery.Receiver, d *delivery.Delivery, b *endpoin
 // TakeBack implements delivery.Balancer. It fails if the loan has ended or the balancer is closed.
 func (bl *balancer) TakeBack(q delivery.Receiver, d *delivery.Delivery) bool {
 	bl.mu.Lock()
-	if !d.Lent || bl.closed {
+	if !d.Tentative || bl.closed {
 		bl.mu.Unlock()
 		return false
 	}
-	bl.endLoanLocked(q, d)   // the loan's reference passes to the backlog
-	bl.decUnsettledLocked(q) // now, because d may be sent elsewhere as soon as it is queued
+	bl.endTentativeLocked(q, d) // the loan's reference passes to the backlog
+	bl.decUnsettledLocked(q)    // now, because d may be sent elsewhere as soon as it is queued
 	d.AddPart()
 	bl.waiting.putBack(d)
 	if remote := bl.remotes[q]; remote != nil {
@@ -215,7 +215,7 @@ func (bl *balancer) HandleGrant(q delivery.Receiver, credit int) {
 	remote.credit = credit
 	remote.requestedAt = time.Time{}
 	remote.requested = 0
-	remote.awaitLoans = remote.lent > 0
+	remote.awaitsTentative = remote.tentative > 0
 	remote.full = false
 	bl.mu.Unlock()
 	bl.Credit(q, nil)
@@ -231,16 +231,16 @@ func (bl *balancer) HandleGrant(q delivery.Receiver, credit int) {
 // pruneLocked drops the state of the routers that have left.
 func (bl *balancer) pruneLocked() {
 	queues := bl.address.Targets().Peers
-	bl.turns.prune(queues)
+	bl.fairScheduler.prune(queues)
 	for q, remote := range bl.remotes {
 		if indexOf(queues, q) >= 0 {
 			continue
 		}
 		remote.credit = 0
 		remote.requestedAt = time.Time{}
-		remote.awaitLoans = false
+		remote.awaitsTentative = false
 		// The state stays while messages are lent, because it counts them.
-		if remote.lent == 0 {
+		if remote.tentative == 0 {
 			delete(bl.remotes, q)
 		}
 	}
@@ -330,9 +330,9 @@ func (bl *balancer) allReservedLocked() bool { return len(bl.reservations) > 0 &
 // reservations.
 func (bl *balancer) freeLocked() (free int) {
 	bl.refillLocked()
-	yields := bl.address.Targets().LocalYields
+	skipsLocal := bl.address.Targets().SkipLocal
 	// The loop runs backwards, because remove moves the last consumer into the freed place.
-	for i := len(bl.ready.list) - 1; i >= 0 && free < maxGrant && !yields; i-- {
+	for i := len(bl.ready.list) - 1; i >= 0 && free < maxGrant && !skipsLocal; i-- {
 		q := bl.ready.list[i]
 		capacity := q.Capacity(maxGrant - free)
 		if capacity == 0 {

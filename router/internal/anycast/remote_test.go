@@ -14,8 +14,8 @@ import (
 // A job returned by a node that has since been forgotten is queued again.
 func TestJobReturnsFromForgottenNode(t *testing.T) {
 	x, q := newTestBalancer("forgotten")
-	x.unsettled[q], x.remotes[q] = 1, &remoteState{lent: 1}
-	d := &delivery.Delivery{Lent: true, Seq: 1}
+	x.unsettled[q], x.remotes[q] = 1, &remoteState{tentative: 1}
+	d := &delivery.Delivery{Tentative: true, Seq: 1}
 	d.Assign(x)
 	q.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
 	if x.waiting.len() != 1 {
@@ -27,12 +27,12 @@ func TestJobReturnsFromForgottenNode(t *testing.T) {
 // old node.
 func TestReturnedJobIsCountedOnce(t *testing.T) {
 	x, q := newTestBalancer("elsewhere")
-	x.unsettled[q], x.remotes[q] = 2, &remoteState{lent: 2, requestedAt: time.Now()}
-	d := &delivery.Delivery{Lent: true, Seq: 1}
+	x.unsettled[q], x.remotes[q] = 2, &remoteState{tentative: 2, requestedAt: time.Now()}
+	d := &delivery.Delivery{Tentative: true, Seq: 1}
 	d.Assign(x)
 	q.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
-	if x.unsettled[q] != 1 || x.remotes[q].lent != 1 || d.Lent || x.waiting.len() != 1 {
-		t.Errorf("got %d unsettled, %d lent and %d waiting, want 1 each", x.unsettled[q], x.remotes[q].lent, x.waiting.len())
+	if x.unsettled[q] != 1 || x.remotes[q].tentative != 1 || d.Tentative || x.waiting.len() != 1 {
+		t.Errorf("got %d unsettled, %d lent and %d waiting, want 1 each", x.unsettled[q], x.remotes[q].tentative, x.waiting.len())
 	}
 }
 

@@ -5,7 +5,7 @@ package anycast
 // TestingState is a snapshot of a balancer.
 type TestingState struct {
 	// Unsettled and Lent count the messages that have no outcome, and those that may come back.
-	Unsettled, Lent int
+	Unsettled, Tentative int
 	// Ready counts the local consumers that are considered for the next message.
 	Ready int
 	// Credit holds the unused credit from each other router.
@@ -21,7 +21,7 @@ func (bl *balancer) TestingState() TestingState {
 		s.Unsettled += n
 	}
 	for _, remote := range bl.remotes {
-		s.Lent += remote.lent
+		s.Tentative += remote.tentative
 		s.Credit = append(s.Credit, remote.credit)
 	}
 	return s

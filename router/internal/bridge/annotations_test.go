@@ -47,7 +47,7 @@ func TestOnlyAGroupIDThatWasSetAtRabbitMQIsMarkedAsAnAppID(t *testing.T) {
 		{"published at RabbitMQ", true, model.BrokerIn, nil, "shop"},
 		{"published at another broker", false, model.BrokerIn, nil, nil},
 		{"on its way to RabbitMQ", true, model.BrokerOut, nil, nil},
-		{"back from RabbitMQ", true, model.BrokerIn, amqp.Map{{Key: annotationTrace, Value: moved + "0123456789abcdef"}}, nil},
+		{"back from RabbitMQ", true, model.BrokerIn, amqp.Map{{Key: annotationTrace, Value: traceMoved + "0123456789abcdef"}}, nil},
 	} {
 		m := amqp.Message{MessageAnnotations: c.annotations, Properties: &amqp.Properties{GroupID: "shop"}, Value: "body"}
 		spec := &model.Bridge{Direction: c.direction, Broker: &model.Broker{}}

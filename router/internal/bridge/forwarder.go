@@ -80,9 +80,9 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	if toTarget {
 		a.Properties = map[amqp.Symbol]any{
 			// A broker's URL may come to name another hub, whose subscriptions have the same IDs.
-			wire.PropForwardSource:  f.spec.Broker.ID + " " + f.source.cluster + f.alias,
-			wire.PropForwardPattern: f.target.pattern,
-			wire.PropForwardReturns: strings.Join(f.spec.Returns, "\n"),
+			wire.PropForwardSource:          f.spec.Broker.ID + " " + f.source.cluster + f.alias,
+			wire.PropForwardPattern:         f.target.pattern,
+			wire.PropForwardReverseBacklogs: strings.Join(f.spec.ReverseBacklogs, "\n"),
 		}
 		return a
 	}
@@ -126,7 +126,7 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	m.address = f.target.prefix + bare
 	m.stamp = stamp
 
-	via := clustersLeft(&s, address)
+	via := visitedClusters(&s, address)
 	if slices.Contains(via, f.target.cluster) {
 		return nil, nil, echo, nil
 	}
@@ -152,9 +152,9 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	return head, s.Tail(), notLooped, nil
 }
 
-// clustersLeft returns the clusters in a message's wire.AnnotationVia, which begins with a hash of the address that the
+// visitedClusters returns the clusters in a message's wire.AnnotationVia, which begins with a hash of the address that the
 // message was forwarded to. At any other address it is a dead letter, which is news to those clusters.
-func clustersLeft(s *amqp.Sections, address string) []string {
+func visitedClusters(s *amqp.Sections, address string) []string {
 	entries := strings.Fields(annotationText(s, wire.AnnotationVia))
 	if len(entries) == 0 || entries[0] != shortHash(address) {
 		return nil
@@ -195,7 +195,7 @@ func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 	if rejection, _ := state.(amqp.Rejected); rejection.Error != nil {
 		reason = rejection.Error.Description
 		switch code := rejection.Error.Info["reason"]; {
-		case isRefusedForGood(rejection.Error):
+		case isRejectedPermanently(rejection.Error):
 			return decision{outcome: state, problem: fmt.Sprintf("a message to %q cannot be forwarded, and is rejected: %s", address, reason)}
 		case code == model.ReasonOutOfOrder.String():
 			// The refusal of an earlier message has the cause.
@@ -210,8 +210,8 @@ func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 	return decision{outcome: amqp.Released{}, pause: true, problem: fmt.Sprintf("the rule waits at a message to %q: %s", address, reason)}
 }
 
-// isRefusedForGood reports whether the target's rejection concerns one message or address, and waiting would not end it.
-func isRefusedForGood(err *amqp.Error) bool {
+// isRejectedPermanently reports whether the target's rejection concerns one message or address, and waiting would not end it.
+func isRejectedPermanently(err *amqp.Error) bool {
 	isBadAddress := err.Condition == amqp.ErrCondNotAllowed || err.Condition == amqp.ErrCondResourceDeleted
 	return isPermanent(err) || isBadAddress || isSubscribersRejection(err)
 }

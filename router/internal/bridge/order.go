@@ -48,21 +48,21 @@ func (c chains) remove(m *message) {
 }
 
 // isRewinding reports whether a forwarding rule has messages that it has yet to release.
-func (r *relay) isRewinding() bool { return r.forwarder != nil && len(r.returns) > 0 }
+func (r *relay) isRewinding() bool { return r.forwarder != nil && len(r.deferredOutcomes) > 0 }
 
 // rewindLocked keeps a message for the end of a rewind, which it begins if necessary.
 func (r *relay) rewindLocked(m *message, b *endpoint.Batch) {
 	if !r.isRewinding() {
 		r.draining = r.source.Drain(b)
 	}
-	r.returns = append(r.returns, deferredOutcome{m.ref, amqp.Released{}})
+	r.deferredOutcomes = append(r.deferredOutcomes, deferredOutcome{m.ref, amqp.Released{}})
 }
 
 // finishRewindLocked ends a rewind once no message is on its way from the source or to the target.
 func (r *relay) finishRewindLocked() {
 	// A relay that stops has revoked its credit, but may still get messages.
 	sourceIsQuiet := r.credit == 0 && !r.draining && r.stopped == nil
-	if r.isRewinding() && sourceIsQuiet && r.unsettled == len(r.returns) {
+	if r.isRewinding() && sourceIsQuiet && r.unsettled == len(r.deferredOutcomes) {
 		r.sendReturnsLocked()
 		clear(r.forwarder.chains)
 		r.window = 1

@@ -36,18 +36,18 @@ type relay struct {
 
 	forwarder *forwarder // nil unless the rule forwards
 
-	mu        sync.Mutex
-	source    *endpoint.Receiver // nil until attached, as is target
-	target    *endpoint.Sender
-	flowing   bool       // the source may get credit; false while nothing would receive its messages, and when stopping
-	credit    int        // given to the source and not yet used
-	draining  bool       // a rewind waits for the source to return that credit
-	window    int        // bounds credit plus unsettled; see adjustWindowLocked
-	unsettled int        // received, and not yet settled at the source
-	queue     []*message // to be sent or sent again, in the order received
-	lastSeq   uint64
-	returns   []deferredOutcome // count as unsettled
-	parked    int               // unsettled messages that the target can never take; closing the connection returns them
+	mu               sync.Mutex
+	source           *endpoint.Receiver // nil until attached, as is target
+	target           *endpoint.Sender
+	flowing          bool       // the source may get credit; false while nothing would receive its messages, and when stopping
+	credit           int        // given to the source and not yet used
+	draining         bool       // a rewind waits for the source to return that credit
+	window           int        // bounds credit plus unsettled; see adjustWindowLocked
+	unsettled        int        // received, and not yet settled at the source
+	queue            []*message // to be sent or sent again, in the order received
+	lastSeq          uint64
+	deferredOutcomes []deferredOutcome // count as unsettled
+	parked           int               // unsettled messages that the target can never take; closing the connection returns them
 
 	notifier notifier
 
@@ -217,15 +217,15 @@ func (r *relay) sendReturns() {
 
 func (r *relay) sendReturnsLocked() {
 	source := r.source.Remote().Source
-	for _, o := range r.returns {
+	for _, o := range r.deferredOutcomes {
 		// RabbitMQ 3.10 closes the connection on an outcome that it has not listed (3.5.3).
 		if source != nil && len(source.Outcomes) > 0 && !slices.Contains(source.Outcomes, amqp.OutcomeModified) {
 			o.state = amqp.Released{}
 		}
 		r.source.Settle(o.ref, o.state, nil)
 	}
-	r.unsettled -= len(r.returns)
-	r.returns = nil
+	r.unsettled -= len(r.deferredOutcomes)
+	r.deferredOutcomes = nil
 }
 
 // drained records that the source has returned its credit.
@@ -343,7 +343,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	}
 	r.stats.update(func(s *Status) { s.Unsettled = r.unsettled })
 	// Deferred returns and parked messages wait for no outcome, so they do not hold up a stop.
-	awaitsOutcomes := r.unsettled != len(r.returns)+r.parked
+	awaitsOutcomes := r.unsettled != len(r.deferredOutcomes)+r.parked
 	if r.stopped != nil && r.credit == 0 && !awaitsOutcomes {
 		r.done = true
 		close(r.stopped)
@@ -485,7 +485,7 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 		}
 		if r.hasForeignSource() {
 			// The broker would redeliver the message at once; see deferredOutcome.
-			r.returns = append(r.returns, deferredOutcome{m.ref, state})
+			r.deferredOutcomes = append(r.deferredOutcomes, deferredOutcome{m.ref, state})
 			return
 		}
 	}

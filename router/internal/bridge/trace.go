@@ -23,9 +23,9 @@ const annotationTrace amqp.Symbol = "x-opt-bridge-trace"
 
 // Kinds of entries.
 const (
-	cameIn = "i" // came from the broker
-	copied = "c" // went to the broker from a subscription, so the address's other subscribers have it
-	moved  = "m" // went to the broker as the only copy
+	traceFromBroker = "i" // came from the broker
+	traceCopied     = "c" // went to the broker from a subscription, so the address's other subscribers have it
+	traceMoved      = "m" // went to the broker as the only copy
 )
 
 const (
@@ -117,27 +117,27 @@ func (t trace) hash(s *amqp.Sections) string {
 func (t trace) next(entries []string, hash string) ([]string, loop) {
 	rule := &t.spec.Rule
 	has := func(kind string) bool { return slices.Contains(entries, kind+hash) }
-	kind := moved
+	kind := traceMoved
 	switch in := t.spec.Direction == model.BrokerIn; {
 	case in && rule.Mode == model.BrokerWaypoint:
 		// A waypoint rule routes its address through the broker, so this return is expected. The entry is removed,
 		// because the consumer may publish the message to the same address again.
-		return slices.DeleteFunc(entries, func(e string) bool { return e == moved+hash }), notLooped
-	case in && has(copied), rule.Subscription != "" && (has(copied) || has(cameIn)):
+		return slices.DeleteFunc(entries, func(e string) bool { return e == traceMoved+hash }), notLooped
+	case in && has(traceCopied), rule.Subscription != "" && (has(traceCopied) || has(traceFromBroker)):
 		// The topic's subscribers have had the message that comes back, or the broker has had the one that would go
 		// out.
 		return nil, echo
-	case in && has(cameIn) && t.router.IsTopic(t.spec):
+	case in && has(traceFromBroker) && t.router.IsTopic(t.spec):
 		// Every subscriber got the message when it first came in.
 		return nil, echo
-	case in && strings.Count(strings.Join(entries, " "), cameIn+hash) >= maxPasses:
+	case in && strings.Count(strings.Join(entries, " "), traceFromBroker+hash) >= maxPasses:
 		// A consumer may send a message back for a retry, but this many passes indicate a loop.
 		return nil, returned
 	case in:
-		kind = cameIn
+		kind = traceFromBroker
 	case rule.Subscription != "":
-		kind = copied
-	case has(moved):
+		kind = traceCopied
+	case has(traceMoved):
 		// This bridge has moved the message to the broker before. It is the only copy, so it is no echo to discard.
 		return nil, returned
 	}

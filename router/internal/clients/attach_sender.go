@@ -18,7 +18,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the link has no target; set the address to publish to")
 	}
 	if err := h.checkProperties(remote.Attach, "a sender", publisher.PropProducer,
-		wire.PropForwardSource, wire.PropForwardPattern, wire.PropForwardReturns); err != nil {
+		wire.PropForwardSource, wire.PropForwardPattern, wire.PropForwardReverseBacklogs); err != nil {
 		return err
 	}
 	target := directTarget(remote.Target)

@@ -54,7 +54,7 @@ func (srv *Server) claimClientID(c *endpoint.Conn, open *amqp.Open) (*soleConnec
 		timeout: srv.cfg.PeerIdleTimeout}
 	switch policy {
 	case closeExisting:
-		s.ids.Seize(s.id, s)
+		s.ids.ForceAcquire(s.id, s)
 	case nil, refuseNew:
 		ctx, cancel := context.WithTimeout(context.Background(), s.timeout*4/3)
 		defer cancel()

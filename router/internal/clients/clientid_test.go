@@ -151,7 +151,7 @@ func TestClientIDOfSilentRouterIsFreed(t *testing.T) {
 		frozen.Store(true)
 		id := peering.NewClientID(auth.Anonymous, "app")
 		Eventually(t, "the claim has ended", func() bool { return !routers[0].Peers.Testing().HasClientID("b", id) })
-		if !PeerOf(routers[0], "b").Heard {
+		if !PeerOf(routers[0], "b").HasInboundState {
 			t.Error("the claim lasted until the connection was closed")
 		}
 		ConnectJMS(t, routers[0], "", "app")

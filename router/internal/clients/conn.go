@@ -125,7 +125,7 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	switch l := r.Data().(type) {
 	case *publisher.Publisher:
-		if !h.work.takes(d) {
+		if !h.work.processesPublish(d) {
 			return
 		}
 		h.server.metrics.published.Inc()
@@ -156,7 +156,7 @@ func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	if l, ok := s.Data().(*durableLink); ok {
 		l.noteProgress(o)
 	}
-	if h.transactions.Concerns(o) && h.retire(s, o) {
+	if h.transactions.AppliesTo(o) && h.retire(s, o) {
 		return
 	}
 	switch l := s.Data().(type) {

@@ -60,19 +60,19 @@ type connWork struct {
 	transactions *txn.Conn
 	calls        delivery.CallCounter
 
-	conn    atomic.Pointer[endpoint.Conn] // nil until the connection has opened
-	stage   atomic.Uint32                 // a drainStage
-	untaken atomic.Int64                  // the publishes that were left unsettled in the stage closing
+	conn             atomic.Pointer[endpoint.Conn] // nil until the connection has opened
+	stage            atomic.Uint32                 // a drainStage
+	ignoredPublishes atomic.Int64                  // the publishes that were left unsettled in the stage closing
 
-	mu    sync.Mutex // serializes changes of stage, because finishAlone can overlap with a drain of the node
-	alone bool       // finishAlone has begun
+	mu                 sync.Mutex // serializes changes of stage, because drainConnection can overlap with a drain of the node
+	drainsIndividually bool       // drainConnection has begun
 }
 
 // isDraining reports whether a drain has begun for the connection.
 func (w *connWork) isDraining() bool { return w.stage.Load() != stageServing }
 
-// takes reports whether a publish is processed. It runs on the connection's reader goroutine.
-func (w *connWork) takes(d *endpoint.Delivery) bool {
+// processesPublish reports whether a publish is processed. It runs on the connection's reader goroutine.
+func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 	if w.stage.Load() != stageClosing {
 		return true
 	}
@@ -84,7 +84,7 @@ func (w *connWork) takes(d *endpoint.Delivery) bool {
 		// The client would not send it again. A transaction cannot commit without it, so it is repeated as a whole.
 		return !transactional
 	}
-	w.untaken.Add(1)
+	w.ignoredPublishes.Add(1)
 	return false
 }
 
@@ -121,10 +121,10 @@ func (w *connWork) finish(ctx context.Context, period drainPeriod) {
 	}
 }
 
-// finishAlone drains only this connection, for at most limit. It cannot be undone: the caller must close the connection.
-func (w *connWork) finishAlone(ctx context.Context, limit time.Duration) {
+// drainConnection drains only this connection, for at most limit. It cannot be undone: the caller must close the connection.
+func (w *connWork) drainConnection(ctx context.Context, limit time.Duration) {
 	w.mu.Lock()
-	w.alone = true
+	w.drainsIndividually = true
 	w.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -135,8 +135,8 @@ func (w *connWork) finishAlone(ctx context.Context, limit time.Duration) {
 func (w *connWork) resume() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.alone {
-		return true // it goes on finishing, and is closed by the caller of finishAlone
+	if w.drainsIndividually {
+		return true // it goes on finishing, and is closed by the caller of drainConnection
 	}
 	if w.stage.Load() == stageClosing {
 		return false // the client sends its untaken publishes again only on a new connection
@@ -185,9 +185,9 @@ func (w *connWork) hasJobs() bool {
 
 // awaitsOutcomes reports whether a publish that was taken, or a request to a transaction coordinator, is unsettled.
 func (w *connWork) awaitsOutcomes() bool {
-	untaken := w.untaken.Load() // first, so that a publish which arrives meanwhile does not hide an earlier one
+	ignoredPublishes := w.ignoredPublishes.Load() // first, so that a publish which arrives meanwhile does not hide an earlier one
 	c := w.conn.Load()
-	return c != nil && int64(c.Stats().UnsettledIn) > untaken
+	return c != nil && int64(c.Stats().UnsettledIn) > ignoredPublishes
 }
 
 // awaitsReplies reports whether closing the connection would lose a reply. A stored one waits for the client's return.

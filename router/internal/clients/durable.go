@@ -267,7 +267,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	if d.blocked || d.isDrainedTo(stageSealed) {
 		return mustWait
 	}
-	m.Stale = d.server.absence.mayBeStale(m.ArrivedAt, time.Now())
+	m.Stale = d.server.staleDetector.mayBeStale(m.ArrivedAt, time.Now())
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
 	var err error
 	if out.Prefix, out.Tail, out.Format, err = content.StoredHead(d.head[:0], m); err != nil {

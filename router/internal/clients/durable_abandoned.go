@@ -5,9 +5,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// doubtEvery is the number of deliveries of a message among which one is not excused by an orderly end after a success.
+// countFailureEvery is the number of deliveries of a message among which one is not excused by an orderly end after a success.
 // A handler that throws and closes its connection looks the same, and in a busy pool it always has a success behind it.
-const doubtEvery = 10
+const countFailureEvery = 10
 
 // abandoned decides the outcomes of the deliveries that are unsettled when the client ends or loses its link.
 type abandoned struct {
@@ -55,8 +55,8 @@ func (a *abandoned) settle(sub store.Subscription, defaultOutcome amqp.DeliveryS
 		removes = true
 	}
 	for i, d := range a.list {
-		isExcused := isOrderly && a.hasFinished && (d.handle.Count+1)%doubtEvery != 0
-		processing := i == 0 && !isExcused && (a.returned == 0 || a.returned >= d.handle.Seq)
+		isExempt := isOrderly && a.hasFinished && (d.handle.Count+1)%countFailureEvery != 0
+		processing := i == 0 && !isExempt && (a.returned == 0 || a.returned >= d.handle.Seq)
 		switch {
 		case processing && (!removes || d.partial):
 			sub.Outcome(d.handle, store.Abandoned(defaultOutcome))

@@ -111,7 +111,7 @@ func TestG01UnsentPresettledMessagesStayStored(t *testing.T) {
 	})
 }
 
-func TestG16OrderlyEndAfterASuccessExcusesThePrefetch(t *testing.T) {
+func TestG16OrderlyEndAfterASuccessExemptsThePrefetch(t *testing.T) {
 	for _, test := range []struct {
 		name  string
 		count uint32

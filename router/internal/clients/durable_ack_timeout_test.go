@@ -63,7 +63,9 @@ func TestUnsentOverdueDeliveriesReturnCredit(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		st, sub := DurableStore()
 		w := DialDurable(t, Start(t, WithStore(st))[0], amqp.ReceiverFirst, 2)
-		credit := func() string { return sub.Get(func() string { return fmt.Sprint(sub.Seen, " ", sub.LinkCredit) }) }
+		credit := func() string {
+			return sub.Get(func() string { return fmt.Sprint(sub.DeliveryCount, " ", sub.LinkCredit) })
+		}
 		Eventually(t, "the store has the credit", func() bool { return credit() == "0 10" })
 		var all []store.Handle
 		for i := range uint64(10) {

@@ -37,7 +37,7 @@ func TestG01OversizedMessageIsReturnedToTheQueue(t *testing.T) {
 		w.Write(&amqp.Attach{Name: "worker", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "jobs"},
 			Target: &amqp.Target{}, MaxMessageSize: 100})
 		w.Write(DurableFlow(false))
-		credit := func() string { return fmt.Sprint(sub.LinkCredit, " after ", sub.Seen) }
+		credit := func() string { return fmt.Sprint(sub.LinkCredit, " after ", sub.DeliveryCount) }
 		sub.Has(t, "credit", "10 after 0", credit)
 		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1"),
 			Gap: &store.GapReport{Gap: model.Gap{Messages: 1}, Address: "jobs"}})

@@ -16,7 +16,7 @@ const (
 	CapabilityTemporaryQueue = capabilityTemporaryQueue
 	CapabilityTemporaryTopic = capabilityTemporaryTopic
 	CloseExisting            = closeExisting
-	DoubtEvery               = doubtEvery
+	DoubtEvery               = countFailureEvery
 	ExpirySpread             = expirySpread
 	InfoEnforcement          = infoEnforcement
 	MaxDrainGap              = maxDrainGap
@@ -33,7 +33,7 @@ var (
 
 // Freeze makes the router conclude that it has just been frozen for a minute.
 func (t TestingServer) Freeze() {
-	t.srv.absence.last.Store(&absenceCheck{at: time.Now().Add(-time.Minute)})
+	t.srv.staleDetector.last.Store(&staleCheck{at: time.Now().Add(-time.Minute)})
 }
 
 // IsStopping reports whether new connections are refused for good.

@@ -51,7 +51,7 @@ func (h *clientConn) listedAddresses(l *endpoint.LinkInfo) []string {
 		return nil
 	}
 	if address != "" {
-		return []string{naming.Listed(address)}
+		return []string{naming.ListingName(address)}
 	}
 	p, ok := l.Data.(*publisher.Publisher)
 	if !ok {
@@ -59,7 +59,7 @@ func (h *clientConn) listedAddresses(l *endpoint.LinkInfo) []string {
 	}
 	addresses := p.RelayedAddresses()
 	for i, address := range addresses {
-		addresses[i] = naming.Listed(address)
+		addresses[i] = naming.ListingName(address)
 	}
 	slices.Sort(addresses)
 	return slices.Compact(addresses)

@@ -87,7 +87,7 @@ func (e *connectionEntry) countAddresses(all map[string]*AddressTraffic) {
 			case quorumAddress:
 				continue
 			}
-			name = naming.Listed(name)
+			name = naming.ListingName(name)
 			a := all[name]
 			if a == nil {
 				a = &AddressTraffic{Address: name}

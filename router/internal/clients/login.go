@@ -39,20 +39,20 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 		SCRAM: func(mechanism, user string) (keys []endpoint.SCRAMKeys, err error) {
 			verifiers, err := login.Verifiers(user)
 			for _, v := range verifiers {
-				k := endpoint.SCRAMKeys{Proved: func() { login.Proved(v) }}
+				k := endpoint.SCRAMKeys{OnVerified: func() { login.Proved(v) }}
 				k.Salt, k.Iterations, k.StoredKey, k.ServerKey = v.Keys(mechanism)
 				keys = append(keys, k)
 			}
 			return keys, err
 		},
-		Presented: func(chains [][]*x509.Certificate) {
+		OnCertificate: func(chains [][]*x509.Certificate) {
 			presented = chains
 			login.Presented(chains)
 		},
 		Finish: func(err error) error {
 			// The TLS handshake cannot ensure this alone: some listeners have no TLS, or ask for no certificate.
 			if err == nil && srv.cfg.RequireCertificate {
-				err = srv.checkHolder(presented, login.Actor().User)
+				err = srv.checkCertificateOwner(presented, login.Actor().User)
 			}
 			err = login.Finish(err)
 			mayRetry := errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) || errors.Is(err, auth.ErrUnknownKey)
@@ -85,9 +85,9 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 	return a
 }
 
-// checkHolder returns an error unless the chains belong to a certificate of the user. Otherwise a client with any valid
+// checkCertificateOwner returns an error unless the chains belong to a certificate of the user. Otherwise a client with any valid
 // certificate could use the stolen password of another user.
-func (srv *Server) checkHolder(chains [][]*x509.Certificate, user string) error {
+func (srv *Server) checkCertificateOwner(chains [][]*x509.Certificate, user string) error {
 	if chains == nil {
 		return errors.New("amqp.tls.require demands a client certificate; present one at amqp.tls.listen or amqp.websocket.listen")
 	}

@@ -22,8 +22,8 @@ const (
 
 // loginExpiry controls the end of a connection that has logged in with a token.
 type loginExpiry struct {
-	keyRetired func() // begins the end now, unless it has begun; does not block
-	stop       func() // must be called when the connection has ended
+	onKeyRetired func() // begins the end now, unless it has begun; does not block
+	stop         func() // must be called when the connection has ended
 }
 
 // closeAtExpiry arranges that a connection whose token has expired finishes its work, as in a drain, and is closed.
@@ -39,13 +39,13 @@ func (h *clientConn) closeAtExpiry(c *endpoint.Conn) *loginExpiry {
 	open, closed := context.WithCancel(context.Background())
 	finishAndClose := func(limit time.Duration, reason string) {
 		h.server.cfg.Guard.Note(h.actor(c), "closing a connection whose token "+reason)
-		h.work.finishAlone(open, min(h.server.cfg.Drain, limit))
+		h.work.drainConnection(open, min(h.server.cfg.Drain, limit))
 		// Clients reconnect after this condition, but not after unauthorized-access.
 		c.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "the token %s; connect again with a new one", reason))
 	}
 	timer := time.AfterFunc(lifetime+rand.N(expirySpread), func() { finishAndClose(maxExpiryDrain, "has expired") })
 	return &loginExpiry{
-		keyRetired: func() {
+		onKeyRetired: func() {
 			if timer.Stop() {
 				go finishAndClose(maxRetiredKeyDrain, "has a retired signing key")
 			}

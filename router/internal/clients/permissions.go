@@ -62,7 +62,7 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	h.mu.Unlock()
 	if errors.Is(revoked, auth.ErrUnknownKey) && h.expiry != nil {
 		// Issuers retire keys routinely. Closing at once would make the running jobs run twice.
-		h.expiry.keyRetired()
+		h.expiry.onKeyRetired()
 	} else if revoked != nil {
 		guard.Denied(h.actor(c), revoked)
 		c.Close(revocationError(revoked))

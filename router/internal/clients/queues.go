@@ -88,13 +88,13 @@ func (srv *Server) detachStaleLinks(isFirst bool) {
 			// The address may have been a queue all along, and only this router did not know.
 			srv.QueueCreated(a.Name)
 		default:
-			srv.endDirect(a)
+			srv.detachDirectReceivers(a)
 		}
 	}
 }
 
-// endDirect detaches the non-durable receivers of an address that has become a queue. An edge detaches its own.
-func (srv *Server) endDirect(a *table.Address) {
+// detachDirectReceivers detaches the non-durable receivers of an address that has become a queue. An edge detaches its own.
+func (srv *Server) detachDirectReceivers(a *table.Address) {
 	targets := a.Targets()
 	for _, edge := range targets.Edges {
 		srv.edges.NotifyQueue(edge.Node, a.Name)

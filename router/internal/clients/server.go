@@ -92,9 +92,9 @@ type Server struct {
 	connections connectionList
 	queueLinks  syncutil.Set[*durableLink] // the receivers of queues
 
-	quorum  quorumWatch
-	absence absenceWatch
-	outage  outageWatch
+	quorum        quorumWatch
+	staleDetector staleDetector
+	outage        outageWatch
 }
 
 // New returns a server without connections.
@@ -109,7 +109,7 @@ func New(cfg Config) *Server {
 	}
 	srv.SetQueueAdmin(nil)
 	srv.quorum = quorumWatch{node: cfg.Node, partitionedFor: srv.partitionedFor}
-	srv.absence = absenceWatch{peerTimeout: cfg.PeerIdleTimeout, partitionedFor: srv.partitionedFor}
+	srv.staleDetector = staleDetector{peerTimeout: cfg.PeerIdleTimeout, partitionedFor: srv.partitionedFor}
 	srv.outage = outageWatch{server: srv}
 	srv.ledger = srv.newLedger()
 	srv.parsing.Count = 1
@@ -128,7 +128,7 @@ func (srv *Server) Start(ctx context.Context, wg *sync.WaitGroup) {
 	origin := srv.store.PolicyOrigin()
 	srv.policyGate.update(origin)
 	wg.Go(func() { srv.policyGate.run(ctx, origin, srv.cfg.TimeScale) })
-	wg.Go(func() { srv.absence.run(ctx) })
+	wg.Go(func() { srv.staleDetector.run(ctx) })
 }
 
 // Tick drives the timeouts of an outage. It must be called every forward.TickInterval, from one goroutine.

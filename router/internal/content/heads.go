@@ -140,8 +140,8 @@ func (m *Message) SplitForStore() (head []byte, from int) {
 	return append(m.head[:len(m.head):len(m.head)], all[skipped:from]...), from
 }
 
-// RunMessageWithGap is WithGap for one message of a run.
-func RunMessageWithGap(message []byte, gap amqp.Map) (head, tail []byte) {
+// BundledMessageWithGap is WithGap for one message of a run.
+func BundledMessageWithGap(message []byte, gap amqp.Map) (head, tail []byte) {
 	m := Message{encoded: message}
 	if m.Scan(new(amqp.Sections)) != nil {
 		return nil, nil

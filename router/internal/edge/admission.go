@@ -26,8 +26,8 @@ type partitionState struct {
 
 	mu    sync.Mutex
 	since time.Time // when the connection was lost; zero while there is one
-	// wereDirect has the addresses that were direct then. It is a copy, because statuses do not outlast an outage.
-	wereDirect map[string]bool
+	// directAddresses has the addresses that were direct then. It is a copy, because statuses do not outlast an outage.
+	directAddresses map[string]bool
 }
 
 // addressState is an interior router's admission for an address.
@@ -77,10 +77,10 @@ func (ps *partitionState) begin(now time.Time) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
 	ps.since = now
-	ps.wereDirect = map[string]bool{}
+	ps.directAddresses = map[string]bool{}
 	for address, stored := range ps.statuses.Range {
 		if stored.(addressState).direct {
-			ps.wereDirect[address.(string)] = true
+			ps.directAddresses[address.(string)] = true
 		}
 	}
 }
@@ -90,7 +90,7 @@ func (ps *partitionState) end() {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
 	ps.since = time.Time{}
-	ps.wereDirect = nil
+	ps.directAddresses = nil
 	ps.disconnected.Store(false)
 	ps.expired.Store(false)
 }
@@ -205,7 +205,7 @@ func (u *Uplink) NeedsInterior(address string) bool {
 func (u *Uplink) WasDirect(address string) bool {
 	u.partition.mu.Lock()
 	defer u.partition.mu.Unlock()
-	return u.partition.wereDirect[address]
+	return u.partition.directAddresses[address]
 }
 
 // durable reports whether the address is known to be durable.
@@ -260,36 +260,36 @@ type timeoutResult struct {
 }
 
 // timeoutResults returns the results for messages that an interior router may have received, and for those never sent.
-func (u *Uplink) timeoutResults(address string, disconnected bool) (seen, unseen timeoutResult) {
+func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUnsent timeoutResult) {
 	needsInterior := u.NeedsInterior(address)
 	// A message that was sent may have been delivered, so it must be neither rejected nor released.
-	seen = timeoutResult{
+	ifSent = timeoutResult{
 		Result: store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}},
 		now:    disconnected && !needsInterior,
 		count:  u.Distribution(address) == store.Multicast,
 	}
 	if u.durable(address) {
 		// It may also have been stored. A copy at a local client cannot make it accepted (G1).
-		seen.Result = store.Result{Kind: store.Unknown}
-		seen.count = false
+		ifSent.Result = store.Result{Kind: store.Unknown}
+		ifSent.count = false
 	}
 	switch {
 	case needsInterior:
 		// Only an interior router can take the message, so it waits for the whole requestTimeout.
-		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errDisconnected}}
+		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errDisconnected}}
 	case u.rejectsIsolated(address):
-		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, now: disconnected}
+		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, now: disconnected}
 	case naming.TemporaryOwner(address) != "":
-		unseen = timeoutResult{Result: store.Result{Kind: store.Unmatched}, now: disconnected}
+		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Unmatched}, now: disconnected}
 	default:
 		// On an ordinary topic, the message is accepted if a local client has received it, and rejected otherwise.
-		unseen = timeoutResult{
+		ifUnsent = timeoutResult{
 			Result: store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected}},
 			now:    disconnected,
 			count:  true,
 		}
 	}
-	return seen, unseen
+	return ifSent, ifUnsent
 }
 
 // noCreditResult returns the result for a publish for which the interior router has given no credit.

@@ -152,7 +152,7 @@ func (l *localAnycast) next() (localDelivery, *pendingPublish) {
 			}
 			d := localDelivery{x, h}
 			p := list[0]
-			p.lent.Add(1)
+			p.payloadReaders.Add(1)
 			l.mu.unsettled[d] = p
 			return d, p
 		}

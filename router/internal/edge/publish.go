@@ -97,18 +97,18 @@ type pendingPublish struct {
 	ref       endpoint.SendRef // on the current link
 	abandoned delivery.Abandonment
 
-	tag       [wire.PublishTagSize]byte
-	lent      atomic.Int32 // connections that may still read the payload
-	result    store.Result // set before hasResult
-	hasResult atomic.Bool
-	reported  atomic.Bool
+	tag            [wire.PublishTagSize]byte
+	payloadReaders atomic.Int32 // connections that may still read the payload
+	result         store.Result // set before hasResult
+	hasResult      atomic.Bool
+	reported       atomic.Bool
 }
 
 // Release implements endpoint.Releaser: a connection no longer needs the payload.
 func (p *pendingPublish) Release() {
 	// Release and Done may race. Each writes its own field before it reads the other's, so at least one of them calls
 	// report, which ignores a second call.
-	if p.lent.Add(-1) == 0 && p.hasResult.Load() {
+	if p.payloadReaders.Add(-1) == 0 && p.hasResult.Load() {
 		go p.report()
 	}
 }
@@ -118,7 +118,7 @@ func (p *pendingPublish) Release() {
 func (p *pendingPublish) Done(result store.Result) {
 	p.result = result
 	p.hasResult.Store(true)
-	if p.lent.Load() == 0 {
+	if p.payloadReaders.Load() == 0 {
 		p.report()
 	}
 }
@@ -336,7 +336,7 @@ func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) b
 	out := endpoint.Outgoing{Tag: tag.Append(p.tag[:0]), Cookie: p}
 	out.Prefix, out.Tail = withDedupKey(p.Key, p.Payload)
 	// The connection borrows the payload. The result is not reported until it calls p.Release.
-	p.lent.Add(1)
+	p.payloadReaders.Add(1)
 	out.Message = endpoint.NewBorrowedMessage(out.Tail, p)
 	var err error
 	p.ref, err = up.link.Send(&out, b)
@@ -505,8 +505,8 @@ func (up *uplinkPublisher) rejectLocked(all []*pendingPublish, result store.Resu
 			others = append(others, p)
 		}
 	}
-	seen, _ := up.uplink.timeoutResults(up.address, false)
-	up.completeLocked(sent, seen.Result)
+	ifSent, _ := up.uplink.timeoutResults(up.address, false)
+	up.completeLocked(sent, ifSent.Result)
 	up.completeLocked(others, result)
 }
 
@@ -575,7 +575,7 @@ func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
 
 // expireLocked fails the messages that have waited too long for a link.
 func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent bool) {
-	seen, unseen := up.uplink.timeoutResults(up.address, disconnected)
+	ifSent, ifUnsent := up.uplink.timeoutResults(up.address, disconnected)
 	// A message that was old when its link ended still gets the whole timeout to find a new link.
 	late := func(p *pendingPublish) bool {
 		return now.Sub(p.since) > requestTimeout && now.Sub(up.lostAt) > requestTimeout
@@ -587,8 +587,8 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent
 		hasTimedOut := late(p) || (f.now && !isHeld)
 		return hasTimedOut && (!f.count || up.uplink.CountPartitioned(up.address))
 	}
-	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return p.sent && due(p, seen) }), seen.Result)
-	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, unseen) }), unseen.Result)
+	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return p.sent && due(p, ifSent) }), ifSent.Result)
+	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, ifUnsent) }), ifUnsent.Result)
 }
 
 // Abandon passes on to the interior router that the publisher of a message has settled it. It has no effect on a message that

@@ -169,19 +169,19 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 	u.mu.Unlock()
 	late := now.Sub(lp.since) > requestTimeout
 	isHeld := lp.Wait == store.WaitForRecovery && u.holdsUnsent(lp.Address)
-	switch _, unseen := u.timeoutResults(lp.Address, disconnected); {
+	switch _, ifUnsent := u.timeoutResults(lp.Address, disconnected); {
 	case begun:
 	case linked && late:
 		a := u.noCreditResult(lp.Address)
 		lp.end(&a)
 	case linked:
 		// The link may still get credit.
-	case late || (unseen.now && !isHeld):
+	case late || (ifUnsent.now && !isHeld):
 		// There is no link. unseen is the result for a message that no interior router has received.
 		// If local clients may be its only receivers, it is first counted as a gap for durable subscriptions.
 		// If it cannot be counted yet, a later tick tries again.
-		if !unseen.count || u.CountPartitioned(lp.Address) {
-			lp.end(&unseen.Result)
+		if !ifUnsent.count || u.CountPartitioned(lp.Address) {
+			lp.end(&ifUnsent.Result)
 		}
 	default:
 		lp.attach()

@@ -24,29 +24,29 @@ type subscription struct {
 	since     time.Time
 	unwritten unwritten
 
-	mu           sync.Mutex
-	previous     *subscription      // an earlier link on the same subscription that must end first; may be nil
-	conn         *uplinkConn        // the connection of the link, attached or not; may be nil
-	link         *endpoint.Receiver // nil until attached
-	unanswered   *endpoint.Receiver // the link while its attach has no response
-	earlierLink  string             // see store.SubscribeRequest.EarlierLink
-	attached     bool               // consumer.Attached has been called
-	shared       bool               // the interior router has reported that the subscription is shared
-	contested    bool               // another local link arrived before the first attach response; see stolen
-	delivered    uint64             // deliveries given to the consumer
-	allowed      uint64             // the value that delivered may reach with the client's credit
-	drain        bool
-	received     uint64                         // deliveries processed on this link, including any still arriving
-	requested    uint64                         // the limit that the client gave; a drain lowers only allowed
-	drainPending bool                           // the drain completes once the arrived deliveries are processed
-	open         map[store.Handle]*openDelivery // undecided, or with an uncommitted outcome
-	refs         map[endpoint.DeliveryRef]store.Handle
-	gaps         clientGaps
-	ending       *store.DetachInfo // set once the client's link has ended
-	done         func(*amqp.Error)
-	endedAt      time.Time
-	parentEnded  store.EndEvent // to be reported after the link has been detached
-	closed       bool
+	mu              sync.Mutex
+	previous        *subscription      // an earlier link on the same subscription that must end first; may be nil
+	conn            *uplinkConn        // the connection of the link, attached or not; may be nil
+	link            *endpoint.Receiver // nil until attached
+	unanswered      *endpoint.Receiver // the link while its attach has no response
+	earlierLink     string             // see store.SubscribeRequest.EarlierLink
+	attached        bool               // consumer.Attached has been called
+	shared          bool               // the interior router has reported that the subscription is shared
+	takeoverPending bool               // another local link arrived before the first attach response; see stolen
+	delivered       uint64             // deliveries given to the consumer
+	allowed         uint64             // the value that delivered may reach with the client's credit
+	drain           bool
+	received        uint64                         // deliveries processed on this link, including any still arriving
+	requested       uint64                         // the limit that the client gave; a drain lowers only allowed
+	drainPending    bool                           // the drain completes once the arrived deliveries are processed
+	open            map[store.Handle]*openDelivery // undecided, or with an uncommitted outcome
+	refs            map[endpoint.DeliveryRef]store.Handle
+	gaps            clientGaps
+	ending          *store.DetachInfo // set once the client's link has ended
+	done            func(*amqp.Error)
+	endedAt         time.Time
+	parentEnded     store.EndEvent // to be reported after the link has been detached
+	closed          bool
 }
 
 // openDelivery is an unsettled delivery from the interior router.
@@ -61,7 +61,7 @@ func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Sub
 		open: map[store.Handle]*openDelivery{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
 	x.unwritten.init(u, r.Memory)
 	if before := u.register(x); before != nil {
-		before.stolen()
+		before.handleTakeover()
 	}
 	x.attach()
 	return x
@@ -138,7 +138,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 	first := !sub.attached
 	sub.attached = true
 	ending := sub.ending
-	contested := sub.contested
+	takeoverPending := sub.takeoverPending
 	sub.mu.Unlock()
 	if ending != nil {
 		// The client's link ended while there was no link to detach. The interior router learns of it now.
@@ -158,8 +158,8 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 			}
 		}
 		sub.consumer.Attached(info)
-		if contested {
-			sub.settleContest()
+		if takeoverPending {
+			sub.resolveTakeover()
 		}
 	}
 	// After a new attach, a link on a queue or a shared subscription passes its current state to the client.

@@ -24,7 +24,7 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	// ended. It steals it from a live holder only if it is neither a lookup nor misaddressed, and its client is still there.
 	//
 	// isEnding takes the holder's lock, which comes before the uplink's, so u.mu is not held here.
-	steals := before != nil && !x.request.Lookup && !x.misaddressed(before) && !x.request.ClientHasLeft()
+	steals := before != nil && !x.request.Lookup && !x.hasOtherAddressThan(before) && !x.request.ClientHasLeft()
 	takesOver := !x.request.Competes() && (before == nil || steals || before.isEnding())
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -38,9 +38,9 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	return before
 }
 
-// misaddressed reports whether sub uses the posthouse:subscription name of an attached link with another address. The
+// hasOtherAddressThan reports whether sub uses the posthouse:subscription name of an attached link with another address. The
 // interior router may refuse sub, so sub must not steal the subscription from that link.
-func (sub *subscription) misaddressed(holder *subscription) bool {
+func (sub *subscription) hasOtherAddressThan(holder *subscription) bool {
 	_, named := sub.request.Properties[wire.PropSubscription]
 	return named && holder.request.Source != nil && holder.request.Source.Address != sub.request.Source.Address
 }
@@ -59,14 +59,14 @@ func (sub *subscription) noteSharing(properties map[amqp.Symbol]any) {
 	sub.shared = sub.shared || properties[wire.PropShared] == true
 }
 
-// stolen ends a link because another local link has taken over its subscription, unless the two can share it.
-func (sub *subscription) stolen() {
+// handleTakeover ends a link because another local link has taken over its subscription, unless the two can share it.
+func (sub *subscription) handleTakeover() {
 	sub.mu.Lock()
 	live := sub.ending == nil && !sub.closed
 	attached := sub.attached
-	// An operator may have shared a named subscription. Only the attach response shows that, so settleContest decides.
-	sub.contested = !attached && sub.request.Properties[wire.PropSubscription] != nil
-	stays := sub.shared || sub.contested
+	// An operator may have shared a named subscription. Only the attach response shows that, so resolveTakeover decides.
+	sub.takeoverPending = !attached && sub.request.Properties[wire.PropSubscription] != nil
+	stays := sub.shared || sub.takeoverPending
 	sub.mu.Unlock()
 	if !live || stays {
 		return
@@ -82,9 +82,9 @@ func (sub *subscription) stolen() {
 	}()
 }
 
-// settleContest ends a contested link that has turned out to be exclusive. If it is shared, its successors attach beside it.
-func (sub *subscription) settleContest() {
-	sub.stolen()
+// resolveTakeover ends a contested link that has turned out to be exclusive. If it is shared, its successors attach beside it.
+func (sub *subscription) resolveTakeover() {
+	sub.handleTakeover()
 	u := sub.uplink
 	u.mu.Lock()
 	newest := u.holders[wire.SubscriptionID(&sub.request)]
@@ -308,13 +308,13 @@ func (sub *subscription) end(d endpoint.Detached) {
 	case done != nil:
 		done(err)
 	case !attached:
-		sub.consumer.Refused(orForced(err))
+		sub.consumer.Refused(errOrDetachForced(err))
 	default:
-		sub.consumer.Ended(orForced(err))
+		sub.consumer.Ended(errOrDetachForced(err))
 	}
 }
 
-func orForced(err *amqp.Error) *amqp.Error {
+func errOrDetachForced(err *amqp.Error) *amqp.Error {
 	if err == nil {
 		return amqp.Errorf(amqp.ErrCondDetachForced, "the interior router ended the link; attach again")
 	}

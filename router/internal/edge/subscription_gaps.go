@@ -9,8 +9,8 @@ import (
 // again. A report counts once its delivery has an outcome, which every delivery gets when the uplink is lost. Before
 // that, it may still turn out not to have reached the client. It is guarded by subscription.mu.
 type clientGaps struct {
-	reported store.ReportedGaps
-	carriers map[store.Handle]store.GapMark // the deliveries that have a report and no outcome
+	reported         store.ReportedGaps
+	unsettledReports map[store.Handle]store.GapMark // the deliveries that have a report and no outcome
 }
 
 func (g *clientGaps) delivered(h store.Handle, tag []byte) {
@@ -18,16 +18,16 @@ func (g *clientGaps) delivered(h store.Handle, tag []byte) {
 	if !ok {
 		return
 	}
-	if g.carriers == nil {
-		g.carriers = map[store.Handle]store.GapMark{}
+	if g.unsettledReports == nil {
+		g.unsettledReports = map[store.Handle]store.GapMark{}
 	}
-	g.carriers[h] = mark
+	g.unsettledReports[h] = mark
 }
 
 func (g *clientGaps) settled(h store.Handle) {
-	if mark, ok := g.carriers[h]; ok {
+	if mark, ok := g.unsettledReports[h]; ok {
 		g.reported.Add(mark)
-		delete(g.carriers, h)
+		delete(g.unsettledReports, h)
 	}
 }
 
@@ -35,5 +35,5 @@ func (g *clientGaps) settled(h store.Handle) {
 func (sub *subscription) Unseen(h store.Handle) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	delete(sub.gaps.carriers, h)
+	delete(sub.gaps.unsettledReports, h)
 }

@@ -41,17 +41,19 @@ func (w *unwritten) add(n int) int64 {
 	return w.bytes.Add(int64(n))
 }
 
-// userLags reports whether the user's receivers hold much. What it publishes must not count, because that memory may be
+// userHasLargeBacklog reports whether the user's receivers hold much. What it publishes must not count, because that memory may be
 // waiting for these receivers.
-func (w *unwritten) userLags() bool { return w.ofUser.Load() >= w.budget.Limit()/32 }
+func (w *unwritten) userHasLargeBacklog() bool { return w.ofUser.Load() >= w.budget.Limit()/32 }
 
-func (w *unwritten) userIsShort() bool { return w.userLags() && !w.budget.HasRoom(transitHeadroom) }
+func (w *unwritten) userIsLowOnMemory() bool {
+	return w.userHasLargeBacklog() && !w.budget.HasRoom(transitHeadroom)
+}
 
 func (w *unwritten) mustPause() bool {
 	bytes := w.bytes.Load()
 	// A link pauses at its own bound. While its user lags, it pauses as soon as it holds anything, so that the user's
 	// other links keep receiving. If memory is short as well, all of the user's links pause.
-	return bytes >= maxUnwritten || (bytes > 0 && w.userLags()) || w.userIsShort()
+	return bytes >= maxUnwritten || (bytes > 0 && w.userHasLargeBacklog()) || w.userIsLowOnMemory()
 }
 
 // heldMessage is the store.Delivery.Buffer of a message from the interior router.
@@ -67,7 +69,7 @@ func (sub *subscription) hold(m *endpoint.Message) *heldMessage {
 	w := &sub.unwritten
 	w.budget.Hold(m)
 	w.add(len(m.Bytes()))
-	if !w.paused.Load() && w.userIsShort() {
+	if !w.paused.Load() && w.userIsLowOnMemory() {
 		// Each of the user's other links could get a message too.
 		_, all, _ := sub.uplink.snapshot()
 		for _, other := range all {

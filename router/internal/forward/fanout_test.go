@@ -119,7 +119,7 @@ func TestG15PatternShapesAreBounded(t *testing.T) {
 }
 
 // Large messages that do not advance leave a link between the routers to the messages of another party.
-func TestG15StalledStreamsBlockOnlyTheirParty(t *testing.T) {
+func TestG15StalledStreamsBlockOnlyTheirFairnessKey(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		patient := func(c *router.Config) {
 			c.SubscriberWindow = router.Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Hour}

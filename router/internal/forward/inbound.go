@@ -56,7 +56,7 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 
 // distribute checks a copy, passes it on, and ends the distributor's part.
 func (in *Inbound) distribute(d *delivery.Delivery, b *endpoint.Batch) {
-	if d.IsRun() && !in.isTrusted() {
+	if d.IsBundle() && !in.isTrusted() {
 		// No later router checks the messages, so they travel on one by one.
 		if !d.IsSettled() {
 			d.Pace(nil)
@@ -95,20 +95,20 @@ func (in *Inbound) parse(d *delivery.Delivery) error {
 		d.OnEnqueue = true
 		d.Presettled = label.Presettled
 	}
-	if label.Run {
-		return parseRun(d, label)
+	if label.Bundle {
+		return parseBundle(d, label)
 	}
 	var s amqp.Sections
 	return d.Scan(&s)
 }
 
-func parseRun(d *delivery.Delivery, label *wire.Label) (err error) {
+func parseBundle(d *delivery.Delivery, label *wire.Label) (err error) {
 	isPlain := d.OnEnqueue && d.Presettled && d.Content.Format() == wire.FormatAMQP
 	isToTopic := !d.Marker && label.Path != wire.NoPath
 	if !isPlain || !isToTopic || d.IsStream() {
 		return errors.New("a run between routers must have presettled messages to a topic")
 	}
-	d.Run, err = wire.CountRun(d.Content.Encoded())
+	d.BundleLen, err = wire.CountBundle(d.Content.Encoded())
 	return err
 }
 

@@ -34,7 +34,7 @@ func TestG15StalledSubscriberPaysForWhatItHolds(t *testing.T) {
 			}
 			s := SenderIn(t, alice, address)
 			Send(t, s, "taken")
-			if !r.Forwarder.Budget.For("mallory").Crowded() {
+			if !r.Forwarder.Budget.For("mallory").UnderPressure() {
 				Receive(t, stalled)
 			}
 			if state := Send(t, s, strings.Repeat("x", 200_000)); !Is[*goamqp.StateAccepted](state) {

@@ -223,7 +223,7 @@ func TestG07FullMemoryRejectsBlockedPublishes(t *testing.T) {
 			late = Sender(t, r, "a", nil) // the rejected publisher has no credit left
 		}
 		full.Release()
-		Eventually(t, "the memory is free", func() bool { return !r.Forwarder.Budget.Crowded() })
+		Eventually(t, "the memory is free", func() bool { return !r.Forwarder.Budget.UnderPressure() })
 		st.SetAdmission(store.Admission{Kind: store.Durable})
 		if _, ok := (<-outcome).(*goamqp.StateAccepted); !ok {
 			t.Error("the waiting publish was not accepted")

@@ -121,7 +121,7 @@ func TestG15AnycastBacklogHoldsBackOnlyItsLink(t *testing.T) {
 					}
 				}
 			}()
-			Eventually(t, "the backlog has half of the memory", r.Forwarder.Budget.For("alice").Crowded)
+			Eventually(t, "the backlog has half of the memory", r.Forwarder.Budget.For("alice").UnderPressure)
 			for range total {
 				mustSend(t, other, goamqp.NewMessage(make([]byte, size)))
 			}

@@ -245,7 +245,7 @@ func TestDurableLinkCarriesCreditDeliveriesGapsAndOutcomes(t *testing.T) {
 		}
 		Eventually(t, "the store has the credit", func() bool { return sub.Get(func() string { return fmt.Sprint(sub.LinkCredit) }) == "5" })
 
-		gap := &store.GapReport{Unknown: 2, Address: "a",
+		gap := &store.GapReport{PendingNodes: 2, Address: "a",
 			Gap: model.Gap{Messages: 12, Causes: [model.NumCauses]uint64{model.CauseMaxMessages: 12},
 				Ranges: []model.GapRange{{From: 3, Through: 14, Messages: 12, Cause: model.CauseMaxMessages}}}}
 		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: Payload("one")})
@@ -392,7 +392,7 @@ func TestDurableLinkDrainIsPassedToTheStore(t *testing.T) {
 		Eventually(t, "the store has the drain request",
 			func() bool { return sub.Get(func() string { return fmt.Sprint(sub.Drain) }) == "true" })
 		sub.Mu.Lock()
-		limit := sub.Seen + uint64(sub.LinkCredit)
+		limit := sub.DeliveryCount + uint64(sub.LinkCredit)
 		sub.Mu.Unlock()
 		sub.Consumer.Drained(limit)
 		if err := <-done; err != nil {
@@ -413,7 +413,7 @@ func TestLateAnswerDoesNotCompleteTheNextDrain(t *testing.T) {
 			flow.DeliveryCount = amqp.Some(received)
 			flow.LinkCredit = amqp.Some(uint32(1))
 			w.Write(flow)
-			sub.Has(t, "seen, credit and drain", fmt.Sprint(received, 1, true), func() string { return fmt.Sprint(sub.Seen, sub.LinkCredit, sub.Drain) })
+			sub.Has(t, "seen, credit and drain", fmt.Sprint(received, 1, true), func() string { return fmt.Sprint(sub.DeliveryCount, sub.LinkCredit, sub.Drain) })
 		}
 		poll(0)
 		sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: Payload("1")})

@@ -14,20 +14,20 @@ import (
 func ParseSource(spelling string, isSubscription bool) (ClientAddress, *amqp.Error) {
 	whole, _ := parseSpelling(spelling) // either parser below reports what is invalid
 	mayBeList := (isSubscription || whole.Subscription != "") && whole.Type != store.QueueType
-	if mayBeList && spellsList(spelling) {
+	if mayBeList && isListSyntax(spelling) {
 		return parseList(spelling)
 	}
 	return ParseAddress(spelling)
 }
 
-// showsList reports whether a part of a name between its commas shows that the client meant a list, and not one queue.
-func showsList(part string) bool {
+// impliesList reports whether a part of a name between its commas shows that the client meant a list, and not one queue.
+func impliesList(part string) bool {
 	part = strings.TrimSpace(part)
 	return model.IsPattern(part) || strings.HasPrefix(part, "queue://") || strings.HasPrefix(part, "topic://")
 }
 
-// spellsList reports whether a client's address is a list. In orders::a,b the comma is part of the subscription's name.
-func spellsList(spelling string) bool {
+// isListSyntax reports whether a client's address is a list. In orders::a,b the comma is part of the subscription's name.
+func isListSyntax(spelling string) bool {
 	if !model.IsList(spelling) {
 		return false
 	}

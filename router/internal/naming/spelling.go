@@ -49,7 +49,7 @@ func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
 	if err != nil || !model.IsList(a.Name) {
 		return a, err
 	}
-	if a.Type == store.TopicType || model.AnyElement(a.Name, showsList) {
+	if a.Type == store.TopicType || model.AnyElement(a.Name, impliesList) {
 		return ClientAddress{}, ErrComma(spelling)
 	}
 	a.Name = model.QueueAddress(a.Name)

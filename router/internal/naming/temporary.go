@@ -30,9 +30,9 @@ func TemporaryOwner(name string) string {
 	return node
 }
 
-// Listed returns the name under which an address appears in listings. All temporary addresses of a router share one, because
+// ListingName returns the name under which an address appears in listings. All temporary addresses of a router share one, because
 // they are many, and because anyone who knows one may send to it.
-func Listed(name string) string {
+func ListingName(name string) string {
 	if node := TemporaryOwner(name); node != "" {
 		return name[:len(TemporaryPrefix)+len(node)]
 	}

@@ -178,7 +178,7 @@ func TestJobsSurviveConsumerChurn(t *testing.T) {
 		Eventually(t, "no job is in flight", func() bool {
 			s := x.TestingState()
 			waiting, _ := x.Backlog()
-			return s.Lent == 0 && s.Unsettled == 0 && waiting == 0
+			return s.Tentative == 0 && s.Unsettled == 0 && waiting == 0
 		})
 	})
 }

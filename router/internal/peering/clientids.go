@@ -73,8 +73,8 @@ func (c *ClientIDs) Acquire(ctx context.Context, id ClientID, h Holder) bool {
 	return true
 }
 
-// Seize gives id to h, and displaces any connection that has it.
-func (c *ClientIDs) Seize(id ClientID, h Holder) { c.grant(id, h, true) }
+// ForceAcquire gives id to h, and displaces any connection that has it.
+func (c *ClientIDs) ForceAcquire(id ClientID, h Holder) { c.grant(id, h, true) }
 
 // grant gives id to h if it is free or force is set.
 func (c *ClientIDs) grant(id ClientID, h Holder, force bool) bool {

@@ -211,7 +211,7 @@ func TestMessagesForALostPeerAreReleasedForAGracePeriod(t *testing.T) {
 		cuts.Set(routers[1], a, true)
 		Eventually(t, "b is gone", func() bool {
 			b := PeerOf(a, "b")
-			return !b.Heard && b.Out == nil && DestinationCount(a, "news") == 0
+			return !b.HasInboundState && b.Out == nil && DestinationCount(a, "news") == 0
 		})
 		if state := Send(t, s, "hello"); !Is[*goamqp.StateReleased](state) {
 			t.Errorf("unexpected outcome %T", state)

@@ -24,11 +24,11 @@ type outbound struct {
 	err        error
 
 	// Guarded by peer.mu. The links are used once all are attached.
-	control  *endpoint.Sender
-	waypoint *endpoint.Sender
-	direct   *neighbor.Link
-	missing  int  // links not attached yet
-	detached bool // a link is gone, so the connection takes no new messages
+	control         *endpoint.Sender
+	waypoint        *endpoint.Sender
+	direct          *neighbor.Link
+	unattachedLinks int  // links not attached yet
+	detached        bool // a link is gone, so the connection takes no new messages
 }
 
 // startOutbound starts an AMQP connection on nc, on a goroutine of conns.
@@ -79,7 +79,7 @@ func (out *outbound) attach(c *endpoint.Conn) error {
 	n := out.peer
 	n.mu.Lock()
 	n.next = out
-	out.missing = 2 + wire.NumClasses // the control link, the waypoint link, and one for each priority
+	out.unattachedLinks = 2 + wire.NumClasses // the control link, the waypoint link, and one for each priority
 	n.mu.Unlock()
 	s, err := c.Begin()
 	if err != nil {
@@ -124,7 +124,7 @@ func (out *outbound) Attached(l endpoint.Link) {
 	case wire.LinkWaypoint:
 		out.waypoint = s
 	}
-	out.missing--
+	out.unattachedLinks--
 	out.peer.mu.Unlock()
 	out.peer.switchOutbound()
 }
@@ -192,7 +192,7 @@ func (p *peer) switchOutbound() {
 	// activate and deactivate take p.mu themselves. switchMu keeps them in order while it is released.
 	switch {
 	case out != nil && !out.detached: // still in use
-	case next != nil && next.missing > 0: // messages wait until next is ready
+	case next != nil && next.unattachedLinks > 0: // messages wait until next is ready
 	case next != nil:
 		p.out = next
 		p.next = nil

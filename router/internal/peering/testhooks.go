@@ -51,9 +51,9 @@ type PeerState struct {
 	MeshLink  mesh.Link
 	// Synced is true if the full state and all links to temporary addresses have been sent.
 	Synced bool
-	// Heard is true if an inbound connection has sent the router's state. Start comes from the oldest inbound connection.
-	Heard bool
-	Start uint64
+	// HasInboundState is true if an inbound connection has sent the router's state. Start comes from the oldest inbound connection.
+	HasInboundState bool
+	Start           uint64
 }
 
 // Peer returns a snapshot for a router, which is zero if the router is unknown.
@@ -66,7 +66,7 @@ func (h TestHooks) Peer(name string) PeerState {
 	defer p.mu.Unlock()
 	s := PeerState{
 		Switching: p.next != nil, Control: p.control, Direct: p.direct, Cost: p.cost, MeshLink: p.meshLink,
-		Synced: p.sentFull && len(p.linkedUpdates) == 0, Heard: p.source != nil,
+		Synced: p.sentFull && len(p.linkedUpdates) == 0, HasInboundState: p.source != nil,
 	}
 	if p.upLocked() {
 		s.Out = p.out

@@ -127,10 +127,10 @@ func Converged(routers []*Router) bool {
 			if out == nil || back == nil {
 				return false
 			}
-			heard := PeerOf(r, name).Heard
+			hasInboundState := PeerOf(r, name).HasInboundState
 			view := Topology(r)
 			neighbours := view.Neighbors(name)
-			if !heard || !view.Reaches(name) || !maps.Equal(neighbours, Topology(other).Neighbors(name)) {
+			if !hasInboundState || !view.Reaches(name) || !maps.Equal(neighbours, Topology(other).Neighbors(name)) {
 				return false
 			}
 			if direct := out.TestingCost() > 0 && back.TestingCost() > 0; direct && neighbours[r.Config.Node] == 0 {

@@ -14,17 +14,17 @@ import (
 
 // FakeSubscription records the calls that a router makes for a client's link.
 type FakeSubscription struct {
-	Mu           sync.Mutex
-	Consumer     store.Consumer
-	Seen         uint64 // the delivery count of the latest Credit call
-	LinkCredit   uint32
-	Drain        bool
-	Outcomes     []string
-	Detached     string
-	DetachDone   func(*amqp.Error)
-	DelayDetach  bool
-	ParentEnds   atomic.Int64
-	LateOutcomes atomic.Int32
+	Mu            sync.Mutex
+	Consumer      store.Consumer
+	DeliveryCount uint64 // the delivery count of the latest Credit call
+	LinkCredit    uint32
+	Drain         bool
+	Outcomes      []string
+	Detached      string
+	DetachDone    func(*amqp.Error)
+	DelayDetach   bool
+	ParentEnds    atomic.Int64
+	LateOutcomes  atomic.Int32
 
 	CreditAtOutcome uint32 // the link's credit when the latest outcome arrived
 }
@@ -33,7 +33,7 @@ type FakeSubscription struct {
 func (s *FakeSubscription) Credit(seen uint64, n uint32, drain bool) {
 	s.Mu.Lock()
 	defer s.Mu.Unlock()
-	s.Seen, s.LinkCredit, s.Drain = seen, n, drain
+	s.DeliveryCount, s.LinkCredit, s.Drain = seen, n, drain
 }
 
 // Outcome implements store.Subscription.

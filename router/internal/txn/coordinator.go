@@ -22,9 +22,9 @@ var capabilities = []amqp.Symbol{"amqp:local-transactions", "amqp:multi-txns-per
 
 // Coordinator is a control link (4.2), on which a client declares and discharges transactions.
 type Coordinator struct {
-	conn    *Conn
-	link    *endpoint.Receiver
-	rejects bool // errors are reported with the rejected outcome, and not by ending the link
+	conn                *Conn
+	link                *endpoint.Receiver
+	usesRejectedOutcome bool // errors are reported with the rejected outcome, and not by ending the link
 
 	// Guarded by Conn.mu.
 	ended      chan struct{} // closed when the link has ended
@@ -45,7 +45,7 @@ func (c *Conn) Attach(m *Manager, l *endpoint.Receiver) {
 	// A source without outcomes formally supports only accepted (3.5.3), but Proton sends one and expects rejections.
 	s := response.Source
 	rejects := s == nil || len(s.Outcomes) == 0 || slices.Contains(s.Outcomes, amqp.OutcomeRejected)
-	l.SetData(&Coordinator{conn: c, link: l, rejects: rejects, ended: make(chan struct{})})
+	l.SetData(&Coordinator{conn: c, link: l, usesRejectedOutcome: rejects, ended: make(chan struct{})})
 	response.Coordinator = &amqp.Coordinator{Capabilities: capabilities}
 	response.MaxMessageSize = maxControlSize
 	response.RcvSettleMode = amqp.ReceiverFirst
@@ -134,7 +134,7 @@ func (k *Coordinator) failLocked(t *transaction, ref endpoint.DeliveryRef, cause
 	k.conn.rollBackLocked(t, failNone)
 	k.conn.manager.metrics.end(rollbackResult(cause))
 	err := rollbackError(cause)
-	if k.rejects && err.Condition == amqp.ErrCondTransactionRollback && k.link.Conn().Remote().Properties["product"] == "QpidJMS" {
+	if k.usesRejectedOutcome && err.Condition == amqp.ErrCondTransactionRollback && k.link.Conn().Remote().Properties["product"] == "QpidJMS" {
 		// Qpid JMS reports a commit that is rejected with this condition as in doubt, and with any other as rolled back
 		// (AmqpTransactionCoordinator.processDeliveryUpdates).
 		err = &amqp.Error{Condition: amqp.ErrCondPreconditionFailed, Description: err.Description, Info: err.Info}
@@ -150,7 +150,7 @@ func (k *Coordinator) respond(ref endpoint.DeliveryRef, state amqp.DeliveryState
 // refuseLocked reports that a request has failed (4.2, 4.3).
 func (k *Coordinator) refuseLocked(ref endpoint.DeliveryRef, err *amqp.Error) {
 	k.link.Conn().CountRequest()
-	if k.rejects {
+	if k.usesRejectedOutcome {
 		k.respond(ref, amqp.Rejected{Error: err})
 	} else {
 		k.endLocked(err)

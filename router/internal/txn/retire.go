@@ -77,8 +77,8 @@ func removes(outcome amqp.DeliveryState) bool {
 	return false
 }
 
-// Concerns reports whether Outcome must be called for o. It is cheap for a connection without transactions.
-func (c *Conn) Concerns(o *endpoint.Outcome) bool {
+// AppliesTo reports whether Outcome must be called for o. It is cheap for a connection without transactions.
+func (c *Conn) AppliesTo(o *endpoint.Outcome) bool {
 	_, transactional := o.State.(amqp.TransactionalState)
 	return transactional || c.InUse()
 }

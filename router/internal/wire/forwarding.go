@@ -24,8 +24,8 @@ const (
 	PropForwardSource amqp.Symbol = "posthouse:forward-source"
 	// PropForwardPattern is the pattern of such a sender's addresses.
 	PropForwardPattern amqp.Symbol = "posthouse:forward-pattern"
-	// PropForwardReturns is its model.Origin.Returns, as one string with a name on each line.
-	PropForwardReturns amqp.Symbol = "posthouse:forward-returns"
+	// PropForwardReverseBacklogs is its model.Origin.Returns, as one string with a name on each line.
+	PropForwardReverseBacklogs amqp.Symbol = "posthouse:forward-returns"
 
 	// AnnotationStamp is the delivery annotation with an encoded model.Stamp.
 	AnnotationStamp amqp.Symbol = "x-opt-posthouse-stamp"

@@ -50,7 +50,7 @@ type Label struct {
 	ToQueue    bool // the address is a queue, so only wildcard subscribers get the copy
 	OnEnqueue  bool // the copy is accepted when it is enqueued, instead of by its subscribers
 	Presettled bool // the publisher sent the message settled
-	Run        bool // a run follows, and not one message; it needs RunsVersion
+	Bundle     bool // a run follows, and not one message; it needs BundlesVersion
 }
 
 // The encoding of a label is its fixed fields, in big-endian order, and then the address and the path, each after its length as a uvarint.
@@ -67,7 +67,7 @@ const (
 	labelToQueue = 1 << iota
 	labelOnEnqueue
 	labelPresettled
-	labelRun
+	labelBundle
 )
 
 // Append appends the encoded label to b.
@@ -82,8 +82,8 @@ func (l *Label) Append(b []byte) []byte {
 	if l.Presettled {
 		flags |= labelPresettled
 	}
-	if l.Run {
-		flags |= labelRun
+	if l.Bundle {
+		flags |= labelBundle
 	}
 	b = append(b, flags)
 	b = binary.BigEndian.AppendUint32(b, l.Format)
@@ -112,7 +112,7 @@ func (l *Label) Decode(payload []byte) (message []byte, err error) {
 	l.ToQueue = flags&labelToQueue != 0
 	l.OnEnqueue = flags&labelOnEnqueue != 0
 	l.Presettled = flags&labelPresettled != 0
-	l.Run = flags&labelRun != 0
+	l.Bundle = flags&labelBundle != 0
 	l.Format = binary.BigEndian.Uint32(payload[labelFormatAt:])
 	l.User = binary.BigEndian.Uint64(payload[labelUserAt:])
 	l.Publisher = binary.BigEndian.Uint32(payload[labelPublisherAt:])

@@ -51,12 +51,12 @@ func TestG14GoodJobsPassAllOthers(t *testing.T) {
 	s.Set(nodes[0], queue, model.Limits{MaxInFlight: window})
 
 	// This worker takes the start of the busy group, and never finishes it.
-	busy, err := client.Receiver(ctx, endpointtest.Selecting(endpointtest.Queue(queue), "kind = 'busy'"), 1)
+	busy, err := client.Receiver(ctx, endpointtest.WithSelector(endpointtest.Queue(queue), "kind = 'busy'"), 1)
 	must(err)
 	_, err = busy.Receive(ctx)
 	must(err)
 
-	worker, err := client.Receiver(ctx, endpointtest.Selecting(endpointtest.Queue(queue), "kind <> 'unselected'"), window)
+	worker, err := client.Receiver(ctx, endpointtest.WithSelector(endpointtest.Queue(queue), "kind <> 'unselected'"), window)
 	must(err)
 	for finished := 0; finished < each; {
 		m, err := worker.Receive(ctx)

@@ -21,7 +21,7 @@ func AppendOrigin(b []byte, o *model.Origin) []byte {
 	if o.IsNotice() {
 		b = append(b, o.Backlog[:]...)
 	}
-	return AppendStrings(AppendStrings(b, o.Patterns), o.Returns)
+	return AppendStrings(AppendStrings(b, o.Patterns), o.ReverseBacklogs)
 }
 
 // Origin reads the result of AppendOrigin. The result does not alias the buffer.
@@ -31,7 +31,7 @@ func (r *Reader) Origin() model.Origin {
 		o.Backlog = r.Digest()
 	}
 	o.Patterns = r.Strings()
-	o.Returns = r.Strings()
+	o.ReverseBacklogs = r.Strings()
 	return o
 }
 

@@ -69,8 +69,8 @@ func (t *bucketTable) release(x *Consumer) {
 	}
 }
 
-// isOwed reports whether rebalance is due for x.
-func (t *bucketTable) isOwed(x *Consumer) bool {
+// needsRebalance reports whether rebalance is due for x.
+func (t *bucketTable) needsRebalance(x *Consumer) bool {
 	switch {
 	case t.all == nil, x.share == shareSettled, !x.mayOwn():
 		return false

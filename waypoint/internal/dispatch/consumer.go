@@ -23,11 +23,11 @@ type Consumer struct {
 	bucketsSeen  int // bucketTable.used when its share was last empty
 
 	// Whether it can take a message now.
-	connected bool
-	stalled   bool   // its router has no memory for a delivery
-	wanted    uint64 // the seq of a waiting message whose payload it waits for, or 0
-	credit    uint64
-	deferred  uint64 // see SetDeferredCredit
+	connected         bool
+	stalled           bool   // its router has no memory for a delivery
+	awaitedPayloadSeq uint64 // the seq of a waiting message whose payload it waits for, or 0
+	credit            uint64
+	deferred          uint64 // see SetDeferredCredit
 
 	deliveries  deliveryList // its entries that are Sent or Settling
 	oldestSince int64        // when the first of them became the first
@@ -39,8 +39,8 @@ type Consumer struct {
 	drainBegan int64
 	expectedAt int64 // when the message that it last returned comes again, if that is within drainGrace
 
-	search search
-	trial  trial
+	search    search
+	isolation isolation
 
 	lastServed uint64 // consumerSet.served at its last delivery
 	heapIndex  int    // its index in consumerSet.ready plus 1; 0 if it is not there
@@ -146,12 +146,12 @@ func (s *consumerSet) next() *Consumer {
 
 // update must be called after each change of anything that it or consumerHeap.Less reads.
 func (s *consumerSet) update(x *Consumer) {
-	hasRoom := !x.standby && x.unsettled < s.window && !x.isHeldByTrial()
+	hasRoom := !x.standby && x.unsettled < s.window && !x.isBlockedByIsolation()
 	if x.draining && x.connected && (!hasRoom || x.credit == 0) {
 		// Its client may wait for the end of the drain before it settles anything.
 		s.endDrain(x)
 	}
-	isReady := x.connected && hasRoom && x.credit > 0 && !x.stalled && x.wanted == 0
+	isReady := x.connected && hasRoom && x.credit > 0 && !x.stalled && x.awaitedPayloadSeq == 0
 	switch {
 	case isReady && x.heapIndex == 0:
 		heap.Push(&s.ready, x)

@@ -100,14 +100,14 @@ type Cursor struct {
 
 	// reconciled is false until all routers have reported what they hold. Until then the messages up to Start.MaybeSeen
 	// must wait, so table.next stays at the floor, and a provisional scan sends the later ones that are in no group.
-	reconciled bool
-	earlyNext  uint64 // where the provisional scan continues
+	reconciled      bool
+	provisionalNext uint64 // where the provisional scan continues
 
-	unparking    bool  // the parked entries have to be offered to a new consumer
-	nextPardon   int64 // when a demotion may end; 0 if none does
-	nextTrialEnd int64 // when a trial may end; 0 if none does
-	repeaters    int   // the entries with isRepeater; see loneSkipRepeaters
-	visits       int   // see TakeVisits
+	unparking        bool  // the parked entries have to be offered to a new consumer
+	nextDemotionEnd  int64 // when a demotion may end; 0 if none does
+	nextIsolationEnd int64 // when a trial may end; 0 if none does
+	repeatedlyFailed int   // the entries with failedRepeatedly; see immediateRetryMaxMessages
+	visits           int   // see TakeVisits
 }
 
 // New returns a cursor without consumers that is not yet reconciled.
@@ -123,7 +123,7 @@ func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.discardWithin([]shard.Range{{Through: math.MaxUint64}}, removed)
 	c.table = table{next: start.Floor}
 	c.index = index{}
-	c.earlyNext = max(start.Floor.Seq, start.MaybeSeen)
+	c.provisionalNext = max(start.Floor.Seq, start.MaybeSeen)
 	c.marks = scanMarks{historyThrough: start.LastHistory}
 	c.lanes.restart()
 }
@@ -136,11 +136,11 @@ func (c *Cursor) Set(conditions Conditions) {
 	c.paused = conditions.Paused
 	c.mayGrow = conditions.MayGrow
 	c.mayOvertake = conditions.MayOvertake
-	if c.nextPardon != 0 && c.nextPardon <= c.now {
-		c.pardonAll()
+	if c.nextDemotionEnd != 0 && c.nextDemotionEnd <= c.now {
+		c.endDueDemotions()
 	}
-	if c.nextTrialEnd != 0 && c.nextTrialEnd <= c.now {
-		c.endTrials()
+	if c.nextIsolationEnd != 0 && c.nextIsolationEnd <= c.now {
+		c.endDueIsolations()
 	}
 }
 
@@ -189,12 +189,12 @@ func (c *Cursor) regroup() {
 		if g == nil {
 			continue
 		}
-		// Repeat for the new group what handTo, Settle and lock have counted in the old one.
+		// Repeat for the new group what deliverTo, Settle and lock have counted in the old one.
 		if e.consumer != nil {
 			g.sent(e, c.now)
 		}
 		if e.State == Settling {
-			g.answered(e)
+			g.releaseBlocker(e)
 		}
 		mayReturn := e.State == Locked || (e.State == Settling && e.Outcome.Result == Returned)
 		if mayReturn {
@@ -260,7 +260,7 @@ func (c *Cursor) Track(m *Message) *Entry {
 // Adopt records that x holds a Waiting message. An earlier leader has sent it, or the router of x was taken for dead.
 func (c *Cursor) Adopt(x *Consumer, e *Entry) {
 	e.Redelivered = true
-	c.handTo(x, e)
+	c.deliverTo(x, e)
 }
 
 // Refuse records that x has declared a message undeliverable under an earlier leader.

@@ -17,7 +17,7 @@
 // An exclusive subscription, or one with a single active consumer, is ordered: all its messages form one group.
 //
 // The window is max-in-flight. For a bounded time it is 1, if the consumer's next message is suspected of crashing
-// consumers (trial.go).
+// consumers (isolation.go).
 //
 // # The mechanism
 //
@@ -66,7 +66,7 @@
 //	outcomeQueue  the outcomes that are not committed yet
 //
 // Cursor has the rules that span several parts: the transitions of an entry (filing.go), who may take a message
-// (maytake.go), the roles of consumers (roles.go), suspects (trial.go), priorities (priority.go), and what to do next (step.go).
+// (maytake.go), the roles of consumers (roles.go), suspects (isolation.go), priorities (priority.go), and what to do next (step.go).
 //
 // Beside each Cursor the leader has a [GapReports], which decides which delivery reports which drop.
 //

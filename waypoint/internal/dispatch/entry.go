@@ -71,15 +71,15 @@ type Entry struct {
 	State       State
 	Redelivered bool // a client may have seen it
 
-	isDeadLetter bool  // it is flagged as one, and is never sent again
-	acceptedLate bool  // see Cursor.AcceptLate
-	isAhead      bool  // the scan has not passed it
-	isBlocker    bool  // it is Sent, and counts in group.blockers
-	isAwaited    bool  // it is Settling, and counts in outcomeQueue.awaited
-	isRepeater   bool  // it has had a second strike, and counts in Cursor.repeaters
-	returns      uint8 // how often in a row a consumer has returned it without a counted failure
-	list         list  // where the index has it; listNone unless it is Waiting
-	rank         int64 // its order in that list; see key
+	isDeadLetter     bool  // it is flagged as one, and is never sent again
+	acceptedLate     bool  // see Cursor.AcceptLate
+	isAhead          bool  // the scan has not passed it
+	isBlocker        bool  // it is Sent, and counts in group.blockers
+	isAwaited        bool  // it is Settling, and counts in outcomeQueue.awaited
+	failedRepeatedly bool  // it has had a second strike, and counts in Cursor.repeaters
+	returns          uint8 // how often in a row a consumer has returned it without a counted failure
+	list             list  // where the index has it; listNone unless it is Waiting
+	rank             int64 // its order in that list; see key
 
 	group      *group    // the group in which it takes its turn, or nil
 	consumer   *Consumer // set while it is Sent or Settling
@@ -121,8 +121,8 @@ func (e *Entry) countReturn(x *Consumer) {
 		e.returns = 0
 	}
 	r.lastBy = x
-	const mostReturns = 255
-	if e.returns < mostReturns {
+	const maxReturns = 255
+	if e.returns < maxReturns {
 		e.returns++
 	}
 }

@@ -9,7 +9,7 @@ type Obstacle uint8
 const (
 	NoCredit   Obstacle = iota // no active consumer has credit
 	WindowFull                 // one has credit, but has reached max-in-flight
-	OnTrial                    // one has credit, but gets one message at a time because of suspects
+	Isolating                  // one has credit, but gets one message at a time because of suspects
 	Stalled                    // one has credit and room, but its router has no memory
 	NoObstacle                 // one can take a message
 )
@@ -82,8 +82,8 @@ func (s *consumerSet) obstacleOf(x *Consumer) Obstacle {
 		return NoCredit
 	case x.unsettled >= s.window:
 		return WindowFull
-	case x.isHeldByTrial():
-		return OnTrial
+	case x.isBlockedByIsolation():
+		return Isolating
 	case x.stalled:
 		return Stalled
 	}

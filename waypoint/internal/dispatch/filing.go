@@ -10,8 +10,8 @@ func (c *Cursor) putBack(e *Entry) {
 	c.refresh(g)
 }
 
-// handTo makes an entry Sent.
-func (c *Cursor) handTo(x *Consumer, e *Entry) {
+// deliverTo makes an entry Sent.
+func (c *Cursor) deliverTo(x *Consumer, e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Sent)
 	e.sentTo |= x.bit()
@@ -72,8 +72,8 @@ func (c *Cursor) discard(e *Entry) {
 	g := c.detach(e)
 	c.groups.leave(e)
 	c.table.delete(e)
-	if e.isRepeater {
-		c.repeaters--
+	if e.failedRepeatedly {
+		c.repeatedlyFailed--
 	}
 	if e.isAhead {
 		// The scan has yet to reach the message. Without the entry, it must ask for the History.

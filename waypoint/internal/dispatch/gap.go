@@ -25,9 +25,9 @@ type GapReports struct {
 	committed uint64    // the versions through this one are acknowledged in the shard, or in a proposed command
 	spans     []gapSpan // the versions above committed that are taken; ordered, and no two accepted ones touch
 
-	// frontier is the end of the last report that included the newest drop, and frontierTotals is Cursor.GapTotals then.
-	frontier       uint64
-	frontierTotals [model.NumCauses]uint64
+	// frontier is the end of the last report that included the newest drop, and frontierTotalByCause is Cursor.GapTotalByCause then.
+	frontier             uint64
+	frontierTotalByCause [model.NumCauses]uint64
 }
 
 // gapSpan is the versions above after, through through. While it is not accepted, through is its ticket.
@@ -75,7 +75,7 @@ func (g *GapReports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap
 	g.spans = slices.Insert(g.spans, index, free)
 	report = clipGap(cur.Gap, free)
 	if free.through == g.Latest {
-		g.correctCauses(report, &cur.GapTotals)
+		g.correctCauses(report, &cur.GapTotalByCause)
 	}
 	return report, free.through
 }
@@ -104,7 +104,7 @@ func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]u
 	var causes [model.NumCauses]uint64
 	var messages uint64
 	for cause := range causes {
-		causes[cause] = totals[cause] - g.frontierTotals[cause]
+		causes[cause] = totals[cause] - g.frontierTotalByCause[cause]
 		messages += causes[cause]
 	}
 	// The difference of the totals describes this report only if the report covers all drops since the frontier.
@@ -112,7 +112,7 @@ func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]u
 		report.Causes = causes
 	}
 	g.frontier = report.Version
-	g.frontierTotals = *totals
+	g.frontierTotalByCause = *totals
 }
 
 // Adopt records the report of a delivery that a reattaching link still has, and returns its ticket. That is 0 if the drops

@@ -22,7 +22,7 @@ func (f *gapFixture) drop(n uint64, cause model.Cause) {
 	gap.Messages += n
 	gap.Causes[cause] += n
 	gap.Ranges = []model.GapRange{{Version: gap.Version, Messages: gap.Messages, Cause: model.CauseMaxAge}}
-	f.cursor.GapTotals[cause] += n
+	f.cursor.GapTotalByCause[cause] += n
 	f.Update(gap)
 }
 

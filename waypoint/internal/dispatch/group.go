@@ -93,8 +93,8 @@ func (g *group) sent(e *Entry, now int64) {
 	}
 }
 
-// answered records that e is no longer Sent.
-func (g *group) answered(e *Entry) {
+// releaseBlocker records that e is no longer Sent.
+func (g *group) releaseBlocker(e *Entry) {
 	if e.isBlocker {
 		e.isBlocker = false
 		g.blockers--
@@ -111,7 +111,7 @@ func (g *group) subtract(e *Entry) {
 		}
 	case Sent:
 		g.countHeld(e.consumer, -1)
-		g.answered(e)
+		g.releaseBlocker(e)
 	case Settling:
 		g.countHeld(e.consumer, -1)
 		if e.Outcome.Result == Returned {

@@ -38,7 +38,7 @@ func (c *Cursor) Reclaim(x *Consumer, e *Entry) bool {
 func (c *Cursor) AcceptLate(x *Consumer, e *Entry) {
 	e.acceptedLate = true
 	switch {
-	case !c.isDone(e), e.State == Locked, e.State == Withheld:
+	case !c.canApplyLateAccept(e), e.State == Locked, e.State == Withheld:
 		// A transaction, a drop or a move decides what becomes of the message.
 	case e.State == Settling:
 		// If that outcome returns the message, Committed accepts it.
@@ -54,5 +54,7 @@ func (c *Cursor) AcceptLate(x *Consumer, e *Entry) {
 	}
 }
 
-// isDone reports whether a late acceptance of e may take effect.
-func (c *Cursor) isDone(e *Entry) bool { return e.acceptedLate && !c.backlog.IsLocked(e.Seq) }
+// canApplyLateAccept reports whether a late acceptance of e may take effect.
+func (c *Cursor) canApplyLateAccept(e *Entry) bool {
+	return e.acceptedLate && !c.backlog.IsLocked(e.Seq)
+}

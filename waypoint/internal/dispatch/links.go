@@ -71,7 +71,7 @@ func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
 	}
 	c.consumers.cancelDrained(x)
 	c.consumers.setDraining(x, drain)
-	c.pardon(x) // a demotion that has run out ends only with credit
+	c.endDemotionIfDue(x) // a demotion that has run out ends only with credit
 	c.consumers.update(x)
 }
 

@@ -19,7 +19,7 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	if c.groups.find(&e.Message).isWithOther(x) {
 		return verdictSkip // two consumers could process the group out of order
 	}
-	if v := c.leavesItTo(x, e, loaded); v != verdictTake {
+	if v := c.checkPrecedence(x, e, loaded); v != verdictTake {
 		return v
 	}
 	if v := c.wants(x, e, loaded); v != verdictSkip {
@@ -35,8 +35,8 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	return verdictUnknown
 }
 
-// leavesItTo returns verdictTake if every consumer that has a better right to a grouped message than x refuses it.
-func (c *Cursor) leavesItTo(x *Consumer, e *Entry, loaded bool) verdict {
+// checkPrecedence returns verdictTake if every consumer that has a better right to a grouped message than x refuses it.
+func (c *Cursor) checkPrecedence(x *Consumer, e *Entry, loaded bool) verdict {
 	other := verdictSkip
 	switch owner := c.ownerOf(e); {
 	case x.isDemoted():

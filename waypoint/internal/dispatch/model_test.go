@@ -104,7 +104,7 @@ func (h *history) randomEvent() {
 		for i := h.random.IntN(10); i >= 0 && h.checkedStep(); i-- {
 		}
 	default:
-		h.settleDown(h.checkedStep)
+		h.stepUntilIdle(h.checkedStep)
 		h.checkProgress()
 	}
 }
@@ -298,7 +298,7 @@ func (h *history) checkProgress() {
 
 // window returns how many deliveries a client may have now. A trial must have a cause, and a timer for its end.
 func (h *history) window(c *client) uint64 {
-	t := c.consumer.trial
+	t := c.consumer.isolation
 	if !t.isOn() || h.Paused {
 		return h.limits.MaxInFlight
 	}
@@ -355,7 +355,7 @@ func (h *history) drain() {
 	h.join("last", "", 1<<30)
 	for range len(h.messages) + 3 {
 		h.Now += blockerHold
-		h.settleDown(h.checkedStep)
+		h.stepUntilIdle(h.checkedStep)
 		for _, m := range h.where(func(m *stored) bool { return m.holder != nil }) {
 			h.settle(m, Outcome{Result: Accepted})
 		}
@@ -364,7 +364,7 @@ func (h *history) drain() {
 	if left := h.where(func(*stored) bool { return true }); len(left) > 0 {
 		h.t.Fatalf("%d messages are left, the first is %+v", len(left), left[0])
 	}
-	remembersFailures := c.outcomes.awaited != 0 || len(c.groups.failing) != 0 || c.repeaters != 0
+	remembersFailures := c.outcomes.awaited != 0 || len(c.groups.failing) != 0 || c.repeatedlyFailed != 0
 	if c.Bytes() != 0 || c.Waiting() != 0 || c.Unacked() != 0 || remembersFailures {
 		h.t.Fatalf("the backlog is empty, but the cursor is not: %+v", c)
 	}

@@ -39,13 +39,13 @@ func (c *Cursor) Delivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 // Settle handles the outcome of a Sent entry. If it returns true, the entry is Settling, and the caller must commit the
 // outcome with [Cursor.Propose] and [Cursor.Committed]. Otherwise the outcome has taken effect.
 func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
-	if c.isDone(e) {
+	if c.canApplyLateAccept(e) {
 		o = Outcome{Result: Accepted} // an earlier attempt has succeeded meanwhile
 	}
 	x := e.consumer
-	x.trial.noteOutcome(c.now)
+	x.isolation.noteOutcome(c.now)
 	if o.Abandoned && o.Counted && c.limits.MaxFailures() > 0 {
-		o.Counted = c.blame(e)
+		o.Counted = c.recordAbandoned(e)
 	}
 	isAwaited := false
 	if o.Result == Returned {
@@ -62,7 +62,7 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		switch {
 		case o.Delay != 0:
 			e.RetryAt = c.now + int64(o.Delay)
-			e.acquit()
+			e.clearSuspicion()
 		case o.Refused:
 			// Another consumer may take it without a new redelivery delay.
 		default:
@@ -79,7 +79,7 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	c.outcomes.add(e, isAwaited)
 	c.consumers.settling(e)
 	if g := e.group; g != nil {
-		g.answered(e)
+		g.releaseBlocker(e)
 		if o.Result == Returned {
 			// The message comes again after the commit, so the later ones of its group must wait (G3).
 			g.undecided++
@@ -89,15 +89,15 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	return true
 }
 
-// A lone consumer of a queue skips redelivery delays under loneSkipDelay milliseconds for the first loneSkipStrikes strikes
+// A lone consumer of a queue skips redelivery delays under immediateRetryMaxDelay milliseconds for the first immediateRetryMaxStrikes strikes
 // of a message, and gets that message next. Applications expect a rollback to keep the order. After that the others pass.
 //
-// That multiplies the work for messages that never succeed. So it stops while more than loneSkipRepeaters messages of the
+// That multiplies the work for messages that never succeed. So it stops while more than immediateRetryMaxMessages messages of the
 // backlog have failed repeatedly. First failures do not count, so that a batch of any size survives one rollback in order.
 const (
-	loneSkipDelay     = 200
-	loneSkipStrikes   = 5
-	loneSkipRepeaters = 10
+	immediateRetryMaxDelay    = 200
+	immediateRetryMaxStrikes  = 5
+	immediateRetryMaxMessages = 10
 )
 
 // backOff sets when a message that x has returned comes again. It reports whether no other message may be sent before it.
@@ -114,20 +114,20 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 		strikes = e.excessReturns()
 	}
 	if strikes > 0 && !o.Abandoned {
-		e.acquit()
+		e.clearSuspicion()
 	}
-	if strikes > 1 && !e.isRepeater {
-		e.isRepeater = true
-		c.repeaters++
+	if strikes > 1 && !e.failedRepeatedly {
+		e.failedRepeatedly = true
+		c.repeatedlyFailed++
 	}
 	delay := c.limits.RedeliveryDelay(strikes).Milliseconds()
-	isLone := len(c.consumers.all) == 1 && !c.groups.ordered
-	maySucceedSoon := strikes <= loneSkipStrikes && c.repeaters <= loneSkipRepeaters
-	keepsItsPlace := isLone && delay < loneSkipDelay && maySucceedSoon
+	isSoleConsumer := len(c.consumers.all) == 1 && !c.groups.ordered
+	maySucceedSoon := strikes <= immediateRetryMaxStrikes && c.repeatedlyFailed <= immediateRetryMaxMessages
+	retriesImmediately := isSoleConsumer && delay < immediateRetryMaxDelay && maySucceedSoon
 	switch {
 	case strikes == 0:
 		// It comes again at once, and stays a retry if it was one.
-	case keepsItsPlace:
+	case retriesImmediately:
 		e.RetryAt = 0
 		x.search.tookRetry = true // so that no retry goes before it
 	default:
@@ -136,7 +136,7 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 			x.expectedAt = e.RetryAt
 		}
 	}
-	return keepsItsPlace
+	return retriesImmediately
 }
 
 // Oversized returns a Sent entry that is too large for its consumer. No client has seen the delivery.

@@ -22,7 +22,7 @@ const (
 )
 
 // pollOf returns the poll for e, which begins again if it is stale.
-func (c *Cursor) pollOf(e *Entry, whom audience) *poll {
+func (c *Cursor) pollOf(e *Entry, target audience) *poll {
 	g := c.groups.find(&e.Message)
 	if g == nil {
 		// The scan has just found the message. If one call does not decide, the message is filed and gets a group.
@@ -31,7 +31,7 @@ func (c *Cursor) pollOf(e *Entry, whom audience) *poll {
 	if g.polls == nil {
 		g.polls = new([audiences]poll)
 	}
-	p := &g.polls[whom]
+	p := &g.polls[target]
 	if p.seq != e.Seq || p.promotions != c.consumers.promotions {
 		*p = poll{seq: e.Seq, promotions: c.consumers.promotions}
 	}
@@ -39,8 +39,8 @@ func (c *Cursor) pollOf(e *Entry, whom audience) *poll {
 }
 
 // anyWants is wants for all consumers of an audience: one of them is enough. The caller knows that asker is not that one.
-func (c *Cursor) anyWants(whom audience, asker *Consumer, e *Entry, loaded bool) verdict {
-	p := c.pollOf(e, whom)
+func (c *Cursor) anyWants(target audience, asker *Consumer, e *Entry, loaded bool) verdict {
+	p := c.pollOf(e, target)
 	mayAskSelector := loaded
 	// Continue at the consumer at which the previous call stopped.
 	first, _ := findByID(c.consumers.active, p.next)
@@ -49,7 +49,7 @@ func (c *Cursor) anyWants(whom audience, asker *Consumer, e *Entry, loaded bool)
 			p.next = x.id
 			p.selects = false
 		}
-		isInAudience := whom == askActive || !x.isDemoted()
+		isInAudience := target == askActive || !x.isDemoted()
 		if !isInAudience || x == asker || e.isRefusedBy(x) {
 			continue
 		}

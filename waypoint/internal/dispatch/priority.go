@@ -44,8 +44,8 @@ func (c *Cursor) setPrioritized(on bool) {
 	c.Rescan() // the ranks have changed
 }
 
-// overtake looks ahead of the scan for messages with a priority above p. If there may be any, Step must return the action.
-func (c *Cursor) overtake(p shard.Priority) (a Action, mustReturn bool) {
+// scanHigherPriorities looks ahead of the scan for messages with a priority above p. If there may be any, Step must return the action.
+func (c *Cursor) scanHigherPriorities(p shard.Priority) (a Action, mustReturn bool) {
 	for higher := shard.MaxPriority; higher > p; higher-- {
 		switch passed, atEnd := c.advanceLane(higher); {
 		case passed > 0:
@@ -73,13 +73,13 @@ func (c *Cursor) advanceLane(p shard.Priority) (passed int, atEnd bool) {
 			return passed, atEnd
 		}
 		*after = m.Seq
-		c.expedite(m)
+		c.fileAheadOfScan(m)
 	}
 	return passed, false
 }
 
-// expedite files a message ahead of the scan, if it needs that.
-func (c *Cursor) expedite(m *Message) {
+// fileAheadOfScan files a message ahead of the scan, if it needs that.
+func (c *Cursor) fileAheadOfScan(m *Message) {
 	e := c.table.find(m.Seq)
 	history := c.backlog.History(m)
 	switch {

@@ -16,7 +16,7 @@ func TestG15ShedForgetsUrgentMessagesAheadOfTheScan(t *testing.T) {
 		w.publish("", "", 500, 0).Priority = shard.MaxPriority
 	}
 	c := w.join("c", "", 1)
-	w.settleDown(w.step)
+	w.stepUntilIdle(w.step)
 	w.cursor.Shed(99*entryBytes, 1000)
 	if n := w.cursor.Len(); n != 2 {
 		t.Fatalf("%d entries are left, want the delivery and the first urgent message", n)
@@ -26,7 +26,7 @@ func TestG15ShedForgetsUrgentMessagesAheadOfTheScan(t *testing.T) {
 	w.commit()
 	w.log = []string{}
 	w.setCredit(c, 3, false)
-	w.settleDown(w.step)
+	w.stepUntilIdle(w.step)
 	if want := []string{"c gets 3", "c gets 4", "c gets 5"}; !slices.Equal(w.log, want) {
 		t.Errorf("got %q, want %q", w.log, want)
 	}

@@ -73,8 +73,8 @@ func (c *Cursor) OldestUnacked() (oldest *Entry) {
 func (c *Cursor) SlowestDelivery() (slowest *Entry, since int64) {
 	for _, x := range c.consumers.all {
 		e := x.deliveries.first
-		isAtWork := x.connected && e != nil && e.State == Sent
-		if isAtWork && (slowest == nil || x.oldestSince < since) {
+		isProcessing := x.connected && e != nil && e.State == Sent
+		if isProcessing && (slowest == nil || x.oldestSince < since) {
 			slowest, since = e, x.oldestSince
 		}
 	}

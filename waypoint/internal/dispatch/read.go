@@ -20,7 +20,7 @@ type readQueue struct {
 
 // add makes x wait for the payload of the message at seq.
 func (q *readQueue) add(x *Consumer, seq uint64, consumers *consumerSet) {
-	x.wanted = seq
+	x.awaitedPayloadSeq = seq
 	q.waiting = append(q.waiting, x)
 	consumers.update(x)
 }
@@ -39,7 +39,7 @@ func (q *readQueue) beginTurn() *Consumer {
 func (q *readQueue) endTurn(consumers *consumerSet) {
 	if x := q.current; x != nil {
 		q.current = nil
-		x.wanted = 0
+		x.awaitedPayloadSeq = 0
 		consumers.update(x)
 	}
 }
@@ -50,7 +50,7 @@ func (q *readQueue) remove(x *Consumer) { q.waiting = without(q.waiting, x) }
 // nextRead returns the ReadWaiting action for the consumer that has waited longest, if no read is running.
 func (c *Cursor) nextRead() (Action, bool) {
 	for x := c.reads.beginTurn(); x != nil; x = c.reads.beginTurn() {
-		e := c.table.find(x.wanted)
+		e := c.table.find(x.awaitedPayloadSeq)
 		if e != nil && e.list.isAvailable() && !c.backlog.IsLoaded(e.Seq) {
 			return Action{Kind: ReadWaiting, Seq: e.Seq, Seqs: c.planRead(x, e)}, true
 		}

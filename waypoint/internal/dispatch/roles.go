@@ -21,7 +21,7 @@ func (x *Consumer) mayOwn() bool { return !x.left && !x.standby && !x.isDemoted(
 func (c *Cursor) Demote(x *Consumer) {
 	wasDemoted := x.isDemoted()
 	x.demotedUntil = c.now + max(demotionTimeouts*c.limits.AckTimeout().Milliseconds(), 1)
-	c.nextPardon = earliest(c.nextPardon, x.demotedUntil)
+	c.nextDemotionEnd = earliest(c.nextDemotionEnd, x.demotedUntil)
 	if !wasDemoted {
 		c.buckets.release(x)
 		c.activeChanged(false)
@@ -29,8 +29,8 @@ func (c *Cursor) Demote(x *Consumer) {
 	c.elect()
 }
 
-// pardon ends the demotion of x if its time is up. A consumer without credit may still be hung, so it stays demoted.
-func (c *Cursor) pardon(x *Consumer) {
+// endDemotionIfDue ends the demotion of x if its time is up. A consumer without credit may still be hung, so it stays demoted.
+func (c *Cursor) endDemotionIfDue(x *Consumer) {
 	if x.isDemoted() && x.demotedUntil <= c.now && x.credit > 0 {
 		x.demotedUntil = 0
 		c.consumers.promotions++
@@ -40,13 +40,13 @@ func (c *Cursor) pardon(x *Consumer) {
 	}
 }
 
-// pardonAll ends the demotions whose time is up.
-func (c *Cursor) pardonAll() {
-	c.nextPardon = 0
+// endDueDemotions ends the demotions whose time is up.
+func (c *Cursor) endDueDemotions() {
+	c.nextDemotionEnd = 0
 	for _, x := range c.consumers.all {
-		c.pardon(x)
+		c.endDemotionIfDue(x)
 		if x.demotedUntil > c.now {
-			c.nextPardon = earliest(c.nextPardon, x.demotedUntil)
+			c.nextDemotionEnd = earliest(c.nextDemotionEnd, x.demotedUntil)
 		}
 	}
 }

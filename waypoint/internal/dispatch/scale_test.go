@@ -29,7 +29,7 @@ func TestG14BlockersCostOnce(t *testing.T) {
 			worker := w.join("worker", "good", 1<<40)
 			done, next := 0, 0
 			work := func() {
-				for w.settleDown(w.step); worker.held > 0; w.settleDown(w.step) {
+				for w.stepUntilIdle(w.step); worker.held > 0; w.stepUntilIdle(w.step) {
 					for ; worker.held > 0; next++ {
 						switch m := w.messages[next]; {
 						case m.holder == nil:
@@ -72,7 +72,7 @@ func TestG15ManySelectorsAreAskedInTurn(t *testing.T) {
 	w.publish("group", "green", 0, 0)
 	w.publish("group", "blue", 0, 0)
 	w.publish("group", "red", 0, 0)
-	w.settleDown(w.step)
+	w.stepUntilIdle(w.step)
 
 	// No consumer wants the green message, so it holds nothing. The blue one waits for its consumer, and the red one for that.
 	if x := w.cursor.Explain(); x.Unselected.Count != 1 || x.Grouped.Count != 2 {
@@ -93,11 +93,11 @@ func TestG14ConsumerMissesNothingWhenRechecksOverflow(t *testing.T) {
 	}
 	w.publish("", "blue", 0, 0)
 	first := w.join("first", "", count)
-	w.settleDown(w.step)
+	w.stepUntilIdle(w.step)
 	second := w.join("second", "red", count)
-	w.settleDown(w.step)
+	w.stepUntilIdle(w.step)
 	w.leave(first)
-	w.settleDown(w.step)
+	w.stepUntilIdle(w.step)
 	if second.held != count {
 		t.Errorf("the second consumer got %d of %d messages", second.held, count)
 	}
@@ -113,7 +113,7 @@ func TestG14EndlessRetriesStarveNothing(t *testing.T) {
 	w.join("idle", "", 0)
 	w.join("worker", "", 1<<40)
 	for range 2 * (bad + good) {
-		w.settleDown(w.step)
+		w.stepUntilIdle(w.step)
 		if e := w.cursor.OldestUnacked(); e.Seq <= bad {
 			w.settle(w.message(e.Seq), scriptOutcomes["fail"])
 		} else {
@@ -139,7 +139,7 @@ func TestG14RollbacksWithPrefetchStarveNothing(t *testing.T) {
 	done := 0
 	for range 4 * (bad + good) {
 		w.Now += jobMillis
-		w.settleDown(w.step)
+		w.stepUntilIdle(w.step)
 		var prefetched []*stored
 		for e := range worker.consumer.Deliveries {
 			prefetched = append(prefetched, w.message(e.Seq))
@@ -175,7 +175,7 @@ func TestG14LoneWorkerGetsPastFailingJobs(t *testing.T) {
 		worker := w.join("worker", "", 1<<40)
 		for attempts := 0; ; attempts++ {
 			w.Now += 5
-			w.settleDown(w.step)
+			w.stepUntilIdle(w.step)
 			job := w.message(worker.consumer.deliveries.first.Seq)
 			if job.Seq > bad {
 				break
@@ -208,7 +208,7 @@ func TestG14ShedKeepsWhatWasSent(t *testing.T) {
 	plain := w.publish("", "", 0, 0)
 	worker := w.join("worker", "", 2)
 	w.join("scanner", "other", 1)
-	w.settleDown(w.step)
+	w.stepUntilIdle(w.step)
 	w.settle(plain, scriptOutcomes["release"])
 
 	w.MayGrow = false
@@ -218,7 +218,7 @@ func TestG14ShedKeepsWhatWasSent(t *testing.T) {
 	}
 	w.settle(grouped, scriptOutcomes["release"])
 	w.setCredit(worker, 10, false)
-	w.settleDown(w.step)
+	w.stepUntilIdle(w.step)
 	if worker.held != 2 {
 		t.Errorf("the worker got %d of the 2 messages again", worker.held)
 	}

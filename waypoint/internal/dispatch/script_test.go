@@ -39,7 +39,7 @@ func TestScripts(t *testing.T) {
 			}
 			w.log = []string{}
 			s.run(w)
-			w.settleDown(w.step)
+			w.stepUntilIdle(w.step)
 			return strings.Join(w.log, "\n")
 		})
 	})
@@ -149,7 +149,7 @@ func (s scriptCommand) each(w *world, key string, fn func(*stored)) {
 
 func explain(c *Cursor) string {
 	x := c.Explain()
-	obstacles := [...]string{NoCredit: "no credit", WindowFull: "window full", OnTrial: "on trial", Stalled: "stalled", NoObstacle: "ready"}
+	obstacles := [...]string{NoCredit: "no credit", WindowFull: "window full", Isolating: "isolating", Stalled: "stalled", NoObstacle: "ready"}
 	lines := []string{obstacles[x.Obstacle]}
 	for _, kind := range []struct {
 		name string

@@ -9,7 +9,7 @@ type search struct {
 	caughtUp  bool // it has nothing left to take from the lists
 	tookRetry bool // its last message was a retry, so it prefers another kind next
 
-	isListed    bool // in searchSet.started
+	isStarted   bool // in searchSet.started
 	isPostponed bool // in searchSet.postponed
 }
 
@@ -94,10 +94,10 @@ type searchSet struct {
 	leftAfterRetry bool
 }
 
-// list adds x to started. It must be called before its search moves.
-func (s *searchSet) list(x *Consumer) {
-	if !x.search.isListed {
-		x.search.isListed = true
+// markStarted adds x to started. It must be called before its search moves.
+func (s *searchSet) markStarted(x *Consumer) {
+	if !x.search.isStarted {
+		x.search.isStarted = true
 		s.started = append(s.started, x)
 	}
 }
@@ -107,7 +107,7 @@ func (s *searchSet) setCaughtUp(x *Consumer, caughtUp bool, consumers *consumerS
 	if x.search.caughtUp == caughtUp {
 		return
 	}
-	s.list(x)
+	s.markStarted(x)
 	x.search.caughtUp = caughtUp
 	consumers.update(x)
 }
@@ -156,19 +156,19 @@ func (c *Cursor) announce(e *Entry) {
 	if !e.list.isAvailable() {
 		return
 	}
-	tell := func(x *Consumer) {
+	notify := func(x *Consumer) {
 		x.search.in(e.list).reconsider(e.key())
 		c.searches.setCaughtUp(x, false, &c.consumers)
 	}
 	// No other consumer may take what the owner wants, so a busy cursor with many groups and consumers needs no loop.
 	if owner := c.ownerOf(e); owner != nil && c.wants(owner, e, false) == verdictTake {
-		tell(owner)
+		notify(owner)
 		return
 	}
 	c.visits += len(c.searches.started)
 	for _, x := range c.searches.started {
 		if c.mayTake(x, e, false) != verdictSkip {
-			tell(x)
+			notify(x)
 		}
 	}
 }
@@ -190,7 +190,7 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 			return Action{}, false
 		}
 		if l == listReady && c.IsPrioritized() && c.mayOvertake {
-			if a, mustReturn := c.overtake(e.Priority); mustReturn {
+			if a, mustReturn := c.scanHigherPriorities(e.Priority); mustReturn {
 				return a, true
 			}
 		}
@@ -206,14 +206,14 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 		}
 		switch v {
 		case verdictTake:
-			return c.sendIfMarked(x, e), true
+			return c.sendIfCoveredByMark(x, e), true
 		case verdictPark:
 			c.park(e)
 			return Action{Kind: Continue}, true // the next message of its group may be in the other list
 		case verdictUnknown:
 			return Action{Kind: Continue}, true // the next Step asks the next selector
 		default:
-			c.searches.list(x)
+			c.searches.markStarted(x)
 			p.ruleOut(e)
 		}
 		if askedSelector {
@@ -234,7 +234,7 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 	if c.backlog.IsLoaded(e.Seq) {
 		return Action{}, true
 	}
-	if !c.isMarked(e) {
+	if !c.isCoveredByMark(e) {
 		// The caller may free the payload while the cursor waits for the mark, so a read before that could repeat without end.
 		return c.waitForMark(e), false
 	}

@@ -21,7 +21,7 @@ func (c *Cursor) Step() Action {
 		return a
 	}
 	if c.consumers.next() == nil {
-		return Action{Kind: Wait, Reason: WaitCredit, WakeAt: c.nextTrialEnd}
+		return Action{Kind: Wait, Reason: WaitCredit, WakeAt: c.nextIsolationEnd}
 	}
 	if c.refile() {
 		return Action{Kind: Continue}
@@ -38,7 +38,7 @@ func (c *Cursor) Step() Action {
 	x := c.consumers.next()
 	// Buckets move only after all routers have claimed theirs. A move changes who may take what, so the searches
 	// restart.
-	if c.reconciled && !c.groups.ordered && c.buckets.isOwed(x) && c.buckets.rebalance(x, c.consumers.all) {
+	if c.reconciled && !c.groups.ordered && c.buckets.needsRebalance(x) && c.buckets.rebalance(x, c.consumers.all) {
 		c.searches.restart(&c.consumers)
 		return Action{Kind: Continue}
 	}
@@ -100,7 +100,7 @@ func (c *Cursor) scan(x *Consumer) Action {
 		return Action{Kind: Continue}
 	}
 	if c.IsPrioritized() && c.mayOvertake {
-		if a, mustReturn := c.overtake(m.Priority); mustReturn {
+		if a, mustReturn := c.scanHigherPriorities(m.Priority); mustReturn {
 			return a
 		}
 	}
@@ -114,7 +114,7 @@ func (c *Cursor) scan(x *Consumer) Action {
 // scanPosition returns the seq after which the scan continues.
 func (c *Cursor) scanPosition() uint64 {
 	if !c.reconciled {
-		return c.earlyNext
+		return c.provisionalNext
 	}
 	return c.table.next.Seq
 }
@@ -122,7 +122,7 @@ func (c *Cursor) scanPosition() uint64 {
 // advance moves the scan past m.
 func (c *Cursor) advance(m *Message) {
 	if !c.reconciled {
-		c.earlyNext = m.Seq
+		c.provisionalNext = m.Seq
 		return
 	}
 	c.table.moveNext(m.end())
@@ -171,7 +171,7 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 		taker = owner
 	}
 	v := c.mayTake(taker, e, true)
-	if v == verdictTake && c.isMarked(e) {
+	if v == verdictTake && c.isCoveredByMark(e) {
 		return c.send(taker, e)
 	}
 	// If only the high-water mark is in the way, the search finds the message again, and waits for the mark.
@@ -186,7 +186,7 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 // passUnselected continues the scan after the selector of x has refused e, which is now in listReady.
 func (c *Cursor) passUnselected(x *Consumer, e *Entry) Action {
 	// The scan runs only if x has nothing to take from the lists. That is still so, and saves it a search.
-	c.searches.list(x)
+	c.searches.markStarted(x)
 	x.search.ready.ruleOutThrough(e)
 	c.searches.setCaughtUp(x, true, &c.consumers)
 
@@ -236,15 +236,15 @@ func (c *Cursor) stall(x *Consumer) bool {
 	return true
 }
 
-// sendIfMarked sends a waiting message, unless the high-water mark has to be raised first (G4).
-func (c *Cursor) sendIfMarked(x *Consumer, e *Entry) Action {
-	if !c.isMarked(e) {
+// sendIfCoveredByMark sends a waiting message, unless the high-water mark has to be raised first (G4).
+func (c *Cursor) sendIfCoveredByMark(x *Consumer, e *Entry) Action {
+	if !c.isCoveredByMark(e) {
 		return c.waitForMark(e)
 	}
 	return c.send(x, e)
 }
 
-func (c *Cursor) isMarked(e *Entry) bool {
+func (c *Cursor) isCoveredByMark(e *Entry) bool {
 	return e.Seq <= c.mark || c.backlog.HasPriorityMark(&e.Message)
 }
 
@@ -256,8 +256,8 @@ func (c *Cursor) waitForMark(e *Entry) Action {
 
 // send gives e to x, unless e is a suspect and x has other deliveries. A suspect is always in a list, and then stays there.
 func (c *Cursor) send(x *Consumer, e *Entry) Action {
-	c.updateTrial(x, e)
-	if x.isHeldByTrial() {
+	c.updateIsolation(x, e)
+	if x.isBlockedByIsolation() {
 		c.consumers.update(x)
 		return Action{Kind: Continue}
 	}
@@ -270,9 +270,9 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	x.justFailed = false
 	if e.returned != nil {
 		e.returned.oversize = Oversize{}
-		e.returned.suspicion.isLost = false
+		e.returned.suspicion.lossRecorded = false
 	}
-	c.handTo(x, e)
+	c.deliverTo(x, e)
 	return Action{Kind: Send, Consumer: x, Entry: e}
 }
 
@@ -308,7 +308,7 @@ func (c *Cursor) idle(reason Reason) Action {
 
 // expectsMessage reports whether a draining consumer may be about to get a message although the scan is idle.
 func (c *Cursor) expectsMessage(x *Consumer) bool {
-	if x.wanted != 0 || x.stalled || x.returning > 0 || x.expectedAt > c.now {
+	if x.awaitedPayloadSeq != 0 || x.stalled || x.returning > 0 || x.expectedAt > c.now {
 		return true
 	}
 	// A message that was due when the drain began waits only for the next command.
@@ -317,7 +317,7 @@ func (c *Cursor) expectsMessage(x *Consumer) bool {
 }
 
 func (c *Cursor) wait(reason Reason) Action {
-	a := Action{Kind: Wait, Reason: reason, WakeAt: earliest(c.nextPardon, c.nextTrialEnd)}
+	a := Action{Kind: Wait, Reason: reason, WakeAt: earliest(c.nextDemotionEnd, c.nextIsolationEnd)}
 	if e := c.index.first(listBackoff); e != nil {
 		a.WakeAt = earliest(a.WakeAt, e.rank)
 	}

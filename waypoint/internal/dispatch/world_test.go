@@ -260,7 +260,7 @@ func (w *world) crash(c *client) {
 	held := w.unsettled(c)
 	for i, m := range held {
 		m.crashes++
-		isLastResort := i == 0 && m.crashes > mostLosses
+		isLastResort := i == 0 && m.crashes > maxLosses
 		w.settle(m, Outcome{Result: Returned, Failed: true, Counted: i == 0, Abandoned: i == 0})
 		if w.limits.MaxDeliveries > 0 && len(held) > 1 && !isLastResort && w.cursor.Find(m.Seq).Outcome.Counted {
 			w.t.Fatalf("message %d is blamed for a crash with %d deliveries", m.Seq, len(held))
@@ -427,8 +427,8 @@ func (c *client) wants(m *stored) bool {
 	return (c.selects == "" || c.selects == m.color) && !slices.Contains(m.refusedBy, c)
 }
 
-// settleDown does what the cursor asks for, and nothing else, until it has nothing more to ask.
-func (w *world) settleDown(step func() bool) {
+// stepUntilIdle does what the cursor asks for, and nothing else, until it has nothing more to ask.
+func (w *world) stepUntilIdle(step func() bool) {
 	for {
 		for step() {
 		}

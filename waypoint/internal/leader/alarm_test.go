@@ -41,7 +41,7 @@ func (h *eventLog) since(ts *testShard, wait time.Duration) string {
 		case rpc.EventHeld:
 			s += fmt.Sprintf(" at %d with %d", e.Seq, e.Messages)
 		case rpc.EventDropped:
-			s += fmt.Sprintf(" %d of %d %v", e.Messages, e.Total, e.Causes)
+			s += fmt.Sprintf(" %d of %d %v", e.Messages, e.TotalDropped, e.Causes)
 		}
 		out = append(out, s)
 	}

@@ -69,7 +69,7 @@ func (b *cursorBacklog) NextAt(p shard.Priority, after, scanned uint64) (*dispat
 	if b.finder == nil {
 		b.finder = new(priority.Finder)
 	}
-	backlog := priority.Backlog{Scanned: scanned, End: min(c.topic.head, c.end), Recent: &c.topic.recent}
+	backlog := priority.Backlog{Scanned: scanned, End: min(c.feed.head, c.end), Recent: &c.feed.recent}
 	m, atEnd := b.finder.Next(p, after, backlog)
 	d.work += time.Duration(b.finder.TakeVisited()) * recordWork
 	if m != nil {
@@ -113,8 +113,8 @@ func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 	// A delayed message was not sent before its time. But that time moves when the clock is set back, and the history that a
 	// recovery has lost may have lasted beyond any time.
 	timeline := d.cfg.Raft.Timeline()
-	timeHasMoved := timeline != nil && (timeline.SetBack != 0 || timeline.Reversal != nil)
-	wasDue := m.Due <= c.maybeSeenAt || timeHasMoved || m.Seq < d.machine.Recovery()
+	clockWasAdjusted := timeline != nil && (timeline.SetBack != 0 || timeline.Reversal != nil)
+	wasDue := m.Due <= c.maybeSeenAt || clockWasAdjusted || m.Seq < d.machine.Recovery()
 	wasMarked := m.Seq <= c.maybeSeen && c.startMarks.cover(m)
 	return dispatch.History{DeliveryState: d.machine.DeliveryState(c.sub, m.Seq), MaybeSeen: wasMarked && wasDue}
 }
@@ -155,7 +155,7 @@ func (b *cursorBacklog) InDoubtUntil(m *dispatch.Message) int64 {
 	}
 	clock := b.d.cfg.Raft
 	timeline := clock.Timeline()
-	if timeline.Settled() || m.Expiry().Deadline(m.Time, timeline.Presumed()) > clock.Now() {
+	if timeline.Settled() || m.Expiry().Deadline(m.Time, timeline.AssumeConfirmed()) > clock.Now() {
 		return 0
 	}
 	return m.Expiry().Deadline(m.Time, timeline)

@@ -93,7 +93,7 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 			if readErr != nil {
 				reply(nil, &rpc.UnavailableError{Text: readErr.Error()})
 			} else if !skipping {
-				reply(&pb.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: missing, Erased: erased}, nil)
+				reply(&pb.DropMessagesResponse{DroppedByOperator: cur.Causes[model.CauseOperator].Messages, NotFound: missing, Erased: erased}, nil)
 			}
 		},
 		fail: func(err error) { reply(nil, err) },
@@ -122,7 +122,7 @@ func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint6
 			return
 		}
 		after, _ := c.machine.Cursor(sub)
-		reply(&pb.DropMessagesResponse{Total: after.ByCause[model.CauseOperator].Messages, DeadLetterAddress: to}, nil)
+		reply(&pb.DropMessagesResponse{DroppedByOperator: after.Causes[model.CauseOperator].Messages, DeadLetterAddress: to}, nil)
 	})
 	return true
 }
@@ -223,7 +223,7 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	// store messages in the topic also keeps the cursor.
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
 		for _, sub := range subs {
-			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.Reserved(cur.Topic).Messages > 0) {
+			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.Reserved(cur.Feed).Messages > 0) {
 				u.busy = append(u.busy, sub)
 			} else {
 				b.Cmd.DeleteCursor = append(b.Cmd.DeleteCursor, sub)

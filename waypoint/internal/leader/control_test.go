@@ -92,7 +92,7 @@ func TestSkipDropsOneMessageAndReportsAGap(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3")
 		skip := func(seq, total uint64, gone bool) {
 			t.Helper()
-			if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Seq: seq}); got.Total != total || got.Gone != gone {
+			if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Seq: seq}); got.DroppedByOperator != total || got.NotFound != gone {
 				t.Fatalf("skip %d: got %+v, want total %d and gone %v", seq, got, total, gone)
 			}
 		}
@@ -112,7 +112,7 @@ func TestSkipDropsOneMessageAndReportsAGap(t *testing.T) {
 			t.Fatalf("unexpected gap %+v", g)
 		}
 		c.accept(sub, 1, append(got, d[2])...)
-		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acked.Messages != 5 || cur.Gap.Version != 0 {
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acknowledged.Messages != 5 || cur.Gap.Version != 0 {
 			t.Fatalf("unexpected cursor %+v", cur)
 		}
 	})
@@ -137,7 +137,7 @@ func TestSkipDropsAMessageInTheBatchOfItsFailure(t *testing.T) {
 		}()
 		ts.wait()
 		ts.raft.release()
-		if got := <-done; got.Total != 1 || got.Gone {
+		if got := <-done; got.DroppedByOperator != 1 || got.NotFound {
 			t.Fatalf("skip: got %+v, want one message dropped", got)
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
@@ -157,7 +157,7 @@ func TestPurgeDropsMessagesUpToItsSeqAndLeavesLaterOnes(t *testing.T) {
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[3])
 		purge := &pb.DropMessagesRequest{Sub: sub, Through: 8}
 		for range 2 { // the request is idempotent
-			if got := ts.dropMessages(purge); got.Total != 6 {
+			if got := ts.dropMessages(purge); got.DroppedByOperator != 6 {
 				t.Fatalf("purge: got %+v, want a total of 6", got)
 			}
 		}
@@ -179,7 +179,7 @@ func TestPurgeDropsMessagesUpToItsSeqAndLeavesLaterOnes(t *testing.T) {
 		if got := wantSeqs(t, c, "11 12"); got[0].Gap == nil || got[0].Gap.Messages != 8 {
 			t.Fatalf("unexpected gap %+v", got[0].Gap)
 		}
-		if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 18 || len(ts.pending(sub)) != 0 {
+		if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.DroppedByOperator != 18 || len(ts.pending(sub)) != 0 {
 			t.Fatalf("purge of everything: got %+v and backlog %v", got, ts.pending(sub))
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 8})

@@ -19,7 +19,7 @@ type cursor struct {
 	payer  string // the user that is charged for it
 	sub    uint64
 	name   string
-	topic  *topic
+	feed   *feed
 	shared bool
 
 	boundQueue string // see shard.Cursor
@@ -52,13 +52,13 @@ type cursor struct {
 	fenced           bool   // the command in flight removes a holder, or seeks
 	evicting         bool   // the command in flight drops messages that dispatch could send
 
-	dead     int  // its messages in dispatcher.dead
-	dropping bool // the command in flight drops any of its messages
+	pendingDisposals int  // its messages in dispatcher.dead
+	dropping         bool // the command in flight drops any of its messages
 
 	waitsFor        dispatch.Reason // why it last stopped; valid unless it is ready
 	ready           bool            // in dispatcher.ready
 	active          bool            // in dispatcher.active
-	atHead          bool            // in topicDispatch.waiters
+	atHead          bool            // in feedDispatch.waiters
 	expiryChecked   bool            // the oldest message was checked for expiry, and nothing was delivered since
 	warnedOversized bool
 
@@ -151,22 +151,22 @@ func (c *cursor) out(yield func(*dispatch.Entry) bool) {
 	}
 }
 
-// handedOut returns the highest seq that this leader or an earlier one may have dispatched. It is at least 1, because a
+// maxDispatchedSeq returns the highest seq that this leader or an earlier one may have dispatched. It is at least 1, because a
 // high-water mark of 0 in a command means "unchanged".
-func (c *cursor) handedOut() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
+func (c *cursor) maxDispatchedSeq() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
 
 // payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. It is 0 if no other subscription can
 // share the payload, which spares both nodes the cost of caching it.
 func (c *cursor) payloadID(m *message.Message, payload []byte) uint64 {
-	mayBeShared := m.Shared || c.topic.dispatch.links > c.links
+	mayBeShared := m.Shared || c.feed.dispatch.links > c.links
 	if len(payload) == 0 || !mayBeShared {
 		return 0
 	}
 	return m.Seq
 }
 
-// topicDispatch is the dispatch state of a topic.
-type topicDispatch struct {
+// feedDispatch is the dispatch state of a topic.
+type feedDispatch struct {
 	links int // attached to the topic's subscriptions
 
 	// waiters are the cursors that have credit and have scanned everything. A new message wakes only these.
@@ -177,4 +177,4 @@ type topicDispatch struct {
 }
 
 // HasLinks reports whether any subscription of the topic has a link, in which case its payloads are worth caching.
-func (t *topic) HasLinks() bool { return t.dispatch.links > 0 }
+func (t *feed) HasLinks() bool { return t.dispatch.links > 0 }

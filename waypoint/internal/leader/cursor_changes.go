@@ -11,9 +11,9 @@ import (
 // This file keeps the cursors in step with the state machine.
 
 // add creates a cursor from the applied state.
-func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
+func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
 	c := &cursor{
-		sub: cur.Sub, name: cur.Name, payer: cur.Payer, topic: t, shared: cur.Shared, limits: cur.Limits, status: cur.Status,
+		sub: cur.Sub, name: cur.Name, payer: cur.Payer, feed: t, shared: cur.Shared, limits: cur.Limits, status: cur.Status,
 		boundQueue: cur.BoundQueue, members: map[memberKey]*member{},
 		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
@@ -68,15 +68,15 @@ func (d *dispatcher) remove(c *cursor) {
 
 // moveTo follows a subscription to its topic after a rebind. Its messages have the same seqs and totals there, so the core and the
 // links continue.
-func (d *dispatcher) moveTo(sub uint64, t *topic) {
+func (d *dispatcher) moveTo(sub uint64, t *feed) {
 	c := d.cursors[sub]
-	if c == nil || c.topic == t {
+	if c == nil || c.feed == t {
 		return
 	}
-	d.topicGrew(c.topic) // takes c off the list of waiters
-	c.topic.dispatch.links -= c.links
+	d.feedGrew(c.feed) // takes c off the list of waiters
+	c.feed.dispatch.links -= c.links
 	t.dispatch.links += c.links
-	c.topic = t
+	c.feed = t
 	c.backlog.finder = nil // a running search may be reading the old topic
 	d.reads.discard(c)
 	d.changed(c)
@@ -112,12 +112,12 @@ func ackUncommitted(e *dispatch.Entry) {
 // releaseIdle frees the memory that cursors no longer need. While memory is short, that includes the waiting messages of a
 // subscription without links. Its next link scans them again. Cursors that are idle stop being active.
 func (d *dispatcher) releaseIdle() {
-	isShort := d.cfg.DispatchBudget.IsSpent()
+	isLowOnMemory := d.cfg.DispatchBudget.EnforcesShares()
 	// A new map, because ranging over one costs as much as at its largest.
 	active := map[*cursor]struct{}{}
 	for c := range d.active {
 		// A restart must lose only waiting entries, which a scan can find again.
-		if isShort && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
+		if isLowOnMemory && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
 			// It also needs a cursor that is in step with the state machine, so no command may be in flight.
 			if cur, ok := d.machine.Cursor(c.sub); ok && cur.Seeks == c.seeks && !d.epoch.Proposing() {
 				d.restart(c, &cur, nil)
@@ -125,7 +125,7 @@ func (d *dispatcher) releaseIdle() {
 		}
 		c.core.Shrink()
 		if c.core.Waiting() == 0 {
-			d.reads.discardAside(c)
+			d.reads.clearWaitingCache(c)
 		}
 		c.active = !d.isIdle(c)
 		if c.active {

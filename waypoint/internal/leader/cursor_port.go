@@ -10,7 +10,7 @@ import (
 
 // cursorPort is the side of the leader that sends messages, as the limiter and ingest use it.
 type cursorPort struct {
-	topics      *topicTable
+	feeds       *feedTable
 	dispatcher  *dispatcher
 	deadLetters *deadLetters
 }
@@ -18,7 +18,7 @@ type cursorPort struct {
 // View implements limiter.Cursors.
 func (p *cursorPort) View(cur *shard.Cursor) limiter.View {
 	d := p.dispatcher
-	view := limiter.View{Recent: p.topics.recent(cur.Topic), Locked: d.locks[cur.Sub], InDoubt: d.inDoubtThrough(cur)}
+	view := limiter.View{Recent: p.feeds.recent(cur.Feed), Locked: d.locks[cur.Sub], InDoubt: d.inDoubtThrough(cur)}
 	if c := d.find(cur.Sub); c != nil {
 		view.Core = c.core
 	}
@@ -41,7 +41,7 @@ func (p *cursorPort) BacklogChanged(sub uint64, change *batch.Change) {
 func (p *cursorPort) Suspended(sub, end uint64) {
 	if c := p.dispatcher.find(sub); c != nil {
 		c.end = end
-		p.dispatcher.notifier.markDirty(c.topic)
+		p.dispatcher.notifier.markDirty(c.feed)
 	}
 }
 
@@ -64,12 +64,12 @@ func (p *cursorPort) isFree(cur *shard.Cursor, seq uint64, priority shard.Priori
 }
 
 // Appending implements ingest.Dispatch.
-func (p *cursorPort) Appending(b *batch.Batch, id, last uint64) ingest.Topic {
-	t := p.topics.open(id)
+func (p *cursorPort) Appending(b *batch.Batch, id, last uint64) ingest.Feed {
+	t := p.feeds.open(id)
 	// Raising the high-water marks in this command saves waiting consumers a second one.
 	p.dispatcher.marks.collectAtHead(b, t, last)
 	return t
 }
 
 // Grew implements ingest.Dispatch.
-func (p *cursorPort) Grew(id uint64) { p.dispatcher.topicGrew(p.topics.byID[id]) }
+func (p *cursorPort) Grew(id uint64) { p.dispatcher.feedGrew(p.feeds.byID[id]) }

@@ -202,21 +202,21 @@ func (d *deadLetters) drop(b *batch.Batch, sub uint64, cause model.Cause, messag
 	b.Size += batch.RangesBytes(len(messages))
 }
 
-// maxDeadPerBatch bounds the messages that collectDead handles.
-const maxDeadPerBatch = 4096
+// maxDisposalsPerBatch bounds the messages that collectDisposals handles.
+const maxDisposalsPerBatch = 4096
 
-// collectDead moves or drops the messages that dispatch has withheld because they have expired or failed too often.
-func (d *deadLetters) collectDead(b *batch.Batch) {
+// collectDisposals moves or drops the messages that dispatch has withheld because they have expired or failed too often.
+func (d *deadLetters) collectDisposals(b *batch.Batch) {
 	type dropKey struct {
 		sub   uint64
 		cause model.Cause
 	}
 	var order []dropKey
 	drops := map[dropKey][]shard.Range{}
-	for range min(d.dispatcher.dead.Len(), maxDeadPerBatch) {
-		dead := d.dispatcher.takeDead()
-		c := dead.cursor
-		e := c.find(dead.seq)
+	for range min(d.dispatcher.disposals.Len(), maxDisposalsPerBatch) {
+		disposal := d.dispatcher.takeDisposal()
+		c := disposal.cursor
+		e := c.find(disposal.seq)
 		isWithheld := d.dispatcher.isLive(c) && e != nil && e.State == dispatch.Withheld
 		// Since dispatch queued the message, it may have left the backlog, or its move or drop may have begun.
 		if !isWithheld || d.isMoving(c.sub, e.Seq) || b.Changes[c.sub].Drops(e.Seq) {
@@ -261,13 +261,13 @@ func (d *deadLetters) scan(b *batch.Batch, sub uint64, budget *batch.ScanBudget)
 	detached := len(cur.Holders) == 0 && d.dispatcher.find(sub).exclusiveLink() == nil
 	for _, seq := range d.machine.PendingDeadLetters(sub, detached) {
 		if e := d.dispatcher.find(sub).find(seq); e != nil && e.State == dispatch.Withheld {
-			// The message is being moved already, or waits for collectDead.
+			// The message is being moved already, or waits for collectDisposals.
 			continue
 		}
 		if budget.Exhausted() {
 			return false
 		}
-		m, err := d.machine.Message(cur.Topic, seq)
+		m, err := d.machine.Message(cur.Feed, seq)
 		if err != nil {
 			d.log.Error("cannot read a message that is to be dropped", "subscription", cur.Name, "seq", seq, "error", err)
 			break
@@ -303,19 +303,19 @@ func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
 // movesDrops reports whether a subscription dead-letters the messages that it drops for cause. A non-durable reader of
 // a history never does: it only looks at messages that other subscriptions process.
 func movesDrops(cfg *Config, cur *shard.Cursor, cause model.Cause) bool {
-	_, source := cur.RuleKey(cur.StoredAddresses())
+	_, source := cur.RuleKey(cur.CoveredAddresses())
 	return cause.IsLoss() && !model.IsReaderName(cur.Name) && cfg.Mover.DeadLetterAddress(source, cause) != ""
 }
 
 // movesDrops is the function of that name for the leader's copy of a cursor.
 func (c *cursor) movesDrops(cfg *Config, cause model.Cause) bool {
-	return movesDrops(cfg, &shard.Cursor{Name: c.name, BoundQueue: c.boundQueue, View: c.topic.view}, cause)
+	return movesDrops(cfg, &shard.Cursor{Name: c.name, BoundQueue: c.boundQueue, View: c.feed.view}, cause)
 }
 
 // MoveExpired starts moving the free messages in x, up to maxExpiring.
 func (d *deadLetters) MoveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error {
 	c := d.links.openCursor(cur.Sub)
-	it, err := d.machine.Messages(cur.Topic, x.From)
+	it, err := d.machine.Messages(cur.Feed, x.From)
 	if err != nil {
 		return err
 	}

@@ -193,7 +193,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 		if left := ts.pending(s.id); len(left) > 0 {
 			t.Errorf("subscription %d still has %v: %+v", s.id, left, ts.stats(s.id))
 		}
-		by := ts.cursor(s.id).ByCause
+		by := ts.cursor(s.id).Causes
 		for _, cause := range []model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired} {
 			// Expired messages are not flagged in the state machine, so the next leader's limits may drop one that was
 			// moved.

@@ -345,8 +345,8 @@ func TestTargetedMessageReachesOnlyItsSubscription(t *testing.T) {
 		if cur := ts.cursor(idle); cur.Gap.Messages != 0 {
 			t.Errorf("got gap %+v, want none", cur.Gap)
 		}
-		if s := ts.stats(idle); s.Stored != 2 || s.Dropped != 0 || len(s.Causes) != 0 {
-			t.Errorf("got %d stored and %d dropped (%v), want 2 and 0", s.Stored, s.Dropped, s.Causes)
+		if s := ts.stats(idle); s.Enqueued != 2 || s.Dropped != 0 || len(s.Causes) != 0 {
+			t.Errorf("got %d stored and %d dropped (%v), want 2 and 0", s.Enqueued, s.Dropped, s.Causes)
 		}
 		ts.restart()
 		b := ts.connect("r3", 1)
@@ -363,7 +363,7 @@ func TestStoredTailFillsBuffer(t *testing.T) {
 		p.sendPart(1, 0, 1000)
 		p.sendPart(1, 1000, 500)
 		p.publishHead(1, 1500, "head")
-		tail := message.OpenTail(ts.machine, ts.cursor(sub).Topic, 2)
+		tail := message.OpenTail(ts.machine, ts.cursor(sub).Feed, 2)
 		b := make([]byte, rpc.MaxPartBytes)
 		if n, err := tail.Read(b[:1200]); n != 1200 || err != nil {
 			t.Errorf("Read = %d, %v", n, err)

@@ -13,7 +13,7 @@ import (
 
 // A large backlog keeps its size and applies its overflow mode, also at a new leader that has no survey. A small one
 // grows. The limit ends with the shortage.
-func TestG15ShortDiskIsALimit(t *testing.T) {
+func TestG15LowDiskSpaceLimitsBacklogs(t *testing.T) {
 	for _, test := range []struct {
 		overflow model.Overflow
 		kept     []uint64
@@ -54,8 +54,8 @@ func TestG15ShortDiskIsALimit(t *testing.T) {
 				if got := ts.cursor(small).Backlog.Messages; got != 3 {
 					t.Errorf("the small backlog has %d messages, want 3", got)
 				}
-				if topic, _ := ts.machine.Topic(ts.cursor(large).Topic); topic.Stored.Messages != 10 {
-					t.Errorf("%d messages are on disk for a backlog of 10", topic.Stored.Messages)
+				if feed, _ := ts.machine.Feed(ts.cursor(large).Feed); feed.Stored.Messages != 10 {
+					t.Errorf("%d messages are on disk for a backlog of 10", feed.Stored.Messages)
 				}
 
 				survey.Store(new(disk.Survey))

@@ -44,12 +44,12 @@ type dispatcher struct {
 	described   dispatch.Message
 	scratch     rpc.Deliver
 
-	evicted bool                    // the last batch has stopped a cursor, which has not been served since
-	dead    queue.Ring[deadMessage] // for the next batch to drop or move
+	evicted   bool                        // the last batch has stopped a cursor, which has not been served since
+	disposals queue.Ring[pendingDisposal] // for the next batch to drop or move
 }
 
-// deadMessage is a message that a core has withheld because it has expired or failed too often.
-type deadMessage struct {
+// pendingDisposal is a message that a core has withheld because it has expired or failed too often.
+type pendingDisposal struct {
 	cursor *cursor
 	seq    uint64
 }
@@ -85,18 +85,18 @@ func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 // sendLimit returns the highest seq that may be sent now. That is the given mark, except that the newest message waits
 // for drops that are about to be committed. Other messages do not wait for those, but one has to carry their gap report (G6).
 func (c *cursor) sendLimit(mark uint64) uint64 {
-	if c.dead > 0 || c.dropping {
-		return min(mark, max(min(c.topic.head, c.end), 1)-1)
+	if c.pendingDisposals > 0 || c.dropping {
+		return min(mark, max(min(c.feed.head, c.end), 1)-1)
 	}
 	return mark
 }
 
-// takeDead removes the oldest dead message from the queue.
-func (d *dispatcher) takeDead() deadMessage {
-	dead := d.dead.Pop()
-	dead.cursor.dead--
-	d.wake(dead.cursor)
-	return dead
+// takeDisposal removes the oldest dead message from the queue.
+func (d *dispatcher) takeDisposal() pendingDisposal {
+	disposal := d.disposals.Pop()
+	disposal.cursor.pendingDisposals--
+	d.wake(disposal.cursor)
+	return disposal
 }
 
 // wake queues a cursor that may have something to do.
@@ -118,7 +118,7 @@ func (d *dispatcher) markActive(c *cursor) {
 
 // changed wakes a cursor whose state has changed, and schedules a status update for its subscribers.
 func (d *dispatcher) changed(c *cursor) {
-	d.notifier.markDirty(c.topic)
+	d.notifier.markDirty(c.feed)
 	d.wake(c)
 }
 
@@ -158,7 +158,7 @@ func (d *dispatcher) shed() {
 	budget := d.cfg.DispatchBudget
 	left := maxShedMessages
 	for c := range d.active {
-		if left == 0 || !budget.IsTight() {
+		if left == 0 || !budget.NeedsShedding() {
 			return
 		}
 		excess := budget.Excess(&c.charge, c.payer)
@@ -178,7 +178,7 @@ func (d *dispatcher) shed() {
 
 // needsBatch reports whether a cursor waits for a batch that nothing else would start.
 func (d *dispatcher) needsBatch() bool {
-	return len(d.marks.wanted)+d.dead.Len()+len(d.needClock) > 0
+	return len(d.marks.wanted)+d.disposals.Len()+len(d.needClock) > 0
 }
 
 // setCredit handles a link's flow state.
@@ -220,11 +220,11 @@ func (d *dispatcher) raiseWindow(s *session, m *pb.DeliveryWindow) {
 	}
 }
 
-// topicGrew wakes the cursors that waited for a new message in t.
-func (d *dispatcher) topicGrew(t *topic) {
+// feedGrew wakes the cursors that waited for a new message in t.
+func (d *dispatcher) feedGrew(t *feed) {
 	d.notifier.markDirty(t)
 	if len(t.dispatch.waiters) > 0 {
-		d.reads.pacer.SawLive()
+		d.reads.pacer.RecordLiveTraffic()
 	}
 	for _, c := range t.dispatch.waiters {
 		c.atHead = false
@@ -239,7 +239,7 @@ func (d *dispatcher) waitAtHead(c *cursor) {
 		return
 	}
 	c.atHead = true
-	t := &c.topic.dispatch
+	t := &c.feed.dispatch
 	if len(t.waiters) == 0 || c.highWaterMark < t.minMark {
 		t.minMark = c.highWaterMark
 	}
@@ -331,10 +331,10 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 	case dispatch.Wait:
 		d.await(c, a)
 	case dispatch.Filed:
-		d.reads.setAside(c, c.backlog.scanned)
+		d.reads.cacheIfRoom(c, c.backlog.scanned)
 	case dispatch.Dispose:
-		d.dead.Push(deadMessage{c, a.Entry.Seq})
-		c.dead++
+		d.disposals.Push(pendingDisposal{c, a.Entry.Seq})
+		c.pendingDisposals++
 		d.coreOf(c) // its sendLimit has changed
 	case dispatch.ReadWaiting:
 		d.reads.readWaiting(c, waitingRead{seqs: a.Seqs, wanted: a.Seq})
@@ -390,7 +390,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	out := &d.scratch
 	*out = rpc.Deliver{
 		Sub: l.sub, Gen: l.gen, Seq: m.Seq, Attempts: e.Attempts, Redelivered: e.Redelivered,
-		Time: d.cfg.Raft.Timeline().Wall(m.Time), Address: c.topic.deliveredAddress(m), Payload: m.Payload, TailSize: m.TailSize,
+		Time: d.cfg.Raft.Timeline().Wall(m.Time), Address: c.feed.deliveredAddress(m), Payload: m.Payload, TailSize: m.TailSize,
 		Bucket: c.core.Bucket(e), PayloadID: c.payloadID(m, m.Payload),
 		Annotations: m.DeliveredAnnotations(), AgeMS: m.DeliveredAge(d.cfg.Raft),
 	}

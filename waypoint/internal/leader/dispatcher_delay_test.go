@@ -78,7 +78,7 @@ func TestDelayedMessagesComeWhenDue(t *testing.T) {
 			}
 			a.accept(sub, 1, d)
 		}
-		if s := ts.stats(sub); s.Acked != 5 {
+		if s := ts.stats(sub); s.Acknowledged != 5 {
 			t.Errorf("unexpected stats %+v", s)
 		}
 	})
@@ -96,7 +96,7 @@ func TestManyDelayedMessagesHoldNothingBack(t *testing.T) {
 		}
 		time.Sleep(61 * time.Second)
 		a.consumeSmall(sub, 1, 1000)
-		if s := ts.stats(sub); s.Acked != 2*n {
+		if s := ts.stats(sub); s.Acknowledged != 2*n {
 			t.Errorf("unexpected stats %+v", s)
 		}
 	})

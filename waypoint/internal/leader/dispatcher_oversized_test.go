@@ -55,7 +55,7 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 		}
 		small.consumeSmall(sub, 1, 100)
 		large.consumeSmall(sub, 1, 200)
-		if s := ts.stats(sub); s.Acked != 60 || stalledBy(s) != rpc.StallEmpty {
+		if s := ts.stats(sub); s.Acknowledged != 60 || stalledBy(s) != rpc.StallEmpty {
 			t.Errorf("unexpected stats %+v", s)
 		}
 	})

@@ -29,7 +29,7 @@ func TestG04MessagesAcknowledgedDuringAReadAreNotResent(t *testing.T) {
 		ts.onLoop(func(s *leaderState) {
 			cur := s.dispatcher.find(sub)
 			cur.reads.running = true
-			head = cur.topic.head
+			head = cur.feed.head
 			list, _, _ = message.ReadPending(s.machine, sub, 1, 64)
 		})
 		ts.wait()

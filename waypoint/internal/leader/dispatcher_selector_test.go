@@ -72,8 +72,8 @@ func TestG01QueueConsumersGetExactlyWhatTheySelect(t *testing.T) {
 			plain.attachAll(sub, 1, 1000)
 			want["rest"] = slices.Sorted(slices.Values(append(want["green"], want["blue"]...)))
 			check(plain, "rest")
-			if s := ts.stats(sub); s.Acked != 120 {
-				t.Errorf("%d messages are acknowledged, want 120", s.Acked)
+			if s := ts.stats(sub); s.Acknowledged != 120 {
+				t.Errorf("%d messages are acknowledged, want 120", s.Acknowledged)
 			}
 		})
 	}

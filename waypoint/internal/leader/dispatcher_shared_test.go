@@ -77,7 +77,7 @@ func TestSharedBalancesLinks(t *testing.T) {
 		a.accept(sub, 1, fromA[1]...)
 		a.accept(sub, 2, fromA[2]...)
 		ts.wait()
-		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acked.Messages != 50 {
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acknowledged.Messages != 50 {
 			t.Errorf("unexpected cursor %+v", cur)
 		}
 	})
@@ -258,7 +258,7 @@ func TestG04NewLeaderHoldsOldSharedMessagesForTheirRouters(t *testing.T) {
 		b.attach(sub, 1, 0, unackedOf(fromB...)...)
 		b.accept(sub, 1, fromB...)
 		ts.wait()
-		if cur := ts.cursor(sub); cur.Acked.Messages > 2 {
+		if cur := ts.cursor(sub); cur.Acknowledged.Messages > 2 {
 			t.Errorf("unexpected cursor %+v", cur)
 		}
 	})

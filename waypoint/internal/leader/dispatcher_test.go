@@ -238,7 +238,7 @@ func TestG04ManyUnackedAreNotRedelivered(t *testing.T) {
 		if again := c.deliveries(); len(again) != 0 {
 			t.Errorf("%d of %d messages were redelivered", len(again), many)
 		}
-		if n := ts.cursor(sub).Acked.Messages; n != many {
+		if n := ts.cursor(sub).Acknowledged.Messages; n != many {
 			t.Errorf("%d of %d messages were acknowledged", n, many)
 		}
 	})
@@ -264,7 +264,7 @@ func TestOutcomesOfPreviousGenerationCount(t *testing.T) {
 		)
 		c.want("attached 1.1 backlog 4", "committed 1.1 1 3", "ended 1.1 amqp:link:stolen", "attached 1.2 backlog 2",
 			"deliver 1.2 #2 2 again", "deliver 1.2 #4 4 again")
-		if n := ts.cursor(sub).Acked.Messages; n != 2 {
+		if n := ts.cursor(sub).Acknowledged.Messages; n != 2 {
 			t.Fatalf("unexpected number of acknowledged messages: %d", n)
 		}
 	})
@@ -437,8 +437,8 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 			t.Fatalf("a publish of one byte took a command of %d bytes", n)
 		}
 		woken := make(chan int, 1)
-		st, _ := ts.machine.FindTopic(shard.Unfiltered("news"))
-		ts.onLoop(func(s *leaderState) { woken <- len(s.topics.byID[st.ID].dispatch.waiters) })
+		st, _ := ts.machine.FindFeed(shard.Unfiltered("news"))
+		ts.onLoop(func(s *leaderState) { woken <- len(s.feeds.byID[st.ID].dispatch.waiters) })
 		if n := <-woken; n != 1 {
 			t.Fatalf("%d cursors wait at the head, want 1", n)
 		}

@@ -9,7 +9,7 @@
 // The components that need no access to cursors and links are subpackages, such as ingest and limiter; DESIGN.md lists them.
 // This package has the others. Each owns its fields, and calls only subpackages and the components above it in this list:
 //
-//	topic.go        topicTable: topic heads and their recent messages
+//	feed.go        feedTable: topic heads and their recent messages
 //	dispatcher.go   dispatcher: drives one dispatch.Cursor per subscription; with cursor.go, cursor_changes.go, backlog.go,
 //	                readahead.go, marks.go, timers.go, status.go and stalls.go
 //	outcomes.go     outcomeQueue: committing the consumers' outcomes

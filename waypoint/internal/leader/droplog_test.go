@@ -22,7 +22,7 @@ func (w warnings) Write(p []byte) (int, error) {
 
 func TestG17EarlyErasureIsLoggedOnce(t *testing.T) {
 	const ample = math.MaxUint64
-	for shortage, c := range map[string]struct{ disk, runs, quota uint64 }{
+	for shortage, c := range map[string]struct{ disk, extents, quota uint64 }{
 		"":       {ample, ample, ample}, // only the subscription's own limit erases messages
 		"disk":   {0, ample, ample},
 		"memory": {ample, 0, ample},
@@ -32,7 +32,7 @@ func TestG17EarlyErasureIsLoggedOnce(t *testing.T) {
 		configure := func(cfg *Config) {
 			cfg.Logger = slog.New(slog.NewTextHandler(logged, nil))
 			cfg.DropAllowance = func() *DropAllowance {
-				return &DropAllowance{Bytes: c.disk, RecoverableRuns: c.runs, ClosedRuns: ample}
+				return &DropAllowance{Bytes: c.disk, RecoverableExtents: c.extents, ClosedExtents: ample}
 			}
 			cfg.DropQuota = func(string) uint64 { return c.quota }
 		}

@@ -250,7 +250,7 @@ func show(m rpc.Message) string {
 			s += fmt.Sprintf(" refusing %s(%s %d/%d)", m.Selector, r.Subscription, r.Used, r.Limit)
 		}
 		return s
-	case *pb.TopicStatus:
+	case *pb.AddressStatus:
 		s := "topics"
 		for _, f := range m.Refusing {
 			s += fmt.Sprintf(" refusing %s(%s %d/%d)", f.Address, f.Refusal.Subscription, f.Refusal.Used, f.Refusal.Limit)
@@ -266,7 +266,7 @@ func show(m rpc.Message) string {
 		}
 		return s
 	case *pb.StatusUpdate:
-		s := fmt.Sprintf("status %d.%d backlog %d gap %d", m.Sub, m.Gen, m.Status.Messages, m.Status.GapMessages)
+		s := fmt.Sprintf("status %d.%d backlog %d gap %d", m.Sub, m.Gen, m.Status.Messages, m.Status.Unreported)
 		if m.Status.Standby {
 			s += " standby"
 		}

@@ -28,7 +28,7 @@ type holderTracker struct {
 	hasUnused  map[*cursor]struct{} // have a holder without links
 	reattached []*session           // have sent ReattachDone since the last batch
 	leaving    []leavingHolder      // for the next batch
-	querying   bool                 // queryDead is running
+	querying   bool                 // queryDeadRouters is running
 
 	proposedLeaves []*cursor
 }
@@ -203,8 +203,8 @@ func (t *holderTracker) checkAllReconciled(c *cursor) {
 	t.dispatcher.wake(c)
 }
 
-// dropDead removes a holder that will never reattach, and redelivers what it held.
-func (t *holderTracker) dropDead(c *cursor, h *holder) {
+// removeDeadHolder removes a holder that will never reattach, and redelivers what it held.
+func (t *holderTracker) removeDeadHolder(c *cursor, h *holder) {
 	t.log.Info("router is dead; redelivering its unacknowledged messages",
 		"subscription", c.name, "router", h.Router, "incarnation", h.Incarnation)
 	// A dead router reports no outcomes, so the leader records an attempt for the messages that it may have held (G4).
@@ -228,7 +228,7 @@ func (t *holderTracker) collect(b *batch.Batch) {
 			continue // the router is back, or the subscription was removed
 		}
 		b.Cmd.LeaveShared = append(b.Cmd.LeaveShared, &shard.LeaveShared{
-			Sub: c.sub, Router: h.Router, Incarnation: h.Incarnation, HighWaterMark: c.handedOut(),
+			Sub: c.sub, Router: h.Router, Incarnation: h.Incarnation, HighWaterMark: c.maxDispatchedSeq(),
 		})
 		t.proposedLeaves = append(t.proposedLeaves, c)
 	}
@@ -288,7 +288,7 @@ func (t *holderTracker) tick() {
 				// The router is reconciled, or is connected and about to reattach its links.
 			case s != nil && s.Incarnation > id.Incarnation:
 				// The router has restarted, so the process that held the deliveries is gone.
-				t.dropDead(c, h)
+				t.removeDeadHolder(c, h)
 			default:
 				// The router may be dead or only cut off from this leader. Meta knows whether it still has its lease.
 				absent[id] = struct{}{}
@@ -297,15 +297,15 @@ func (t *holderTracker) tick() {
 	}
 	if len(absent) > 0 && t.cfg.Meta != nil && !t.querying {
 		t.querying = true
-		t.epoch.Go(func() { t.queryDead(absent) })
+		t.epoch.Go(func() { t.queryDeadRouters(absent) })
 	}
 }
 
-// deadQueryTimeout bounds queryDead. The next tick tries again.
+// deadQueryTimeout bounds queryDeadRouters. The next tick tries again.
 const deadQueryTimeout = 5 * time.Second
 
-// queryDead asks meta which of the absent routers have lost their lease. It runs off the loop.
-func (t *holderTracker) queryDead(absent map[peer.RouterID]struct{}) {
+// queryDeadRouters asks meta which of the absent routers have lost their lease. It runs off the loop.
+func (t *holderTracker) queryDeadRouters(absent map[peer.RouterID]struct{}) {
 	ctx, cancel := context.WithTimeout(t.epoch.Context(), deadQueryTimeout)
 	defer cancel()
 	routers := make([]*pb.RouterIncarnation, 0, len(absent))
@@ -331,7 +331,7 @@ func (t *holderTracker) routerDied(id peer.RouterID) {
 	}
 	for c := range t.awaiting {
 		if h := c.holders[id]; h != nil && !h.reconciled {
-			t.dropDead(c, h)
+			t.removeDeadHolder(c, h)
 		}
 	}
 }

@@ -50,11 +50,11 @@ func runCompetingLinks(t *testing.T, ts *testShard, g *fakeMeta, seed uint64) {
 			c.dialer.Close()
 		}
 	}()
-	for round := 0; ts.cursor(sub).Acked.Messages < messages; round++ {
+	for round := 0; ts.cursor(sub).Acknowledged.Messages < messages; round++ {
 		if round > 8000 {
 			t.Fatalf("%+v", ts.cursor(sub))
 		}
-		u.disturb()
+		u.injectFault()
 		p.more(u.rnd.IntN(30))
 		for _, name := range []string{"r2", "r3"} {
 			routers[name].act()

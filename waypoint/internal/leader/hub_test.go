@@ -45,12 +45,12 @@ func runFlakySessions(t *testing.T, ts *testShard, seed uint64) {
 		if round > 5000 {
 			t.Fatalf("%d of %d messages are consumed and %d published: %+v", c.acked(), messages, p.ackedThrough(), ts.cursor(sub))
 		}
-		u.disturb()
+		u.injectFault()
 		p.more(rnd.IntN(30))
 		c.settle(rnd.IntN(60))
 	}
 	cur := ts.cursor(sub)
-	if cur.Acked.Messages != messages || cur.Backlog.Messages != 0 || ts.machine.LastSeq() != messages {
+	if cur.Acknowledged.Messages != messages || cur.Backlog.Messages != 0 || ts.machine.LastSeq() != messages {
 		t.Fatalf("unexpected cursor %+v or last seq %d", cur, ts.machine.LastSeq())
 	}
 }
@@ -118,8 +118,8 @@ func (u *flakyNetwork) move(to string) {
 	u.leaders[to].Lead(lead)
 }
 
-// disturb lets some time pass, and sometimes moves the leadership, drops packets or partitions the network.
-func (u *flakyNetwork) disturb() {
+// injectFault lets some time pass, and sometimes moves the leadership, drops packets or partitions the network.
+func (u *flakyNetwork) injectFault() {
 	rnd := u.rnd
 	router, node := []string{"r1", "r2"}[rnd.IntN(2)], []string{"a", "b"}[rnd.IntN(2)]
 	switch k := rnd.IntN(40); {

@@ -41,12 +41,12 @@ func runFlakyUploads(t *testing.T, ts *testShard, seed uint64) {
 		if round > 5000 {
 			t.Fatalf("%d of %d messages are consumed and %d published: %+v", c.acked(), len(p.list), p.acked, ts.cursor(sub))
 		}
-		u.disturb()
+		u.injectFault()
 	}
 	if n, bytes := ts.machine.UploadUsage(); n != 0 {
 		t.Errorf("%d uploads of %d bytes remain, want none", n, bytes)
 	}
-	if cur := ts.cursor(sub); cur.Acked.Messages != uint64(len(p.list)) {
+	if cur := ts.cursor(sub); cur.Acknowledged.Messages != uint64(len(p.list)) {
 		t.Errorf("unexpected cursor %+v", cur)
 	}
 }

@@ -27,7 +27,7 @@ func TestIngestStoresTheGroupAndTheDeliveryTime(t *testing.T) {
 			{}, // its time had come
 			{Delay: shard.Delay{Millis: 1000}},
 		} {
-			stored, err := ts.machine.Message(cur.Topic, uint64(i+1))
+			stored, err := ts.machine.Message(cur.Feed, uint64(i+1))
 			m := message.WithoutPayload(&stored)
 			if got := (message.Head{Delay: m.Delay, Group: m.Group}); err != nil || got != want {
 				t.Errorf("message %d: got %+v and %v, want %+v", i+1, got, err, want)

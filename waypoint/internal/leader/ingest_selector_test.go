@@ -92,7 +92,7 @@ func TestFullSubscriptionRefusesOnlyWhatItSelects(t *testing.T) {
 }
 
 // A duplicate is recognized as long as any topic that stored it exists.
-func TestG04DuplicateIsDetectedWhileAnyOfItsTopicsExists(t *testing.T) {
+func TestG04DuplicateIsDetectedWhileAnyOfItsFeedsExists(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		all, red := ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{})
 		a := ts.connect("r1", 1)
@@ -178,7 +178,7 @@ func TestSelectorRecordsAreBounded(t *testing.T) {
 		for _, c := range ts.raft.all() {
 			records := 0
 			for _, x := range c.Publish {
-				records += len(x.FilteredTopics)
+				records += len(x.FilteredFeeds)
 			}
 			if stored += len(c.Publish); work.Times(records-2*selectors, work.Record) >= work.MaxBatch {
 				t.Errorf("a command writes %d message records", records)

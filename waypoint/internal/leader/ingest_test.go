@@ -140,7 +140,7 @@ func TestG04StreamStoresOnceInOrderAcrossALeaderChange(t *testing.T) {
 					}
 					var got []string
 					for _, seq := range ts.pending(sub) {
-						m, err := message.Read(ts.machine, ts.cursor(sub).Topic, seq)
+						m, err := message.Read(ts.machine, ts.cursor(sub).Feed, seq)
 						if err != nil {
 							t.Fatal(err)
 						}
@@ -390,7 +390,7 @@ func TestMalformedRequestsAreRefused(t *testing.T) {
 		if len(out.Refused) != 1 || out.Refused[0].Sub != sub {
 			t.Fatalf("got refusals %+v, want one", out.Refused)
 		}
-		if _, ok := ts.machine.FindTopic(shard.Unfiltered("other")); ok {
+		if _, ok := ts.machine.FindFeed(shard.Unfiltered("other")); ok {
 			t.Error("a refused cursor created a topic")
 		}
 	})

@@ -66,7 +66,7 @@ func TestLargeMessageIsUploadedAndFetchedInParts(t *testing.T) {
 		c.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}}})
 		time.Sleep(5 * time.Second)
 		ts.wait()
-		if stored := ts.topicOf("news").Stored; stored != (shard.Totals{}) {
+		if stored := ts.feedOf("news").Stored; stored != (shard.Totals{}) {
 			t.Errorf("%v is still stored after the acknowledgement", stored)
 		}
 	})

@@ -106,7 +106,7 @@ func TestDryRunOfADropReportsItsSizeAndChangesNothing(t *testing.T) {
 		} {
 			test.in.Sub = sub
 			want := &pb.DryRunDropResponse{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10),
-				InFlight: test.inFlight, Gone: test.gone}
+				InFlight: test.inFlight, NotFound: test.gone}
 			got := new(pb.DryRunDropResponse)
 			if ts.request(&pb.DryRunDropRequest{Drop: test.in}, got); !proto.Equal(got, want) {
 				t.Errorf("%s: got %+v, want %+v", test.name, got, want)
@@ -116,7 +116,7 @@ func TestDryRunOfADropReportsItsSizeAndChangesNothing(t *testing.T) {
 		if s := ts.stats(sub); s.Messages != 9 || s.Dropped != 0 || ts.raft.count() != before {
 			t.Errorf("the dry run changed the stats to %+v with %d commands", s, ts.raft.count()-before)
 		}
-		if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
+		if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.DroppedByOperator != 9 {
 			t.Errorf("got %+v, want a total of 9", got)
 		}
 		if err := ts.tryRequest(&pb.DryRunDropRequest{Drop: &pb.DropMessagesRequest{Sub: 99, Seq: 1}}, nil); err == nil ||

@@ -49,7 +49,7 @@ func TestForecastReportsRatesAndTheNextLimit(t *testing.T) {
 			}
 			about("messages in", s.Forecast.In.Messages, 10)
 			about("bytes in", s.Forecast.In.Bytes, 10*float64(shard.MessageBytes(100)))
-			about("time remaining", float64(s.Forecast.RemainingMs), float64(5000-s.Messages)*100)
+			about("time remaining", float64(s.Forecast.TimeToLimitMs), float64(5000-s.Messages)*100)
 			if o := ts.stats(served).Forecast; o == nil || o.Limit != "" {
 				t.Errorf("got forecast %+v for a subscriber that keeps up, want no limit", o)
 			} else {
@@ -61,18 +61,18 @@ func TestForecastReportsRatesAndTheNextLimit(t *testing.T) {
 		}
 		flow(61, 0)
 		if s := ts.stats(away); s.Forecast.In.Messages > 0 || s.Forecast.Limit != "max-age" ||
-			s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
-			t.Errorf("without publishes and with an oldest message of %d ms: got %+v, want max-age", s.OldestMs, s.Forecast)
+			s.Forecast.TimeToLimitMs+s.OldestAgeMs != 3_600_000 {
+			t.Errorf("without publishes and with an oldest message of %d ms: got %+v, want max-age", s.OldestAgeMs, s.Forecast)
 		}
 		ts.restart()
 		p = ts.reconnect(p)
 		time.Sleep(5 * time.Second)
 		p.publishN("news", 4000, 10)
-		if s := ts.stats(away); s.Forecast == nil || s.Forecast.WindowMs > 10_000 || s.Forecast.In.Messages < 400 || s.Lost.Messages != 0 {
+		if s := ts.stats(away); s.Forecast == nil || s.Forecast.WindowMs > 10_000 || s.Forecast.In.Messages < 400 || s.LimitDrops.Messages != 0 {
 			t.Errorf("unexpected forecast from the next leader: %+v", s.Forecast)
 		}
 		p.publishN("news", 1000, 10)
-		if s := ts.stats(away); s.Lost.Messages == 0 || s.Lost.Bytes == 0 || s.Lost.Messages != s.Dropped || s.LostSince == 0 {
+		if s := ts.stats(away); s.LimitDrops.Messages == 0 || s.LimitDrops.Bytes == 0 || s.LimitDrops.Messages != s.Dropped || s.LimitDropsSince == 0 {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -94,8 +94,8 @@ func TestStuckMessageIsForecastToReachMaxAge(t *testing.T) {
 		}
 		s := ts.stats(sub)
 		if s.Messages != 1 || s.Forecast == nil || s.Forecast.Out.Messages < 9 ||
-			s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
-			t.Errorf("got %d messages, the oldest %d ms old, and forecast %+v", s.Messages, s.OldestMs, s.Forecast)
+			s.Forecast.Limit != "max-age" || s.Forecast.TimeToLimitMs+s.OldestAgeMs != 3_600_000 {
+			t.Errorf("got %d messages, the oldest %d ms old, and forecast %+v", s.Messages, s.OldestAgeMs, s.Forecast)
 		}
 	})
 }

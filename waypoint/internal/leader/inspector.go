@@ -35,8 +35,8 @@ type inspector struct {
 	stored  *inspect.Reader
 	history inspect.History
 
-	nextDiagnosis, nextSample, nextHistory time.Time
-	diagnosed, sampled, charted            shard.ChangeReader
+	nextDiagnosis, nextSample, nextHistory          time.Time
+	diagnosisChanges, sampleChanges, historyChanges shard.ChangeReader
 }
 
 // stallInterval is how often the stalls for the metrics and for Leader.Rejecting are diagnosed.
@@ -52,11 +52,11 @@ func (in *inspector) tick() {
 		}
 	}
 	if loop.Due(&in.nextSample, now, inspect.SampleInterval) {
-		changed := in.machine.Changed(&in.sampled)
+		changed := in.machine.Changed(&in.sampleChanges)
 		in.epoch.Go(func() { in.rates.Sample(in.machine, changed, now) })
 	}
 	if loop.Due(&in.nextHistory, now, inspect.HistoryInterval) {
-		changed := in.machine.Changed(&in.charted)
+		changed := in.machine.Changed(&in.historyChanges)
 		each := func(visit func(uint64, shard.Totals)) { in.machine.EachBacklog(in.history.Candidates(changed), visit) }
 		in.epoch.Go(func() { in.history.Sample(each, now) })
 	}
@@ -227,7 +227,7 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 		reply(nil, &rpc.UnavailableError{Text: err.Error()})
 		return
 	}
-	response := &pb.DryRunDropResponse{Gone: missing, Erased: erased}
+	response := &pb.DryRunDropResponse{NotFound: missing, Erased: erased}
 	response.Messages = change.Settled.Messages
 	response.Bytes = change.Settled.Bytes
 	for e := range in.dispatcher.find(req.Sub).out {
@@ -251,7 +251,7 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 // messages, the most specific first. It returns none if the backlog has room, and messages flow or are about to.
 func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	c := in.dispatcher.find(cur.Sub)
-	unmatched := in.ingest.Unmatched(cur.Topic)
+	unmatched := in.ingest.Unmatched(cur.Feed)
 	if !c.hasSubscriber() {
 		stalls = inspect.DetachedStalls(in.machine, cur, in.cfg.Raft, unmatched)
 	} else {
@@ -285,7 +285,7 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 // publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.
 func (in *inspector) publishStalls() {
 	// A new message does not wake a cursor that has no credit or is paused, but it does stall it.
-	for _, sub := range in.machine.Changed(&in.diagnosed) {
+	for _, sub := range in.machine.Changed(&in.diagnosisChanges) {
 		if c := in.dispatcher.find(sub); c.hasDiagnosis() && !in.dispatcher.isIdle(c) {
 			in.dispatcher.markActive(c)
 		}

@@ -235,7 +235,7 @@ func TestG15QueueSelectorsYield(t *testing.T) {
 	})
 }
 
-func TestG15PublisherRestsAfterALongCommand(t *testing.T) {
+func TestG15PublisherHasACooldownAfterALongCommand(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const commandTime = 300 * time.Millisecond
 		ts.subscribeViews("out", "color <> '%d'", 30)
@@ -303,7 +303,7 @@ func TestG15PatternsThatDoNotMatchAreWork(t *testing.T) {
 	})
 }
 
-func TestG15AnnotationsStopGrowingOnAShortDisk(t *testing.T) {
+func TestG15AnnotationsStopGrowingWhenDiskSpaceIsLow(t *testing.T) {
 	var survey atomic.Pointer[disk.Survey]
 	withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -313,7 +313,7 @@ func TestG15AnnotationsStopGrowingOnAShortDisk(t *testing.T) {
 		deliveries := router.deliveries()
 		padding := annotationMap{"a": strings.Repeat("x", 1000)}
 		router.modify(sub, 1, 0, padding, deliveries[:5]...)
-		size := ts.machine.TopicSizes()[0].Needed
+		size := ts.machine.FeedSizes()[0].Needed
 		if size < 5000 {
 			t.Fatalf("the survey sees %d bytes, want the annotations too", size)
 		}

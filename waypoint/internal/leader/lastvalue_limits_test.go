@@ -74,7 +74,7 @@ func TestG15LastValueLeavesMemoryForDispatch(t *testing.T) {
 		p.publishKeys(span(1, 4000)...)
 		p.publishKeys(span(1, 1500)...)
 		ts.sleep(time.Second)
-		if got := ts.backlog(sub); got != 4000 || budget.IsSpent() {
+		if got := ts.backlog(sub); got != 4000 || budget.EnforcesShares() {
 			t.Errorf("got a backlog of %d and the usage %+v, want 4000 and memory to spare", got, budget.Usage())
 		}
 	})

@@ -162,8 +162,8 @@ func TestG14DiskFollowsTheNumberOfKeys(t *testing.T) {
 			p.publishKeys(span(1, 20)...)
 		}
 		ts.sleep(5 * time.Second)
-		if topic, _ := ts.machine.Topic(ts.cursor(sub).Topic); topic.Stored.Messages != 30 {
-			t.Errorf("the topic stores %d messages for 30 keys", topic.Stored.Messages)
+		if feed, _ := ts.machine.Feed(ts.cursor(sub).Feed); feed.Stored.Messages != 30 {
+			t.Errorf("the topic stores %d messages for 30 keys", feed.Stored.Messages)
 		}
 	})
 }
@@ -214,7 +214,7 @@ func TestSeekLoadsTheKeysBeforeAnyDelivery(t *testing.T) {
 	})
 }
 
-func TestLastValueFollowsItsCursorToAnotherTopic(t *testing.T) {
+func TestLastValueFollowsItsCursorToAnotherFeed(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", lastValue)
 		ts.subscribe("news", model.Limits{})

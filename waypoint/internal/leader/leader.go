@@ -71,7 +71,7 @@ type NamedSubscription struct {
 // Dropping returns the subscriptions that have dropped messages at a limit within inspect.DropPeriod, and
 // those that are suspended instead. It reads the state machine, so it includes the drops under earlier leaders.
 func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
-	for _, drop := range l.cfg.Machine.LimitDrops() {
+	for _, drop := range l.cfg.Machine.LimitDropTimes() {
 		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < inspect.DropPeriod.Milliseconds()
 		if !isRecent && !drop.Suspended {
 			continue

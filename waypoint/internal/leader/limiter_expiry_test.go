@@ -45,7 +45,7 @@ func TestExpiredMessagesAreDroppedFromTheFrontWhileIdle(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 			ts.wait()
-			if st, _ := ts.machine.FindTopic(shard.Unfiltered("news")); st.Stored.Messages != 1 {
+			if st, _ := ts.machine.FindFeed(shard.Unfiltered("news")); st.Stored.Messages != 1 {
 				t.Fatalf("%v is stored, want one message", st.Stored)
 			}
 			entries := ts.raft.count()

@@ -22,9 +22,9 @@ func TestFinderAgreesWithALinearScan(t *testing.T) {
 			p.publishN("news", rnd.IntN(20), rnd.IntN(200))
 			time.Sleep(time.Duration(rnd.IntN(100)) * time.Millisecond)
 		}
-		topic := ts.topicOf("news")
+		feed := ts.feedOf("news")
 		var all []message.Message
-		walk, err := ts.machine.Messages(topic.ID, 0)
+		walk, err := ts.machine.Messages(feed.ID, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -40,16 +40,16 @@ func TestFinderAgreesWithALinearScan(t *testing.T) {
 			defer close(done)
 			for range 3000 {
 				from := all[rnd.IntN(len(all))]
-				x := shard.Range{From: from.Seq - uint64(rnd.IntN(2)), Through: topic.Head.Seq,
-					Before: from.Before, After: topic.Head.Totals}
+				x := shard.Range{From: from.Seq - uint64(rnd.IntN(2)), Through: feed.Head.Seq,
+					Before: from.Before, After: feed.Head.Totals}
 				to := all[rnd.IntN(len(all))]
 				g := [...]message.Target{{Messages: to.After.Messages}, {Bytes: to.After.Bytes - 1},
 					{StoredAfter: to.Time - 1}, {SeqAbove: to.Seq},
 					{Messages: to.After.Messages, Bytes: from.After.Bytes + 3000}}[rnd.IntN(5)]
 				f := &message.Finder{Machine: s.machine, Log: s.log,
-					Cache: new(message.SearchCache), Topic: topic.ID, Applied: topic.Head.Seq}
+					Cache: new(message.SearchCache), Feed: feed.ID, Applied: feed.Head.Seq}
 				if rnd.IntN(2) == 0 {
-					f.Recent = s.topics.recent(topic.ID)
+					f.Recent = s.feeds.recent(feed.ID)
 				}
 				got, ok := f.First(x, g)
 				want, found := message.Message{}, false

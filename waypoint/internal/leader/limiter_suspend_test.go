@@ -80,7 +80,7 @@ func TestG06SuspendSkipsMessagesUntilResumed(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		c.want("committed 1.1 1 2 3 4 5", "status 1.1 backlog 0 gap 7") // the status reports the skipped messages
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallSuspended || s.Messages != 0 ||
-			s.Stored != 12 || s.Dropped != 7 || s.Causes["suspended"] != 7 {
+			s.Enqueued != 12 || s.Dropped != 7 || s.Causes["suspended"] != 7 {
 			t.Fatalf("%+v", s)
 		}
 		ts.restart()
@@ -89,7 +89,7 @@ func TestG06SuspendSkipsMessagesUntilResumed(t *testing.T) {
 		p.publishN("news", 100, 10)
 		wantSeqs(t, c, "")
 		time.Sleep(10 * time.Second)
-		if st, _ := ts.machine.FindTopic(shard.Unfiltered("news")); st.Stored.Messages != 0 {
+		if st, _ := ts.machine.FindFeed(shard.Unfiltered("news")); st.Stored.Messages != 0 {
 			t.Fatalf("%v is stored although no subscription needs it", st.Stored)
 		}
 		entries := ts.raft.count()

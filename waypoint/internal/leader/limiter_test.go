@@ -38,7 +38,7 @@ func (ts *testShard) wantPending(sub uint64, want []uint64) {
 // dropCauses formats a subscription's dropped messages by cause.
 func (ts *testShard) dropCauses(sub uint64) string {
 	var out []string
-	for cause, t := range ts.cursor(sub).ByCause {
+	for cause, t := range ts.cursor(sub).Causes {
 		if t.Messages > 0 {
 			out = append(out, fmt.Sprintf("%s:%d", model.Cause(cause), t.Messages))
 		}
@@ -79,7 +79,7 @@ func TestG06MaxAgeDropsMessagesOnTimeWithoutTraffic(t *testing.T) {
 }
 
 // A topic refuses until the backlog has fallen to 90% of the limit.
-func TestFullTopicRefusesUntilTheLowMark(t *testing.T) {
+func TestFullFeedRefusesUntilTheLowMark(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -412,7 +412,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 				!oldest && s.limits.MaxAgeMS == 0 && !hasPrefix(pending, before[s.id]) {
 				t.Fatalf("subscription %d had %v and has %v, but its overflow must retain old messages", s.id, before[s.id], pending)
 			}
-			lost := cur.ByCause[model.CauseMaxMessages].Messages + cur.ByCause[model.CauseMaxBytes].Messages
+			lost := cur.Causes[model.CauseMaxMessages].Messages + cur.Causes[model.CauseMaxBytes].Messages
 			if s.limits.Overflow == model.OverflowReject && lost > s.lost && changed != s.id {
 				t.Fatalf("subscription %d dropped %d messages although its overflow is reject", s.id, lost-s.lost)
 			}

@@ -18,13 +18,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-func (ts *testShard) topicOf(address string) shard.Topic {
+func (ts *testShard) feedOf(address string) shard.Feed {
 	ts.t.Helper()
-	topic, ok := ts.machine.FindTopic(shard.Unfiltered(address))
+	feed, ok := ts.machine.FindFeed(shard.Unfiltered(address))
 	if !ok {
 		ts.t.Fatalf("no topic %s", address)
 	}
-	return topic
+	return feed
 }
 
 // Acknowledged messages are trimmed in large ranges under load, and completely when the topic is idle.
@@ -39,7 +39,7 @@ func TestTrimsAreLargeUnderLoadAndCompleteWhenIdle(t *testing.T) {
 			c.accept(sub, 1, c.deliveries()...)
 			time.Sleep(100 * time.Millisecond)
 			ts.wait()
-			peak = max(peak, ts.topicOf("news").Stored.Bytes)
+			peak = max(peak, ts.feedOf("news").Stored.Bytes)
 		}
 		for _, e := range ts.raft.all() {
 			trims += len(e.Trim)
@@ -49,7 +49,7 @@ func TestTrimsAreLargeUnderLoadAndCompleteWhenIdle(t *testing.T) {
 		}
 		time.Sleep(5 * time.Second)
 		ts.wait()
-		if stored := ts.topicOf("news").Stored; stored.Messages != 0 {
+		if stored := ts.feedOf("news").Stored; stored.Messages != 0 {
 			t.Errorf("%v is stored while idle, want nothing", stored)
 		}
 		entries := ts.raft.count()
@@ -81,7 +81,7 @@ func TestUnacknowledgedMessageDoesNotPinLaterOnes(t *testing.T) {
 		c.accept(stuck, 1, mine[1:]...)
 		time.Sleep(10 * time.Second)
 		ts.wait()
-		if stored := ts.topicOf("news").Stored; stored.Messages != 1 {
+		if stored := ts.feedOf("news").Stored; stored.Messages != 1 {
 			t.Fatalf("%v is stored, want one message", stored)
 		}
 		ts.wantPending(stuck, []uint64{1})
@@ -142,7 +142,7 @@ func TestG14StoredBytesFollowTheBacklog(t *testing.T) {
 					if tc.history {
 						limit += 2 * retained
 					}
-					if stored := ts.topicOf("news").Stored.Messages; stored > uint64(limit) {
+					if stored := ts.feedOf("news").Stored.Messages; stored > uint64(limit) {
 						t.Fatalf("round %d: %d messages are stored for a backlog of %d", round, stored, len(kept))
 					}
 				}
@@ -151,7 +151,7 @@ func TestG14StoredBytesFollowTheBacklog(t *testing.T) {
 				}
 				time.Sleep(5 * time.Second)
 				ts.wait()
-				if stored := ts.topicOf("news").Stored.Messages; stored != uint64(len(kept)) {
+				if stored := ts.feedOf("news").Stored.Messages; stored != uint64(len(kept)) {
 					t.Errorf("%d messages are stored in the end, want %d", stored, len(kept))
 				}
 			})
@@ -172,7 +172,7 @@ func TestSkippedMessagesAreTrimmedOnceTheHistoryPasses(t *testing.T) {
 			p.publishN(step.address, 500, 10)
 			time.Sleep(5 * time.Second)
 			ts.wait()
-			if stored := ts.topicOf("news").Stored.Messages; stored != step.stored {
+			if stored := ts.feedOf("news").Stored.Messages; stored != step.stored {
 				t.Fatalf("%d messages are stored after publishing to %s, want %d", stored, step.address, step.stored)
 			}
 		}
@@ -187,7 +187,7 @@ func TestMessagesDroppedByMaxAgeAreTrimmedWhileIdle(t *testing.T) {
 		p.publishN("news", 500, 1000)
 		time.Sleep(2 * time.Minute)
 		ts.wait()
-		if stored := ts.topicOf("news").Stored; stored.Messages != 0 {
+		if stored := ts.feedOf("news").Stored; stored.Messages != 0 {
 			t.Fatalf("%v is stored, want nothing", stored)
 		}
 	})
@@ -233,12 +233,12 @@ func TestStatsDescribeKnownSubscriptionsAndNeedAQuorum(t *testing.T) {
 			t.Fatalf("unexpected stats %+v", out)
 		}
 		s := out.Stats[0]
-		if s.Messages != 48 || s.Stored != 60 || s.Acked != 1 || s.Dropped != 11 || s.Causes["max-messages"] != 10 ||
-			s.Causes["rejected"] != 1 || s.OldestMs != 30_000 || s.InFlight != 0 || s.Router != "r2" || s.Head != 60 || s.Floor != 12 {
+		if s.Messages != 48 || s.Enqueued != 60 || s.Acknowledged != 1 || s.Dropped != 11 || s.Causes["max-messages"] != 10 ||
+			s.Causes["rejected"] != 1 || s.OldestAgeMs != 30_000 || s.InFlight != 0 || s.Router != "r2" || s.LastSeq != 60 || s.Floor != 12 {
 			t.Errorf("unexpected stats %+v", s)
 		}
-		if s.Pinned != 48*164 {
-			t.Errorf("got %d pinned bytes, want those of 48 messages", s.Pinned)
+		if s.PinnedBytes != 48*164 {
+			t.Errorf("got %d pinned bytes, want those of 48 messages", s.PinnedBytes)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.verify = errors.New("no quorum") })
 		if err := ts.tryRequest(&pb.StatsRequest{Subs: []uint64{sub}}, nil); err == nil {

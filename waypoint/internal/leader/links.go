@@ -22,7 +22,7 @@ import (
 // they are reconciled with the cursor (reconcile.go).
 type linkManager struct {
 	*env
-	topics     *topicTable
+	feeds      *feedTable
 	reads      *readAhead
 	notifier   *statusNotifier
 	dispatcher *dispatcher
@@ -82,12 +82,12 @@ type link struct {
 
 	selector *selector.Selector // of a queue's consumer; may be nil
 
-	creditLimit uint64 // the total number of deliveries allowed
-	deferred    uint64 // see pb.Credit
-	sent        uint64 // the total number of deliveries sent or drained
-	drain       bool   // as the router has last sent it
-	stalled     bool   // in sessionLinks.stalled
-	onProbation bool   // as of its latest outcome; only for diagnosis
+	creditLimit        uint64 // the total number of deliveries allowed
+	deferred           uint64 // see pb.Credit
+	sent               uint64 // the total number of deliveries sent or drained
+	drain              bool   // as the router has last sent it
+	stalled            bool   // in sessionLinks.stalled
+	lastOutcomeOverdue bool   // as of its latest outcome; only for diagnosis
 
 	// Used until the link is attached.
 	report        attachReport
@@ -128,7 +128,7 @@ func (lm *linkManager) openCursor(sub uint64) *cursor {
 	if !ok {
 		return nil
 	}
-	t := lm.topics.open(cur.Topic)
+	t := lm.feeds.open(cur.Feed)
 	if t == nil {
 		return nil
 	}
@@ -335,7 +335,7 @@ func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
 	l.cursor = c
 	l.state = linkLoading
 	c.links++
-	c.topic.dispatch.links++
+	c.feed.dispatch.links++
 	lm.bound++
 	lm.metrics.SetLinked(c.sub, c.hasSubscriber())
 	lm.dispatcher.markActive(c)
@@ -412,7 +412,7 @@ func (lm *linkManager) tryDetach(b *batch.Batch, l *link) bool {
 	default:
 		// Lower the high-water mark to what was really dispatched, so that no leader flags the messages that arrive while
 		// the subscription has no link.
-		b.Cmd.Detach = append(b.Cmd.Detach, &shard.Detach{Sub: l.sub, Gen: l.gen, HighWaterMark: c.handedOut()})
+		b.Cmd.Detach = append(b.Cmd.Detach, &shard.Detach{Sub: l.sub, Gen: l.gen, HighWaterMark: c.maxDispatchedSeq()})
 		lm.proposedDetaches = append(lm.proposedDetaches, l)
 	}
 	return true
@@ -529,7 +529,7 @@ func (lm *linkManager) close(l *link) {
 		m.link = nil
 		c.core.SetConnected(m.consumer, false)
 		c.links--
-		c.topic.dispatch.links--
+		c.feed.dispatch.links--
 		lm.bound--
 		lm.metrics.SetLinked(c.sub, c.hasSubscriber())
 		if c.shared {

@@ -75,7 +75,7 @@ const (
 // initial returns the high-water mark for a new link. It covers all of a small backlog, or the start of a large one.
 func (w *markWriter) initial(c *cursor) uint64 {
 	if backlog, ok := w.machine.Backlog(c.sub); ok && backlog.Messages <= minMarkReserve {
-		return max(c.highWaterMark, c.topic.head+minMarkReserve)
+		return max(c.highWaterMark, c.feed.head+minMarkReserve)
 	}
 	cur, _ := w.machine.Cursor(c.sub)
 	return max(c.highWaterMark, cur.Floor.Seq+2*minMarkReserve)
@@ -105,7 +105,7 @@ func (w *markWriter) sent(c *cursor, e *dispatch.Entry) {
 	soon := e.Seq + c.mark.reserve/2
 	isRequested := c.mark.wantedFor(e.Priority) > mark
 	// If no stored message lies above the mark, collectAtHead raises it together with the next publish.
-	if soon > mark && c.topic.head > mark && !isRequested {
+	if soon > mark && c.feed.head > mark && !isRequested {
 		w.request(c, e.Priority, soon)
 	}
 }
@@ -128,7 +128,7 @@ func (w *markWriter) collect(b *batch.Batch) {
 
 // collectAtHead raises the high-water marks of the cursors that wait at the head of t, to which the batch appends
 // messages up to last. Those messages can then be dispatched as soon as they are stored.
-func (w *markWriter) collectAtHead(b *batch.Batch, t *topic, last uint64) {
+func (w *markWriter) collectAtHead(b *batch.Batch, t *feed, last uint64) {
 	td := &t.dispatch
 	// minMark spares most publishes a visit to each waiter.
 	if len(td.waiters) == 0 || last <= td.minMark {

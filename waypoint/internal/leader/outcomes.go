@@ -65,7 +65,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 			// The router sets FlagOverdue when a delivery of the link has exceeded its ack-timeout.
 			overdue = overdue || o.Flags&rpc.FlagOverdue != 0
 			if o.State != rpc.Released { // the router also releases what the consumer has not seen
-				l.onProbation = o.Flags&rpc.FlagOverdue != 0
+				l.lastOutcomeOverdue = o.Flags&rpc.FlagOverdue != 0
 			}
 			if mustCommit := q.settle(c, e, o); !mustCommit {
 				ack.Items = append(ack.Items, id)

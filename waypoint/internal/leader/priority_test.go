@@ -189,7 +189,7 @@ func TestG06OvertakenMessagesAreNotDroppedAsInFlight(t *testing.T) {
 		limits.MaxBytes = 1
 		ts.setLimits(sub, limits)
 		cur := ts.cursor(sub)
-		if got, want := cur.ByCause[model.CauseInFlight].Messages, cur.HighWaterMark+1; got != want || cur.Backlog.Messages > 1 {
+		if got, want := cur.Causes[model.CauseInFlight].Messages, cur.HighWaterMark+1; got != want || cur.Backlog.Messages > 1 {
 			t.Errorf("the drops are %s, want %d in flight", ts.dropCauses(sub), want)
 		}
 	})

@@ -47,9 +47,9 @@ type cursorReads struct {
 	turn    replay.Turn
 	skipped int // messages that were read and passed over since the scan last sent one
 
-	// aside holds waiting messages by seq. Consumers take those in any order, so each would otherwise cost a read.
-	aside     map[uint64]*message.Message
-	asideSize int64
+	// waitingCache holds waiting messages by seq. Consumers take those in any order, so each would otherwise cost a read.
+	waitingCache     map[uint64]*message.Message
+	waitingCacheSize int64
 
 	size      int64        // of ahead and aside
 	waiting   bool         // in readAhead.waitingCursors
@@ -92,13 +92,13 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message.Message, atEnd boo
 	switch {
 	case len(cr.ahead) > 0:
 		m = &cr.ahead[0].messages[0]
-	case from >= min(c.topic.head, c.end):
+	case from >= min(c.feed.head, c.end):
 		return nil, true
-	case !c.topic.recent.Covers(from):
+	case !c.feed.recent.Covers(from):
 		// The cache begins later, so its first message may not be the next one.
 		return nil, false
 	default:
-		m = c.topic.recent.After(from)
+		m = c.feed.recent.After(from)
 	}
 	switch {
 	case m == nil || m.Seq > c.end:
@@ -122,7 +122,7 @@ func (r *readAhead) passed(c *cursor, seq uint64) {
 
 // waiting returns a waiting message with its current annotations, or nil if a read is needed.
 func (r *readAhead) waiting(c *cursor, seq uint64) *message.Message {
-	for _, m := range [...]*message.Message{c.topic.recent.At(seq), c.reads.aside[seq]} {
+	for _, m := range [...]*message.Message{c.feed.recent.At(seq), c.reads.waitingCache[seq]} {
 		// An outcome may have changed the annotations since the message was read.
 		if m != nil && m.Payload != nil && m.AnnotationVersion() == r.machine.AnnotationVersion(c.sub, seq) {
 			return m
@@ -139,49 +139,49 @@ func (r *readAhead) sent(c *cursor, seq uint64) {
 		c.reads.skipped = 0
 		r.prefetch(c)
 	} else {
-		r.forgetAside(c, seq)
+		r.removeFromWaitingCache(c, seq)
 	}
 }
 
-// maxAsideBytes bounds cursorReads.aside, which may exceed it by one read.
-const maxAsideBytes = 8 << 20
+// maxWaitingCacheBytes bounds cursorReads.aside, which may exceed it by one read.
+const maxWaitingCacheBytes = 8 << 20
 
-// hasRoomAside reports whether a cursor may keep size more bytes aside.
-func (r *readAhead) hasRoomAside(c *cursor, size int64) bool {
-	return c.reads.asideSize+size <= maxAsideBytes && r.used+size <= r.cfg.ReadBytes/2
+// waitingCacheHasRoom reports whether a cursor may keep size more bytes aside.
+func (r *readAhead) waitingCacheHasRoom(c *cursor, size int64) bool {
+	return c.reads.waitingCacheSize+size <= maxWaitingCacheBytes && r.used+size <= r.cfg.ReadBytes/2
 }
 
-// setAside retains a message that the scan has just passed over, if there is memory. If there is none, the older messages
+// cacheIfRoom retains a message that the scan has just passed over, if there is memory. If there is none, the older messages
 // stay, because they are needed first.
-func (r *readAhead) setAside(c *cursor, m *message.Message) {
-	cached := c.topic.recent.At(m.Seq)
+func (r *readAhead) cacheIfRoom(c *cursor, m *message.Message) {
+	cached := c.feed.recent.At(m.Seq)
 	// The cache serves all subscriptions of the topic, so it has no annotations.
 	isCached := cached != nil && cached.Payload != nil && m.Annotations == nil
-	if !isCached && r.hasRoomAside(c, m.Memory()) {
-		r.putAside(c, m)
+	if !isCached && r.waitingCacheHasRoom(c, m.Memory()) {
+		r.addToWaitingCache(c, m)
 	}
 	r.passed(c, m.Seq)
 }
 
-func (r *readAhead) putAside(c *cursor, m *message.Message) {
-	r.forgetAside(c, m.Seq)
+func (r *readAhead) addToWaitingCache(c *cursor, m *message.Message) {
+	r.removeFromWaitingCache(c, m.Seq)
 	cr := &c.reads
-	if cr.aside == nil {
-		cr.aside = map[uint64]*message.Message{}
+	if cr.waitingCache == nil {
+		cr.waitingCache = map[uint64]*message.Message{}
 	}
 	retained := *m
 	retained.Payload = bytes.Clone(m.Payload) // it shares an allocation with the rest of its read
-	cr.aside[m.Seq] = &retained
-	cr.asideSize += m.Memory()
+	cr.waitingCache[m.Seq] = &retained
+	cr.waitingCacheSize += m.Memory()
 	cr.size += m.Memory()
 	r.used += m.Memory()
 	r.buffered[c] = struct{}{}
 }
 
-func (r *readAhead) forgetAside(c *cursor, seq uint64) {
-	if m := c.reads.aside[seq]; m != nil {
-		delete(c.reads.aside, seq)
-		c.reads.asideSize -= m.Memory()
+func (r *readAhead) removeFromWaitingCache(c *cursor, seq uint64) {
+	if m := c.reads.waitingCache[seq]; m != nil {
+		delete(c.reads.waitingCache, seq)
+		c.reads.waitingCacheSize -= m.Memory()
 		r.free(c, m.Memory())
 	}
 }
@@ -229,25 +229,25 @@ func (r *readAhead) push(c *cursor, messages []message.Message) {
 
 // discard empties a cursor's buffers.
 func (r *readAhead) discard(c *cursor) {
-	r.discardAside(c)
+	r.clearWaitingCache(c)
 	r.discardAhead(c)
 }
 
 // discardAhead empties the buffer of a cursor's scan, and cancels the read for it.
 func (r *readAhead) discardAhead(c *cursor) {
 	cr := &c.reads
-	r.free(c, cr.size-cr.asideSize)
+	r.free(c, cr.size-cr.waitingCacheSize)
 	cr.ahead = nil
 	cr.scanned = 0
 	cr.running = false
 	cr.id++
 }
 
-func (r *readAhead) discardAside(c *cursor) {
-	if cr := &c.reads; cr.aside != nil {
-		r.free(c, cr.asideSize)
-		cr.aside = nil
-		cr.asideSize = 0
+func (r *readAhead) clearWaitingCache(c *cursor) {
+	if cr := &c.reads; cr.waitingCache != nil {
+		r.free(c, cr.waitingCacheSize)
+		cr.waitingCache = nil
+		cr.waitingCacheSize = 0
 	}
 }
 
@@ -361,7 +361,7 @@ func (r *readAhead) isPaced(c *cursor) bool {
 // mayOverflow reports whether a replay's backlog gets new messages and is more than half full. They may arrive faster
 // than the pace, and the subscription would then drop or reject messages although its consumer could keep up.
 func (r *readAhead) mayOverflow(c *cursor) bool {
-	if c.topic.head <= c.replayEnd {
+	if c.feed.head <= c.replayEnd {
 		return false
 	}
 	backlog, limits, _ := r.machine.Usage(c.sub)
@@ -383,10 +383,10 @@ func (r *readAhead) awaitsTurn(c *cursor) bool {
 // prefetch reads the next part of a replay while the current one is being sent, if memory is free.
 func (r *readAhead) prefetch(c *cursor) {
 	cr := &c.reads
-	isReplaying := cr.scanned > cr.after && cr.scanned < c.topic.head && !c.topic.recent.Covers(cr.scanned)
+	isReplaying := cr.scanned > cr.after && cr.scanned < c.feed.head && !c.feed.recent.Covers(cr.scanned)
 	// Messages are sent or passed over faster than they are read, so reads follow each other until two are buffered.
-	runsLow := cr.size-cr.asideSize <= 2*message.ChunkBytes
-	if !isReplaying || !runsLow || cr.running {
+	isBufferLow := cr.size-cr.waitingCacheSize <= 2*message.ChunkBytes
+	if !isReplaying || !isBufferLow || cr.running {
 		return
 	}
 	// Unlike a read that is needed now, a prefetch neither discards other buffers nor waits for memory.
@@ -410,7 +410,7 @@ func (r *readAhead) readNew(c *cursor) {
 	id := cr.id
 	sub := c.sub
 	from := max(cr.after, cr.scanned) + 1
-	head := c.topic.head
+	head := c.feed.head
 	wanted := c.core.Capacity(message.MaxRead)
 	n := max(minReadMessages, wanted)
 	if r.hasWaiters() {
@@ -469,13 +469,13 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 	}
 	r.used += message.ChunkBytes
 	sub := c.sub
-	topic := c.topic.id
+	feed := c.feed.id
 	r.reader.Do(c.payer, func(m *shard.Machine) {
-		messages, deleted, err := message.ReadAt(m, sub, topic, read.seqs, read.wanted)
+		messages, deleted, err := message.ReadAt(m, sub, feed, read.seqs, read.wanted)
 		r.epoch.Post(func() {
 			// If the last link has closed during the read, the cursor has released its buffers and needs no new ones.
 			// If it has moved to another topic, the read may lack messages, and the core asks again.
-			if err == nil && c.links > 0 && c.topic.id == topic {
+			if err == nil && c.links > 0 && c.feed.id == feed {
 				r.bufferWaiting(c, messages, deleted)
 			}
 			c.core.ReadDone()
@@ -486,11 +486,11 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 
 // bufferWaiting keeps the messages of a read, and takes those that it did not find out of dispatch.
 func (r *readAhead) bufferWaiting(c *cursor, messages []message.Message, deleted []uint64) {
-	if !r.hasRoomAside(c, 0) {
-		r.discardAside(c) // no consumer has wanted these so far
+	if !r.waitingCacheHasRoom(c, 0) {
+		r.clearWaitingCache(c) // no consumer has wanted these so far
 	}
 	for i := range messages {
-		r.putAside(c, &messages[i])
+		r.addToWaitingCache(c, &messages[i])
 	}
 	for _, seq := range deleted {
 		if e := c.find(seq); e != nil && e.State == dispatch.Waiting {
@@ -545,13 +545,13 @@ func (r *readAhead) readChunk(l *link) {
 		return
 	}
 	r.used += message.ChunkBytes
-	topic := l.cursor.topic.id
+	feed := l.cursor.feed.id
 	f := l.fetches[0]
 	r.reader.Do(l.cursor.payer, func(m *shard.Machine) {
-		chunk, last, err := message.ReadTail(m, topic, f.seq, f.offset)
+		chunk, last, err := message.ReadTail(m, feed, f.seq, f.offset)
 		r.epoch.Post(func() {
 			r.used -= message.ChunkBytes
-			if l.state != linkClosed && l.cursor.topic.id != topic {
+			if l.state != linkClosed && l.cursor.feed.id != feed {
 				r.readChunk(l) // the cursor has moved, so its old topic may have deleted the message
 				return
 			}
@@ -575,7 +575,7 @@ func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	f := &l.fetches[0]
 	chunk = chunk[:min(uint64(len(chunk)), f.end-f.offset)]
 	// payloadID needs only the seq, and whether other topics store the message. That is known only if it is cached.
-	m := cmp.Or(l.cursor.topic.recent.At(f.seq), &message.Message{Seq: f.seq})
+	m := cmp.Or(l.cursor.feed.recent.At(f.seq), &message.Message{Seq: f.seq})
 	l.session.Send(&rpc.TailChunk{
 		Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted,
 		PayloadID: l.cursor.payloadID(m, chunk),

@@ -66,8 +66,8 @@ func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 		b.Cmd.Fork = append(b.Cmd.Fork, fork)
 		b.Size += size
 		// The Rebind takes a command of its own. Otherwise a read could find the new topic before its last records are in storage.
-		topic, _ := r.machine.Topic(cur.Topic)
-		b.CompletesFork = fork.Through == topic.Head.Seq
+		feed, _ := r.machine.Feed(cur.Feed)
+		b.CompletesFork = fork.Through == feed.Head.Seq
 		return false, nil
 	}
 	b.Cmd.Rebind = append(b.Cmd.Rebind, &shard.Rebind{

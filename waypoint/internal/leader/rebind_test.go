@@ -19,11 +19,11 @@ func (ts *testShard) rebind(sub uint64, address, selector string) {
 }
 
 func TestG03RebindKeepsTheBacklogAndItsLink(t *testing.T) {
-	for _, sharesTopic := range []bool{false, true} {
+	for _, sharesFeed := range []bool{false, true} {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribe("shop.orders", model.Limits{})
 			other := ts.subscribe("shop.orders", model.Limits{})
-			if !sharesTopic {
+			if !sharesFeed {
 				ts.unsubscribe(other)
 			}
 			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -36,7 +36,7 @@ func TestG03RebindKeepsTheBacklogAndItsLink(t *testing.T) {
 			ts.rebind(sub, "shop.refunds", "")
 			p.publish("shop.refunds", "5")
 			p.publish("shop.orders", "6")
-			if sharesTopic {
+			if sharesFeed {
 				ts.wantPending(other, []uint64{1, 2, 3, 4, 6})
 				ts.unsubscribe(other)
 			}
@@ -47,8 +47,8 @@ func TestG03RebindKeepsTheBacklogAndItsLink(t *testing.T) {
 			}
 			c.accept(sub, 1, held[0], held[2], rest[0], rest[1])
 			ts.sleep(time.Minute)
-			if topic, _ := ts.machine.Topic(ts.cursor(sub).Topic); topic.Stored.Messages != 0 {
-				t.Errorf("%d messages are still stored", topic.Stored.Messages)
+			if feed, _ := ts.machine.Feed(ts.cursor(sub).Feed); feed.Stored.Messages != 0 {
+				t.Errorf("%d messages are still stored", feed.Stored.Messages)
 			}
 		})
 	}

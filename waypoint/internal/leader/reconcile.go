@@ -103,7 +103,7 @@ func (lm *linkManager) adopt(l *link, e *dispatch.Entry) {
 
 // appendIfUnknown appends seq if it is in the backlog and may have been dispatched, but has no entry.
 func (lm *linkManager) appendIfUnknown(unknown []uint64, c *cursor, seq uint64) []uint64 {
-	if seq <= c.handedOut() && c.find(seq) == nil && !lm.machine.IsSettled(c.sub, seq) {
+	if seq <= c.maxDispatchedSeq() && c.find(seq) == nil && !lm.machine.IsSettled(c.sub, seq) {
 		return append(unknown, seq)
 	}
 	return unknown
@@ -134,9 +134,9 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 		lm.loaded(l, nil, message.Oldest{})
 		return
 	}
-	sub, topic := c.sub, c.topic.id
+	sub, feed := c.sub, c.feed.id
 	lm.reader.Do(c.payer, func(m *shard.Machine) {
-		messages, err := message.ReadPositions(m, topic, unknown)
+		messages, err := message.ReadPositions(m, feed, unknown)
 		var old message.Oldest
 		if err == nil {
 			old, err = message.ReadOldest(m, sub)
@@ -147,7 +147,7 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 				l.session.Reset("storage failed")
 				return
 			}
-			if l.state == linkLoading && c.topic.id != topic {
+			if l.state == linkLoading && c.feed.id != feed {
 				lm.load(l, unknown) // the cursor has moved, so its old topic may have deleted the messages
 				return
 			}

@@ -88,7 +88,7 @@ func (ts *testShard) wantCounts(sub, total, retained uint64, cause model.Cause) 
 			sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
 			retained, lost)
 	}
-	if lost > 0 && (cur.ByCause[cause].Messages != lost || cur.Gap.Causes[cause] != lost || cur.Floor.Seq != lost) {
+	if lost > 0 && (cur.Causes[cause].Messages != lost || cur.Gap.Causes[cause] != lost || cur.Floor.Seq != lost) {
 		ts.t.Fatalf("subscription %d: want %d dropped for %v, got floor %d and drops %s", sub,
 			lost, cause, cur.Floor.Seq, ts.dropCauses(sub))
 	}

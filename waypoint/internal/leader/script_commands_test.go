@@ -101,7 +101,7 @@ var scriptCommands = map[string]func(*script, *command){
 		f := s.ts.raft
 		f.timeline.Store(f.Timeline().WithJump(clustertime.Jump{After: f.Now() - 1, Size: c.duration().Milliseconds(), Seen: f.Now()}))
 	},
-	"confirm-jump": func(s *script, _ *command) { s.ts.raft.timeline.Store(s.ts.raft.Timeline().Presumed()) },
+	"confirm-jump": func(s *script, _ *command) { s.ts.raft.timeline.Store(s.ts.raft.Timeline().AssumeConfirmed()) },
 
 	"browse":  (*script).browse,
 	"backlog": (*script).backlog,
@@ -370,9 +370,9 @@ func (s *script) stats(c *command) {
 		holders = append(holders, h.Router)
 	}
 	fields := map[string]any{
-		"messages": stats.Messages, "bytes": stats.Bytes, "stored": stats.Stored, "acked": stats.Acked, "dropped": stats.Dropped,
+		"messages": stats.Messages, "bytes": stats.Bytes, "stored": stats.Enqueued, "acked": stats.Acknowledged, "dropped": stats.Dropped,
 		"unreported": stats.Unreported, "in-flight": stats.InFlight, "parked": stats.Parked, "floor": stats.Floor,
-		"links": stats.Links, "router": stats.Router, "active": stats.ActiveRouters, "standby": stats.Standby,
+		"links": stats.Consumers, "router": stats.Router, "active": stats.ActiveNodes, "standby": stats.Standby,
 		"stall": stalledBy(stats), "stalls": showScriptStalls(stats.Stalls), "rejecting": namesOf(s.ts.leader.Rejecting()),
 		"next-limit": stats.Forecast.GetLimit(), "causes": stats.Causes, "superseded": stats.Superseded,
 		"ranges": cur.Ranges, "gen": cur.Gen, "holders": holders, "suspended": cur.SuspendCause != 0, "gap-version": cur.Gap.Version,

@@ -31,8 +31,8 @@ var dropCommands = map[string]func(*script, *command){
 	},
 	"allow": func(s *script, c *command) {
 		s.allowance.Store(&DropAllowance{
-			Bytes: c.number("bytes", math.MaxUint64), RecoverableRuns: c.number("runs", math.MaxUint64),
-			ClosedRuns: c.number("closed", math.MaxUint64), SpareRuns: c.number("spare", math.MaxUint64), DiskIsTight: c.flag("tight"),
+			Bytes: c.number("bytes", math.MaxUint64), RecoverableExtents: c.number("runs", math.MaxUint64),
+			ClosedExtents: c.number("closed", math.MaxUint64), SpareExtents: c.number("spare", math.MaxUint64), DiskIsLow: c.flag("tight"),
 		})
 		s.quota.Store(c.number("quota", 0))
 	},
@@ -63,7 +63,7 @@ func (s *script) listDrops(c *command) {
 	s.ts.request(&pb.ListDropsRequest{Sub: s.sub(c), Filter: s.dropFilter(c)}, response)
 	for _, g := range response.Groups {
 		s.printf("%s: %d within %d-%d%s%s%s%s", g.Cause, g.Messages, g.From, g.Through,
-			remark("kept", g.Recoverable), remark("redelivered", g.Redelivered), remark("moved", g.Moved), remark("folded", g.Folded))
+			remark("kept", g.Recoverable), remark("redelivered", g.Redelivered), remark("moved", g.Moved), remark("folded", g.TotalsOnly))
 	}
 	s.printf("%d drops%s", response.Total.Messages, remark("short of", response.Shortage))
 }
@@ -88,7 +88,7 @@ func (s *script) listRecoverable(c *command) {
 }
 
 func (s *script) listOnDisk(c *command) {
-	it, err := s.ts.machine.Messages(s.ts.cursor(s.sub(c)).Topic, 0)
+	it, err := s.ts.machine.Messages(s.ts.cursor(s.sub(c)).Feed, 0)
 	c.check(err)
 	var list []uint64
 	for it.Next() {
@@ -111,7 +111,7 @@ func (s *script) redeliver(c *command) {
 	// Each copy must have the payload of its original.
 	var originals []uint64
 	for seq := uint64(len(s.stored)) + 1; seq <= s.ts.machine.LastSeq(); seq++ {
-		m, err := s.ts.machine.Message(s.ts.cursor(req.Sub).Topic, seq)
+		m, err := s.ts.machine.Message(s.ts.cursor(req.Sub).Feed, seq)
 		c.check(err)
 		originals = append(originals, m.Copy.Seq)
 		s.stored = append(s.stored, s.stored[m.Copy.Seq-1])

@@ -34,20 +34,20 @@ func (s *script) printReceived() {
 
 func (s *script) printRouter(router *fakeClient) {
 	// Consecutive deliveries that differ only in their seqs share a line.
-	var run struct {
+	var line struct {
 		consumer, remarks string
 		seqs              []uint64
 	}
-	endRun := func() {
-		if len(run.seqs) > 0 {
-			s.printf("%s gets %s%s", run.consumer, showSeqs(run.seqs), run.remarks)
+	endLine := func() {
+		if len(line.seqs) > 0 {
+			s.printf("%s gets %s%s", line.consumer, showSeqs(line.seqs), line.remarks)
 		}
-		run.seqs = nil
+		line.seqs = nil
 	}
 	for _, m := range router.messages() {
 		d, ok := m.(*rpc.Deliver)
 		if !ok {
-			endRun()
+			endLine()
 			s.printMessage(router, m)
 			continue
 		}
@@ -60,15 +60,15 @@ func (s *script) printRouter(router *fakeClient) {
 		}
 		consumer := s.consumerOf(router.name, d.Sub, d.Gen)
 		s.consumers[consumer].got[d.Seq] = *d
-		remarks := showRemarks(d)
-		if consumer != run.consumer || remarks != run.remarks || d.Gap != nil {
-			endRun()
+		remarks := showDeliveryDetails(d)
+		if consumer != line.consumer || remarks != line.remarks || d.Gap != nil {
+			endLine()
 		}
-		run.consumer = consumer
-		run.remarks = remarks
-		run.seqs = append(run.seqs, d.Seq)
+		line.consumer = consumer
+		line.remarks = remarks
+		line.seqs = append(line.seqs, d.Seq)
 	}
-	endRun()
+	endLine()
 }
 
 func (s *script) consumerOf(router string, sub, gen uint64) string {
@@ -95,7 +95,7 @@ func (s *script) printMessage(from *fakeClient, m rpc.Message) {
 		s.printf("%s is attached, backlog %d%s", s.consumerOf(router, m.Sub, m.Gen), m.Status.Messages, showRole(m.Status))
 	case *pb.StatusUpdate:
 		s.printf("%s has the status backlog %d, gap %d%s",
-			s.consumerOf(router, m.Sub, m.Gen), m.Status.Messages, m.Status.GapMessages, showRole(m.Status))
+			s.consumerOf(router, m.Sub, m.Gen), m.Status.Messages, m.Status.Unreported, showRole(m.Status))
 	case *rpc.OutcomeAck:
 		var list []uint64
 		for _, item := range m.Items {
@@ -161,8 +161,8 @@ func showSeqs(list []uint64) string {
 	return strings.Join(parts, " ")
 }
 
-// showRemarks formats what distinguishes d from a plain first delivery.
-func showRemarks(d *rpc.Deliver) (text string) {
+// showDeliveryDetails formats what distinguishes d from a plain first delivery.
+func showDeliveryDetails(d *rpc.Deliver) (text string) {
 	if d.Redelivered {
 		text += " again"
 	}

@@ -90,7 +90,7 @@ func TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes(t *testing.T) {
 				}
 			}
 			c.accept(sub, 1, again...)
-			if s := ts.stats(sub); s.Stored != 4 || s.Acked != 4 || s.Seeks != 1 {
+			if s := ts.stats(sub); s.Enqueued != 4 || s.Acknowledged != 4 || s.Seeks != 1 {
 				t.Fatalf("got %v, want 4 messages stored and acknowledged in generation 1", s)
 			}
 		})
@@ -294,7 +294,7 @@ func (ts *testShard) wantStart(address, to, want string) {
 	ts.wait()
 	cur := ts.cursor(sub)
 	got := fmt.Sprint("backlog ", cur.Backlog.Messages)
-	if cur.SeekAdjusted {
+	if cur.StartAdjusted {
 		got += ", adjusted"
 	}
 	if cur.Gap.UnknownCause != 0 {
@@ -405,9 +405,9 @@ func TestSeekIsNeverClamped(t *testing.T) {
 
 		time.Sleep(2 * time.Minute)
 		ts.seek(sub, "-90s", 0, 0, 0)
-		for _, topic := range ts.machine.Topics() {
-			if topic.Stored.Messages > 0 {
-				t.Errorf("%s still stores %d messages", topic.Address, topic.Stored.Messages)
+		for _, feed := range ts.machine.Feeds() {
+			if feed.Stored.Messages > 0 {
+				t.Errorf("%s still stores %d messages", feed.Address, feed.Stored.Messages)
 			}
 		}
 		if cur := ts.cursor(history); cur.Gap.Messages > 0 || cur.Status.AtMaxAge {
@@ -435,7 +435,7 @@ func TestSeekOnAQueueRedeliversAndIgnoresOldOutcomes(t *testing.T) {
 			t.Fatalf("got [%s] and a backlog of %d, want both messages", seqs(again), ts.backlog(sub))
 		}
 		b.accept(sub, 1, again...)
-		if s := ts.stats(sub); s.Acked != 2 || s.Dropped != 0 {
+		if s := ts.stats(sub); s.Acknowledged != 2 || s.Dropped != 0 {
 			t.Fatalf("got %v, want 2 messages acknowledged", s)
 		}
 	})
@@ -471,7 +471,7 @@ func TestReplayYieldsToLiveMessages(t *testing.T) {
 		if got > replay.PacedReadMessages {
 			t.Fatalf("%d messages were replayed at once beside a live subscriber", got)
 		}
-		ts.sleep(replay.LiveFor)
+		ts.sleep(replay.LiveTrafficWindow)
 		replayer.send(&pb.Credit{Sub: old, Gen: 1, Limit: 2 * n})
 		if got += len(replayer.deliveries()); got != 2*n {
 			t.Errorf("got %d messages after the live traffic ended, want %d", got, 2*n)
@@ -502,7 +502,7 @@ func TestG15PacedReplaysLeaveReadMemoryToOthers(t *testing.T) {
 		if got := len(consumer.deliveries()); got != n {
 			t.Errorf("a consumer beside the replays got %d messages, want %d", got, n)
 		}
-		ts.sleep(replay.LiveFor / 2)
+		ts.sleep(replay.LiveTrafficWindow / 2)
 		if got, want := len(replayer.deliveries()), n*len(replays); got != want {
 			t.Errorf("the replays got %d messages in their turns, want %d", got, want)
 		}
@@ -516,9 +516,9 @@ func TestG15ReplayDoesNotQueueBehindACrowdOfReplays(t *testing.T) {
 		crowdEnds  bool
 		finishesIn time.Duration
 	}{
-		"of another user":             {user: "other", finishesIn: replay.LiveFor / 4},
-		"that have ended":             {user: "crowd", crowdEnds: true, finishesIn: replay.LiveFor / 4},
-		"once the live traffic stops": {user: "crowd", finishesIn: replay.LiveFor * 5 / 4},
+		"of another user":             {user: "other", finishesIn: replay.LiveTrafficWindow / 4},
+		"that have ended":             {user: "crowd", crowdEnds: true, finishesIn: replay.LiveTrafficWindow / 4},
+		"once the live traffic stops": {user: "crowd", finishesIn: replay.LiveTrafficWindow * 5 / 4},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) {
@@ -568,7 +568,7 @@ func TestG15UsersTakeTurnsToIndexTheHistory(t *testing.T) {
 
 		start := time.Now()
 		ts.subscribeFromEarliest("old.news", "other")
-		if took := time.Since(start); took > replay.LiveFor/4 {
+		if took := time.Since(start); took > replay.LiveTrafficWindow/4 {
 			t.Errorf("the other user's seek took %v", took)
 		}
 	})
@@ -628,7 +628,7 @@ func TestReplayIsNotPacedIfItsBacklogCouldOverflow(t *testing.T) {
 	}
 }
 
-// deliverLiveMessage makes the shard pace its replays for replay.LiveFor.
+// deliverLiveMessage makes the shard pace its replays for replay.LiveTrafficWindow.
 func (ts *testShard) deliverLiveMessage() {
 	listener := ts.connect("listener", 1)
 	listener.attach(ts.subscribe("live", model.Limits{}), 1, 10)

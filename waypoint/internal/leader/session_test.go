@@ -29,7 +29,7 @@ func (s *sizeRecorder) Send(m rpc.Message) {
 				n += 40 + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
 			}
 		}
-	case *pb.TopicStatus:
+	case *pb.AddressStatus:
 		for _, x := range m.Refusing {
 			n += 40 + len(x.Address) + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
 		}
@@ -50,11 +50,11 @@ func (s *sizeRecorder) Send(m rpc.Message) {
 func TestLongListsAreSplit(t *testing.T) {
 	testenv.SoakOnly(t)
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		const topics, each = 600, 10
+		const feeds, each = 600, 10
 		name := strings.Repeat("n", 2049)
 		address := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat("a", 1020), i) }
 		q := new(pb.UpdateCursorsRequest)
-		for i := range topics {
+		for i := range feeds {
 			q.Start = append(q.Start, &pb.StartCursor{Sub: uint64(i) + 1, Address: address(i),
 				Owner: "me", Name: name, Limits: model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}.Encode()})
 		}
@@ -67,7 +67,7 @@ func TestLongListsAreSplit(t *testing.T) {
 		}
 		a, v := open(&fakeClient{ts: ts, name: "r1", incarnation: 1})
 		p := &rpc.PublishBatch{}
-		for i := range topics * each {
+		for i := range feeds * each {
 			a.n++
 			p.Items = append(p.Items, rpc.PublishItem{StreamSeq: a.n, Address: address(i / each), Payload: []byte("x")})
 		}
@@ -87,7 +87,7 @@ func TestLongListsAreSplit(t *testing.T) {
 						refusals[x.StreamSeq] = true
 					}
 					through = m.Through
-				case *pb.TopicStatus:
+				case *pb.AddressStatus:
 					for _, x := range m.Refusing {
 						addresses[x.Address] = true
 					}
@@ -102,17 +102,17 @@ func TestLongListsAreSplit(t *testing.T) {
 					v.largest, len(refusals), len(addresses), refused, refusing)
 			}
 		}
-		check(v, topics*(each-1), topics)
+		check(v, feeds*(each-1), feeds)
 
 		ts.restart()
 		_, v = open(&fakeClient{ts: ts, name: a.name, incarnation: a.incarnation, stream: a.stream, n: a.n})
-		check(v, topics*(each-1), topics)
+		check(v, feeds*(each-1), feeds)
 
 		// A repeated publish is acknowledged from the state machine, with all later refusals.
 		v.list, v.largest = nil, 0
 		ts.server.receive(v.Conn.(*fakeClient).s, []rpc.Message{&rpc.PublishBatch{Items: p.Items[:1]}})
 		ts.wait()
-		check(v, topics*(each-1), 0)
+		check(v, feeds*(each-1), 0)
 	})
 }
 

@@ -65,7 +65,7 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 			// An implicit link ended before its session began, so it is not a consumer.
 			continue
 		}
-		s.Links++
+		s.Consumers++
 		switch {
 		case !c.shared:
 			s.Router = m.Router
@@ -73,11 +73,11 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 			// All consumers are active, so there are no roles to report.
 		case m.consumer.Standby():
 			s.Standby++
-		case !slices.Contains(s.ActiveRouters, m.Router):
-			s.ActiveRouters = append(s.ActiveRouters, m.Router)
+		case !slices.Contains(s.ActiveNodes, m.Router):
+			s.ActiveNodes = append(s.ActiveNodes, m.Router)
 		}
 	}
-	slices.Sort(s.ActiveRouters)
+	slices.Sort(s.ActiveNodes)
 }
 
 // diagnosable yields the subscriptions whose stalls do not follow from the state machine alone.
@@ -117,7 +117,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 	}
 	stalls = append(stalls, x.unselected(), x.held())
 	isReading := c.waitsFor == dispatch.WaitRead || c.waitsFor == dispatch.WaitFind
-	isBriefly := isReading || c.waitsFor == dispatch.WaitCommit || c.waitsFor == dispatch.WaitMark
+	isTransientWait := isReading || c.waitsFor == dispatch.WaitCommit || c.waitsFor == dispatch.WaitMark
 	waitsForOrder := x.Ordered || c.core.HasGroups()
 	switch {
 	case c.isAttaching() || inspect.PauseEnd(d.cfg.Raft, c.status) != 0:
@@ -130,7 +130,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	case x.Obstacle == dispatch.NoCredit:
 		s := x.unacked(rpc.StallConsumerBusy)
-		if c.hasLinkOnProbation() {
+		if c.hasOverdueLink() {
 			s.Detail = rpc.DetailOverdue
 		}
 		stalls = append(stalls, s)
@@ -138,13 +138,13 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		s := x.unacked(rpc.StallUnacked)
 		s.Limit = uint64(shard.MaxInFlight(c.limits))
 		stalls = append(stalls, s)
-	case x.Obstacle == dispatch.OnTrial:
+	case x.Obstacle == dispatch.Isolating:
 		s := x.unacked(rpc.StallUnacked)
 		s.Detail = rpc.DetailSuspects
 		stalls = append(stalls, s)
-	case !c.ready && !isBriefly:
+	case !c.ready && !isTransientWait:
 		// A consumer could take a message, and the cursor has stopped nevertheless.
-		stalls = append(stalls, x.nothingToTake()...)
+		stalls = append(stalls, x.idleConsumerStalls()...)
 	}
 	return withoutNil(append(stalls, x.slowConsumer()))
 }
@@ -153,9 +153,9 @@ func withoutNil(stalls []*pb.Stall) []*pb.Stall {
 	return slices.DeleteFunc(stalls, func(s *pb.Stall) bool { return s == nil })
 }
 
-func (c *cursor) hasLinkOnProbation() bool {
+func (c *cursor) hasOverdueLink() bool {
 	for _, m := range c.members {
-		if m.link != nil && m.link.onProbation {
+		if m.link != nil && m.link.lastOutcomeOverdue {
 			return true
 		}
 	}
@@ -172,8 +172,8 @@ func (c *cursor) isAttaching() bool {
 	return true
 }
 
-// nothingToTake explains why a consumer that has credit and room gets nothing. The result may contain nil.
-func (x *diagnosis) nothingToTake() []*pb.Stall {
+// idleConsumerStalls explains why a consumer that has credit and room gets nothing. The result may contain nil.
+func (x *diagnosis) idleConsumerStalls() []*pb.Stall {
 	c := x.cursor
 	var stalls []*pb.Stall
 	if c.waitsFor == dispatch.WaitMemory {

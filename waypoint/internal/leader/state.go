@@ -27,7 +27,7 @@ type leaderState struct {
 	*env
 
 	sessions     *peer.Table
-	topics       *topicTable
+	feeds        *feedTable
 	reads        *readAhead
 	notifier     *statusNotifier
 	dispatcher   *dispatcher
@@ -74,7 +74,7 @@ func newLeaderState(e *env) *leaderState {
 	s.wireDrops(cursors)
 	s.wireRequests()
 
-	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
+	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "feeds", len(e.machine.Feeds()))
 	e.metrics.SetLeading(true)
 	s.stopServing = e.cfg.Serve(e.epoch.Term(), &server{s})
 	return s
@@ -83,21 +83,21 @@ func newLeaderState(e *env) *leaderState {
 // wireDelivery creates the components that send messages and settle them.
 func (s *leaderState) wireDelivery() *cursorPort {
 	e := s.env
-	s.topics = newTopicTable(e)
+	s.feeds = newFeedTable(e)
 	s.notifier = &statusNotifier{env: e}
 	s.dispatcher = newDispatcher(e, s.notifier)
 	s.reads = s.dispatcher.reads
 	s.holders = newHolderTracker(e, s.sessions, s.dispatcher)
 	s.outcomes = &outcomeQueue{env: e, dispatcher: s.dispatcher}
 	s.links = &linkManager{
-		env: e, topics: s.topics, reads: s.reads, notifier: s.notifier, dispatcher: s.dispatcher, holders: s.holders,
+		env: e, feeds: s.feeds, reads: s.reads, notifier: s.notifier, dispatcher: s.dispatcher, holders: s.holders,
 		outcomes: s.outcomes,
 	}
 	s.deadLetters = newDeadLetters(e, s.dispatcher, s.links)
 	s.settlements = &settlements{
 		env: e, locks: s.dispatcher.locks, dispatcher: s.dispatcher, deadLetters: s.deadLetters, outcomes: s.outcomes,
 	}
-	return &cursorPort{topics: s.topics, dispatcher: s.dispatcher, deadLetters: s.deadLetters}
+	return &cursorPort{feeds: s.feeds, dispatcher: s.dispatcher, deadLetters: s.deadLetters}
 }
 
 // wireLimits creates the components that bound the backlogs and report on them.
@@ -267,7 +267,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 		s.alarms.Collect(b)
 		s.lastValues.Collect(b)
 		s.limiter.CollectDrops(b) // before publishes, so that a new leader restores the limits first
-		s.deadLetters.collectDead(b)
+		s.deadLetters.collectDisposals(b)
 	}
 	s.limiter.CollectResumes(b)
 	if !s.ingest.WaitsForLogSpace() {
@@ -299,7 +299,7 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 // so that those find the cursors up to date, and requests are answered last.
 func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.ingest.StreamsOpened(res)
-	s.topics.applied(&b.Cmd)
+	s.feeds.applied(&b.Cmd)
 	s.rebinder.applied()
 	s.dispatcher.applied(b, res.Time)
 	s.outcomes.applied(s.deadLetters.begin)

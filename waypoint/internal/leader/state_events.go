@@ -30,33 +30,33 @@ func (s *leaderState) keysLoaded(cur *shard.Cursor) {
 
 func (s *leaderState) diskLimitChanged(cur *shard.Cursor) {
 	s.limiter.MaybeResume(cur.Sub)
-	s.trimmer.Watch(cur.Topic)
+	s.trimmer.Watch(cur.Feed)
 }
 
 // cursorSought is called with a cursor as a seek has left it.
 func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.dispatcher.restart(s.dispatcher.find(cur.Sub), cur, s.deadLetters.moveDropped)
 	s.limiter.CursorDeleted(cur.Sub) // it is no longer suspended
-	for cause, dropped := range cur.ByCause {
+	for cause, dropped := range cur.Causes {
 		s.alarms.CountDropped(cur.Sub, model.Cause(cause), dropped.Messages)
 	}
 	s.limitsChanged(cur)
 	s.rates.Restart(cur, s.epoch.Now())
-	s.trimmer.Watch(cur.Topic)
+	s.trimmer.Watch(cur.Feed)
 }
 
 // cursorRebound is called with a cursor before and after it has got another view, and possibly another topic.
 func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
-	t := s.topics.open(after.Topic)
+	t := s.feeds.open(after.Feed)
 	t.view = after.View
 	s.dispatcher.moveTo(after.Sub, t)
-	s.ingest.ForgetSelector(after.Topic)
+	s.ingest.ForgetSelector(after.Feed)
 	s.transactions.Rebound()
 	s.backpressure.Rebound(before, after)
 	s.diskLimits.Update(after)
 	s.limitsChanged(after)
-	s.trimmer.Watch(before.Topic)
-	s.trimmer.Watch(after.Topic)
+	s.trimmer.Watch(before.Feed)
+	s.trimmer.Watch(after.Feed)
 }
 
 // cursorDeleted is called with a cursor as it was before it was deleted.
@@ -68,10 +68,10 @@ func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 	s.idleQueues.remove(cur.Sub)
 	s.links.cursorDeleted(cur.Sub)
 	s.deadLetters.cursorDeleted(cur.Sub)
-	if _, ok := s.machine.Topic(cur.Topic); !ok {
-		s.topics.remove(cur.Topic)
-		s.ingest.ForgetSelector(cur.Topic)
-		s.backpressure.TopicDeleted(cur.Topic)
+	if _, ok := s.machine.Feed(cur.Feed); !ok {
+		s.feeds.remove(cur.Feed)
+		s.ingest.ForgetSelector(cur.Feed)
+		s.backpressure.FeedDeleted(cur.Feed)
 	}
-	s.trimmer.Watch(cur.Topic)
+	s.trimmer.Watch(cur.Feed)
 }

@@ -18,7 +18,7 @@ import (
 // statusInterval. It tracks changes per topic, so a publish costs the same however many subscriptions there are.
 type statusNotifier struct {
 	*env
-	dirty []*topic // have links, and backlogs that may have changed
+	dirty []*feed // have links, and backlogs that may have changed
 }
 
 const statusInterval = time.Second
@@ -31,7 +31,7 @@ type statusReport struct {
 }
 
 // markDirty records that the status of a subscription of t may have changed.
-func (n *statusNotifier) markDirty(t *topic) {
+func (n *statusNotifier) markDirty(t *feed) {
 	if !t.dispatch.statusDirty && t.HasLinks() {
 		t.dispatch.statusDirty = true
 		n.dirty = append(n.dirty, t)
@@ -75,20 +75,20 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 		return true
 	}
 	if last.StoredAddresses != "" {
-		if cur, _ := n.machine.Cursor(c.sub); cur.ReadableAddresses == "" {
+		if cur, _ := n.machine.Cursor(c.sub); cur.StoredAddresses == "" {
 			return true // the links no longer need a permission for the removed addresses
 		}
 	}
 	if c.forwards {
 		// A rejected message changes no gap here, but does at the other cluster.
 		cur, _ := n.machine.Cursor(c.sub)
-		return last.GapTotal != cur.Dropped.Messages
+		return last.Dropped != cur.Dropped.Messages
 	}
 	if c.end == noEnd {
 		return false
 	}
 	cur, _ := n.machine.Cursor(c.sub) // while it is suspended, its gap grows without a new version
-	return differs(last.GapTotal, cur.Dropped.Messages)
+	return differs(last.Dropped, cur.Dropped.Messages)
 }
 
 // update finds the age of the oldest message, from disk if necessary, and sends the status.
@@ -96,7 +96,7 @@ func (n *statusNotifier) update(c *cursor) {
 	report := &c.report
 	report.sentAt = n.epoch.Now()
 	cur, _ := n.machine.Cursor(c.sub)
-	if recent := &c.topic.recent; cur.Backlog.Messages == 0 || recent.Covers(cur.Floor.Seq) {
+	if recent := &c.feed.recent; cur.Backlog.Messages == 0 || recent.Covers(cur.Floor.Seq) {
 		// There is no oldest message, or the cache has it.
 		var old message.Oldest
 		if m := recent.After(cur.Floor.Seq); m != nil && cur.Backlog.Messages > 0 {
@@ -142,14 +142,14 @@ func (n *statusNotifier) attached(c *cursor, m *member, old message.Oldest) *pb.
 func (n *statusNotifier) edited(c *cursor) {
 	n.send(c, message.Oldest{})
 	c.report.last = nil // the next update has the age of the backlog
-	n.markDirty(c.topic)
+	n.markDirty(c.feed)
 }
 
 // roleChanged tells a member's client that it has become active, or stands by.
 func (n *statusNotifier) roleChanged(c *cursor, m *member) {
 	m.sendStatus(n.status(c, message.Oldest{}))
 	c.report.last = nil // the next update has the age of the backlog
-	n.markDirty(c.topic)
+	n.markDirty(c.feed)
 }
 
 func (m *member) sendStatus(s *pb.SubscriptionStatus) {
@@ -171,21 +171,21 @@ func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionS
 	cur, _ := n.machine.Cursor(c.sub)
 	status := &pb.SubscriptionStatus{
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
-		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
+		GapVersion: cur.Gap.Version, Unreported: cur.Gap.Messages + cur.DroppedWhileSuspended.Messages, Dropped: cur.Dropped.Messages,
 		Limits: shard.EffectiveLimits(cur.Limits).Encode(), PausedUntil: uint64(inspect.PauseEnd(n.cfg.Raft, c.status)),
 		UnknownGap: uint32(cur.Gap.UnknownCause), GapAcknowledged: cur.Gap.Total - cur.Gap.Messages,
-		StartAdjusted: cur.SeekAdjusted, Shared: cur.Shared && !cur.IsQueue(),
+		StartAdjusted: cur.StartAdjusted, Shared: cur.Shared && !cur.IsQueue(),
 	}
 	if cur.BindingVersion != 0 {
 		status.Address = cur.Address
-		status.StoredAddresses = cur.ReadableAddresses
+		status.StoredAddresses = cur.StoredAddresses
 	}
 	if c.forwards {
 		notice := n.machine.Stamp(c.sub)
 		status.Notice = notice.Append(nil)
 	}
 	if old.OK {
-		status.OldestMs = uint64(clustertime.Age(n.cfg.Raft, old.Time))
+		status.OldestAgeMs = uint64(clustertime.Age(n.cfg.Raft, old.Time))
 	}
 	return status
 }

@@ -149,7 +149,7 @@ func TestTransactionInOneShardIsOneEntry(t *testing.T) {
 
 		x.a.n-- // the same part again, as after a lost acknowledgement
 		x.a.commit(part(x.held, "o1", "o2", "o3"), 0)
-		if stored := x.stats(2).Stored; stored != 3 {
+		if stored := x.stats(2).Enqueued; stored != 3 {
 			t.Errorf("%d messages were stored, want 3", stored)
 		}
 	})

@@ -37,7 +37,7 @@ func (x *txnTest) wantUploads(want int) {
 func (x *txnTest) wantTail() {
 	x.t.Helper()
 	x.wantBacklogs(3, 1)
-	tail, _, err := x.machine.ReadTail(x.cursor(2).Topic, x.pending(2)[0], 0)
+	tail, _, err := x.machine.ReadTail(x.cursor(2).Feed, x.pending(2)[0], 0)
 	if err != nil || !bytes.Equal(tail, partAt(0, testTailSize)) {
 		x.t.Fatalf("got a tail of %d bytes and %v, want the uploaded one", len(tail), err)
 	}

@@ -147,7 +147,7 @@ func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubs
 			"and removed addresses, which its consumers may still ask for; create another subscription", s.Name(), maxFormer))
 	case refusal != nil && !as.quotas.isExact():
 		// The ledger may count a pending operation twice.
-		as.turns.afterCommand(q, retry)
+		as.fairQueue.afterCommand(q, retry)
 	case refusal != nil:
 		q.fail(errRefused(refusal))
 	case in.DryRun:

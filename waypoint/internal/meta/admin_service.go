@@ -20,13 +20,13 @@ import (
 // adminService handles the requests of operators.
 type adminService struct {
 	*env
-	leases    *leaseTable
-	quotas    *quotaLedger
-	admission *admission
-	lifecycle *lifecycle
-	sweep     *policySweep
-	expirer   *expirer
-	retainer  *retainer
+	leases            *leaseTable
+	quotas            *quotaLedger
+	admission         *admission
+	lifecycle         *lifecycle
+	sweep             *policySweep
+	expirer           *expirer
+	historyReconciler *historyReconciler
 }
 
 // create creates a subscription without a link. It also succeeds if the subscription exists with the same address and

@@ -46,7 +46,7 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 	}
 	if ad.quotas.creating[nameKeyOf(c.Identity)] != nil {
 		// The request will find that subscription, and need no room of its own.
-		ad.turns.afterCommand(q, retry)
+		ad.fairQueue.afterCommand(q, retry)
 		return false
 	}
 	s := newSubscription(c)
@@ -62,8 +62,8 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 		return true
 	case !ad.quotas.isExact():
 		// The ledger may count a pending operation twice, so the refusal may be wrong. Decide between two commands.
-		ad.turns.afterCommand(q, retry)
-	case !ad.makeRoom(q, s, refusal, retry):
+		ad.fairQueue.afterCommand(q, retry)
+	case !ad.evictEnded(q, s, refusal, retry):
 		// No ended subscription can give way. If one can, makeRoom retries the request once that one is gone.
 		q.fail(errRefused(refusal))
 	}
@@ -97,7 +97,7 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	switch {
 	case !fits && !ad.quotas.isExact():
 		// The ledger may count a pending operation twice. Refuse or reduce only when it is exact.
-		ad.turns.afterCommand(q, retry)
+		ad.fairQueue.afterCommand(q, retry)
 	case refusal != nil:
 		q.fail(errRefused(refusal))
 	case tooSmall:
@@ -166,11 +166,11 @@ func errRefused(refusal *account.Refusal) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "%v", refusal)
 }
 
-// makeRoom purges one ended subscription that holds what s was refused, and calls retry when its record is gone. It
+// evictEnded purges one ended subscription that holds what s was refused, and calls retry when its record is gone. It
 // returns false if there is none.
-func (ad *admission) makeRoom(q *request, s *Subscription, refusal *account.Refusal, retry func()) bool {
+func (ad *admission) evictEnded(q *request, s *Subscription, refusal *account.Refusal, retry func()) bool {
 	candidates := slices.DeleteFunc(ad.machine.endedSubs(), func(ended *Subscription) bool {
-		return !givesWay(ended, s, refusal) || ad.checkShard(ended.Address) != nil // a stopped shard cannot end a cursor
+		return !isEvictable(ended, s, refusal) || ad.checkShard(ended.Address) != nil // a stopped shard cannot end a cursor
 	})
 	if len(candidates) == 0 {
 		return false
@@ -198,12 +198,12 @@ func (ad *admission) makeRoom(q *request, s *Subscription, refusal *account.Refu
 		// A victim that is Removing needs no purge, because its record is already on the way out.
 		ad.expirer.purge(victim, "undelete window closed early: too many subscriptions", nil)
 	}
-	ad.lifecycle.whenRemoved(q, victim.ID, func() { ad.turns.add(q, retry) })
+	ad.lifecycle.whenRemoved(q, victim.ID, func() { ad.fairQueue.add(q, retry) })
 	return true
 }
 
-// givesWay reports whether an ended subscription may be purged to make room for s.
-func givesWay(ended, s *Subscription, refusal *account.Refusal) bool {
+// isEvictable reports whether an ended subscription may be purged to make room for s.
+func isEvictable(ended, s *Subscription, refusal *account.Refusal) bool {
 	claim := refusal.Claim
 	// IsUser exempts anonymous clients and the system, which need not leave a share for others.
 	holdsMajority := claim.Held+claim.Amount > claim.Bound/2

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-func TestUnsubscribedSubscriptionsGiveWayWithoutDelay(t *testing.T) {
+func TestUnsubscribedSubscriptionsAreEvictedWithoutDelay(t *testing.T) {
 	const rounds, atOnce = 5, 20
 	configure := func(c *Config) {
 		c.UndeleteWindow = time.Hour

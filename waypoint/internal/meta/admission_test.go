@@ -158,13 +158,13 @@ func TestDisjointPatternsDoNotAddUp(t *testing.T) {
 }
 
 func TestG15UsersTakeTurns(t *testing.T) {
-	turns := new(turnQueue)
+	queue := new(fairQueue)
 	var served []string
 	for _, user := range []string{"bob", "bob", "bob", "alice"} {
-		turns.add(&request{user: user}, func() { served = append(served, user) })
+		queue.add(&request{user: user}, func() { served = append(served, user) })
 	}
-	for turns.hasTurns() {
-		turns.run(false)
+	for queue.hasPending() {
+		queue.run(false)
 	}
 	if got, want := strings.Join(served, " "), "bob alice bob bob"; got != want {
 		t.Errorf("served %s, want %s", got, want)

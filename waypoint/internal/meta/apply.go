@@ -284,5 +284,5 @@ func (a *applyContext) installPolicy(policy *model.Policy, encoded []byte) {
 	a.policyChanged = true
 	a.policyEpoch = a.index
 	a.startEpoch()
-	a.deleteOverruledTombstones()
+	a.deleteNonQueueTombstones()
 }

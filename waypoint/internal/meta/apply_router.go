@@ -164,7 +164,9 @@ func (a *applyContext) ackLoss(o *pb.MetaAckLoss) outcome {
 	if s == nil || s.State == Removing {
 		return outcome{code: codeNotFound}
 	}
-	acked := s.AckedLoss.Latest(rpc.PartitionLoss{AtMost: min(o.Loss.GetAtMost(), s.loss().AtMost), Unknown: o.Loss.GetUnknown()})
+	acked := s.AckedLoss.Latest(rpc.PartitionLoss{
+		UpperBound: min(o.Loss.GetAtMost(), s.loss().UpperBound), PendingNodes: o.Loss.GetPendingNodes(),
+	})
 	if acked != s.AckedLoss {
 		a.update(o.Id, func(s *Subscription) { s.AckedLoss = acked })
 	}

@@ -14,8 +14,8 @@ func TestUnknownLossesOfOneRouterAreBounded(t *testing.T) {
 		for i := range uint64(100) {
 			s.Losses = addLoss(s.Losses, routerID{"edge", 100 - i}, 1, false, reopen)
 		}
-		if len(s.Losses) > maxUnknownPerRouter || s.loss().AtMost != 100 {
-			t.Errorf("reopen=%t: %d entries with %d messages", reopen, len(s.Losses), s.loss().AtMost)
+		if len(s.Losses) > maxUnknownPerRouter || s.loss().UpperBound != 100 {
+			t.Errorf("reopen=%t: %d entries with %d messages", reopen, len(s.Losses), s.loss().UpperBound)
 		}
 	}
 }
@@ -27,7 +27,7 @@ func TestReportedLossNeverShrinks(t *testing.T) {
 	for _, messages := range []uint64{7, math.MaxUint64 - 6} {
 		l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1, Counts: []*pb.AddressCount{{Address: "a", Messages: messages}}}, codeOK)
 	}
-	if got := l.sub(id).loss().AtMost; got < 7 {
+	if got := l.sub(id).loss().UpperBound; got < 7 {
 		t.Errorf("the loss is %d, want at least 7", got)
 	}
 }
@@ -40,7 +40,7 @@ func TestG02PartitionLossReachesPatterns(t *testing.T) {
 		{Address: "a.x", Messages: 1}, {Address: "a.y", Messages: 2}, {Address: "a.x.y", Messages: 4},
 	}}, codeOK)
 	for id, n := range want {
-		if s := l.sub(id); s.loss().AtMost != n {
+		if s := l.sub(id); s.loss().UpperBound != n {
 			t.Errorf("%s: got a loss of %+v, want at most %d", s.Address, s.loss(), n)
 		}
 	}

@@ -39,7 +39,7 @@ func TestG13LinksThatDestroyABacklogAreRecordedAndPaced(t *testing.T) {
 			pace := rate.NewLimiter(rate.Every(interval), 1)
 			configure := func(c *Config) {
 				c.Audit = func(auth.Actor, string, ...any) { records.Add(1) }
-				c.DeletionPace = func(string) *rate.Limiter { return pace }
+				c.DeletionLimiter = func(string) *rate.Limiter { return pace }
 			}
 			inCluster(t, 1, configure, func(t *testing.T, c *cluster) {
 				start := time.Now()

@@ -41,7 +41,7 @@ func (m *Machine) checkInvariantsLocked() error {
 		if s.ShardLimitsVersion > s.LimitsVersion {
 			return fmt.Errorf("subscription %d: the shard's limits are newer than those in force", id)
 		}
-		if s.AckedLoss.AtMost > s.loss().AtMost {
+		if s.AckedLoss.UpperBound > s.loss().UpperBound {
 			return fmt.Errorf("subscription %d has acknowledged more than its partition loss", id)
 		}
 	}

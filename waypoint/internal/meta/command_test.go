@@ -33,7 +33,7 @@ func allOps(id uint64) []op {
 		registerOp(testRouter), expireLeaseOp(testRouter), forgetOp(testRouter),
 		&pb.MetaReportLoss{Router: "r", Counts: []*pb.AddressCount{{Address: "a", Messages: 1 << 50}}, Other: 4, Epoch: 5, Incomplete: true},
 		&pb.MetaShare{Id: id}, &pb.MetaBeginRebind{Id: id, Address: "a.b", Version: 1}, &pb.MetaFinishRebind{Id: id, Version: 1},
-		&pb.MetaAckLoss{Id: id, Loss: &pb.PartitionLoss{AtMost: 2, Unknown: 3}},
+		&pb.MetaAckLoss{Id: id, Loss: &pb.PartitionLoss{AtMost: 2, PendingNodes: 3}},
 		&pb.MetaCreate{Identity: testIdentity, Address: "a/b", Selector: "x = 1", Terminus: testTerminus, OperatorLimits: limits, Limits: limits},
 		&pb.MetaCreate{Identity: queueIdentity("a"), Address: "a", CreatedBy: "policy"},
 		&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 2},

@@ -53,8 +53,8 @@ type Config struct {
 	Removed func(router string) bool
 	// Audit writes to the audit log; see auth.Guard.Audit.
 	Audit func(actor auth.Actor, message string, attrs ...any)
-	// DeletionPace bounds the rate of those records for one user; see auth.Guard.DeletionPace.
-	DeletionPace func(user string) *rate.Limiter
+	// DeletionLimiter bounds the rate of those records for one user; see auth.Guard.DeletionLimiter.
+	DeletionLimiter func(user string) *rate.Limiter
 	// Keys serves the requests about the issuers' keys. It is required if there are any such requests.
 	Keys KeyFetcher
 

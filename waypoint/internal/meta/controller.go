@@ -19,16 +19,16 @@ import (
 type controller struct {
 	*env
 
-	requests  *requestTable
-	leases    *leaseTable
-	shardOps  *shardCaller
-	quotas    *quotaLedger
-	lifecycle *lifecycle
-	sweep     *policySweep
-	checker   *linkChecker
-	expirer   *expirer
-	retainer  *retainer
-	admission *admission
+	requests          *requestTable
+	leases            *leaseTable
+	shardOps          *shardCaller
+	quotas            *quotaLedger
+	lifecycle         *lifecycle
+	sweep             *policySweep
+	checker           *linkChecker
+	expirer           *expirer
+	historyReconciler *historyReconciler
+	admission         *admission
 
 	// Request handlers. They keep no state of their own.
 	queues *queueService
@@ -42,18 +42,18 @@ type controller struct {
 
 // env holds what all components of a controller share.
 type env struct {
-	cfg      Config
-	machine  *Machine
-	log      *slog.Logger
-	metrics  *metrics
-	loop     *loop.Epoch
-	proposer *proposer
-	verifier *verifier
-	turns    *turnQueue
+	cfg        Config
+	machine    *Machine
+	log        *slog.Logger
+	metrics    *metrics
+	loop       *loop.Epoch
+	proposer   *proposer
+	leadership *leadershipVerifier
+	fairQueue  *fairQueue
 }
 
 // audit records, under the owner's name, a committed change that can cost s its backlog. The caller must keep to the
-// owner's Config.DeletionPace.
+// owner's Config.DeletionLimiter.
 func (e *env) audit(s *Subscription, message string, attrs ...any) {
 	if s.Identity.Volatile {
 		return // its backlog always ends with its links
@@ -65,43 +65,43 @@ func (e *env) audit(s *Subscription, message string, attrs ...any) {
 // auditRequest is audit for a change that a link has requested. It calls resume when the owner's pace allows it.
 func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs ...any) {
 	e.audit(s, message, attrs...)
-	if e.takeDeletionTurn(s) {
+	if e.allowDeletion(s) {
 		resume()
 		return
 	}
 	e.loop.Go(func() {
-		if e.cfg.DeletionPace(s.Identity.Owner).Wait(e.loop.Context()) == nil {
+		if e.cfg.DeletionLimiter(s.Identity.Owner).Wait(e.loop.Context()) == nil {
 			e.loop.Post(resume)
 		}
 	})
 }
 
-// takeDeletionTurn reports whether the pace of the owner of s allows for a record now, and if so counts one.
-func (e *env) takeDeletionTurn(s *Subscription) bool {
-	return s.Identity.Volatile || e.cfg.DeletionPace(s.Identity.Owner).Allow() // a volatile one is never recorded
+// allowDeletion reports whether the pace of the owner of s allows for a record now, and if so counts one.
+func (e *env) allowDeletion(s *Subscription) bool {
+	return s.Identity.Volatile || e.cfg.DeletionLimiter(s.Identity.Owner).Allow() // a volatile one is never recorded
 }
 
 // newController builds a controller. It starts serving at once, or in a new cluster as soon as the seed is committed.
 func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	e := &env{cfg: cfg, machine: cfg.Machine, log: cfg.Logger.With("term", l.Term()), metrics: metrics, loop: l}
-	e.turns = new(turnQueue)
+	e.fairQueue = new(fairQueue)
 	c := &controller{env: e, leases: newLeaseTable(e), quotas: newQuotaLedger(e)}
 	c.requests = &requestTable{env: e, open: map[*request]struct{}{}}
 	c.shardOps = &shardCaller{env: e, queues: map[uint32]*shardQueue{}}
 	events := &eventReporter{env: e, reported: map[uint64]bool{}}
 	e.proposer = &proposer{loop: l, log: e.log, level: cfg.FeatureLevel, onEpoch: c.leases.announceEpoch, onOp: events.opApplied}
-	e.verifier = &verifier{loop: l, group: cfg.Group}
+	e.leadership = &leadershipVerifier{loop: l, group: cfg.Group}
 	c.lifecycle = newLifecycle(e, c.leases, c.shardOps, c.quotas)
 	c.sweep = &policySweep{env: e, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.checker = &linkChecker{env: e, polling: map[uint32]bool{}}
 	c.expirer = &expirer{env: e, checker: c.checker, quotas: c.quotas, lifecycle: c.lifecycle, pending: map[uint64]struct{}{}}
-	c.retainer = &retainer{env: e, lifecycle: c.lifecycle, pending: map[string]struct{}{}}
+	c.historyReconciler = &historyReconciler{env: e, lifecycle: c.lifecycle, pending: map[string]struct{}{}}
 	c.admission = &admission{env: e, quotas: c.quotas, lifecycle: c.lifecycle, expirer: c.expirer}
 	c.queues = &queueService{env: e, leases: c.leases, admission: c.admission, lifecycle: c.lifecycle, abandoned: map[uint64]struct{}{}}
 	c.links = &linkService{env: e, checker: c.checker, leases: c.leases, admission: c.admission, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.losses = &lossService{env: e, leases: c.leases, queues: c.queues}
 	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer,
-		retainer: c.retainer, admission: c.admission}
+		historyReconciler: c.historyReconciler, admission: c.admission}
 
 	if c.machine.isSeeded() {
 		c.serve()
@@ -118,7 +118,7 @@ func (c *controller) serve() {
 	c.cfg.Hub.Handle(rpc.MetaGroup, c.handle)
 	c.lifecycle.resumeUnfinished()
 	c.sweep.restart()
-	c.retainer.reconcile()
+	c.historyReconciler.reconcile()
 	policy, _ := c.machine.Policy()
 	c.lifecycle.retireUndeclaredQueues(policy)
 }
@@ -133,7 +133,7 @@ func (c *controller) Step() (sleep time.Duration) {
 		c.nextTick = tick.Next(now, tickInterval)
 		c.tick(now)
 	}
-	c.turns.run(c.loop.Proposing())
+	c.fairQueue.run(c.loop.Proposing())
 	next := c.nextTick
 	next = earlier(next, c.leases.expireLeases(now))
 	// Since the last step, a router may have acknowledged an epoch, or the expiry of its lease may have been applied.
@@ -141,7 +141,7 @@ func (c *controller) Step() (sleep time.Duration) {
 	next = earlier(next, c.sweep.step(now))
 	next = earlier(next, c.shardOps.flush(now))
 	c.proposer.flush()
-	if c.turns.hasTurns() {
+	if c.fairQueue.hasPending() {
 		// The turns were cut short to attend to leases and commands. Continue without sleeping.
 		return 0
 	}
@@ -152,7 +152,7 @@ func (c *controller) tick(now time.Time) {
 	stopped := c.lifecycle.failStoppedWaiters()
 	if overdue := c.requests.failOverdue(now); overdue || stopped {
 		c.lifecycle.dropFinishedWaiters()
-		c.turns.dropFinished()
+		c.fairQueue.dropFinished()
 	}
 	c.lifecycle.resumeUnfinished()
 	c.checker.poll(now)
@@ -160,7 +160,7 @@ func (c *controller) tick(now time.Time) {
 	c.expirer.purgeDeleted()
 	c.expirer.expireTombstones()
 	c.queues.removeAbandoned()
-	c.retainer.tick()
+	c.historyReconciler.tick()
 	c.leases.forgetRouters()
 }
 

@@ -30,9 +30,9 @@ func TestRetriedEditOfUsersSucceedsAfterLaterEdits(t *testing.T) {
 		}
 		forgotten := authEdit(1, 1)
 		wantRefused(t, send(c.sim, c.client, forgotten), amqp.ErrCondPreconditionFailed, "changed meanwhile")
-		rival := authEdit(2, last+1)
+		concurrentEdit := authEdit(2, last+1)
 		for range 2 { // the retry of a refused edit is refused too
-			wantRefused(t, send(c.sim, c.client, rival), amqp.ErrCondPreconditionFailed, "changed meanwhile")
+			wantRefused(t, send(c.sim, c.client, concurrentEdit), amqp.ErrCondPreconditionFailed, "changed meanwhile")
 		}
 		if state, _ := c.machine().authState(); state.Version != last {
 			t.Errorf("version %d is in force, want %d", state.Version, last)

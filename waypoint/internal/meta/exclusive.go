@@ -50,8 +50,8 @@ func (qs *queueService) removeAbandoned() {
 	cutoff := qs.cfg.Group.Now() - claimGrace.Milliseconds()
 	byShard := map[uint32][]*Subscription{}
 	for _, s := range qs.machine.exclusiveQueues() {
-		_, isUnderWay := qs.abandoned[s.ID]
-		if at, abandoned := qs.machine.abandonedSince(s); abandoned && at < cutoff && !isUnderWay {
+		_, isBeingRemoved := qs.abandoned[s.ID]
+		if at, abandoned := qs.machine.abandonedSince(s); abandoned && at < cutoff && !isBeingRemoved {
 			qs.abandoned[s.ID] = struct{}{}
 			shard := qs.machine.Shard(s.Address)
 			byShard[shard] = append(byShard[shard], s)

@@ -40,7 +40,7 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 		}
 		onlyIfEmpty := s.expiresOnlyIfEmpty(policy)
 		isAudited := !onlyIfEmpty // as for any queue, an expiry that drops nothing is only logged
-		if isAudited && !ex.takeDeletionTurn(s) {
+		if isAudited && !ex.allowDeletion(s) {
 			continue // a client can make subscriptions expire at will, so in a flood they wait for a later tick
 		}
 		ex.pending[id] = struct{}{}
@@ -120,9 +120,9 @@ func (ex *expirer) expireIfConfirmed(shard uint32, subs []*Subscription) {
 	ex.loop.Post(func() {
 		policy, _ := ex.machine.Policy()
 		for _, s := range subs {
-			hasLink := stats[s.ID].GetRouter() != "" || stats[s.ID].GetLinks() > 0
-			isKept := s.expiresOnlyIfEmpty(policy) && (stats[s.ID].HasMessages() || rpc.IsPaused(stats[s.ID]))
-			if err == nil && !hasLink && !isKept {
+			hasLink := stats[s.ID].GetRouter() != "" || stats[s.ID].GetConsumers() > 0
+			isExemptFromExpiry := s.expiresOnlyIfEmpty(policy) && (stats[s.ID].HasMessages() || rpc.IsPaused(stats[s.ID]))
+			if err == nil && !hasLink && !isExemptFromExpiry {
 				ex.expire(s.ID, s.Gen)
 			}
 		}

@@ -222,7 +222,7 @@ func TestG02PartitionLossSurvivesLeaderChange(t *testing.T) {
 		paused, at := c.routers[2], c.routers[0]
 		paused.post(func() { paused.pausedUntil, paused.unstored["new"] = time.Now().Add(20*time.Second), 7 })
 		out := c.open(attachRequest("l", "new", at))
-		if rpc.PartitionLossFromProto(out.Loss) != (rpc.PartitionLoss{Unknown: 1}) || rpc.PartitionLossFromProto(out.AckedLoss) != (rpc.PartitionLoss{}) {
+		if rpc.PartitionLossFromProto(out.Loss) != (rpc.PartitionLoss{PendingNodes: 1}) || rpc.PartitionLossFromProto(out.AckedLoss) != (rpc.PartitionLoss{}) {
 			t.Errorf("attach response: loss %+v, acknowledged %+v", out.Loss, out.AckedLoss)
 		}
 		awaitUpdate := func(want *pb.PartitionLossUpdate) {
@@ -233,7 +233,7 @@ func TestG02PartitionLossSurvivesLeaderChange(t *testing.T) {
 				})
 			})
 		}
-		missed := rpc.PartitionLoss{AtMost: 7}
+		missed := rpc.PartitionLoss{UpperBound: 7}
 		awaitUpdate(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto()})
 		if err := send(c.sim, c.client, &pb.AckLossRequest{Sub: out.Sub, Loss: missed.Proto()}); err != nil {
 			t.Fatal(err)

@@ -167,7 +167,7 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		lease.sentEpochKnown = true
 	}
 	respond := func() {
-		lt.verifier.whenVerified(func() {
+		lt.leadership.whenVerified(func() {
 			// The session may have ended during the verification, and the renewal with it.
 			if lease.session == s {
 				lt.grant(lease, renew.Id, at)

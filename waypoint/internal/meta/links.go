@@ -356,7 +356,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	}
 	limits, _ := policy.Resolve(o.in.Address, requested)
 	terminus := o.in.Terminus
-	if leavesLifetimeOpen(terminus) && !o.in.Identity.Volatile {
+	if isLifetimeUnspecified(terminus) && !o.in.Identity.Volatile {
 		terminus = neverExpiring(terminus)
 	}
 	c := &pb.MetaCreate{
@@ -414,10 +414,10 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	})
 }
 
-// leavesLifetimeOpen reports whether a link says nothing about its subscription's lifetime, like one that only sets
+// isLifetimeUnspecified reports whether a link says nothing about its subscription's lifetime, like one that only sets
 // posthouse:subscription. Its source has the defaults, by which it would end with the session (3.5.3). Taking that
 // literally would remove the backlog that the name is meant to preserve.
-func leavesLifetimeOpen(t *pb.Terminus) bool {
+func isLifetimeUnspecified(t *pb.Terminus) bool {
 	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
 }
 
@@ -427,7 +427,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	if !s.Identity.Shared {
 		attach.AfterGen = new(s.Gen)
 	}
-	if !leavesLifetimeOpen(o.in.Terminus) && !isByName(o.in) {
+	if !isLifetimeUnspecified(o.in.Terminus) && !isByName(o.in) {
 		attach.Terminus = o.in.Terminus
 	}
 	ls.proposer.add(attach, func(out outcome) {

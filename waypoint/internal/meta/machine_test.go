@@ -517,17 +517,17 @@ func TestLossReportsAddUpOncePerAffectedSubscription(t *testing.T) {
 		t.Errorf("%+v", g)
 	}
 	// An acknowledgement never shrinks, is capped at the reported loss, and survives a restart.
-	l.want(&pb.MetaAckLoss{Id: id, Loss: rpc.PartitionLoss{AtMost: 10, Unknown: 1}.Proto()}, codeOK)
-	l.want(&pb.MetaAckLoss{Id: id, Loss: rpc.PartitionLoss{AtMost: 4}.Proto()}, codeOK)
-	l.want(&pb.MetaAckLoss{Id: early, Loss: rpc.PartitionLoss{AtMost: 1000}.Proto()}, codeOK)
+	l.want(&pb.MetaAckLoss{Id: id, Loss: rpc.PartitionLoss{UpperBound: 10, PendingNodes: 1}.Proto()}, codeOK)
+	l.want(&pb.MetaAckLoss{Id: id, Loss: rpc.PartitionLoss{UpperBound: 4}.Proto()}, codeOK)
+	l.want(&pb.MetaAckLoss{Id: early, Loss: rpc.PartitionLoss{UpperBound: 1000}.Proto()}, codeOK)
 	l.want(&pb.MetaAckLoss{Id: 99}, codeNotFound)
 	for _, m := range []*Machine{l.m, l.restored()} {
-		for id, want := range map[uint64]rpc.PartitionLoss{id: {AtMost: 10, Unknown: 1}, early: {AtMost: 16}, elsewhere: {}} {
+		for id, want := range map[uint64]rpc.PartitionLoss{id: {UpperBound: 10, PendingNodes: 1}, early: {UpperBound: 16}, elsewhere: {}} {
 			if s, _ := m.Subscription(id); s.AckedLoss != want {
 				t.Errorf("subscription %d: got acknowledged loss %+v, want %+v", id, s.AckedLoss, want)
 			}
 		}
-		if s, _ := m.Subscription(id); s.loss() != (rpc.PartitionLoss{AtMost: 16}) {
+		if s, _ := m.Subscription(id); s.loss() != (rpc.PartitionLoss{UpperBound: 16}) {
 			t.Errorf("got loss %+v, want at most 16", s.loss())
 		}
 		if atMost, unknown := m.totalLoss(); atMost != 33 || unknown != 0 {
@@ -556,12 +556,12 @@ func TestG02UnknownRoutersLossReachesSubscriptionsByAddress(t *testing.T) {
 	}
 	counts := []*pb.AddressCount{{Address: "b", Messages: 2}}
 	l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1, Counts: counts}, codeOK)
-	want("complete report", orders, rpc.PartitionLoss{AtMost: 2})
+	want("complete report", orders, rpc.PartitionLoss{UpperBound: 2})
 
 	for incarnation := range uint64(3) {
 		before := l.sub(orders).loss()
 		l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1 + incarnation, Counts: counts, Incomplete: true}, codeOK)
-		want("crash", orders, rpc.PartitionLoss{AtMost: before.AtMost + 2, Unknown: 1})
+		want("crash", orders, rpc.PartitionLoss{UpperBound: before.UpperBound + 2, PendingNodes: 1})
 		if now := l.sub(orders).loss(); before.Latest(now) != now || !now.Exceeds(before) {
 			t.Errorf("a subscriber that knows %+v ignores %+v", before, now)
 		}
@@ -569,7 +569,7 @@ func TestG02UnknownRoutersLossReachesSubscriptionsByAddress(t *testing.T) {
 	want("crash", other, rpc.PartitionLoss{})
 
 	l.want(&pb.MetaReportLoss{Router: "r", Incarnation: 1, Other: 5, Epoch: epoch}, codeOK)
-	want("counts without an address", other, rpc.PartitionLoss{AtMost: 5})
+	want("counts without an address", other, rpc.PartitionLoss{UpperBound: 5})
 	want("counts without an address", known, rpc.PartitionLoss{})
 }
 

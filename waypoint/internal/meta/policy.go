@@ -58,30 +58,30 @@ func (as *adminService) checkDeadLetterChains(policy *model.Policy) error {
 	return nil
 }
 
-// checkStranded refuses a policy that makes an address anycast while it has durable subscriptions, which would silently
+// checkAnycastConflicts refuses a policy that makes an address anycast while it has durable subscriptions, which would silently
 // stop receiving messages. Queues are exempt, because retireUndeclaredQueues handles them.
-func (as *adminService) checkStranded(policy *model.Policy) error {
+func (as *adminService) checkAnycastConflicts(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
 	becomesAnycast := func(address string) bool {
 		return policy.For(address).Distribution.Anycast() && !current.For(address).Distribution.Anycast()
 	}
-	stranded := slices.DeleteFunc(as.machine.listSubscriptions(0, math.MaxInt), func(s *Subscription) bool {
+	conflicting := slices.DeleteFunc(as.machine.listSubscriptions(0, math.MaxInt), func(s *Subscription) bool {
 		if s.State == Removing || s.Identity.Queue || s.isHistory() {
 			return true
 		}
 		return !slices.ContainsFunc(s.interestAddresses(), becomesAnycast)
 	})
-	if len(stranded) == 0 {
+	if len(conflicting) == 0 {
 		return nil
 	}
-	first := stranded[0]
+	first := conflicting[0]
 	addresses := first.interestAddresses()
 	address := addresses[slices.IndexFunc(addresses, becomesAnycast)]
 	return rpc.Errorf(amqp.ErrCondNotAllowed,
 		"durable subscriptions would stop receiving messages: %d, e.g. %q on %q, where each message would go to one consumer "+
 			"(distribution: %s); remove them first",
-		len(stranded), first.Name(), address, policy.For(address).Distribution)
+		len(conflicting), first.Name(), address, policy.For(address).Distribution)
 }
 
 // setPolicy replaces the policy, and responds when every router with a lease has it and its retention is in force. The
@@ -102,7 +102,7 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		as.respondWhenInForce(q, encoded, nil)
 		return
 	}
-	if err := cmp.Or(as.checkDeadLetterChains(policy), as.checkStranded(policy), as.checkBoundQueues(policy)); err != nil {
+	if err := cmp.Or(as.checkDeadLetterChains(policy), as.checkAnycastConflicts(policy), as.checkBoundQueues(policy)); err != nil {
 		q.fail(err)
 		return
 	}
@@ -128,7 +128,7 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	var unaffected map[uint64]bool
 	if isRepeated := bytes.Equal(current, encoded); !isRepeated { // the first command may have changed any history
 		var refusal *rpc.Error
-		if unaffected, refusal = as.retainer.checkStopped(policy); refusal != nil {
+		if unaffected, refusal = as.historyReconciler.checkStopped(policy); refusal != nil {
 			q.fail(refusal)
 			return
 		}
@@ -160,7 +160,7 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 // not wait for the histories whose IDs are in unaffected.
 func (as *adminService) respondWhenInForce(q *request, encoded []byte, unaffected map[uint64]bool) {
 	response := &pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded}
-	as.retainer.whenInForce(q, unaffected, func() {
+	as.historyReconciler.whenInForce(q, unaffected, func() {
 		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(response) })
 	})
 }

@@ -77,7 +77,7 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	case 25:
 		return randomPolicy(rnd, m)
 	case 18:
-		return &pb.MetaAckLoss{Id: id(), Loss: rpc.PartitionLoss{AtMost: uint64(rnd.IntN(9)), Unknown: uint64(rnd.IntN(3))}.Proto()}
+		return &pb.MetaAckLoss{Id: id(), Loss: rpc.PartitionLoss{UpperBound: uint64(rnd.IntN(9)), PendingNodes: uint64(rnd.IntN(3))}.Proto()}
 	}
 	return &pb.MetaReportLoss{Router: router.Router, Incarnation: router.Incarnation, Period: uint64(rnd.IntN(9)), Counts: []*pb.AddressCount{{Address: address, Messages: 2}}, Other: 1}
 }

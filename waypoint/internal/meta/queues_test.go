@@ -324,7 +324,7 @@ func TestG02UnusedDeclaredQueueGetsItsGap(t *testing.T) {
 		if err := send(c.sim, c.client, report); err != nil {
 			t.Fatal(err)
 		}
-		if s, _ := c.machine().Subscription(c.openQueue("notify.a").Sub); s.loss().AtMost != 3 {
+		if s, _ := c.machine().Subscription(c.openQueue("notify.a").Sub); s.loss().UpperBound != 3 {
 			t.Errorf("the queue's gap is %+v, want at most 3 messages", s.loss())
 		}
 		if got := c.openQueue("notify.a").Loss; got.AtMost != 3 {

@@ -37,7 +37,7 @@ func (ql *quotaLedger) total() usage { return ql.machine.totalUsage().plus(ql.re
 
 // isExact reports whether held and total certainly count no operation twice.
 func (ql *quotaLedger) isExact() bool {
-	return len(ql.reserved.byUser) == 0 || ql.turns.betweenCommands
+	return len(ql.reserved.byUser) == 0 || ql.fairQueue.betweenCommands
 }
 
 // reserve charges a user for a pending operation until release is called.
@@ -77,7 +77,7 @@ func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Lim
 	limits := ql.capLimits(s, wanted)
 	if limits.MaxBytes < wanted.MaxBytes && !ql.isExact() {
 		// The reduction may be due to an operation that the ledger counts twice.
-		ql.turns.afterCommand(q, retry)
+		ql.fairQueue.afterCommand(q, retry)
 		return limits, false
 	}
 	return limits, true

@@ -408,7 +408,7 @@ func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 }
 
 // totalLoss sums the partition losses of all subscriptions, and counts the subscriptions whose loss is still unknown.
-func (m *Machine) totalLoss() (atMost uint64, unknown int) {
+func (m *Machine) totalLoss() (upperBound uint64, unknown int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	withLoss := map[uint64]struct{}{}
@@ -417,12 +417,12 @@ func (m *Machine) totalLoss() (atMost uint64, unknown int) {
 	}
 	for id := range withLoss {
 		sum := m.subs[id].loss()
-		atMost += sum.AtMost
-		if sum.Unknown > 0 {
+		upperBound += sum.UpperBound
+		if sum.PendingNodes > 0 {
 			unknown++
 		}
 	}
-	return atMost, unknown
+	return upperBound, unknown
 }
 
 // deletedSubs returns the subscriptions that can be restored, in the order of their deletion.

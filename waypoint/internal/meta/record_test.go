@@ -35,7 +35,7 @@ func TestSubscriptionRecordKeepsEveryField(t *testing.T) {
 		Gen: 6, LinkRouter: testRouter, DetachedAt: -1, DetachEvent: routerLost, FirstDetachedAt: 7,
 		CreatedAt: 8, Creator: "bela", CreatedBy: "link", Replaces: 9, Reason: "test",
 		Losses:    []routerLoss{{testRouter, true, 3}, {routerID{"x", 1}, false, 0}},
-		AckedLoss: rpc.PartitionLoss{AtMost: 3, Unknown: 1}, Deletion: deletion{1, 1 << 50},
+		AckedLoss: rpc.PartitionLoss{UpperBound: 3, PendingNodes: 1}, Deletion: deletion{1, 1 << 50},
 		Revision: &pb.MetaRevision{Version: 1}, Pending: &pb.MetaBeginRebind{Address: "a.b", Version: 2},
 	}
 	fields := reflect.ValueOf(*s)

@@ -86,8 +86,8 @@ func (rt *requestTable) failAll(err error) {
 // response comes from a deposed leader.
 func (c *controller) handle(_ string, req proto.Message, reply func(proto.Message, error)) {
 	q := &request{msg: req, reply: reply, user: requestUser(req)}
-	takeTurn := func() { c.turns.add(q, func() { c.dispatch(q) }) }
-	c.requests.admit(q, func() { c.verifier.whenVerified(takeTurn) })
+	enqueue := func() { c.fairQueue.add(q, func() { c.dispatch(q) }) }
+	c.requests.admit(q, func() { c.leadership.whenVerified(enqueue) })
 }
 
 // requestUser returns the user that a request is made for. Reports of routers and changes by operators have none.

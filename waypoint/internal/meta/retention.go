@@ -14,13 +14,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// retainer keeps one hidden subscription for each rule of the policy that retains messages. Those subscriptions have
+// historyReconciler keeps one hidden subscription for each rule of the policy that retains messages. Those subscriptions have
 // the ordinary lifecycle, so a history has the same guarantees as a backlog. What retainer does follows from the state,
 // so a new leader continues where the last one stopped.
 //
 // A new history starts at the earliest message of those with a wider or narrower pattern. They are removed only after that,
 // so a change of a rule's pattern keeps the messages that the new pattern covers.
-type retainer struct {
+type historyReconciler struct {
 	*env
 	lifecycle *lifecycle
 
@@ -38,7 +38,7 @@ func (s *Subscription) isRunning() bool {
 }
 
 // reconcile proposes the creations and removals that the policy requires, and returns the subscriptions that exist.
-func (r *retainer) reconcile() []*Subscription {
+func (r *historyReconciler) reconcile() []*Subscription {
 	policy, _ := r.machine.Policy()
 	wanted := policy.Retentions()
 	existing := r.machine.retentions()
@@ -94,14 +94,14 @@ func anyNested(patterns iter.Seq[string], pattern string) bool {
 }
 
 // begin marks a pattern as pending. It returns false if it already was.
-func (r *retainer) begin(pattern string) bool {
+func (r *historyReconciler) begin(pattern string) bool {
 	_, busy := r.pending[pattern]
 	r.pending[pattern] = struct{}{}
 	return !busy
 }
 
 // end undoes begin, and retries the waiting requests once no pattern is pending.
-func (r *retainer) end(pattern string) {
+func (r *historyReconciler) end(pattern string) {
 	if delete(r.pending, pattern); len(r.pending) > 0 {
 		return
 	}
@@ -114,7 +114,7 @@ func (r *retainer) end(pattern string) {
 	}
 }
 
-func (r *retainer) tick() {
+func (r *historyReconciler) tick() {
 	if policy, _ := r.machine.Policy(); policy != r.settled && r.machine.isSeeded() {
 		r.reconcile()
 	}
@@ -122,7 +122,7 @@ func (r *retainer) tick() {
 
 // whenInForce calls done once the shards retain exactly what the policy says, unless the request is complete by then.
 // It does not wait for the histories whose IDs are in except.
-func (r *retainer) whenInForce(q *request, except map[uint64]bool, done func()) {
+func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done func()) {
 	retry := func() { r.whenInForce(q, except, done) }
 	existing := r.reconcile()
 	if len(r.pending) > 0 {

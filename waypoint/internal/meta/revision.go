@@ -96,7 +96,7 @@ func (s *Subscription) serves(in *pb.OpenRequest) bool {
 // servesSharing reports whether a link may attach to s with the sharing and durability that it asks for.
 func (s *Subscription) servesSharing(in *pb.OpenRequest) bool {
 	link := in.Identity
-	leavesSharingOpen := isByName(in) && !link.Shared
-	sharingFits := link.Shared == s.Identity.Shared || s.Revision.GetWasExclusive() || leavesSharingOpen
+	isSharingUnspecified := isByName(in) && !link.Shared
+	sharingFits := link.Shared == s.Identity.Shared || s.Revision.GetWasExclusive() || isSharingUnspecified
 	return sharingFits && link.Volatile == s.Identity.Volatile
 }

@@ -115,7 +115,7 @@ func TestG02AddressAddedDuringAPartitionHasAnUnknownLoss(t *testing.T) {
 	before := l.sub(id).loss()
 	l.applyAll(&pb.MetaRegisterRouter{Router: "r", Incarnation: 1}, &pb.MetaExpireLease{Router: "r", Incarnation: 1})
 	l.applyAll(&pb.MetaBeginRebind{Id: id, Address: "a.new", Version: 1}, &pb.MetaFinishRebind{Id: id, Version: 1})
-	if got := before.Latest(l.sub(id).loss()); got.Unknown != 1 {
+	if got := before.Latest(l.sub(id).loss()); got.PendingNodes != 1 {
 		t.Errorf("the subscriber sees the loss %+v, want one unknown", got)
 	}
 }

@@ -123,7 +123,7 @@ func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, resp *pb.Upd
 	if err == nil && resp.ExpectedNumber != 0 {
 		// The shard has refused the call's number. A deposed leader must not adopt the right one, so the leadership is
 		// verified first. The queue stays in flight until then.
-		sc.verifier.whenVerified(func() {
+		sc.leadership.whenVerified(func() {
 			queue.number = resp.ExpectedNumber
 			queue.inFlight = false
 			queue.add(batch...)

@@ -49,7 +49,7 @@ func (lc *lifecycle) failStoppedWaiters() (failed bool) {
 // checkStopped refuses a new, prepared policy that changes what a stopped shard retains. Otherwise it returns the IDs
 // of the histories in stopped shards. Their unfinished steps belong to an earlier policy, so this one need not wait for
 // them.
-func (r *retainer) checkStopped(next *model.Policy) (unaffected map[uint64]bool, refusal *rpc.Error) {
+func (r *historyReconciler) checkStopped(next *model.Policy) (unaffected map[uint64]bool, refusal *rpc.Error) {
 	unaffected = map[uint64]bool{}
 	for _, s := range r.machine.retentions() {
 		if r.checkShard(s.Address) != nil {

@@ -15,8 +15,8 @@ func withStubs(c Config) Config {
 	if c.Audit == nil {
 		c.Audit = func(auth.Actor, string, ...any) {}
 	}
-	if c.DeletionPace == nil {
-		c.DeletionPace = func(string) *rate.Limiter { return rate.NewLimiter(rate.Inf, 0) }
+	if c.DeletionLimiter == nil {
+		c.DeletionLimiter = func(string) *rate.Limiter { return rate.NewLimiter(rate.Inf, 0) }
 	}
 	if c.Removed == nil {
 		c.Removed = func(string) bool { return false }

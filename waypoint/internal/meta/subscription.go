@@ -126,9 +126,9 @@ func restrictVolatile(volatile bool, limits model.Limits) model.Limits {
 // loss returns the sum of s.Losses.
 func (s *Subscription) loss() (m rpc.PartitionLoss) {
 	for _, g := range s.Losses {
-		m.AtMost += g.AtMost
+		m.UpperBound += g.AtMost
 		if !g.Known {
-			m.Unknown++
+			m.PendingNodes++
 		}
 	}
 	return m
@@ -136,8 +136,8 @@ func (s *Subscription) loss() (m rpc.PartitionLoss) {
 
 // unackedLoss returns how many messages of s.Losses the subscriber has not acknowledged.
 func (s *Subscription) unackedLoss() uint64 {
-	total := s.loss().AtMost
-	return total - min(total, s.AckedLoss.AtMost)
+	total := s.loss().UpperBound
+	return total - min(total, s.AckedLoss.UpperBound)
 }
 
 // routerID identifies one incarnation of a router.

@@ -72,8 +72,8 @@ func (a *applyContext) expireTombstone(o *pb.MetaExpireTombstone) outcome {
 	return outcome{}
 }
 
-// deleteOverruledTombstones deletes the tombstones at addresses that the policy declares to be something other than a queue.
-func (a *applyContext) deleteOverruledTombstones() {
+// deleteNonQueueTombstones deletes the tombstones at addresses that the policy declares to be something other than a queue.
+func (a *applyContext) deleteNonQueueTombstones() {
 	for _, address := range slices.Sorted(maps.Keys(a.tombstones)) {
 		if !a.policy.For(address).AllowsQueue() {
 			a.deleteTombstone(address)

@@ -103,9 +103,9 @@ func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	if x.all.refs[v] > 0 {
 		return []account.Claim{shapes} // the view exists, but may outlast the subscriptions that have paid for its shape
 	}
-	var alone viewSet
-	alone.add(v)
-	cost := alone.peakThrough(v) // more than v.load() if elements of a list overlap
+	var onlyThisView viewSet
+	onlyThisView.add(v)
+	cost := onlyThisView.peakThrough(v) // more than v.load() if elements of a list overlap
 	held := own.peakThrough(v)
 	total := x.all.peakThrough(v)
 	return []account.Claim{

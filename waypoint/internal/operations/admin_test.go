@@ -52,9 +52,9 @@ func TestDiagnosisSuspectsTheAddressOnlyAfterAWhile(t *testing.T) {
 		if text := stallText(info, stall); strings.Contains(text, "check") {
 			t.Errorf("just created: got %q, want no advice", text)
 		}
-		info.CreatedAt = time.Now().Add(-suspectEmptyAfter).UnixMilli()
+		info.CreatedAt = time.Now().Add(-emptyGracePeriod).UnixMilli()
 		if text := stallText(info, stall); !strings.Contains(text, advice) {
-			t.Errorf("after %s: got %q, want %q", suspectEmptyAfter, text, advice)
+			t.Errorf("after %s: got %q, want %q", emptyGracePeriod, text, advice)
 		}
 	}
 }

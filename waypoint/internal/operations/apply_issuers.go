@@ -157,16 +157,16 @@ func exportIssuer(name string, i *auth.Issuer) admin.ManifestIssuer {
 func (p *plan) setLogins(at place, u *auth.User, logins []admin.Login) (losesLogin bool) {
 	old := u.Logins
 	u.Logins = nil
-	kept := map[auth.Binding]bool{}
+	wantedBindings := map[auth.Binding]bool{}
 	for _, login := range logins {
 		binding := auth.Binding(login)
 		if err := binding.Check(p.access); err != nil {
 			p.check(at, fmt.Errorf("logins: %w", err))
 		}
 		u.Logins = append(u.Logins, binding)
-		kept[binding] = true
+		wantedBindings[binding] = true
 	}
-	return slices.ContainsFunc(old, func(b auth.Binding) bool { return !kept[b] })
+	return slices.ContainsFunc(old, func(b auth.Binding) bool { return !wantedBindings[b] })
 }
 
 func loginsEntry(u *auth.User) model.Entry {

@@ -143,7 +143,7 @@ type shardSummary struct {
 // SummarizeShard returns the raft.Summarizer's summary of a shard, which Admin.Backup reads.
 func SummarizeShard(m *shard.Machine) []byte {
 	var s shardSummary
-	for _, t := range m.Topics() {
+	for _, t := range m.Feeds() {
 		s.Subscriptions += t.Cursors
 		s.Messages += t.Stored.Messages
 		s.MessageBytes += t.Stored.Bytes

@@ -216,8 +216,8 @@ func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
 			candidates = addresses
 		}
 		overlaps := func(other string) bool { return other != b.address && model.Overlap(other, b.address) }
-		hasRival := perAddress[b.address] > 1 || slices.ContainsFunc(candidates, overlaps)
-		if hasRival && hasSizeLimit && b.limits.Overflow != model.OverflowReject {
+		sharesAddress := perAddress[b.address] > 1 || slices.ContainsFunc(candidates, overlaps)
+		if sharesAddress && hasSizeLimit && b.limits.Overflow != model.OverflowReject {
 			atRisk = append(atRisk, admin.BacklogAtRisk{Name: b.name, Owner: b.owner, Overflow: b.limits.Overflow.String()})
 		}
 	}
@@ -241,9 +241,9 @@ func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.Broker
 	}
 }
 
-// rulesEndangeredBy lists the rules that could make a backlog drop messages after one is added at an address or a
+// rulesPutAtRiskBy lists the rules that could make a backlog drop messages after one is added at an address or a
 // pattern.
-func (a *Admin) rulesEndangeredBy(ctx context.Context, p *model.Policy, address string, added backlog) ([]admin.BrokerRuleChange, error) {
+func (a *Admin) rulesPutAtRiskBy(ctx context.Context, p *model.Policy, address string, added backlog) ([]admin.BrokerRuleChange, error) {
 	changes := []admin.BrokerRuleChange{}
 	added.address = address
 	for _, rule := range p.BrokerRules {
@@ -285,8 +285,8 @@ func (a *Admin) brokerProblems(ctx context.Context, relevant func(*model.BrokerR
 // usesBacklog reports whether a rule can be the reason why a subscription is blocked.
 func usesBacklog(rule *model.BrokerRule) bool { return rule.Stored() || rule.Mode == model.BrokerIn }
 
-// holdsUp reports whether a rule that does not move messages is a reason why s delivers none.
-func holdsUp(rule *model.BrokerRule, s *admin.Subscription) bool {
+// blocksDelivery reports whether a rule that does not move messages is a reason why s delivers none.
+func blocksDelivery(rule *model.BrokerRule, s *admin.Subscription) bool {
 	return rule.IsFedBy(s.Owner, s.Name) || (s.Messages == 0 && rule.Fills(s.Address))
 }
 
@@ -294,7 +294,7 @@ func holdsUp(rule *model.BrokerRule, s *admin.Subscription) bool {
 // symptoms.
 func (problems brokerProblems) explain(s *admin.Subscription) {
 	for i := range problems {
-		if rule := &problems[i]; s.Error == "" && s.Deleted == nil && holdsUp(&rule.BrokerRule, s) {
+		if rule := &problems[i]; s.Error == "" && s.Deleted == nil && blocksDelivery(&rule.BrokerRule, s) {
 			reason := admin.BlockedReason{Reason: admin.ReasonBroker, Text: rule.Problem(), Command: "posthouse broker ls"}
 			if rule.Disabled {
 				reason.Command = "posthouse broker rule enable " + rule.Name
@@ -306,7 +306,7 @@ func (problems brokerProblems) explain(s *admin.Subscription) {
 
 // explainBrokers is brokerProblems.explain for a single subscription.
 func (a *Admin) explainBrokers(ctx context.Context, s *admin.Subscription) {
-	a.brokerProblems(ctx, func(rule *model.BrokerRule) bool { return holdsUp(rule, s) }).explain(s)
+	a.brokerProblems(ctx, func(rule *model.BrokerRule) bool { return blocksDelivery(rule, s) }).explain(s)
 }
 
 // checkFeedsNoRule returns an error if a queue or a subscription feeds a broker rule, which would create it again.

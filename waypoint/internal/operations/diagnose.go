@@ -276,9 +276,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	return s.Reason
 }
 
-// suspectEmptyAfter is how long a new subscription may stay empty before its diagnosis suggests a mistake. Until then, the
+// emptyGracePeriod is how long a new subscription may stay empty before its diagnosis suggests a mistake. Until then, the
 // publishers have probably not started yet.
-const suspectEmptyAfter = 5 * time.Minute
+const emptyGracePeriod = 5 * time.Minute
 
 // noMessagesYetText describes a subscription that has never had a message.
 func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
@@ -287,7 +287,7 @@ func noMessagesYetText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 			countMessages(s.Count), i.Address, i.Selector)
 	}
 	advise := func(suspects string) string {
-		if time.Since(time.UnixMilli(i.CreatedAt)) < suspectEmptyAfter {
+		if time.Since(time.UnixMilli(i.CreatedAt)) < emptyGracePeriod {
 			return ""
 		}
 		return "; check " + suspects

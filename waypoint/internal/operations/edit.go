@@ -49,7 +49,7 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	result = admin.SubscriptionEdit{Name: e.from.Name, DryRun: req.DryRun, Changes: e.changes(), Warning: strings.Join(warnings, "; ")}
 	if added := uncovered(e.to.Address, e.from.Address); added != "" {
 		grown := backlog{name: e.from.Name, owner: e.from.Owner, limits: rpc.Limits(e.from.Limits).Enforced()}
-		if result.BrokerRules, err = a.rulesEndangeredBy(ctx, &policy.Policy, added, grown); err != nil {
+		if result.BrokerRules, err = a.rulesPutAtRiskBy(ctx, &policy.Policy, added, grown); err != nil {
 			return result, err
 		}
 	}
@@ -122,7 +122,7 @@ func editAddresses(current string, req *admin.EditSubscriptionRequest) (string, 
 			if !slices.Contains(list, address) {
 				return "", invalidf("cannot remove %.200q: the addresses are %s", address, strings.Join(list, ", "))
 			}
-			list = slices.DeleteFunc(list, func(kept string) bool { return kept == address })
+			list = slices.DeleteFunc(list, func(element string) bool { return element == address })
 		}
 	}
 	if len(list) == 0 {

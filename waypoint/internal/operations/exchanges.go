@@ -77,8 +77,8 @@ func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest,
 			return "", invalidf("%v", err)
 		}
 		// The queue's consumers need permission on every binding, so another user could lock them out.
-		isOthers := s.Bound && s.Owner != q.User && !c.isOperator(q.User)
-		if isOthers && list != s.Address {
+		belongsToOtherUser := s.Bound && s.Owner != q.User && !c.isOperator(q.User)
+		if belongsToOtherUser && list != s.Address {
 			return "", admin.Errorf(admin.ErrForbidden,
 				"changing the bindings of the queue %q requires the role operator, because another user has bound it", s.Name)
 		}
@@ -147,10 +147,10 @@ func (c clientQueues) bindFirst(ctx context.Context, queue *pb.SubscriptionInfo,
 	policy.Prepare()
 	// The binding takes the queue from the clients that use it by its name, as a deletion would. But an operator may prepare a
 	// queue, with its limits, for an application to bind.
-	isAnotherUsers := queue.Creator != "" && queue.Creator != model.QueueOwner && queue.Creator != user
-	isPrepared := belongsToOperator(queue) && !isAnotherUsers && queue.Stats.Stored == 0 && queue.Stats.Seeks == 0
+	createdByOtherUser := queue.Creator != "" && queue.Creator != model.QueueOwner && queue.Creator != user
+	isPrepared := belongsToOperator(queue) && !createdByOtherUser && queue.Stats.Enqueued == 0 && queue.Stats.Seeks == 0
 	if reason := c.whyNotDeletable(queue, user); reason != "" && !isPrepared {
-		if belongsToOperator(queue) && !isAnotherUsers && !rpc.IsPaused(queue.Stats) {
+		if belongsToOperator(queue) && !createdByOtherUser && !rpc.IsPaused(queue.Stats) {
 			reason += ", and it has been used"
 		}
 		return admin.Errorf(admin.ErrForbidden, "the first binding of the queue %q requires the role operator, because %s; "+

@@ -30,7 +30,7 @@ func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
 	}
 	m.Policy.Version = "" // it would tie the manifest to this cluster, and to this moment
 	for _, rule := range m.Policy.BrokerRules {
-		rule.Address = spelling(rule.Address)
+		rule.Address = operatorAddress(rule.Address)
 		m.BrokerRules = append(m.BrokerRules, *withoutGeneratedName(rule, access))
 	}
 
@@ -38,10 +38,10 @@ func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
 		switch limits := rpc.Limits(s.OperatorLimits); {
 		case !isConfigured(s):
 		case s.HasQueueName():
-			m.Queues = append(m.Queues, admin.ManifestQueue{Address: spelling(s.Name), Limits: limits})
+			m.Queues = append(m.Queues, admin.ManifestQueue{Address: operatorAddress(s.Name), Limits: limits})
 		default:
 			m.Subscriptions = append(m.Subscriptions, admin.CreateSubscriptionRequest{
-				Name: s.Name, Owner: s.Owner, Address: spelling(s.Address), Selector: s.Selector, Shared: s.Shared, Limits: limits,
+				Name: s.Name, Owner: s.Owner, Address: operatorAddress(s.Address), Selector: s.Selector, Shared: s.Shared, Limits: limits,
 			})
 		}
 	})
@@ -56,8 +56,9 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 	for _, name := range slices.Sorted(maps.Keys(s.Roles)) {
 		r := s.Roles[name]
 		m.Roles = append(m.Roles, admin.CreateRoleRequest{
-			Name: name, Send: spellings(r.Send), Receive: spellings(r.Receive), Create: spellings(r.Create), CreateQueue: spellings(r.CreateQueue),
-			Forward: spellings(r.Forward),
+			Name: name, Send: operatorAddresses(r.Send), Receive: operatorAddresses(r.Receive),
+			Create: operatorAddresses(r.Create), CreateQueue: operatorAddresses(r.CreateQueue),
+			Forward: operatorAddresses(r.Forward),
 		})
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.Issuers)) {
@@ -75,22 +76,22 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.Routers)) {
 		grant := grantView(name, s.Routers[name])
-		grant.Addresses = spellings(grant.Addresses)
+		grant.Addresses = operatorAddresses(grant.Addresses)
 		m.Routers = append(m.Routers, grant)
 	}
-	kept := func(secret string) admin.Secret { return admin.Secret{Keep: secret != ""} }
+	keepSecret := func(secret string) admin.Secret { return admin.Secret{Keep: secret != ""} }
 	for _, name := range slices.Sorted(maps.Keys(s.Brokers)) {
 		b := s.Brokers[name]
 		// Site is left out. Another site that applied the manifest would take this one's messages.
 		m.Brokers = append(m.Brokers, admin.ManifestBroker{
 			Name: name, URLs: b.URLs, Hostname: b.Hostname, User: b.User,
-			Password: kept(b.Password), CA: kept(b.CA), Certificate: kept(b.Certificate), Key: kept(b.Key),
+			Password: keepSecret(b.Password), CA: keepSecret(b.CA), Certificate: keepSecret(b.Certificate), Key: keepSecret(b.Key),
 		})
 	}
 }
 
-// spelling returns how an operator writes a stored address. One leading slash is stripped from what operators write.
-func spelling(address string) string {
+// operatorAddress returns how an operator writes a stored address. One leading slash is stripped from what operators write.
+func operatorAddress(address string) string {
 	address = strings.ReplaceAll(address, ",/", ",//") // the later elements of a list
 	if strings.HasPrefix(address, "/") {
 		return "/" + address
@@ -98,9 +99,9 @@ func spelling(address string) string {
 	return address
 }
 
-func spellings(addresses []string) (written []string) {
+func operatorAddresses(addresses []string) (written []string) {
 	for _, address := range addresses {
-		written = append(written, spelling(address))
+		written = append(written, operatorAddress(address))
 	}
 	return written
 }

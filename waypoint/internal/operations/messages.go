@@ -170,7 +170,7 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.Dro
 	if dryRun {
 		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.cfg.Leaders, s.Shard, &pb.DryRunDropRequest{Drop: req})
 		return admin.DropResult{
-			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetGone(), DryRun: true, Bytes: resp.GetBytes(),
+			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetNotFound(), DryRun: true, Bytes: resp.GetBytes(),
 			InFlight: resp.GetInFlight(), DeadLetterAddress: resp.GetDeadLetterAddress(), Erased: resp.GetErased(),
 		}, err
 	}
@@ -179,14 +179,14 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.Dro
 		return admin.DropResult{}, err
 	}
 	// The shard returns a running total, which stays correct if the request is repeated.
-	dropped := resp.Total - min(resp.Total, s.Causes[model.CauseOperator.String()])
+	dropped := resp.DroppedByOperator - min(resp.DroppedByOperator, s.Causes[model.CauseOperator.String()])
 	if dropped > 0 || resp.Erased > 0 {
 		a.log.InfoContext(loglimit.Keep(), "operator dropped messages",
 			"subscription", s.Name, "address", s.Address, "messages", dropped, "seq", req.Seq,
 			"through", req.Through, "erase", req.Erase, "erased", resp.Erased)
 	}
 	return admin.DropResult{
-		Name: s.Name, Messages: dropped, Erased: resp.Erased, NotFound: resp.Gone, DeadLetterAddress: resp.DeadLetterAddress,
+		Name: s.Name, Messages: dropped, Erased: resp.Erased, NotFound: resp.NotFound, DeadLetterAddress: resp.DeadLetterAddress,
 	}, nil
 }
 

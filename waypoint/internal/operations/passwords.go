@@ -39,7 +39,7 @@ func setPassword(u *auth.User, password string, keepOld bool) (err error) {
 	case current == nil && keepOld && u.OldPassword != nil:
 		return admin.Errorf(admin.ErrConflict, "the user has two passwords already; first run `posthouse user retire-password`")
 	case current == nil:
-		if current, err = auth.NewVerifierBeside(old, password); err != nil {
+		if current, err = auth.NewVerifierWithSaltOf(old, password); err != nil {
 			return invalidf("password: %v", err)
 		}
 	case current == u.Password && keepOld:
@@ -93,10 +93,10 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 }
 
 // existingVerifier returns the verifier that a user has for a secret, or nil. kept is the one that Keep stands for.
-func existingVerifier(u *auth.User, secret admin.Secret, kept *auth.Verifier) *auth.Verifier {
+func existingVerifier(u *auth.User, secret admin.Secret, current *auth.Verifier) *auth.Verifier {
 	switch {
 	case secret.Keep:
-		return kept
+		return current
 	case secret.Value == "":
 		return nil
 	}
@@ -118,5 +118,5 @@ func (p *plan) newVerifier(field string, secret admin.Secret, other *auth.Verifi
 		// A dry run needs only to know that there is a new verifier, and deriving one takes milliseconds.
 		return new(auth.Verifier), nil
 	}
-	return auth.NewVerifierBeside(other, secret.Value)
+	return auth.NewVerifierWithSaltOf(other, secret.Value)
 }

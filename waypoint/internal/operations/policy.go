@@ -56,7 +56,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 	change = admin.PolicyChange{
 		Version: current.Version, Differences: admin.Differences(from, to),
 		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.volume()),
-		Discarding: beginToDiscard(from, to),
+		Discarding: newlyDiscardingPatterns(from, to),
 	}
 	change.Warnings = slices.Concat(change.Warnings, to.LoweredDefaults(), a.dedupWarnings(to), a.deadLetterWarnings(to),
 		queueAgeWarnings(to), chainWarnings(to), declarationWarnings(from, to, all),
@@ -73,7 +73,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 			if s.Stats != nil {
 				q.Messages = s.Stats.Messages
 				q.Bytes = s.Stats.Bytes
-				q.Consumers = s.Stats.Links
+				q.Consumers = s.Stats.Consumers
 			}
 			change.OrphanedQueues = append(change.OrphanedQueues, q)
 		}
@@ -109,10 +109,10 @@ func purgeable(draft *meta.Draft, deleted []*pb.SubscriptionInfo) (names []strin
 // mayHaveBacklog reports whether s has messages, or its shard has not responded.
 func mayHaveBacklog(s *pb.SubscriptionInfo) bool { return s.Stats == nil || s.Stats.Messages > 0 }
 
-// beginToDiscard returns the patterns whose messages without a receiver are accepted and discarded under the next
+// newlyDiscardingPatterns returns the patterns whose messages without a receiver are accepted and discarded under the next
 // policy, but not under the current one. "#" stands for the default. Queues are reported one by one, as
 // admin.OrphanedQueue.
-func beginToDiscard(current, next *model.Policy) []string {
+func newlyDiscardingPatterns(current, next *model.Policy) []string {
 	patterns := []string{"#"}
 	for _, rule := range slices.Concat(current.Rules, next.Rules) {
 		patterns = append(patterns, rule.Pattern)
@@ -343,9 +343,9 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		}
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
 		c.Lowers = current.LoweredBy(limits)
-		mayBeKept := s.Stats == nil || s.Stats.HasMessages() || rpc.IsPaused(s.Stats)
+		mayBeExemptFromExpiry := s.Stats == nil || s.Stats.HasMessages() || rpc.IsPaused(s.Stats)
 		// A subscription that expires loses its whole backlog. For the others, only the shard can count the drops.
-		if c.Expires = wouldExpire(s, limits, mayBeKept && onlyIfEmpty); c.Expires && s.Stats != nil {
+		if c.Expires = expiresUnder(s, limits, mayBeExemptFromExpiry && onlyIfEmpty); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
 			toCount[s.Shard] = append(toCount[s.Shard], dropQuery{len(changes), s.Id, limits})
@@ -377,7 +377,7 @@ func diffLimits(before, after *model.Limits) (changes []admin.FieldChange) {
 // mayDrop reports whether the limits l could drop messages from a subscription at once. Only its shard knows how many.
 func mayDrop(i *pb.SubscriptionInfo, l model.Limits) bool {
 	s := i.Stats
-	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestMs > l.MaxAgeMS ||
+	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestAgeMs > l.MaxAgeMS ||
 		(s.Messages > 0 && l.MaxDeliveries < rpc.Limits(i.Limits).MaxDeliveries)
 }
 

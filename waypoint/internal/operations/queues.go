@@ -186,7 +186,7 @@ func (c clientQueues) describe(ctx context.Context, q store.QueueRequest, wanted
 	// A publisher may declare a queue too, but must not learn about messages that it may not receive.
 	if c.checkReceive(q, s) == nil {
 		info.Waiting = s.Stats.Messages - min(s.Stats.Messages, s.Stats.InFlight)
-		info.Consumers = uint32(s.Stats.Links)
+		info.Consumers = uint32(s.Stats.Consumers)
 	}
 	return info, nil
 }

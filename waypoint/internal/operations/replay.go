@@ -38,7 +38,7 @@ func (a *Admin) Seek(ctx context.Context, req admin.SeekRequest) (result admin.S
 	amount := func(x *pb.Amount) admin.Amount { return admin.Amount{Messages: x.GetMessages(), Bytes: x.GetBytes()} }
 	return admin.SeekResult{
 		Name: s.Name, DryRun: req.DryRun, Backlog: amount(resp.Backlog), Replayed: amount(resp.Replayed), Skipped: amount(resp.Skipped),
-		FirstSeq: resp.FirstSeq, FirstStored: optionalTime(resp.FirstTime),
+		FirstSeq: resp.FirstSeq, FirstStored: optionalTime(resp.FirstStored),
 	}, nil
 }
 
@@ -64,9 +64,9 @@ func (a *Admin) Retentions(ctx context.Context) (_ []admin.Retention, err error)
 			RetainBytes: limits.MaxBytes, Messages: stats.GetMessages(), Bytes: stats.GetBytes(), Error: s.StatsError,
 		}
 		if r := &list[i]; r.Messages > 0 {
-			r.OldestAge = (time.Duration(stats.OldestMs) * time.Millisecond).String()
+			r.OldestAge = (time.Duration(stats.OldestAgeMs) * time.Millisecond).String()
 			r.FirstSeq = stats.Floor + 1
-			r.LastSeq = stats.Head
+			r.LastSeq = stats.LastSeq
 		}
 	}
 	return list, err
@@ -83,8 +83,8 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 	defer cancel()
 	for _, s := range all {
 		c := admin.RetentionChange{Pattern: s.Address}
-		switch limits, kept := limitsAfter(s, all, next); {
-		case !kept:
+		switch limits, isCovered := limitsAfter(s, all, next); {
+		case !isCovered:
 			c.Removed, c.Drops, c.Error = true, s.Stats.GetMessages(), s.StatsError
 			c.Except = rulesKeepingPart(s, from.Retentions(), next)
 		case limits != rpc.Limits(s.Limits) && mayDrop(s, limits):
@@ -101,7 +101,7 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 }
 
 // limitsAfter returns the limits to which the new rules hold the messages of a history, or false if no rule takes all of them.
-func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[string]model.Limits) (longest model.Limits, kept bool) {
+func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[string]model.Limits) (longest model.Limits, isCovered bool) {
 	if limits, ok := rules[s.Address]; ok {
 		return limits, true
 	}
@@ -127,12 +127,12 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 			limits.MaxBytes = max(uint64(float64(limits.MaxBytes)*float64(s.Stats.GetBytes())/float64(inherited)), 1)
 		}
 		// A later rule replaces the choice only if it is at least as generous in both size and age.
-		if !kept || (limits.MaxBytes >= longest.MaxBytes && limits.MaxAgeMS >= longest.MaxAgeMS) {
+		if !isCovered || (limits.MaxBytes >= longest.MaxBytes && limits.MaxAgeMS >= longest.MaxAgeMS) {
 			longest = limits
-			kept = true
+			isCovered = true
 		}
 	}
-	return longest, kept
+	return longest, isCovered
 }
 
 // rulesKeepingPart returns the sorted patterns of the new rules that keep a part of a history in full.

@@ -103,7 +103,7 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 	}
 	limits, _ := policy.Resolve(create.Address, req.Limits)
 	added := backlog{name: create.Name, owner: create.Owner, limits: limits.Enforced()}
-	preview.BrokerRules, err = a.rulesEndangeredBy(ctx, &policy.Policy, create.Address, added)
+	preview.BrokerRules, err = a.rulesPutAtRiskBy(ctx, &policy.Policy, create.Address, added)
 	return preview, err
 }
 
@@ -191,10 +191,10 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 		return p, fmt.Errorf("shard %d returned %d results for one subscription", after.Shard, len(resp.Results))
 	}
 	isPaused := slices.ContainsFunc(before.BlockedReasons, func(b admin.BlockedReason) bool { return b.Reason == rpc.StallPaused })
-	isKept := before.Messages > 0 || before.Recoverable.Messages > 0 || isPaused
+	isExemptFromExpiry := before.Messages > 0 || before.Recoverable.Messages > 0 || isPaused
 	p = admin.LimitsPreview{
 		Name: before.Name, Before: before.Limits, After: rpc.Limits(after.Limits).Bounds(),
-		Expires: wouldExpire(after, rpc.Limits(after.Limits), isKept && after.ExpiresOnlyIfEmpty), Drops: map[string]admin.Amount{},
+		Expires: expiresUnder(after, rpc.Limits(after.Limits), isExemptFromExpiry && after.ExpiresOnlyIfEmpty), Drops: map[string]admin.Amount{},
 	}
 	remaining := admin.Amount{Messages: before.Messages, Bytes: before.Bytes}
 	for cause, amount := range resp.Results[0].Causes {
@@ -208,14 +208,14 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	return p, nil
 }
 
-// wouldExpire reports whether l would remove a subscription because it has had no subscriber for too long.
-// isKept means that it is a bound queue that its messages, or a pause, keep from expiring.
-func wouldExpire(i *pb.SubscriptionInfo, l model.Limits, isKept bool) bool {
+// expiresUnder reports whether l would remove a subscription because it has had no subscriber for too long.
+// isExemptFromExpiry means that it is a bound queue that its messages, or a pause, keep from expiring.
+func expiresUnder(i *pb.SubscriptionInfo, l model.Limits, isExemptFromExpiry bool) bool {
 	if i.Queue {
 		return false // only its shard knows since when it is idle, and its expiry loses neither messages nor bindings
 	}
 	idle := time.Now().UnixMilli() - i.DetachedAt
-	return !isKept && i.DetachedAt != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
+	return !isExemptFromExpiry && i.DetachedAt != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
 }
 
 // DeleteSubscription deletes a subscription and returns its last state.
@@ -350,10 +350,10 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	}
 	if loss := rpc.PartitionLossFromProto(i.Loss); loss != (rpc.PartitionLoss{}) {
 		s.PartitionLoss = &admin.PartitionLoss{
-			AtMost: loss.AtMost, Unreported: loss.AtMost - min(loss.AtMost, i.AckedLoss.GetAtMost()), PendingNodes: loss.Unknown,
+			AtMost: loss.UpperBound, Unreported: loss.UpperBound - min(loss.UpperBound, i.AckedLoss.GetAtMost()), PendingNodes: loss.PendingNodes,
 		}
 	}
-	if i.Router == "" && !i.Queue && i.Stats.GetLinks() == 0 && i.State == meta.Active.String() {
+	if i.Router == "" && !i.Queue && i.Stats.GetConsumers() == 0 && i.State == meta.Active.String() {
 		s.IdleSince = optionalTime(i.DetachedAt)
 	}
 	if i.Editing && i.State == meta.Active.String() {
@@ -374,10 +374,10 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Messages = x.Messages
 	s.Bytes = x.Bytes
 	s.InFlight = x.InFlight
-	s.PinnedBytes = x.Pinned
-	s.LastSeq = x.Head
-	s.Enqueued = x.Stored
-	s.Acknowledged = x.Acked
+	s.PinnedBytes = x.PinnedBytes
+	s.LastSeq = x.LastSeq
+	s.Enqueued = x.Enqueued
+	s.Acknowledged = x.Acknowledged
 	s.Dropped = x.Dropped
 	s.Superseded = x.Superseded
 	s.Causes = x.Causes
@@ -391,23 +391,23 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.DiskLimit = x.DiskLimit
 	s.Warning = joinWarnings(s.Warning, model.VolumeWarning("max-bytes", s.Limits.MaxBytes, x.Volume))
 	if x.Messages > 0 {
-		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
+		s.OldestAge = (time.Duration(x.OldestAgeMs) * time.Millisecond).String()
 	}
 	if i.Queue || i.Shared {
-		s.Consumers = x.Links
-		s.ActiveNodes = x.ActiveRouters
+		s.Consumers = x.Consumers
+		s.ActiveNodes = x.ActiveNodes
 		s.Standby = x.Standby
 	}
 	if x.SuspendCause != "" {
-		s.Overflowing = &admin.OverflowState{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Dropped: x.Skipped}
+		s.Overflowing = &admin.OverflowState{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Dropped: x.DroppedWhileSuspended}
 	}
-	if x.Lost.GetMessages() > 0 {
-		s.LimitDrops = &admin.LimitDrops{Messages: x.Lost.Messages, Bytes: x.Lost.Bytes, Since: optionalTime(x.LostSince)}
+	if x.LimitDrops.GetMessages() > 0 {
+		s.LimitDrops = &admin.LimitDrops{Messages: x.LimitDrops.Messages, Bytes: x.LimitDrops.Bytes, Since: optionalTime(x.LimitDropsSince)}
 	}
 	if f := x.Forecast; f != nil {
 		s.Forecast = &admin.Forecast{Window: wholeSeconds(f.WindowMs), In: rateView(f.In), Out: rateView(f.Out), Limit: f.Limit}
 		if f.Limit != "" {
-			s.Forecast.TimeToLimit = wholeSeconds(f.RemainingMs)
+			s.Forecast.TimeToLimit = wholeSeconds(f.TimeToLimitMs)
 		}
 	}
 	return s
@@ -435,7 +435,7 @@ func EventView(e rpc.Event, node string) admin.Event {
 		Event: string(e.Kind), Subscription: e.Name, Address: e.Address, ID: e.Sub, Owner: e.Owner, Shard: e.Shard,
 		Node: node, Time: time.UnixMilli(e.Time).UTC(),
 		Limit: e.Limit, Max: e.Max, Used: e.Used, Overflow: e.Overflow,
-		Seq: e.Seq, Messages: e.Messages, Causes: e.Causes, TotalDropped: e.Total,
+		Seq: e.Seq, Messages: e.Messages, Causes: e.Causes, TotalDropped: e.TotalDropped,
 		By: e.By, Reason: e.Reason, RestorableUntil: optionalTime(e.Until),
 	}
 }

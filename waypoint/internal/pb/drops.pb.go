@@ -231,7 +231,7 @@ type DropGroup struct {
 	Moved            uint64 `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
 	RecoverableBytes uint64 `protobuf:"varint,11,opt,name=recoverable_bytes,json=recoverableBytes,proto3" json:"recoverable_bytes,omitempty"`
 	// folded means that the log has only these sums left, and no longer knows the single messages.
-	Folded        bool `protobuf:"varint,12,opt,name=folded,proto3" json:"folded,omitempty"`
+	TotalsOnly    bool `protobuf:"varint,12,opt,name=totals_only,json=totalsOnly,proto3" json:"totals_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -343,9 +343,9 @@ func (x *DropGroup) GetRecoverableBytes() uint64 {
 	return 0
 }
 
-func (x *DropGroup) GetFolded() bool {
+func (x *DropGroup) GetTotalsOnly() bool {
 	if x != nil {
-		return x.Folded
+		return x.TotalsOnly
 	}
 	return false
 }
@@ -581,7 +581,7 @@ const file_drops_proto_rawDesc = "" +
 	"\x06groups\x18\x01 \x03(\v2\x14.posthouse.DropGroupR\x06groups\x12\x18\n" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\x12*\n" +
 	"\x05total\x18\x03 \x01(\v2\x14.posthouse.DropGroupR\x05total\x12\x1a\n" +
-	"\bshortage\x18\x04 \x01(\tR\bshortage\"\xca\x02\n" +
+	"\bshortage\x18\x04 \x01(\tR\bshortage\"\xd3\x02\n" +
 	"\tDropGroup\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x03R\x05first\x12\x12\n" +
@@ -594,8 +594,9 @@ const file_drops_proto_rawDesc = "" +
 	"\vredelivered\x18\t \x01(\x04R\vredelivered\x12\x14\n" +
 	"\x05moved\x18\n" +
 	" \x01(\x04R\x05moved\x12+\n" +
-	"\x11recoverable_bytes\x18\v \x01(\x04R\x10recoverableBytes\x12\x16\n" +
-	"\x06folded\x18\f \x01(\bR\x06folded\"\xa5\x02\n" +
+	"\x11recoverable_bytes\x18\v \x01(\x04R\x10recoverableBytes\x12\x1f\n" +
+	"\vtotals_only\x18\f \x01(\bR\n" +
+	"totalsOnly\"\xa5\x02\n" +
 	"\x10RedeliverRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +

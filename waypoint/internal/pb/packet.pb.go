@@ -112,7 +112,7 @@ type Packet struct {
 	Welcome             []*Welcome             `protobuf:"bytes,24,rep,name=welcome,proto3" json:"welcome,omitempty"`
 	NotLeader           []*NotLeader           `protobuf:"bytes,25,rep,name=not_leader,json=notLeader,proto3" json:"not_leader,omitempty"`
 	AckRefusals         []*AckRefusals         `protobuf:"bytes,31,rep,name=ack_refusals,json=ackRefusals,proto3" json:"ack_refusals,omitempty"`
-	TopicStatus         []*TopicStatus         `protobuf:"bytes,32,rep,name=topic_status,json=topicStatus,proto3" json:"topic_status,omitempty"`
+	AddressStatus       []*AddressStatus       `protobuf:"bytes,32,rep,name=address_status,json=addressStatus,proto3" json:"address_status,omitempty"`
 	SelectorStatus      []*SelectorStatus      `protobuf:"bytes,33,rep,name=selector_status,json=selectorStatus,proto3" json:"selector_status,omitempty"`
 	StreamExpired       []*StreamExpired       `protobuf:"bytes,34,rep,name=stream_expired,json=streamExpired,proto3" json:"stream_expired,omitempty"`
 	UploadAck           []*UploadAck           `protobuf:"bytes,35,rep,name=upload_ack,json=uploadAck,proto3" json:"upload_ack,omitempty"`
@@ -315,9 +315,9 @@ func (x *Packet) GetAckRefusals() []*AckRefusals {
 	return nil
 }
 
-func (x *Packet) GetTopicStatus() []*TopicStatus {
+func (x *Packet) GetAddressStatus() []*AddressStatus {
 	if x != nil {
-		return x.TopicStatus
+		return x.AddressStatus
 	}
 	return nil
 }
@@ -768,7 +768,7 @@ var File_packet_proto protoreflect.FileDescriptor
 
 const file_packet_proto_rawDesc = "" +
 	"\n" +
-	"\fpacket.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xa8\x10\n" +
+	"\fpacket.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xae\x10\n" +
 	"\x06Packet\x12\x1f\n" +
 	"\vmin_version\x18\x01 \x01(\rR\n" +
 	"minVersion\x122\n" +
@@ -797,8 +797,8 @@ const file_packet_proto_rawDesc = "" +
 	"\awelcome\x18\x18 \x03(\v2\x12.posthouse.WelcomeR\awelcome\x123\n" +
 	"\n" +
 	"not_leader\x18\x19 \x03(\v2\x14.posthouse.NotLeaderR\tnotLeader\x129\n" +
-	"\fack_refusals\x18\x1f \x03(\v2\x16.posthouse.AckRefusalsR\vackRefusals\x129\n" +
-	"\ftopic_status\x18  \x03(\v2\x16.posthouse.TopicStatusR\vtopicStatus\x12B\n" +
+	"\fack_refusals\x18\x1f \x03(\v2\x16.posthouse.AckRefusalsR\vackRefusals\x12?\n" +
+	"\x0eaddress_status\x18  \x03(\v2\x18.posthouse.AddressStatusR\raddressStatus\x12B\n" +
 	"\x0fselector_status\x18! \x03(\v2\x19.posthouse.SelectorStatusR\x0eselectorStatus\x12?\n" +
 	"\x0estream_expired\x18\" \x03(\v2\x18.posthouse.StreamExpiredR\rstreamExpired\x123\n" +
 	"\n" +
@@ -884,7 +884,7 @@ var file_packet_proto_goTypes = []any{
 	(*Welcome)(nil),             // 12: posthouse.Welcome
 	(*NotLeader)(nil),           // 13: posthouse.NotLeader
 	(*AckRefusals)(nil),         // 14: posthouse.AckRefusals
-	(*TopicStatus)(nil),         // 15: posthouse.TopicStatus
+	(*AddressStatus)(nil),       // 15: posthouse.AddressStatus
 	(*SelectorStatus)(nil),      // 16: posthouse.SelectorStatus
 	(*StreamExpired)(nil),       // 17: posthouse.StreamExpired
 	(*UploadAck)(nil),           // 18: posthouse.UploadAck
@@ -918,7 +918,7 @@ var file_packet_proto_depIdxs = []int32{
 	12, // 7: posthouse.Packet.welcome:type_name -> posthouse.Welcome
 	13, // 8: posthouse.Packet.not_leader:type_name -> posthouse.NotLeader
 	14, // 9: posthouse.Packet.ack_refusals:type_name -> posthouse.AckRefusals
-	15, // 10: posthouse.Packet.topic_status:type_name -> posthouse.TopicStatus
+	15, // 10: posthouse.Packet.address_status:type_name -> posthouse.AddressStatus
 	16, // 11: posthouse.Packet.selector_status:type_name -> posthouse.SelectorStatus
 	17, // 12: posthouse.Packet.stream_expired:type_name -> posthouse.StreamExpired
 	18, // 13: posthouse.Packet.upload_ack:type_name -> posthouse.UploadAck

@@ -240,7 +240,7 @@ type Welcome struct {
 	LastSeq uint64 `protobuf:"varint,3,opt,name=last_seq,json=lastSeq,proto3" json:"last_seq,omitempty"`
 	// refused lists the publishes up to last_seq that were refused and are not yet covered by an AckRefusals.
 	Refused []*RefusedPublish `protobuf:"bytes,4,rep,name=refused,proto3" json:"refused,omitempty"`
-	// pressure is the initial value. TopicStatus reports changes.
+	// pressure is the initial value. AddressStatus reports changes.
 	Pressure *Pressure `protobuf:"bytes,5,opt,name=pressure,proto3" json:"pressure,omitempty"`
 	// recovery is the ID of the shard's last recovery or restore, or 0. Links and deliveries are valid only for one ID.
 	Recovery      uint64 `protobuf:"varint,6,opt,name=recovery,proto3" json:"recovery,omitempty"`
@@ -642,11 +642,11 @@ func (x *Pressure) GetNodes() string {
 	return ""
 }
 
-// TopicStatus updates the set of addresses that refuse publishes (leader to client). The set is empty when a session
+// AddressStatus updates the set of addresses that refuse publishes (leader to client). The set is empty when a session
 // starts.
-type TopicStatus struct {
+type AddressStatus struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
-	Refusing []*TopicRefusal        `protobuf:"bytes,1,rep,name=refusing,proto3" json:"refusing,omitempty"`
+	Refusing []*AddressRefusal      `protobuf:"bytes,1,rep,name=refusing,proto3" json:"refusing,omitempty"`
 	Cleared  []string               `protobuf:"bytes,2,rep,name=cleared,proto3" json:"cleared,omitempty"`
 	// pressure is the shard's current pressure, whether or not it has changed.
 	Pressure      *Pressure `protobuf:"bytes,3,opt,name=pressure,proto3" json:"pressure,omitempty"`
@@ -654,20 +654,20 @@ type TopicStatus struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TopicStatus) Reset() {
-	*x = TopicStatus{}
+func (x *AddressStatus) Reset() {
+	*x = AddressStatus{}
 	mi := &file_session_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TopicStatus) String() string {
+func (x *AddressStatus) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TopicStatus) ProtoMessage() {}
+func (*AddressStatus) ProtoMessage() {}
 
-func (x *TopicStatus) ProtoReflect() protoreflect.Message {
+func (x *AddressStatus) ProtoReflect() protoreflect.Message {
 	mi := &file_session_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -679,34 +679,34 @@ func (x *TopicStatus) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TopicStatus.ProtoReflect.Descriptor instead.
-func (*TopicStatus) Descriptor() ([]byte, []int) {
+// Deprecated: Use AddressStatus.ProtoReflect.Descriptor instead.
+func (*AddressStatus) Descriptor() ([]byte, []int) {
 	return file_session_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *TopicStatus) GetRefusing() []*TopicRefusal {
+func (x *AddressStatus) GetRefusing() []*AddressRefusal {
 	if x != nil {
 		return x.Refusing
 	}
 	return nil
 }
 
-func (x *TopicStatus) GetCleared() []string {
+func (x *AddressStatus) GetCleared() []string {
 	if x != nil {
 		return x.Cleared
 	}
 	return nil
 }
 
-func (x *TopicStatus) GetPressure() *Pressure {
+func (x *AddressStatus) GetPressure() *Pressure {
 	if x != nil {
 		return x.Pressure
 	}
 	return nil
 }
 
-// TopicRefusal is an address that refuses publishes because of a limit.
-type TopicRefusal struct {
+// AddressRefusal is an address that refuses publishes because of a limit.
+type AddressRefusal struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Address       string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
 	Refusal       *Refusal               `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
@@ -714,20 +714,20 @@ type TopicRefusal struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TopicRefusal) Reset() {
-	*x = TopicRefusal{}
+func (x *AddressRefusal) Reset() {
+	*x = AddressRefusal{}
 	mi := &file_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TopicRefusal) String() string {
+func (x *AddressRefusal) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TopicRefusal) ProtoMessage() {}
+func (*AddressRefusal) ProtoMessage() {}
 
-func (x *TopicRefusal) ProtoReflect() protoreflect.Message {
+func (x *AddressRefusal) ProtoReflect() protoreflect.Message {
 	mi := &file_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -739,19 +739,19 @@ func (x *TopicRefusal) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TopicRefusal.ProtoReflect.Descriptor instead.
-func (*TopicRefusal) Descriptor() ([]byte, []int) {
+// Deprecated: Use AddressRefusal.ProtoReflect.Descriptor instead.
+func (*AddressRefusal) Descriptor() ([]byte, []int) {
 	return file_session_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *TopicRefusal) GetAddress() string {
+func (x *AddressRefusal) GetAddress() string {
 	if x != nil {
 		return x.Address
 	}
 	return ""
 }
 
-func (x *TopicRefusal) GetRefusal() *Refusal {
+func (x *AddressRefusal) GetRefusal() *Refusal {
 	if x != nil {
 		return x.Refusal
 	}
@@ -1494,12 +1494,12 @@ type SubscriptionStatus struct {
 	Messages uint64 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// oldest_ms is the age of the oldest message in the backlog.
-	OldestMs   uint64 `protobuf:"varint,3,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	GapVersion uint64 `protobuf:"varint,4,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
+	OldestAgeMs uint64 `protobuf:"varint,3,opt,name=oldest_age_ms,json=oldestAgeMs,proto3" json:"oldest_age_ms,omitempty"`
+	GapVersion  uint64 `protobuf:"varint,4,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
 	// gap_messages counts the dropped messages whose gap the consumer has not acknowledged.
-	GapMessages uint64 `protobuf:"varint,5,opt,name=gap_messages,json=gapMessages,proto3" json:"gap_messages,omitempty"`
+	Unreported uint64 `protobuf:"varint,5,opt,name=unreported,proto3" json:"unreported,omitempty"`
 	// gap_total counts all messages ever dropped.
-	GapTotal uint64 `protobuf:"varint,6,opt,name=gap_total,json=gapTotal,proto3" json:"gap_total,omitempty"`
+	Dropped uint64 `protobuf:"varint,6,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// limits is an encoded model.Limits.
 	Limits []byte `protobuf:"bytes,7,opt,name=limits,proto3" json:"limits,omitempty"`
 	// paused_until is in Unix milliseconds, or rpc.UntilResumed. It is 0 if delivery is not paused.
@@ -1568,9 +1568,9 @@ func (x *SubscriptionStatus) GetBytes() uint64 {
 	return 0
 }
 
-func (x *SubscriptionStatus) GetOldestMs() uint64 {
+func (x *SubscriptionStatus) GetOldestAgeMs() uint64 {
 	if x != nil {
-		return x.OldestMs
+		return x.OldestAgeMs
 	}
 	return 0
 }
@@ -1582,16 +1582,16 @@ func (x *SubscriptionStatus) GetGapVersion() uint64 {
 	return 0
 }
 
-func (x *SubscriptionStatus) GetGapMessages() uint64 {
+func (x *SubscriptionStatus) GetUnreported() uint64 {
 	if x != nil {
-		return x.GapMessages
+		return x.Unreported
 	}
 	return 0
 }
 
-func (x *SubscriptionStatus) GetGapTotal() uint64 {
+func (x *SubscriptionStatus) GetDropped() uint64 {
 	if x != nil {
-		return x.GapTotal
+		return x.Dropped
 	}
 	return 0
 }
@@ -2486,12 +2486,12 @@ const file_session_proto_rawDesc = "" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\rR\x06reason\x12$\n" +
 	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\x12\x14\n" +
-	"\x05nodes\x18\x04 \x01(\tR\x05nodes\"\x8d\x01\n" +
-	"\vTopicStatus\x123\n" +
-	"\brefusing\x18\x01 \x03(\v2\x17.posthouse.TopicRefusalR\brefusing\x12\x18\n" +
+	"\x05nodes\x18\x04 \x01(\tR\x05nodes\"\x91\x01\n" +
+	"\rAddressStatus\x125\n" +
+	"\brefusing\x18\x01 \x03(\v2\x19.posthouse.AddressRefusalR\brefusing\x12\x18\n" +
 	"\acleared\x18\x02 \x03(\tR\acleared\x12/\n" +
-	"\bpressure\x18\x03 \x01(\v2\x13.posthouse.PressureR\bpressure\"V\n" +
-	"\fTopicRefusal\x12\x18\n" +
+	"\bpressure\x18\x03 \x01(\v2\x13.posthouse.PressureR\bpressure\"X\n" +
+	"\x0eAddressRefusal\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12,\n" +
 	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"t\n" +
 	"\x0eSelectorStatus\x12\x18\n" +
@@ -2543,15 +2543,17 @@ const file_session_proto_rawDesc = "" +
 	"\bAttached\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\x81\x04\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\x82\x04\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
-	"\toldest_ms\x18\x03 \x01(\x04R\boldestMs\x12\x1f\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\"\n" +
+	"\roldest_age_ms\x18\x03 \x01(\x04R\voldestAgeMs\x12\x1f\n" +
 	"\vgap_version\x18\x04 \x01(\x04R\n" +
-	"gapVersion\x12!\n" +
-	"\fgap_messages\x18\x05 \x01(\x04R\vgapMessages\x12\x1b\n" +
-	"\tgap_total\x18\x06 \x01(\x04R\bgapTotal\x12\x16\n" +
+	"gapVersion\x12\x1e\n" +
+	"\n" +
+	"unreported\x18\x05 \x01(\x04R\n" +
+	"unreported\x12\x18\n" +
+	"\adropped\x18\x06 \x01(\x04R\adropped\x12\x16\n" +
 	"\x06limits\x18\a \x01(\fR\x06limits\x12!\n" +
 	"\fpaused_until\x18\b \x01(\x04R\vpausedUntil\x12\x18\n" +
 	"\astandby\x18\t \x01(\bR\astandby\x12\x1f\n" +
@@ -2652,8 +2654,8 @@ var file_session_proto_goTypes = []any{
 	(*Refusal)(nil),             // 7: posthouse.Refusal
 	(*AckRefusals)(nil),         // 8: posthouse.AckRefusals
 	(*Pressure)(nil),            // 9: posthouse.Pressure
-	(*TopicStatus)(nil),         // 10: posthouse.TopicStatus
-	(*TopicRefusal)(nil),        // 11: posthouse.TopicRefusal
+	(*AddressStatus)(nil),       // 10: posthouse.AddressStatus
+	(*AddressRefusal)(nil),      // 11: posthouse.AddressRefusal
 	(*SelectorStatus)(nil),      // 12: posthouse.SelectorStatus
 	(*StreamExpired)(nil),       // 13: posthouse.StreamExpired
 	(*UploadAck)(nil),           // 14: posthouse.UploadAck
@@ -2683,9 +2685,9 @@ var file_session_proto_depIdxs = []int32{
 	6,  // 0: posthouse.Welcome.refused:type_name -> posthouse.RefusedPublish
 	9,  // 1: posthouse.Welcome.pressure:type_name -> posthouse.Pressure
 	7,  // 2: posthouse.RefusedPublish.refusal:type_name -> posthouse.Refusal
-	11, // 3: posthouse.TopicStatus.refusing:type_name -> posthouse.TopicRefusal
-	9,  // 4: posthouse.TopicStatus.pressure:type_name -> posthouse.Pressure
-	7,  // 5: posthouse.TopicRefusal.refusal:type_name -> posthouse.Refusal
+	11, // 3: posthouse.AddressStatus.refusing:type_name -> posthouse.AddressRefusal
+	9,  // 4: posthouse.AddressStatus.pressure:type_name -> posthouse.Pressure
+	7,  // 5: posthouse.AddressRefusal.refusal:type_name -> posthouse.Refusal
 	7,  // 6: posthouse.SelectorStatus.refusal:type_name -> posthouse.Refusal
 	7,  // 7: posthouse.UploadAck.refusal:type_name -> posthouse.Refusal
 	19, // 8: posthouse.Attach.unacked:type_name -> posthouse.UnackedDelivery

@@ -1620,7 +1620,7 @@ func (x *ShardSetStatus) GetStatus() *ShardStatus {
 // ShardPrepend extends a topic that starts at through backward to after, with records of other topics.
 type ShardPrepend struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
-	Topic   uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Feed    uint64                 `protobuf:"varint,1,opt,name=feed,proto3" json:"feed,omitempty"`
 	After   uint64                 `protobuf:"varint,3,opt,name=after,proto3" json:"after,omitempty"`
 	Through uint64                 `protobuf:"varint,4,opt,name=through,proto3" json:"through,omitempty"`
 	// Newest first.
@@ -1660,9 +1660,9 @@ func (*ShardPrepend) Descriptor() ([]byte, []int) {
 	return file_shard_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *ShardPrepend) GetTopic() uint64 {
+func (x *ShardPrepend) GetFeed() uint64 {
 	if x != nil {
-		return x.Topic
+		return x.Feed
 	}
 	return 0
 }
@@ -2109,7 +2109,7 @@ func (x *ShardStatus) GetMinVersion() uint32 {
 type ShardHeaderRecord struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	LastSeq    uint64                 `protobuf:"varint,1,opt,name=last_seq,json=lastSeq,proto3" json:"last_seq,omitempty"`
-	LastTopic  uint64                 `protobuf:"varint,2,opt,name=last_topic,json=lastTopic,proto3" json:"last_topic,omitempty"`
+	LastFeed   uint64                 `protobuf:"varint,2,opt,name=last_feed,json=lastFeed,proto3" json:"last_feed,omitempty"`
 	LastStream uint64                 `protobuf:"varint,3,opt,name=last_stream,json=lastStream,proto3" json:"last_stream,omitempty"`
 	// The time of the entry that wrote the record.
 	Time int64 `protobuf:"varint,4,opt,name=time,proto3" json:"time,omitempty"`
@@ -2160,9 +2160,9 @@ func (x *ShardHeaderRecord) GetLastSeq() uint64 {
 	return 0
 }
 
-func (x *ShardHeaderRecord) GetLastTopic() uint64 {
+func (x *ShardHeaderRecord) GetLastFeed() uint64 {
 	if x != nil {
-		return x.LastTopic
+		return x.LastFeed
 	}
 	return 0
 }
@@ -2209,9 +2209,9 @@ func (x *ShardHeaderRecord) GetMinVersion() uint32 {
 	return 0
 }
 
-// ShardTopicRecord describes a topic. It omits the topic's head, so that a publish need not rewrite it. The head is
+// ShardFeedRecord describes a topic. It omits the topic's head, so that a publish need not rewrite it. The head is
 // the last message or hole, or trimmed if there is neither.
-type ShardTopicRecord struct {
+type ShardFeedRecord struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Address []byte                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
 	// Empty if the topic has all messages of the address.
@@ -2223,34 +2223,34 @@ type ShardTopicRecord struct {
 	// The end of the last hole, apart from deleted copies; 0 if there is none.
 	BrokenThrough uint64 `protobuf:"varint,5,opt,name=broken_through,json=brokenThrough,proto3" json:"broken_through,omitempty"`
 	// See shard.View.
-	Sub          uint64                 `protobuf:"varint,6,opt,name=sub,proto3" json:"sub,omitempty"`
-	FirstAddress []byte                 `protobuf:"bytes,7,opt,name=first_address,json=firstAddress,proto3" json:"first_address,omitempty"`
-	AllAddresses []byte                 `protobuf:"bytes,8,opt,name=all_addresses,json=allAddresses,proto3" json:"all_addresses,omitempty"`
-	Since        uint64                 `protobuf:"varint,9,opt,name=since,proto3" json:"since,omitempty"`
-	Fork         *ShardTopicRecord_Fork `protobuf:"bytes,10,opt,name=fork,proto3" json:"fork,omitempty"`
+	Sub          uint64                `protobuf:"varint,6,opt,name=sub,proto3" json:"sub,omitempty"`
+	FirstAddress []byte                `protobuf:"bytes,7,opt,name=first_address,json=firstAddress,proto3" json:"first_address,omitempty"`
+	AllAddresses []byte                `protobuf:"bytes,8,opt,name=all_addresses,json=allAddresses,proto3" json:"all_addresses,omitempty"`
+	Since        uint64                `protobuf:"varint,9,opt,name=since,proto3" json:"since,omitempty"`
+	Fork         *ShardFeedRecord_Fork `protobuf:"bytes,10,opt,name=fork,proto3" json:"fork,omitempty"`
 	// The ID of the topic's set of deduplication keys, if the topic began as a fork; see keySet in shard/dedup.go. Needs level 2.
 	KeySet     uint64 `protobuf:"varint,11,opt,name=key_set,json=keySet,proto3" json:"key_set,omitempty"`
 	MinVersion uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	// See topic in shard/topic.go. Absent unless sub is set.
+	// See topic in shard/feed.go. Absent unless sub is set.
 	EarlierEnd    *ShardPosition `protobuf:"bytes,101,opt,name=earlier_end,json=earlierEnd,proto3" json:"earlier_end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ShardTopicRecord) Reset() {
-	*x = ShardTopicRecord{}
+func (x *ShardFeedRecord) Reset() {
+	*x = ShardFeedRecord{}
 	mi := &file_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ShardTopicRecord) String() string {
+func (x *ShardFeedRecord) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ShardTopicRecord) ProtoMessage() {}
+func (*ShardFeedRecord) ProtoMessage() {}
 
-func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
+func (x *ShardFeedRecord) ProtoReflect() protoreflect.Message {
 	mi := &file_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2262,96 +2262,96 @@ func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ShardTopicRecord.ProtoReflect.Descriptor instead.
-func (*ShardTopicRecord) Descriptor() ([]byte, []int) {
+// Deprecated: Use ShardFeedRecord.ProtoReflect.Descriptor instead.
+func (*ShardFeedRecord) Descriptor() ([]byte, []int) {
 	return file_shard_proto_rawDescGZIP(), []int{28}
 }
 
-func (x *ShardTopicRecord) GetAddress() []byte {
+func (x *ShardFeedRecord) GetAddress() []byte {
 	if x != nil {
 		return x.Address
 	}
 	return nil
 }
 
-func (x *ShardTopicRecord) GetSelector() []byte {
+func (x *ShardFeedRecord) GetSelector() []byte {
 	if x != nil {
 		return x.Selector
 	}
 	return nil
 }
 
-func (x *ShardTopicRecord) GetTrimmed() *ShardPosition {
+func (x *ShardFeedRecord) GetTrimmed() *ShardPosition {
 	if x != nil {
 		return x.Trimmed
 	}
 	return nil
 }
 
-func (x *ShardTopicRecord) GetPrependedAt() *ShardPosition {
+func (x *ShardFeedRecord) GetPrependedAt() *ShardPosition {
 	if x != nil {
 		return x.PrependedAt
 	}
 	return nil
 }
 
-func (x *ShardTopicRecord) GetBrokenThrough() uint64 {
+func (x *ShardFeedRecord) GetBrokenThrough() uint64 {
 	if x != nil {
 		return x.BrokenThrough
 	}
 	return 0
 }
 
-func (x *ShardTopicRecord) GetSub() uint64 {
+func (x *ShardFeedRecord) GetSub() uint64 {
 	if x != nil {
 		return x.Sub
 	}
 	return 0
 }
 
-func (x *ShardTopicRecord) GetFirstAddress() []byte {
+func (x *ShardFeedRecord) GetFirstAddress() []byte {
 	if x != nil {
 		return x.FirstAddress
 	}
 	return nil
 }
 
-func (x *ShardTopicRecord) GetAllAddresses() []byte {
+func (x *ShardFeedRecord) GetAllAddresses() []byte {
 	if x != nil {
 		return x.AllAddresses
 	}
 	return nil
 }
 
-func (x *ShardTopicRecord) GetSince() uint64 {
+func (x *ShardFeedRecord) GetSince() uint64 {
 	if x != nil {
 		return x.Since
 	}
 	return 0
 }
 
-func (x *ShardTopicRecord) GetFork() *ShardTopicRecord_Fork {
+func (x *ShardFeedRecord) GetFork() *ShardFeedRecord_Fork {
 	if x != nil {
 		return x.Fork
 	}
 	return nil
 }
 
-func (x *ShardTopicRecord) GetKeySet() uint64 {
+func (x *ShardFeedRecord) GetKeySet() uint64 {
 	if x != nil {
 		return x.KeySet
 	}
 	return 0
 }
 
-func (x *ShardTopicRecord) GetMinVersion() uint32 {
+func (x *ShardFeedRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
 	}
 	return 0
 }
 
-func (x *ShardTopicRecord) GetEarlierEnd() *ShardPosition {
+func (x *ShardFeedRecord) GetEarlierEnd() *ShardPosition {
 	if x != nil {
 		return x.EarlierEnd
 	}
@@ -2361,7 +2361,7 @@ func (x *ShardTopicRecord) GetEarlierEnd() *ShardPosition {
 // ShardCursorRecord holds the parts of a cursor that an acknowledgement does not change.
 type ShardCursorRecord struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
-	Topic  uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Feed   uint64                 `protobuf:"varint,1,opt,name=feed,proto3" json:"feed,omitempty"`
 	Owner  []byte                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
 	Name   []byte                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
 	Limits []byte                 `protobuf:"bytes,4,opt,name=limits,proto3" json:"limits,omitempty"`
@@ -2435,9 +2435,9 @@ func (*ShardCursorRecord) Descriptor() ([]byte, []int) {
 	return file_shard_proto_rawDescGZIP(), []int{29}
 }
 
-func (x *ShardCursorRecord) GetTopic() uint64 {
+func (x *ShardCursorRecord) GetFeed() uint64 {
 	if x != nil {
-		return x.Topic
+		return x.Feed
 	}
 	return 0
 }
@@ -3013,7 +3013,7 @@ func (x *ShardPartsRecord) GetMinVersion() uint32 {
 type ShardDedupPageRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the key set, which is that of the topic that created the set. Forks of that topic can outlive it.
-	Topic uint64 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Feed uint64 `protobuf:"varint,1,opt,name=feed,proto3" json:"feed,omitempty"`
 	// A 16-byte digest.
 	Producer       []byte `protobuf:"bytes,2,opt,name=producer,proto3" json:"producer,omitempty"`
 	WindowMillis   uint64 `protobuf:"varint,3,opt,name=window_millis,json=windowMillis,proto3" json:"window_millis,omitempty"`
@@ -3055,9 +3055,9 @@ func (*ShardDedupPageRecord) Descriptor() ([]byte, []int) {
 	return file_shard_proto_rawDescGZIP(), []int{35}
 }
 
-func (x *ShardDedupPageRecord) GetTopic() uint64 {
+func (x *ShardDedupPageRecord) GetFeed() uint64 {
 	if x != nil {
-		return x.Topic
+		return x.Feed
 	}
 	return 0
 }
@@ -3152,7 +3152,7 @@ func (x *ShardFork_Record) GetValue() []byte {
 // Source is a topic of which the messages after the seq floor were read.
 type ShardPrepend_Source struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Feed          uint64                 `protobuf:"varint,1,opt,name=feed,proto3" json:"feed,omitempty"`
 	Floor         uint64                 `protobuf:"varint,2,opt,name=floor,proto3" json:"floor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3188,9 +3188,9 @@ func (*ShardPrepend_Source) Descriptor() ([]byte, []int) {
 	return file_shard_proto_rawDescGZIP(), []int{20, 0}
 }
 
-func (x *ShardPrepend_Source) GetTopic() uint64 {
+func (x *ShardPrepend_Source) GetFeed() uint64 {
 	if x != nil {
-		return x.Topic
+		return x.Feed
 	}
 	return 0
 }
@@ -3341,7 +3341,7 @@ func (x *ShardPrepend_Message) GetValueKey() []byte {
 }
 
 // See fork in shard/rebind.go.
-type ShardTopicRecord_Fork struct {
+type ShardFeedRecord_Fork struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
 	Id            uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
@@ -3351,20 +3351,20 @@ type ShardTopicRecord_Fork struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ShardTopicRecord_Fork) Reset() {
-	*x = ShardTopicRecord_Fork{}
+func (x *ShardFeedRecord_Fork) Reset() {
+	*x = ShardFeedRecord_Fork{}
 	mi := &file_shard_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ShardTopicRecord_Fork) String() string {
+func (x *ShardFeedRecord_Fork) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ShardTopicRecord_Fork) ProtoMessage() {}
+func (*ShardFeedRecord_Fork) ProtoMessage() {}
 
-func (x *ShardTopicRecord_Fork) ProtoReflect() protoreflect.Message {
+func (x *ShardFeedRecord_Fork) ProtoReflect() protoreflect.Message {
 	mi := &file_shard_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3376,33 +3376,33 @@ func (x *ShardTopicRecord_Fork) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ShardTopicRecord_Fork.ProtoReflect.Descriptor instead.
-func (*ShardTopicRecord_Fork) Descriptor() ([]byte, []int) {
+// Deprecated: Use ShardFeedRecord_Fork.ProtoReflect.Descriptor instead.
+func (*ShardFeedRecord_Fork) Descriptor() ([]byte, []int) {
 	return file_shard_proto_rawDescGZIP(), []int{28, 0}
 }
 
-func (x *ShardTopicRecord_Fork) GetSub() uint64 {
+func (x *ShardFeedRecord_Fork) GetSub() uint64 {
 	if x != nil {
 		return x.Sub
 	}
 	return 0
 }
 
-func (x *ShardTopicRecord_Fork) GetId() uint64 {
+func (x *ShardFeedRecord_Fork) GetId() uint64 {
 	if x != nil {
 		return x.Id
 	}
 	return 0
 }
 
-func (x *ShardTopicRecord_Fork) GetBegin() *ShardPosition {
+func (x *ShardFeedRecord_Fork) GetBegin() *ShardPosition {
 	if x != nil {
 		return x.Begin
 	}
 	return nil
 }
 
-func (x *ShardTopicRecord_Fork) GetThrough() uint64 {
+func (x *ShardFeedRecord_Fork) GetThrough() uint64 {
 	if x != nil {
 		return x.Through
 	}
@@ -3798,15 +3798,15 @@ const file_shard_proto_rawDesc = "" +
 	"\x02at\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x02at\"R\n" +
 	"\x0eShardSetStatus\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12.\n" +
-	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\xb3\x04\n" +
-	"\fShardPrepend\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
+	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\xaf\x04\n" +
+	"\fShardPrepend\x12\x12\n" +
+	"\x04feed\x18\x01 \x01(\x04R\x04feed\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\x04R\x05after\x12\x18\n" +
 	"\athrough\x18\x04 \x01(\x04R\athrough\x12;\n" +
 	"\bmessages\x18\x05 \x03(\v2\x1f.posthouse.ShardPrepend.MessageR\bmessages\x128\n" +
-	"\asources\x18\x06 \x03(\v2\x1e.posthouse.ShardPrepend.SourceR\asources\x1a4\n" +
-	"\x06Source\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
+	"\asources\x18\x06 \x03(\v2\x1e.posthouse.ShardPrepend.SourceR\asources\x1a2\n" +
+	"\x06Source\x12\x12\n" +
+	"\x04feed\x18\x01 \x01(\x04R\x04feed\x12\x14\n" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x1a\xa9\x02\n" +
 	"\aMessage\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
@@ -3855,11 +3855,10 @@ const file_shard_proto_rawDesc = "" +
 	"\n" +
 	"disk_limit\x18\b \x01(\x04R\tdiskLimit\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x9c\x02\n" +
+	"minVersion\"\x9a\x02\n" +
 	"\x11ShardHeaderRecord\x12\x19\n" +
-	"\blast_seq\x18\x01 \x01(\x04R\alastSeq\x12\x1d\n" +
-	"\n" +
-	"last_topic\x18\x02 \x01(\x04R\tlastTopic\x12\x1f\n" +
+	"\blast_seq\x18\x01 \x01(\x04R\alastSeq\x12\x1b\n" +
+	"\tlast_feed\x18\x02 \x01(\x04R\blastFeed\x12\x1f\n" +
 	"\vlast_stream\x18\x03 \x01(\x04R\n" +
 	"lastStream\x12\x12\n" +
 	"\x04time\x18\x04 \x01(\x03R\x04time\x12*\n" +
@@ -3867,8 +3866,8 @@ const file_shard_proto_rawDesc = "" +
 	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12#\n" +
 	"\rlast_recovery\x18\a \x01(\x04R\flastRecovery\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xf1\x04\n" +
-	"\x10ShardTopicRecord\x12\x18\n" +
+	"minVersion\"\xef\x04\n" +
+	"\x0fShardFeedRecord\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
 	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12;\n" +
@@ -3877,9 +3876,9 @@ const file_shard_proto_rawDesc = "" +
 	"\x03sub\x18\x06 \x01(\x04R\x03sub\x12#\n" +
 	"\rfirst_address\x18\a \x01(\fR\ffirstAddress\x12#\n" +
 	"\rall_addresses\x18\b \x01(\fR\fallAddresses\x12\x14\n" +
-	"\x05since\x18\t \x01(\x04R\x05since\x124\n" +
+	"\x05since\x18\t \x01(\x04R\x05since\x123\n" +
 	"\x04fork\x18\n" +
-	" \x01(\v2 .posthouse.ShardTopicRecord.ForkR\x04fork\x12\x17\n" +
+	" \x01(\v2\x1f.posthouse.ShardFeedRecord.ForkR\x04fork\x12\x17\n" +
 	"\akey_set\x18\v \x01(\x04R\x06keySet\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x129\n" +
@@ -3889,9 +3888,9 @@ const file_shard_proto_rawDesc = "" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12.\n" +
 	"\x05begin\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x05begin\x12\x18\n" +
-	"\athrough\x18\x04 \x01(\x04R\athrough\"\xc2\v\n" +
-	"\x11ShardCursorRecord\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
+	"\athrough\x18\x04 \x01(\x04R\athrough\"\xc0\v\n" +
+	"\x11ShardCursorRecord\x12\x12\n" +
+	"\x04feed\x18\x01 \x01(\x04R\x04feed\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
 	"\x04name\x18\x03 \x01(\fR\x04name\x12\x16\n" +
 	"\x06limits\x18\x04 \x01(\fR\x06limits\x12.\n" +
@@ -3977,9 +3976,9 @@ const file_shard_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xcb\x01\n" +
-	"\x14ShardDedupPageRecord\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x1a\n" +
+	"minVersion\"\xc9\x01\n" +
+	"\x14ShardDedupPageRecord\x12\x12\n" +
+	"\x04feed\x18\x01 \x01(\x04R\x04feed\x12\x1a\n" +
 	"\bproducer\x18\x02 \x01(\fR\bproducer\x12#\n" +
 	"\rwindow_millis\x18\x03 \x01(\x04R\fwindowMillis\x12'\n" +
 	"\x0fwindow_messages\x18\x04 \x01(\x04R\x0ewindowMessages\x12\x12\n" +
@@ -4029,7 +4028,7 @@ var file_shard_proto_goTypes = []any{
 	(*ShardRefusalRecord)(nil),             // 25: posthouse.ShardRefusalRecord
 	(*ShardStatus)(nil),                    // 26: posthouse.ShardStatus
 	(*ShardHeaderRecord)(nil),              // 27: posthouse.ShardHeaderRecord
-	(*ShardTopicRecord)(nil),               // 28: posthouse.ShardTopicRecord
+	(*ShardFeedRecord)(nil),                // 28: posthouse.ShardFeedRecord
 	(*ShardCursorRecord)(nil),              // 29: posthouse.ShardCursorRecord
 	(*ShardLossRecord)(nil),                // 30: posthouse.ShardLossRecord
 	(*ShardDeliveriesRecord)(nil),          // 31: posthouse.ShardDeliveriesRecord
@@ -4040,7 +4039,7 @@ var file_shard_proto_goTypes = []any{
 	(*ShardFork_Record)(nil),               // 36: posthouse.ShardFork.Record
 	(*ShardPrepend_Source)(nil),            // 37: posthouse.ShardPrepend.Source
 	(*ShardPrepend_Message)(nil),           // 38: posthouse.ShardPrepend.Message
-	(*ShardTopicRecord_Fork)(nil),          // 39: posthouse.ShardTopicRecord.Fork
+	(*ShardFeedRecord_Fork)(nil),           // 39: posthouse.ShardFeedRecord.Fork
 	(*ShardCursorRecord_Holder)(nil),       // 40: posthouse.ShardCursorRecord.Holder
 	(*ShardCursorRecord_Interruption)(nil), // 41: posthouse.ShardCursorRecord.Interruption
 	(*ShardCursorRecord_Priority)(nil),     // 42: posthouse.ShardCursorRecord.Priority
@@ -4081,10 +4080,10 @@ var file_shard_proto_depIdxs = []int32{
 	37, // 29: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
 	3,  // 30: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
 	44, // 31: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
-	3,  // 32: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	3,  // 33: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
-	39, // 34: posthouse.ShardTopicRecord.fork:type_name -> posthouse.ShardTopicRecord.Fork
-	3,  // 35: posthouse.ShardTopicRecord.earlier_end:type_name -> posthouse.ShardPosition
+	3,  // 32: posthouse.ShardFeedRecord.trimmed:type_name -> posthouse.ShardPosition
+	3,  // 33: posthouse.ShardFeedRecord.prepended_at:type_name -> posthouse.ShardPosition
+	39, // 34: posthouse.ShardFeedRecord.fork:type_name -> posthouse.ShardFeedRecord.Fork
+	3,  // 35: posthouse.ShardFeedRecord.earlier_end:type_name -> posthouse.ShardPosition
 	3,  // 36: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
 	40, // 37: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
 	41, // 38: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
@@ -4093,7 +4092,7 @@ var file_shard_proto_depIdxs = []int32{
 	42, // 41: posthouse.ShardCursorRecord.priorities:type_name -> posthouse.ShardCursorRecord.Priority
 	3,  // 42: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
 	3,  // 43: posthouse.ShardLossRecord.logged:type_name -> posthouse.ShardPosition
-	3,  // 44: posthouse.ShardTopicRecord.Fork.begin:type_name -> posthouse.ShardPosition
+	3,  // 44: posthouse.ShardFeedRecord.Fork.begin:type_name -> posthouse.ShardPosition
 	41, // 45: posthouse.ShardCursorRecord.Priority.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
 	46, // [46:46] is the sub-list for method output_type
 	46, // [46:46] is the sub-list for method input_type

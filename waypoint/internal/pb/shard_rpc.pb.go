@@ -847,13 +847,13 @@ type CursorStats struct {
 	Messages uint64 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// oldest_ms is the age of the oldest message in the backlog.
-	OldestMs uint64 `protobuf:"varint,4,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	InFlight uint64 `protobuf:"varint,5,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
+	OldestAgeMs uint64 `protobuf:"varint,4,opt,name=oldest_age_ms,json=oldestAgeMs,proto3" json:"oldest_age_ms,omitempty"`
+	InFlight    uint64 `protobuf:"varint,5,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
 	// parked counts the messages that are undeliverable-here and wait for another link.
-	Parked  uint64 `protobuf:"varint,6,opt,name=parked,proto3" json:"parked,omitempty"`
-	Stored  uint64 `protobuf:"varint,7,opt,name=stored,proto3" json:"stored,omitempty"`
-	Acked   uint64 `protobuf:"varint,8,opt,name=acked,proto3" json:"acked,omitempty"`
-	Dropped uint64 `protobuf:"varint,9,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	Parked       uint64 `protobuf:"varint,6,opt,name=parked,proto3" json:"parked,omitempty"`
+	Enqueued     uint64 `protobuf:"varint,7,opt,name=enqueued,proto3" json:"enqueued,omitempty"`
+	Acknowledged uint64 `protobuf:"varint,8,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
+	Dropped      uint64 `protobuf:"varint,9,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// causes breaks dropped down by the name of the model.Cause.
 	Causes map[string]uint64 `protobuf:"bytes,10,rep,name=causes,proto3" json:"causes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// superseded counts the messages that last-value has replaced. They are not part of dropped.
@@ -861,26 +861,26 @@ type CursorStats struct {
 	// unreported counts the dropped messages whose gap the consumer has not acknowledged.
 	Unreported uint64 `protobuf:"varint,11,opt,name=unreported,proto3" json:"unreported,omitempty"`
 	// pinned is the bytes on disk from the cursor's floor on.
-	Pinned uint64 `protobuf:"varint,12,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	PinnedBytes uint64 `protobuf:"varint,12,opt,name=pinned_bytes,json=pinnedBytes,proto3" json:"pinned_bytes,omitempty"`
 	// floor is the position up to which everything is settled, and head that of the topic's newest message.
-	Floor uint64 `protobuf:"varint,13,opt,name=floor,proto3" json:"floor,omitempty"`
-	Head  uint64 `protobuf:"varint,14,opt,name=head,proto3" json:"head,omitempty"`
+	Floor   uint64 `protobuf:"varint,13,opt,name=floor,proto3" json:"floor,omitempty"`
+	LastSeq uint64 `protobuf:"varint,14,opt,name=last_seq,json=lastSeq,proto3" json:"last_seq,omitempty"`
 	// router is the node that has the link.
-	Router string `protobuf:"bytes,15,opt,name=router,proto3" json:"router,omitempty"`
-	Links  uint64 `protobuf:"varint,16,opt,name=links,proto3" json:"links,omitempty"`
+	Router    string `protobuf:"bytes,15,opt,name=router,proto3" json:"router,omitempty"`
+	Consumers uint64 `protobuf:"varint,16,opt,name=consumers,proto3" json:"consumers,omitempty"`
 	// With max-active-consumers, active_routers lists the nodes that have an active link, and standby counts the other links.
-	ActiveRouters []string `protobuf:"bytes,24,rep,name=active_routers,json=activeRouters,proto3" json:"active_routers,omitempty"`
-	Standby       uint64   `protobuf:"varint,25,opt,name=standby,proto3" json:"standby,omitempty"`
+	ActiveNodes []string `protobuf:"bytes,24,rep,name=active_nodes,json=activeNodes,proto3" json:"active_nodes,omitempty"`
+	Standby     uint64   `protobuf:"varint,25,opt,name=standby,proto3" json:"standby,omitempty"`
 	// stalls is empty if messages are flowing.
 	Stalls []*Stall `protobuf:"bytes,17,rep,name=stalls,proto3" json:"stalls,omitempty"`
 	// If suspend_cause is set, the subscription has stored nothing since suspended_at. skipped counts those messages,
 	// and is part of dropped.
-	SuspendCause string `protobuf:"bytes,18,opt,name=suspend_cause,json=suspendCause,proto3" json:"suspend_cause,omitempty"`
-	SuspendedAt  int64  `protobuf:"varint,19,opt,name=suspended_at,json=suspendedAt,proto3" json:"suspended_at,omitempty"`
-	Skipped      uint64 `protobuf:"varint,20,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	SuspendCause          string `protobuf:"bytes,18,opt,name=suspend_cause,json=suspendCause,proto3" json:"suspend_cause,omitempty"`
+	SuspendedAt           int64  `protobuf:"varint,19,opt,name=suspended_at,json=suspendedAt,proto3" json:"suspended_at,omitempty"`
+	DroppedWhileSuspended uint64 `protobuf:"varint,20,opt,name=dropped_while_suspended,json=droppedWhileSuspended,proto3" json:"dropped_while_suspended,omitempty"`
 	// lost is the part of dropped that backlog limits caused, starting at lost_since.
-	Lost      *Amount `protobuf:"bytes,21,opt,name=lost,proto3" json:"lost,omitempty"`
-	LostSince int64   `protobuf:"varint,22,opt,name=lost_since,json=lostSince,proto3" json:"lost_since,omitempty"`
+	LimitDrops      *Amount `protobuf:"bytes,21,opt,name=limit_drops,json=limitDrops,proto3" json:"limit_drops,omitempty"`
+	LimitDropsSince int64   `protobuf:"varint,22,opt,name=limit_drops_since,json=limitDropsSince,proto3" json:"limit_drops_since,omitempty"`
 	// forecast is absent until the leader has enough samples.
 	Forecast *Forecast `protobuf:"bytes,23,opt,name=forecast,proto3" json:"forecast,omitempty"`
 	// seeks is the cursor's generation. A seek restarts stored, acked and dropped.
@@ -956,9 +956,9 @@ func (x *CursorStats) GetBytes() uint64 {
 	return 0
 }
 
-func (x *CursorStats) GetOldestMs() uint64 {
+func (x *CursorStats) GetOldestAgeMs() uint64 {
 	if x != nil {
-		return x.OldestMs
+		return x.OldestAgeMs
 	}
 	return 0
 }
@@ -977,16 +977,16 @@ func (x *CursorStats) GetParked() uint64 {
 	return 0
 }
 
-func (x *CursorStats) GetStored() uint64 {
+func (x *CursorStats) GetEnqueued() uint64 {
 	if x != nil {
-		return x.Stored
+		return x.Enqueued
 	}
 	return 0
 }
 
-func (x *CursorStats) GetAcked() uint64 {
+func (x *CursorStats) GetAcknowledged() uint64 {
 	if x != nil {
-		return x.Acked
+		return x.Acknowledged
 	}
 	return 0
 }
@@ -1019,9 +1019,9 @@ func (x *CursorStats) GetUnreported() uint64 {
 	return 0
 }
 
-func (x *CursorStats) GetPinned() uint64 {
+func (x *CursorStats) GetPinnedBytes() uint64 {
 	if x != nil {
-		return x.Pinned
+		return x.PinnedBytes
 	}
 	return 0
 }
@@ -1033,9 +1033,9 @@ func (x *CursorStats) GetFloor() uint64 {
 	return 0
 }
 
-func (x *CursorStats) GetHead() uint64 {
+func (x *CursorStats) GetLastSeq() uint64 {
 	if x != nil {
-		return x.Head
+		return x.LastSeq
 	}
 	return 0
 }
@@ -1047,16 +1047,16 @@ func (x *CursorStats) GetRouter() string {
 	return ""
 }
 
-func (x *CursorStats) GetLinks() uint64 {
+func (x *CursorStats) GetConsumers() uint64 {
 	if x != nil {
-		return x.Links
+		return x.Consumers
 	}
 	return 0
 }
 
-func (x *CursorStats) GetActiveRouters() []string {
+func (x *CursorStats) GetActiveNodes() []string {
 	if x != nil {
-		return x.ActiveRouters
+		return x.ActiveNodes
 	}
 	return nil
 }
@@ -1089,23 +1089,23 @@ func (x *CursorStats) GetSuspendedAt() int64 {
 	return 0
 }
 
-func (x *CursorStats) GetSkipped() uint64 {
+func (x *CursorStats) GetDroppedWhileSuspended() uint64 {
 	if x != nil {
-		return x.Skipped
+		return x.DroppedWhileSuspended
 	}
 	return 0
 }
 
-func (x *CursorStats) GetLost() *Amount {
+func (x *CursorStats) GetLimitDrops() *Amount {
 	if x != nil {
-		return x.Lost
+		return x.LimitDrops
 	}
 	return nil
 }
 
-func (x *CursorStats) GetLostSince() int64 {
+func (x *CursorStats) GetLimitDropsSince() int64 {
 	if x != nil {
-		return x.LostSince
+		return x.LimitDropsSince
 	}
 	return 0
 }
@@ -1364,7 +1364,7 @@ type Forecast struct {
 	Out *Rate `protobuf:"bytes,3,opt,name=out,proto3" json:"out,omitempty"`
 	// limit names the limit that will be reached first, in remaining_ms. It is empty if none will.
 	Limit         string `protobuf:"bytes,4,opt,name=limit,proto3" json:"limit,omitempty"`
-	RemainingMs   uint64 `protobuf:"varint,5,opt,name=remaining_ms,json=remainingMs,proto3" json:"remaining_ms,omitempty"`
+	TimeToLimitMs uint64 `protobuf:"varint,5,opt,name=time_to_limit_ms,json=timeToLimitMs,proto3" json:"time_to_limit_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1427,9 +1427,9 @@ func (x *Forecast) GetLimit() string {
 	return ""
 }
 
-func (x *Forecast) GetRemainingMs() uint64 {
+func (x *Forecast) GetTimeToLimitMs() uint64 {
 	if x != nil {
-		return x.RemainingMs
+		return x.TimeToLimitMs
 	}
 	return 0
 }
@@ -2282,9 +2282,9 @@ func (x *DropMessagesRequest) GetSpareInFlight() bool {
 type DropMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// total counts all messages that operators have ever dropped. A retried request could not report its own share.
-	Total uint64 `protobuf:"varint,1,opt,name=total,proto3" json:"total,omitempty"`
+	DroppedByOperator uint64 `protobuf:"varint,1,opt,name=dropped_by_operator,json=droppedByOperator,proto3" json:"dropped_by_operator,omitempty"`
 	// gone means that seq was not in the backlog.
-	Gone bool `protobuf:"varint,2,opt,name=gone,proto3" json:"gone,omitempty"`
+	NotFound bool `protobuf:"varint,2,opt,name=not_found,json=notFound,proto3" json:"not_found,omitempty"`
 	// dead_letter_address is where seq was moved, if anywhere.
 	DeadLetterAddress string `protobuf:"bytes,3,opt,name=dead_letter_address,json=deadLetterAddress,proto3" json:"dead_letter_address,omitempty"`
 	// erased counts the messages that were dropped earlier, and are no longer kept. A retry reports 0.
@@ -2323,16 +2323,16 @@ func (*DropMessagesResponse) Descriptor() ([]byte, []int) {
 	return file_shard_rpc_proto_rawDescGZIP(), []int{28}
 }
 
-func (x *DropMessagesResponse) GetTotal() uint64 {
+func (x *DropMessagesResponse) GetDroppedByOperator() uint64 {
 	if x != nil {
-		return x.Total
+		return x.DroppedByOperator
 	}
 	return 0
 }
 
-func (x *DropMessagesResponse) GetGone() bool {
+func (x *DropMessagesResponse) GetNotFound() bool {
 	if x != nil {
-		return x.Gone
+		return x.NotFound
 	}
 	return false
 }
@@ -2405,7 +2405,7 @@ type DryRunDropResponse struct {
 	// in_flight is the part of messages that a consumer has.
 	InFlight uint64 `protobuf:"varint,3,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
 	// gone means that seq is not in the backlog.
-	Gone bool `protobuf:"varint,4,opt,name=gone,proto3" json:"gone,omitempty"`
+	NotFound bool `protobuf:"varint,4,opt,name=not_found,json=notFound,proto3" json:"not_found,omitempty"`
 	// dead_letter_address is where seq would be moved, if anywhere.
 	DeadLetterAddress string `protobuf:"bytes,5,opt,name=dead_letter_address,json=deadLetterAddress,proto3" json:"dead_letter_address,omitempty"`
 	// erased counts the messages that were dropped earlier, and would no longer be kept.
@@ -2465,9 +2465,9 @@ func (x *DryRunDropResponse) GetInFlight() uint64 {
 	return 0
 }
 
-func (x *DryRunDropResponse) GetGone() bool {
+func (x *DryRunDropResponse) GetNotFound() bool {
 	if x != nil {
-		return x.Gone
+		return x.NotFound
 	}
 	return false
 }
@@ -2728,7 +2728,7 @@ type SeekResponse struct {
 	Skipped *Amount `protobuf:"bytes,3,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	// The first message of the new backlog, if any.
 	FirstSeq      uint64 `protobuf:"varint,4,opt,name=first_seq,json=firstSeq,proto3" json:"first_seq,omitempty"`
-	FirstTime     int64  `protobuf:"varint,5,opt,name=first_time,json=firstTime,proto3" json:"first_time,omitempty"`
+	FirstStored   int64  `protobuf:"varint,5,opt,name=first_stored,json=firstStored,proto3" json:"first_stored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2791,9 +2791,9 @@ func (x *SeekResponse) GetFirstSeq() uint64 {
 	return 0
 }
 
-func (x *SeekResponse) GetFirstTime() int64 {
+func (x *SeekResponse) GetFirstStored() int64 {
 	if x != nil {
-		return x.FirstTime
+		return x.FirstStored
 	}
 	return 0
 }
@@ -3216,16 +3216,17 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\rBacklogSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xb0\t\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\x97\n" +
+	"\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1b\n" +
-	"\toldest_ms\x18\x04 \x01(\x04R\boldestMs\x12\x1b\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\"\n" +
+	"\roldest_age_ms\x18\x04 \x01(\x04R\voldestAgeMs\x12\x1b\n" +
 	"\tin_flight\x18\x05 \x01(\x04R\binFlight\x12\x16\n" +
-	"\x06parked\x18\x06 \x01(\x04R\x06parked\x12\x16\n" +
-	"\x06stored\x18\a \x01(\x04R\x06stored\x12\x14\n" +
-	"\x05acked\x18\b \x01(\x04R\x05acked\x12\x18\n" +
+	"\x06parked\x18\x06 \x01(\x04R\x06parked\x12\x1a\n" +
+	"\benqueued\x18\a \x01(\x04R\benqueued\x12\"\n" +
+	"\facknowledged\x18\b \x01(\x04R\facknowledged\x12\x18\n" +
 	"\adropped\x18\t \x01(\x04R\adropped\x12:\n" +
 	"\x06causes\x18\n" +
 	" \x03(\v2\".posthouse.CursorStats.CausesEntryR\x06causes\x12\x1e\n" +
@@ -3234,21 +3235,21 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"superseded\x12\x1e\n" +
 	"\n" +
 	"unreported\x18\v \x01(\x04R\n" +
-	"unreported\x12\x16\n" +
-	"\x06pinned\x18\f \x01(\x04R\x06pinned\x12\x14\n" +
-	"\x05floor\x18\r \x01(\x04R\x05floor\x12\x12\n" +
-	"\x04head\x18\x0e \x01(\x04R\x04head\x12\x16\n" +
-	"\x06router\x18\x0f \x01(\tR\x06router\x12\x14\n" +
-	"\x05links\x18\x10 \x01(\x04R\x05links\x12%\n" +
-	"\x0eactive_routers\x18\x18 \x03(\tR\ractiveRouters\x12\x18\n" +
+	"unreported\x12!\n" +
+	"\fpinned_bytes\x18\f \x01(\x04R\vpinnedBytes\x12\x14\n" +
+	"\x05floor\x18\r \x01(\x04R\x05floor\x12\x19\n" +
+	"\blast_seq\x18\x0e \x01(\x04R\alastSeq\x12\x16\n" +
+	"\x06router\x18\x0f \x01(\tR\x06router\x12\x1c\n" +
+	"\tconsumers\x18\x10 \x01(\x04R\tconsumers\x12!\n" +
+	"\factive_nodes\x18\x18 \x03(\tR\vactiveNodes\x12\x18\n" +
 	"\astandby\x18\x19 \x01(\x04R\astandby\x12(\n" +
 	"\x06stalls\x18\x11 \x03(\v2\x10.posthouse.StallR\x06stalls\x12#\n" +
 	"\rsuspend_cause\x18\x12 \x01(\tR\fsuspendCause\x12!\n" +
-	"\fsuspended_at\x18\x13 \x01(\x03R\vsuspendedAt\x12\x18\n" +
-	"\askipped\x18\x14 \x01(\x04R\askipped\x12%\n" +
-	"\x04lost\x18\x15 \x01(\v2\x11.posthouse.AmountR\x04lost\x12\x1d\n" +
-	"\n" +
-	"lost_since\x18\x16 \x01(\x03R\tlostSince\x12/\n" +
+	"\fsuspended_at\x18\x13 \x01(\x03R\vsuspendedAt\x126\n" +
+	"\x17dropped_while_suspended\x18\x14 \x01(\x04R\x15droppedWhileSuspended\x122\n" +
+	"\vlimit_drops\x18\x15 \x01(\v2\x11.posthouse.AmountR\n" +
+	"limitDrops\x12*\n" +
+	"\x11limit_drops_since\x18\x16 \x01(\x03R\x0flimitDropsSince\x12/\n" +
 	"\bforecast\x18\x17 \x01(\v2\x13.posthouse.ForecastR\bforecast\x12\x14\n" +
 	"\x05seeks\x18\x1a \x01(\x04R\x05seeks\x12\x1f\n" +
 	"\vunknown_gap\x18\x1b \x01(\tR\n" +
@@ -3277,13 +3278,13 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05limit\x18\x06 \x01(\x04R\x05limit\x12\x12\n" +
 	"\x04size\x18\a \x01(\x04R\x04size\x12\x16\n" +
 	"\x06detail\x18\b \x01(\tR\x06detail\x12\x16\n" +
-	"\x06router\x18\t \x01(\tR\x06router\"\xa4\x01\n" +
+	"\x06router\x18\t \x01(\tR\x06router\"\xaa\x01\n" +
 	"\bForecast\x12\x1b\n" +
 	"\twindow_ms\x18\x01 \x01(\x04R\bwindowMs\x12\x1f\n" +
 	"\x02in\x18\x02 \x01(\v2\x0f.posthouse.RateR\x02in\x12!\n" +
 	"\x03out\x18\x03 \x01(\v2\x0f.posthouse.RateR\x03out\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\tR\x05limit\x12!\n" +
-	"\fremaining_ms\x18\x05 \x01(\x04R\vremainingMs\"8\n" +
+	"\x05limit\x18\x04 \x01(\tR\x05limit\x12'\n" +
+	"\x10time_to_limit_ms\x18\x05 \x01(\x04R\rtimeToLimitMs\"8\n" +
 	"\x04Rate\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x01R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x01R\x05bytes\"F\n" +
@@ -3350,19 +3351,19 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x18\n" +
 	"\athrough\x18\x03 \x01(\x04R\athrough\x12\x14\n" +
 	"\x05erase\x18\x04 \x01(\bR\x05erase\x12&\n" +
-	"\x0fspare_in_flight\x18\x05 \x01(\bR\rspareInFlight\"\x88\x01\n" +
-	"\x14DropMessagesResponse\x12\x14\n" +
-	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x12\n" +
-	"\x04gone\x18\x02 \x01(\bR\x04gone\x12.\n" +
+	"\x0fspare_in_flight\x18\x05 \x01(\bR\rspareInFlight\"\xab\x01\n" +
+	"\x14DropMessagesResponse\x12.\n" +
+	"\x13dropped_by_operator\x18\x01 \x01(\x04R\x11droppedByOperator\x12\x1b\n" +
+	"\tnot_found\x18\x02 \x01(\bR\bnotFound\x12.\n" +
 	"\x13dead_letter_address\x18\x03 \x01(\tR\x11deadLetterAddress\x12\x16\n" +
 	"\x06erased\x18\x04 \x01(\x04R\x06erased\"G\n" +
 	"\x11DryRunDropRequest\x122\n" +
-	"\x04drop\x18\x01 \x01(\v2\x1e.posthouse.DropMessagesRequestR\x04drop\"\xbf\x01\n" +
+	"\x04drop\x18\x01 \x01(\v2\x1e.posthouse.DropMessagesRequestR\x04drop\"\xc8\x01\n" +
 	"\x12DryRunDropResponse\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
-	"\tin_flight\x18\x03 \x01(\x04R\binFlight\x12\x12\n" +
-	"\x04gone\x18\x04 \x01(\bR\x04gone\x12.\n" +
+	"\tin_flight\x18\x03 \x01(\x04R\binFlight\x12\x1b\n" +
+	"\tnot_found\x18\x04 \x01(\bR\bnotFound\x12.\n" +
 	"\x13dead_letter_address\x18\x05 \x01(\tR\x11deadLetterAddress\x12\x16\n" +
 	"\x06erased\x18\x06 \x01(\x04R\x06erased\"H\n" +
 	"\fPauseRequest\x12\x10\n" +
@@ -3383,14 +3384,13 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x02id\x18\x03 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05seeks\x18\x04 \x01(\x04R\x05seeks\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12\x16\n" +
-	"\x06adjust\x18\x06 \x01(\bR\x06adjust\"\xd3\x01\n" +
+	"\x06adjust\x18\x06 \x01(\bR\x06adjust\"\xd7\x01\n" +
 	"\fSeekResponse\x12+\n" +
 	"\abacklog\x18\x01 \x01(\v2\x11.posthouse.AmountR\abacklog\x12-\n" +
 	"\breplayed\x18\x02 \x01(\v2\x11.posthouse.AmountR\breplayed\x12+\n" +
 	"\askipped\x18\x03 \x01(\v2\x11.posthouse.AmountR\askipped\x12\x1b\n" +
-	"\tfirst_seq\x18\x04 \x01(\x04R\bfirstSeq\x12\x1d\n" +
-	"\n" +
-	"first_time\x18\x05 \x01(\x03R\tfirstTime\"\xf5\x01\n" +
+	"\tfirst_seq\x18\x04 \x01(\x04R\bfirstSeq\x12!\n" +
+	"\ffirst_stored\x18\x05 \x01(\x03R\vfirstStored\"\xf5\x01\n" +
 	"\x0eRequeueRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
@@ -3490,7 +3490,7 @@ var file_shard_rpc_proto_depIdxs = []int32{
 	12, // 7: posthouse.BacklogHistoryResponse.samples:type_name -> posthouse.BacklogSample
 	40, // 8: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
 	15, // 9: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
-	14, // 10: posthouse.CursorStats.lost:type_name -> posthouse.Amount
+	14, // 10: posthouse.CursorStats.limit_drops:type_name -> posthouse.Amount
 	16, // 11: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
 	14, // 12: posthouse.CursorStats.recoverable:type_name -> posthouse.Amount
 	17, // 13: posthouse.Forecast.in:type_name -> posthouse.Rate

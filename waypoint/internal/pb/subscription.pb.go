@@ -290,7 +290,7 @@ type PartitionLoss struct {
 	// at_most is an upper bound on the messages that bypassed the subscription, from the routers that have reported.
 	AtMost uint64 `protobuf:"varint,1,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
 	// unknown is the number of routers that have not reported.
-	Unknown       uint64 `protobuf:"varint,2,opt,name=unknown,proto3" json:"unknown,omitempty"`
+	PendingNodes  uint64 `protobuf:"varint,2,opt,name=pending_nodes,json=pendingNodes,proto3" json:"pending_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -332,9 +332,9 @@ func (x *PartitionLoss) GetAtMost() uint64 {
 	return 0
 }
 
-func (x *PartitionLoss) GetUnknown() uint64 {
+func (x *PartitionLoss) GetPendingNodes() uint64 {
 	if x != nil {
-		return x.Unknown
+		return x.PendingNodes
 	}
 	return 0
 }
@@ -418,10 +418,10 @@ const file_subscription_proto_rawDesc = "" +
 	"\adurable\x18\x01 \x01(\rR\adurable\x12#\n" +
 	"\rexpiry_policy\x18\x02 \x01(\tR\fexpiryPolicy\x12\x18\n" +
 	"\atimeout\x18\x03 \x01(\rR\atimeout\x12\"\n" +
-	"\fcapabilities\x18\x04 \x03(\tR\fcapabilities\"B\n" +
+	"\fcapabilities\x18\x04 \x03(\tR\fcapabilities\"M\n" +
 	"\rPartitionLoss\x12\x17\n" +
-	"\aat_most\x18\x01 \x01(\x04R\x06atMost\x12\x18\n" +
-	"\aunknown\x18\x02 \x01(\x04R\aunknown\"D\n" +
+	"\aat_most\x18\x01 \x01(\x04R\x06atMost\x12#\n" +
+	"\rpending_nodes\x18\x02 \x01(\x04R\fpendingNodes\"D\n" +
 	"\fAddressCount\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessagesB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"

@@ -756,7 +756,7 @@ func (x *ShardSettlement) GetAnnotations() []byte {
 // ShardReservation is what the publishes of a prepared part would add to a topic.
 type ShardReservation struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
-	Topic    uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Feed     uint64                 `protobuf:"varint,1,opt,name=feed,proto3" json:"feed,omitempty"`
 	Messages uint64                 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// publishes has the indexes of the part's publishes that the topic selects, if it has a selector or a pattern.
@@ -795,9 +795,9 @@ func (*ShardReservation) Descriptor() ([]byte, []int) {
 	return file_transaction_proto_rawDescGZIP(), []int{9}
 }
 
-func (x *ShardReservation) GetTopic() uint64 {
+func (x *ShardReservation) GetFeed() uint64 {
 	if x != nil {
-		return x.Topic
+		return x.Feed
 	}
 	return 0
 }
@@ -1149,9 +1149,9 @@ const file_transaction_proto_rawDesc = "" +
 	"\x04size\x18\x05 \x01(\x04R\x04size\x12\x14\n" +
 	"\x05count\x18\a \x01(\rR\x05count\x12\x1a\n" +
 	"\bfailures\x18\b \x01(\rR\bfailures\x12 \n" +
-	"\vannotations\x18\t \x01(\fR\vannotations\"x\n" +
-	"\x10ShardReservation\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x1a\n" +
+	"\vannotations\x18\t \x01(\fR\vannotations\"v\n" +
+	"\x10ShardReservation\x12\x12\n" +
+	"\x04feed\x18\x01 \x01(\x04R\x04feed\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1c\n" +
 	"\tpublishes\x18\x04 \x03(\rR\tpublishes\"\xaa\x01\n" +

@@ -157,13 +157,13 @@ func (c LeaderCaller) attempt(ctx context.Context, node string, group uint32, re
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	lasting := context.WithoutCancel(ctx)
+	uncancelableCtx := context.WithoutCancel(ctx)
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
-		lasting, cancel = context.WithDeadline(lasting, deadline)
+		uncancelableCtx, cancel = context.WithDeadline(uncancelableCtx, deadline)
 		defer cancel()
 	}
-	return c.Hub.attempt(lasting, node, group, req)
+	return c.Hub.attempt(uncancelableCtx, node, group, req)
 }
 
 // attempt calls one node. It stops waiting after AttemptTimeout, or when the network learns of another leader.

@@ -141,7 +141,7 @@ func (h *Hub) removeDialed(s *Session, now time.Time, err error) {
 	h.mu.Unlock()
 	s.mu.Lock()
 	welcomed := s.welcomed
-	lasted := welcomed && now.Sub(s.welcomedAt) >= h.scaled(maxBackoff)
+	wasStable := welcomed && now.Sub(s.welcomedAt) >= h.scaled(maxBackoff)
 	s.mu.Unlock()
 	if welcomed {
 		h.log.Debug("session ended", "group", s.group, "node", s.node, "error", err)
@@ -152,7 +152,7 @@ func (h *Hub) removeDialed(s *Session, now time.Time, err error) {
 	d.session = nil // only now, so that Closed precedes the next session
 	// A Welcome alone does not reset the backoff. Otherwise sessions that fail at once would be reopened in a tight
 	// loop.
-	if lasted {
+	if wasStable {
 		d.failures = 0
 	}
 	d.retryAt = now.Add(h.backoff(d.failures))

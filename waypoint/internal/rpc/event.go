@@ -21,9 +21,9 @@ type Event struct {
 	Overflow  string // except for EventLimitCleared and for max-age: the overflow policy
 
 	// For EventDropped: the messages dropped since the previous event, the same by cause, and the total ever dropped.
-	Messages uint64
-	Causes   map[string]uint64
-	Total    uint64
+	Messages     uint64
+	Causes       map[string]uint64
+	TotalDropped uint64
 
 	// For EventHeld: the failing message. Messages is how many wait behind it, or for EventOutOfMemory, how many are in flight
 	// or passed over.

@@ -203,8 +203,8 @@ func isResult(packet []byte) bool {
 	response, size := protowire.ConsumeBytes(b[tagSize:])
 	for len(response) > 0 {
 		field, _, n := protowire.ConsumeField(response)
-		namesTheType := field == fieldType && bytes.Equal(response[:n], wantedType)
-		if !namesTheType && field != fieldBody {
+		isTypeField := field == fieldType && bytes.Equal(response[:n], wantedType)
+		if !isTypeField && field != fieldBody {
 			return false // also if the field is malformed
 		}
 		response = response[n:]

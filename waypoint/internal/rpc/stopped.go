@@ -28,7 +28,7 @@ type ShardWatch struct {
 type shardState struct {
 	hasLeader bool
 	since     time.Time
-	lasting   bool // hasLeader has not changed for stopTimeout
+	isStable  bool // hasLeader has not changed for stopTimeout
 }
 
 // Shards returns the hub's watch of the shards that this node has dialed or handles.
@@ -60,7 +60,7 @@ func (w *ShardWatch) observe(shard uint32, hasLeader, inDoubt bool, now time.Tim
 	case inDoubt:
 		s.since = now // a shard that is stopped already stays so
 	case now.Sub(s.since) >= timeout:
-		s.lasting = true
+		s.isStable = true
 	}
 	w.shards[shard] = s
 }
@@ -84,7 +84,7 @@ func (w *ShardWatch) Stopped(group uint32) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s := w.shards[group]
-	return w.placed && s.lasting && !s.hasLeader
+	return w.placed && s.isStable && !s.hasLeader
 }
 
 // Steady reports whether a shard has had a leader for so long that every healthy node has a session with it.
@@ -92,7 +92,7 @@ func (w *ShardWatch) Steady(shard uint32) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s := w.shards[shard]
-	return s.lasting && s.hasLeader
+	return s.isStable && s.hasLeader
 }
 
 // StoppedError means that a shard is stopped; see ShardWatch. An earlier attempt of the request may have had an effect.

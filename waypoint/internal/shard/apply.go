@@ -17,7 +17,7 @@ type applyContext struct {
 
 	lastBefore counters         // the counters before the command
 	cursors    []*cursor        // dirty
-	topics     []*topic         // dirty
+	feeds      []*feed          // dirty
 	streams    []*publishStream // dirty
 	sources    []*source        // dirty
 	spanPages  []spanPage       // dirty; a page may be listed more than once
@@ -142,7 +142,7 @@ func (ac *applyContext) run(c *Command) {
 func maxRecords(publishes []StreamPublish) int {
 	n := len(publishes)
 	for i := range publishes {
-		n += len(publishes[i].FilteredTopics)
+		n += len(publishes[i].FilteredFeeds)
 	}
 	return n
 }
@@ -158,19 +158,19 @@ func (ac *applyContext) end() {
 	for _, c := range ac.cursors {
 		ac.writeCursor(c)
 	}
-	each(ac.topics, ac.writeTopic)
+	each(ac.feeds, ac.writeFeed)
 	each(ac.streams, ac.writeStream)
 	each(ac.sources, ac.writeSource)
 	ac.sources = nil
 	ac.writeSpanPages()
 	// The next command reuses the slices. Their old elements must not keep deleted cursors, topics and streams alive.
 	clear(ac.cursors)
-	clear(ac.topics)
+	clear(ac.feeds)
 	clear(ac.streams)
 	clear(ac.stored)
 	clear(ac.targets)
 	ac.cursors = ac.cursors[:0]
-	ac.topics = ac.topics[:0]
+	ac.feeds = ac.feeds[:0]
 	ac.streams = ac.streams[:0]
 	ac.stored = ac.stored[:0]
 	if last := ac.m.last; last != ac.lastBefore {
@@ -178,7 +178,7 @@ func (ac *applyContext) end() {
 		r.MinVersion = last.level
 		r.Time = ac.m.time
 		r.LastSeq = last.seq
-		r.LastTopic = last.topic
+		r.LastFeed = last.feed
 		r.LastStream = last.stream
 		r.LastMetaRequest = last.metaRequest
 		r.LastDedupPage = last.dedupPage

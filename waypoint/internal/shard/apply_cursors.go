@@ -12,7 +12,7 @@ import (
 func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	m := ac.m
 	if c := m.cursors[x.Sub]; c != nil {
-		ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub, Refused: c.topic.view != x.view()})
+		ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub, Refused: c.feed.view != x.view()})
 		return
 	}
 	if x.Sub == 0 || x.Address == "" {
@@ -20,14 +20,14 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 		ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub, Refused: true})
 		return
 	}
-	topic := ac.ensureTopic(x.view())
-	c := &cursor{sub: x.Sub, topic: topic, owner: x.Owner, name: x.Name, limits: x.Limits, start: topic.head,
-		progress: progress{floor: topic.head}, settledTotals: topic.head.Totals, definition: x.Definition}
+	feed := ac.ensureFeed(x.view())
+	c := &cursor{sub: x.Sub, feed: feed, owner: x.Owner, name: x.Name, limits: x.Limits, start: feed.head,
+		progress: progress{floor: feed.head}, settledTotals: feed.head.Totals, definition: x.Definition}
 	c.readDefinition()
 	m.cursors[x.Sub] = c
-	topic.addCursor(c)
+	feed.addCursor(c)
 	if c.isHistory() {
-		m.retainers = append(m.retainers, c)
+		m.historyCursors = append(m.historyCursors, c)
 		c.truncation.Time = m.time
 	}
 	// The backlog is empty, so it will hold no message older than this command, and nothing in it can expire yet.
@@ -37,18 +37,18 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub})
 }
 
-// ensureTopic returns the view's topic, creating it at the shard's last seq if necessary.
-func (ac *applyContext) ensureTopic(view View) *topic {
+// ensureFeed returns the view's topic, creating it at the shard's last seq if necessary.
+func (ac *applyContext) ensureFeed(view View) *feed {
 	m := ac.m
-	if topic := m.topics[view]; topic != nil {
-		return topic
+	if feed := m.feeds[view]; feed != nil {
+		return feed
 	}
-	m.last.topic++
+	m.last.feed++
 	// The totals do not start at zero, so that Prepend can add retained messages below them; see history.go.
-	topic := newTopic(m.last.topic, view, Position{Seq: m.last.seq, Totals: m.retained()})
-	m.addTopic(topic)
-	ac.touchTopic(topic)
-	return topic
+	feed := newFeed(m.last.feed, view, Position{Seq: m.last.seq, Totals: m.retained()})
+	m.addFeed(feed)
+	ac.touchFeed(feed)
+	return feed
 }
 
 // deleteCursor deletes a cursor. A topic and its messages are deleted with the last cursor.
@@ -60,8 +60,8 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 	}
 	delete(m.cursors, sub)
 	ac.discardForkOf(c)
-	m.retainers = slices.DeleteFunc(m.retainers, func(other *cursor) bool { return other == c })
-	c.topic.removeCursor(c)
+	m.historyCursors = slices.DeleteFunc(m.historyCursors, func(other *cursor) bool { return other == c })
+	c.feed.removeCursor(c)
 	m.Expiries.remove(c)
 	ac.delete(keyCursor, sub)
 	ac.delete(keyProgress, sub)
@@ -74,7 +74,7 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 	if c.status != (SubscriptionStatus{}) {
 		ac.delete(keyStatus, sub)
 	}
-	if c.lostSince != 0 {
+	if c.limitDropsSince != 0 {
 		ac.delete(keyLoss, sub)
 	}
 	if c.failed.len() > 0 {
@@ -82,21 +82,21 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 		ac.deleteAll(keyDeliveries, sub)
 		ac.deleteAll(keyAnnotations, sub)
 	}
-	if len(c.topic.cursors) == 0 {
-		ac.removeTopic(c.topic)
+	if len(c.feed.cursors) == 0 {
+		ac.removeFeed(c.feed)
 	}
 }
 
-func (ac *applyContext) removeTopic(topic *topic) {
-	ac.m.removeTopic(topic)
-	ac.delete(keyTopic, topic.id)
-	ac.holesOf(topic).clear()
-	ac.copiesOf(topic).clear()
-	if topic.head.Seq > topic.trimmed.Seq {
-		ac.deleteReferences(keyMessage, topic.id, 0, ^uint64(0))
+func (ac *applyContext) removeFeed(feed *feed) {
+	ac.m.removeFeed(feed)
+	ac.delete(keyFeed, feed.id)
+	ac.holesOf(feed).clear()
+	ac.copiesOf(feed).clear()
+	if feed.head.Seq > feed.trimmed.Seq {
+		ac.deleteReferences(keyMessage, feed.id, 0, ^uint64(0))
 	}
-	ac.deleteTails(topic, 0, ^uint64(0))
-	ac.releaseKeys(topic)
+	ac.deleteTails(feed, 0, ^uint64(0))
+	ac.releaseKeys(feed)
 }
 
 func (ac *applyContext) setLimits(x SetLimits) {
@@ -105,11 +105,11 @@ func (ac *applyContext) setLimits(x SetLimits) {
 		return
 	}
 	// The old limits have decided whether the missed messages are still stored.
-	ac.logMissed(c, c.topic.head)
+	ac.logDroppedWhileSuspended(c, c.feed.head)
 	// The bound depends on the old max-age, so it must be read before the limits change.
 	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
-	c.topic.updateHeaps(c)
+	c.feed.updateHeaps(c)
 	ac.m.Expiries.setOldestBound(c, since)
 	ac.touch(c, dirtyCursor)
 }
@@ -201,8 +201,8 @@ func (ac *applyContext) drop(op string, item int, x *Drop) {
 
 // storedMessage is a message that the current command has stored.
 type storedMessage struct {
-	topic *topic
-	at    Position
+	feed *feed
+	at   Position
 }
 
 // evict drops ranges that may include messages of the current command. The leader projected their positions instead of
@@ -210,7 +210,7 @@ type storedMessage struct {
 func (ac *applyContext) evict(item int, x *Drop) {
 	if c := ac.m.cursors[x.Sub]; c != nil && len(ac.stored) > 0 {
 		for _, r := range x.Ranges {
-			if !ac.matchesProjection(c.topic, max(r.From, 1)-1, r.Before) || !ac.matchesProjection(c.topic, r.Through, r.After) {
+			if !ac.matchesProjection(c.feed, max(r.From, 1)-1, r.Before) || !ac.matchesProjection(c.feed, r.Through, r.After) {
 				ac.fault("Evict", item, x.Sub, "range does not match the messages stored by this command")
 				return
 			}
@@ -221,10 +221,10 @@ func (ac *applyContext) evict(item int, x *Drop) {
 
 // matchesProjection reports whether at is the topic's total at seq. It returns true if seq precedes every message that
 // the current command stored in the topic.
-func (ac *applyContext) matchesProjection(topic *topic, seq uint64, at Totals) bool {
+func (ac *applyContext) matchesProjection(feed *feed, seq uint64, at Totals) bool {
 	// ac.stored mixes the messages of all topics. Search backward from seq for the last one of this topic.
 	for i := sort.Search(len(ac.stored), func(i int) bool { return ac.stored[i].at.Seq > seq }) - 1; i >= 0; i-- {
-		if ac.stored[i].topic == topic {
+		if ac.stored[i].feed == feed {
 			return ac.stored[i].at.Totals == at
 		}
 	}
@@ -257,17 +257,17 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 			}
 		}
 		if cause == model.CauseElsewhere {
-			ac.excludeFromMissed(c, r)
+			ac.excludeFromDroppedWhileSuspended(c, r)
 		}
 		if len(ac.pieces) > 0 && cause.IsLimit() {
-			c.recordLoss(ac.m.time)
+			c.recordFirstLimitDrop(ac.m.time)
 		}
 	}
 	if c.floor != floor && c.isHistory() && cause != model.CauseElsewhere {
 		// A history has no gap. It records why it no longer reaches as far back.
 		c.recordTruncation(cause, ac.m.time)
 	}
-	c.topic.updateHeaps(c)
+	c.feed.updateHeaps(c)
 	ac.m.Expiries.frontMoved(c)
 }
 
@@ -322,7 +322,7 @@ func (m *Machine) ensureFailed(c *cursor, seq uint64) *failedMessage {
 func (ac *applyContext) failDelivery(x *FailDelivery) {
 	c := ac.m.cursors[x.Sub]
 	recordsNothing := x.Count == 0 && x.Failures == 0 && x.RetryAt == 0
-	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) || recordsNothing {
+	if c == nil || x.Seq > c.feed.head.Seq || c.settled(x.Seq) || recordsNothing {
 		// Only messages in the backlog have an entry, because settling a message is what removes it.
 		return
 	}
@@ -345,13 +345,13 @@ func (ac *applyContext) writeDeliveries(c *cursor, f *failedMessage) {
 
 func (ac *applyContext) annotate(x *Annotate) {
 	c := ac.m.cursors[x.Sub]
-	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) {
+	if c == nil || x.Seq > c.feed.head.Seq || c.settled(x.Seq) {
 		return
 	}
 	f := ac.m.ensureFailed(c, x.Seq)
 	c.failed.setAnnotationVersion(f, f.annotationVersion+1)
 	c.setAnnotationBytes(f, len(x.Annotations))
-	ac.m.changes.record(c.topic)
+	ac.m.changes.record(c.feed)
 	r := &pb.ShardAnnotationsRecord{MinVersion: pb.BaseVersion, Version: f.annotationVersion, Annotations: x.Annotations}
 	ac.setProto(r, keyAnnotations, x.Sub, x.Seq)
 }
@@ -374,7 +374,7 @@ func (ac *applyContext) ackGap(x *AckGap) {
 func (ac *applyContext) setStatus(x SetStatus) {
 	if c := ac.m.cursors[x.Sub]; c != nil && c.status != x.Status {
 		c.status = x.Status
-		c.topic.updateHeaps(c)
+		c.feed.updateHeaps(c)
 		ac.touch(c, dirtyStatus)
 	}
 }
@@ -412,7 +412,7 @@ func (ac *applyContext) writeCursor(c *cursor) {
 	if ac.m.cursors[c.sub] != c {
 		return // deleted by this command
 	}
-	ac.m.changes.record(c.topic)
+	ac.m.changes.record(c.feed)
 	if d&dirtyCursor != 0 {
 		ac.setProto(c.record(), keyCursor, c.sub)
 	}

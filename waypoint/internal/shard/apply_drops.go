@@ -11,8 +11,8 @@ import (
 
 // Adjacent runs merge while their drops lie within one of these periods, which is therefore the precision of their times.
 const (
-	runPeriod          = 10 * time.Second
-	compactedRunPeriod = time.Hour // once the log has had to shrink
+	extentPeriod          = 10 * time.Second
+	compactedExtentPeriod = time.Hour // once the log has had to shrink
 )
 
 // ensureDropLog returns the drop log of c, creating it if necessary.
@@ -30,8 +30,8 @@ func (ac *applyContext) deleteDropLog(c *cursor) {
 	}
 	// Whether an empty log exists depends on restarts, so only its contents may decide what is written.
 	if c.drops.len() > 0 {
-		ac.deleteAll(keyDropRun, c.sub)
-		ac.m.trackedBytes.Add(-int64(c.drops.len()) * dropRunBytes)
+		ac.deleteAll(keyDropExtent, c.sub)
+		ac.m.trackedBytes.Add(-int64(c.drops.len()) * dropExtentBytes)
 	}
 	if len(c.drops.Folded) > 0 || c.drops.Redelivered > 0 {
 		ac.delete(keyDropSums, c.sub)
@@ -41,15 +41,15 @@ func (ac *applyContext) deleteDropLog(c *cursor) {
 
 // addDropping lists c among the cursors that have a drop log.
 func (m *Machine) addDropping(c *cursor) {
-	c.topic.dropping = append(c.topic.dropping, c)
-	m.droppingTopics.set(c.topic.id, c.topic)
+	c.feed.dropping = append(c.feed.dropping, c)
+	m.droppingFeeds.set(c.feed.id, c.feed)
 }
 
 func (m *Machine) removeDropping(c *cursor) {
-	t := c.topic
+	t := c.feed
 	t.dropping = slices.DeleteFunc(t.dropping, func(other *cursor) bool { return other == c })
 	if len(t.dropping) == 0 {
-		m.droppingTopics.delete(t.id)
+		m.droppingFeeds.delete(t.id)
 	}
 }
 
@@ -61,7 +61,7 @@ type dropWriter struct {
 }
 
 func (ac *applyContext) dropsOf(c *cursor) dropWriter {
-	ac.m.changes.record(c.topic)
+	ac.m.changes.record(c.feed)
 	return dropWriter{ac.m.ensureDropLog(c), ac, c}
 }
 
@@ -71,12 +71,12 @@ func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
 	if !cause.IsLoss() || c.isHistory() || r.After == r.Before {
 		return
 	}
-	ac.dropsOf(c).add(c.newRun(r, cause, ac.m.time))
+	ac.dropsOf(c).add(c.newExtent(r, cause, ac.m.time))
 	c.noteDrop(cause, ac.m.time)
 }
 
-// logMissed records what a suspended cursor has missed up to a position. It does nothing for other cursors.
-func (ac *applyContext) logMissed(c *cursor, through Position) {
+// logDroppedWhileSuspended records what a suspended cursor has missed up to a position. It does nothing for other cursors.
+func (ac *applyContext) logDroppedWhileSuspended(c *cursor, through Position) {
 	s := &c.suspension
 	if s.cause == 0 || s.logged.Totals == through.Totals {
 		return
@@ -87,49 +87,49 @@ func (ac *applyContext) logMissed(c *cursor, through Position) {
 }
 
 // put stores a run, unless it is empty.
-func (w dropWriter) put(run DropRun) {
-	if run.After == run.Before {
+func (w dropWriter) put(extent DropExtent) {
+	if extent.After == extent.Before {
 		return
 	}
-	w.insert(run)
-	w.ac.m.trackedBytes.Add(dropRunBytes)
-	w.write(run)
+	w.insert(extent)
+	w.ac.m.trackedBytes.Add(dropExtentBytes)
+	w.write(extent)
 }
 
-func (w dropWriter) write(run DropRun) {
-	w.ac.value = run.append(w.ac.value[:0])
-	w.ac.set(w.ac.value, keyDropRun, w.c.sub, run.From)
+func (w dropWriter) write(extent DropExtent) {
+	w.ac.value = extent.append(w.ac.value[:0])
+	w.ac.set(w.ac.value, keyDropExtent, w.c.sub, extent.From)
 }
 
-func (w dropWriter) delete(run DropRun) {
-	w.remove(run)
-	w.ac.m.trackedBytes.Add(-dropRunBytes)
-	w.ac.delete(keyDropRun, w.c.sub, run.From)
+func (w dropWriter) delete(extent DropExtent) {
+	w.remove(extent)
+	w.ac.m.trackedBytes.Add(-dropExtentBytes)
+	w.ac.delete(keyDropExtent, w.c.sub, extent.From)
 }
 
 // add stores a run, and merges it with its neighbors where it can.
-func (w dropWriter) add(run DropRun) {
-	tier := &w.tiers[run.tier()]
-	if next, ok := tier.atOrAfter(run.From); ok && w.canMerge(run, next, runPeriod) {
+func (w dropWriter) add(extent DropExtent) {
+	tier := &w.tiers[extent.tier()]
+	if next, ok := tier.atOrAfter(extent.From); ok && w.canMerge(extent, next, extentPeriod) {
 		w.delete(next)
-		run = mergeRuns(run, next)
+		extent = mergeExtents(extent, next)
 	}
-	previous, ok := tier.atOrBefore(run.From)
-	if !ok || !w.canMerge(previous, run, runPeriod) {
-		w.put(run)
+	previous, ok := tier.atOrBefore(extent.From)
+	if !ok || !w.canMerge(previous, extent, extentPeriod) {
+		w.put(extent)
 		return
 	}
 	// Every full subscription extends a run with every batch of publishes, so this overwrites it without a deletion.
-	merged := mergeRuns(previous, run)
+	merged := mergeExtents(previous, extent)
 	tier.set(merged.From, merged)
-	if run.State == DropRecoverable {
-		w.Recoverable = w.Recoverable.Add(run.Totals())
+	if extent.State == DropRecoverable {
+		w.Recoverable = w.Recoverable.Add(extent.Totals())
 	}
 	w.write(merged)
 }
 
 // canMerge reports whether b continues a, and their drops lie within a period.
-func (w dropWriter) canMerge(a, b DropRun, period time.Duration) bool {
+func (w dropWriter) canMerge(a, b DropExtent, period time.Duration) bool {
 	if a.After != b.Before || a.Cause != b.Cause || a.State != b.State {
 		return false
 	}
@@ -138,11 +138,11 @@ func (w dropWriter) canMerge(a, b DropRun, period time.Duration) bool {
 		period = min(period, w.c.limits.KeepDropped()/10)
 	}
 	// The parts of a run that was split can always merge again.
-	merged := mergeRuns(a, b)
+	merged := mergeExtents(a, b)
 	return merged.Last-merged.First <= max(period.Milliseconds(), a.Last-a.First, b.Last-b.First)
 }
 
-func mergeRuns(a, b DropRun) DropRun {
+func mergeExtents(a, b DropExtent) DropExtent {
 	a.Range = a.cover(b.Range)
 	a.First = min(a.First, b.First)
 	a.Last = max(a.Last, b.Last)
@@ -151,15 +151,15 @@ func mergeRuns(a, b DropRun) DropRun {
 
 // cut removes the part of a run that overlaps r, and returns it. It changes nothing and returns false if r's totals are
 // inconsistent with the run.
-func (w dropWriter) cut(run DropRun, r Range) (DropRun, bool) {
-	before, inside, after := run, run, run
-	inside.Range = run.intersect(r)
-	if !inside.begin().follows(run.begin()) || !inside.end().follows(inside.begin()) || !run.end().follows(inside.end()) {
-		return run, false
+func (w dropWriter) cut(extent DropExtent, r Range) (DropExtent, bool) {
+	before, inside, after := extent, extent, extent
+	inside.Range = extent.intersect(r)
+	if !inside.begin().follows(extent.begin()) || !inside.end().follows(inside.begin()) || !extent.end().follows(inside.end()) {
+		return extent, false
 	}
-	before.Range = between(run.begin(), inside.begin())
-	after.Range = between(inside.end(), run.end())
-	w.delete(run)
+	before.Range = between(extent.begin(), inside.begin())
+	after.Range = between(inside.end(), extent.end())
+	w.delete(extent)
 	w.put(before)
 	w.put(after)
 	return inside, true
@@ -172,8 +172,8 @@ func (w dropWriter) setState(r Range, state DropState) bool {
 		// An expired message can be a dead letter, although it is never kept.
 		next = w.Next
 	}
-	for run, ok := next(r.From); ok && run.From <= r.Through; run, ok = next(run.Through + 1) {
-		part, consistent := w.cut(run, r)
+	for extent, ok := next(r.From); ok && extent.From <= r.Through; extent, ok = next(extent.Through + 1) {
+		part, consistent := w.cut(extent, r)
 		if !consistent {
 			return false
 		}
@@ -181,7 +181,7 @@ func (w dropWriter) setState(r Range, state DropState) bool {
 			part.State = state
 			w.add(part)
 		}
-		if run.Through >= r.Through {
+		if extent.Through >= r.Through {
 			break
 		}
 	}
@@ -195,7 +195,7 @@ func (w dropWriter) rewind(to Position, except []Range) (removed Totals) {
 		removed = removed.Add(w.forget(between(to, r.begin())))
 		to = r.end()
 	}
-	return removed.Add(w.forget(between(to, w.c.topic.head)))
+	return removed.Add(w.forget(between(to, w.c.feed.head)))
 }
 
 // forget removes the messages in a range, and returns their totals.
@@ -203,10 +203,10 @@ func (w dropWriter) forget(returned Range) (removed Totals) {
 	if returned.From > returned.Through {
 		return Totals{}
 	}
-	for run, ok := w.Next(returned.From); ok && run.From <= returned.Through; run, ok = w.Next(returned.From) {
-		part, consistent := w.cut(run, returned)
+	for extent, ok := w.Next(returned.From); ok && extent.From <= returned.Through; extent, ok = w.Next(returned.From) {
+		part, consistent := w.cut(extent, returned)
 		if !consistent {
-			w.delete(run)
+			w.delete(extent)
 		}
 		removed = removed.Add(part.Totals())
 	}
@@ -217,16 +217,16 @@ func (w dropWriter) forget(returned Range) (removed Totals) {
 func (w dropWriter) shrink(n uint64) {
 	target := w.len() - int(min(n, math.MaxInt32))
 	for i := range w.tiers {
-		var previous DropRun
-		runs := w.tiers[i].snapshot()
-		for run := range runs.from(0) {
-			if w.len() > target && w.canMerge(previous, run, compactedRunPeriod) {
+		var previous DropExtent
+		extents := w.tiers[i].snapshot()
+		for extent := range extents.from(0) {
+			if w.len() > target && w.canMerge(previous, extent, compactedExtentPeriod) {
 				w.delete(previous)
-				w.delete(run)
-				run = mergeRuns(previous, run)
-				w.put(run)
+				w.delete(extent)
+				extent = mergeExtents(previous, extent)
+				w.put(extent)
 			}
-			previous = run
+			previous = extent
 		}
 	}
 	for i := range w.tiers {
@@ -238,25 +238,25 @@ func (w dropWriter) shrink(n uint64) {
 }
 
 // fold replaces a run by adding it to the sum of its cause.
-func (w dropWriter) fold(run DropRun) {
-	w.delete(run)
+func (w dropWriter) fold(extent DropExtent) {
+	w.delete(extent)
 	w.ac.touch(w.c, dirtyDropSums)
-	i := slices.IndexFunc(w.Folded, func(f FoldedDrops) bool { return f.Cause == run.Cause })
+	i := slices.IndexFunc(w.Folded, func(f FoldedDrops) bool { return f.Cause == extent.Cause })
 	if i < 0 {
 		i = len(w.Folded)
-		w.Folded = append(w.Folded, FoldedDrops{Cause: run.Cause, From: run.From, First: run.First})
+		w.Folded = append(w.Folded, FoldedDrops{Cause: extent.Cause, From: extent.From, First: extent.First})
 	}
 	f := &w.Folded[i]
-	f.From = min(f.From, run.From)
-	f.Through = max(f.Through, run.Through)
-	f.First = min(f.First, run.First)
-	f.Last = max(f.Last, run.Last)
-	f.Totals = f.Totals.Add(run.Totals())
-	switch run.State {
+	f.From = min(f.From, extent.From)
+	f.Through = max(f.Through, extent.Through)
+	f.First = min(f.First, extent.First)
+	f.Last = max(f.Last, extent.Last)
+	f.Totals = f.Totals.Add(extent.Totals())
+	switch extent.State {
 	case DropRedelivered:
-		f.Redelivered += run.Totals().Messages
+		f.Redelivered += extent.Totals().Messages
 	case DropMoved:
-		f.Moved += run.Totals().Messages
+		f.Moved += extent.Totals().Messages
 	}
 }
 
@@ -265,7 +265,7 @@ func (ac *applyContext) editDrops(item int, x *EditDrops) {
 	if c == nil || c.drops == nil {
 		return
 	}
-	ac.logMissed(c, c.topic.head)
+	ac.logDroppedWhileSuspended(c, c.feed.head)
 	state := DropErased
 	if x.Moved {
 		state = DropMoved
@@ -297,17 +297,17 @@ func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	ac.touch(c, dirtyDropSums)
 
 	record := messageRecord{expiry: x.Expiry, delay: x.Delay, group: x.Group, priority: x.Priority, copy: x.Copy}
-	if i, ok := c.topic.tails.find(x.Original.From); ok {
-		record.tail = c.topic.tails[i].partsRef
+	if i, ok := c.feed.tails.find(x.Original.From); ok {
+		record.tail = c.feed.tails[i].partsRef
 		ac.shareParts(record.tail.id)
 	}
-	begin := Position{Seq: ac.m.last.seq, Totals: c.topic.head.Totals}
+	begin := Position{Seq: ac.m.last.seq, Totals: c.feed.head.Totals}
 	ac.m.last.seq++
-	ac.appendMessage(c.topic, record, x.Address, storage.NewPointer(ac.result.Index, x.PayloadOffset, x.Payload))
-	ac.copiesOf(c.topic).add(between(begin, c.topic.head))
-	if x.Original.From <= c.topic.earlierEnd.Seq {
+	ac.appendMessage(c.feed, record, x.Address, storage.NewPointer(ac.result.Index, x.PayloadOffset, x.Payload))
+	ac.copiesOf(c.feed).add(between(begin, c.feed.head))
+	if x.Original.From <= c.feed.earlierEnd.Seq {
 		// The copy may be of an address that a Rebind has removed.
-		c.topic.earlierEnd = c.topic.head
-		ac.touchTopic(c.topic)
+		c.feed.earlierEnd = c.feed.head
+		ac.touchFeed(c.feed)
 	}
 }

@@ -72,18 +72,18 @@ func (ac *applyContext) deleteUploads(s *publishStream) {
 }
 
 // recordTail records parts as the tail of the topic's last message.
-func (ac *applyContext) recordTail(topic *topic, parts partsRef) {
-	topic.tails = append(topic.tails, partsEntry{topic.head.Seq, parts})
-	ac.setProto(parts.record(), keyTail, topic.id, topic.head.Seq)
+func (ac *applyContext) recordTail(feed *feed, parts partsRef) {
+	feed.tails = append(feed.tails, partsEntry{feed.head.Seq, parts})
+	ac.setProto(parts.record(), keyTail, feed.id, feed.head.Seq)
 }
 
 // deleteTails releases the tails of the topic's messages in the inclusive range.
-func (ac *applyContext) deleteTails(topic *topic, from, through uint64) {
-	first, _ := topic.tails.find(from)
+func (ac *applyContext) deleteTails(feed *feed, from, through uint64) {
+	first, _ := feed.tails.find(from)
 	end := first
-	for ; end < len(topic.tails) && topic.tails[end].number <= through; end++ {
-		ac.releaseParts(topic.tails[end].id)
-		ac.delete(keyTail, topic.id, topic.tails[end].number)
+	for ; end < len(feed.tails) && feed.tails[end].number <= through; end++ {
+		ac.releaseParts(feed.tails[end].id)
+		ac.delete(keyTail, feed.id, feed.tails[end].number)
 	}
-	topic.tails = slices.Delete(topic.tails, first, end)
+	feed.tails = slices.Delete(feed.tails, first, end)
 }

@@ -133,33 +133,33 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 // tail, and shared reports that other topics store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	record := messageRecord{expiry: p.Expiry, delay: p.Delay, group: p.Group, priority: p.Priority, valueKey: p.ValueKey, tail: parts, shared: shared}
-	ac.appendMessage(k.topic, record, p.Address, payload)
+	ac.appendMessage(k.feed, record, p.Address, payload)
 	if p.Key != nil {
-		ac.recordDedupKey(k.topic, p.Key, k.page)
+		ac.recordDedupKey(k.feed, p.Key, k.page)
 	}
 }
 
 // appendMessage gives a record its time, address and totals, and stores it at the shard's last seq.
-func (ac *applyContext) appendMessage(topic *topic, record messageRecord, address string, payload storage.Pointer) {
+func (ac *applyContext) appendMessage(feed *feed, record messageRecord, address string, payload storage.Pointer) {
 	m := ac.m
 	record.time = m.time
-	if topic.pattern {
+	if feed.pattern {
 		record.address = address
 	}
 	size := Size(int(payload.Length) + int(record.tail.size)).WithAddress(record.address)
-	record.after = topic.head.Totals.Add(size)
-	topic.head = Position{Seq: m.last.seq, Totals: record.after}
+	record.after = feed.head.Totals.Add(size)
+	feed.head = Position{Seq: m.last.seq, Totals: record.after}
 	ac.value = record.append(ac.value[:0])
-	ac.setReference(payload, ac.value, keyMessage, topic.id, topic.head.Seq)
+	ac.setReference(payload, ac.value, keyMessage, feed.id, feed.head.Seq)
 	if record.tail.id != 0 {
-		ac.recordTail(topic, record.tail)
+		ac.recordTail(feed, record.tail)
 	}
-	ac.stored = append(ac.stored, storedMessage{topic: topic, at: topic.head})
-	if topic.stored().Messages == 1 {
-		m.updateNonEmpty(topic)
+	ac.stored = append(ac.stored, storedMessage{feed: feed, at: feed.head})
+	if feed.stored().Messages == 1 {
+		m.updateNonEmpty(feed)
 	}
-	m.changes.record(topic)
-	m.Expiries.messageStored(topic, record.expiry)
+	m.changes.record(feed)
+	m.Expiries.messageStored(feed, record.expiry)
 }
 
 // touchStream marks a stream as dirty, and records that its router is alive.

@@ -5,69 +5,69 @@ import "slices"
 // trim deletes the messages in a range that no cursor needs. At the front of the topic it advances the trimmed
 // position. Elsewhere it leaves a hole, which preserves the totals of the deleted messages.
 func (ac *applyContext) trim(i int, x *Trim) {
-	topic := ac.m.topicsByID[x.Topic]
-	if topic == nil {
+	feed := ac.m.feedsByID[x.Feed]
+	if feed == nil {
 		return
 	}
-	r, ok := topic.clamp(x.Range)
+	r, ok := feed.clamp(x.Range)
 	if ok {
-		ac.pieces, ok = topic.unneeded(r, ac.pieces[:0], &ac.spare)
+		ac.pieces, ok = feed.unneeded(r, ac.pieces[:0], &ac.spare)
 	}
 	if !ok {
-		ac.fault("Trim", i, 0, "range totals are inconsistent with the topic")
+		ac.fault("Trim", i, 0, "range totals are inconsistent with the feed")
 		return
 	}
 	for _, piece := range ac.pieces {
 		// Skip the messages that an earlier Trim has deleted, so that their totals count once.
-		ac.spare, ok = topic.holes.subtract(piece, ac.spare[:0])
+		ac.spare, ok = feed.holes.subtract(piece, ac.spare[:0])
 		if !ok {
-			ac.fault("Trim", i, 0, "range totals are inconsistent with the topic's holes")
+			ac.fault("Trim", i, 0, "range totals are inconsistent with the feed's holes")
 			continue
 		}
 		for _, r := range ac.spare {
-			ac.deleteMessages(topic, r)
-			ac.noteDeleted(topic, r)
+			ac.deleteMessages(feed, r)
+			ac.noteDeleted(feed, r)
 		}
 	}
 }
 
-func (ac *applyContext) deleteMessages(topic *topic, r Range) {
-	ac.deleteReferences(keyMessage, topic.id, r.From, r.Through)
-	if f := topic.fork; f != nil && r.From <= f.through {
+func (ac *applyContext) deleteMessages(feed *feed, r Range) {
+	ac.deleteReferences(keyMessage, feed.id, r.From, r.Through)
+	if f := feed.fork; f != nil && r.From <= f.through {
 		ac.deleteReferences(keyMessage, f.id, r.From, r.Through)
 	}
-	ac.deleteTails(topic, r.From, r.Through)
+	ac.deleteTails(feed, r.From, r.Through)
 	ac.result.Trimmed = ac.result.Trimmed.Add(r.Totals())
-	if r.Before.Messages != topic.trimmed.Totals.Messages {
+	if r.Before.Messages != feed.trimmed.Totals.Messages {
 		// A stored message precedes r, so the trimmed position cannot move.
-		ac.holesOf(topic).add(r)
+		ac.holesOf(feed).add(r)
 		return
 	}
 	// If r reaches the first hole, the trimmed position moves past that too.
-	topic.trimmed = ac.holesOf(topic).absorb(r.end())
-	ac.touchTopic(topic)
+	feed.trimmed = ac.holesOf(feed).absorb(r.end())
+	ac.touchFeed(feed)
 }
 
-// touchTopic marks the topic's record as dirty.
-func (ac *applyContext) touchTopic(topic *topic) {
-	if !topic.dirty {
-		topic.dirty = true
-		ac.topics = append(ac.topics, topic)
+// touchFeed marks the topic's record as dirty.
+func (ac *applyContext) touchFeed(feed *feed) {
+	if !feed.dirty {
+		feed.dirty = true
+		ac.feeds = append(ac.feeds, feed)
 	}
 }
 
-func (ac *applyContext) writeTopic(topic *topic) {
-	topic.dirty = false
-	if ac.m.topicsByID[topic.id] != topic {
+func (ac *applyContext) writeFeed(feed *feed) {
+	feed.dirty = false
+	if ac.m.feedsByID[feed.id] != feed {
 		return // deleted by this command
 	}
-	ac.m.updateNonEmpty(topic)
-	ac.setProto(topic.record(), keyTopic, topic.id)
+	ac.m.updateNonEmpty(feed)
+	ac.setProto(feed.record(), keyFeed, feed.id)
 }
 
 // clamp intersects r with the range between the topic's trimmed position and its head. An empty result has Through <
 // From. It returns false if r's totals are inconsistent with the topic.
-func (t *topic) clamp(r Range) (Range, bool) {
+func (t *feed) clamp(r Range) (Range, bool) {
 	empty := Range{From: 1}
 	if r.After == r.Before {
 		return empty, true
@@ -92,7 +92,7 @@ func (t *topic) clamp(r Range) (Range, bool) {
 
 // unneeded appends to buf, in order, the parts of a clamped range that every cursor has settled. It does not iterate
 // over the cursors if r ends at or below the lowest floor. It returns false if r's totals are inconsistent.
-func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
+func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	if r.Through < r.From {
 		return buf, true
 	}

@@ -72,11 +72,11 @@ func (c *Cursor) AwaitsResume() bool {
 }
 
 // AverageMessage returns the average size of a topic's messages. A backlog is full if it has no room for that.
-func (t *Topic) AverageMessage() Totals {
+func (t *Feed) AverageMessage() Totals {
 	return Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
 }
 
 // FullSubscriptions returns the subscriptions of a topic that are full if all of their messages count.
-func (m *Machine) FullSubscriptions(t *Topic) []uint64 {
+func (m *Machine) FullSubscriptions(t *Feed) []uint64 {
 	return m.Overflowing(t.ID, t.Head.Totals.Add(t.AverageMessage()))
 }

@@ -8,27 +8,27 @@ import "container/list"
 // log or the annotations of one of its cursors. The list holds no state for its readers, so none of them can miss a change,
 // however rarely it reads. It is not replicated, and never affects the outcome of Apply.
 type changeList struct {
-	topics list.List // of *topic, the latest change first
-	count  uint64    // numbers the changes; Restore does not reset it
+	feeds list.List // of *topic, the latest change first
+	count uint64    // numbers the changes; Restore does not reset it
 }
 
-// topicChange is a topic's place in the changeList.
-type topicChange struct {
+// feedChange is a topic's place in the changeList.
+type feedChange struct {
 	element *list.Element
 	number  uint64
 }
 
-func (l *changeList) add(t *topic) {
-	t.change.element = l.topics.PushFront(t)
+func (l *changeList) add(t *feed) {
+	t.change.element = l.feeds.PushFront(t)
 	l.record(t)
 }
 
-func (l *changeList) remove(t *topic) { l.topics.Remove(t.change.element) }
+func (l *changeList) remove(t *feed) { l.feeds.Remove(t.change.element) }
 
-func (l *changeList) record(t *topic) {
+func (l *changeList) record(t *feed) {
 	l.count++
 	t.change.number = l.count
-	l.topics.MoveToFront(t.change.element)
+	l.feeds.MoveToFront(t.change.element)
 }
 
 // ChangeReader is the position of one caller of Machine.Changed. To the zero value, all subscriptions have changed.
@@ -39,8 +39,8 @@ type ChangeReader struct{ seen uint64 }
 func (m *Machine) Changed(r *ChangeReader) (subs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	for e := m.changes.topics.Front(); e != nil; e = e.Next() {
-		t := e.Value.(*topic)
+	for e := m.changes.feeds.Front(); e != nil; e = e.Next() {
+		t := e.Value.(*feed)
 		if t.change.number <= r.seen {
 			break
 		}

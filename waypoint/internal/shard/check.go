@@ -20,12 +20,12 @@ func (m *Machine) Check() error {
 // transactions, and finally compares those counts with partRefs.
 func (m *Machine) check() error {
 	ids := map[uint64]int{} // references to each parts ID
-	for _, t := range m.topics {
+	for _, t := range m.feeds {
 		if err := errors.Join(t.check(m.last), t.tails.check(ids, m.partRefs, m.last)); err != nil {
-			return fmt.Errorf("%w: topic %d: %w", storage.ErrCorrupt, t.id, err)
+			return fmt.Errorf("%w: feed %d: %w", storage.ErrCorrupt, t.id, err)
 		}
-		if isListed := m.nonEmptyTopics.get(t.id) != nil; isListed != (t.stored().Messages > 0) {
-			return fmt.Errorf("%w: the list of non-empty topics is wrong about topic %d", storage.ErrCorrupt, t.id)
+		if isListed := m.nonEmptyFeeds.get(t.id) != nil; isListed != (t.stored().Messages > 0) {
+			return fmt.Errorf("%w: the list of non-empty feeds is wrong about feed %d", storage.ErrCorrupt, t.id)
 		}
 	}
 	for _, c := range m.cursors {
@@ -58,11 +58,11 @@ func (m *Machine) check() error {
 	return nil
 }
 
-func (t *topic) check(last counters) error {
+func (t *feed) check(last counters) error {
 	switch {
 	case len(t.cursors) == 0:
 		return fmt.Errorf("no cursors")
-	case t.id > last.topic || t.head.Seq > last.seq:
+	case t.id > last.feed || t.head.Seq > last.seq:
 		return fmt.Errorf("ID %d or head %d exceeds the shard's counters", t.id, t.head.Seq)
 	case !t.head.follows(t.trimmed):
 		return fmt.Errorf("head %v precedes the trimmed position %v", t.head, t.trimmed)
@@ -107,9 +107,9 @@ func (s *spans) check(begin, end Position) error {
 func (c *cursor) check() error {
 	// For a suspended cursor, this is the position of the suspension instead of the topic's head.
 	head := c.end()
-	settled := c.acked
-	if !c.topic.head.follows(head) || (c.suspension.cause != 0 && c.lostSince == 0) {
-		return fmt.Errorf("invalid suspension at %v: first loss at time %d, topic head %v", head, c.lostSince, c.topic.head)
+	settled := c.acknowledged
+	if !c.feed.head.follows(head) || (c.suspension.cause != 0 && c.limitDropsSince == 0) {
+		return fmt.Errorf("invalid suspension at %v: first loss at time %d, feed head %v", head, c.limitDropsSince, c.feed.head)
 	}
 	for _, t := range c.dropped {
 		settled = settled.Add(t)
@@ -170,14 +170,14 @@ func (s *publishStream) check(last counters) error {
 func (d *DedupIndex) check() error {
 	bytes, pages := int64(0), 0
 	checked := map[*keySet]bool{}
-	for _, t := range d.m.topics {
+	for _, t := range d.m.feeds {
 		if checked[t.keys] {
 			continue
 		}
 		checked[t.keys] = true
 		for id, p := range t.keys.producers {
 			if p.id != id || len(p.pages) == 0 {
-				return fmt.Errorf("producer %x of topic %d has %d pages and ID %x", id, t.id, len(p.pages), p.id)
+				return fmt.Errorf("producer %x of feed %d has %d pages and ID %x", id, t.id, len(p.pages), p.id)
 			}
 			for i, page := range p.pages {
 				known := d.pages[page.number] == page && page.number <= d.m.last.dedupPage

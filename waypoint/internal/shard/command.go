@@ -211,7 +211,7 @@ type FailDelivery struct {
 
 // Trim deletes the messages in a range that no cursor needs. Messages that a cursor still needs remain.
 type Trim struct {
-	Topic uint64 // topic ID
+	Feed  uint64 // topic ID
 	Range Range
 }
 
@@ -220,7 +220,7 @@ type Decision uint8
 
 // The values are part of the command format.
 const (
-	// DecisionStore stores the message in the address's unfiltered topic and in FilteredTopics, if they still exist.
+	// DecisionStore stores the message in the address's unfiltered topic and in FilteredFeeds, if they still exist.
 	DecisionStore Decision = 0
 	// DecisionNoSubscribers consumes the publish number and stores nothing.
 	DecisionNoSubscribers Decision = 1
@@ -230,7 +230,7 @@ const (
 	DecisionVoid Decision = 3
 	// DecisionDuplicate accepts the publish without storing it. It acts as DecisionVoid if Apply does not find the key.
 	DecisionDuplicate Decision = 4
-	// DecisionStoreSelected stores the message in FilteredTopics only.
+	// DecisionStoreSelected stores the message in FilteredFeeds only.
 	DecisionStoreSelected Decision = 5
 	// DecisionTransaction applies StreamPublish.Transaction; see transactions.go.
 	DecisionTransaction Decision = 6
@@ -268,8 +268,8 @@ type StreamPublish struct {
 	// Origin is set for a message that another cluster forwards.
 	Origin *Origin
 
-	// FilteredTopics lists the other topics that store the message, in order of ID. See Machine.FilteredTopics.
-	FilteredTopics []FilteredTopic
+	// FilteredFeeds lists the other topics that store the message, in order of ID. See Machine.FilteredFeeds.
+	FilteredFeeds []FilteredFeed
 }
 
 // Size returns what the message adds to the totals of a topic that stores it, apart from Totals.WithAddress.
@@ -278,10 +278,10 @@ func (p *StreamPublish) Size() Totals { return Size(len(p.Payload) + int(p.TailS
 // refusal returns p.Refusal, or an empty refusal if that is nil.
 func (p *StreamPublish) refusal() *pb.Refusal { return cmp.Or(p.Refusal, &pb.Refusal{}) }
 
-// FilteredTopic names a topic whose selector or pattern matches a publish.
-type FilteredTopic struct {
-	Topic uint64
-	Page  DedupWindow // like DedupKey.Page, for this topic
+// FilteredFeed names a topic whose selector or pattern matches a publish.
+type FilteredFeed struct {
+	Feed uint64
+	Page DedupWindow // like DedupKey.Page, for this topic
 }
 
 // DedupKey identifies a message among those of its producer.

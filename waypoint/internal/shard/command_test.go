@@ -56,7 +56,7 @@ func fullCommand() Command {
 			{Sub: 1, Cause: model.CauseOperator, Ranges: ranges[1:]}},
 		AckGap:             []*AckGap{{Sub: 1, Version: 2}},
 		RaiseHighWaterMark: []*RaiseHighWaterMark{{Sub: 1, HighWaterMark: 2}},
-		Trim:               []Trim{{Topic: 1, Range: ranges[0]}},
+		Trim:               []Trim{{Feed: 1, Range: ranges[0]}},
 		AbortUpload:        []UploadID{{Stream: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
 		DeleteDedupPage:    []uint64{1, math.MaxUint64},
 		DeleteSource:       []uint64{3},
@@ -70,7 +70,7 @@ func fullCommand() Command {
 		Rename:       []*Rename{{Sub: 1, Name: []byte("n")}, {}},
 		ResumeCursor: []uint64{1, math.MaxUint64},
 		Seek:         []Seek{{Sub: 1, ID: 2, To: Position{Seq: 3, Totals: totals(4, 500)}, Delivered: 6, Adjusted: true, GapCause: 3}, {}},
-		Prepend: []*Prepend{{Topic: 1, Sources: []*pb.ShardPrepend_Source{{Topic: 2, Floor: 1}}, After: 3, Through: 9, Messages: []*pb.ShardPrepend_Message{
+		Prepend: []*Prepend{{Feed: 1, Sources: []*pb.ShardPrepend_Source{{Feed: 2, Floor: 1}}, After: 3, Through: 9, Messages: []*pb.ShardPrepend_Message{
 			{Seq: 4, Time: 5, Ttl: 6, Until: 7, Address: []byte("a"), Pointer: []byte{1, 2, 3, 4, 5, 6, 7}},
 		}}},
 		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
@@ -98,8 +98,8 @@ func fullCommand() Command {
 	c.Publish[5].Key = &DedupKey{Producer: model.Digest{1}, ID: model.Digest{15: 2}, Page: DedupWindow{Millis: 3, Messages: math.MaxUint64}}
 	c.Publish[19].Key = &DedupKey{}
 	c.Publish[6].Decision = DecisionStoreSelected
-	c.Publish[6].FilteredTopics = []FilteredTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}
-	c.Publish[19].FilteredTopics = []FilteredTopic{{}}
+	c.Publish[6].FilteredFeeds = []FilteredFeed{{Feed: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Feed: math.MaxUint64}}
+	c.Publish[19].FilteredFeeds = []FilteredFeed{{}}
 	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse,
 		Refusal: refusal, Address: "x"},
 		StreamPublish{Decision: DecisionNoSubscribers}, StreamPublish{Decision: DecisionVoid})
@@ -259,19 +259,19 @@ func TestDecodeRejectsMalformedCommands(t *testing.T) {
 		t.Fatalf("valid publish: %v", err)
 	}
 	cases := map[string][]byte{
-		"no min_version":     rawCommand(&pb.ShardCommand{}),
-		"invalid header":     {1, 0xff},
-		"trailing byte":      rawPublish(DecisionStore, 0, 0, 0),
-		"huge count":         rawCommand(&pb.ShardCommand{MinVersion: 1, AckCount: math.MaxUint32}, 1, 0),
-		"huge range count":   rawCommand(&pb.ShardCommand{MinVersion: 1, AckCount: 1}, 1, 0xff, 0xff, 0xff, 0xff, 0x7f, 1),
-		"undefined address":  rawCommand(&pb.ShardCommand{MinVersion: 1, PublishCount: 1}, 1, 1, 0, 0, 0, 0),
-		"invalid limits":     rawCommand(&pb.ShardCommand{MinVersion: 1, SetLimits: []*pb.ShardSetLimits{{Limits: []byte{0xff}}}}),
-		"extra refusal":      rawCommand(&pb.ShardCommand{MinVersion: 1, Refusals: []*pb.Refusal{{}}}),
-		"missing refusal":    rawPublish(DecisionRefuse, 0),
-		"zero expiry":        rawPublish(DecisionStore, publishExpiry, 0, 0, 0),
-		"zero upload":        rawPublish(DecisionStore, publishUpload, 0, 0, 0),
-		"short key":          rawPublish(DecisionStore, publishKey, 1, 1, 1),
-		"no selector topics": rawPublish(DecisionStore, publishFilteredTopics, 0, 0),
+		"no min_version":    rawCommand(&pb.ShardCommand{}),
+		"invalid header":    {1, 0xff},
+		"trailing byte":     rawPublish(DecisionStore, 0, 0, 0),
+		"huge count":        rawCommand(&pb.ShardCommand{MinVersion: 1, AckCount: math.MaxUint32}, 1, 0),
+		"huge range count":  rawCommand(&pb.ShardCommand{MinVersion: 1, AckCount: 1}, 1, 0xff, 0xff, 0xff, 0xff, 0x7f, 1),
+		"undefined address": rawCommand(&pb.ShardCommand{MinVersion: 1, PublishCount: 1}, 1, 1, 0, 0, 0, 0),
+		"invalid limits":    rawCommand(&pb.ShardCommand{MinVersion: 1, SetLimits: []*pb.ShardSetLimits{{Limits: []byte{0xff}}}}),
+		"extra refusal":     rawCommand(&pb.ShardCommand{MinVersion: 1, Refusals: []*pb.Refusal{{}}}),
+		"missing refusal":   rawPublish(DecisionRefuse, 0),
+		"zero expiry":       rawPublish(DecisionStore, publishExpiry, 0, 0, 0),
+		"zero upload":       rawPublish(DecisionStore, publishUpload, 0, 0, 0),
+		"short key":         rawPublish(DecisionStore, publishKey, 1, 1, 1),
+		"no selector feeds": rawPublish(DecisionStore, publishFilteredFeeds, 0, 0),
 	}
 	full := fullCommand()
 	data := full.Encode(nil)

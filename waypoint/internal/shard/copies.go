@@ -8,20 +8,20 @@ package shard
 //
 // A range is forgotten once no seek can reach it. A stored message precedes each of the others, which bounds their number.
 
-func (ac *applyContext) copiesOf(t *topic) spanWriter {
+func (ac *applyContext) copiesOf(t *feed) spanWriter {
 	return spanWriter{&t.copies, ac, keyCopies, t.id}
 }
 
 // contiguousAfter returns the seq after which the topic stores every message, apart from copies.
-func (t *topic) contiguousAfter() uint64 { return max(t.trimmed.Seq, t.brokenThrough) }
+func (t *feed) contiguousAfter() uint64 { return max(t.trimmed.Seq, t.brokenThrough) }
 
 // noteDeleted updates contiguousAfter and the copies after the messages in r have been deleted.
-func (ac *applyContext) noteDeleted(t *topic, r Range) {
+func (ac *applyContext) noteDeleted(t *feed, r Range) {
 	copies, ok := t.copies.next(r.From)
 	onlyCopies := ok && r.Before.Covers(copies.Before) && copies.After.Covers(r.After)
 	if !onlyCopies && r.Through > t.brokenThrough {
 		t.brokenThrough = r.Through
-		ac.touchTopic(t)
+		ac.touchFeed(t)
 	}
 	if t.brokenThrough <= t.trimmed.Seq {
 		t.brokenThrough = 0 // a Prepend may move the trimmed position back
@@ -43,7 +43,7 @@ func (ac *applyContext) noteDeleted(t *topic, r Range) {
 // settledCopies returns the copies after a position that c has settled and does not keep. It returns false if the position is
 // inconsistent with them.
 func (c *cursor) settledCopies(after Position) (list []Range, ok bool) {
-	t := c.topic
+	t := c.feed
 	var settled []Range
 	for r, found := t.copies.next(after.Seq + 1); found; r, found = t.copies.atOrAfter(r.From + 1) {
 		part := r.intersect(between(after, t.head))
@@ -53,19 +53,19 @@ func (c *cursor) settledCopies(after Position) (list []Range, ok bool) {
 		}
 	}
 	for _, r := range settled {
-		list = c.appendUnkept(r, list)
+		list = c.appendUnrecoverable(r, list)
 	}
 	return list, true
 }
 
-// appendUnkept appends the parts of r that are in none of c's kept runs to buf, in order.
-func (c *cursor) appendUnkept(r Range, buf []Range) []Range {
+// appendUnrecoverable appends the parts of r that are in none of c's kept runs to buf, in order.
+func (c *cursor) appendUnrecoverable(r Range, buf []Range) []Range {
 	for c.drops != nil {
-		run, ok := c.nextRecoverable(r.From)
-		if !ok || run.From > r.Through {
+		extent, ok := c.nextRecoverable(r.From)
+		if !ok || extent.From > r.Through {
 			break
 		}
-		recoverable := run.intersect(r)
+		recoverable := extent.intersect(r)
 		buf = appendPiece(buf, between(r.begin(), recoverable.begin()))
 		if recoverable.Through == r.Through {
 			return buf
@@ -84,11 +84,11 @@ func (m *Machine) BacklogAfter(sub uint64, to Position) Totals {
 		return Totals{}
 	}
 	copies, _ := c.settledCopies(to)
-	return c.topic.head.Totals.Sub(to.Totals).Sub(sumOf(copies))
+	return c.feed.head.Totals.Sub(to.Totals).Sub(sumOf(copies))
 }
 
 // firstCopies narrows r to its first copies. If it has none, the result is an empty range where the next ones begin.
-func (t *topic) firstCopies(r Range) Range {
+func (t *feed) firstCopies(r Range) Range {
 	switch copies, ok := t.copies.next(r.From); {
 	case !ok:
 		return between(t.head, t.head)

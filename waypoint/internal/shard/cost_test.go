@@ -105,7 +105,7 @@ func heapStats() (live, allocated int64) {
 
 // With 100,000 ranges, holes and failed messages, a small command or read copies and writes only what it touches.
 func TestCostIsIndependentOfRanges(t *testing.T) {
-	const kept = 100_000
+	const numRanges = 100_000
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
@@ -119,16 +119,16 @@ func TestCostIsIndependentOfRanges(t *testing.T) {
 	}
 	message := func(seq uint64) Range { return SingleRange(seq, totals(seq, seq*Overhead), 0) }
 	settle := func(seq uint64) Command {
-		return Command{Ack: []Ack{{Sub: 1, Ranges: []Range{message(seq)}}}, Trim: []Trim{{Topic: 1, Range: message(seq)}}}
+		return Command{Ack: []Ack{{Sub: 1, Ranges: []Range{message(seq)}}}, Trim: []Trim{{Feed: 1, Range: message(seq)}}}
 	}
 	before, _ := heapStats()
-	for first := uint64(1); first < 2*kept; first += 1000 {
+	for first := uint64(1); first < 2*numRanges; first += 1000 {
 		apply(publishes(stream, first, 1000, 0, "a"))
 		c := Command{Ack: []Ack{{Sub: 1}}}
 		for seq := first; seq < first+1000; seq += 2 {
 			c.FailDelivery = append(c.FailDelivery, FailDelivery{Sub: 1, Seq: seq, Count: 1, Failures: 1})
 			c.Ack[0].Ranges = append(c.Ack[0].Ranges, message(seq+1))
-			c.Trim = append(c.Trim, Trim{Topic: 1, Range: message(seq + 1)})
+			c.Trim = append(c.Trim, Trim{Feed: 1, Range: message(seq + 1)})
 		}
 		apply(c)
 	}
@@ -136,7 +136,7 @@ func TestCostIsIndependentOfRanges(t *testing.T) {
 	if got := r.AllTrackedBytes(); got < (live-before)*2/3 || got > (live-before)*3/2 {
 		t.Errorf("AllTrackedBytes() = %d, but the heap grew by %d", got, live-before)
 	}
-	if got, want := r.TrackedBytes(1), int64(kept*(spanBytes+failedBytes)); got != want {
+	if got, want := r.TrackedBytes(1), int64(numRanges*(spanBytes+failedBytes)); got != want {
 		t.Errorf("TrackedBytes() = %d, want %d", got, want)
 	}
 
@@ -156,8 +156,8 @@ func TestCostIsIndependentOfRanges(t *testing.T) {
 	if _, total := heapStats(); (total-allocated)/rounds > 64<<10 {
 		t.Errorf("settling one message and starting a read allocated %d bytes", (total-allocated)/rounds)
 	}
-	sweep := Sweep{Topic: 1, Through: 2 * kept}
-	if found, steps := r.Unneeded(&sweep, 3*kept, nil); len(found) > 0 || !sweep.Done {
+	sweep := Sweep{Feed: 1, Through: 2 * numRanges}
+	if found, steps := r.Unneeded(&sweep, 3*numRanges, nil); len(found) > 0 || !sweep.Done {
 		t.Errorf("a sweep found %d ranges in %d steps (done: %v), want none in two steps per hole", len(found), steps, sweep.Done)
 	}
 	if err := r.Check(); err != nil {
@@ -195,7 +195,7 @@ func benchmarkPublishes(b *testing.B, r *replica, stream uint64) {
 		b.StartTimer()
 		r.index++
 		r.apply(&to, Entry{Index: r.index, Time: r.now, Data: data})
-		if t := r.Overflowing(r.topicID("a"), r.topics[Unfiltered("a")].head.Totals); len(t) != 0 {
+		if t := r.Overflowing(r.feedID("a"), r.feeds[Unfiltered("a")].head.Totals); len(t) != 0 {
 			b.Fatal("a limit was exceeded")
 		}
 	}
@@ -278,12 +278,12 @@ func BenchmarkRestore(b *testing.B) {
 // Each round stores 1,000 messages, keeps every tenth, trims the others and starts a read. With several topics, the seqs
 // of each have gaps.
 func BenchmarkTrimInterleaved(b *testing.B) {
-	for _, topics := range []int{1, 10} {
-		b.Run(fmt.Sprintf("topics=%d", topics), func(b *testing.B) {
+	for _, feeds := range []int{1, 10} {
+		b.Run(fmt.Sprintf("topics=%d", feeds), func(b *testing.B) {
 			r := newReplica(b, openStoreWith(b, storage.Config{Dir: b.TempDir()}), 1)
 			stream := r.openStream()
 			var addresses []string
-			for i := range topics {
+			for i := range feeds {
 				addresses = append(addresses, fmt.Sprint("a", i))
 				r.createCursor(uint64(i+1), addresses[i], model.Limits{})
 			}
@@ -300,14 +300,14 @@ func BenchmarkTrimInterleaved(b *testing.B) {
 				stored := commit(publishes(stream, next, 1000, 0, addresses...)).Publish
 				var c Command
 				for i := range stored {
-					if i/topics%10 != 1 {
+					if i/feeds%10 != 1 {
 						continue
 					}
-					first, last := stored[i].At, stored[i+8*topics].At
+					first, last := stored[i].At, stored[i+8*feeds].At
 					x := over(SingleRange(first.Seq, first.Totals, 0), SingleRange(last.Seq, last.Totals, 0))
-					id := uint64(i%topics + 1)
+					id := uint64(i%feeds + 1)
 					c.Ack = append(c.Ack, Ack{Sub: id, Ranges: []Range{x}})
-					c.Trim = append(c.Trim, Trim{Topic: id, Range: x})
+					c.Trim = append(c.Trim, Trim{Feed: id, Range: x})
 				}
 				commit(c)
 				if _, _, err := r.Oldest(1); err != nil {

@@ -7,7 +7,7 @@ import "github.com/posthouse/posthouse/router/common/model"
 // cursor, the position at which it was suspended.
 type cursor struct {
 	sub        uint64
-	topic      *topic
+	feed       *feed
 	owner      string
 	payer      string // its owner, or the user who has auto-created a queue; not stored
 	boundQueue string // see Cursor.BoundQueue; not stored
@@ -26,12 +26,12 @@ type cursor struct {
 	ranges          spans
 	settledTotals   Totals // start + acked + dropped
 	suspension      suspension
-	lostSince       int64 // time of the first loss to a limit; 0 if none
+	limitDropsSince int64 // time of the first loss to a limit; 0 if none
 	failed          failedMessages
 	annotationBytes uint64 // the sum over failed
 	gap             gap
 	drops           *DropLog   // nil until its first drop or suspension
-	limitDropAt     int64      // see LimitDrop.At; derived from drops, and not stored
+	limitDropAt     int64      // see LimitDropTime.At; derived from drops, and not stored
 	lastLimitDrop   timedCause // see Machine.LastLimitDrop; derived like limitDropAt
 	unknownGap      unknownGap
 	status          SubscriptionStatus
@@ -94,7 +94,7 @@ func (c *cursor) settled(seq uint64) bool {
 
 // subtract appends the unsettled parts of r to buf, in order. It returns false if r's totals are inconsistent.
 func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
-	head := c.topic.head
+	head := c.feed.head
 	if r.After == r.Before {
 		return buf, true
 	}
@@ -127,12 +127,12 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 func (c *cursor) count(r Range, cause model.Cause, index uint64) {
 	t := r.Totals()
 	if cause == 0 {
-		c.acked = c.acked.Add(t)
+		c.acknowledged = c.acknowledged.Add(t)
 	} else {
 		c.dropped[cause] = c.dropped[cause].Add(t)
 		// A history has no subscriber that would acknowledge a gap.
 		if cause.Reported() && !c.isHistory() {
-			c.gap.add(index, c.topic.id, r, cause)
+			c.gap.add(index, c.feed.id, r, cause)
 			c.dirty |= dirtyGap
 		}
 	}

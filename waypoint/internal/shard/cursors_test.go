@@ -21,7 +21,7 @@ func TestInOrderAckWritesOneRecord(t *testing.T) {
 		t.Errorf("wrote %v, want two progress records", r.written.writes)
 	}
 	c := r.cursor(1)
-	if c.Floor.Seq != m[1].Through || c.Backlog != totals(2, 70+2*Overhead) || c.Acked != totals(2, 30+2*Overhead) {
+	if c.Floor.Seq != m[1].Through || c.Backlog != totals(2, 70+2*Overhead) || c.Acknowledged != totals(2, 30+2*Overhead) {
 		t.Errorf("cursor %+v", c)
 	}
 	if c := r.cursor(2); c.Floor.Seq != m[3].Through || c.Backlog != totals(0, 0) {
@@ -65,8 +65,8 @@ func TestOutOfOrderAcksMerge(t *testing.T) {
 		}
 		r.checkRestore()
 	}
-	if c := r.cursor(1); c.Acked.Messages != 6 {
-		t.Errorf("acked %v, want 6 messages", c.Acked)
+	if c := r.cursor(1); c.Acknowledged.Messages != 6 {
+		t.Errorf("acked %v, want 6 messages", c.Acknowledged)
 	}
 }
 
@@ -79,13 +79,13 @@ func TestOverlappingAcksAndDropsCountEachMessageOnce(t *testing.T) {
 	// A drop skips messages that are already acknowledged.
 	r.mustApply(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[2], m[4])}}}})
 	c := r.cursor(1)
-	if c.Acked.Messages != 1 || c.ByCause[model.CauseMaxMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 1 {
+	if c.Acknowledged.Messages != 1 || c.Causes[model.CauseMaxMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 1 {
 		t.Fatalf("cursor %+v", c)
 	}
 	// An acknowledgement skips messages that are already dropped.
 	r.ack(1, m[2], over(m[1], m[5]))
 	c = r.cursor(1)
-	if c.Acked.Messages != 3 || c.Dropped.Messages != 2 || c.Backlog.Messages != 3 {
+	if c.Acknowledged.Messages != 3 || c.Dropped.Messages != 2 || c.Backlog.Messages != 3 {
 		t.Fatalf("cursor %+v", c)
 	}
 	// The floor moves over acknowledged and dropped messages alike.
@@ -98,7 +98,7 @@ func TestOverlappingAcksAndDropsCountEachMessageOnce(t *testing.T) {
 	before := c.Gap
 	r.mustApply(Command{Rejected: []Ack{{Sub: 1, Ranges: m[6:7]}}})
 	c = r.cursor(1)
-	if c.ByCause[model.CauseRejected].Messages != 1 || c.Gap.Messages != before.Messages || c.Gap.Messages != 2 {
+	if c.Causes[model.CauseRejected].Messages != 1 || c.Gap.Messages != before.Messages || c.Gap.Messages != 2 {
 		t.Fatalf("cursor %+v", c)
 	}
 	r.checkRestore()
@@ -226,7 +226,7 @@ func TestRecordsKeepDelayAndGroup(t *testing.T) {
 	p := StreamPublish{Stream: r.openStream(), Number: 1, Address: "a", Payload: []byte("x"), Delay: Delay{Until: 5}, Group: 1 << 63}
 	p.Priority, p.ValueKey = MinPriority, model.Digest{15: 1}
 	seq := r.mustApply(Command{Publish: []StreamPublish{p}}).Publish[0].At.Seq
-	m := r.message(r.topicID("a"), seq)
+	m := r.message(r.feedID("a"), seq)
 	if m.Delay != p.Delay || m.Group != p.Group {
 		t.Errorf("got delay %+v and group %d, want %+v and %d", m.Delay, m.Group, p.Delay, p.Group)
 	}
@@ -367,7 +367,7 @@ func TestCursorIsCreatedOnceAndDeletedWithoutATrace(t *testing.T) {
 	before := r.dump()
 	first := r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 3}}}}).Created[0]
 	start := r.cursor(7).Start
-	if first.Refused || r.cursor(7).Topic == 0 {
+	if first.Refused || r.cursor(7).Feed == 0 {
 		t.Errorf("created %+v", first)
 	}
 	m := r.publish(stream, "a", 1, 1, 1, 1)
@@ -391,12 +391,12 @@ func TestCursorIsCreatedOnceAndDeletedWithoutATrace(t *testing.T) {
 	if _, ok := r.Cursor(7); ok {
 		t.Error("the cursor still exists")
 	}
-	if topic, ok := r.FindTopic(Unfiltered("a")); !ok || topic.Stored.Messages != 4 {
-		t.Errorf("topic %+v %v: another cursor is on it", topic, ok)
+	if feed, ok := r.FindFeed(Unfiltered("a")); !ok || feed.Stored.Messages != 4 {
+		t.Errorf("feed %+v %v: another cursor is on it", feed, ok)
 	}
 	r.mustApply(Command{DeleteCursor: []uint64{8}})
-	if _, ok := r.FindTopic(Unfiltered("a")); ok {
-		t.Error("the topic still exists")
+	if _, ok := r.FindFeed(Unfiltered("a")); ok {
+		t.Error("the feed still exists")
 	}
 	if status := r.do(Command{Publish: []StreamPublish{{Stream: stream, Number: 5,
 		Address: "a"}}}).Publish[0].Status; status != StatusNoSubscribers {
@@ -415,15 +415,15 @@ func TestCursorIsCreatedOnceAndDeletedWithoutATrace(t *testing.T) {
 	r.checkRestore()
 }
 
-func TestRecreatedTopicStartsEmpty(t *testing.T) {
+func TestRecreatedFeedStartsEmpty(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
 	r.publish(stream, "a", 1, 1)
-	first, _ := r.FindTopic(Unfiltered("a"))
+	first, _ := r.FindFeed(Unfiltered("a"))
 	r.mustApply(Command{DeleteCursor: []uint64{1}, CreateCursor: []CreateCursor{{Sub: 2, Address: "b"}}})
 	r.createCursor(3, "a", model.Limits{})
-	second, _ := r.FindTopic(Unfiltered("a"))
+	second, _ := r.FindFeed(Unfiltered("a"))
 	if first.ID == second.ID || second.Head.Totals != totals(0, 0) || second.Stored != totals(0, 0) {
 		t.Errorf("first %+v, second %+v", first, second)
 	}

@@ -128,7 +128,7 @@ func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 	})
 	c.Rejected = readSection(d, c.Rejected, h.RejectedCount, d.ack)
 	c.Drop = readSection(d, c.Drop, h.DropCount, d.drop)
-	c.Trim = readSection(d, c.Trim, h.TrimCount, func(x *Trim) { *x = Trim{Topic: d.Uint(), Range: d.oneRange()} })
+	c.Trim = readSection(d, c.Trim, h.TrimCount, func(x *Trim) { *x = Trim{Feed: d.Uint(), Range: d.oneRange()} })
 	c.Evict = readSection(d, c.Evict, h.EvictCount, d.drop)
 	c.Publish = readSection(d, c.Publish, h.PublishCount, func(p *StreamPublish) { d.publish(p, intern) })
 	c.Redeliver = readSection(d, c.Redeliver, h.RedeliverCount, d.redeliver)
@@ -269,13 +269,13 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 			p.Key.User = user
 		}
 	}
-	if flags&publishFilteredTopics != 0 {
+	if flags&publishFilteredFeeds != 0 {
 		// An entry has three varints, so it takes at least 3 bytes.
-		p.FilteredTopics = make([]FilteredTopic, d.Count(3))
-		for i := range p.FilteredTopics {
-			p.FilteredTopics[i] = FilteredTopic{Topic: d.Uint(), Page: d.window()}
+		p.FilteredFeeds = make([]FilteredFeed, d.Count(3))
+		for i := range p.FilteredFeeds {
+			p.FilteredFeeds[i] = FilteredFeed{Feed: d.Uint(), Page: d.window()}
 		}
-		d.Require(len(p.FilteredTopics) > 0)
+		d.Require(len(p.FilteredFeeds) > 0)
 	}
 	if flags&publishDelay != 0 {
 		p.Delay = d.delay()

@@ -58,14 +58,14 @@ func DedupBytes(messages uint64) int64 { return int64(messages) * dedupEntryByte
 // the shard for a large set, and the memory for the copy could evict other IDs.
 type keySet struct {
 	id        uint64                     // of the topic that created the set, which may have been deleted since
-	topics    int                        // how many topics use the set
+	feeds     int                        // how many topics use the set
 	producers map[model.Digest]*producer // allocated on first use
 }
 
 // shareKeys makes a new topic use an existing set instead of its own.
-func (t *topic) shareKeys(keys *keySet) {
+func (t *feed) shareKeys(keys *keySet) {
 	t.keys = keys
-	keys.topics++
+	keys.feeds++
 }
 
 // producer holds the dedup pages of one producer in one keySet.
@@ -167,10 +167,10 @@ func (page *dedupPage) accepts(window DedupWindow, now int64, total int) bool {
 // Find reports whether the topic has already stored a message with key k for a subscription that still exists. If not,
 // it also returns the page that the ID should go into, or 0 if a new page with the given window is needed. It ignores
 // the pages in deleting, which must be sorted.
-func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int64, deleting []uint64) (found bool, page uint64) {
+func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int64, deleting []uint64) (found bool, page uint64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
-	t := d.m.topicsByID[topic]
+	t := d.m.feedsByID[feed]
 	if t == nil || t.keys.producers[k.Producer] == nil {
 		return false, 0
 	}
@@ -197,14 +197,14 @@ func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int
 // Superseded reports whether the topic has stored a later message of k's producer for a subscription that still exists.
 // If so, and k is not a duplicate, then k was refused or had no subscribers, and storing it now would break the order.
 // Only numeric IDs can be superseded.
-func (d *DedupIndex) Superseded(topic uint64, k *DedupKey) bool {
+func (d *DedupIndex) Superseded(feed uint64, k *DedupKey) bool {
 	n := Ordinal(k.ID)
 	if n == 0 {
 		return false
 	}
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
-	t := d.m.topicsByID[topic]
+	t := d.m.feedsByID[feed]
 	if t == nil || t.keys.producers[k.Producer] == nil {
 		return false
 	}

@@ -19,7 +19,7 @@ func (r *replica) publishIDs(stream uint64, address, producer string, window Ded
 		l, _ := r.Stream(stream)
 		p := StreamPublish{Stream: stream, Number: l.Last + 1, Address: address, Payload: []byte(id),
 			Key: &DedupKey{Producer: digest(producer), ID: digest(id)}}
-		switch found, page := r.Dedup.Find(r.topicID(address), p.Key, window, r.now, nil); {
+		switch found, page := r.Dedup.Find(r.feedID(address), p.Key, window, r.now, nil); {
 		case found:
 			p.Decision, p.Payload = DecisionDuplicate, nil
 		case page == 0:
@@ -92,7 +92,7 @@ func TestRecentBytesLeaveOutTheOlderIDsOfABusyProducer(t *testing.T) {
 }
 
 // Remembered IDs outlive their messages, and are deleted with the topic.
-func TestDedupStateIsDeletedWithTopic(t *testing.T) {
+func TestDedupStateIsDeletedWithFeed(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
@@ -107,11 +107,11 @@ func TestDedupStateIsDeletedWithTopic(t *testing.T) {
 	}
 	r.mustApply(Command{DeleteCursor: []uint64{2}})
 	if n := r.records(keyDedupPage) + r.records(keyDedupEntry); n != 0 {
-		t.Errorf("%d records remain after the topic was deleted", n)
+		t.Errorf("%d records remain after the feed was deleted", n)
 	}
 	r.createCursor(3, "a", model.Limits{})
 	if got := r.publishIDs(stream, "a", "p", tenMinutes, "m1"); got != 1 {
-		t.Error("a message was deduplicated against a deleted topic")
+		t.Error("a message was deduplicated against a deleted feed")
 	}
 }
 
@@ -172,7 +172,7 @@ func TestDedupForgetsIDsOlderThanTheWindow(t *testing.T) {
 	}
 	// After 15 minutes, IDs younger than the window are found, and those older by more than a page are not.
 	for i := range 16 {
-		found, _ := r.Dedup.Find(r.topicID("a"), &DedupKey{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
+		found, _ := r.Dedup.Find(r.feedID("a"), &DedupKey{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
 		if age := 15 - i; (age < 10 && !found) || (age > 12 && found) {
 			t.Errorf("after %d minutes: found = %v", age, found)
 		}
@@ -276,7 +276,7 @@ func TestDedupEvictionKeepsRecentIDs(t *testing.T) {
 		}
 		for i := range producers {
 			for _, id := range ids(rounds*step-s.stored, rounds*step) {
-				if found, _ := r.Dedup.Find(r.topicID("a"), &DedupKey{Producer: digest(fmt.Sprint("p", i)), ID: digest(id)},
+				if found, _ := r.Dedup.Find(r.feedID("a"), &DedupKey{Producer: digest(fmt.Sprint("p", i)), ID: digest(id)},
 					window, r.now, nil); !found {
 					t.Fatalf("%s of p%d is among its last %d IDs, but was evicted with a limit of %d bytes", id, i, s.stored, s.maxBytes)
 				}
@@ -292,9 +292,9 @@ func TestDedupPagesGrow(t *testing.T) {
 	window, key := DedupWindow{Millis: 600_000, Messages: 100_000}, DedupKey{Producer: digest("p")}
 	for n := range window.Messages {
 		binary.BigEndian.PutUint64(key.ID[:], n)
-		_, page := r.Dedup.Find(r.topicID("a"), &key, window, r.now, nil)
+		_, page := r.Dedup.Find(r.feedID("a"), &key, window, r.now, nil)
 		if page == 0 {
-			page = r.Dedup.addPage(r.topics[Unfiltered("a")].keys, n+1, key.Producer, "", window).number
+			page = r.Dedup.addPage(r.feeds[Unfiltered("a")].keys, n+1, key.Producer, "", window).number
 		}
 		r.Dedup.addID(r.Dedup.pages[page], key.ID, n+1, r.now)
 	}
@@ -324,14 +324,14 @@ type modelPage struct {
 }
 
 // keySet returns the ID of the topic that created the set of keys that t uses.
-func (t *modelTopic) keySet() uint64 { return cmp.Or(t.forkOf, t.id) }
+func (t *modelFeed) keySet() uint64 { return cmp.Or(t.forkOf, t.id) }
 
-// topicsUsing returns the topics that use a set of keys.
-func (m *reference) topicsUsing(keySet uint64) []*modelTopic {
-	return slices.DeleteFunc(slices.Collect(maps.Values(m.topics)), func(t *modelTopic) bool { return t.keySet() != keySet })
+// feedsUsing returns the topics that use a set of keys.
+func (m *reference) feedsUsing(keySet uint64) []*modelFeed {
+	return slices.DeleteFunc(slices.Collect(maps.Values(m.feeds)), func(t *modelFeed) bool { return t.keySet() != keySet })
 }
 
-func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now int64) {
+func (m *reference) remember(t *modelFeed, k *DedupKey, window DedupWindow, now int64) {
 	if k == nil {
 		return
 	}
@@ -339,7 +339,7 @@ func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now
 	for _, number := range slices.Sorted(maps.Keys(m.pages)) {
 		if page := m.pages[number]; page.keySet == t.keySet() && page.producer == k.Producer {
 			into = page
-			if number > m.pageBefore && len(m.topicsUsing(page.keySet)) > 1 {
+			if number > m.pageBefore && len(m.feedsUsing(page.keySet)) > 1 {
 				window = DedupWindow{} // topics that share their keys start one page per command
 			}
 		}
@@ -354,12 +354,12 @@ func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now
 }
 
 // received reports whether an existing subscription has received the message at seq.
-func (m *reference) received(t *modelTopic, seq uint64) bool {
+func (m *reference) received(t *modelFeed, seq uint64) bool {
 	return slices.ContainsFunc(m.cursorsOf(t), func(k *modelCursor) bool { return k.since < seq })
 }
 
 // isDuplicate reports whether a page has the key, regardless of its window.
-func (m *reference) isDuplicate(t *modelTopic, k *DedupKey) bool {
+func (m *reference) isDuplicate(t *modelFeed, k *DedupKey) bool {
 	for _, page := range m.pages {
 		if k != nil && page.keySet == t.keySet() && page.producer == k.Producer && page.ids[k.ID] != 0 && m.received(t, page.ids[k.ID]) {
 			return true
@@ -393,9 +393,9 @@ func (h *history) compareProducers() {
 	n := 0
 	for _, page := range h.model.pages {
 		n += len(page.ids)
-		topics := h.model.topicsUsing(page.keySet)
+		feeds := h.model.feedsUsing(page.keySet)
 		for id, seq := range page.ids {
-			for _, t := range topics {
+			for _, t := range feeds {
 				found, _ := h.a.Dedup.Find(t.id, &DedupKey{Producer: page.producer, ID: id}, page.window, h.a.now, nil)
 				if over := h.a.now-page.last >= int64(page.window.Millis); !found && !over && h.model.received(t, seq) {
 					h.t.Fatalf("ID %x of producer %x not found in %v", id, page.producer, t.view)

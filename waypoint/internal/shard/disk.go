@@ -40,8 +40,8 @@ func (m *Machine) WithoutDiskLimit(minBytes uint64) []uint64 {
 
 func (c *cursor) diskBytes() uint64 { return c.backlog().Bytes + c.annotationBytes }
 
-// TopicSize measures the backlogs and histories of one topic, with their annotations, in bytes.
-type TopicSize struct {
+// FeedSize measures the backlogs and histories of one topic, with their annotations, in bytes.
+type FeedSize struct {
 	Needed  uint64 // what they keep on disk; a message that several of them share counts once
 	Largest uint64 // the largest of them
 	Payer   string // the user that is charged for the largest
@@ -49,26 +49,26 @@ type TopicSize struct {
 }
 
 // updateNonEmpty must be called when a topic may have stored its first message or deleted its last.
-func (m *Machine) updateNonEmpty(t *topic) {
+func (m *Machine) updateNonEmpty(t *feed) {
 	if t.stored().Messages > 0 {
-		m.nonEmptyTopics.set(t.id, t)
+		m.nonEmptyFeeds.set(t.id, t)
 	} else {
-		m.nonEmptyTopics.delete(t.id)
+		m.nonEmptyFeeds.delete(t.id)
 	}
 }
 
-// TopicSizes returns the size of every topic that stores a message. Like Topics, it is not a consistent snapshot.
-func (m *Machine) TopicSizes() []TopicSize {
+// FeedSizes returns the size of every topic that stores a message. Like Topics, it is not a consistent snapshot.
+func (m *Machine) FeedSizes() []FeedSize {
 	m.mu.RLock()
-	topics := slices.Collect(m.nonEmptyTopics.from(0))
+	feeds := slices.Collect(m.nonEmptyFeeds.from(0))
 	m.mu.RUnlock()
-	sizes := make([]TopicSize, 0, len(topics))
-	inChunks(m, topics, func(t *topic) { sizes = append(sizes, t.size()) })
+	sizes := make([]FeedSize, 0, len(feeds))
+	inChunks(m, feeds, func(t *feed) { sizes = append(sizes, t.size()) })
 	return sizes
 }
 
-func (t *topic) size() (s TopicSize) {
-	var annotations TopicSize
+func (t *feed) size() (s FeedSize) {
+	var annotations FeedSize
 	for _, c := range t.cursors {
 		if c.status.Removed {
 			// Its backlog stays on disk only so that the subscription can be restored.

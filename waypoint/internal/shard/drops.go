@@ -38,8 +38,8 @@ const (
 	numDropStates
 )
 
-// DropRun is consecutive messages of a topic that a cursor has dropped for one cause, and that share a state.
-type DropRun struct {
+// DropExtent is consecutive messages of a topic that a cursor has dropped for one cause, and that share a state.
+type DropExtent struct {
 	Range
 	First, Last int64 // the times of the drops, in elapsed milliseconds
 	Cause       model.Cause
@@ -49,7 +49,7 @@ type DropRun struct {
 // FoldedDrops is the sum of the runs of one cause that have left a drop log. None of their messages is kept.
 type FoldedDrops struct {
 	From, Through      uint64 // bound their seqs
-	First, Last        int64  // as in DropRun
+	First, Last        int64  // as in DropExtent
 	Cause              model.Cause
 	Totals             Totals
 	Redelivered, Moved uint64 // the messages that had these states
@@ -63,7 +63,7 @@ const (
 	numTiers
 )
 
-func (r *DropRun) tier() int {
+func (r *DropExtent) tier() int {
 	switch {
 	case r.State != DropRecoverable:
 		return tierClosed
@@ -79,7 +79,7 @@ type DropLog struct {
 	Recoverable Totals // the sum over the recoverable runs
 	Redelivered uint64 // all messages that were ever redelivered
 
-	tiers [numTiers]seqMap[DropRun] // by From
+	tiers [numTiers]seqMap[DropExtent] // by From
 }
 
 // DropLog returns a snapshot of a subscription's drop log, which is empty if it has no cursor. It takes constant time.
@@ -94,23 +94,23 @@ func (m *Machine) DropLog(sub uint64) *DropLog {
 	for i := range l.tiers {
 		l.tiers[i] = c.drops.tiers[i].snapshot()
 	}
-	if run, ok := c.impliedRun(m.time); ok {
-		l.insert(run)
+	if extent, ok := c.impliedExtent(m.time); ok {
+		l.insert(extent)
 	}
 	return l
 }
 
-func (l *DropLog) insert(run DropRun) {
-	l.tiers[run.tier()].set(run.From, run)
-	if run.State == DropRecoverable {
-		l.Recoverable = l.Recoverable.Add(run.Totals())
+func (l *DropLog) insert(extent DropExtent) {
+	l.tiers[extent.tier()].set(extent.From, extent)
+	if extent.State == DropRecoverable {
+		l.Recoverable = l.Recoverable.Add(extent.Totals())
 	}
 }
 
-func (l *DropLog) remove(run DropRun) {
-	l.tiers[run.tier()].delete(run.From)
-	if run.State == DropRecoverable {
-		l.Recoverable = l.Recoverable.Sub(run.Totals())
+func (l *DropLog) remove(extent DropExtent) {
+	l.tiers[extent.tier()].delete(extent.From)
+	if extent.State == DropRecoverable {
+		l.Recoverable = l.Recoverable.Sub(extent.Totals())
 	}
 }
 
@@ -126,34 +126,34 @@ func (l *DropLog) len() (n int) {
 }
 
 // Next returns the first run that ends at or after seq.
-func (l *DropLog) Next(seq uint64) (DropRun, bool) { return l.next(tierClosed, seq) }
+func (l *DropLog) Next(seq uint64) (DropExtent, bool) { return l.next(tierClosed, seq) }
 
 // NextRecoverable is like Next for the recoverable runs.
-func (l *DropLog) NextRecoverable(seq uint64) (DropRun, bool) { return l.next(tierOverflow, seq) }
+func (l *DropLog) NextRecoverable(seq uint64) (DropExtent, bool) { return l.next(tierOverflow, seq) }
 
 // IsRecoverable reports whether the message at seq, which must be one of the cursor's topic, is in a recoverable run.
 func (l *DropLog) IsRecoverable(seq uint64) bool {
-	run, ok := l.NextRecoverable(seq)
-	return ok && run.From <= seq
+	extent, ok := l.NextRecoverable(seq)
+	return ok && extent.From <= seq
 }
 
-func (l *DropLog) next(lowestTier int, seq uint64) (first DropRun, found bool) {
+func (l *DropLog) next(lowestTier int, seq uint64) (first DropExtent, found bool) {
 	for i := lowestTier; i < numTiers; i++ {
-		if run, ok := l.tiers[i].atOrBefore(seq); ok && run.Through >= seq {
-			return run, true
+		if extent, ok := l.tiers[i].atOrBefore(seq); ok && extent.Through >= seq {
+			return extent, true
 		}
-		if run, ok := l.tiers[i].atOrAfter(seq); ok && (!found || run.From < first.From) {
-			first, found = run, true
+		if extent, ok := l.tiers[i].atOrAfter(seq); ok && (!found || extent.From < first.From) {
+			first, found = extent, true
 		}
 	}
 	return first, found
 }
 
-// Runs yields all runs, in no particular order.
-func (l *DropLog) Runs(yield func(DropRun) bool) {
+// Extents yields all runs, in no particular order.
+func (l *DropLog) Extents(yield func(DropExtent) bool) {
 	for i := range l.tiers {
-		for run := range l.tiers[i].from(0) {
-			if !yield(run) {
+		for extent := range l.tiers[i].from(0) {
+			if !yield(extent) {
 				return
 			}
 		}
@@ -161,21 +161,21 @@ func (l *DropLog) Runs(yield func(DropRun) bool) {
 }
 
 // RecoverableTiers returns the recoverable runs in two sequences that are ordered by seq: first overflow, and then failed messages.
-func (l *DropLog) RecoverableTiers() []iter.Seq[DropRun] {
-	return []iter.Seq[DropRun]{l.tiers[tierOverflow].from(0), l.tiers[tierFailed].from(0)}
+func (l *DropLog) RecoverableTiers() []iter.Seq[DropExtent] {
+	return []iter.Seq[DropExtent]{l.tiers[tierOverflow].from(0), l.tiers[tierFailed].from(0)}
 }
 
 // Bounds returns the lowest and the highest seq in the log, or zeros if it is empty.
 func (l *DropLog) Bounds() (from, through uint64) {
-	all := l.extent(tierClosed)
+	all := l.coveringRange(tierClosed)
 	for _, f := range l.Folded {
 		all = all.cover(Range{From: f.From, Through: f.Through})
 	}
 	return all.From, all.Through
 }
 
-// extent returns the smallest range that contains all runs from a tier up, or the zero Range.
-func (l *DropLog) extent(lowestTier int) (all Range) {
+// coveringRange returns the smallest range that contains all runs from a tier up, or the zero Range.
+func (l *DropLog) coveringRange(lowestTier int) (all Range) {
 	for i := lowestTier; i < numTiers; i++ {
 		first, _ := l.tiers[i].atOrAfter(0)
 		last, _ := l.tiers[i].atOrBefore(math.MaxUint64)
@@ -184,28 +184,28 @@ func (l *DropLog) extent(lowestTier int) (all Range) {
 	return all
 }
 
-// newRun returns the run for messages that c drops at the given time.
-func (c *cursor) newRun(r Range, cause model.Cause, time int64) DropRun {
-	run := DropRun{Range: r, First: time, Last: time, Cause: cause}
+// newExtent returns the run for messages that c drops at the given time.
+func (c *cursor) newExtent(r Range, cause model.Cause, time int64) DropExtent {
+	extent := DropExtent{Range: r, First: time, Last: time, Cause: cause}
 	if cause.IsRecoverable() && c.limits.KeepsDropped() {
-		run.State = DropRecoverable
+		extent.State = DropRecoverable
 	}
-	return run
+	return extent
 }
 
-// impliedRun returns what a suspended cursor has missed and not logged yet, with the given time.
-func (c *cursor) impliedRun(time int64) (DropRun, bool) {
+// impliedExtent returns what a suspended cursor has missed and not logged yet, with the given time.
+func (c *cursor) impliedExtent(time int64) (DropExtent, bool) {
 	s := &c.suspension
-	if s.cause == 0 || c.isHistory() || s.logged.Totals == c.topic.head.Totals {
-		return DropRun{}, false
+	if s.cause == 0 || c.isHistory() || s.logged.Totals == c.feed.head.Totals {
+		return DropExtent{}, false
 	}
-	return c.newRun(between(s.logged, c.topic.head), s.cause, time), true
+	return c.newExtent(between(s.logged, c.feed.head), s.cause, time), true
 }
 
 // impliedRecoverable returns the range of the implied run if that is recoverable, and otherwise the zero Range.
 func (c *cursor) impliedRecoverable() Range {
-	if run, _ := c.impliedRun(0); run.State == DropRecoverable {
-		return run.Range
+	if extent, _ := c.impliedExtent(0); extent.State == DropRecoverable {
+		return extent.Range
 	}
 	return Range{}
 }
@@ -220,8 +220,8 @@ func (c *cursor) recoverable() Totals {
 
 // nextRecoverable returns the first recoverable range that ends at or after seq. c must have a drop log.
 func (c *cursor) nextRecoverable(seq uint64) (Range, bool) {
-	if run, ok := c.drops.NextRecoverable(seq); ok {
-		return run.Range, true
+	if extent, ok := c.drops.NextRecoverable(seq); ok {
+		return extent.Range, true
 	}
 	implied := c.impliedRecoverable()
 	return implied, implied.Through >= seq
@@ -229,44 +229,44 @@ func (c *cursor) nextRecoverable(seq uint64) (Range, bool) {
 
 // recoverableBytes returns the sum of what the topic's cursors keep, and an upper bound on what that takes on disk. The two
 // differ by far if many cursors have dropped the same messages.
-func (t *topic) recoverableBytes() (sum, onDisk uint64) {
+func (t *feed) recoverableBytes() (sum, onDisk uint64) {
 	var all Range
 	for _, c := range t.dropping {
 		sum += c.recoverable().Bytes
-		all = all.cover(c.drops.extent(tierOverflow)).cover(c.impliedRecoverable())
+		all = all.cover(c.drops.coveringRange(tierOverflow)).cover(c.impliedRecoverable())
 	}
 	return sum, min(sum, all.Totals().Bytes, t.stored().Bytes)
 }
 
 // DropUsage is what one drop log takes.
 type DropUsage struct {
-	Sub              uint64
-	Payer            string
-	RecoverableRuns  uint64
-	ClosedRuns       uint64 // those that are not recoverable
-	RecoverableBytes uint64
-	DiskBytes        uint64 // RecoverableBytes, with the messages that several cursors keep divided among them
-	LimitBytes       uint64 // keep-dropped-bytes, or 0 if the subscription is to keep nothing
-	Unlogged         bool   // it has an implied run, which any EditDrops records
+	Sub                uint64
+	Payer              string
+	RecoverableExtents uint64
+	ClosedExtents      uint64 // those that are not recoverable
+	RecoverableBytes   uint64
+	DiskBytes          uint64 // RecoverableBytes, with the messages that several cursors keep divided among them
+	LimitBytes         uint64 // keep-dropped-bytes, or 0 if the subscription is to keep nothing
+	Unlogged           bool   // it has an implied run, which any EditDrops records
 }
 
 // DropUsages returns the usage of every drop log. Like Topics, it is not a consistent snapshot.
 func (m *Machine) DropUsages() (list []DropUsage) {
 	m.mu.RLock()
-	topics := slices.Collect(m.droppingTopics.from(0))
+	feeds := slices.Collect(m.droppingFeeds.from(0))
 	m.mu.RUnlock()
-	inChunks(m, topics, func(t *topic) {
+	inChunks(m, feeds, func(t *feed) {
 		sum, onDisk := t.recoverableBytes()
 		diskFraction := float64(onDisk) / float64(max(sum, 1))
 		for _, c := range t.dropping {
 			u := DropUsage{Sub: c.sub, Payer: c.payer, RecoverableBytes: c.recoverable().Bytes}
-			u.ClosedRuns = uint64(c.drops.tiers[tierClosed].len())
-			u.RecoverableRuns = uint64(c.drops.len()) - u.ClosedRuns
+			u.ClosedExtents = uint64(c.drops.tiers[tierClosed].len())
+			u.RecoverableExtents = uint64(c.drops.len()) - u.ClosedExtents
 			u.DiskBytes = uint64(math.Ceil(float64(u.RecoverableBytes) * diskFraction))
 			if c.limits.KeepsDropped() {
 				u.LimitBytes = c.limits.KeepDroppedBytes
 			}
-			_, u.Unlogged = c.impliedRun(0)
+			_, u.Unlogged = c.impliedExtent(0)
 			list = append(list, u)
 		}
 	})

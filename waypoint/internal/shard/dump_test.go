@@ -10,9 +10,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-var keyKinds = []keyKind{keyHeader, keyTopic, keyHole, keyCopies, keyMessage, keyCursor, keyProgress, keyGap, keyRange, keyDeliveries,
+var keyKinds = []keyKind{keyHeader, keyFeed, keyHole, keyCopies, keyMessage, keyCursor, keyProgress, keyGap, keyRange, keyDeliveries,
 	keyAnnotations, keyStream, keyRefusal, keyUpload, keyTail, keyPart, keyDedupPage, keyDedupEntry, keyStatus, keyLoss,
-	keyPrepared, keyDecision, keyDropRun, keyDropSums}
+	keyPrepared, keyDecision, keyDropExtent, keyDropSums}
 
 // Dump writes the stored state as text, with payloads as hashes. Two replicas that run the same build
 // have the same state if and only if their dumps are equal.
@@ -45,8 +45,8 @@ func (m *Machine) formatRecord(kind keyKind, second uint64, value []byte) (strin
 		return m.formatReference(kind, value)
 	case keyGap:
 		r = &gap{}
-	case keyDropRun:
-		r = &DropRun{Range: Range{From: second}}
+	case keyDropExtent:
+		r = &DropExtent{Range: Range{From: second}}
 	case keyDropSums:
 		r = &dropSums{}
 	case keyProgress:
@@ -84,8 +84,8 @@ func newProtoRecord(kind keyKind) pb.Versioned {
 	switch kind {
 	case keyHeader:
 		return &pb.ShardHeaderRecord{}
-	case keyTopic:
-		return &pb.ShardTopicRecord{}
+	case keyFeed:
+		return &pb.ShardFeedRecord{}
 	case keyCursor:
 		return &pb.ShardCursorRecord{}
 	case keyDeliveries:
@@ -115,7 +115,7 @@ func newProtoRecord(kind keyKind) pb.Versioned {
 // String prints a piece's counts by cause, where %v would print the address of the array.
 func (p gapPiece) String() string {
 	return fmt.Sprintf("{Entry:%d Version:%d Topic:%d From:%d Through:%d After:%d Messages:%d Bytes:%d Causes:%v}",
-		p.Entry, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes, p.causes())
+		p.Entry, p.Version, p.Feed, p.From, p.Through, p.After, p.Messages, p.Bytes, p.causes())
 }
 
 // String prints a gap with gapPiece.String, which %v does not call for unexported fields.

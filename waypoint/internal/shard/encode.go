@@ -11,14 +11,14 @@ import (
 // Flags for the optional fields of an encoded Publish, in the order of the fields. Their byte is full. Further flags
 // belong in the extension.
 const (
-	publishNewAddress     = 1 << iota // the address, on its first use in the command
-	publishExpiry                     // TTL, Until
-	publishUpload                     // Upload, TailSize
-	publishKey                        // Producer, ID, Page
-	publishFilteredTopics             // a count, then Topic and Page of each
-	publishDelay                      // Millis, Until
-	publishKeyUser                    // the key's User
-	publishGroup                      // Group
+	publishNewAddress    = 1 << iota // the address, on its first use in the command
+	publishExpiry                    // TTL, Until
+	publishUpload                    // Upload, TailSize
+	publishKey                       // Producer, ID, Page
+	publishFilteredFeeds             // a count, then Topic and Page of each
+	publishDelay                     // Millis, Until
+	publishKeyUser                   // the key's User
+	publishGroup                     // Group
 )
 
 // Flags in the byte of the decision.
@@ -44,7 +44,7 @@ func (c *Command) EncodeAt(b []byte, level uint32) []byte {
 	b = appendAcks(b, c.Rejected)
 	b = appendDrops(b, c.Drop)
 	for i := range c.Trim {
-		b = appendRange(binary.AppendUvarint(b, c.Trim[i].Topic), &c.Trim[i].Range)
+		b = appendRange(binary.AppendUvarint(b, c.Trim[i].Feed), &c.Trim[i].Range)
 	}
 	b = appendDrops(b, c.Evict)
 	b = appendPublishes(b, c.Publish)
@@ -194,11 +194,11 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 				b = codec.AppendBytes(b, k.User)
 			}
 		}
-		if len(p.FilteredTopics) > 0 {
-			b[flags] |= publishFilteredTopics
-			b = binary.AppendUvarint(b, uint64(len(p.FilteredTopics)))
-			for _, x := range p.FilteredTopics {
-				b = codec.AppendUints(b, x.Topic, x.Page.Millis, x.Page.Messages)
+		if len(p.FilteredFeeds) > 0 {
+			b[flags] |= publishFilteredFeeds
+			b = binary.AppendUvarint(b, uint64(len(p.FilteredFeeds)))
+			for _, x := range p.FilteredFeeds {
+				b = codec.AppendUints(b, x.Feed, x.Page.Millis, x.Page.Messages)
 			}
 		}
 		if p.Delay != (Delay{}) {

@@ -116,7 +116,7 @@ func (e *ExpiryTracker) Due(now int64, limit int) ([]ExpiryCheck, error) {
 			continue
 		}
 		if _, known := oldest[d.start]; !known {
-			first, found, err := e.m.firstAfter(d.start.topic, d.start.floor)
+			first, found, err := e.m.firstAfter(d.start.feed, d.start.floor)
 			if !found {
 				// The read has failed, or the message is not yet committed to storage. The cursor stays due.
 				failure = cmp.Or(failure, err)
@@ -138,7 +138,7 @@ type dueCursor struct {
 	empty    bool // it has no backlog
 }
 
-type backlogStart struct{ topic, floor uint64 }
+type backlogStart struct{ feed, floor uint64 }
 
 // findDue returns the first cursors that are due. They stay due, except that it parks those that max-age cannot apply to.
 func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
@@ -157,7 +157,7 @@ func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 		c := e.heaps[rule].top()
 		// Remove the cursor only to reach the next one. The loop below puts it back.
 		e.heaps[rule].remove(c)
-		start := backlogStart{c.topic.id, c.floor.Seq}
+		start := backlogStart{c.feed.id, c.floor.Seq}
 		due = append(due, dueCursor{c: c, rule: rule, deadline: deadline, start: start, empty: c.backlog() == Totals{}})
 	}
 	for _, d := range due {
@@ -209,7 +209,7 @@ func (e *ExpiryTracker) FrontMoved(sub uint64) {
 
 // frontMoved schedules a TTL check if a message in c's backlog may expire.
 func (e *ExpiryTracker) frontMoved(c *cursor) {
-	if c.floor.Seq >= c.topic.lastExpiring {
+	if c.floor.Seq >= c.feed.lastExpiring {
 		// The cursor has settled every message that can expire.
 		e.park(c, ruleTTL)
 		return
@@ -224,7 +224,7 @@ func (e *ExpiryTracker) frontMoved(c *cursor) {
 // storage. It returns 0 without a max-age. The bound can be loose while the deadline is far away.
 func (e *ExpiryTracker) oldestBound(c *cursor) int64 {
 	isParked := c.expiry.parkedIndex[ruleMaxAge] != 0
-	switch parked := &c.topic.parked[ruleMaxAge]; {
+	switch parked := &c.feed.parked[ruleMaxAge]; {
 	case isParked && parked.awake:
 		// The backlog was empty until the message that woke the parked cursors.
 		return parked.first
@@ -292,7 +292,7 @@ func (e *ExpiryTracker) remove(c *cursor) {
 
 // schedule sets one of c's deadlines, which may be Never.
 func (e *ExpiryTracker) schedule(c *cursor, rule expiryRule, at int64) {
-	c.topic.parked[rule].remove(c)
+	c.feed.parked[rule].remove(c)
 	if at == Never {
 		e.heaps[rule].remove(c)
 	} else {
@@ -308,7 +308,7 @@ func (e *ExpiryTracker) park(c *cursor, rule expiryRule) {
 		e.schedule(c, rule, Never)
 	case c.expiry.parkedIndex[rule] == 0:
 		e.schedule(c, rule, Never)
-		parked := &c.topic.parked[rule]
+		parked := &c.feed.parked[rule]
 		parked.cursors = append(parked.cursors, c)
 		c.expiry.parkedIndex[rule] = len(parked.cursors)
 	}
@@ -331,7 +331,7 @@ func (p *parkedCursors) remove(c *cursor) {
 }
 
 // messageStored records a topic's new last message. It takes constant time.
-func (e *ExpiryTracker) messageStored(t *topic, expiry Expiry) {
+func (e *ExpiryTracker) messageStored(t *feed, expiry Expiry) {
 	e.wake(&t.parked[ruleMaxAge], e.m.time)
 	if expiry != (Expiry{}) {
 		t.lastExpiring = t.head.Seq

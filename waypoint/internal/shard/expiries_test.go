@@ -114,7 +114,7 @@ func TestExpiryIsCheckedOnlyWhenABacklogMayExpire(t *testing.T) {
 		t.Errorf("Due() = %v", got)
 	}
 	// A cursor that has acknowledged all expiring messages needs no check.
-	head := r.topic("a").Head
+	head := r.feed("a").Head
 	r.ack(1, Range{From: 1, Through: head.Seq, After: head.Totals})
 	if got := r.dueForTTL(r.now); fmt.Sprint(got) != "[2]" {
 		t.Errorf("Due() = %v", got)

@@ -20,7 +20,7 @@ type gap struct {
 type gapPiece struct {
 	Entry    uint64 // index of the entry that began it
 	Version  uint64
-	Topic    uint64
+	Feed     uint64
 	From     uint64
 	Through  uint64
 	After    uint64 // the topic's message total at Through
@@ -32,8 +32,8 @@ type gapPiece struct {
 	mixed    *[model.NumCauses]uint64 // messages by cause; nil if all have the dominant one
 }
 
-// upstreamTopic is the Topic of a piece that includes the drops of another cluster or subscription, which no seek brings back.
-const upstreamTopic = 0
+// upstreamFeed is the Feed of a piece that includes the drops of another cluster or subscription, which no seek brings back.
+const upstreamFeed = 0
 
 // previousVersion returns the version before the piece's first.
 func (p *gapPiece) previousVersion() uint64 { return p.Version - p.Messages }
@@ -68,10 +68,10 @@ func (g *gap) appendPiece(p gapPiece) {
 }
 
 // add records a range that the Raft entry with the given index has dropped.
-func (g *gap) add(entry, topic uint64, r Range, cause model.Cause) {
+func (g *gap) add(entry, feed uint64, r Range, cause model.Cause) {
 	t := r.Totals()
-	if !g.continuesLastPiece(entry, topic, r) {
-		g.appendPiece(gapPiece{Entry: entry, Topic: topic, From: r.From})
+	if !g.continuesLastPiece(entry, feed, r) {
+		g.appendPiece(gapPiece{Entry: entry, Feed: feed, From: r.From})
 	}
 	g.version += t.Messages
 	g.totals[cause] += t.Messages
@@ -91,12 +91,12 @@ func (g *gap) add(entry, topic uint64, r Range, cause model.Cause) {
 
 // continuesLastPiece reports whether r can extend the last piece: the same entry has dropped both, and neither a
 // version nor a message lies between them.
-func (g *gap) continuesLastPiece(entry, topic uint64, r Range) bool {
+func (g *gap) continuesLastPiece(entry, feed uint64, r Range) bool {
 	if len(g.pieces) == 0 {
 		return false
 	}
 	last := &g.pieces[len(g.pieces)-1]
-	return last.Entry == entry && last.Version == g.version && last.Topic == topic && last.After == r.Before.Messages
+	return last.Entry == entry && last.Version == g.version && last.Feed == feed && last.After == r.Before.Messages
 }
 
 // mergeSmallest merges the two neighbors that have the fewest messages, preferring older ones on a tie.
@@ -118,8 +118,8 @@ func (g *gap) mergeSmallest() {
 		causes[cause] += n
 	}
 	a.Version = b.Version
-	if b.Topic == upstreamTopic {
-		a.Topic = upstreamTopic
+	if b.Feed == upstreamFeed {
+		a.Feed = upstreamFeed
 	}
 	a.From = min(a.From, b.From)
 	a.Through = max(a.Through, b.Through)
@@ -152,7 +152,7 @@ func (g *gap) ack(version uint64) bool {
 // rewind removes the pieces that lie wholly after seq, because a seek has returned their messages to the backlog. A
 // piece that begins earlier stays whole, since it does not record how its messages are spread.
 func (g *gap) rewind(seq uint64) {
-	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq && p.Topic != upstreamTopic })
+	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq && p.Feed != upstreamFeed })
 }
 
 // describe returns what the subscriber has not acknowledged. Each range is labeled with its most frequent cause.
@@ -179,7 +179,7 @@ func (g *gap) describe(unknown unknownGap) model.Gap {
 		for cause, n := range p.causes() {
 			t.Causes[cause] += n
 		}
-		t.Ranges = append(t.Ranges, model.GapRange{Version: p.Version, Topic: p.Topic, From: p.From, Through: p.Through,
+		t.Ranges = append(t.Ranges, model.GapRange{Version: p.Version, Feed: p.Feed, From: p.From, Through: p.Through,
 			Messages: p.Messages, Bytes: p.Bytes, Cause: p.dominant})
 	}
 	return t

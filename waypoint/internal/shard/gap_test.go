@@ -39,7 +39,7 @@ func TestAckGapClearsOnlyThatVersion(t *testing.T) {
 	m := r.publish(stream, "a", 1, 2, 3, 4, 5, 6)
 	v1 := r.drop(1, model.CauseMaxMessages, m[0], m[1])
 	if g := r.cursor(1).Gap; g.Version != v1 || g.Messages != 2 || g.Bytes != 3+2*Overhead || len(g.Ranges) != 1 ||
-		g.Ranges[0] != (model.GapRange{Version: v1, Topic: 1, From: m[0].From, Through: m[1].From, Messages: 2, Bytes: 3 + 2*Overhead,
+		g.Ranges[0] != (model.GapRange{Version: v1, Feed: 1, From: m[0].From, Through: m[1].From, Messages: 2, Bytes: 3 + 2*Overhead,
 			Cause: model.CauseMaxMessages}) {
 		t.Errorf("gap %+v", g)
 	}

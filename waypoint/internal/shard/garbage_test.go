@@ -46,18 +46,18 @@ func (r *replica) checkDropLogs() {
 	r.t.Helper()
 	for c := range r.Cursors() {
 		log := r.DropLog(c.Sub)
-		runs := slices.SortedFunc(log.Runs, func(a, b DropRun) int { return cmp.Compare(a.From, b.From) })
+		extents := slices.SortedFunc(log.Extents, func(a, b DropExtent) int { return cmp.Compare(a.From, b.From) })
 		var recoverable Totals
-		for i, run := range runs {
-			if i > 0 && run.From <= runs[i-1].Through {
-				r.t.Fatalf("subscription %d: run %+v overlaps %+v", c.Sub, run, runs[i-1])
+		for i, extent := range extents {
+			if i > 0 && extent.From <= extents[i-1].Through {
+				r.t.Fatalf("subscription %d: run %+v overlaps %+v", c.Sub, extent, extents[i-1])
 			}
-			if run.State == DropRecoverable {
-				recoverable = recoverable.Add(run.Totals())
+			if extent.State == DropRecoverable {
+				recoverable = recoverable.Add(extent.Totals())
 			}
 		}
 		if recoverable != c.Recoverable {
-			r.t.Fatalf("subscription %d keeps %v, but has the runs %+v", c.Sub, c.Recoverable, runs)
+			r.t.Fatalf("subscription %d keeps %v, but has the runs %+v", c.Sub, c.Recoverable, extents)
 		}
 	}
 }
@@ -119,7 +119,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		func() {
 			c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, &RaiseHighWaterMark{Sub: sub(), HighWaterMark: num()})
 		},
-		func() { c.Trim = append(c.Trim, Trim{1 + rng.Uint64N(a.last.topic+1), span()}) },
+		func() { c.Trim = append(c.Trim, Trim{1 + rng.Uint64N(a.last.feed+1), span()}) },
 		func() {
 			l, _ := a.Stream(1)
 			for i := range num() {
@@ -144,8 +144,8 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		},
 		func() {
 			x := Redeliver{Original: span(), Copy: Copy{Sub: max(sub(), 1)}, Payload: make([]byte, rng.IntN(10)/9)}
-			if run, ok := a.DropLog(x.Copy.Sub).NextRecoverable(num()); ok {
-				seq := run.From + rng.Uint64N(3)
+			if extent, ok := a.DropLog(x.Copy.Sub).NextRecoverable(num()); ok {
+				seq := extent.From + rng.Uint64N(3)
 				x.Original = Range{From: seq, Through: seq, Before: amount(seq - 1), After: amount(seq)}
 			}
 			c.Redeliver = append(c.Redeliver, x)
@@ -196,7 +196,7 @@ func TestReadsStayConsistentDuringApply(t *testing.T) {
 	read(m.Check)
 	read(func() error {
 		for c := range m.Cursors() {
-			if c.Acked.Add(c.Dropped).Add(c.Backlog) == (Totals{}) && c.Floor.Seq > c.Start.Seq {
+			if c.Acknowledged.Add(c.Dropped).Add(c.Backlog) == (Totals{}) && c.Floor.Seq > c.Start.Seq {
 				return fmt.Errorf("cursor %+v", c)
 			}
 			w, err := m.Pending(c.Sub, c.Floor.Seq)
@@ -218,9 +218,9 @@ func TestReadsStayConsistentDuringApply(t *testing.T) {
 		return nil
 	})
 	read(func() error {
-		topic, _ := m.FindTopic(Unfiltered("a"))
-		trimmable(m, topic.ID)
-		m.Overflowing(topic.ID, topic.Head.Totals)
+		feed, _ := m.FindFeed(Unfiltered("a"))
+		trimmable(m, feed.ID)
+		m.Overflowing(feed.ID, feed.Head.Totals)
 		m.Expiries.Next()
 		m.Streams()
 		_, err := expiredAt(m, r.now+3_600_000, 2)

@@ -167,16 +167,16 @@ func (r *replica) dump() string {
 func (r *replica) memory() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%+v\n", r.last)
-	for _, t := range r.Topics() {
+	for _, t := range r.Feeds() {
 		t.Floor.Totals = Totals{} // not deterministic
-		fmt.Fprintf(&b, "copies %+v\n", slices.Collect(r.topics[t.View].copies.from(0)))
-		fmt.Fprintf(&b, "%+v holes %+v tails %+v\n", t, slices.Collect(r.topics[t.View].holes.from(0)), r.topics[t.View].tails)
+		fmt.Fprintf(&b, "copies %+v\n", slices.Collect(r.feeds[t.View].copies.from(0)))
+		fmt.Fprintf(&b, "%+v holes %+v tails %+v\n", t, slices.Collect(r.feeds[t.View].holes.from(0)), r.feeds[t.View].tails)
 	}
 	fmt.Fprintf(&b, "part references %v\n", r.partRefs)
 	for _, number := range slices.Sorted(maps.Keys(r.Dedup.pages)) {
 		page := r.Dedup.pages[number]
-		fmt.Fprintf(&b, "page %d of %x in set %d of %d topics: window %v, from %d to %d: %v\n", number, page.producer.id,
-			page.producer.keys.id, page.producer.keys.topics, page.window, page.first, page.last, page.seqs)
+		fmt.Fprintf(&b, "page %d of %x in set %d of %d feeds: window %v, from %d to %d: %v\n", number, page.producer.id,
+			page.producer.keys.id, page.producer.keys.feeds, page.window, page.first, page.last, page.seqs)
 	}
 	for c := range r.Cursors() {
 		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, slices.Collect(r.cursors[c.Sub].ranges.from(0)), r.failed(c.Sub),
@@ -185,7 +185,7 @@ func (r *replica) memory() string {
 			r.cursors[c.Sub].inherited)
 		log := cmp.Or(r.cursors[c.Sub].drops, &DropLog{})
 		fmt.Fprintf(&b, "suspension %v drops %v folded %v redelivered %d\n", r.cursors[c.Sub].suspension,
-			slices.Collect(log.Runs), log.Folded, log.Redelivered)
+			slices.Collect(log.Extents), log.Folded, log.Redelivered)
 	}
 	for _, l := range r.Streams() {
 		fmt.Fprintf(&b, "%+v %+v %+v fence %d\n", l, r.Refusals(l.ID), r.streams[l.ID].uploads, r.streams[l.ID].fence)
@@ -240,9 +240,9 @@ func (r *replica) openStream() uint64 {
 	return r.mustApply(Command{OpenStream: []*OpenStream{{Router: "router", Incarnation: 1}}}).Streams[0].ID
 }
 
-// topicID returns the ID of an address's unfiltered topic, or 0.
-func (r *replica) topicID(address string) uint64 {
-	t, _ := r.FindTopic(Unfiltered(address))
+// feedID returns the ID of an address's unfiltered topic, or 0.
+func (r *replica) feedID(address string) uint64 {
+	t, _ := r.FindFeed(Unfiltered(address))
 	return t.ID
 }
 
@@ -303,15 +303,15 @@ func (r *replica) pending(sub, from uint64) []uint64 {
 }
 
 // message reads a message with its payload.
-func (r *replica) message(topic, seq uint64) Message {
+func (r *replica) message(feed, seq uint64) Message {
 	r.t.Helper()
-	m, err := r.Message(topic, seq)
+	m, err := r.Message(feed, seq)
 	if err != nil {
-		r.t.Fatalf("message %d of topic %d: %v", seq, topic, err)
+		r.t.Fatalf("message %d of feed %d: %v", seq, feed, err)
 	}
 	found, err := r.ReadPayloads([]Message{m})
 	if err != nil || len(found) != 1 {
-		r.t.Fatalf("message %d of topic %d: got %d payloads, %v", seq, topic, len(found), err)
+		r.t.Fatalf("message %d of feed %d: got %d payloads, %v", seq, feed, len(found), err)
 	}
 	return found[0]
 }
@@ -350,16 +350,16 @@ func SingleRange(seq uint64, at Totals, bytes int) Range {
 }
 
 // trimmable returns the ranges that a whole sweep finds. It advances the sweep in the smallest steps.
-func trimmable(m *Machine, topic uint64) (found []Range) {
-	for s := (Sweep{Topic: topic, Through: math.MaxUint64}); !s.Done; {
+func trimmable(m *Machine, feed uint64) (found []Range) {
+	for s := (Sweep{Feed: feed, Through: math.MaxUint64}); !s.Done; {
 		found, _ = m.Unneeded(&s, 1, found)
 	}
 	return found
 }
 
 // front returns the range up to a topic's lowest floor, including any holes, or false if it is empty.
-func (r *replica) front(topic uint64) (Range, bool) {
-	t, _ := r.Topic(topic)
+func (r *replica) front(feed uint64) (Range, bool) {
+	t, _ := r.Feed(feed)
 	x := between(t.Trimmed, t.Floor)
 	return x, x.After.Messages > x.Before.Messages
 }

@@ -35,7 +35,7 @@ type History struct {
 
 // HistorySource is the topic of a history, which has all retained messages of Address after Floor, and possibly others.
 type HistorySource struct {
-	Topic   uint64
+	Feed    uint64
 	Address string // or a pattern
 	Floor   uint64
 }
@@ -54,7 +54,7 @@ func (m *Machine) History(view View) (h History, ok bool) {
 		return h, false
 	}
 	h = History{Sources: []HistorySource{longest.asSource()}, Floor: longest.floor.Seq}
-	for _, newer := range m.retainers {
+	for _, newer := range m.historyCursors {
 		if newer.covers(view) && newer.mayInherit() {
 			m.addInheritance(&h, newer, view)
 		}
@@ -64,7 +64,7 @@ func (m *Machine) History(view View) (h History, ok bool) {
 
 // longestHistory returns the history that covers a view and reaches furthest back, or nil.
 func (m *Machine) longestHistory(view View) (longest *cursor) {
-	for _, c := range m.retainers {
+	for _, c := range m.historyCursors {
 		if c.covers(view) && (longest == nil || c.precedes(longest)) {
 			longest = c
 		}
@@ -75,13 +75,13 @@ func (m *Machine) longestHistory(view View) (longest *cursor) {
 // addInheritance adds to the history of a view what a new history that covers it has yet to inherit from narrower ones.
 func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
 	// Unless newer is the view's own history, only h.Growing can change.
-	isOwn := newer.topic.view == view
+	isOwn := newer.feed.view == view
 	var older []HistorySource
-	for _, c := range m.retainers {
-		if c.floor.Seq >= h.Sources[0].Floor || !newer.covers(c.topic.view) {
+	for _, c := range m.historyCursors {
+		if c.floor.Seq >= h.Sources[0].Floor || !newer.covers(c.feed.view) {
 			continue // c has no older messages, or newer does not cover its pattern
 		}
-		if newer.topic.brokenThrough > c.floor.Seq {
+		if newer.feed.brokenThrough > c.floor.Seq {
 			// A hole cannot be filled. But the topic is not held for this source, so the hole ends with the backlog before it.
 			// That can take days, and the history inherits from all sources at once, so readers must not wait for it.
 			h.Blocked = h.Blocked || isOwn
@@ -99,10 +99,10 @@ func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
 }
 
 // covers reports whether c's pattern selects every address of a view.
-func (c *cursor) covers(view View) bool { return model.Subscribes(c.topic.view.Address, view.Address) }
+func (c *cursor) covers(view View) bool { return model.Subscribes(c.feed.view.Address, view.Address) }
 
 func (c *cursor) asSource() HistorySource {
-	return HistorySource{Topic: c.topic.id, Address: c.topic.view.Address, Floor: c.floor.Seq}
+	return HistorySource{Feed: c.feed.id, Address: c.feed.view.Address, Floor: c.floor.Seq}
 }
 
 // mayInherit reports whether a history can still take older messages. Once it has dropped one, it would drop those too.
@@ -130,11 +130,11 @@ func (m *Machine) Retains(sub uint64) bool {
 // retained returns an upper bound on the messages that may ever be prepended to a new topic. Any history counts, because
 // a later rule may inherit from it.
 func (m *Machine) retained() (sum Totals) {
-	for _, c := range m.retainers {
-		stored := c.topic.stored()
-		if !c.topic.pattern {
+	for _, c := range m.historyCursors {
+		stored := c.feed.stored()
+		if !c.feed.pattern {
 			// Its records lack the address, which the topic of a pattern adds.
-			stored.Bytes += stored.Messages * Totals{}.WithAddress(c.topic.view.Address).Bytes
+			stored.Bytes += stored.Messages * Totals{}.WithAddress(c.feed.view.Address).Bytes
 		}
 		sum = sum.Add(stored)
 	}
@@ -143,8 +143,8 @@ func (m *Machine) retained() (sum Totals) {
 
 // MessagesBefore reads up to n messages of a topic, without their payloads, newest first. Their seqs are above after
 // and at most through.
-func (m *Machine) MessagesBefore(topic, after, through uint64, n int) (list []Message, err error) {
-	it, err := m.config.State.Iter(appendKeyAfter(nil, keyMessage, topic, after), appendKeyAfter(nil, keyMessage, topic, through))
+func (m *Machine) MessagesBefore(feed, after, through uint64, n int) (list []Message, err error) {
+	it, err := m.config.State.Iter(appendKeyAfter(nil, keyMessage, feed, after), appendKeyAfter(nil, keyMessage, feed, through))
 	if err != nil {
 		return nil, err
 	}
@@ -169,12 +169,12 @@ func (m *Message) Prepended() *pb.ShardPrepend_Message {
 // prepend extends a topic backward. It is stale if the topic does not start at x.Through, or if a source no longer
 // has every message that was read: their payloads may be gone.
 func (ac *applyContext) prepend(item int, x *Prepend) {
-	t := ac.m.topicsByID[x.Topic]
+	t := ac.m.feedsByID[x.Feed]
 	if t == nil || t.trimmed.Seq != x.Through || x.After >= x.Through {
 		return
 	}
 	for _, s := range x.Sources {
-		if source := ac.m.topicsByID[s.Topic]; source == nil || source.contiguousAfter() > max(x.After, s.Floor) {
+		if source := ac.m.feedsByID[s.Feed]; source == nil || source.contiguousAfter() > max(x.After, s.Floor) {
 			return
 		}
 	}
@@ -205,7 +205,7 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 	t.trimmed = begin
 	// The topic's last record may now be a prepended one, from which Restore could not derive the head.
 	t.prependedAt = t.head
-	ac.touchTopic(t)
+	ac.touchFeed(t)
 }
 
 // copiedRecord is a message record that a Prepend or a Fork adds.
@@ -216,13 +216,13 @@ type copiedRecord struct {
 }
 
 // prependedRecords validates x, and returns its records, newest first, and the position before them.
-func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []copiedRecord, begin Position, err error) {
+func (ac *applyContext) prependedRecords(t *feed, x *Prepend) (records []copiedRecord, begin Position, err error) {
 	begin = t.trimmed
 	for _, msg := range x.Messages {
 		if int(msg.Source) >= len(x.Sources) || msg.Seq <= x.Sources[msg.Source].Floor {
 			return nil, begin, fmt.Errorf("message %d is not in its source", msg.Seq)
 		}
-		source := ac.m.topicsByID[x.Sources[msg.Source].Topic]
+		source := ac.m.feedsByID[x.Sources[msg.Source].Feed]
 		r := copiedRecord{seq: msg.Seq, messageRecord: messageRecord{
 			time: msg.Time, after: begin.Totals, expiry: Expiry{TTL: msg.Ttl, Until: msg.Until}, shared: true,
 			delay: Delay{Millis: msg.Delay, Until: msg.DelayUntil}, group: msg.Group, priority: Priority(msg.Priority),
@@ -239,7 +239,7 @@ func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []copied
 		inEarlierEntry := r.payload.Index < ac.result.Index
 		inOrder := x.After < msg.Seq && msg.Seq <= begin.Seq
 		if err != nil || !inEarlierEntry || !inOrder || !isPriority(msg.Priority) || !begin.Totals.Covers(size) {
-			return nil, begin, fmt.Errorf("message %d is invalid, out of order, or does not fit below the topic's totals", msg.Seq)
+			return nil, begin, fmt.Errorf("message %d is invalid, out of order, or does not fit below the feed's totals", msg.Seq)
 		}
 		records = append(records, r)
 		begin = Position{Seq: msg.Seq - 1, Totals: begin.Totals.Sub(size)}

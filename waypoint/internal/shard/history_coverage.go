@@ -69,7 +69,7 @@ func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 // coverage returns what a history has now, after its own drops.
 func (c *cursor) coverage() []Coverage {
 	if c.inherited == nil {
-		return []Coverage{{Address: c.topic.view.Address, Floor: c.floor.Seq, Truncation: c.truncation}}
+		return []Coverage{{Address: c.feed.view.Address, Floor: c.floor.Seq, Truncation: c.truncation}}
 	}
 	parts := slices.Clone(c.inherited)
 	for i, part := range parts {
@@ -88,13 +88,13 @@ func (c *cursor) coverage() []Coverage {
 // inheritCoverage gives a new history the coverage of those that its seek takes messages from. It must precede the
 // seek.
 func (m *Machine) inheritCoverage(newer *cursor) {
-	all := m.longestHistory(newer.topic.view).coverage()
-	for _, c := range m.retainers {
-		if newer.covers(c.topic.view) { // including itself
+	all := m.longestHistory(newer.feed.view).coverage()
+	for _, c := range m.historyCursors {
+		if newer.covers(c.feed.view) { // including itself
 			all = append(all, c.coverage()...)
 		}
 	}
-	newer.inherited = overlapping(all, newer.topic.view.Address)
+	newer.inherited = overlapping(all, newer.feed.view.Address)
 }
 
 // overlapping returns the longest coverage of each pattern that has an address in common with pattern, longest first.

@@ -37,7 +37,7 @@ type keyKind byte
 
 const (
 	keyHeader      keyKind = 'h'
-	keyTopic       keyKind = 't'
+	keyFeed        keyKind = 't'
 	keyHole        keyKind = 'x'
 	keyMessage     keyKind = 'm'
 	keyCursor      keyKind = 'c'
@@ -56,7 +56,7 @@ const (
 	keyDedupEntry  keyKind = 'i'
 	keyLoss        keyKind = 'e'
 	keyCopies      keyKind = 'y'
-	keyDropRun     keyKind = 'k'
+	keyDropExtent  keyKind = 'k'
 	keyDropSums    keyKind = 'K'
 	keyPrepared    keyKind = 'P'
 	keyDecision    keyKind = 'D'
@@ -69,10 +69,10 @@ func (k keyKind) numbers() int {
 	switch k {
 	case keyHeader:
 		return 0
-	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared, keySource, keyDropSums:
+	case keyFeed, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared, keySource, keyDropSums:
 		return 1
 	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry, keyDecision,
-		keyChecksums, keyDropRun, keyCopies:
+		keyChecksums, keyDropExtent, keyCopies:
 		return 2
 	}
 	return -1

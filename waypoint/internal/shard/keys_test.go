@@ -53,13 +53,13 @@ func TestAppendKeyAfter(t *testing.T) {
 	for _, a := range []uint64{0, 254, 255, 1 << 20, math.MaxUint64 - 1, math.MaxUint64} {
 		after := appendKeyAfter(nil, keyMessage, a)
 		if last := appendKey(nil, keyMessage, a, math.MaxUint64); bytes.Compare(last, after) >= 0 {
-			t.Errorf("%x, the last of topic %d, is not before %x", last, a, after)
+			t.Errorf("%x, the last of feed %d, is not before %x", last, a, after)
 		}
 		if a == math.MaxUint64 {
 			continue
 		}
 		if next := appendKey(nil, keyMessage, a+1, 0); bytes.Compare(next, after) < 0 {
-			t.Errorf("%x, the first of topic %d, is before %x, the end of topic %d", next, a+1, after, a)
+			t.Errorf("%x, the first of feed %d, is before %x, the end of feed %d", next, a+1, after, a)
 		}
 	}
 }

@@ -6,8 +6,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// LimitDrop says when a subscription last dropped a message at a limit, which may be max-deliveries.
-type LimitDrop struct {
+// LimitDropTime says when a subscription last dropped a message at a limit, which may be max-deliveries.
+type LimitDropTime struct {
 	Sub       uint64
 	At        int64 // elapsed milliseconds; 0 if it has only missed messages during a suspension
 	Suspended bool  // it drops every new message, under the overflow drop-newest or suspend
@@ -39,17 +39,17 @@ func (m *Machine) LastLimitDrop(sub uint64) (cause model.Cause, at int64) {
 	return 0, 0
 }
 
-// LimitDrops returns an entry for each subscription that has dropped messages at a limit, or is suspended. Like Topics, it
+// LimitDropTimes returns an entry for each subscription that has dropped messages at a limit, or is suspended. Like Topics, it
 // is not a consistent snapshot.
-func (m *Machine) LimitDrops() (list []LimitDrop) {
+func (m *Machine) LimitDropTimes() (list []LimitDropTime) {
 	m.mu.RLock()
-	topics := slices.Collect(m.droppingTopics.from(0))
+	feeds := slices.Collect(m.droppingFeeds.from(0))
 	m.mu.RUnlock()
-	inChunks(m, topics, func(t *topic) {
+	inChunks(m, feeds, func(t *feed) {
 		for _, c := range t.dropping {
 			suspended := c.suspension.cause != 0 && !c.isHistory()
 			if suspended || c.limitDropAt != 0 {
-				list = append(list, LimitDrop{Sub: c.sub, At: c.limitDropAt, Suspended: suspended})
+				list = append(list, LimitDropTime{Sub: c.sub, At: c.limitDropAt, Suspended: suspended})
 			}
 		}
 	})

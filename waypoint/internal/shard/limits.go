@@ -10,10 +10,10 @@ import (
 
 // Overflowing returns the sorted IDs of the topic's subscriptions that would exceed max-messages or max-bytes if the
 // topic's totals were at. Its cost depends only on the number of results.
-func (m *Machine) Overflowing(topic uint64, at Totals) []uint64 {
+func (m *Machine) Overflowing(feed uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicsByID[topic]
+	t := m.feedsByID[feed]
 	if t == nil {
 		return nil
 	}
@@ -40,11 +40,11 @@ func (c *cursor) largestMessage() uint64 {
 
 // TooSmallFor returns the topic's subscriptions that must drop a message of the given size because it would not fit even
 // into an empty backlog, each with the cause of the drop. Its cost depends only on the number of results.
-func (m *Machine) TooSmallFor(topic, bytes uint64) map[uint64]model.Cause {
+func (m *Machine) TooSmallFor(feed, bytes uint64) map[uint64]model.Cause {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	causes := map[uint64]model.Cause{}
-	if t := m.topicsByID[topic]; t != nil {
+	if t := m.feedsByID[feed]; t != nil {
 		t.heaps[byMaxBytes].below(bytes, func(c *cursor) {
 			if c.limits.MaxBytes != 0 && bytes > c.limits.MaxBytes {
 				causes[c.sub] = model.CauseMaxBytes
@@ -60,7 +60,7 @@ func (m *Machine) TooSmallFor(topic, bytes uint64) map[uint64]model.Cause {
 func (m *Machine) QueueOn(address string) (sub uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if t := m.topics[Unfiltered(address)]; t != nil {
+	if t := m.feeds[Unfiltered(address)]; t != nil {
 		for _, c := range t.cursors {
 			if c.isQueue() {
 				return c.sub, true
@@ -79,10 +79,10 @@ type AgeLimit struct {
 
 // AgeLimit returns the max-age of a topic's queue, or else the longest among its subscriptions. Histories and removed
 // subscriptions do not count, because nobody consumes from them. It scans all of the topic's cursors.
-func (m *Machine) AgeLimit(topic uint64) (longest AgeLimit) {
+func (m *Machine) AgeLimit(feed uint64) (longest AgeLimit) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicsByID[topic]
+	t := m.feedsByID[feed]
 	if t == nil {
 		return longest
 	}

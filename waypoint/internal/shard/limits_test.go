@@ -18,7 +18,7 @@ func TestOverflowingListsTheCursorsAboveTheirLimits(t *testing.T) {
 	r.createCursor(3, "a", model.Limits{})
 	r.createCursor(4, "a", model.Limits{MaxMessages: 100, MaxBytes: 1})
 	head := func(add ...int) Totals {
-		at := r.topic("a").Head.Totals
+		at := r.feed("a").Head.Totals
 		for _, size := range add {
 			at = at.Add(Size(size))
 		}
@@ -26,7 +26,7 @@ func TestOverflowingListsTheCursorsAboveTheirLimits(t *testing.T) {
 	}
 	check := func(at Totals, want ...uint64) {
 		t.Helper()
-		if got := r.Overflowing(r.topicID("a"), at); !slices.Equal(got, want) {
+		if got := r.Overflowing(r.feedID("a"), at); !slices.Equal(got, want) {
 			t.Errorf("overflowing at %v: %v, want %v", at, got, want)
 		}
 	}
@@ -48,8 +48,8 @@ func TestOverflowingListsTheCursorsAboveTheirLimits(t *testing.T) {
 	check(head(), 1, 3)
 	r.checkRestore()
 	check(head(), 1, 3)
-	if r.Overflowing(r.topicID("b"), head()) != nil {
-		t.Error("an unknown topic overflows")
+	if r.Overflowing(r.feedID("b"), head()) != nil {
+		t.Error("an unknown feed overflows")
 	}
 	r.mustApply(Command{DeleteCursor: []uint64{1}})
 	check(head(), 3)
@@ -200,7 +200,7 @@ func TestParkedCursorsCanBeDeletedAndChanged(t *testing.T) {
 	}
 	r.now += 5_000
 	r.expired()
-	if n := len(r.topics[Unfiltered("a")].parked[ruleMaxAge].cursors); n != 4 {
+	if n := len(r.feeds[Unfiltered("a")].parked[ruleMaxAge].cursors); n != 4 {
 		t.Fatalf("%d parked, want 4", n)
 	}
 	r.mustApply(Command{DeleteCursor: []uint64{2}, SetLimits: []SetLimits{{Sub: 3, Limits: model.Limits{MaxAgeMS: 2000}}, {Sub: 4}}})
@@ -251,8 +251,8 @@ func TestProjectionMatchesApply(t *testing.T) {
 	}
 	for _, address := range []string{"a", "b", "c", "d", "x"} {
 		at, ok := f.Head(Unfiltered(address))
-		if topic, found := r.FindTopic(Unfiltered(address)); found != ok || (found && topic.Head != at) {
-			t.Errorf("topic %s: got %+v %v, projected %+v %v", address, topic, found, at, ok)
+		if feed, found := r.FindFeed(Unfiltered(address)); found != ok || (found && feed.Head != at) {
+			t.Errorf("feed %s: got %+v %v, projected %+v %v", address, feed, found, at, ok)
 		}
 	}
 }
@@ -272,7 +272,7 @@ func TestCommandCanEvictItsOwnPublishes(t *testing.T) {
 		c.Publish = append(c.Publish, StreamPublish{Stream: stream, Number: n, Address: "a", Payload: make([]byte, 5)})
 	}
 	at, _ := f.Head(Unfiltered("a"))
-	if got := r.Overflowing(r.topicID("a"), at.Totals); !slices.Equal(got, []uint64{1}) {
+	if got := r.Overflowing(r.feedID("a"), at.Totals); !slices.Equal(got, []uint64{1}) {
 		t.Fatalf("overflowing %v", got)
 	}
 	c.Evict = []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[0], m[3])}}}

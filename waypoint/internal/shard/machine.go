@@ -48,14 +48,14 @@ type Machine struct {
 	last           counters
 	index          uint64 // set by Applied
 	time           int64  // of the last command, in elapsed milliseconds
-	topics         map[View]*topic
-	topicsByID     map[uint64]*topic
-	filteredTopics model.PatternMap[[]*topic] // those with a selector or a pattern, by View.Address
-	partRefs       map[uint64]int             // reference counts of the parts that several messages share
+	feeds          map[View]*feed
+	feedsByID      map[uint64]*feed
+	filteredFeeds  model.PatternMap[[]*feed] // those with a selector or a pattern, by View.Address
+	partRefs       map[uint64]int            // reference counts of the parts that several messages share
 	cursors        map[uint64]*cursor
-	retainers      []*cursor      // those that hold a history, in no particular order
-	droppingTopics seqMap[*topic] // by ID, the topics of the cursors that have a drop log
-	nonEmptyTopics seqMap[*topic] // by ID, the topics that store a message
+	historyCursors []*cursor     // those that hold a history, in no particular order
+	droppingFeeds  seqMap[*feed] // by ID, the topics of the cursors that have a drop log
+	nonEmptyFeeds  seqMap[*feed] // by ID, the topics that store a message
 	changes        changeList
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
@@ -71,7 +71,7 @@ type Machine struct {
 // counters holds the last sequence number and IDs that the shard has assigned, and the number of meta's last applied
 // request. None is ever reused.
 type counters struct {
-	seq, topic, stream, dedupPage, metaRequest uint64
+	seq, feed, stream, dedupPage, metaRequest uint64
 
 	recovery uint64 // see Machine.Recovery
 	level    uint32 // the highest feature level of the applied commands; see pb.FeatureLevel
@@ -94,15 +94,15 @@ func New(config Config) *Machine {
 
 func (m *Machine) reset() {
 	m.last = counters{level: pb.BaseVersion}
-	m.topics = make(map[View]*topic)
-	m.filteredTopics = model.PatternMap[[]*topic]{}
+	m.feeds = make(map[View]*feed)
+	m.filteredFeeds = model.PatternMap[[]*feed]{}
 	m.partRefs = make(map[uint64]int)
-	m.topicsByID = make(map[uint64]*topic)
+	m.feedsByID = make(map[uint64]*feed)
 	m.cursors = make(map[uint64]*cursor)
-	m.retainers = nil
-	m.changes.topics.Init()
-	m.droppingTopics = seqMap[*topic]{}
-	m.nonEmptyTopics = seqMap[*topic]{}
+	m.historyCursors = nil
+	m.changes.feeds.Init()
+	m.droppingFeeds = seqMap[*feed]{}
+	m.nonEmptyFeeds = seqMap[*feed]{}
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
 	m.Expiries.reset()
@@ -174,7 +174,7 @@ func (m *Machine) Applied(index uint64) {
 // internAddress converts b to a string. It does not allocate if the address has an unfiltered topic.
 func (m *Machine) internAddress(b []byte) string {
 	// This needs no lock, because it runs on the only goroutine that changes m.topics.
-	if t, ok := m.topics[View{Address: string(b)}]; ok {
+	if t, ok := m.feeds[View{Address: string(b)}]; ok {
 		return t.view.Address
 	}
 	return string(b)

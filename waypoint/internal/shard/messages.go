@@ -13,8 +13,8 @@ import (
 )
 
 // Message reads a message without its payload, or returns storage.ErrNotFound.
-func (m *Machine) Message(topic, seq uint64) (Message, error) {
-	value, err := m.config.State.Get(appendKey(nil, keyMessage, topic, seq))
+func (m *Machine) Message(feed, seq uint64) (Message, error) {
+	value, err := m.config.State.Get(appendKey(nil, keyMessage, feed, seq))
 	if err != nil {
 		return Message{}, err
 	}
@@ -44,16 +44,16 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 }
 
 // MessagesAt reads the messages at seqs, which must ascend, without their payloads. It omits deleted messages.
-func (m *Machine) MessagesAt(topic uint64, seqs []uint64) ([]Message, error) {
+func (m *Machine) MessagesAt(feed uint64, seqs []uint64) ([]Message, error) {
 	// One iterator is several times as fast as a lookup for each, because the seqs are usually close together.
-	it, err := m.config.State.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic))
+	it, err := m.config.State.Iter(appendKey(nil, keyMessage, feed), appendKeyAfter(nil, keyMessage, feed))
 	if err != nil {
 		return nil, err
 	}
 	messages := make([]Message, 0, len(seqs))
 	var key []byte
 	for _, seq := range seqs {
-		key = appendKey(key[:0], keyMessage, topic, seq)
+		key = appendKey(key[:0], keyMessage, feed, seq)
 		if !it.SeekGE(key) {
 			break
 		}
@@ -112,10 +112,10 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 		m.mu.RUnlock()
 		return Message{}, false, nil
 	}
-	topic, floor := c.topic.id, c.floor.Seq
+	feed, floor := c.feed.id, c.floor.Seq
 	m.mu.RUnlock()
-	first, found, err := m.firstAfter(topic, floor)
-	if m.HasMoved(sub, topic) {
+	first, found, err := m.firstAfter(feed, floor)
+	if m.HasMoved(sub, feed) {
 		return m.Oldest(sub)
 	}
 	if found {
@@ -127,8 +127,8 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 
 // firstAfter reads the first message after seq, without its payload. If seq is a cursor's floor the message is
 // unsettled, because the floor would otherwise have moved past it.
-func (m *Machine) firstAfter(topic, seq uint64) (Message, bool, error) {
-	w, err := m.Messages(topic, seq+1)
+func (m *Machine) firstAfter(feed, seq uint64) (Message, bool, error) {
+	w, err := m.Messages(feed, seq+1)
 	if err != nil {
 		return Message{}, false, err
 	}
@@ -141,8 +141,8 @@ func (m *Machine) firstAfter(topic, seq uint64) (Message, bool, error) {
 }
 
 // lastMessage reads the last message of a topic, without its payload.
-func lastMessage(state *storage.State, topic uint64) (last Message, found bool, err error) {
-	it, err := state.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic))
+func lastMessage(state *storage.State, feed uint64) (last Message, found bool, err error) {
+	it, err := state.Iter(appendKey(nil, keyMessage, feed), appendKeyAfter(nil, keyMessage, feed))
 	if err != nil {
 		return Message{}, false, err
 	}
@@ -165,8 +165,8 @@ func messageOf(it *storage.Iter) (Message, error) {
 }
 
 // Messages returns an iterator over a topic's messages, starting at seq from.
-func (m *Machine) Messages(topic, from uint64) (*Iterator, error) {
-	return m.newIterator(topic, from, math.MaxUint64, spans{})
+func (m *Machine) Messages(feed, from uint64) (*Iterator, error) {
+	return m.newIterator(feed, from, math.MaxUint64, spans{})
 }
 
 // Pending returns an iterator over a subscription's current backlog, starting at seq from. It returns
@@ -178,7 +178,7 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 		m.mu.Unlock()
 		return nil, storage.ErrNotFound
 	}
-	topic := c.topic.id
+	feed := c.feed.id
 	floor := c.floor.Seq
 	through := uint64(math.MaxUint64)
 	if c.suspension.cause != 0 {
@@ -189,8 +189,8 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	if from = max(from, floor+1); from > through {
 		from = through + 1 // an empty range
 	}
-	it, err := m.newIterator(topic, from, through, ranges)
-	if err != nil || !m.HasMoved(sub, topic) {
+	it, err := m.newIterator(feed, from, through, ranges)
+	if err != nil || !m.HasMoved(sub, feed) {
 		return it, err
 	}
 	if err := it.Close(); err != nil {
@@ -199,19 +199,19 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	return m.Pending(sub, from)
 }
 
-func (m *Machine) newIterator(topic, from, through uint64, skip spans) (*Iterator, error) {
-	it, err := m.config.State.Iter(appendKey(nil, keyMessage, topic, from), appendKeyAfter(nil, keyMessage, topic, through))
+func (m *Machine) newIterator(feed, from, through uint64, skip spans) (*Iterator, error) {
+	it, err := m.config.State.Iter(appendKey(nil, keyMessage, feed, from), appendKeyAfter(nil, keyMessage, feed, through))
 	if err != nil {
 		return nil, err
 	}
-	return &Iterator{it: it, topic: topic, skip: skip}, nil
+	return &Iterator{it: it, feed: feed, skip: skip}, nil
 }
 
 // Iterator iterates over a snapshot of stored messages. It is not safe for concurrent use. Close it promptly, because
 // it keeps deleted data on disk.
 type Iterator struct {
 	it      *storage.Iter
-	topic   uint64
+	feed    uint64
 	skip    spans // the settled ranges
 	started bool
 	message Message
@@ -241,7 +241,7 @@ func (w *Iterator) readFrom(valid bool) bool {
 			return true
 		}
 		// The message is settled. Skip its whole range with one seek.
-		valid = w.it.SeekGE(appendKey(nil, keyMessage, w.topic, settled.Through+1))
+		valid = w.it.SeekGE(appendKey(nil, keyMessage, w.feed, settled.Through+1))
 	}
 	return false
 }
@@ -249,7 +249,7 @@ func (w *Iterator) readFrom(valid bool) bool {
 // SkipTo is like Next, but moves to the first message at or after seq.
 func (w *Iterator) SkipTo(seq uint64) bool {
 	w.started = true
-	return w.err == nil && w.readFrom(w.it.SeekGE(appendKey(nil, keyMessage, w.topic, seq)))
+	return w.err == nil && w.readFrom(w.it.SeekGE(appendKey(nil, keyMessage, w.feed, seq)))
 }
 
 // Message returns the current message, without its payload.

@@ -14,9 +14,9 @@ type reference struct {
 	page       uint64 // the last dedup page
 	pageBefore uint64 // page before the current command
 	seq        uint64
-	topicID    uint64
+	feedID     uint64
 	streamID   uint64
-	topics     map[View]*modelTopic
+	feeds      map[View]*modelFeed
 	cursors    map[uint64]*modelCursor
 	streams    map[uint64]*modelStream
 	pages      map[uint64]*modelPage
@@ -24,7 +24,7 @@ type reference struct {
 	modelTransactions
 }
 
-type modelTopic struct {
+type modelFeed struct {
 	id       uint64
 	forkOf   uint64 // the topic that this one was forked from, or 0
 	view     View
@@ -50,7 +50,7 @@ type modelMessage struct {
 
 type modelCursor struct {
 	sub          uint64
-	topic        *modelTopic
+	feed         *modelFeed
 	limits       model.Limits
 	gen          uint64
 	holders      []Holder
@@ -69,7 +69,7 @@ type modelCursor struct {
 	suspendedAt  uint64      // the last seq received before the suspension
 
 	log           modelDropLog
-	missedThrough uint64 // the last seq that logMissed has seen in this suspension
+	loggedThrough uint64 // the last seq that logDroppedWhileSuspended has seen in this suspension
 
 	retains bool
 	seeks   uint64
@@ -117,7 +117,7 @@ func (u *modelUpload) bytes() (n int) {
 }
 
 func newModel() *reference {
-	return &reference{topics: make(map[View]*modelTopic), cursors: make(map[uint64]*modelCursor), streams: make(map[uint64]*modelStream),
+	return &reference{feeds: make(map[View]*modelFeed), cursors: make(map[uint64]*modelCursor), streams: make(map[uint64]*modelStream),
 		pages: make(map[uint64]*modelPage)}
 }
 
@@ -248,7 +248,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.SuspendCursor {
 		if k := m.cursors[x.Sub]; k != nil && k.suspendCause == 0 {
 			k.suspendCause, k.suspendedAt = x.Cause, x.At.Seq
-			k.missedThrough = 0
+			k.loggedThrough = 0
 			maps.DeleteFunc(k.failed, func(seq uint64, _ uint32) bool { return k.misses(seq) })
 			maps.DeleteFunc(k.annotations, func(seq uint64, _ modelAnnotations) bool { return k.misses(seq) })
 		}
@@ -256,7 +256,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.Evict {
 		m.settle(x.Sub, x.Ranges, x.Cause, index)
 	}
-	m.logMissed()
+	m.logDroppedWhileSuspended()
 	each(c.EditDrops, m.editDrops)
 	for _, x := range c.Part {
 		m.part(x, now)
@@ -294,13 +294,13 @@ func (m *reference) createCursor(x CreateCursor) {
 	if m.cursors[x.Sub] != nil {
 		return
 	}
-	t := m.topics[x.view()]
+	t := m.feeds[x.view()]
 	if t == nil {
-		m.topicID++
-		t = &modelTopic{id: m.topicID, view: x.view(), created: m.seq, begin: m.seq, base: m.retained()}
-		m.topics[x.view()] = t
+		m.feedID++
+		t = &modelFeed{id: m.feedID, view: x.view(), created: m.seq, begin: m.seq, base: m.retained()}
+		m.feeds[x.view()] = t
 	}
-	m.cursors[x.Sub] = &modelCursor{sub: x.Sub, topic: t, name: x.Name, limits: x.Limits, start: len(t.messages),
+	m.cursors[x.Sub] = &modelCursor{sub: x.Sub, feed: t, name: x.Name, limits: x.Limits, start: len(t.messages),
 		since: t.head(), retains: x.Owner == model.RetentionOwner, log: modelDropLog{entries: make(map[uint64]loggedDrop)},
 		settled: make(map[uint64]model.Cause), failed: make(map[uint64]uint32), annotations: make(map[uint64]modelAnnotations)}
 }
@@ -311,17 +311,17 @@ func (m *reference) deleteCursor(sub uint64) {
 		return
 	}
 	delete(m.cursors, sub)
-	if len(m.cursorsOf(k.topic)) == 0 {
-		delete(m.topics, k.topic.view)
-		maps.DeleteFunc(m.pages, func(_ uint64, page *modelPage) bool { return len(m.topicsUsing(page.keySet)) == 0 })
+	if len(m.cursorsOf(k.feed)) == 0 {
+		delete(m.feeds, k.feed.view)
+		maps.DeleteFunc(m.pages, func(_ uint64, page *modelPage) bool { return len(m.feedsUsing(page.keySet)) == 0 })
 	}
 }
 
 // cursorsOf returns a topic's cursors, sorted by ID.
-func (m *reference) cursorsOf(t *modelTopic) []*modelCursor {
+func (m *reference) cursorsOf(t *modelFeed) []*modelCursor {
 	var list []*modelCursor
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
-		if m.cursors[sub].topic == t {
+		if m.cursors[sub].feed == t {
 			list = append(list, m.cursors[sub])
 		}
 	}
@@ -334,7 +334,7 @@ func (m *reference) settle(sub uint64, ranges []Range, cause model.Cause, index 
 		return
 	}
 	for _, r := range ranges {
-		for _, x := range k.topic.messages[k.start:] {
+		for _, x := range k.feed.messages[k.start:] {
 			if _, done := k.settled[x.seq]; done || x.seq < r.From || x.seq > r.Through {
 				continue
 			}
@@ -354,8 +354,8 @@ func (m *reference) settle(sub uint64, ranges []Range, cause model.Cause, index 
 }
 
 func (m *reference) trim(x Trim) {
-	for _, t := range m.topics {
-		if t.id != x.Topic {
+	for _, t := range m.feeds {
+		if t.id != x.Feed {
 			continue
 		}
 		for i := range t.messages {
@@ -403,7 +403,7 @@ func (m *reference) parts() map[uint64]*modelUpload {
 			all[u.id] = u
 		}
 	}
-	for _, t := range m.topics {
+	for _, t := range m.feeds {
 		for _, x := range t.messages {
 			if x.parts != nil && !x.deleted {
 				all[x.parts.id] = x.parts
@@ -434,8 +434,8 @@ func (m *reference) publish(p StreamPublish, now int64) {
 	case DecisionVoid:
 		l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 	case DecisionDuplicate:
-		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)),
-			func(t *modelTopic) bool {
+		if !slices.ContainsFunc(slices.Collect(maps.Values(m.feeds)),
+			func(t *modelFeed) bool {
 				return model.Subscribes(t.view.Address, p.Address) && m.isDuplicate(t, p.Key)
 			}) {
 			l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
@@ -453,7 +453,7 @@ func (m *reference) store(p StreamPublish, u *modelUpload, now int64) {
 		m.seq++
 	}
 	for _, k := range targets {
-		t, address := k.topic, ""
+		t, address := k.feed, ""
 		if t.view.Address != p.Address || t.view.Sub != 0 {
 			address = p.Address
 		}
@@ -464,22 +464,22 @@ func (m *reference) store(p StreamPublish, u *modelUpload, now int64) {
 }
 
 type modelTarget struct {
-	topic *modelTopic
-	page  DedupWindow
+	feed *modelFeed
+	page DedupWindow
 }
 
 // targets returns the topics that store a publish, in order.
 func (m *reference) targets(p StreamPublish) (list []modelTarget) {
-	if t := m.topics[Unfiltered(p.Address)]; t != nil && p.Decision == DecisionStore {
-		list = append(list, modelTarget{topic: t})
+	if t := m.feeds[Unfiltered(p.Address)]; t != nil && p.Decision == DecisionStore {
+		list = append(list, modelTarget{feed: t})
 		if p.Key != nil {
 			list[0].page = p.Key.Page
 		}
 	}
 	last := uint64(0)
-	for _, x := range p.FilteredTopics {
-		for _, t := range m.topics {
-			if t.id == x.Topic && t.id > last && model.Subscribes(t.view.Address, p.Address) && t.view != Unfiltered(p.Address) {
+	for _, x := range p.FilteredFeeds {
+		for _, t := range m.feeds {
+			if t.id == x.Feed && t.id > last && model.Subscribes(t.view.Address, p.Address) && t.view != Unfiltered(p.Address) {
 				list, last = append(list, modelTarget{t, x.Page}), t.id
 			}
 		}
@@ -487,7 +487,7 @@ func (m *reference) targets(p StreamPublish) (list []modelTarget) {
 	return list
 }
 
-func (t *modelTopic) total() Totals {
+func (t *modelFeed) total() Totals {
 	if len(t.messages) == 0 {
 		return t.base
 	}
@@ -495,7 +495,7 @@ func (t *modelTopic) total() Totals {
 }
 
 // head returns the seq of the last message, or the topic's start.
-func (t *modelTopic) head() uint64 {
+func (t *modelFeed) head() uint64 {
 	if len(t.messages) == 0 {
 		return t.created
 	}
@@ -503,7 +503,7 @@ func (t *modelTopic) head() uint64 {
 }
 
 // span returns the range from the message with index i through that with index j.
-func (t *modelTopic) span(i, j int) Range {
+func (t *modelFeed) span(i, j int) Range {
 	r := Range{From: t.messages[i].seq, Through: t.messages[j].seq, Before: t.base, After: t.messages[j].at}
 	if i > 0 {
 		r.Before = t.messages[i-1].at
@@ -514,7 +514,7 @@ func (t *modelTopic) span(i, j int) Range {
 // pending returns the seqs of the backlog.
 func (k *modelCursor) pending() []uint64 {
 	var seqs []uint64
-	for _, x := range k.topic.messages[k.start:] {
+	for _, x := range k.feed.messages[k.start:] {
 		if _, done := k.settled[x.seq]; !done && !k.misses(x.seq) {
 			seqs = append(seqs, x.seq)
 		}
@@ -525,7 +525,7 @@ func (k *modelCursor) pending() []uint64 {
 // counts returns the totals by cause, with acknowledged messages at index 0, and the backlog.
 func (k *modelCursor) counts() (by [model.NumCauses]Totals, backlog Totals) {
 	by = k.skipped
-	for _, x := range k.topic.messages[k.start:] {
+	for _, x := range k.feed.messages[k.start:] {
 		if cause, done := k.settled[x.seq]; done {
 			by[cause] = by[cause].Add(Size(x.size))
 		} else if k.misses(x.seq) {

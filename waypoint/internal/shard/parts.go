@@ -104,8 +104,8 @@ func (m *Machine) UploadUsage() (n int, bytes uint64) {
 // ReadTail reads a chunk of a message's tail, starting at offset. The chunk has at most 256 KiB, and the caller owns
 // it. last reports whether it ends the message. The error is storage.ErrNotFound if the message does not exist or has no
 // tail.
-func (m *Machine) ReadTail(topic, seq, offset uint64) (chunk []byte, last bool, err error) {
-	parts, ok := m.tailOf(topic, seq)
+func (m *Machine) ReadTail(feed, seq, offset uint64) (chunk []byte, last bool, err error) {
+	parts, ok := m.tailOf(feed, seq)
 	if !ok {
 		return nil, false, storage.ErrNotFound
 	}
@@ -137,10 +137,10 @@ func (m *Machine) readParts(id, offset uint64) ([]byte, error) {
 	return slices.Concat(payloads...), nil
 }
 
-func (m *Machine) tailOf(topic, seq uint64) (partsRef, bool) {
+func (m *Machine) tailOf(feed, seq uint64) (partsRef, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if t := m.topicsByID[topic]; t != nil {
+	if t := m.feedsByID[feed]; t != nil {
 		if i, ok := t.tails.find(seq); ok {
 			return t.tails[i].partsRef, true
 		}

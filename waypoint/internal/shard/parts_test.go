@@ -20,11 +20,11 @@ func (r *replica) part(stream, upload, offset uint64, payload string) uint64 {
 }
 
 // readTail reads a message's whole tail from offset on.
-func (r *replica) readTail(topic, seq, offset uint64) string {
+func (r *replica) readTail(feed, seq, offset uint64) string {
 	r.t.Helper()
 	var all []byte
 	for {
-		b, last, err := r.ReadTail(topic, seq, offset+uint64(len(all)))
+		b, last, err := r.ReadTail(feed, seq, offset+uint64(len(all)))
 		if err != nil {
 			r.t.Fatal(err)
 		}
@@ -101,13 +101,13 @@ func TestLargeMessageIsCountedWholeAndReadFromAnyOffset(t *testing.T) {
 	if b, _ := r.Backlog(1); b != Size(10).Add(Size(10)).Add(Size(12)) {
 		t.Errorf("backlog %v", b)
 	}
-	topic := r.topic("a").ID
+	feed := r.feed("a").ID
 	for range 2 {
-		if m := r.message(topic, x.From); string(m.Payload) != "head" || m.TailSize != 8 || m.Range() != x {
+		if m := r.message(feed, x.From); string(m.Payload) != "head" || m.TailSize != 8 || m.Range() != x {
 			t.Errorf("message %+v", m)
 		}
 		for offset := range uint64(10) {
-			if got, want := r.readTail(topic, x.From, offset), "12345678"[min(offset, 8):]; got != want {
+			if got, want := r.readTail(feed, x.From, offset), "12345678"[min(offset, 8):]; got != want {
 				t.Errorf("from %d on: %q, want %q", offset, got, want)
 			}
 		}
@@ -117,7 +117,7 @@ func TestLargeMessageIsCountedWholeAndReadFromAnyOffset(t *testing.T) {
 		t.Error("the upload still exists")
 	}
 	for _, seq := range []uint64{before.From, x.From + 100} {
-		if _, _, err := r.ReadTail(topic, seq, 0); !errors.Is(err, storage.ErrNotFound) {
+		if _, _, err := r.ReadTail(feed, seq, 0); !errors.Is(err, storage.ErrNotFound) {
 			t.Errorf("ReadTail of message %d: got %v, want ErrNotFound", seq, err)
 		}
 	}
@@ -143,13 +143,13 @@ func TestPartsAreSplitAndJoined(t *testing.T) {
 	}
 	seq := r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"),
 		Upload: 1, TailSize: uploaded}}}).Publish[0].At.Seq
-	topic := r.topic("a").ID
+	feed := r.feed("a").ID
 	for offset, want := range map[uint64]int{0: maxTailReadBytes, 1: maxTailReadBytes - 1,
 		maxTailReadBytes: maxTailReadBytes - maxPartRecordBytes + 100, uploaded - 1: 1} {
-		if chunk, _, err := r.ReadTail(topic, seq, offset); err != nil || len(chunk) != want {
+		if chunk, _, err := r.ReadTail(feed, seq, offset); err != nil || len(chunk) != want {
 			t.Errorf("offset %d: got a chunk of %d bytes, want %d; %v", offset, len(chunk), want, err)
 		}
-		if r.readTail(topic, seq, offset) != string(body[offset:]) {
+		if r.readTail(feed, seq, offset) != string(body[offset:]) {
 			t.Errorf("offset %d: the tail differs from the upload", offset)
 		}
 	}
@@ -165,8 +165,8 @@ func TestG10MissingPartIsCorruption(t *testing.T) {
 	uploaded := r.part(stream, 1, r.part(stream, 1, 0, body[:maxTailReadBytes]), body[maxTailReadBytes:])
 	seq := r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"),
 		Upload: 1, TailSize: uploaded}}}).Publish[0].At.Seq
-	topic := r.topic("a").ID
-	parts, _ := r.tailOf(topic, seq)
+	feed := r.feed("a").ID
+	parts, _ := r.tailOf(feed, seq)
 	key := func(offset uint64) []byte { return appendKey(nil, keyPart, parts.id, offset) }
 
 	b := r.state.NewBatch()
@@ -175,11 +175,11 @@ func TestG10MissingPartIsCorruption(t *testing.T) {
 	if err := b.Commit(r.state.Applied() + 1); err != nil {
 		t.Fatal(err)
 	}
-	if chunk, last, err := r.ReadTail(topic, seq, 1); err != nil || last || string(chunk) != body[1:maxTailReadBytes] {
+	if chunk, last, err := r.ReadTail(feed, seq, 1); err != nil || last || string(chunk) != body[1:maxTailReadBytes] {
 		t.Errorf("before the missing record: got %d bytes, last %t, %v", len(chunk), last, err)
 	}
 	for _, offset := range []uint64{maxTailReadBytes, maxTailReadBytes + maxPartRecordBytes} {
-		if chunk, _, err := r.ReadTail(topic, seq, offset); !errors.Is(err, storage.ErrCorrupt) {
+		if chunk, _, err := r.ReadTail(feed, seq, offset); !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("offset %d: got %d bytes and %v, want ErrCorrupt", offset, len(chunk), err)
 		}
 	}
@@ -197,7 +197,7 @@ func TestPublishEndsUpload(t *testing.T) {
 		{"refused", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionRefuse}, StatusRefused, 0},
 		{"void", StreamPublish{Upload: 1, Decision: DecisionVoid}, StatusRefused, 0},
 		{"no subscribers", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionNoSubscribers}, StatusNoSubscribers, 0},
-		{"no topic", StreamPublish{Address: "nobody", Upload: 1, TailSize: 3}, StatusNoSubscribers, 0},
+		{"no feed", StreamPublish{Address: "nobody", Upload: 1, TailSize: 3}, StatusNoSubscribers, 0},
 		{"upload too short", StreamPublish{Address: "a", Upload: 1, TailSize: 4}, StatusRefused, 0},
 		{"upload too long", StreamPublish{Address: "a", Upload: 1, TailSize: 2}, StatusRefused, 0},
 		{"wrong upload", StreamPublish{Address: "a", Upload: 2, TailSize: 3}, StatusRefused, 1},
@@ -235,7 +235,7 @@ func TestPartsAreDeletedWithOwner(t *testing.T) {
 			r.ack(1, m[1])
 			r.trim("a", m[1])
 		},
-		"topic deleted": func(r *replica, _ uint64, _ []Range) { r.mustApply(Command{DeleteCursor: []uint64{1}}) },
+		"feed deleted": func(r *replica, _ uint64, _ []Range) { r.mustApply(Command{DeleteCursor: []uint64{1}}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
@@ -301,9 +301,9 @@ func TestCheckFindsInvalidParts(t *testing.T) {
 	r.publishLarge(stream, "a")
 	r.part(stream, 1, 0, "abc")
 	for name, damage := range map[string]func(){
-		"upload shares a message's parts": func() { r.streams[stream].uploads[0].id = r.topics[Unfiltered("a")].tails[0].id },
+		"upload shares a message's parts": func() { r.streams[stream].uploads[0].id = r.feeds[Unfiltered("a")].tails[0].id },
 		"empty upload":                    func() { r.streams[stream].uploads[0].size = 0 },
-		"tail of a missing message":       func() { r.topics[Unfiltered("a")].tails[0].number = 1000 },
+		"tail of a missing message":       func() { r.feeds[Unfiltered("a")].tails[0].number = 1000 },
 	} {
 		damage()
 		if err := r.Check(); !errors.Is(err, storage.ErrCorrupt) {

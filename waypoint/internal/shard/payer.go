@@ -28,10 +28,10 @@ func (m *Machine) CursorsOf(user string) int {
 
 // LargestUnlimited returns the bytes of a user's largest backlog in a topic, among those that have no disk limit. It scans
 // the topic's cursors.
-func (m *Machine) LargestUnlimited(topic uint64, user string) (bytes uint64, found bool) {
+func (m *Machine) LargestUnlimited(feed uint64, user string) (bytes uint64, found bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicsByID[topic]
+	t := m.feedsByID[feed]
 	if t == nil {
 		return 0, false
 	}

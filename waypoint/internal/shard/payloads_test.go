@@ -70,7 +70,7 @@ func (r collectedReplica) copies(class storagetest.Class, b []byte) (n int) {
 }
 
 // A payload and a tail that many selectors match are on disk once, and stay until the last topic is trimmed.
-func TestFilteredTopicsSharePayload(t *testing.T) {
+func TestFilteredFeedsSharePayload(t *testing.T) {
 	withCollectedReplica(t, func(t *testing.T, r collectedReplica) {
 		const selectors = 20
 		stream := r.openStream()
@@ -80,7 +80,7 @@ func TestFilteredTopicsSharePayload(t *testing.T) {
 		for sub := uint64(1); sub <= selectors; sub++ {
 			r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: sub, Address: "a",
 				Selector: fmt.Sprint("x <> ", sub)}}})
-			p.FilteredTopics = append(p.FilteredTopics, FilteredTopic{Topic: r.cursor(sub).Topic})
+			p.FilteredFeeds = append(p.FilteredFeeds, FilteredFeed{Feed: r.cursor(sub).Feed})
 		}
 		r.mustApply(Command{Publish: []StreamPublish{p}})
 		wantCopies := func(inLog, inState int) {
@@ -103,14 +103,14 @@ func TestFilteredTopicsSharePayload(t *testing.T) {
 				wantCopies(0, 1)
 				r.checkRestore()
 			}
-			topic := r.cursor(sub).Topic
-			m = r.message(topic, r.pending(sub, 0)[0])
-			if !bytes.Equal(m.Payload, payload) || r.readTail(topic, m.Seq, 0) != string(tail) || m.Seq != seq || !m.Shared {
+			feed := r.cursor(sub).Feed
+			m = r.message(feed, r.pending(sub, 0)[0])
+			if !bytes.Equal(m.Payload, payload) || r.readTail(feed, m.Seq, 0) != string(tail) || m.Seq != seq || !m.Shared {
 				t.Fatalf("subscription %d: wrong payload, tail or seq (%d)", sub, m.Seq)
 			}
 			r.ack(sub, m.Range())
-			r.mustApply(Command{Trim: []Trim{{Topic: topic, Range: m.Range()}}})
-			if _, err := r.Message(topic, m.Seq); !errors.Is(err, storage.ErrNotFound) {
+			r.mustApply(Command{Trim: []Trim{{Feed: feed, Range: m.Range()}}})
+			if _, err := r.Message(feed, m.Seq); !errors.Is(err, storage.ErrNotFound) {
 				t.Fatalf("subscription %d after the trim: got %v, want ErrNotFound", sub, err)
 			}
 		}
@@ -126,7 +126,7 @@ func TestPayloadsAreReadAfterMove(t *testing.T) {
 	withCollectedReplica(t, func(t *testing.T, r collectedReplica) {
 		stream := r.openStream()
 		r.createCursor(1, "a", model.Limits{})
-		topic := r.topicID("a")
+		feed := r.feedID("a")
 		payloads := [][]byte{randomBytes(100), {}, randomBytes(3000), randomBytes(200), randomBytes(300)}
 		tail := randomBytes(3*maxPartRecordBytes + 7)
 		const half = maxPartRecordBytes + 100
@@ -142,7 +142,7 @@ func TestPayloadsAreReadAfterMove(t *testing.T) {
 		c.Publish[4].Upload, c.Publish[4].TailSize = 1, uint64(len(tail))
 		var messages []Message
 		for _, p := range r.mustApply(c).Publish {
-			messages = append(messages, r.message(topic, p.At.Seq))
+			messages = append(messages, r.message(feed, p.At.Seq))
 		}
 		r.ack(1, messages[2].Range())
 		r.trim("a", messages[2].Range())
@@ -162,13 +162,13 @@ func TestPayloadsAreReadAfterMove(t *testing.T) {
 			t.Errorf("got %d messages and %v, want %d with their payloads", len(found), err, len(payloads))
 		}
 		for _, offset := range []uint64{0, 1, half - 1, half, uint64(len(tail)) - 1} {
-			if r.readTail(topic, messages[4].Seq, offset) != string(tail[offset:]) {
+			if r.readTail(feed, messages[4].Seq, offset) != string(tail[offset:]) {
 				t.Errorf("offset %d: the tail differs from the upload", offset)
 			}
 		}
 		seq := r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: 6, Address: "a", Upload: 2,
 			TailSize: r.part(stream, 2, 10, " upload")}}}).Publish[0].At.Seq
-		if got := r.readTail(topic, seq, 0); got != "unfinished upload" {
+		if got := r.readTail(feed, seq, 0); got != "unfinished upload" {
 			t.Errorf("the upload that continued after the move has %q", got)
 		}
 	})

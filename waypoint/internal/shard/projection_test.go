@@ -4,20 +4,20 @@ package shard
 // evict the messages that they push over a limit. The prediction holds if the command is applied to the current state,
 // and the caller reports its operations in order: CreateCursor, DeleteCursor, then each stored publish.
 type Projection struct {
-	m      *Machine
-	seq    uint64
-	topics map[View]*projectedTopic
-	subs   map[uint64]View // views of created cursors; zero for deleted ones
+	m     *Machine
+	seq   uint64
+	feeds map[View]*projectedFeed
+	subs  map[uint64]View // views of created cursors; zero for deleted ones
 }
 
-type projectedTopic struct {
+type projectedFeed struct {
 	head    Position
 	cursors int
 }
 
 // NewProjection starts a projection from the current state.
 func (m *Machine) NewProjection() *Projection {
-	return &Projection{m: m, seq: m.LastSeq(), topics: make(map[View]*projectedTopic), subs: make(map[uint64]View)}
+	return &Projection{m: m, seq: m.LastSeq(), feeds: make(map[View]*projectedFeed), subs: make(map[uint64]View)}
 }
 
 // CreateCursor reports that the command creates a cursor.
@@ -26,7 +26,7 @@ func (p *Projection) CreateCursor(sub uint64, view View) {
 		return
 	}
 	p.subs[sub] = view
-	p.topic(view).cursors++
+	p.feed(view).cursors++
 }
 
 // DeleteCursor reports that the command deletes a cursor.
@@ -36,7 +36,7 @@ func (p *Projection) DeleteCursor(sub uint64) {
 		return
 	}
 	p.subs[sub] = View{}
-	p.topic(view).cursors--
+	p.feed(view).cursors--
 }
 
 // view returns the view of a subscription, or the zero View if it has no cursor.
@@ -47,19 +47,19 @@ func (p *Projection) view(sub uint64) View {
 	p.m.mu.RLock()
 	defer p.m.mu.RUnlock()
 	if c := p.m.cursors[sub]; c != nil {
-		return c.topic.view
+		return c.feed.view
 	}
 	return View{}
 }
 
-func (p *Projection) topic(view View) *projectedTopic {
-	t := p.topics[view]
+func (p *Projection) feed(view View) *projectedFeed {
+	t := p.feeds[view]
 	if t == nil {
-		t = &projectedTopic{head: Position{Seq: p.seq}}
-		if found, ok := p.m.FindTopic(view); ok {
+		t = &projectedFeed{head: Position{Seq: p.seq}}
+		if found, ok := p.m.FindFeed(view); ok {
 			t.head, t.cursors = found.Head, found.Cursors
 		}
-		p.topics[view] = t
+		p.feeds[view] = t
 	}
 	return t
 }
@@ -67,7 +67,7 @@ func (p *Projection) topic(view View) *projectedTopic {
 // Append reports that the command stores a message of the given length, including its tail. It returns the message's
 // position, or false if the view has no topic.
 func (p *Projection) Append(view View, bytes int) (Position, bool) {
-	t := p.topic(view)
+	t := p.feed(view)
 	if t.cursors == 0 {
 		return Position{}, false
 	}
@@ -78,6 +78,6 @@ func (p *Projection) Append(view View, bytes int) (Position, bool) {
 
 // Head returns the projected head of the view's topic, or false if there is no such topic.
 func (p *Projection) Head(view View) (Position, bool) {
-	t := p.topic(view)
+	t := p.feed(view)
 	return t.head, t.cursors > 0
 }

@@ -174,44 +174,44 @@ func (h *history) pattern() string {
 
 func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2"}[h.rng.IntN(4)] }
 
-// addFilteredTopics adds matching selector topics to p, and sometimes an invalid one.
-func (h *history) addFilteredTopics(p *StreamPublish) {
-	topics, _ := h.a.FilteredTopics(p.Address)
-	for _, t := range topics {
+// addFilteredFeeds adds matching selector topics to p, and sometimes an invalid one.
+func (h *history) addFilteredFeeds(p *StreamPublish) {
+	feeds, _ := h.a.FilteredFeeds(p.Address)
+	for _, t := range feeds {
 		if h.rng.IntN(2) == 0 {
-			p.FilteredTopics = append(p.FilteredTopics, FilteredTopic{Topic: t.ID})
+			p.FilteredFeeds = append(p.FilteredFeeds, FilteredFeed{Feed: t.ID})
 		}
 	}
 	if h.rng.IntN(20) == 0 {
-		p.FilteredTopics = append(p.FilteredTopics, FilteredTopic{Topic: 1 + h.rng.Uint64N(h.model.topicID+3)})
+		p.FilteredFeeds = append(p.FilteredFeeds, FilteredFeed{Feed: 1 + h.rng.Uint64N(h.model.feedID+3)})
 	}
 }
 
 // spans picks unordered ranges of a subscription's topic, mostly single messages near its floor.
 func (h *history) spans(sub uint64) []Range {
 	k := h.model.cursors[sub]
-	if k == nil || len(k.topic.messages) == k.start {
+	if k == nil || len(k.feed.messages) == k.start {
 		return nil
 	}
 	var out []Range
 	for range 1 + h.rng.IntN(4) {
-		n := len(k.topic.messages)
+		n := len(k.feed.messages)
 		from := h.rng.IntN(n)
 		if p := k.pending(); len(p) > 0 && h.rng.IntN(4) != 0 {
-			from = slices.IndexFunc(k.topic.messages, func(x modelMessage) bool { return x.seq == p[0] })
+			from = slices.IndexFunc(k.feed.messages, func(x modelMessage) bool { return x.seq == p[0] })
 			from = min(n-1, from+h.rng.IntN(4)*h.rng.IntN(3))
 		}
 		through := from
 		if h.rng.IntN(3) == 0 {
 			through = min(n-1, from+h.rng.IntN(8))
 		}
-		out = append(out, h.stretch(k.topic, from, through))
+		out = append(out, h.stretch(k.feed, from, through))
 	}
 	return out
 }
 
 // stretch returns the range of the given messages, with bounds that may lie between messages.
-func (h *history) stretch(t *modelTopic, from, through int) Range {
+func (h *history) stretch(t *modelFeed, from, through int) Range {
 	r := t.span(from, through)
 	low, high := t.begin+1, r.Through
 	if from > 0 {
@@ -254,7 +254,7 @@ func (h *history) positions(sub uint64) []uint64 {
 		return nil
 	}
 	var seqs []uint64
-	for _, x := range k.topic.messages[k.start:] {
+	for _, x := range k.feed.messages[k.start:] {
 		seqs = append(seqs, x.seq)
 	}
 	return seqs
@@ -262,7 +262,7 @@ func (h *history) positions(sub uint64) []uint64 {
 
 // trim adds trims of trimmable or arbitrary ranges.
 func (h *history) trim(c *Command) {
-	t := h.model.topics[View{Address: h.pattern(), Selector: h.selector()}]
+	t := h.model.feeds[View{Address: h.pattern(), Selector: h.selector()}]
 	if t == nil || len(t.messages) == 0 {
 		return
 	}
@@ -275,7 +275,7 @@ func (h *history) trim(c *Command) {
 		list = list[h.rng.IntN(n):]
 	}
 	for _, r := range list {
-		c.Trim = append(c.Trim, Trim{Topic: t.id, Range: r})
+		c.Trim = append(c.Trim, Trim{Feed: t.id, Range: r})
 	}
 }
 
@@ -328,7 +328,7 @@ func (h *history) publish(c *Command) {
 			p.Decision = DecisionStoreSelected
 		}
 		h.maybeAddKey(&p)
-		h.addFilteredTopics(&p)
+		h.addFilteredFeeds(&p)
 		complete := h.upload(c, &p)
 		c.Publish = append(c.Publish, p)
 		if size := len(p.Payload) + int(p.TailSize); valid &&
@@ -338,13 +338,13 @@ func (h *history) publish(c *Command) {
 				views = nil
 			}
 			for _, k := range h.model.targets(p) {
-				if v := k.topic.view; v != Unfiltered(p.Address) {
+				if v := k.feed.view; v != Unfiltered(p.Address) {
 					views = append(views, v)
 				}
 			}
 			before := f.seq
 			for _, v := range views {
-				if f.topic(v).cursors > 0 {
+				if f.feed(v).cursors > 0 {
 					f.seq = before // all topics use the same seq
 					at, _ := f.Append(v, size)
 					stored[v] = append(stored[v], SingleRange(at.Seq, at.Totals, size))
@@ -354,17 +354,17 @@ func (h *history) publish(c *Command) {
 	}
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
 		k := h.model.cursors[sub]
-		if list := stored[k.topic.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.DeleteCursor, k.sub) {
+		if list := stored[k.feed.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.DeleteCursor, k.sub) {
 			c.Evict = append(c.Evict, Drop{Sub: k.sub, Cause: model.CauseMaxMessages,
 				Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})
 		}
 	}
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
 		if h.rng.IntN(12) == 0 {
-			h.suspend(c, h.model.cursors[sub], stored[h.model.cursors[sub].topic.view])
+			h.suspend(c, h.model.cursors[sub], stored[h.model.cursors[sub].feed.view])
 		}
 		// A requeued dead letter is only for one subscription. It may follow the suspension.
-		if list := stored[h.model.cursors[sub].topic.view]; len(list) > 0 && h.rng.IntN(6) == 0 {
+		if list := stored[h.model.cursors[sub].feed.view]; len(list) > 0 && h.rng.IntN(6) == 0 {
 			c.Evict = append(c.Evict, Drop{Sub: sub, Cause: model.CauseElsewhere, Ranges: []Range{list[h.rng.IntN(len(list))]}})
 		}
 	}
@@ -388,16 +388,16 @@ func (h *history) suspend(c *Command, k *modelCursor, stored []Range) {
 			last = max(last, r.Through)
 		}
 	}
-	positions := []Position{{Seq: k.topic.head(), Totals: k.topic.total()}}
-	for i := range k.topic.messages[k.start:] {
-		x := k.topic.span(k.start+i, k.start+i)
+	positions := []Position{{Seq: k.feed.head(), Totals: k.feed.total()}}
+	for i := range k.feed.messages[k.start:] {
+		x := k.feed.span(k.start+i, k.start+i)
 		positions = append(positions, x.end())
 	}
 	for _, x := range stored {
 		positions = append(positions, x.end())
 	}
 	if slices.Contains(c.ResumeCursor, k.sub) {
-		last = max(last, k.topic.head())
+		last = max(last, k.feed.head())
 	}
 	positions = slices.DeleteFunc(positions, func(p Position) bool { return p.Seq < last })
 	if len(positions) > 0 {

@@ -19,12 +19,12 @@ type modelDropLog struct {
 }
 
 type loggedDrop struct {
-	seq    uint64
-	size   Totals
-	time   int64
-	cause  model.Cause
-	state  DropState
-	missed bool // during a suspension, so the log may have a later time
+	seq            uint64
+	size           Totals
+	time           int64
+	cause          model.Cause
+	state          DropState
+	whileSuspended bool // during a suspension, so the log may have a later time
 }
 
 // worth orders the drops for folding, which takes the lowest first.
@@ -45,20 +45,20 @@ func (m *reference) logDrop(k *modelCursor, x modelMessage, cause model.Cause) {
 	if cause == 0 || cause == model.CauseElsewhere || cause == model.CauseSuperseded || k.retains {
 		return
 	}
-	drop := loggedDrop{seq: x.seq, size: Size(x.size), time: m.now, cause: cause, missed: k.misses(x.seq)}
+	drop := loggedDrop{seq: x.seq, size: Size(x.size), time: m.now, cause: cause, whileSuspended: k.misses(x.seq)}
 	if cause.IsRecoverable() && k.limits.KeepsDropped() {
 		drop.state = DropRecoverable
 	}
 	k.log.entries[x.seq] = drop
 }
 
-// logMissed records what the suspended cursors have missed in the current command.
-func (m *reference) logMissed() {
+// logDroppedWhileSuspended records what the suspended cursors have missed in the current command.
+func (m *reference) logDroppedWhileSuspended() {
 	for _, k := range m.cursors {
-		for _, x := range k.topic.messages {
-			if k.misses(x.seq) && x.seq > k.missedThrough {
+		for _, x := range k.feed.messages {
+			if k.misses(x.seq) && x.seq > k.loggedThrough {
 				m.logDrop(k, x, cmp.Or(k.settled[x.seq], k.suspendCause))
-				k.missedThrough = x.seq
+				k.loggedThrough = x.seq
 			}
 		}
 	}
@@ -88,7 +88,7 @@ func (m *reference) redeliver(x Redeliver) {
 	k.log.entries[drop.seq] = drop
 	k.log.redelivered++
 
-	t := k.topic
+	t := k.feed
 	original := t.messages[slices.IndexFunc(t.messages, func(y modelMessage) bool { return y.seq == drop.seq })]
 	m.seq++
 	t.messages = append(t.messages, modelMessage{seq: m.seq, time: m.now, size: original.size, payload: original.payload,
@@ -103,11 +103,11 @@ func (h *history) editDrops(c *Command) {
 	case len(c.Drop) > 0 && h.rng.IntN(2) == 0:
 		x.Sub = c.Drop[0].Sub
 		x.Ranges = c.Drop[0].Ranges
-	case k != nil && len(k.topic.messages) > 0:
-		n := len(k.topic.messages)
+	case k != nil && len(k.feed.messages) > 0:
+		n := len(k.feed.messages)
 		for range h.rng.IntN(3) {
 			from := h.rng.IntN(n)
-			x.Ranges = append(x.Ranges, h.stretch(k.topic, from, min(n-1, from+h.rng.IntN(6))))
+			x.Ranges = append(x.Ranges, h.stretch(k.feed, from, min(n-1, from+h.rng.IntN(6))))
 		}
 	}
 	c.EditDrops = append(c.EditDrops, x)
@@ -120,7 +120,7 @@ func (h *history) redeliver(c *Command) bool {
 	if k == nil || k.suspendCause != 0 || changesSubscriptions {
 		return false
 	}
-	t := k.topic
+	t := k.feed
 	copies := Range{From: h.model.seq + 1, Through: h.model.seq, Before: t.total(), After: t.total()}
 	for i, x := range t.messages {
 		// Unlike a leader, the generator also trims kept messages.
@@ -164,7 +164,7 @@ func (h *history) shrink() {
 	})
 	// If the replica has folded anything but the start of this order, compareDropLog misses a run.
 	for _, drop := range drops {
-		if run, ok := after.Next(drop.seq); ok && run.From <= drop.seq {
+		if extent, ok := after.Next(drop.seq); ok && extent.From <= drop.seq {
 			break
 		}
 		k.log.folded = append(k.log.folded, drop)
@@ -175,30 +175,30 @@ func (h *history) shrink() {
 // compareDropLog checks that the log names exactly the dropped messages, each with its cause, state and time.
 func (h *history) compareDropLog(k *modelCursor, c Cursor) {
 	log := h.a.DropLog(k.sub)
-	sizes := map[DropRun]Totals{}
+	sizes := map[DropExtent]Totals{}
 	var recoverable, all Totals
-	for _, x := range k.topic.messages {
+	for _, x := range k.feed.messages {
 		want, isDropped := k.log.entries[x.seq]
-		run, ok := log.Next(x.seq)
-		if isNamed := ok && run.From <= x.seq; isNamed != isDropped || log.IsRecoverable(x.seq) != k.keeps(x.seq) {
-			h.t.Fatalf("subscription %d: the next run at message %d is %+v, want %+v", k.sub, x.seq, run, want)
+		extent, ok := log.Next(x.seq)
+		if isNamed := ok && extent.From <= x.seq; isNamed != isDropped || log.IsRecoverable(x.seq) != k.keeps(x.seq) {
+			h.t.Fatalf("subscription %d: the next run at message %d is %+v, want %+v", k.sub, x.seq, extent, want)
 		}
 		if !isDropped {
 			continue
 		}
-		if run.Cause != want.cause || run.State != want.state || !want.isBetween(run.First, run.Last) {
-			h.t.Fatalf("subscription %d: message %d is in run %+v, want %+v", k.sub, x.seq, run, want)
+		if extent.Cause != want.cause || extent.State != want.state || !want.isBetween(extent.First, extent.Last) {
+			h.t.Fatalf("subscription %d: message %d is in run %+v, want %+v", k.sub, x.seq, extent, want)
 		}
-		sizes[run] = sizes[run].Add(want.size)
+		sizes[extent] = sizes[extent].Add(want.size)
 		if want.state == DropRecoverable {
 			recoverable = recoverable.Add(want.size)
 		}
 	}
-	for run := range log.Runs {
-		if size, ok := sizes[run]; !ok || size != run.Totals() {
-			h.t.Fatalf("subscription %d: run %+v holds %v", k.sub, run, size)
+	for extent := range log.Extents {
+		if size, ok := sizes[extent]; !ok || size != extent.Totals() {
+			h.t.Fatalf("subscription %d: run %+v holds %v", k.sub, extent, size)
 		}
-		all = all.Add(run.Totals())
+		all = all.Add(extent.Totals())
 	}
 	if log.Recoverable != recoverable || c.Recoverable != recoverable || log.Redelivered != k.log.redelivered {
 		h.t.Fatalf("subscription %d: the log keeps %v, the cursor %v, and %d are redelivered; want %v and %d",
@@ -212,7 +212,7 @@ func (h *history) compareDropLog(k *modelCursor, c Cursor) {
 }
 
 func (d loggedDrop) isBetween(first, last int64) bool {
-	return (first <= d.time || d.missed) && d.time <= last
+	return (first <= d.time || d.whileSuspended) && d.time <= last
 }
 
 // compareFolded checks the sums of the folded drops, and returns their total.
@@ -238,7 +238,7 @@ func (h *history) compareFolded(k *modelCursor, folded []FoldedDrops) (all Total
 }
 
 // compareDropUsage checks that the cursors of a topic are together charged at least for the disk that their drops take.
-func (h *history) compareDropUsage(t *modelTopic) {
+func (h *history) compareDropUsage(t *modelFeed) {
 	cursors := h.model.cursorsOf(t)
 	var onDisk, charged uint64
 	for _, x := range t.messages {
@@ -247,11 +247,11 @@ func (h *history) compareDropUsage(t *modelTopic) {
 		}
 	}
 	for _, u := range h.a.DropUsages() {
-		if h.model.cursors[u.Sub].topic == t {
+		if h.model.cursors[u.Sub].feed == t {
 			charged += u.DiskBytes
 		}
 	}
 	if charged < onDisk {
-		h.t.Fatalf("topic %v: kept messages take %d bytes, but %d are charged", t.view, onDisk, charged)
+		h.t.Fatalf("feed %v: kept messages take %d bytes, but %d are charged", t.view, onDisk, charged)
 	}
 }

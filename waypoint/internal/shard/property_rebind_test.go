@@ -23,29 +23,29 @@ func (h *history) rebind() {
 		if err != nil {
 			h.t.Fatal(err)
 		}
-		view := other.topic.view
+		view := other.feed.view
 		x := &Rebind{Sub: k.sub, Address: []byte(view.Address), Selector: []byte(view.Selector), Version: h.a.index}
 		h.apply(Command{Rebind: []*Rebind{x}}) // ignored while the fork is incomplete
 		if fork == nil {
-			id, _ := h.a.TopicOf(k.sub)
-			topic, _ := h.a.Topic(id)
-			h.moveInModel(k, x, topic)
+			id, _ := h.a.FeedOf(k.sub)
+			feed, _ := h.a.Feed(id)
+			h.moveInModel(k, x, feed)
 			h.rebinding = 0
 			return
 		}
 		h.apply(Command{Fork: []*Fork{fork}})
-		h.model.topicID = h.a.last.topic
+		h.model.feedID = h.a.last.feed
 	}
 }
 
 // moveInModel applies a Rebind to the model. It takes only the ID, the beginning and AllAddresses from the cursor's actual topic.
-func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Topic) {
-	old := k.topic.view
-	if len(h.model.cursorsOf(k.topic)) == 1 {
-		delete(h.model.topics, old)
+func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Feed) {
+	old := k.feed.view
+	if len(h.model.cursorsOf(k.feed)) == 1 {
+		delete(h.model.feeds, old)
 	} else {
 		pending := k.pending()
-		t := *k.topic
+		t := *k.feed
 		t.forkOf = t.id
 		t.id = actual.ID
 		t.messages = slices.Clone(t.messages)
@@ -55,40 +55,40 @@ func (h *history) moveInModel(k *modelCursor, x *Rebind, actual Topic) {
 			y.deleted = y.deleted || (y.seq <= actual.Trimmed.Seq && !isNeeded)
 			y.shared = true
 		}
-		k.topic = &t
+		k.feed = &t
 	}
-	k.topic.view = View{Address: string(x.Address), Selector: string(x.Selector), Sub: k.sub, FirstAddress: old.FirstAddress}
-	k.topic.view.Since = h.model.seq
-	k.topic.view.AllAddresses = actual.AllAddresses
+	k.feed.view = View{Address: string(x.Address), Selector: string(x.Selector), Sub: k.sub, FirstAddress: old.FirstAddress}
+	k.feed.view.Since = h.model.seq
+	k.feed.view.AllAddresses = actual.AllAddresses
 	cur, _ := h.a.Cursor(k.sub)
 	pending := k.pending()
-	for _, y := range k.topic.messages {
+	for _, y := range k.feed.messages {
 		address := old.AddressOf(y.address)
 		// Unlike a leader, the generator may trim messages that are kept.
 		isReadable := (k.keeps(y.seq) && !y.deleted) || slices.Contains(pending, y.seq)
 		// It also seeks back to before a rebind.
-		if isReadable && cur.Seeks == 0 && !model.Subscribes(cur.ReadableAddresses, address) {
-			h.t.Fatalf("message %d of %q is readable, but not covered by %q", y.seq, address, cur.ReadableAddresses)
+		if isReadable && cur.Seeks == 0 && !model.Subscribes(cur.StoredAddresses, address) {
+			h.t.Fatalf("message %d of %q is readable, but not covered by %q", y.seq, address, cur.StoredAddresses)
 		}
 	}
 	if old.Sub == 0 && !model.IsPattern(old.Address) {
-		k.topic.view.FirstAddress = old.Address
+		k.feed.view.FirstAddress = old.Address
 	}
-	h.model.topics[k.topic.view] = k.topic
+	h.model.feeds[k.feed.view] = k.feed
 }
 
 // compareRecordOwners checks that no message record has outlived its topic or fork.
 func (h *history) compareRecordOwners() {
 	owners := map[uint64]bool{}
-	for id, t := range h.a.topicsByID {
+	for id, t := range h.a.feedsByID {
 		owners[id] = true
 		if t.fork != nil {
 			owners[t.fork.id] = h.a.cursors[t.fork.sub] != nil
 		}
 	}
-	err := scan(h.a.state, keyMessage, func(topic, seq uint64, _ []byte) error {
-		if !owners[topic] {
-			return fmt.Errorf("message %d has no topic", seq)
+	err := scan(h.a.state, keyMessage, func(feed, seq uint64, _ []byte) error {
+		if !owners[feed] {
+			return fmt.Errorf("message %d has no feed", seq)
 		}
 		return nil
 	})

@@ -10,8 +10,8 @@ import (
 
 // This file has the share of retention and seeks in the model and in the generator of TestReplicasAgreeWithTheModelInRandomHistories.
 
-func (m *reference) topicByID(id uint64) *modelTopic {
-	for _, t := range m.topics {
+func (m *reference) feedByID(id uint64) *modelFeed {
+	for _, t := range m.feeds {
 		if t.id == id {
 			return t
 		}
@@ -22,7 +22,7 @@ func (m *reference) topicByID(id uint64) *modelTopic {
 // histories returns the cursors that retain the messages of a view, sorted by ID.
 func (m *reference) histories(view View) (list []*modelCursor) {
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
-		if k := m.cursors[sub]; k.retains && model.Subscribes(k.topic.view.Address, view.Address) {
+		if k := m.cursors[sub]; k.retains && model.Subscribes(k.feed.view.Address, view.Address) {
 			list = append(list, k)
 		}
 	}
@@ -32,7 +32,7 @@ func (m *reference) histories(view View) (list []*modelCursor) {
 // retained returns the totals with which a new topic starts.
 func (m *reference) retained() (sum Totals) {
 	for _, k := range m.cursors {
-		for _, x := range k.topic.messages {
+		for _, x := range k.feed.messages {
 			if k.retains && !x.deleted {
 				sum = sum.Add(Size(x.size))
 			}
@@ -42,7 +42,7 @@ func (m *reference) retained() (sum Totals) {
 }
 
 func (m *reference) prepend(x *Prepend) {
-	t, source := m.topicByID(x.Topic), m.topicByID(x.Sources[0].Topic)
+	t, source := m.feedByID(x.Feed), m.feedByID(x.Sources[0].Feed)
 	if t == nil || source == nil {
 		return
 	}
@@ -65,7 +65,7 @@ func (m *reference) seek(x Seek, index uint64) {
 		return
 	}
 	var settledCopies []uint64
-	for i, y := range k.topic.messages {
+	for i, y := range k.feed.messages {
 		_, done := k.settled[y.seq]
 		isSettled := done || i < k.start || k.misses(y.seq)
 		if y.copy.Sub != 0 && y.seq > x.To.Seq && isSettled && !k.keeps(y.seq) {
@@ -77,7 +77,7 @@ func (m *reference) seek(x Seek, index uint64) {
 	k.lastSeek = modelDrop{version: k.gapVersion, seq: x.To.Seq}
 	maps.DeleteFunc(k.log.entries, func(seq uint64, _ loggedDrop) bool { return seq > x.To.Seq && !slices.Contains(settledCopies, seq) })
 	start := 0
-	for i, y := range k.topic.messages {
+	for i, y := range k.feed.messages {
 		if y.seq > x.To.Seq {
 			break
 		}
@@ -108,23 +108,23 @@ func (m *reference) seek(x Seek, index uint64) {
 // replay sometimes adds a Prepend and a Seek to a finished command.
 func (h *history) replay(c *Command) {
 	if k := h.model.cursors[h.anySub()]; k != nil {
-		h.prepend(c, k.topic)
+		h.prepend(c, k.feed)
 	}
 	k := h.model.cursors[h.anySub()]
 	if k == nil || k.retains || len(c.Redeliver) > 0 || h.rng.IntN(4) != 0 {
 		return
 	}
-	t, _ := h.a.Topic(k.topic.id)
+	t, _ := h.a.Feed(k.feed.id)
 	to, err := h.a.PositionAt(t.ID, t.Contiguous+h.rng.Uint64N(1+t.Head.Seq-t.Contiguous)*h.rng.Uint64N(3)/2)
 	if err != nil {
 		h.t.Fatal(err)
 	}
-	if slices.ContainsFunc(k.topic.messages, func(y modelMessage) bool { return y.seq > to.Seq && y.deleted && k.keeps(y.seq) }) {
+	if slices.ContainsFunc(k.feed.messages, func(y modelMessage) bool { return y.seq > to.Seq && y.deleted && k.keeps(y.seq) }) {
 		return // unlike a leader, the generator also trims kept copies
 	}
 	hasFoldedLater := slices.ContainsFunc(k.log.folded, func(drop loggedDrop) bool { return drop.seq > to.Seq })
 	if k.misses(to.Seq) && hasFoldedLater {
-		return // the count would be an upper bound; see missedBefore
+		return // the count would be an upper bound; see droppedWhileSuspendedBefore
 	}
 	c.Seek = append(c.Seek, Seek{Sub: k.sub, ID: h.rng.Uint64(), To: to, Delivered: h.rng.Uint64N(h.model.seq + 1)})
 	// The suspension was chosen for the old position.
@@ -132,17 +132,17 @@ func (h *history) replay(c *Command) {
 }
 
 // prepend extends a topic that has never been trimmed with some messages of one of its histories.
-func (h *history) prepend(c *Command, t *modelTopic) {
+func (h *history) prepend(c *Command, t *modelFeed) {
 	histories := h.model.histories(t.view)
-	if topic, _ := h.a.Topic(t.id); len(histories) == 0 || topic.Trimmed.Seq != t.begin {
+	if feed, _ := h.a.Feed(t.id); len(histories) == 0 || feed.Trimmed.Seq != t.begin {
 		return
 	}
-	source, _ := h.a.Topic(histories[h.rng.IntN(len(histories))].topic.id)
+	source, _ := h.a.Feed(histories[h.rng.IntN(len(histories))].feed.id)
 	if source.Contiguous >= t.begin {
 		return
 	}
-	x := &Prepend{Topic: t.id, After: source.Contiguous + h.rng.Uint64N(t.begin-source.Contiguous)/2, Through: t.begin}
-	x.Sources = []*pb.ShardPrepend_Source{{Topic: source.ID}}
+	x := &Prepend{Feed: t.id, After: source.Contiguous + h.rng.Uint64N(t.begin-source.Contiguous)/2, Through: t.begin}
+	x.Sources = []*pb.ShardPrepend_Source{{Feed: source.ID}}
 	messages, err := h.a.MessagesBefore(source.ID, x.After, x.Through, 1000)
 	if err != nil {
 		h.t.Fatal(err)
@@ -168,12 +168,12 @@ func (h *history) compareGeneration(k *modelCursor, c Cursor) {
 	for _, t := range k.skipped {
 		stored = stored.Add(t)
 	}
-	for _, x := range k.topic.messages[k.start:] {
+	for _, x := range k.feed.messages[k.start:] {
 		if cause := k.settled[x.seq]; cause != model.CauseElsewhere && cause != model.CauseSuperseded {
 			stored = stored.Add(Size(x.size))
 		}
 	}
-	if c.Seeks != k.seeks || c.Acked.Add(c.Dropped).Add(c.Backlog) != stored {
+	if c.Seeks != k.seeks || c.Acknowledged.Add(c.Dropped).Add(c.Backlog) != stored {
 		h.t.Fatalf("cursor %+v, want %v stored in generation %d", c, stored, k.seeks)
 	}
 }

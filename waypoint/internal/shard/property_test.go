@@ -159,12 +159,12 @@ func (h *history) compare() {
 		h.t.Fatalf("last seq %d, want %d", r.LastSeq(), m.seq)
 	}
 	cursors := slices.Collect(r.Cursors())
-	if len(cursors) != len(m.cursors) || len(r.Topics()) != len(m.topics) || len(r.Streams()) != len(m.streams) {
-		h.t.Fatalf("%d cursors, %d topics, %d streams; want %d, %d, %d", len(cursors), len(r.Topics()), len(r.Streams()),
-			len(m.cursors), len(m.topics), len(m.streams))
+	if len(cursors) != len(m.cursors) || len(r.Feeds()) != len(m.feeds) || len(r.Streams()) != len(m.streams) {
+		h.t.Fatalf("%d cursors, %d feeds, %d streams; want %d, %d, %d", len(cursors), len(r.Feeds()), len(r.Streams()),
+			len(m.cursors), len(m.feeds), len(m.streams))
 	}
-	for _, t := range m.topics {
-		h.compareTopic(t)
+	for _, t := range m.feeds {
+		h.compareFeed(t)
 	}
 	for _, k := range m.cursors {
 		h.compareCursor(k)
@@ -214,12 +214,12 @@ func (h *history) compareParts() {
 	}
 }
 
-func (h *history) compareTopic(t *modelTopic) {
+func (h *history) compareFeed(t *modelFeed) {
 	h.t.Helper()
 	r := h.a
-	got, ok := r.FindTopic(t.view)
+	got, ok := r.FindFeed(t.view)
 	if !ok || got.ID != t.id || got.Head != (Position{t.head(), t.total()}) || got.Cursors != len(h.model.cursorsOf(t)) {
-		h.t.Fatalf("topic %+v %v, want %+v", got, ok, t)
+		h.t.Fatalf("feed %+v %v, want %+v", got, ok, t)
 	}
 	var want Totals
 	var stored []uint64
@@ -230,17 +230,17 @@ func (h *history) compareTopic(t *modelTopic) {
 		}
 	}
 	if got.Stored != want {
-		h.t.Fatalf("topic %v stores %v, want %v", t.view, got.Stored, want)
+		h.t.Fatalf("feed %v stores %v, want %v", t.view, got.Stored, want)
 	}
 	if got := r.stored(t.view); !slices.Equal(got, stored) {
-		h.t.Fatalf("topic %v has %v on disk, want %v", t.view, got, stored)
+		h.t.Fatalf("feed %v has %v on disk, want %v", t.view, got, stored)
 	}
 	if len(t.messages) > 0 {
 		if x := t.messages[h.rng.IntN(len(t.messages))]; !x.deleted {
 			got := h.b.message(t.id, x.seq)
 			isSameCopy := *cmp.Or(got.Copy, &Copy{}) == x.copy
 			if !isSameCopy || !bytes.Equal(got.Payload, x.payload) || got.Shared != x.shared || got.Address != x.address {
-				h.t.Fatalf("topic %v has message %+v, want %+v", t.view, got, x)
+				h.t.Fatalf("feed %v has message %+v, want %+v", t.view, got, x)
 			}
 		}
 	}
@@ -255,13 +255,13 @@ func (h *history) compareTopic(t *modelTopic) {
 		}
 	}
 	if got := r.Overflowing(t.id, at); !slices.Equal(got, over) {
-		h.t.Fatalf("topic %v: overflowing %v, want %v", t.view, got, over)
+		h.t.Fatalf("feed %v: overflowing %v, want %v", t.view, got, over)
 	}
 	h.compareTrimmable(t)
 	h.compareDropUsage(t)
 }
 
-func (h *history) compareTrimmable(t *modelTopic) {
+func (h *history) compareTrimmable(t *modelFeed) {
 	h.t.Helper()
 	var want []uint64
 	cursors := h.model.cursorsOf(t)
@@ -288,7 +288,7 @@ func (h *history) compareTrimmable(t *modelTopic) {
 		}
 	}
 	if !slices.Equal(got, want) {
-		h.t.Fatalf("topic %v: trimmable %v, want %v", t.view, got, want)
+		h.t.Fatalf("feed %v: trimmable %v, want %v", t.view, got, want)
 	}
 }
 
@@ -303,12 +303,12 @@ func (h *history) compareCursor(k *modelCursor) {
 		h.t.Fatalf("cursor %d has %d superseded messages, want %d", k.sub, c.Superseded, want)
 	}
 	by[model.CauseSuperseded] = Totals{}
-	if !ok || c.View != k.topic.view || c.Limits != k.limits || c.Gen != k.gen || c.HighWaterMark != k.mark ||
+	if !ok || c.View != k.feed.view || c.Limits != k.limits || c.Gen != k.gen || c.HighWaterMark != k.mark ||
 		c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
 		c.Status != k.status || c.Name != k.name {
 		h.t.Fatalf("cursor %+v %v, want %+v", c, ok, k)
 	}
-	if c.Backlog != backlog || c.Acked != acked || c.ByCause != by || c.SuspendCause != k.suspendCause {
+	if c.Backlog != backlog || c.Acknowledged != acked || c.Causes != by || c.SuspendCause != k.suspendCause {
 		h.t.Fatalf("cursor %+v, want backlog %v, acked %v, dropped %v", c, backlog, acked, by)
 	}
 	h.compareGeneration(k, c)
@@ -317,18 +317,18 @@ func (h *history) compareCursor(k *modelCursor) {
 	if got := r.pending(k.sub, 0); !slices.Equal(got, pending) {
 		h.t.Fatalf("subscription %d: pending %v, want %v", k.sub, got, pending)
 	}
-	floor := k.topic.head()
+	floor := k.feed.head()
 	if len(pending) > 0 {
-		i := slices.IndexFunc(k.topic.messages, func(x modelMessage) bool { return x.seq == pending[0] })
-		floor = k.topic.begin
+		i := slices.IndexFunc(k.feed.messages, func(x modelMessage) bool { return x.seq == pending[0] })
+		floor = k.feed.begin
 		if i > 0 {
-			floor = k.topic.messages[i-1].seq
+			floor = k.feed.messages[i-1].seq
 		}
 	}
 	if (c.Floor.Seq < floor && k.suspendCause == 0) || (len(pending) > 0 && c.Floor.Seq >= pending[0]) {
 		h.t.Fatalf("subscription %d: floor %v, want from %d to below %v", k.sub, c.Floor, floor, pending)
 	}
-	for i, x := range k.topic.messages {
+	for i, x := range k.feed.messages {
 		if got, want := r.Failures(k.sub, x.seq), k.failed[x.seq]&^deadLetterFlags; got != want {
 			h.t.Fatalf("subscription %d: message %d failed %d times, want %d", k.sub, x.seq, got, want)
 		}
@@ -448,8 +448,8 @@ func (h *history) compareAges() {
 		if k.limits.MaxAge() == 0 || len(pending) == 0 {
 			continue
 		}
-		i := slices.IndexFunc(k.topic.messages, func(x modelMessage) bool { return x.seq == pending[0] })
-		deadline := k.topic.messages[i].time + k.limits.MaxAge().Milliseconds()
+		i := slices.IndexFunc(k.feed.messages, func(x modelMessage) bool { return x.seq == pending[0] })
+		deadline := k.feed.messages[i].time + k.limits.MaxAge().Milliseconds()
 		if next < 0 || deadline < next {
 			next = deadline
 		}

@@ -129,7 +129,7 @@ func (h *history) transactions(c *Command) {
 		for range h.rng.IntN(3) {
 			member := StreamPublish{Address: h.address(), Payload: make([]byte, h.rng.IntN(200))}
 			h.maybeAddKey(&member)
-			h.addFilteredTopics(&member)
+			h.addFilteredFeeds(&member)
 			c.Publish = append(c.Publish, member)
 		}
 	}
@@ -167,11 +167,11 @@ func (h *history) settlements() (list []*Settlement) {
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
 		k := h.model.cursors[sub]
 		pending := k.pending()
-		for i, x := range k.topic.messages {
+		for i, x := range k.feed.messages {
 			if !slices.Contains(pending, x.seq) || h.rng.IntN(8) != 0 {
 				continue
 			}
-			r := k.topic.span(i, i)
+			r := k.feed.span(i, i)
 			s := &Settlement{Sub: sub, Seq: x.seq, Messages: r.After.Messages, Bytes: r.After.Bytes, Size: r.Totals().Bytes}
 			if h.rng.IntN(6) == 0 {
 				s.Count, s.Failures = 1, 1|FlagRejected

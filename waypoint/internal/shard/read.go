@@ -39,49 +39,49 @@ func (m *Machine) LastMetaRequest() uint64 {
 	return m.last.metaRequest
 }
 
-// Topic returns the topic with the given ID.
-func (m *Machine) Topic(id uint64) (Topic, bool) {
+// Feed returns the topic with the given ID.
+func (m *Machine) Feed(id uint64) (Feed, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.topicsByID[id].describeIfExists()
+	return m.feedsByID[id].describeIfExists()
 }
 
 // Needed returns a lower bound for the messages of a topic that are in a backlog: the backlog of one of the cursors with
 // the lowest floor.
-func (m *Machine) Needed(topic uint64) Totals {
+func (m *Machine) Needed(feed uint64) Totals {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicsByID[topic]
+	t := m.feedsByID[feed]
 	if t == nil || t.heaps[byFloor].top() == nil {
 		return Totals{}
 	}
 	return t.heaps[byFloor].top().backlog()
 }
 
-// FindTopic returns the topic of a view.
-func (m *Machine) FindTopic(view View) (Topic, bool) {
+// FindFeed returns the topic of a view.
+func (m *Machine) FindFeed(view View) (Feed, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.topics[view].describeIfExists()
+	return m.feeds[view].describeIfExists()
 }
 
-func (t *topic) describeIfExists() (Topic, bool) {
+func (t *feed) describeIfExists() (Feed, bool) {
 	if t == nil {
-		return Topic{}, false
+		return Feed{}, false
 	}
 	return t.describe(), true
 }
 
-// Topics returns all topics, sorted by address and selector. Commands may be applied while it runs, so the result is
+// Feeds returns all topics, sorted by address and selector. Commands may be applied while it runs, so the result is
 // not a consistent snapshot.
-func (m *Machine) Topics() []Topic {
+func (m *Machine) Feeds() []Feed {
 	m.mu.RLock()
-	views := slices.Collect(maps.Keys(m.topics))
+	views := slices.Collect(maps.Keys(m.feeds))
 	m.mu.RUnlock()
 	slices.SortFunc(views, View.compare)
-	list := make([]Topic, 0, len(views))
+	list := make([]Feed, 0, len(views))
 	inChunks(m, views, func(view View) {
-		if t := m.topics[view]; t != nil {
+		if t := m.feeds[view]; t != nil {
 			list = append(list, t.describe())
 		}
 	})
@@ -110,13 +110,13 @@ func (m *Machine) eachCursor(subs []uint64, fn func(*cursor)) {
 	})
 }
 
-func (t *topic) describe() Topic {
+func (t *feed) describe() Feed {
 	hole, _ := t.holes.last()
 	var largestMessage uint64
 	if c := t.heaps[byMaxBytes].top(); c != nil {
 		largestMessage = c.largestMessage()
 	}
-	return Topic{ID: t.id, View: t.view, Head: t.head, Trimmed: t.trimmed, Floor: t.floor(), Stored: t.stored(),
+	return Feed{ID: t.id, View: t.view, Head: t.head, Trimmed: t.trimmed, Floor: t.floor(), Stored: t.stored(),
 		Cursors: len(t.cursors), Holes: t.holes.len(), Contiguous: t.contiguousAfter(), LastHole: max(hole.Through, t.trimmed.Seq),
 		LargestMessage: largestMessage}
 }
@@ -146,7 +146,7 @@ func (m *Machine) CursorsExcept(skip func(sub uint64, hasAcked bool) bool) iter.
 		for subs := range slices.Chunk(m.Subs(), readChunkSize) {
 			chunk = chunk[:0]
 			m.eachCursor(subs, func(c *cursor) {
-				if !c.isCaughtUp() || !skip(c.sub, c.acked.Messages > 0) {
+				if !c.isCaughtUp() || !skip(c.sub, c.acknowledged.Messages > 0) {
 					chunk = append(chunk, c.describe())
 				}
 			})
@@ -160,20 +160,20 @@ func (m *Machine) CursorsExcept(skip func(sub uint64, hasAcked bool) bool) iter.
 }
 
 func (c *cursor) isCaughtUp() bool {
-	hasAckedAll := c.start.Totals.Add(c.acked) == c.topic.head.Totals
+	hasAckedAll := c.start.Totals.Add(c.acknowledged) == c.feed.head.Totals
 	isRunning := c.suspension.cause == 0 && c.status.Paused == 0 && !c.status.Removed
 	return hasAckedAll && isRunning && c.seeks.count == 0 && !c.isHistory()
 }
 
-// TopicOf returns the ID of a subscription's topic. Unlike Cursor, it is cheap enough to call per message.
-func (m *Machine) TopicOf(sub uint64) (topic uint64, ok bool) {
+// FeedOf returns the ID of a subscription's topic. Unlike Cursor, it is cheap enough to call per message.
+func (m *Machine) FeedOf(sub uint64) (feed uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	c := m.cursors[sub]
 	if c == nil {
 		return 0, false
 	}
-	return c.topic.id, true
+	return c.feed.id, true
 }
 
 // Subs returns the sorted IDs of the subscriptions that have a cursor.
@@ -186,26 +186,27 @@ func (m *Machine) Subs() []uint64 {
 }
 
 func (c *cursor) describe() Cursor {
-	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Payer: c.payer, Name: c.name, Limits: c.limits,
+	d := Cursor{Sub: c.sub, Feed: c.feed.id, View: c.feed.view, Owner: c.owner, Payer: c.payer, Name: c.name, Limits: c.limits,
 		BoundQueue: c.boundQueue,
 		Gen:        c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark, PriorityMarks: c.priorities.marks(),
 		Start: c.start, Floor: c.floor, Ranges: c.ranges.len(),
-		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, LostSince: c.lostSince, Status: c.status,
-		Gap: c.gap.describe(c.unknownGap), GapTotals: c.gap.totals, AckedAt: c.ackedAt,
+		Backlog: c.backlog(), Acknowledged: c.acknowledged, Causes: c.dropped, LimitDropsSince: c.limitDropsSince, Status: c.status,
+		Gap: c.gap.describe(c.unknownGap), GapTotalByCause: c.gap.totals, AckedAt: c.ackedAt,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
-		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition,
-		SeekAdjusted: c.seeks.adjusted, BindingVersion: c.bindingVersion}
-	d.ReadableAddresses = c.readableAddresses()
+		DroppedWhileSuspended: c.droppedWhileSuspended(),
+		Seeks:                 c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition,
+		StartAdjusted: c.seeks.adjusted, BindingVersion: c.bindingVersion}
+	d.StoredAddresses = c.storedAddresses()
 	d.DiskBytes = c.diskBytes()
 	d.Recoverable = c.recoverable()
 	d.Forwarded = c.forwarder.id != 0
 	// The cursor counts the missed messages only when it resumes, but they are lost already.
-	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
+	d.Causes[d.SuspendCause] = d.Causes[d.SuspendCause].Add(d.DroppedWhileSuspended)
 	// These messages were meant for another subscription, so they are no loss to this one.
-	d.ByCause[model.CauseElsewhere] = Totals{}
+	d.Causes[model.CauseElsewhere] = Totals{}
 	d.Superseded = c.dropped[model.CauseSuperseded].Messages
-	d.ByCause[model.CauseSuperseded] = Totals{}
-	for _, t := range d.ByCause {
+	d.Causes[model.CauseSuperseded] = Totals{}
+	for _, t := range d.Causes {
 		d.Dropped = d.Dropped.Add(t)
 	}
 	return d
@@ -216,7 +217,7 @@ func (c *cursor) describe() Cursor {
 func (m *Machine) EmptyQueues(subs []uint64, fn func(c Cursor, head uint64)) {
 	m.eachCursor(subs, func(c *cursor) {
 		if c.isQueue() && c.backlog().Messages == 0 && c.recoverable().Messages == 0 {
-			fn(c.describe(), c.topic.head.Seq)
+			fn(c.describe(), c.feed.head.Seq)
 		}
 	})
 }
@@ -262,10 +263,10 @@ func (m *Machine) subsWhere(match func(*cursor) bool) (subs []uint64) {
 }
 
 // Subscribers returns the sorted IDs of a topic's subscriptions.
-func (m *Machine) Subscribers(topic uint64) []uint64 {
+func (m *Machine) Subscribers(feed uint64) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicsByID[topic]
+	t := m.feedsByID[feed]
 	if t == nil {
 		return nil
 	}
@@ -281,7 +282,7 @@ func (m *Machine) NextRange(sub, afterSeq uint64) (Range, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	c := m.cursors[sub]
-	if c == nil || afterSeq >= c.topic.head.Seq {
+	if c == nil || afterSeq >= c.feed.head.Seq {
 		return Range{}, false
 	}
 	return c.ranges.next(afterSeq + 1)
@@ -295,9 +296,9 @@ func (m *Machine) IsSettled(sub, seq uint64) bool {
 	return c == nil || c.settled(seq)
 }
 
-// MayHavePassedOver reports whether a cursor may have settled a message because it was only for other subscriptions, as a
+// MayHaveSettledForOthers reports whether a cursor may have settled a message because it was only for other subscriptions, as a
 // requeued dead letter is. Such messages are only counted, and a seek resets the count.
-func (m *Machine) MayHavePassedOver(sub, seq uint64) bool {
+func (m *Machine) MayHaveSettledForOthers(sub, seq uint64) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	c := m.cursors[sub]

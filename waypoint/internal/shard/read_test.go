@@ -36,16 +36,16 @@ func TestListingDoesNotBlockApply(t *testing.T) {
 	if n := len(slices.Collect(r.Cursors())); n != all-3 {
 		t.Errorf("%d cursors", n)
 	}
-	checkTopics(t, r)
+	checkFeeds(t, r)
 }
 
-func checkTopics(t *testing.T, r *replica) {
+func checkFeeds(t *testing.T, r *replica) {
 	t.Helper()
 	var addresses []string
-	for _, x := range r.Topics() {
+	for _, x := range r.Feeds() {
 		addresses = append(addresses, x.Address)
 	}
 	if len(addresses) != 698 || !slices.IsSorted(addresses) {
-		t.Errorf("%d topics, sorted: %v", len(addresses), slices.IsSorted(addresses))
+		t.Errorf("%d feeds, sorted: %v", len(addresses), slices.IsSorted(addresses))
 	}
 }

@@ -38,7 +38,7 @@ func (f *fork) isFor(c *cursor) bool { return f != nil && f.sub == c.sub }
 
 // canRebind reports whether a Rebind of c needs no further Fork.
 func (c *cursor) canRebind() bool {
-	t := c.topic
+	t := c.feed
 	return len(t.cursors) == 1 || (t.fork.isFor(c) && t.fork.through >= t.head.Seq)
 }
 
@@ -50,16 +50,16 @@ func (c *cursor) firstNeeded() Position {
 			first = recoverable.begin()
 		}
 	}
-	if first.Seq <= c.topic.trimmed.Seq {
-		return c.topic.trimmed
+	if first.Seq <= c.feed.trimmed.Seq {
+		return c.feed.trimmed
 	}
 	return first
 }
 
 // forkedThrough returns the seq after which the next Fork of c must continue.
 func (c *cursor) forkedThrough() uint64 {
-	if c.topic.fork.isFor(c) {
-		return c.topic.fork.through
+	if c.feed.fork.isFor(c) {
+		return c.feed.fork.through
 	}
 	return c.firstNeeded().Seq
 }
@@ -76,11 +76,11 @@ func (m *Machine) ReadFork(sub uint64, maxBytes int) (x *Fork, size int, err err
 		m.mu.RUnlock()
 		return nil, 0, nil
 	}
-	topic := c.topic.id
-	x = &Fork{Sub: sub, After: c.forkedThrough(), Through: c.topic.head.Seq}
+	feed := c.feed.id
+	x = &Fork{Sub: sub, After: c.forkedThrough(), Through: c.feed.head.Seq}
 	m.mu.RUnlock()
 
-	messages, err := m.Messages(topic, x.After+1)
+	messages, err := m.Messages(feed, x.After+1)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -102,7 +102,7 @@ func (ac *applyContext) extendFork(item int, x *Fork) {
 	if c == nil || x.After != c.forkedThrough() {
 		return
 	}
-	t := c.topic
+	t := c.feed
 	messages, err := ac.forkedMessages(t, x)
 	if err != nil {
 		ac.fault("Fork", item, x.Sub, err.Error())
@@ -110,8 +110,8 @@ func (ac *applyContext) extendFork(item int, x *Fork) {
 	}
 	if !t.fork.isFor(c) {
 		ac.discardFork(t)
-		ac.m.last.topic++
-		t.fork = &fork{sub: c.sub, id: ac.m.last.topic, begin: c.firstNeeded()}
+		ac.m.last.feed++
+		t.fork = &fork{sub: c.sub, id: ac.m.last.feed, begin: c.firstNeeded()}
 	}
 	for _, m := range messages {
 		ac.key = appendKey(ac.key[:0], keyMessage, t.fork.id, m.seq)
@@ -119,13 +119,13 @@ func (ac *applyContext) extendFork(item int, x *Fork) {
 		ac.batch.CopyReference(ac.result.Index, ac.key, m.payload, ac.value)
 	}
 	t.fork.through = x.Through
-	ac.touchTopic(t)
+	ac.touchFeed(t)
 }
 
 // forkedMessages validates x, and decodes its records.
-func (ac *applyContext) forkedMessages(t *topic, x *Fork) ([]copiedRecord, error) {
+func (ac *applyContext) forkedMessages(t *feed, x *Fork) ([]copiedRecord, error) {
 	if x.Through < x.After || x.Through > t.head.Seq {
-		return nil, errors.New("the range is not within the topic")
+		return nil, errors.New("the range is not within the feed")
 	}
 	records := make([]copiedRecord, len(x.Records))
 	last := max(x.After, t.trimmed.Seq)
@@ -148,18 +148,18 @@ func (ac *applyContext) forkedMessages(t *topic, x *Fork) ([]copiedRecord, error
 }
 
 // discardFork deletes the fork of a topic, if it has one.
-func (ac *applyContext) discardFork(t *topic) {
+func (ac *applyContext) discardFork(t *feed) {
 	if t.fork != nil {
 		ac.deleteReferences(keyMessage, t.fork.id, 0, math.MaxUint64)
 		t.fork = nil
-		ac.touchTopic(t)
+		ac.touchFeed(t)
 	}
 }
 
 // discardForkOf deletes the fork of a cursor, if it has one.
 func (ac *applyContext) discardForkOf(c *cursor) {
-	if c.topic.fork.isFor(c) {
-		ac.discardFork(c.topic)
+	if c.feed.fork.isFor(c) {
+		ac.discardFork(c.feed)
 	}
 }
 
@@ -172,27 +172,27 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 		ac.fault("Rebind", item, x.Sub, "missing address, or the cursor is a history or a queue")
 		return
 	}
-	t := c.topic
+	t := c.feed
 	view := c.nextView(x, ac.m.last.seq)
 	if len(t.cursors) == 1 {
 		ac.discardFork(t) // the other cursors have left since it began
-		ac.m.removeTopic(t)
+		ac.m.removeFeed(t)
 		t.setView(view)
-		ac.m.addTopic(t)
+		ac.m.addFeed(t)
 	} else {
 		ac.finishFork(item, c, view)
 	}
-	c.topic.earlierEnd = c.topic.head
+	c.feed.earlierEnd = c.feed.head
 	c.bindingVersion = x.Version
 	c.definition = string(x.Definition)
 	c.readDefinition()
 	ac.touch(c, dirtyCursor)
-	ac.touchTopic(t)
+	ac.touchFeed(t)
 }
 
 // nextView returns the view that a Rebind gives to c, for the messages after a seq.
 func (c *cursor) nextView(x *Rebind, since uint64) View {
-	t := c.topic
+	t := c.feed
 	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: x.Sub, FirstAddress: t.view.FirstAddress, Since: since}
 	if !t.pattern {
 		view.FirstAddress = t.view.Address
@@ -200,7 +200,7 @@ func (c *cursor) nextView(x *Rebind, since uint64) View {
 	addresses := slices.Collect(model.Elements(view.Address))
 	if c.hasMessages() {
 		// The list can exceed model.CheckListSize. Further edits are then refused until it has shrunk.
-		addresses = slices.AppendSeq(addresses, model.Elements(cmp.Or(c.readableAddresses(), t.view.Address)))
+		addresses = slices.AppendSeq(addresses, model.Elements(cmp.Or(c.storedAddresses(), t.view.Address)))
 	}
 	view.AllAddresses = model.JoinList(addresses)
 	return view
@@ -209,9 +209,9 @@ func (c *cursor) nextView(x *Rebind, since uint64) View {
 // hasMessages reports whether c has a backlog or keeps dropped messages.
 func (c *cursor) hasMessages() bool { return c.backlog().Messages > 0 || c.recoverable().Messages > 0 }
 
-// readableAddresses returns Cursor.ReadableAddresses.
-func (c *cursor) readableAddresses() string {
-	t := c.topic
+// storedAddresses returns Cursor.StoredAddresses.
+func (c *cursor) storedAddresses() string {
+	t := c.feed
 	if t.view.Sub == 0 || !c.hasMessages() {
 		return ""
 	}
@@ -224,16 +224,16 @@ func (c *cursor) readableAddresses() string {
 
 // ReboundSince reports whether a cursor was rebound after a part was prepared. It scans all cursors.
 func (m *Machine) ReboundSince(p PreparedPart) bool {
-	return len(m.subsWhere(func(c *cursor) bool { return c.topic.view.Since >= p.parts })) > 0
+	return len(m.subsWhere(func(c *cursor) bool { return c.feed.view.Since >= p.parts })) > 0
 }
 
 // finishFork turns the complete fork of c into a topic, and moves c there.
 func (ac *applyContext) finishFork(item int, c *cursor, view View) {
-	old := c.topic
+	old := c.feed
 	f := old.fork
 	old.fork = nil
 
-	t := newTopic(f.id, view, old.trimmed)
+	t := newFeed(f.id, view, old.trimmed)
 	t.head = old.head
 	t.prependedAt = old.prependedAt
 	t.brokenThrough = old.brokenThrough
@@ -253,26 +253,26 @@ func (ac *applyContext) finishFork(item int, c *cursor, view View) {
 		ac.shareParts(tail.id)
 		ac.setProto(tail.record(), keyTail, t.id, tail.number)
 	}
-	ac.m.addTopic(t)
-	ac.touchTopic(t)
+	ac.m.addFeed(t)
+	ac.touchFeed(t)
 	ac.m.moveCursor(c, t)
 
 	// The records before the fork's beginning were not copied. Trimming them frees nothing, so it is not counted.
 	if f.begin.Seq > t.trimmed.Seq {
 		trimmed := ac.result.Trimmed
-		ac.trim(item, &Trim{Topic: t.id, Range: between(t.trimmed, f.begin)})
+		ac.trim(item, &Trim{Feed: t.id, Range: between(t.trimmed, f.begin)})
 		ac.result.Trimmed = trimmed
 	}
 }
 
 // moveCursor moves c to a topic with the same positions as its own.
-func (m *Machine) moveCursor(c *cursor, to *topic) {
+func (m *Machine) moveCursor(c *cursor, to *feed) {
 	oldest := m.Expiries.oldestBound(c)
 	m.Expiries.remove(c)
 	m.removeDropping(c)
-	c.topic.removeCursor(c)
+	c.feed.removeCursor(c)
 
-	c.topic = to
+	c.feed = to
 	to.addCursor(c)
 	if c.drops != nil {
 		m.addDropping(c)
@@ -282,7 +282,7 @@ func (m *Machine) moveCursor(c *cursor, to *topic) {
 
 // HasMoved reports whether a Rebind has moved a subscription out of a topic. A read of that topic must then be repeated, because
 // it may have lacked messages of the subscription.
-func (m *Machine) HasMoved(sub, topic uint64) bool {
-	current, exists := m.TopicOf(sub)
-	return exists && current != topic
+func (m *Machine) HasMoved(sub, feed uint64) bool {
+	current, exists := m.FeedOf(sub)
+	return exists && current != feed
 }

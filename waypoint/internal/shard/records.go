@@ -130,7 +130,7 @@ func (m *messageRecord) decode(b []byte) error {
 type progress struct {
 	floor         Position // every message up to here is settled
 	highWaterMark uint64   // no later message has been delivered
-	acked         Totals
+	acknowledged  Totals
 	ackedAt       int64 // see Cursor.AckedAt
 	dropped       [model.NumCauses]Totals
 }
@@ -140,7 +140,7 @@ func (p *progress) append(b []byte) []byte {
 	b = appendTotals(b, p.floor.Totals)
 	b = binary.AppendUvarint(b, p.highWaterMark)
 	b = binary.AppendUvarint(b, uint64(p.ackedAt))
-	b = append(appendTotals(b, p.acked), 0)
+	b = append(appendTotals(b, p.acknowledged), 0)
 	count := len(b) - 1 // of the causes that follow; a one-byte varint
 	for cause := range p.dropped {
 		if t := p.dropped[cause]; t != (Totals{}) {
@@ -153,7 +153,10 @@ func (p *progress) append(b []byte) []byte {
 
 func (p *progress) decode(b []byte) error {
 	f := openRecord(b)
-	*p = progress{floor: Position{Seq: f.Uint(), Totals: f.totals()}, highWaterMark: f.Uint(), ackedAt: int64(f.Uint()), acked: f.totals()}
+	*p = progress{
+		floor: Position{Seq: f.Uint(), Totals: f.totals()}, highWaterMark: f.Uint(), ackedAt: int64(f.Uint()),
+		acknowledged: f.totals(),
+	}
 	for range f.Count(3) {
 		cause := f.cause()
 		p.dropped[cause] = f.totals()
@@ -212,7 +215,7 @@ func (g *gap) append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(len(g.pieces)))
 	for i := range g.pieces {
 		p := &g.pieces[i]
-		b = codec.AppendUints(b, p.Entry, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes)
+		b = codec.AppendUints(b, p.Entry, p.Version, p.Feed, p.From, p.Through, p.After, p.Messages, p.Bytes)
 		causes := p.causes()
 		b = appendCauses(b, &causes)
 	}
@@ -242,7 +245,7 @@ func (g *gap) decode(b []byte) error {
 	}
 	*g = gap{version: f.Uint(), totals: readCauses()}
 	for range f.Count(9) {
-		p := gapPiece{Entry: f.Uint(), Version: f.Uint(), Topic: f.Uint(), From: f.Uint(), Through: f.Uint(),
+		p := gapPiece{Entry: f.Uint(), Version: f.Uint(), Feed: f.Uint(), From: f.Uint(), Through: f.Uint(),
 			After: f.Uint(), Messages: f.Uint(), Bytes: f.Uint()}
 		p.setCauses(readCauses())
 		g.appendPiece(p)
@@ -251,13 +254,13 @@ func (g *gap) decode(b []byte) error {
 }
 
 // append encodes the run. Its From is in the key.
-func (r *DropRun) append(b []byte) []byte {
+func (r *DropExtent) append(b []byte) []byte {
 	b = append(b, pb.BaseVersion, byte(r.Cause), byte(r.State))
 	b = codec.AppendUints(b, uint64(r.First), uint64(r.Last), r.Through)
 	return appendTotals(appendTotals(b, r.Before), r.After)
 }
 
-func (r *DropRun) decode(b []byte) error {
+func (r *DropExtent) decode(b []byte) error {
 	f := openRecord(b)
 	r.Cause = f.cause()
 	r.State = DropState(f.Byte())

@@ -47,8 +47,8 @@ func (p partsRef) record() *pb.ShardPartsRecord {
 	return &pb.ShardPartsRecord{MinVersion: pb.BaseVersion, Id: p.id, Bytes: p.size}
 }
 
-func (t *topic) record() *pb.ShardTopicRecord {
-	r := &pb.ShardTopicRecord{MinVersion: pb.BaseVersion, Address: []byte(t.view.Address), Selector: []byte(t.view.Selector),
+func (t *feed) record() *pb.ShardFeedRecord {
+	r := &pb.ShardFeedRecord{MinVersion: pb.BaseVersion, Address: []byte(t.view.Address), Selector: []byte(t.view.Selector),
 		Trimmed: t.trimmed.proto(), BrokenThrough: t.brokenThrough, Sub: t.view.Sub, FirstAddress: []byte(t.view.FirstAddress),
 		AllAddresses: []byte(t.view.AllAddresses), Since: t.view.Since}
 	if t.view.Sub != 0 {
@@ -59,7 +59,7 @@ func (t *topic) record() *pb.ShardTopicRecord {
 		r.MinVersion = storage.ForkInheritanceLevel
 	}
 	if f := t.fork; f != nil {
-		r.Fork = &pb.ShardTopicRecord_Fork{Sub: f.sub, Id: f.id, Begin: f.begin.proto(), Through: f.through}
+		r.Fork = &pb.ShardFeedRecord_Fork{Sub: f.sub, Id: f.id, Begin: f.begin.proto(), Through: f.through}
 	}
 	if t.prependedAt != (Position{}) {
 		r.PrependedAt = t.prependedAt.proto()
@@ -68,7 +68,7 @@ func (t *topic) record() *pb.ShardTopicRecord {
 }
 
 func (c *cursor) record() *pb.ShardCursorRecord {
-	r := &pb.ShardCursorRecord{MinVersion: pb.BaseVersion, Topic: c.topic.id, Owner: []byte(c.owner), Name: []byte(c.name),
+	r := &pb.ShardCursorRecord{MinVersion: pb.BaseVersion, Feed: c.feed.id, Owner: []byte(c.owner), Name: []byte(c.name),
 		Limits: c.limits.Encode(), Start: c.start.proto(), Gen: c.gen, Shared: c.shared}
 	for _, h := range c.holders {
 		r.Holders = append(r.Holders, &pb.ShardCursorRecord_Holder{Router: h.Router, Incarnation: h.Incarnation, Gen: h.Gen})
@@ -108,12 +108,12 @@ func interruptionsFromProto(list []*pb.ShardCursorRecord_Interruption) (l interr
 	return l
 }
 
-func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, error) {
+func cursorFromRecord(sub uint64, t *feed, r *pb.ShardCursorRecord) (*cursor, error) {
 	limits, err := model.DecodeLimits(r.Limits)
 	if err != nil {
 		return nil, recordError(err)
 	}
-	c := &cursor{sub: sub, topic: t, owner: string(r.Owner), name: string(r.Name), limits: limits,
+	c := &cursor{sub: sub, feed: t, owner: string(r.Owner), name: string(r.Name), limits: limits,
 		start: positionFromProto(r.Start), gen: r.Gen, shared: r.Shared}
 	for _, h := range r.Holders {
 		c.holders = append(c.holders, Holder{Router: h.Router, Incarnation: h.Incarnation, Gen: h.Gen})

@@ -29,10 +29,10 @@ func (s *dropSums) decode(b []byte) error  { return s.decodeSums(b) }
 
 // handRecords returns minimal and full examples of each hand-encoded record.
 func handRecords() []handRecord {
-	full := progress{floor: Position{9, totals(3, 300)}, highWaterMark: 1 << 40, ackedAt: 7000, acked: totals(2, 200)}
+	full := progress{floor: Position{9, totals(3, 300)}, highWaterMark: 1 << 40, ackedAt: 7000, acknowledged: totals(2, 200)}
 	full.dropped[model.CauseMaxMessages] = totals(1, 100)
 	full.dropped[model.CauseOperator] = totals(math.MaxUint64, math.MaxUint64)
-	piece := gapPiece{Entry: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
+	piece := gapPiece{Entry: 1, Version: 2, Feed: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
 	piece.setCauses([model.NumCauses]uint64{model.CauseMaxAge: 6, model.CauseOperator: 1})
 	return []handRecord{
 		&messageRecord{time: 1, after: totals(1, Overhead)},
@@ -51,7 +51,7 @@ func handRecords() []handRecord {
 		}},
 		&dedupEntryRecord{}, &dedupEntryRecord{time: 1763900000000, id: model.Digest{3, 15: 4}},
 		&messageRecord{time: 1, after: totals(5, 1000), copy: Copy{Sub: 2, Seq: 3, Age: 4}},
-		&DropRun{Range: Range{From: 1, Through: 9, Before: totals(1, 100), After: totals(5, 500)}, First: 6, Last: 7,
+		&DropExtent{Range: Range{From: 1, Through: 9, Before: totals(1, 100), After: totals(5, 500)}, First: 6, Last: 7,
 			Cause: model.CauseRejected, State: DropMoved},
 		&dropSums{}, &dropSums{DropLog{Redelivered: 9, Folded: []FoldedDrops{
 			{From: 1, Through: 20, First: 3, Last: 4, Cause: model.CauseMaxBytes, Totals: totals(15, 1500), Redelivered: 6, Moved: 7},
@@ -60,8 +60,8 @@ func handRecords() []handRecord {
 }
 
 func emptyRecord(r handRecord) handRecord {
-	if run, ok := r.(*DropRun); ok {
-		return &DropRun{Range: Range{From: run.From}} // it is in the key
+	if extent, ok := r.(*DropExtent); ok {
+		return &DropExtent{Range: Range{From: extent.From}} // it is in the key
 	}
 	return reflect.New(reflect.TypeOf(r).Elem()).Interface().(handRecord)
 }
@@ -142,7 +142,7 @@ func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
 		Interrupt:    []*Interrupt{{Sub: 1, Through: m[0].From}},
 		Annotate:     []*Annotate{{Sub: 1, Seq: m[0].From, Annotations: []byte("annotations")}},
 		Drop:         []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: m[1:3]}},
-		Trim:         []Trim{{Topic: 1, Range: m[1]}},
+		Trim:         []Trim{{Feed: 1, Range: m[1]}},
 		Publish: []StreamPublish{
 			{Stream: stream, Number: 5, Address: "a", Upload: 1, TailSize: 4,
 				Key: &DedupKey{model.Digest{1}, model.Digest{2}, "", DedupWindow{3, 4}}},

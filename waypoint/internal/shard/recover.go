@@ -57,8 +57,8 @@ func (ac *applyContext) recover(x *Recover) {
 		c.gen = max(c.gen, x.Id)
 		c.holders = nil
 		// Any message in the backlog may have been delivered, so its next delivery counts as a redelivery (G4).
-		c.highWaterMark = max(c.highWaterMark, c.topic.head.Seq)
-		c.interrupt(c.topic.head.Seq)
+		c.highWaterMark = max(c.highWaterMark, c.feed.head.Seq)
+		c.interrupt(c.feed.head.Seq)
 		ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
 	}
 }

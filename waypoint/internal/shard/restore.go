@@ -44,10 +44,10 @@ func (r *restorer) run() error {
 		load recordFunc
 	}{
 		{keyHeader, r.header},
-		{keyTopic, r.topic},
-		{keyHole, ownedBy(m.topicsByID, r.holes)},
-		{keyCopies, ownedBy(m.topicsByID, r.copies)},
-		{keyTail, ownedBy(m.topicsByID, r.tail)},
+		{keyFeed, r.feed},
+		{keyHole, ownedBy(m.feedsByID, r.holes)},
+		{keyCopies, ownedBy(m.feedsByID, r.copies)},
+		{keyTail, ownedBy(m.feedsByID, r.tail)},
 		{keyCursor, r.cursor},
 		{keyProgress, ownedBy(m.cursors, r.progress)},
 		{keyRange, ownedBy(m.cursors, r.settledRanges)},
@@ -56,7 +56,7 @@ func (r *restorer) run() error {
 		{keyGap, ownedBy(m.cursors, r.gap)},
 		{keyStatus, ownedBy(m.cursors, r.status)},
 		{keyLoss, ownedBy(m.cursors, r.loss)},
-		{keyDropRun, ownedBy(m.cursors, r.dropRun)},
+		{keyDropExtent, ownedBy(m.cursors, r.dropExtent)},
 		{keyDropSums, ownedBy(m.cursors, r.dropSums)},
 		{keyStream, r.stream},
 		{keyRefusal, ownedBy(m.streams, r.refusal)},
@@ -72,7 +72,7 @@ func (r *restorer) run() error {
 			return err
 		}
 	}
-	for _, t := range m.topicsByID {
+	for _, t := range m.feedsByID {
 		// A publish writes only its message, so the last message determines the head unless a hole follows it.
 		last, ok, err := lastMessage(m.config.State, t.id)
 		if err != nil {
@@ -90,10 +90,10 @@ func (r *restorer) run() error {
 	}
 	// A cursor's keys in the heaps depend on its progress, status and suspension and on the head, so this comes last.
 	for _, c := range r.cursors {
-		c.topic.addCursor(c)
+		c.feed.addCursor(c)
 		m.Expiries.restart(c, 0)
 		if c.isHistory() {
-			m.retainers = append(m.retainers, c)
+			m.historyCursors = append(m.historyCursors, c)
 		}
 	}
 	m.trackedBytes.Store(m.countTrackedBytes())
@@ -134,24 +134,24 @@ func ownedBy[T any](owners map[uint64]*T, load func(owner *T, second uint64, val
 func (r *restorer) header(_, _ uint64, value []byte) error {
 	var record pb.ShardHeaderRecord
 	err := unmarshalRecord(value, &record)
-	r.m.last = counters{seq: record.LastSeq, topic: record.LastTopic, stream: record.LastStream,
+	r.m.last = counters{seq: record.LastSeq, feed: record.LastFeed, stream: record.LastStream,
 		dedupPage: record.LastDedupPage, metaRequest: record.LastMetaRequest, level: record.MinVersion,
 		recovery: record.LastRecovery}
 	r.m.time = record.Time
 	return err
 }
 
-func (r *restorer) topic(id, _ uint64, value []byte) error {
-	var record pb.ShardTopicRecord
+func (r *restorer) feed(id, _ uint64, value []byte) error {
+	var record pb.ShardFeedRecord
 	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
 	view := View{Address: string(record.Address), Selector: string(record.Selector), Sub: record.Sub,
 		FirstAddress: string(record.FirstAddress), AllAddresses: string(record.AllAddresses), Since: record.Since}
-	if r.m.topics[view] != nil {
-		return fmt.Errorf("%w: two topics have the same address and selector", storage.ErrCorrupt)
+	if r.m.feeds[view] != nil {
+		return fmt.Errorf("%w: two feeds have the same address and selector", storage.ErrCorrupt)
 	}
-	t := newTopic(id, view, positionFromProto(record.Trimmed))
+	t := newFeed(id, view, positionFromProto(record.Trimmed))
 	t.prependedAt = positionFromProto(record.PrependedAt)
 	t.brokenThrough = record.BrokenThrough
 	t.earlierEnd = positionFromProto(record.EarlierEnd)
@@ -163,23 +163,23 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 		t.shareKeys(shared)
 	}
 	r.keySets[t.keys.id] = t.keys
-	r.m.addTopic(t)
+	r.m.addFeed(t)
 	return nil
 }
 
-func (r *restorer) holes(t *topic, page uint64, value []byte) error {
+func (r *restorer) holes(t *feed, page uint64, value []byte) error {
 	last, err := t.holes.restore(page, value)
 	// The pages arrive in order, so this leaves the head at the last hole. run advances it if a message follows.
 	t.head = last.end()
 	return err
 }
 
-func (r *restorer) copies(t *topic, page uint64, value []byte) error {
+func (r *restorer) copies(t *feed, page uint64, value []byte) error {
 	_, err := t.copies.restore(page, value)
 	return err
 }
 
-func (r *restorer) tail(t *topic, seq uint64, value []byte) error {
+func (r *restorer) tail(t *feed, seq uint64, value []byte) error {
 	var record pb.ShardPartsRecord
 	err := unmarshalRecord(value, &record)
 	t.tails = append(t.tails, partsEntry{seq, partsRef{record.Id, record.Bytes}})
@@ -195,7 +195,7 @@ func (r *restorer) cursor(sub, _ uint64, value []byte) error {
 	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
-	t := r.m.topicsByID[record.Topic]
+	t := r.m.feedsByID[record.Feed]
 	if t == nil {
 		return errOrphan
 	}
@@ -210,7 +210,7 @@ func (r *restorer) cursor(sub, _ uint64, value []byte) error {
 
 func (r *restorer) progress(c *cursor, _ uint64, value []byte) error {
 	err := c.progress.decode(value)
-	c.settledTotals = c.start.Totals.Add(c.acked)
+	c.settledTotals = c.start.Totals.Add(c.acknowledged)
 	for _, t := range c.dropped {
 		c.settledTotals = c.settledTotals.Add(t)
 	}
@@ -257,7 +257,7 @@ func (r *restorer) loss(c *cursor, _ uint64, value []byte) error {
 		return err
 	}
 	cause, err := parseCause(uint64(record.SuspendCause))
-	c.lostSince = record.Since
+	c.limitDropsSince = record.Since
 	c.suspension = suspension{at: positionFromProto(record.SuspendPosition), cause: cause, time: record.SuspendTime,
 		logged: positionFromProto(record.Logged), elsewhere: Totals{record.ElsewhereMessages, record.ElsewhereBytes}}
 	if cause != 0 {
@@ -266,11 +266,11 @@ func (r *restorer) loss(c *cursor, _ uint64, value []byte) error {
 	return err
 }
 
-func (r *restorer) dropRun(c *cursor, from uint64, value []byte) error {
-	run := DropRun{Range: Range{From: from}}
-	err := run.decode(value)
-	r.m.ensureDropLog(c).insert(run)
-	c.noteDrop(run.Cause, run.Last)
+func (r *restorer) dropExtent(c *cursor, from uint64, value []byte) error {
+	extent := DropExtent{Range: Range{From: from}}
+	err := extent.decode(value)
+	r.m.ensureDropLog(c).insert(extent)
+	c.noteDrop(extent.Cause, extent.Last)
 	return err
 }
 
@@ -311,7 +311,7 @@ func (r *restorer) dedupPage(number, _ uint64, value []byte) error {
 	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
-	keys := r.keySets[record.Topic]
+	keys := r.keySets[record.Feed]
 	switch {
 	case keys == nil:
 		return errOrphan

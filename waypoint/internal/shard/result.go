@@ -44,15 +44,15 @@ const (
 
 // PublishResult is the outcome of a publish, and where the message was stored.
 type PublishResult struct {
-	Status         PublishStatus
-	Location                  // in the address's unfiltered topic
-	FilteredTopics []Location // one for each of StreamPublish.FilteredTopics
+	Status        PublishStatus
+	Location                 // in the address's unfiltered topic
+	FilteredFeeds []Location // one for each of StreamPublish.FilteredFeeds
 }
 
 // Location is the topic and position of a stored message. It is zero if the message was not stored.
 type Location struct {
-	Topic uint64
-	At    Position
+	Feed uint64
+	At   Position
 }
 
 // Fault describes an operation that was skipped as invalid.

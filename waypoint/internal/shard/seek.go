@@ -42,12 +42,12 @@ type seeks struct {
 
 // PositionAt returns the position of a topic just after seq, which must not precede the trimmed position. If a hole
 // follows seq, it returns a later position with no stored message in between. No command may be in flight.
-func (m *Machine) PositionAt(topic, seq uint64) (Position, error) {
-	t, ok := m.Topic(topic)
+func (m *Machine) PositionAt(feed, seq uint64) (Position, error) {
+	t, ok := m.Feed(feed)
 	if !ok {
 		return Position{}, storage.ErrNotFound
 	}
-	switch next, found, err := m.firstAfter(topic, seq); {
+	switch next, found, err := m.firstAfter(feed, seq); {
 	case !found:
 		return t.Head, err
 	case seq < t.LastHole:
@@ -72,7 +72,7 @@ func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
 
 // skipped returns the ranges of the backlog that precede to, or false if the cursor cannot seek there.
 func (c *cursor) skipped(to Position) ([]Range, bool) {
-	t := c.topic
+	t := c.feed
 	if c.isHistory() && to.Totals.Messages > c.floor.Totals.Messages {
 		return nil, false // a history only inherits, and has no gap for what it would skip
 	}
@@ -118,7 +118,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	c.gap.rewind(x.To.Seq)
 	var returned Totals
 	if c.drops != nil {
-		ac.logMissed(c, c.topic.head)
+		ac.logDroppedWhileSuspended(c, c.feed.head)
 		returned = ac.dropsOf(c).rewind(x.To, copies)
 	}
 	// The counters restart. The high-water mark never falls here, because earlier deliveries may have been seen (G4).
@@ -129,7 +129,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	drop := func(r Range, cause model.Cause) {
 		c.dropped[cause] = c.dropped[cause].Add(r.Totals())
 		c.start.Totals = c.start.Totals.Sub(r.Totals())
-		c.gap.add(ac.result.Index, c.topic.id, r, cause)
+		c.gap.add(ac.result.Index, c.feed.id, r, cause)
 	}
 	for _, r := range skipped {
 		drop(r, model.CauseSeek)
@@ -138,8 +138,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	if s := c.suspension; s.cause != 0 {
 		// A seek ends the suspension. The missed messages before the target keep the suspension's cause, and those
 		// after it enter the backlog.
-		if missed := c.missedBefore(x.To, returned); missed.After != missed.Before {
-			drop(missed, s.cause)
+		if whileSuspended := c.droppedWhileSuspendedBefore(x.To, returned); whileSuspended.After != whileSuspended.Before {
+			drop(whileSuspended, s.cause)
 		}
 		c.suspension = suspension{}
 		c.dirty |= dirtyLoss
@@ -149,7 +149,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 
 	c.seeks.count++
 	c.seeks.lastID = x.ID
-	c.seeks.lastHead = c.topic.head.Seq
+	c.seeks.lastHead = c.feed.head.Seq
 	c.seeks.adjusted = x.Adjusted
 	if x.GapCause != 0 && !c.isHistory() {
 		// The history has dropped some of the requested messages, and their number is unknown.
@@ -161,8 +161,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		c.seeks.rewinds = c.seeks.rewinds.add(x.Delivered, 0)
 	}
 	ac.restartFailed(c)
-	c.topic.firstStart = min(c.topic.firstStart, c.start.Seq)
-	c.topic.updateHeaps(c)
+	c.feed.firstStart = min(c.feed.firstStart, c.start.Seq)
+	c.feed.updateHeaps(c)
 	// The age of the new backlog is unknown. A bound of 0 is safe, and the tracker corrects it with a read.
 	ac.m.Expiries.setOldestBound(c, 0)
 	ac.m.Expiries.frontMoved(c)

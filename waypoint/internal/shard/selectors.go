@@ -25,18 +25,18 @@ func (v View) compare(w View) int {
 	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector), cmp.Compare(v.Sub, w.Sub))
 }
 
-// FilteredTopics returns the topics, other than its unfiltered one, that may store a message to an address: those with a
+// FilteredFeeds returns the topics, other than its unfiltered one, that may store a message to an address: those with a
 // selector on the address, and those whose pattern matches it. They are sorted by ID. compared is the number of segments
 // that the search has compared.
-func (m *Machine) FilteredTopics(address string) (list []Topic, compared int) {
+func (m *Machine) FilteredFeeds(address string) (list []Feed, compared int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	var found []*topic
-	compared = m.filteredTopics.Each(address, func(topics []*topic) bool {
-		found = append(found, topics...)
+	var found []*feed
+	compared = m.filteredFeeds.Each(address, func(feeds []*feed) bool {
+		found = append(found, feeds...)
 		return true
 	})
-	slices.SortFunc(found, func(a, b *topic) int { return cmp.Compare(a.id, b.id) })
+	slices.SortFunc(found, func(a, b *feed) int { return cmp.Compare(a.id, b.id) })
 	// A topic is found once for each element of its address list that matches.
 	for _, t := range slices.Compact(found) {
 		if t.selects(address) {
@@ -46,35 +46,35 @@ func (m *Machine) FilteredTopics(address string) (list []Topic, compared int) {
 	return list, compared
 }
 
-// selects reports whether t is one of the address's FilteredTopics.
-func (t *topic) selects(address string) bool {
+// selects reports whether t is one of the address's FilteredFeeds.
+func (t *feed) selects(address string) bool {
 	return t.view != Unfiltered(address) && model.Subscribes(t.view.Address, address)
 }
 
-// addTopic adds t to the topic indexes.
-func (m *Machine) addTopic(t *topic) {
-	m.topics[t.view] = t
-	m.topicsByID[t.id] = t
+// addFeed adds t to the topic indexes.
+func (m *Machine) addFeed(t *feed) {
+	m.feeds[t.view] = t
+	m.feedsByID[t.id] = t
 	m.changes.add(t)
 	if t.view.filtered() {
 		for address := range model.Elements(t.view.Address) {
-			list, _ := m.filteredTopics.Get(address)
-			m.filteredTopics.Set(address, append(list, t))
+			list, _ := m.filteredFeeds.Get(address)
+			m.filteredFeeds.Set(address, append(list, t))
 		}
 	}
 }
 
-func (m *Machine) removeTopic(t *topic) {
-	delete(m.topics, t.view)
-	delete(m.topicsByID, t.id)
-	m.nonEmptyTopics.delete(t.id)
+func (m *Machine) removeFeed(t *feed) {
+	delete(m.feeds, t.view)
+	delete(m.feedsByID, t.id)
+	m.nonEmptyFeeds.delete(t.id)
 	m.changes.remove(t)
 	for address := range model.Elements(t.view.Address) {
-		list, _ := m.filteredTopics.Get(address)
-		if list = slices.DeleteFunc(list, func(o *topic) bool { return o == t }); len(list) > 0 {
-			m.filteredTopics.Set(address, list)
+		list, _ := m.filteredFeeds.Get(address)
+		if list = slices.DeleteFunc(list, func(o *feed) bool { return o == t }); len(list) > 0 {
+			m.filteredFeeds.Set(address, list)
 		} else {
-			m.filteredTopics.Delete(address)
+			m.filteredFeeds.Delete(address)
 		}
 	}
 }
@@ -82,9 +82,9 @@ func (m *Machine) removeTopic(t *topic) {
 // isDuplicate reports whether any topic of the address has stored a message with key k for a subscription that still
 // exists.
 func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
-	found := m.topics[Unfiltered(address)].isDuplicate(k)
-	m.filteredTopics.Each(address, func(topics []*topic) bool {
-		found = found || slices.ContainsFunc(topics, func(t *topic) bool { return t.isDuplicate(k) })
+	found := m.feeds[Unfiltered(address)].isDuplicate(k)
+	m.filteredFeeds.Each(address, func(feeds []*feed) bool {
+		found = found || slices.ContainsFunc(feeds, func(t *feed) bool { return t.isDuplicate(k) })
 		return !found
 	})
 	return found
@@ -92,34 +92,34 @@ func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
 
 // target is a topic that stores the current publish, and the window for a new dedup page in that topic, if any.
 type target struct {
-	topic *topic
-	page  DedupWindow
+	feed *feed
+	page DedupWindow
 }
 
-// findTargets fills ac.targets with the address's unfiltered topic, followed by one entry for each of p.FilteredTopics.
+// findTargets fills ac.targets with the address's unfiltered topic, followed by one entry for each of p.FilteredFeeds.
 // An entry has a nil topic if it does not store the message. It returns the number of entries that do.
 func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	ac.targets = append(ac.targets[:0], target{})
 	// DecisionStoreSelected leaves out the unfiltered topic.
-	if own := ac.m.topics[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
-		ac.targets[0].topic = own
+	if own := ac.m.feeds[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
+		ac.targets[0].feed = own
 		n++
 	}
-	if ac.targets[0].topic != nil && p.Key != nil {
+	if ac.targets[0].feed != nil && p.Key != nil {
 		ac.targets[0].page = p.Key.Page
 	}
 	last := uint64(0) // the IDs must increase, because a topic can store a seq only once
-	for _, x := range p.FilteredTopics {
-		k := target{topic: ac.m.topicsByID[x.Topic], page: x.Page}
-		if k.topic != nil && k.topic.id > last && k.topic.selects(p.Address) {
-			last = k.topic.id
+	for _, x := range p.FilteredFeeds {
+		k := target{feed: ac.m.feedsByID[x.Feed], page: x.Page}
+		if k.feed != nil && k.feed.id > last && k.feed.selects(p.Address) {
+			last = k.feed.id
 		} else {
 			// The topic has been deleted, or the entry is invalid. It keeps its slot, so that the results line up with
-			// p.FilteredTopics.
-			k.topic = nil
+			// p.FilteredFeeds.
+			k.feed = nil
 		}
 		ac.targets = append(ac.targets, k)
-		if k.topic != nil {
+		if k.feed != nil {
 			n++
 		}
 	}
@@ -137,18 +137,18 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 	if parts.id != 0 && n > 1 {
 		ac.m.partRefs[parts.id] = n
 	}
-	if len(p.FilteredTopics) > 0 {
-		out.FilteredTopics = make([]Location, len(p.FilteredTopics))
+	if len(p.FilteredFeeds) > 0 {
+		out.FilteredFeeds = make([]Location, len(p.FilteredFeeds))
 	}
 	for i, k := range ac.targets {
-		if k.topic == nil {
+		if k.feed == nil {
 			continue
 		}
 		ac.storeIn(k, p, payload, parts, n > 1)
 		if i == 0 {
-			out.Location = Location{k.topic.id, k.topic.head}
+			out.Location = Location{k.feed.id, k.feed.head}
 		} else {
-			out.FilteredTopics[i-1] = Location{k.topic.id, k.topic.head}
+			out.FilteredFeeds[i-1] = Location{k.feed.id, k.feed.head}
 		}
 	}
 	return out, true

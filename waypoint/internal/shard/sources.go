@@ -36,19 +36,19 @@ type Origin struct {
 }
 
 type source struct {
-	id         uint64 // the seq of its first message or notice
-	digest     model.Digest
-	backlog    model.Digest // model.Origin.Backlog; zero until its first notice
-	user       string
-	generation uint64
-	floor      uint64
-	link       uint64
-	pages      []*checksumPage // oldest first
-	pageBytes  int64           // its part of SourceTable.bytes
-	drops      model.Drops     // those that have been added to gaps
-	told       []string        // the patterns of those gaps; see rememberedPatterns
-	lastActive int64
-	dirty      bool // in applyContext.sources
+	id               uint64 // the seq of its first message or notice
+	digest           model.Digest
+	backlog          model.Digest // model.Origin.Backlog; zero until its first notice
+	user             string
+	generation       uint64
+	floor            uint64
+	link             uint64
+	pages            []*checksumPage // oldest first
+	pageBytes        int64           // its part of SourceTable.bytes
+	drops            model.Drops     // those that have been added to gaps
+	reportedPatterns []string        // the patterns of those gaps; see rememberedPatterns
+	lastActive       int64
+	dirty            bool // in applyContext.sources
 }
 
 func (t *SourceTable) reset() {
@@ -92,8 +92,8 @@ type SourceLookup struct {
 	addsSource, addsChecksum bool
 }
 
-// passesOthers reports whether a message is not the oldest of its source.
-func passesOthers(stamp *model.Stamp) bool { return stamp.Number > stamp.Floor+1 }
+// isAheadOfOldest reports whether a message is not the oldest of its source.
+func isAheadOfOldest(stamp *model.Stamp) bool { return stamp.Number > stamp.Floor+1 }
 
 // Find looks a forwarded message up.
 func (t *SourceTable) Find(o *model.Origin) SourceLookup {
@@ -102,7 +102,7 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	s := t.byDigest[o.Source]
 	// The source's oldest message always passes, so a full table slows a known source down but never stops it. The next
 	// such message frees what it takes.
-	needsRoom := passesOthers(&o.Stamp)
+	needsRoom := isAheadOfOldest(&o.Stamp)
 	found := SourceLookup{
 		HasPredecessor: o.After == 0, Cursors: len(t.m.cursors),
 		source: o.Source, addsSource: s == nil, addsChecksum: needsRoom,
@@ -251,7 +251,7 @@ func (ac *applyContext) writeSource(s *source) {
 	b := append(append(ac.value[:0], pb.BaseVersion), s.digest[:]...)
 	b = codec.AppendUints(append(b, s.backlog[:]...), s.link)
 	b = codec.AppendBytes(b, s.user)
-	b = codec.AppendStrings(b, s.told)
+	b = codec.AppendStrings(b, s.reportedPatterns)
 	ac.value = codec.AppendUints(b, s.generation, s.floor, s.drops.Own, s.drops.Upstream, s.drops.Unknown, uint64(s.lastActive))
 	ac.set(ac.value, keySource, s.id)
 }
@@ -260,7 +260,7 @@ func (t *SourceTable) restore(id, _ uint64, value []byte) error {
 	f := openRecord(value)
 	t.add(&source{
 		id: id, digest: f.Digest(), backlog: f.Digest(), link: f.Uint(),
-		user: string(f.Bytes()), told: f.Strings(), generation: f.Uint(), floor: f.Uint(),
+		user: string(f.Bytes()), reportedPatterns: f.Strings(), generation: f.Uint(), floor: f.Uint(),
 		drops: model.Drops{Own: f.Uint(), Upstream: f.Uint(), Unknown: f.Uint()}, lastActive: int64(f.Uint()),
 	})
 	return recordError(f.Finish())

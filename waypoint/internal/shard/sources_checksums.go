@@ -27,13 +27,13 @@ const (
 	notStored = model.MaxStampValue << 1
 )
 
-// numberRun is an inclusive range of model.Stamp.Number.
-type numberRun struct{ first, last uint64 }
+// numberRange is an inclusive range of model.Stamp.Number.
+type numberRange struct{ first, last uint64 }
 
 // checksumPage has the checksums of messages that have come from one source in a row.
 type checksumPage struct {
-	id        uint64    // the seq of the first of them
-	numbers   numberRun // includes all their numbers
+	id        uint64      // the seq of the first of them
+	numbers   numberRange // includes all their numbers
 	checksums []uint64
 	dirty     bool
 }
@@ -66,7 +66,7 @@ func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
 func (s *source) hasAllPages(stamp *model.Stamp) bool {
 	allowed := uint64(spareChecksums)
 	// The oldest message reserves nothing, so it must not add a page that later messages could keep without reserving either.
-	if passesOthers(stamp) {
+	if isAheadOfOldest(stamp) {
 		allowed = min(spareChecksums+2*stamp.Unsettled, maxChecksums)
 	}
 	return uint64(len(s.pages))*checksumsPerPage >= allowed
@@ -86,7 +86,7 @@ func (t *SourceTable) chargePages(s *source) {
 	s.pageBytes = bytes
 }
 
-func (s *source) addPage(id uint64, numbers numberRun) *checksumPage {
+func (s *source) addPage(id uint64, numbers numberRange) *checksumPage {
 	p := &checksumPage{id: id, numbers: numbers, checksums: make([]uint64, 0, checksumsPerPage)}
 	s.pages = append(s.pages, p)
 	return p
@@ -108,10 +108,10 @@ func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp, isStored bool
 			oldest := s.pages[0]
 			ac.deleteChecksums(s, func(p *checksumPage) bool { return p == oldest })
 		}
-		s.addPage(ac.m.last.seq, numberRun{stamp.Number, stamp.Number})
+		s.addPage(ac.m.last.seq, numberRange{stamp.Number, stamp.Number})
 	}
 	p := s.pages[len(s.pages)-1]
-	p.numbers = numberRun{min(p.numbers.first, stamp.Number), max(p.numbers.last, stamp.Number)}
+	p.numbers = numberRange{min(p.numbers.first, stamp.Number), max(p.numbers.last, stamp.Number)}
 	p.checksums = append(p.checksums, checksum)
 	p.dirty = true
 }
@@ -148,7 +148,7 @@ func (ac *applyContext) writeChecksums(s *source) {
 
 func (t *SourceTable) restoreChecksums(s *source, id uint64, value []byte) error {
 	f := openRecord(value)
-	p := s.addPage(id, numberRun{f.Uint(), f.Uint()})
+	p := s.addPage(id, numberRange{f.Uint(), f.Uint()})
 	t.chargePages(s)
 	for range f.Count(1) {
 		p.checksums = append(p.checksums, f.Uint())

@@ -46,7 +46,7 @@ func (ac *applyContext) rangesOf(c *cursor) spanWriter {
 	return spanWriter{&c.ranges, ac, keyRange, c.sub}
 }
 
-func (ac *applyContext) holesOf(t *topic) spanWriter {
+func (ac *applyContext) holesOf(t *feed) spanWriter {
 	return spanWriter{&t.holes, ac, keyHole, t.id}
 }
 

@@ -180,8 +180,8 @@ func TestMalformedCommandIsSkipped(t *testing.T) {
 
 func TestRestoreRejectsInconsistentState(t *testing.T) {
 	for name, damage := range map[string]func(r *replica, b *storage.Batch){
-		"no topic": func(r *replica, b *storage.Batch) {
-			b.Delete(appendKey(nil, keyTopic, 1))
+		"no feed": func(r *replica, b *storage.Batch) {
+			b.Delete(appendKey(nil, keyFeed, 1))
 		},
 		"no cursor": func(r *replica, b *storage.Batch) {
 			b.Delete(appendKey(nil, keyCursor, 1))

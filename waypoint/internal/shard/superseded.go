@@ -16,7 +16,7 @@ func (ac *applyContext) flagSuperseded(x *FlagSuperseded) {
 		return
 	}
 	for _, seq := range x.Seqs {
-		if seq <= c.topic.head.Seq && !c.settled(seq) {
+		if seq <= c.feed.head.Seq && !c.settled(seq) {
 			f := ac.m.ensureFailed(c, seq)
 			f.superseded = true
 			ac.writeDeliveries(c, f)

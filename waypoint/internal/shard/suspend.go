@@ -23,24 +23,24 @@ func (c *cursor) end() Position {
 	if c.suspension.cause != 0 {
 		return c.suspension.at
 	}
-	return c.topic.head
+	return c.feed.head
 }
 
-// missed returns the totals of the messages for c after the suspension.
-func (c *cursor) missed() Totals {
-	return c.topic.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
+// droppedWhileSuspended returns the totals of the messages for c after the suspension.
+func (c *cursor) droppedWhileSuspended() Totals {
+	return c.feed.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
 }
 
-// missedBefore returns the range from the suspension to a position, with the totals of only the messages for c. later is
+// droppedWhileSuspendedBefore returns the range from the suspension to a position, with the totals of only the messages for c. later is
 // what the drop log had after the position. If some of that was folded, messages for other subscriptions may count too.
-func (c *cursor) missedBefore(pos Position, later Totals) Range {
+func (c *cursor) droppedWhileSuspendedBefore(pos Position, later Totals) Range {
 	at := c.suspension.at
 	if pos.Totals.Messages <= at.Totals.Messages {
 		return Range{}
 	}
 	all := between(at, pos)
 	own := all
-	own.Before = own.After.Add(later).Sub(c.missed())
+	own.Before = own.After.Add(later).Sub(c.droppedWhileSuspended())
 	if !own.Before.Covers(all.Before) || !own.end().follows(own.begin()) {
 		return all
 	}
@@ -85,7 +85,7 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	if c == nil || c.suspension.cause != 0 {
 		return
 	}
-	head := c.topic.head
+	head := c.feed.head
 	last := c.floor // the end of the last settled message, which the suspension must not precede
 	if r, ok := c.ranges.last(); ok {
 		last = r.end()
@@ -99,29 +99,29 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	}
 	inBounds := head.follows(x.At) && x.At.follows(last)
 	// The position may lie among the messages of this command, so the leader may have projected it; see evict.
-	if x.Cause == 0 || !inBounds || !ac.matchesProjection(c.topic, x.At.Seq, x.At.Totals) {
+	if x.Cause == 0 || !inBounds || !ac.matchesProjection(c.feed, x.At.Seq, x.At.Totals) {
 		ac.fault("SuspendCursor", item, x.Sub, "invalid cause or position")
 		return
 	}
 	c.suspension = suspension{at: x.At, cause: x.Cause, time: ac.m.time, logged: x.At}
 	ac.m.ensureDropLog(c)
-	c.recordLoss(ac.m.time)
+	c.recordFirstLimitDrop(ac.m.time)
 	ac.touch(c, dirtyLoss)
 	// The messages after the suspension have left the backlog.
 	ac.pruneFailed(c, x.At.Seq+1, math.MaxUint64)
-	c.topic.updateHeaps(c)
+	c.feed.updateHeaps(c)
 	ac.m.Expiries.frontMoved(c)
 }
 
-// excludeFromMissed records that a suspended cursor has not missed the messages in r, which were for other subscriptions.
-func (ac *applyContext) excludeFromMissed(c *cursor, r Range) {
+// excludeFromDroppedWhileSuspended records that a suspended cursor has not missed the messages in r, which were for other subscriptions.
+func (ac *applyContext) excludeFromDroppedWhileSuspended(c *cursor, r Range) {
 	s := &c.suspension
 	r = c.afterSuspension(r)
-	isUnlogged := r.begin().follows(s.logged) && r.end().follows(r.begin()) && c.topic.head.follows(r.end())
+	isUnlogged := r.begin().follows(s.logged) && r.end().follows(r.begin()) && c.feed.head.follows(r.end())
 	if r.After == r.Before || !isUnlogged {
 		return
 	}
-	ac.logMissed(c, r.begin())
+	ac.logDroppedWhileSuspended(c, r.begin())
 	s.logged = r.end()
 	s.elsewhere = s.elsewhere.Add(r.Totals())
 	ac.touch(c, dirtyLoss)
@@ -133,7 +133,7 @@ func (ac *applyContext) resumeCursor(sub uint64) {
 	if c == nil || c.suspension.cause == 0 {
 		return
 	}
-	ac.logMissed(c, c.topic.head)
+	ac.logDroppedWhileSuspended(c, c.feed.head)
 	// since bounds the age of the backlog after the resume. Without a backlog, only future messages will be in it.
 	since := ac.m.time
 	if !c.needsNothing() {
@@ -142,33 +142,33 @@ func (ac *applyContext) resumeCursor(sub uint64) {
 	s := c.suspension
 	c.suspension = suspension{}
 	ac.touch(c, dirtyLoss)
-	if skipped := between(s.at, c.topic.head); skipped.After != skipped.Before {
+	if sinceSuspension := between(s.at, c.feed.head); sinceSuspension.After != sinceSuspension.Before {
 		// The counters and the gap need only the sizes of the two parts, not where each message lies.
-		missed := skipped
-		missed.Before = missed.Before.Add(s.elsewhere)
-		if missed.After != missed.Before {
-			c.count(missed, s.cause, ac.result.Index)
+		dropped := sinceSuspension
+		dropped.Before = dropped.Before.Add(s.elsewhere)
+		if dropped.After != dropped.Before {
+			c.count(dropped, s.cause, ac.result.Index)
 		}
 		c.count(Range{After: s.elsewhere}, model.CauseElsewhere, ac.result.Index)
-		ac.markSettled(c, skipped)
+		ac.markSettled(c, sinceSuspension)
 	}
-	c.topic.updateHeaps(c)
+	c.feed.updateHeaps(c)
 	ac.m.Expiries.frontMoved(c)
 	ac.m.Expiries.setOldestBound(c, since)
 }
 
-// recordLoss records the time of the cursor's first loss to a limit.
-func (c *cursor) recordLoss(time int64) {
-	if c.lostSince == 0 {
+// recordFirstLimitDrop records the time of the cursor's first loss to a limit.
+func (c *cursor) recordFirstLimitDrop(time int64) {
+	if c.limitDropsSince == 0 {
 		// Zero means that there was no loss.
-		c.lostSince = max(time, 1)
+		c.limitDropsSince = max(time, 1)
 		c.dirty |= dirtyLoss
 	}
 }
 
 func (ac *applyContext) writeLoss(c *cursor) {
 	s := &c.suspension
-	ac.setProto(&pb.ShardLossRecord{MinVersion: pb.BaseVersion, Since: c.lostSince, SuspendCause: uint32(s.cause),
+	ac.setProto(&pb.ShardLossRecord{MinVersion: pb.BaseVersion, Since: c.limitDropsSince, SuspendCause: uint32(s.cause),
 		SuspendPosition: s.at.proto(), SuspendTime: s.time, Logged: s.logged.proto(),
 		ElsewhereMessages: s.elsewhere.Messages, ElsewhereBytes: s.elsewhere.Bytes}, keyLoss, c.sub)
 }

@@ -3,7 +3,7 @@ package shard
 // Sweep is a search, in steps, for the stored messages of a topic that no cursor needs or keeps. It goes from the front of the
 // topic to a given seq. Commands may be applied between the calls that advance it.
 type Sweep struct {
-	Topic   uint64
+	Feed    uint64
 	Through uint64 // the sweep ends here; its last range may extend further
 	Done    bool
 	// OnlyCopies makes it find only redelivered copies, and continue to the head of the topic.
@@ -20,7 +20,7 @@ type Sweep struct {
 func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, steps int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicsByID[s.Topic]
+	t := m.feedsByID[s.Feed]
 	if t == nil {
 		s.Done = true
 		return found, 0
@@ -55,7 +55,7 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 }
 
 // storedAfter returns the first range after pos that has no hole, up to the next hole or the head.
-func (t *topic) storedAfter(pos Position) Range {
+func (t *feed) storedAfter(pos Position) Range {
 	hole, ok := t.holes.next(pos.Seq + 1)
 	if ok && hole.Before.Messages <= pos.Totals.Messages {
 		// No stored message lies between pos and this hole, so the range starts after the hole.
@@ -70,7 +70,7 @@ func (t *topic) storedAfter(pos Position) Range {
 
 // firstUnneeded narrows r to a range that every cursor has settled, and before which r has only needed messages. The
 // result may be empty. The search continues at its end, which is after the start of r.
-func (t *topic) firstUnneeded(r Range) (_ Range, lookups int) {
+func (t *feed) firstUnneeded(r Range) (_ Range, lookups int) {
 	if floor := t.floor(); r.From <= floor.Seq {
 		// This is the case for messages that are settled in order. It does not visit the cursors.
 		return r.intersect(between(r.begin(), floor)), 0
@@ -89,7 +89,7 @@ func (t *topic) firstUnneeded(r Range) (_ Range, lookups int) {
 
 // beforeRecoverable narrows r to the part before its first kept message. If r starts with one, the result is an empty range at the
 // end of that message's run.
-func (t *topic) beforeRecoverable(r Range) (_ Range, lookups int) {
+func (t *feed) beforeRecoverable(r Range) (_ Range, lookups int) {
 	if r.After == r.Before {
 		return r, 0
 	}
@@ -116,5 +116,5 @@ func (c *cursor) nextSettled(pos Position) Range {
 	if r, ok := c.ranges.next(pos.Seq + 1); ok {
 		return r
 	}
-	return between(c.end(), c.topic.head) // what a suspended cursor has missed
+	return between(c.end(), c.feed.head) // what a suspended cursor has missed
 }

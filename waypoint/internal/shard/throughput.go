@@ -12,7 +12,7 @@ type Throughput struct {
 
 func (c *cursor) throughput() Throughput {
 	elsewhere := c.dropped[model.CauseElsewhere].Add(c.suspension.elsewhere)
-	tp := Throughput{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(elsewhere), Out: c.acked, Through: c.floor.Seq}
+	tp := Throughput{In: c.feed.head.Totals.Sub(c.start.Totals).Sub(elsewhere), Out: c.acknowledged, Through: c.floor.Seq}
 	causes := [...]model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired, model.CauseRequeued, model.CauseSuperseded}
 	for _, cause := range causes {
 		tp.Out = tp.Out.Add(c.dropped[cause])

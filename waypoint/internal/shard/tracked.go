@@ -2,13 +2,13 @@ package shard
 
 // The approximate heap bytes of one entry, with its share of B-tree nodes that are half full.
 const (
-	spanBytes    = 128
-	failedBytes  = 112
-	dropRunBytes = 160
+	spanBytes       = 128
+	failedBytes     = 112
+	dropExtentBytes = 160
 )
 
-// DropRunMemory is the approximate heap bytes that a run of a drop log costs, with the hole that may follow it.
-const DropRunMemory = dropRunBytes + spanBytes
+// DropExtentMemory is the approximate heap bytes that a run of a drop log costs, with the hole that may follow it.
+const DropExtentMemory = dropExtentBytes + spanBytes
 
 // SpanMemory is the approximate heap bytes of a settled range or a hole.
 const SpanMemory = spanBytes
@@ -36,9 +36,9 @@ func (m *Machine) AllTrackedBytes() int64 { return m.trackedBytes.Load() }
 // countTrackedBytes computes AllTrackedBytes from scratch.
 func (m *Machine) countTrackedBytes() (sum int64) {
 	for _, c := range m.cursors {
-		sum += c.trackedBytes() + int64(c.drops.len())*dropRunBytes
+		sum += c.trackedBytes() + int64(c.drops.len())*dropExtentBytes
 	}
-	for _, t := range m.topics {
+	for _, t := range m.feeds {
 		sum += t.holes.heapBytes() + t.copies.heapBytes()
 	}
 	return sum

@@ -279,19 +279,19 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 
 // copyReservations makes the prepared parts reserve in a fork what they have reserved in the original topic, because the
 // commit will store their messages in both.
-func (ac *applyContext) copyReservations(original, fork *topic) {
+func (ac *applyContext) copyReservations(original, fork *feed) {
 	prepared := ac.m.Transactions.prepared
 	// Map order would make the writes differ between replicas.
 	byParts := func(a, b PreparedPart) int { return cmp.Compare(a.parts, b.parts) }
 	for _, p := range slices.SortedFunc(maps.Values(prepared), byParts) {
-		i := slices.IndexFunc(p.Transaction.Reservations, func(r *pb.ShardReservation) bool { return r.Topic == original.id })
+		i := slices.IndexFunc(p.Transaction.Reservations, func(r *pb.ShardReservation) bool { return r.Feed == original.id })
 		if i < 0 {
 			continue
 		}
 		reserved := p.Transaction.Reservations[i]
 		record := proto.CloneOf(p.ShardPreparedRecord) // the leader may be reading the old record
 		// The copy lists no publishes, because a commit after a Rebind matches them again; see ReboundSince.
-		copied := &pb.ShardReservation{Topic: fork.id, Messages: reserved.Messages, Bytes: reserved.Bytes}
+		copied := &pb.ShardReservation{Feed: fork.id, Messages: reserved.Messages, Bytes: reserved.Bytes}
 		record.Transaction.Reservations = append(record.Transaction.Reservations, copied)
 		prepared[TransactionIDFromProto(record.Transaction.Id)] = PreparedPart{record, p.parts}
 		ac.setProto(record, keyPrepared, p.parts)

@@ -11,8 +11,8 @@ import (
 // stored returns the seqs of a topic's stored messages.
 func (r *replica) stored(view View) []uint64 {
 	r.t.Helper()
-	topic, _ := r.FindTopic(view)
-	w, err := r.Messages(topic.ID, 0)
+	feed, _ := r.FindFeed(view)
+	w, err := r.Messages(feed.ID, 0)
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -26,18 +26,18 @@ func (r *replica) stored(view View) []uint64 {
 	return seqs
 }
 
-func (r *replica) topic(address string) Topic {
+func (r *replica) feed(address string) Feed {
 	r.t.Helper()
-	topic, ok := r.FindTopic(Unfiltered(address))
+	feed, ok := r.FindFeed(Unfiltered(address))
 	if !ok {
-		r.t.Fatalf("no topic %s", address)
+		r.t.Fatalf("no feed %s", address)
 	}
-	return topic
+	return feed
 }
 
 func (r *replica) trim(address string, x Range) Totals {
 	r.t.Helper()
-	return r.mustApply(Command{Trim: []Trim{{Topic: r.topic(address).ID, Range: x}}}).Trimmed
+	return r.mustApply(Command{Trim: []Trim{{Feed: r.feed(address).ID, Range: x}}}).Trimmed
 }
 
 func seqs(ranges ...Range) []uint64 {
@@ -70,15 +70,15 @@ func TestTrimAtTheFrontDeletesOnlyWhatNoCursorNeeds(t *testing.T) {
 	if got := r.stored(Unfiltered("a")); !slices.Equal(got, seqs(m[2:]...)) {
 		t.Errorf("stored %v, want %v", got, seqs(m[2:]...))
 	}
-	if topic := r.topic("a"); topic.Trimmed.Totals != m[1].After || topic.Stored.Messages != 3 || topic.Floor.Totals != m[1].After {
-		t.Errorf("topic %+v", topic)
+	if feed := r.feed("a"); feed.Trimmed.Totals != m[1].After || feed.Stored.Messages != 3 || feed.Floor.Totals != m[1].After {
+		t.Errorf("feed %+v", feed)
 	}
 	r.checkRestore()
 	r.ack(2, over(m[2], m[4]))
 	r.ack(1, m[4])
 	r.trim("a", over(m[0], m[4]))
-	if topic := r.topic("a"); topic.Stored != totals(0, 0) || topic.Trimmed != topic.Head || topic.Head.Totals.Messages != 5 {
-		t.Errorf("topic %+v", topic)
+	if feed := r.feed("a"); feed.Stored != totals(0, 0) || feed.Trimmed != feed.Head || feed.Head.Totals.Messages != 5 {
+		t.Errorf("feed %+v", feed)
 	}
 	// The head survives a restart even if no message is stored.
 	r.checkRestore()
@@ -116,8 +116,8 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		if got := r.stored(Unfiltered("a")); !slices.Equal(got, seqs(want...)) {
 			t.Errorf("stored %v, want %v", got, seqs(want...))
 		}
-		if topic := r.topic("a"); topic.Stored.Messages != uint64(len(want)) {
-			t.Errorf("topic %+v, want %d stored messages", topic, len(want))
+		if feed := r.feed("a"); feed.Stored.Messages != uint64(len(want)) {
+			t.Errorf("feed %+v, want %d stored messages", feed, len(want))
 		}
 		r.checkRestore()
 	}
@@ -132,7 +132,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("trimmed %v", got)
 	}
 	check(m[0], m[1], m[6], m[7])
-	if n := r.topics[Unfiltered("a")].holes.len(); n != 1 {
+	if n := r.feeds[Unfiltered("a")].holes.len(); n != 1 {
 		t.Errorf("%d holes, want 1", n)
 	}
 	r.ack(1, m[0])
@@ -141,8 +141,8 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("trimmed %v, want the 2 that were on disk", got)
 	}
 	check(m[6], m[7])
-	if topic := r.topic("a"); r.topics[Unfiltered("a")].holes.len() != 0 || topic.Trimmed.Totals != m[5].After {
-		t.Errorf("topic %+v, holes %v", topic, r.topics[Unfiltered("a")].holes)
+	if feed := r.feed("a"); r.feeds[Unfiltered("a")].holes.len() != 0 || feed.Trimmed.Totals != m[5].After {
+		t.Errorf("feed %+v, holes %v", feed, r.feeds[Unfiltered("a")].holes)
 	}
 }
 
@@ -153,8 +153,8 @@ func TestHoleAtTheHeadKeepsTheTotals(t *testing.T) {
 	m := r.publish(stream, "a", 1, 2, 3)
 	r.ack(1, over(m[1], m[2]))
 	r.trim("a", over(m[0], m[2]))
-	if topic := r.topic("a"); topic.Head.Totals != m[2].After || topic.Stored.Messages != 1 {
-		t.Errorf("topic %+v", topic)
+	if feed := r.feed("a"); feed.Head.Totals != m[2].After || feed.Stored.Messages != 1 {
+		t.Errorf("feed %+v", feed)
 	}
 	r.checkRestore()
 	next := r.publish(stream, "a", 4)
@@ -180,14 +180,14 @@ func TestInconsistentTrimsAreFaults(t *testing.T) {
 			After: totals(m[2].After.Messages, m[1].After.Bytes)},
 		"ends early": {From: m[1].From, Through: m[3].From, Before: m[1].Before, After: m[1].After},
 	} {
-		if result := r.do(Command{Trim: []Trim{{Topic: 1, Range: x}}}); len(result.Faults) != 1 {
+		if result := r.do(Command{Trim: []Trim{{Feed: 1, Range: x}}}); len(result.Faults) != 1 {
 			t.Errorf("%s: faults %v, want one", name, result.Faults)
 		}
 		if got := r.memory(); got != before {
 			t.Errorf("%s changed the state:\n%s", name, difference(before, got))
 		}
 	}
-	r.mustApply(Command{Trim: []Trim{{Topic: 99, Range: m[1]}}}) // a deleted topic is not a fault
+	r.mustApply(Command{Trim: []Trim{{Feed: 99, Range: m[1]}}}) // a deleted topic is not a fault
 }
 
 func TestIteratorIsSnapshot(t *testing.T) {

@@ -37,7 +37,7 @@ func rememberedPatterns(patterns []string) []string {
 
 // catchesUp reports whether o may reach subscriptions that have missed earlier drops.
 func (s *source) catchesUp(o *model.Origin) bool {
-	return o.Drops != (model.Drops{}) && !slices.Equal(s.told, rememberedPatterns(o.Patterns))
+	return o.Drops != (model.Drops{}) && !slices.Equal(s.reportedPatterns, rememberedPatterns(o.Patterns))
 }
 
 func overlapsAny(patterns []string, address string) bool {
@@ -109,18 +109,18 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	for _, c := range ac.m.cursorsOn(o.Patterns) {
 		switch {
 		case !c.isReachedBy(&o.Origin):
-		case catchesUp && !overlapsAny(s.told, c.topic.view.Address):
+		case catchesUp && !overlapsAny(s.reportedPatterns, c.feed.view.Address):
 			ac.addIncrease(c, model.Drops{}, s.drops)
 		default:
 			ac.addIncrease(c, known, s.drops)
 		}
 	}
-	s.told = rememberedPatterns(o.Patterns)
+	s.reportedPatterns = rememberedPatterns(o.Patterns)
 }
 
 // isReachedBy reports whether a cursor on the origin's patterns is a subscriber to its messages and gaps.
 func (c *cursor) isReachedBy(o *model.Origin) bool {
-	return model.IsForwardable(c.topic.view.Address) && !c.isHistory() && !slices.Contains(o.Returns, c.name)
+	return model.IsForwardable(c.feed.view.Address) && !c.isHistory() && !slices.Contains(o.ReverseBacklogs, c.name)
 }
 
 // recordNotice records what only a notice tells.
@@ -160,7 +160,7 @@ func (m *Machine) cursorsOn(patterns []string) (list []*cursor) {
 	if len(patterns) == 0 {
 		return nil
 	}
-	for view, t := range m.topics {
+	for view, t := range m.feeds {
 		if overlapsAny(patterns, view.Address) {
 			list = append(list, t.cursors...)
 		}
@@ -180,7 +180,7 @@ func (ac *applyContext) addToGap(c *cursor, n uint64, cause model.Cause) {
 		// Only a faulty or hostile source gets here. It must not use up the versions, which other sources need too.
 		ac.addUnknownToGap(c)
 	default:
-		c.gap.add(ac.result.Index, upstreamTopic, Range{From: ac.m.last.seq, Through: ac.m.last.seq, After: Totals{Messages: n}}, cause)
+		c.gap.add(ac.result.Index, upstreamFeed, Range{From: ac.m.last.seq, Through: ac.m.last.seq, After: Totals{Messages: n}}, cause)
 		ac.touch(c, dirtyGap)
 	}
 }

@@ -21,8 +21,8 @@ type View struct {
 	Since        uint64 // the messages up to this seq were stored for earlier views
 }
 
-// StoredAddresses returns an address, pattern or list that covers every message that a cursor of the view can read.
-func (v *View) StoredAddresses() string { return cmp.Or(v.AllAddresses, v.Address) }
+// CoveredAddresses returns an address, pattern or list that covers every message that a cursor of the view can read.
+func (v *View) CoveredAddresses() string { return cmp.Or(v.AllAddresses, v.Address) }
 
 // Recorded returns what a record in the view's topic holds of its message's address: all of it, or "" if the view implies it.
 func (v *View) Recorded(address string) string {
@@ -38,8 +38,8 @@ func (v *View) AddressOf(recorded string) string { return cmp.Or(recorded, v.Fir
 // Unfiltered returns the view of all messages of an address.
 func Unfiltered(address string) View { return View{Address: address} }
 
-// Topic is a snapshot of a topic's state.
-type Topic struct {
+// Feed is a snapshot of a topic's state.
+type Feed struct {
 	ID uint64
 	View
 	Head    Position // the last message
@@ -59,8 +59,8 @@ type Topic struct {
 
 // Cursor is a snapshot of a subscription's state. Times are elapsed milliseconds.
 type Cursor struct {
-	Sub   uint64
-	Topic uint64
+	Sub  uint64
+	Feed uint64
 	View
 	Owner         string
 	Payer         string // the user that is charged for it
@@ -75,21 +75,21 @@ type Cursor struct {
 	PriorityMarks PriorityMarks
 
 	BindingVersion uint64 // of the last Rebind, or 0
-	// ReadableAddresses is AllAddresses while messages from before that Rebind are in the backlog or kept, and otherwise empty.
-	ReadableAddresses string
+	// StoredAddresses is AllAddresses while messages from before that Rebind are in the backlog or kept, and otherwise empty.
+	StoredAddresses string
 
-	Start       Position
-	Floor       Position // every message up to here is settled
-	Ranges      int      // number of settled ranges above the floor
-	Backlog     Totals
-	Acked       Totals
-	Dropped     Totals                  // sum of ByCause
-	Recoverable Totals                  // the dropped messages that can be redelivered, from any generation
-	ByCause     [model.NumCauses]Totals // dropped messages, for the causes with IsLoss
-	Gap         model.Gap
-	// GapTotals is Gap.Total by cause.
-	GapTotals [model.NumCauses]uint64
-	Status    SubscriptionStatus
+	Start        Position
+	Floor        Position // every message up to here is settled
+	Ranges       int      // number of settled ranges above the floor
+	Backlog      Totals
+	Acknowledged Totals
+	Dropped      Totals                  // sum of Causes
+	Recoverable  Totals                  // the dropped messages that can be redelivered, from any generation
+	Causes       [model.NumCauses]Totals // dropped messages, for the causes with IsLoss
+	Gap          model.Gap
+	// GapTotalByCause is Gap.Total by cause.
+	GapTotalByCause [model.NumCauses]uint64
+	Status          SubscriptionStatus
 
 	Superseded uint64 // messages that last-value has replaced
 	Throughput Throughput
@@ -97,17 +97,17 @@ type Cursor struct {
 
 	// Seeks is the cursor's generation. Each seek moves Start and resets the counters.
 	Seeks, LastSeekID uint64
-	SeekAdjusted      bool   // Seek.Adjusted of the latest seek
+	StartAdjusted     bool   // Seek.Adjusted of the latest seek
 	ReplayEnd         uint64 // the last seq that was stored before the latest seek
 
-	AckedAt   int64 // time of the last acknowledgement; 0 if none
-	LostSince int64 // time of the first loss to a limit; 0 if none
+	AckedAt         int64 // time of the last acknowledgement; 0 if none
+	LimitDropsSince int64 // time of the first loss to a limit; 0 if none
 	// End is the last position that the cursor has received: the topic's head, or the point of suspension if
 	// SuspendCause is nonzero. Missed counts the messages after End. They are included in Dropped, but not yet in Gap.
-	End          Position
-	SuspendCause model.Cause
-	SuspendedAt  int64
-	Missed       Totals
+	End                   Position
+	SuspendCause          model.Cause
+	SuspendedAt           int64
+	DroppedWhileSuspended Totals
 
 	Forwarded bool // a forwarding rule has attached to it
 }

@@ -44,12 +44,12 @@ const (
 type ackTimeout struct {
 	onTimer func() // called without a lock when check may have a verdict
 
-	limit     time.Duration // 0 if there is no timeout
-	probation bool
-	awaited   *delivery   // the stale copy whose outcome ends the pause; nil unless the link is paused or probes
-	ignored   []uint64    // the seqs taken back in this probation; nil once the consumer has proved to be at work on them
-	held      []*delivery // the copies of those that the leader has sent while the link probes
-	timer     *time.Timer
+	limit       time.Duration // 0 if there is no timeout
+	probation   bool
+	awaitedCopy *delivery   // the stale copy whose outcome ends the pause; nil unless the link is paused or probes
+	ignoredSeqs []uint64    // the seqs taken back in this probation; nil once the consumer has proved to be at work on them
+	heldCopies  []*delivery // the copies of those that the leader has sent while the link probes
+	timer       *time.Timer
 
 	// timed holds the consumer's deliveries in the order in which it got them. The first is neither settled nor overdue.
 	timed []*delivery
@@ -140,13 +140,13 @@ func (a *ackTimeout) noteOutcome(d *delivery) {
 
 func (a *ackTimeout) endProbation() {
 	a.probation = false
-	a.awaited = nil
-	a.ignored = nil
+	a.awaitedCopy = nil
+	a.ignoredSeqs = nil
 }
 
 // noteLateOutcome records that the consumer has settled a delivery that was taken back or superseded.
 func (a *ackTimeout) noteLateOutcome() {
-	a.ignored = nil
+	a.ignoredSeqs = nil
 	switch {
 	case a.isOnlyWaiting():
 		a.period.start = time.Now()
@@ -190,13 +190,13 @@ func (a *ackTimeout) extend(d *delivery) {
 }
 
 func (a *ackTimeout) isProbing() bool {
-	return a.awaited != nil && len(a.ignored) > 0 && len(a.ignored) <= maxIgnored
+	return a.awaitedCopy != nil && len(a.ignoredSeqs) > 0 && len(a.ignoredSeqs) <= maxIgnored
 }
 
-func (a *ackTimeout) isPaused() bool { return a.awaited != nil && !a.isProbing() }
+func (a *ackTimeout) isPaused() bool { return a.awaitedCopy != nil && !a.isProbing() }
 
 // isOnlyWaiting reports whether the period measures the wait for a stale copy, and no delivery.
-func (a *ackTimeout) isOnlyWaiting() bool { return a.awaited != nil && len(a.timed) == 0 }
+func (a *ackTimeout) isOnlyWaiting() bool { return a.awaitedCopy != nil && len(a.timed) == 0 }
 
 func (a *ackTimeout) remaining() time.Duration {
 	elapsed := time.Since(a.period.start) - a.period.extension
@@ -210,7 +210,7 @@ func (a *ackTimeout) remaining() time.Duration {
 func (a *ackTimeout) arm() {
 	wait := min(a.remaining(), a.limit) // held copies are due after one timeout
 	switch {
-	case len(a.timed) == 0 && a.awaited == nil:
+	case len(a.timed) == 0 && a.awaitedCopy == nil:
 	case a.timer == nil:
 		a.timer = time.AfterFunc(wait, a.onTimer)
 	default:
@@ -238,7 +238,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 		return inTime, nil
 	case a.probation:
 		verdict = consumerIsBehind
-		a.awaited = oldest
+		a.awaitedCopy = oldest
 		a.period = timedPeriod{start: time.Now()}
 	case a.period.settledOther:
 		// The consumer works, so the fault lies with this one message.
@@ -248,7 +248,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 	default:
 		verdict = consumerIsStuck
 	}
-	isSilent := !a.probation || a.ignored != nil
+	isSilent := !a.probation || a.ignoredSeqs != nil
 	// The consumer is at fault, so take back all of its deliveries.
 	for _, d := range a.timed {
 		if isTimed(d) {
@@ -256,10 +256,10 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 			d.probation = true
 			// The later deliveries only waited in the prefetch. On probation, even the oldest may wait behind stale
 			// copies.
-			d.blameless = d != oldest || a.probation
+			d.uncounted = d != oldest || a.probation
 			overdue = append(overdue, d)
-			if isSilent && len(a.ignored) <= maxIgnored && !slices.Contains(a.ignored, d.seq) {
-				a.ignored = append(a.ignored, d.seq)
+			if isSilent && len(a.ignoredSeqs) <= maxIgnored && !slices.Contains(a.ignoredSeqs, d.seq) {
+				a.ignoredSeqs = append(a.ignoredSeqs, d.seq)
 			}
 		}
 	}
@@ -277,7 +277,7 @@ func timeoutFlags(d *delivery, o *rpc.OutcomeItem) (flags uint8) {
 	if d.probation {
 		flags |= rpc.FlagOverdue
 	}
-	if d.blameless && o.Flags&rpc.FlagFailed != 0 {
+	if d.uncounted && o.Flags&rpc.FlagFailed != 0 {
 		flags |= rpc.FlagUncounted
 	}
 	return flags
@@ -298,7 +298,7 @@ func (s *subscription) checkAckTimeout() {
 		s.returnWaiting()
 	}
 	if s.req.Queue || s.isShared() {
-		s.returnHeld() // another consumer may want them by now
+		s.returnHeldCopies() // another consumer may want them by now
 	}
 	s.shard.markDirty(s) // the leader's credit depends on the probation
 	if verdict != inTime {
@@ -306,14 +306,14 @@ func (s *subscription) checkAckTimeout() {
 	}
 }
 
-// returnHeld returns the copies that the link has held back while it probed.
-func (s *subscription) returnHeld() {
-	for _, d := range s.ackTimeout.held {
+// returnHeldCopies returns the copies that the link has held back while it probed.
+func (s *subscription) returnHeldCopies() {
+	for _, d := range s.ackTimeout.heldCopies {
 		if d.outcome == nil {
 			s.releaseUndelivered(d)
 		}
 	}
-	s.ackTimeout.held = nil
+	s.ackTimeout.heldCopies = nil
 }
 
 // returnWaiting returns the deliveries that the consumer has not got yet. They use none of its credit.
@@ -347,8 +347,8 @@ func (s *subscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
 	case amqp.Modified, amqp.Released, amqp.TransactionalState: // a transaction with a late outcome rolls back
 		hasFailed = true
 	}
-	if awaited := s.ackTimeout.awaited; awaited != nil && s.handle(awaited) == h {
-		s.ackTimeout.awaited = nil
+	if awaited := s.ackTimeout.awaitedCopy; awaited != nil && s.handle(awaited) == h {
+		s.ackTimeout.awaitedCopy = nil
 		if hasFailed {
 			// The next timeout must count, or a slow job that fails would never reach max-deliveries.
 			s.ackTimeout.endProbation()

@@ -238,7 +238,7 @@ func (s *shard) admit(address string) store.Admission {
 			// The refusal depends on the message's content, which only the caller has.
 			a.Check = selected.check
 		}
-		if full := s.fullLanes.Load(); full != nil {
+		if full := s.blockedPublishers.Load(); full != nil {
 			a.Throttle = *full
 		}
 		if s.disconnected.Load() {

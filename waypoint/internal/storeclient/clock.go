@@ -15,11 +15,11 @@ func monotonic() Clock {
 	return func() time.Duration { return time.Since(start) }
 }
 
-// sleepClock rereads the boot clock when its last reading is older than sleepAge, or when the wall clock and the
-// monotonic clock have diverged by more than sleepSkew since then.
+// sleepClock rereads the boot clock when its last reading is older than maxBootReadingAge, or when the wall clock and the
+// monotonic clock have diverged by more than maxClockSkew since then.
 const (
-	sleepAge  = 50 * time.Millisecond
-	sleepSkew = 5 * time.Millisecond
+	maxBootReadingAge = 50 * time.Millisecond
+	maxClockSkew      = 5 * time.Millisecond
 )
 
 // sleepClock returns a Clock that is as accurate as boot and almost as cheap as fast. The boot clock includes sleep but
@@ -28,20 +28,20 @@ const (
 // amount within the same few milliseconds.
 func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duration) Clock {
 	type reading struct {
-		mono  time.Duration
-		apart time.Duration // wall - mono
-		ahead time.Duration // boot - mono
+		mono       time.Duration
+		wallOffset time.Duration // wall - mono
+		bootOffset time.Duration // boot - mono
 	}
 	var last atomic.Pointer[reading]
 	read := func() *reading {
 		for {
 			before := last.Load()
 			mono, wall := fast()
-			r := &reading{mono: mono, apart: wall - mono, ahead: boot() - mono}
+			r := &reading{mono: mono, wallOffset: wall - mono, bootOffset: boot() - mono}
 			if before != nil {
 				// Preemption between the two readings inflates the offset. Never lower it again, or the clock would run
 				// backward.
-				r.ahead = max(r.ahead, before.ahead)
+				r.bootOffset = max(r.bootOffset, before.bootOffset)
 			}
 			if last.CompareAndSwap(before, r) {
 				return r
@@ -52,9 +52,9 @@ func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duratio
 		mono, wall := fast()
 		r := last.Load()
 		// During sleep the wall clock advances and the monotonic clock does not, so their difference changes.
-		if r == nil || mono-r.mono > sleepAge || (wall-mono-r.apart).Abs() > sleepSkew {
+		if r == nil || mono-r.mono > maxBootReadingAge || (wall-mono-r.wallOffset).Abs() > maxClockSkew {
 			r = read()
 		}
-		return mono + r.ahead
+		return mono + r.bootOffset
 	}
 }

@@ -29,8 +29,8 @@ func (c *consumerCredit) isUsedUp() bool { return c.limit <= c.received }
 // mayDeliver reports whether the consumer has credit for another of the deliveries that were received.
 func (c *consumerCredit) mayDeliver() bool { return c.delivered < c.limit }
 
-// forfeit gives up the unused credit, as a drain does.
-func (c *consumerCredit) forfeit() { c.limit = c.received }
+// discardUnused gives up the unused credit, as a drain does.
+func (c *consumerCredit) discardUnused() { c.limit = c.received }
 
 // refill passes on withheld credit once the leader has used half of what memory allows, which avoids a message per
 // delivery.
@@ -45,9 +45,9 @@ func (s *subscription) refill() {
 func (s *subscription) capacity() uint64 {
 	cfg := &s.client.cfg
 	switch {
-	case s.usage.bytes >= cfg.LinkDeliveryBytes, s.isRestrained():
+	case s.usage.bytes >= cfg.LinkDeliveryBytes, s.isThrottled():
 		return 0
-	case s.restraint.shortOfRecords, s.ackTimeout.probation:
+	case s.creditThrottle.shortOfRecords, s.ackTimeout.probation:
 		// The link is not restrained, so it has nothing unsettled and may have one delivery.
 		return 1
 	case !s.memory.scarce():
@@ -60,13 +60,13 @@ func (s *subscription) capacity() uint64 {
 	return 1
 }
 
-// isRestrained reports whether the link's deliveries are paused because of what it or all of its user's links hold.
-func (s *subscription) isRestrained() bool {
-	if s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.held) {
+// isThrottled reports whether the link's deliveries are paused because of what it or all of its user's links hold.
+func (s *subscription) isThrottled() bool {
+	if s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies) {
 		// Waiting for the commit of the outcomes also lets the deliveries that were in transit arrive first.
 		return true
 	}
-	return s.ackTimeout.isPaused() || s.restraint.withheld || (s.restraint.shortOfRecords && s.usage.records > 0)
+	return s.ackTimeout.isPaused() || s.creditThrottle.withheld || (s.creditThrottle.shortOfRecords && s.usage.records > 0)
 }
 
 // creditForLeader returns how many more deliveries the leader may send.
@@ -113,7 +113,7 @@ func (s *subscription) abandonDrain() {
 
 func (s *subscription) abandonDrainLocked() {
 	if s.credit.drain && s.phase == attached {
-		s.credit.forfeit()
+		s.credit.discardUnused()
 		s.endDrain()
 	}
 }
@@ -130,7 +130,7 @@ func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 	s.leader.used = max(s.leader.used, limit)
 	answersCurrentDrain := s.credit.drain && s.leader.draining && limit == s.leader.allowed
 	if answersCurrentDrain && idle {
-		s.credit.forfeit()
+		s.credit.discardUnused()
 		s.endDrain()
 		return
 	}

@@ -23,164 +23,164 @@ import (
 //   - While a publisher has a lane, all of its entries pass through it, in order (G3).
 //   - A lane does not count toward the bounds of the stream. A full one holds back only its own publisher.
 
-// lane holds the entries of a publisher that the leader has deferred.
-type lane struct {
-	waiting      []entry
-	waitingBytes int64
-	active       int // entries in the stream
-	activeBytes  int64
-	window       float64   // bounds active; it grows with each result, and is halved by each deferral
-	mustResume   bool      // the leader defers the publisher until the next entry
-	restsUntil   time.Time // the leader would defer that entry too; zero if there is no such time
+// deferralBuffer holds the entries of a publisher that the leader has deferred.
+type deferralBuffer struct {
+	waiting       []entry
+	waitingBytes  int64
+	active        int // entries in the stream
+	activeBytes   int64
+	window        float64   // bounds active; it grows with each result, and is halved by each deferral
+	mustResume    bool      // the leader defers the publisher until the next entry
+	cooldownUntil time.Time // the leader would defer that entry too; zero if there is no such time
 }
 
 const (
-	initialLaneWindow = 32
-	laneWindowGrowth  = 0.125
-	// laneShare divides the bounds of the stream into those of a lane's waiting entries, and of its active ones.
-	laneShare = 4
+	initialDeferralWindow = 32
+	deferralWindowGrowth  = 0.125
+	// deferralBoundsDivisor divides the bounds of the stream into those of a lane's waiting entries, and of its active ones.
+	deferralBoundsDivisor = 4
 )
 
 func (e *entry) publisher() rpc.Publisher { return rpc.NewPublisher(e.user, e.client) }
 
-func (l *lane) push(e entry) {
-	l.waiting = append(l.waiting, e)
-	l.waitingBytes += e.bytes()
+func (buf *deferralBuffer) push(e entry) {
+	buf.waiting = append(buf.waiting, e)
+	buf.waitingBytes += e.bytes()
 }
 
 // pop takes the first waiting entry for the stream.
-func (l *lane) pop() entry {
-	e := l.waiting[0]
-	l.waiting[0] = entry{}
-	l.waiting = l.waiting[1:]
-	l.waitingBytes -= e.bytes()
-	l.active++
-	l.activeBytes += e.bytes()
-	e.lane = l
-	e.resumes = l.mustResume
-	l.mustResume = false
+func (buf *deferralBuffer) pop() entry {
+	e := buf.waiting[0]
+	buf.waiting[0] = entry{}
+	buf.waiting = buf.waiting[1:]
+	buf.waitingBytes -= e.bytes()
+	buf.active++
+	buf.activeBytes += e.bytes()
+	e.deferralBuffer = buf
+	e.resumes = buf.mustResume
+	buf.mustResume = false
 	return e
 }
 
 // release records that an active entry has left the stream. l may be nil.
-func (l *lane) release(e *entry) {
-	if l != nil {
-		l.active--
-		l.activeBytes -= e.bytes()
-		l.window += laneWindowGrowth
+func (buf *deferralBuffer) release(e *entry) {
+	if buf != nil {
+		buf.active--
+		buf.activeBytes -= e.bytes()
+		buf.window += deferralWindowGrowth
 	}
 }
 
 // deferPublisher moves all entries of a publisher from the stream to the front of a new lane, where they stay for rest.
-func (ps *publishStream) deferPublisher(publisher rpc.Publisher, rest time.Duration) {
-	l := &lane{window: initialLaneWindow, mustResume: true}
-	if rest > 0 {
-		l.restsUntil = time.Now().Add(rest)
+func (ps *publishStream) deferPublisher(publisher rpc.Publisher, cooldown time.Duration) {
+	buf := &deferralBuffer{window: initialDeferralWindow, mustResume: true}
+	if cooldown > 0 {
+		buf.cooldownUntil = time.Now().Add(cooldown)
 	}
 	// Filter the queue in place.
-	kept := ps.queue.All()[:0]
+	remaining := ps.queue.All()[:0]
 	for i, e := range ps.queue.All() {
 		if e.moved || e.publisher() != publisher {
-			kept = append(kept, e)
+			remaining = append(remaining, e)
 			continue
 		}
 		ps.bytes -= e.bytes()
 		// An entry without a receipt has been completed as unknown, and is not sent again.
 		if e.receipt != nil {
-			l.push(e)
+			buf.push(e)
 		} else if e.upload != 0 {
 			ps.uploadsChanged = true // it has timed out, so nothing refers to its upload any more
 		}
 		if i < ps.numbered { // the sequence must have no hole
 			placeholder := entry{since: e.since, moved: true}
-			kept = append(kept, placeholder)
+			remaining = append(remaining, placeholder)
 			ps.bytes += placeholder.bytes()
 		}
 	}
-	ps.queue.Truncate(len(kept))
+	ps.queue.Truncate(len(remaining))
 
-	if old := ps.lanes[publisher]; old != nil {
+	if old := ps.deferralBuffers[publisher]; old != nil {
 		// The publisher is deferred again, so slow it down. The entries from the stream are older than those that still
 		// wait, and go first (G3).
-		l.window = max(old.window/2, 1)
-		l.waiting = slices.Concat(l.waiting, old.waiting)
-		l.waitingBytes += old.waitingBytes
+		buf.window = max(old.window/2, 1)
+		buf.waiting = slices.Concat(buf.waiting, old.waiting)
+		buf.waitingBytes += old.waitingBytes
 	}
-	if ps.lanes == nil {
-		ps.lanes = map[rpc.Publisher]*lane{}
+	if ps.deferralBuffers == nil {
+		ps.deferralBuffers = map[rpc.Publisher]*deferralBuffer{}
 	}
-	ps.lanes[publisher] = l
+	ps.deferralBuffers[publisher] = buf
 }
 
-// feedFromLanes moves entries into a stream with the given bounds, and removes the lanes that are no longer needed.
-func (ps *publishStream) feedFromLanes(messages int, bytes int64, now time.Time) {
-	for publisher, l := range ps.lanes {
-		if now.Before(l.restsUntil) {
+// requeueDeferred moves entries into a stream with the given bounds, and removes the lanes that are no longer needed.
+func (ps *publishStream) requeueDeferred(messages int, bytes int64, now time.Time) {
+	for publisher, buf := range ps.deferralBuffers {
+		if now.Before(buf.cooldownUntil) {
 			continue
 		}
-		l.window = min(l.window, float64(messages/laneShare+1))
+		buf.window = min(buf.window, float64(messages/deferralBoundsDivisor+1))
 		// The lane must stay within its window and its share of the bytes, and the stream within its own bound.
-		for len(l.waiting) > 0 && l.active < int(l.window) && l.activeBytes <= bytes/laneShare && ps.bytes < bytes {
-			e := l.pop()
+		for len(buf.waiting) > 0 && buf.active < int(buf.window) && buf.activeBytes <= bytes/deferralBoundsDivisor && ps.bytes < bytes {
+			e := buf.pop()
 			// The time in the lane does not count toward Config.LeaderTimeout.
 			e.since = now
 			ps.append(e)
 		}
 		// An empty lane stays while mustResume is set, because it must mark the publisher's next entry.
-		if len(l.waiting) == 0 && l.active == 0 && !l.mustResume {
-			delete(ps.lanes, publisher)
+		if len(buf.waiting) == 0 && buf.active == 0 && !buf.mustResume {
+			delete(ps.deferralBuffers, publisher)
 		}
 	}
 }
 
-// untilRestEnds returns the time until the next lane ends its rest, but at most limit.
-func (ps *publishStream) untilRestEnds(now time.Time, limit time.Duration) time.Duration {
-	for _, l := range ps.lanes {
-		if now.Before(l.restsUntil) {
-			limit = min(limit, l.restsUntil.Sub(now))
+// untilCooldownEnds returns the time until the next lane ends its rest, but at most limit.
+func (ps *publishStream) untilCooldownEnds(now time.Time, limit time.Duration) time.Duration {
+	for _, buf := range ps.deferralBuffers {
+		if now.Before(buf.cooldownUntil) {
+			limit = min(limit, buf.cooldownUntil.Sub(now))
 		}
 	}
 	return limit
 }
 
-// dissolveLanes returns the entries of all lanes to the stream, where the timeouts for unsent entries apply. The session that has
+// requeueAllDeferred returns the entries of all lanes to the stream, where the timeouts for unsent entries apply. The session that has
 // deferred them must have ended or be about to.
-func (ps *publishStream) dissolveLanes() {
-	for _, l := range ps.lanes {
-		l.mustResume = false
-		for len(l.waiting) > 0 {
-			ps.append(l.pop())
+func (ps *publishStream) requeueAllDeferred() {
+	for _, buf := range ps.deferralBuffers {
+		buf.mustResume = false
+		for len(buf.waiting) > 0 {
+			ps.append(buf.pop())
 		}
 	}
-	ps.lanes = nil
+	ps.deferralBuffers = nil
 }
 
 // unanswered returns the number of entries in the stream and its lanes.
 func (ps *publishStream) unanswered() int {
 	n := ps.len()
-	for _, l := range ps.lanes {
-		n += len(l.waiting)
+	for _, buf := range ps.deferralBuffers {
+		n += len(buf.waiting)
 	}
 	return n
 }
 
-// fullLanes is an immutable set of the publishers that must wait. It implements store.Throttle.
-type fullLanes map[rpc.Publisher]bool
+// blockedPublishers is an immutable set of the publishers that must wait. It implements store.Throttle.
+type blockedPublishers map[rpc.Publisher]bool
 
-func (f fullLanes) Holds(user string, client selector.ClientHash) bool {
+func (f blockedPublishers) Holds(user string, client selector.ClientHash) bool {
 	return f[rpc.NewPublisher(user, client)]
 }
 
-// checkLanes updates the publishers that must wait. The caller holds s.mu.
-func (s *shard) checkLanes() {
-	before := s.fullLanes.Load()
-	if before == nil && len(s.stream.lanes) == 0 {
+// updateBlockedPublishers updates the publishers that must wait. The caller holds s.mu.
+func (s *shard) updateBlockedPublishers() {
+	before := s.blockedPublishers.Load()
+	if before == nil && len(s.stream.deferralBuffers) == 0 {
 		return
 	}
 	messages, bytes := s.bounds()
-	full := fullLanes{}
-	for publisher, l := range s.stream.lanes {
-		if len(l.waiting) > messages/laneShare || l.waitingBytes > bytes/laneShare {
+	full := blockedPublishers{}
+	for publisher, buf := range s.stream.deferralBuffers {
+		if len(buf.waiting) > messages/deferralBoundsDivisor || buf.waitingBytes > bytes/deferralBoundsDivisor {
 			full[publisher] = true
 		}
 	}
@@ -189,8 +189,8 @@ func (s *shard) checkLanes() {
 		s.admissionChanged = true
 	}
 	if len(full) == 0 {
-		s.fullLanes.Store(nil)
+		s.blockedPublishers.Store(nil)
 	} else {
-		s.fullLanes.Store(&full)
+		s.blockedPublishers.Store(&full)
 	}
 }

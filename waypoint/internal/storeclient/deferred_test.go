@@ -69,7 +69,7 @@ func TestG15DeferredPublishesAreStoredOnceInOrder(t *testing.T) {
 			var err error
 			switch action := rng.IntN(10); {
 			case action < 3:
-				ps.feedFromLanes(64, 1<<20, time.Time{})
+				ps.requeueDeferred(64, 1<<20, time.Time{})
 				leader.queue = ps.next(leader.queue, 1000, time.Time{})
 			case action < 7:
 				leader.commit(rng)
@@ -87,27 +87,27 @@ func TestG15DeferredPublishesAreStoredOnceInOrder(t *testing.T) {
 				t.Fatalf("seed %d: %s has published %v, but %v are stored", seed, user, want, leader.stored[user])
 			}
 		}
-		ps.feedFromLanes(64, 1<<20, time.Time{})
+		ps.requeueDeferred(64, 1<<20, time.Time{})
 		failed := slices.ContainsFunc(ps.results, func(c completion) bool { return c.result.Kind != store.Committed })
-		if failed || len(ps.results) != messages || ps.bytes != 0 || len(ps.lanes) != 0 {
-			t.Fatalf("seed %d: %d results (failed: %v); %d bytes and %d lanes remain", seed, len(ps.results), failed, ps.bytes, len(ps.lanes))
+		if failed || len(ps.results) != messages || ps.bytes != 0 || len(ps.deferralBuffers) != 0 {
+			t.Fatalf("seed %d: %d results (failed: %v); %d bytes and %d lanes remain", seed, len(ps.results), failed, ps.bytes, len(ps.deferralBuffers))
 		}
 	}
 }
 
-func TestG15LaneWaitsForItsRest(t *testing.T) {
+func TestG15DeferredPublisherWaitsForItsCooldown(t *testing.T) {
 	ps := &publishStream{id: 1}
 	ps.push(entry{user: "bob", receipt: partReceipt(nil)})
 	now := time.Now()
 	ps.next(nil, 1000, now)
 	ps.complete(&pb.Refusal{Reason: uint32(model.ReasonDeferred), RetryAfterMs: 500})
 
-	ps.feedFromLanes(64, 1<<20, now)
-	wait := ps.untilRestEnds(now, time.Hour)
+	ps.requeueDeferred(64, 1<<20, now)
+	wait := ps.untilCooldownEnds(now, time.Hour)
 	if ps.len() != 0 || wait == time.Hour {
 		t.Fatalf("during the rest, the stream has %d entries and sleeps for %v", ps.len(), wait)
 	}
-	ps.feedFromLanes(64, 1<<20, now.Add(wait))
+	ps.requeueDeferred(64, 1<<20, now.Add(wait))
 	if ps.len() != 1 {
 		t.Error("the entry still waits after the rest")
 	}

@@ -27,7 +27,7 @@ type delivery struct {
 	ordinal     uint64 // how many deliveries the consumer had got before
 	overdue     bool   // it is being taken back because of the ack-timeout
 	probation   bool   // with overdue: the timeout has started or continued a probation
-	blameless   bool   // with overdue: it counts no failure
+	uncounted   bool   // with overdue: it counts no failure
 	outcome     *rpc.OutcomeItem
 	outcomeSize int32           // what is charged for the details of outcome
 	outcomeBuf  rpc.OutcomeItem // backs outcome

@@ -145,7 +145,7 @@ func (s *subscription) settleAll(next phase) {
 		}
 	}
 	s.deliveries.waiting = nil
-	s.returnHeld()
+	s.returnHeldCopies()
 	// The phase changes first, so that settle also frees the payloads that the consumer holds.
 	s.phase = next
 	for _, d := range s.deliveries.unacked {
@@ -195,12 +195,12 @@ func (s *subscription) finish(err *amqp.Error) {
 // handleDetached processes the leader's report that all outcomes before the detach are committed.
 func (s *subscription) handleDetached() {
 	s.mu.Lock()
-	ours := s.phase == detaching && s.leader.detachSent
-	if ours {
+	isReplyToOurDetach := s.phase == detaching && s.leader.detachSent
+	if isReplyToOurDetach {
 		s.endLocked()
 	}
 	s.mu.Unlock()
-	if ours {
+	if isReplyToOurDetach {
 		s.shard.removeLink(s)
 		s.finish(nil)
 	}

@@ -31,20 +31,20 @@ func (l *fakeLeader) part(m *rpc.UploadPart) {
 	if l.silent {
 		return
 	}
-	if sh.parts.uploads[l.lane] == nil {
-		sh.parts.uploads[l.lane] = map[uint64][]byte{}
+	if sh.parts.uploads[l.deferralBuffer] == nil {
+		sh.parts.uploads[l.deferralBuffer] = map[uint64][]byte{}
 	}
 	f := keep
 	if l.parts != nil {
 		f = l.parts(m)
 	}
-	have := sh.parts.uploads[l.lane][m.Upload]
+	have := sh.parts.uploads[l.deferralBuffer][m.Upload]
 	switch {
 	case f == lost:
 		l.silent = true
 		return
 	case f == refuse:
-		delete(sh.parts.uploads[l.lane], m.Upload)
+		delete(sh.parts.uploads[l.deferralBuffer], m.Upload)
 		l.session.Send(&pb.UploadAck{Upload: m.Upload,
 			Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit),
 				Limit: 10, Used: 11}})
@@ -52,7 +52,7 @@ func (l *fakeLeader) part(m *rpc.UploadPart) {
 	case m.Offset > uint64(len(have)) || len(m.Payload) > rpc.MaxPartBytes || len(m.Payload) == 0:
 		sh.w.t.Errorf("part of %d bytes at %d, after %d", len(m.Payload), m.Offset, len(have))
 	case m.Offset == uint64(len(have)):
-		sh.parts.uploads[l.lane][m.Upload] = append(have, m.Payload...)
+		sh.parts.uploads[l.deferralBuffer][m.Upload] = append(have, m.Payload...)
 	}
 	if f == keepSilent {
 		l.silent = true
@@ -66,18 +66,18 @@ func (l *fakeLeader) whole(item *rpc.PublishItem) string {
 	if item.Upload == 0 {
 		return string(item.Payload)
 	}
-	tail, ok := l.shard.parts.uploads[l.lane][item.Upload]
+	tail, ok := l.shard.parts.uploads[l.deferralBuffer][item.Upload]
 	if !ok || uint64(len(tail)) != item.TailSize {
 		l.shard.w.t.Errorf("publish %d names %d bytes of upload %d, which has %d", item.StreamSeq, item.TailSize, item.Upload, len(tail))
 	}
-	delete(l.shard.parts.uploads[l.lane], item.Upload)
+	delete(l.shard.parts.uploads[l.deferralBuffer], item.Upload)
 	return string(item.Payload) + string(tail)
 }
 
 func (l *fakeLeader) uploads(m *pb.ActiveUploads) {
-	for id := range l.shard.parts.uploads[l.lane] {
+	for id := range l.shard.parts.uploads[l.deferralBuffer] {
 		if !slices.Contains(m.Uploads, id) {
-			delete(l.shard.parts.uploads[l.lane], id)
+			delete(l.shard.parts.uploads[l.deferralBuffer], id)
 		}
 	}
 }

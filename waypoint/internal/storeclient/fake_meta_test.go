@@ -159,15 +159,15 @@ func (m *fakeMeta) push(change *pb.LeaseUpdate) {
 	for _, s := range m.sessions {
 		if since, ok := m.sent[s]; ok {
 			m.sent[s] = m.epoch
-			l := proto.CloneOf(change)
-			l.Epoch, l.Since = m.epoch, since
-			for m.max > 0 && len(l.Add) > m.max {
-				part := proto.CloneOf(l)
-				part.Add, part.Remove, part.More = l.Add[:m.max], nil, true
+			buf := proto.CloneOf(change)
+			buf.Epoch, buf.Since = m.epoch, since
+			for m.max > 0 && len(buf.Add) > m.max {
+				part := proto.CloneOf(buf)
+				part.Add, part.Remove, part.More = buf.Add[:m.max], nil, true
 				s.Send(part)
-				l.Add = l.Add[m.max:]
+				buf.Add = buf.Add[m.max:]
 			}
-			s.Send(l)
+			s.Send(buf)
 			s.Flush()
 		}
 	}

@@ -36,9 +36,9 @@ type fakeStream struct {
 }
 
 type fakeMessage struct {
-	lane, n uint64
-	payload string
-	key     *model.DedupKey
+	deferralBuffer, n uint64
+	payload           string
+	key               *model.DedupKey
 }
 
 // fakeCursor is a subscription whose backlog the test fills directly.
@@ -141,11 +141,11 @@ type fakeLeader struct {
 	silent        bool                                                     // receive publishes, but neither commit nor acknowledge them
 	noOutcomeAcks bool                                                     // commit outcomes without acknowledging them
 
-	session *rpc.Session
-	lane    uint64
-	links   map[uint64]*fakeLink
-	window  uint64
-	sentB   uint64
+	session        *rpc.Session
+	deferralBuffer uint64
+	links          map[uint64]*fakeLink
+	window         uint64
+	sentB          uint64
 }
 
 type fakeLink struct {
@@ -184,7 +184,7 @@ func (l *fakeLeader) Opened(s *rpc.Session, h *pb.Hello) {
 		id = sh.index
 		sh.streams[id] = &fakeStream{refused: map[uint64]*pb.Refusal{}}
 	}
-	l.session, l.lane = s, id
+	l.session, l.deferralBuffer = s, id
 	l.window, l.sentB = 0, 0
 	clear(l.links)
 	w := &pb.Welcome{Term: l.term, Stream: id, LastSeq: sh.streams[id].last, Pressure: sh.pressure.Proto()}
@@ -217,9 +217,9 @@ func (l *fakeLeader) Received(s *rpc.Session, list []rpc.Message) {
 		case *pb.FetchTail:
 			l.fetch(m)
 		case *pb.AckRefusals:
-			for n := range sh.streams[l.lane].refused {
+			for n := range sh.streams[l.deferralBuffer].refused {
 				if n <= m.Through {
-					delete(sh.streams[l.lane].refused, n)
+					delete(sh.streams[l.deferralBuffer].refused, n)
 				}
 			}
 		case *pb.DeliveryWindow:
@@ -246,7 +246,7 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 	if l.silent {
 		return
 	}
-	sh, stream := l.shard, l.shard.streams[l.lane]
+	sh, stream := l.shard, l.shard.streams[l.deferralBuffer]
 	a := rpc.PublishAck{}
 	for i := range m.Items {
 		item := &m.Items[i]
@@ -259,7 +259,7 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 		if item.Canceled {
 			f = refuse
 		} else if l.publish != nil {
-			f = l.publish(l.lane, item)
+			f = l.publish(l.deferralBuffer, item)
 		}
 		if f == lost {
 			// No later publish can be committed either.
@@ -269,7 +269,7 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 		stream.last++
 		switch f {
 		case keep, keepSilent:
-			sh.log = append(sh.log, fakeMessage{l.lane, item.StreamSeq, l.whole(item), item.Key})
+			sh.log = append(sh.log, fakeMessage{l.deferralBuffer, item.StreamSeq, l.whole(item), item.Key})
 		case refuse:
 			r := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit),
 				Limit: 10, Used: 11}

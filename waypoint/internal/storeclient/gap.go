@@ -26,8 +26,8 @@ type linkGaps struct {
 	reported store.ReportedGaps
 	total    uint64 // the highest running total from the shard
 
-	// unknownRouters is the highest store.GapReport.Unknown that has been reported.
-	unknownRouters uint64
+	// reportedPendingNodes is the highest store.GapReport.Unknown that has been reported.
+	reportedPendingNodes uint64
 
 	// carriedLoss is the loss that an outstanding or accepted delivery acknowledges.
 	carriedLoss rpc.PartitionLoss
@@ -42,8 +42,8 @@ type carriedGap struct {
 }
 
 // report returns the report for a delivery that the consumer is about to get, or nil if there is nothing new.
-// ackedTotal is the running total before the shard's unacknowledged drops.
-func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport {
+// gapAcknowledged is the running total before the shard's unacknowledged drops.
+func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapReport {
 	// One delivery at a time carries the partition loss, unless the loss has grown since.
 	carriesLoss := g.loss.Exceeds(g.ackedLoss.Max(g.carriedLoss))
 	if d.msg.Gap == nil && !carriesLoss {
@@ -63,7 +63,7 @@ func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport 
 	}
 	if r.Messages == 0 {
 		// The shard has no new drops, but the report must still carry the running total.
-		r.Total = max(g.total, ackedTotal)
+		r.Total = max(g.total, gapAcknowledged)
 	}
 	if carriesLoss {
 		d.gap.loss = g.loss
@@ -71,31 +71,31 @@ func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport 
 		g.addLoss(r)
 	}
 	// The shard's total does not include the partition loss.
-	r.Total += g.loss.AtMost
+	r.Total += g.loss.UpperBound
 	// The delivery keeps d.gap even without a report, so accepting it still acknowledges the drops.
-	if r.Messages == 0 && r.UnknownCause == 0 && r.Unknown == 0 {
+	if r.Messages == 0 && r.UnknownCause == 0 && r.PendingNodes == 0 {
 		return nil
 	}
-	d.gap.fresh = g.reported.Fresh(d.gap.span)
+	d.gap.fresh = g.reported.UnreportedParts(d.gap.span)
 	g.reported.Add(r.Mark)
 	// r.Unknown is the number of partitioned routers that have not reported their loss yet.
-	g.unknownRouters = max(g.unknownRouters, r.Unknown)
+	g.reportedPendingNodes = max(g.reportedPendingNodes, r.PendingNodes)
 	d.gap.reported = &r.Mark
 	return r
 }
 
 // addLoss adds the partition loss that is neither acknowledged nor reported on this link.
 func (g *linkGaps) addLoss(r *store.GapReport) {
-	known := max(g.ackedLoss.AtMost, g.reported.Partitioned)
-	grown := g.loss.AtMost > known
+	known := max(g.ackedLoss.UpperBound, g.reported.Partitioned)
+	grown := g.loss.UpperBound > known
 	if grown {
-		r.Messages += g.loss.AtMost - known
-		r.Causes[model.CausePartitioned] += g.loss.AtMost - known
-		r.Mark.Partitioned = g.loss.AtMost
+		r.Messages += g.loss.UpperBound - known
+		r.Causes[model.CausePartitioned] += g.loss.UpperBound - known
+		r.Mark.Partitioned = g.loss.UpperBound
 	}
 	// A new count always says how many routers are still missing from it. Otherwise only an increase is news.
-	if grown || g.loss.Unknown > g.unknownRouters {
-		r.Unknown = g.loss.Unknown
+	if grown || g.loss.PendingNodes > g.reportedPendingNodes {
+		r.PendingNodes = g.loss.PendingNodes
 	}
 }
 
@@ -111,7 +111,7 @@ func (g *linkGaps) unseen(d *delivery) {
 		g.reported.Remove(span)
 	}
 	// The earlier value is not kept. Resetting it may repeat a report, but never omits one.
-	g.unknownRouters = 0
+	g.reportedPendingNodes = 0
 	d.gap.reported = nil
 }
 
@@ -184,9 +184,9 @@ func (s *subscription) mergeLoss(total, acked rpc.PartitionLoss) {
 func (s *subscription) currentState() subscriptionState {
 	st := s.state
 	st.GapMessages += s.unackedLoss()
-	st.GapTotal += s.gaps.loss.AtMost
-	st.PartitionLoss = s.gaps.loss.AtMost
-	st.PartitionUnknown = s.gaps.loss.Unknown
+	st.GapTotal += s.gaps.loss.UpperBound
+	st.PartitionLoss = s.gaps.loss.UpperBound
+	st.PendingNodes = s.gaps.loss.PendingNodes
 	if st.Notice != nil {
 		st.Notice = new(*st.Notice)
 		s.addPartitionLoss(st.Notice)
@@ -195,7 +195,7 @@ func (s *subscription) currentState() subscriptionState {
 }
 
 func (s *subscription) unackedLoss() uint64 {
-	return s.gaps.loss.AtMost - min(s.gaps.loss.AtMost, s.gaps.ackedLoss.AtMost)
+	return s.gaps.loss.UpperBound - min(s.gaps.loss.UpperBound, s.gaps.ackedLoss.UpperBound)
 }
 
 // ackLoss acknowledges the partition loss that a delivery carried, if its committed outcome is accepted.

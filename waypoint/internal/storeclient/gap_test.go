@@ -35,7 +35,7 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		w.wait("a lease", func() bool { return w.client.lease.currentMode() == leased })
-		w.meta.loss = rpc.PartitionLoss{Unknown: 1}
+		w.meta.loss = rpc.PartitionLoss{PendingNodes: 1}
 		s, c := w.subscribe(request())
 		if p := c.info.Properties; p[PropertyGapPartitionedUnknown] != uint64(1) || p[PropertyGapPartitioned] != uint64(0) {
 			t.Errorf("got attach properties %v", p)
@@ -43,14 +43,14 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 		w.shard.fill(100, 9)
 		c.allow(s, 2, false)
 		want(t, c.take(), "attached", "deliver 1", "deliver 2")
-		if g := c.got[0].Gap; g == nil || g.Messages != 0 || g.Unknown != 1 || g.Causes != [model.NumCauses]uint64{} {
+		if g := c.got[0].Gap; g == nil || g.Messages != 0 || g.PendingNodes != 1 || g.Causes != [model.NumCauses]uint64{} {
 			t.Errorf("first delivery: got gap %+v", g)
 		}
 		if g := c.got[1].Gap; g != nil {
 			t.Errorf("second delivery: got gap %+v, want none", g)
 		}
 
-		w.sendLoss(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()})
+		w.sendLoss(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{UpperBound: 7}.Proto()})
 		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(7) || st.Properties[PropertyGapTotal] != uint64(7) ||
 			st.Properties[PropertyGapPartitioned] != uint64(7) || st.Properties[PropertyGapPartitionedUnknown] != uint64(0) {
 			t.Errorf("after the router's report: got %+v", st)
@@ -59,7 +59,7 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 		want(t, c.take(), "settled 1", "settled 2")
 		c.allow(s, 1, false)
 		want(t, c.take(), "deliver 3")
-		if g := c.got[2].Gap; g == nil || g.Messages != 7 || g.Causes[model.CausePartitioned] != 7 || g.Unknown != 0 {
+		if g := c.got[2].Gap; g == nil || g.Messages != 7 || g.Causes[model.CausePartitioned] != 7 || g.PendingNodes != 0 {
 			t.Errorf("after the router's report: got gap %+v", g)
 		}
 		s.Outcome(c.got[2].Handle, amqp.Released{})
@@ -77,8 +77,8 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 			defer w.meta.mu.Unlock()
 			return len(w.meta.ackedLoss) == 2
 		})
-		if h := w.meta.ackedLoss; !proto.Equal(h[0], &pb.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{Unknown: 1}.Proto()}) ||
-			!proto.Equal(h[1], &pb.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()}) {
+		if h := w.meta.ackedLoss; !proto.Equal(h[0], &pb.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{PendingNodes: 1}.Proto()}) ||
+			!proto.Equal(h[1], &pb.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{UpperBound: 7}.Proto()}) {
 			t.Errorf("got acknowledged loss %+v", h)
 		}
 	})
@@ -89,8 +89,8 @@ func TestEarlyLossUpdateIsApplied(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		w.wait("a lease", func() bool { return w.client.lease.currentMode() == leased })
-		w.meta.loss = rpc.PartitionLoss{Unknown: 1}
-		w.sendLoss(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()})
+		w.meta.loss = rpc.PartitionLoss{PendingNodes: 1}
+		w.sendLoss(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{UpperBound: 7}.Proto()})
 		advance(time.Second)
 		_, c := w.subscribe(request())
 		if st := c.info; st.Properties[PropertyGapPartitioned] != uint64(7) || st.Properties[PropertyGapPartitionedUnknown] != uint64(0) {
@@ -131,9 +131,9 @@ func TestG06LinkReportsEachDropOnce(t *testing.T) {
 	gaps.unseen(report(0, 14, "1 of 14, 1 max-age"))
 	report(0, 13, "nothing") // the unseen report has left these out
 
-	gaps.loss = rpc.PartitionLoss{AtMost: 7}
+	gaps.loss = rpc.PartitionLoss{UpperBound: 7}
 	report(13, 14, "8 of 21, 1 max-age")
-	gaps.loss = rpc.PartitionLoss{AtMost: 9}
+	gaps.loss = rpc.PartitionLoss{UpperBound: 9}
 	report(13, 14, "2 of 23, 0 max-age")
 }
 

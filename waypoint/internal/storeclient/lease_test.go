@@ -431,13 +431,13 @@ func TestSleepClockNoticesSleepAndIgnoresWallClockSteps(t *testing.T) {
 	reads := 0
 	run := func(d time.Duration) { mono, wall, boot = mono+d, wall+d, boot+d }
 	c := sleepClock(func() (time.Duration, time.Duration) { return mono, wall }, func() time.Duration { reads++; return boot })
-	check := func(what string, most int) {
+	check := func(what string, maxReads int) {
 		t.Helper()
 		reads = 0
 		if got := c(); got != boot {
 			t.Errorf("%s: %v, want %v", what, got, boot)
 		}
-		if reads > most {
+		if reads > maxReads {
 			t.Errorf("%s: unexpected number of boot clock reads", what)
 		}
 	}

@@ -69,7 +69,7 @@ type deliveryAccount struct {
 func (h *deliveryMemory) account(lender store.Memory) *deliveryAccount {
 	return h.users.Get(lender, func() *deliveryAccount {
 		a := &deliveryAccount{node: h, lender: lender, isUser: lender != nil && account.IsUser(lender.User())}
-		a.records = recordAccount{lender: lender, allowance: a.allowance(), onChange: h.restraintChanged}
+		a.records = recordAccount{lender: lender, allowance: a.allowance(), onChange: h.creditThrottleChanged}
 		return a
 	})
 }
@@ -100,17 +100,17 @@ func (u *linkUsage) free(size int64) {
 	u.freed++
 }
 
-// restraint says how a link's credit is reduced because of what all of its user's links hold.
-type restraint struct {
+// creditThrottle says how a link's credit is reduced because of what all of its user's links hold.
+type creditThrottle struct {
 	withheld       bool // see deliveryMemory
 	shortOfRecords bool // see recordAccount and store.UnsettledBound
 }
 
-func (s *subscription) currentRestraint() restraint {
-	return restraint{withheld: s.memory.withheld.Load(), shortOfRecords: s.memory.records.short.Load() || s.req.UnsettledBound.Reached()}
+func (s *subscription) currentCreditThrottle() creditThrottle {
+	return creditThrottle{withheld: s.memory.withheld.Load(), shortOfRecords: s.memory.records.short.Load() || s.req.UnsettledBound.Reached()}
 }
 
-func (h *deliveryMemory) restraintChanged() {
+func (h *deliveryMemory) creditThrottleChanged() {
 	h.changes.Add(1)
 	h.onChange()
 }
@@ -161,13 +161,13 @@ func (a *deliveryAccount) balance() {
 	}
 	// Without logins all clients share one account, and withholding it would stop them all.
 	if withheld := a.isUser && !covered; a.withheld.Swap(withheld) != withheld {
-		a.node.restraintChanged()
+		a.node.creditThrottleChanged()
 	}
 }
 
-// markRestrained schedules new credit for the links of the users whose restraint has changed since the last step.
+// markThrottleChanges schedules new credit for the links of the users whose restraint has changed since the last step.
 // The caller holds s.mu.
-func (s *shard) markRestrained() {
+func (s *shard) markThrottleChanges() {
 	changes := s.client.memory.changes.Load()
 	if changes == s.memoryChanges {
 		return
@@ -175,7 +175,7 @@ func (s *shard) markRestrained() {
 	s.memoryChanges = changes
 	for _, generations := range s.links {
 		for _, sub := range generations {
-			if sub.currentRestraint() != sub.restraint && !sub.marks.isDirty {
+			if sub.currentCreditThrottle() != sub.creditThrottle && !sub.marks.isDirty {
 				sub.marks.isDirty = true
 				s.dirty = append(s.dirty, sub)
 			}

@@ -99,8 +99,8 @@ func (j *jointReceipt) Done(result store.Result) {
 
 // addPartitionLoss completes a stamp from the shard, which does not know that loss.
 func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
-	stamp.Drops.Own += s.gaps.loss.AtMost
-	stamp.Drops.Unknown += s.gaps.loss.Unknown
+	stamp.Drops.Own += s.gaps.loss.UpperBound
+	stamp.Drops.Unknown += s.gaps.loss.PendingNodes
 }
 
 // WatchPattern implements store.Store.

@@ -64,7 +64,7 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
-		s.returnHeld() // d may be one of them
+		s.returnHeldCopies() // d may be one of them
 		// The consumer never learns of it, so its credit is free for the new copy.
 		if i := slices.Index(s.deliveries.waiting, d); i >= 0 {
 			s.deliveries.waiting = slices.Delete(s.deliveries.waiting, i, i+1)

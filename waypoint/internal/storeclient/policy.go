@@ -62,8 +62,8 @@ func (c *Client) EachBrokerRule(visit func(rule *model.BrokerRule, shard uint32)
 	}
 }
 
-// Returns is model.Policy.Returns for the policy that this router has received.
-func (c *Client) Returns(rule string) []string { return c.policyView().Returns(rule) }
+// ReverseBacklogs is model.Policy.Returns for the policy that this router has received.
+func (c *Client) ReverseBacklogs(rule string) []string { return c.policyView().ReverseBacklogs(rule) }
 
 // Deduplication implements store.Store. The window is at most what a shard can remember.
 func (c *Client) Deduplication(address string) store.Deduplication {

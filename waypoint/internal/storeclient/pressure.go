@@ -17,10 +17,10 @@ const pressureDivisor = 64
 
 // refusals holds the publishes that a shard refuses.
 type refusals struct {
-	mu       sync.RWMutex
-	all      *amqp.Error  // if set, every publish is refused with it
-	topics   refusalIndex // the views without a selector
-	selected refusalIndex // the views with one
+	mu        sync.RWMutex
+	all       *amqp.Error  // if set, every publish is refused with it
+	addresses refusalIndex // the views without a selector
+	selected  refusalIndex // the views with one
 }
 
 // refusedView is the address and the selector of a full subscription.
@@ -71,7 +71,7 @@ func (r *refusals) lookUp(address string) (selected refusedViews, err *amqp.Erro
 	if r.all != nil {
 		return nil, r.all
 	}
-	if views, found := r.topics.First(address); found {
+	if views, found := r.addresses.First(address); found {
 		return nil, views[0].err
 	}
 	r.selected.Each(address, func(views refusedViews) bool {
@@ -128,16 +128,16 @@ func (s *shard) bounds() (messages int, bytes int64) {
 	return max(cfg.StreamMessages/pressureDivisor, 1), max(cfg.StreamBytes/pressureDivisor, 1)
 }
 
-// handleTopicStatus applies a change in the addresses that the shard refuses, and in its pressure.
-func (s *shard) handleTopicStatus(m *pb.TopicStatus) {
+// handleAddressStatus applies a change in the addresses that the shard refuses, and in its pressure.
+func (s *shard) handleAddressStatus(m *pb.AddressStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.updateRefusals(rpc.PressureFromProto(m.Pressure), func(r *refusals) {
 		for _, address := range m.Cleared {
-			r.topics.update(&refusedView{address: address})
+			r.addresses.update(&refusedView{address: address})
 		}
 		for _, t := range m.Refusing {
-			r.topics.update(&refusedView{address: t.Address, err: refusalError(s.id, t.Refusal)})
+			r.addresses.update(&refusedView{address: t.Address, err: refusalError(s.id, t.Refusal)})
 		}
 	})
 }
@@ -160,7 +160,7 @@ func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 }
 
 // clearViews removes the refusals caused by limits. The caller holds r.mu.
-func (r *refusals) clearViews() { r.topics, r.selected = refusalIndex{}, refusalIndex{} }
+func (r *refusals) clearViews() { r.addresses, r.selected = refusalIndex{}, refusalIndex{} }
 
 // updateRefusals sets the pressure and changes the refusals. The next step notifies the router. The caller holds s.mu.
 func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
@@ -175,7 +175,7 @@ func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
 		// Keep the refusals of single addresses, which apply again when the pressure ends.
 		next.all = refusalError(s.id, p.Refusal())
 	}
-	isEmpty := next.all == nil && next.topics.Len()+next.selected.Len() == 0
+	isEmpty := next.all == nil && next.addresses.Len()+next.selected.Len() == 0
 	next.mu.Unlock()
 	if isEmpty {
 		next = nil // the fast path of admit

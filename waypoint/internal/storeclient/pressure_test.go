@@ -17,7 +17,7 @@ import (
 func (w *harness) setPressure(l *fakeLeader, p rpc.Pressure) {
 	w.t.Helper()
 	w.shard.mu.Lock()
-	l.session.Send(&pb.TopicStatus{Pressure: p.Proto()})
+	l.session.Send(&pb.AddressStatus{Pressure: p.Proto()})
 	l.session.Flush()
 	w.shard.mu.Unlock()
 	synctest.Wait()

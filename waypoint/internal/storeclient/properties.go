@@ -289,22 +289,22 @@ func millisOf(v any) (uint64, error) {
 
 // subscriptionState is the state of a subscription as reported to its subscriber.
 type subscriptionState struct {
-	Messages, Bytes  uint64        // the backlog
-	Oldest           time.Duration // age of the oldest message in the backlog
-	GapMessages      uint64        // dropped and not yet acknowledged by the subscriber
-	GapTotal         uint64        // dropped since the subscription was created
-	GapAcknowledged  uint64        // as in pb.SubscriptionStatus
-	PartitionLoss    uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
-	PartitionUnknown uint64        // partitioned routers that have not reported their count yet
-	UnknownGap       model.Cause   // see model.Gap.UnknownCause
-	Limits           model.Limits
-	Paused           bool
-	Standby          bool
-	StartAdjusted    bool
-	Shared           bool
-	Address          string       // empty unless the subscription was edited
-	StoredAddresses  string       // as in pb.SubscriptionStatus
-	Notice           *model.Stamp // nil unless the link forwards
+	Messages, Bytes uint64        // the backlog
+	OldestAge       time.Duration // age of the oldest message in the backlog
+	GapMessages     uint64        // dropped and not yet acknowledged by the subscriber
+	GapTotal        uint64        // dropped since the subscription was created
+	GapAcknowledged uint64        // as in pb.SubscriptionStatus
+	PartitionLoss   uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
+	PendingNodes    uint64        // partitioned routers that have not reported their count yet
+	UnknownGap      model.Cause   // see model.Gap.UnknownCause
+	Limits          model.Limits
+	Paused          bool
+	Standby         bool
+	StartAdjusted   bool
+	Shared          bool
+	Address         string       // empty unless the subscription was edited
+	StoredAddresses string       // as in pb.SubscriptionStatus
+	Notice          *model.Stamp // nil unless the link forwards
 }
 
 func stateOf(s *pb.SubscriptionStatus) subscriptionState {
@@ -315,8 +315,8 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 		notice = &stamp
 	}
 	return subscriptionState{
-		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
-		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
+		Messages: s.Messages, Bytes: s.Bytes, OldestAge: time.Duration(s.OldestAgeMs) * time.Millisecond,
+		GapMessages: s.Unreported, GapTotal: s.Dropped, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
 		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged, StartAdjusted: s.StartAdjusted, Notice: notice,
 		Shared: s.Shared, Address: s.Address, StoredAddresses: s.StoredAddresses,
 	}
@@ -341,9 +341,9 @@ func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
 // flowProperties returns the state as link properties, which for some client libraries is the only way to read it.
 func (s subscriptionState) flowProperties() map[amqp.Symbol]any {
 	p := map[amqp.Symbol]any{
-		PropertyBacklogMessages: s.Messages, PropertyBacklogBytes: s.Bytes, PropertyBacklogAge: uint64(s.Oldest.Milliseconds()),
+		PropertyBacklogMessages: s.Messages, PropertyBacklogBytes: s.Bytes, PropertyBacklogAge: uint64(s.OldestAge.Milliseconds()),
 		PropertyGapMessages: s.GapMessages, PropertyGapTotal: s.GapTotal,
-		PropertyGapPartitioned: s.PartitionLoss, PropertyGapPartitionedUnknown: s.PartitionUnknown,
+		PropertyGapPartitioned: s.PartitionLoss, PropertyGapPartitionedUnknown: s.PendingNodes,
 		PropertyPaused: s.Paused, PropertyActive: !s.Standby,
 	}
 	if s.Shared {

@@ -99,8 +99,8 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 		return s.handleUploadAck(session, m)
 	case *pb.StreamExpired:
 		s.handleStreamExpired(session)
-	case *pb.TopicStatus:
-		s.handleTopicStatus(m)
+	case *pb.AddressStatus:
+		s.handleAddressStatus(m)
 	case *pb.SelectorStatus:
 		s.handleSelectorStatus(m)
 	case *rpc.Deliver:

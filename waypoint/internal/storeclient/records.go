@@ -73,7 +73,7 @@ func (s *subscription) countRecords() {
 	records := s.deliveries.records()
 	s.memory.records.add(int64(records - s.usage.records))
 	if s.req.UnsettledBound.Add(int64(records - s.usage.records)) {
-		s.client.memory.restraintChanged()
+		s.client.memory.creditThrottleChanged()
 	}
 	s.usage.records = records
 	s.deliveries.parked.charge(&s.memory.records)
@@ -82,8 +82,8 @@ func (s *subscription) countRecords() {
 // recordsFreed is countRecords after records have ended. It passes on the credit that they have held back.
 func (s *subscription) recordsFreed() {
 	s.countRecords()
-	oneAtATime := s.restraint.shortOfRecords || s.ackTimeout.probation
-	if oneAtATime && len(s.deliveries.unacked) == len(s.ackTimeout.held) {
+	oneAtATime := s.creditThrottle.shortOfRecords || s.ackTimeout.probation
+	if oneAtATime && len(s.deliveries.unacked) == len(s.ackTimeout.heldCopies) {
 		s.refill()
 	}
 }

@@ -62,15 +62,15 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		return
 	}
 	defer s.mu.Unlock()
-	// All credit decisions until the next send use this snapshot. markRestrained notices when it is outdated.
-	s.restraint = s.currentRestraint()
+	// All credit decisions until the next send use this snapshot. markThrottleChanges notices when it is outdated.
+	s.creditThrottle = s.currentCreditThrottle()
 	if s.leader.session != session {
 		s.attachTo(session)
 	}
 	if !s.ackTimeout.isProbing() {
-		s.returnHeld()
+		s.returnHeldCopies()
 	}
-	if s.ackTimeout.probation && s.isRestrained() && s.leader.unusedCredit() > 0 {
+	if s.ackTimeout.probation && s.isThrottled() && s.leader.unusedCredit() > 0 {
 		// After an ack-timeout the link may hold one delivery at a time, so withdraw the leader's unused credit.
 		// This must precede the outcomes, or the leader would send the same messages straight back.
 		s.leader.allowed = s.leader.used
@@ -87,7 +87,7 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		return
 	}
 	s.fetchTails(session)
-	if s.isRestrained() {
+	if s.isThrottled() {
 		// The consumer may wait for the end of its drain before it reads or settles what holds the link back.
 		s.abandonDrainLocked()
 	}

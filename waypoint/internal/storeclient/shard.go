@@ -34,12 +34,12 @@ type shard struct {
 	progress    shardProgress
 
 	// Admit reads these without holding mu.
-	full         atomic.Bool
-	disconnected atomic.Bool               // session is nil
-	leaderless   atomic.Bool               // disconnected for at least Config.LeaderTimeout
-	stopped      atomic.Bool               // disconnected, and rpc.ShardWatch has found the shard stopped
-	refusals     atomic.Pointer[refusals]  // nil if nothing is refused
-	fullLanes    atomic.Pointer[fullLanes] // nil if there are none
+	full              atomic.Bool
+	disconnected      atomic.Bool                       // session is nil
+	leaderless        atomic.Bool                       // disconnected for at least Config.LeaderTimeout
+	stopped           atomic.Bool                       // disconnected, and rpc.ShardWatch has found the shard stopped
+	refusals          atomic.Pointer[refusals]          // nil if nothing is refused
+	blockedPublishers atomic.Pointer[blockedPublishers] // nil if there are none
 
 	mu               sync.Mutex
 	closed           bool
@@ -168,7 +168,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	if at, ok := s.stream.nextDeadline(cfg.LeaderTimeout); ok {
 		wait = max(at.Sub(now), time.Millisecond)
 	}
-	wait = s.stream.untilRestEnds(now, wait)
+	wait = s.stream.untilCooldownEnds(now, wait)
 	if session == nil && !s.leaderless.Load() {
 		wait = min(wait, s.disconnectedAt.Add(cfg.LeaderTimeout).Sub(now))
 	}
@@ -181,7 +181,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 
 	// Take the marked work, so that it can be done without the lock.
 	s.checkCapacity()
-	s.checkLanes()
+	s.updateBlockedPublishers()
 	changed := s.admissionChanged
 	pressureChanged := s.pressureChanged
 	pressure := s.pressure
@@ -190,7 +190,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	results := s.stream.results
 	s.stream.results = s.spare[:0]
 	s.wakeStarved()
-	s.markRestrained()
+	s.markThrottleChanges()
 	dirty, ready := s.takeMarked()
 	// ReattachDone stays due until a step has a session.
 	reattaching := s.reattaching && session != nil
@@ -258,7 +258,7 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 		s.stream.ackRefusals = 0
 	}
 	messages, bytes := s.bounds()
-	s.stream.feedFromLanes(messages, bytes, now)
+	s.stream.requeueDeferred(messages, bytes, now)
 	// more is true if the step's budget ends before the stream does.
 	for range maxStepBytes / rpc.BatchBytes {
 		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*15/16, now)
@@ -301,7 +301,7 @@ func (s *shard) extendWindow() *pb.DeliveryWindow {
 func (s *shard) checkLeaderless(now time.Time) {
 	if !s.leaderless.Load() && now.Sub(s.disconnectedAt) >= s.client.cfg.LeaderTimeout {
 		s.leaderless.Store(true)
-		s.stream.dissolveLanes()
+		s.stream.requeueAllDeferred()
 		s.admissionChanged = true
 		s.dirty = s.linkList() // some may wait for a drain
 	}

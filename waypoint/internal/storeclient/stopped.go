@@ -23,7 +23,7 @@ func (s *shard) stop(now time.Time) {
 		s.rejectUpload(u)
 	}
 	s.stream.expireUnanswered(now)
-	s.stream.dissolveLanes()
+	s.stream.requeueAllDeferred()
 	s.stream.rejectUnsent(s.errStopped, func(entry) bool { return true })
 }
 

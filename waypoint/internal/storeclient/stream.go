@@ -31,7 +31,7 @@ type publishStream struct {
 	sent     int // how many numbered entries the current leader has been sent
 	bytes    int64
 
-	lanes map[rpc.Publisher]*lane // see deferred.go
+	deferralBuffers map[rpc.Publisher]*deferralBuffer // see deferred.go
 
 	lastUpload     uint64 // the highest upload ID assigned
 	uploadsChanged bool   // the shard must be sent the list of active uploads
@@ -43,24 +43,24 @@ type publishStream struct {
 
 // entry is a publish, or a transaction's part, that waits for its result.
 type entry struct {
-	address   string
-	payload   []byte
-	receipt   store.Receipt // nil once it has been given store.Unknown
-	since     time.Time     // when it was first sent, or until then when it was enqueued
-	upload    uint64        // ID of the upload that holds the tail of a large message, or 0
-	tailSize  uint64
-	key       *model.DedupKey
-	origin    *model.Origin
-	client    selector.ClientHash
-	user      string
-	lane      *lane  // that it came from, or nil
-	resumes   bool   // see rpc.PublishItem.Resumes
-	moved     bool   // it only keeps the number of an entry that was moved to a lane
-	waits     bool   // see store.Publish.Wait
-	toQueue   bool   // the address must be a queue
-	noLease   bool   // see rpc.PublishItem.NoLease
-	targetSub uint64 // see store.Publish.TargetSub
-	cancel    <-chan struct{}
+	address        string
+	payload        []byte
+	receipt        store.Receipt // nil once it has been given store.Unknown
+	since          time.Time     // when it was first sent, or until then when it was enqueued
+	upload         uint64        // ID of the upload that holds the tail of a large message, or 0
+	tailSize       uint64
+	key            *model.DedupKey
+	origin         *model.Origin
+	client         selector.ClientHash
+	user           string
+	deferralBuffer *deferralBuffer // that it came from, or nil
+	resumes        bool            // see rpc.PublishItem.Resumes
+	moved          bool            // it only keeps the number of an entry that was moved to a lane
+	waits          bool            // see store.Publish.Wait
+	toQueue        bool            // the address must be a queue
+	noLease        bool            // see rpc.PublishItem.NoLease
+	targetSub      uint64          // see store.Publish.TargetSub
+	cancel         <-chan struct{}
 
 	// See store.Publish.
 	discardUnmatched, hasReceiver bool
@@ -126,9 +126,9 @@ func (ps *publishStream) first() uint64 { return ps.last - uint64(ps.numbered) +
 
 // push adds an entry to its publisher's lane, if there is one, and otherwise to the stream.
 func (ps *publishStream) push(e entry) {
-	if len(ps.lanes) > 0 {
-		if l := ps.lanes[e.publisher()]; l != nil {
-			l.push(e)
+	if len(ps.deferralBuffers) > 0 {
+		if buf := ps.deferralBuffers[e.publisher()]; buf != nil {
+			buf.push(e)
 			return
 		}
 	}
@@ -138,7 +138,7 @@ func (ps *publishStream) push(e entry) {
 // release stops counting an entry that leaves the stream or drops its payload.
 func (ps *publishStream) release(e *entry) {
 	ps.bytes -= e.bytes()
-	e.lane.release(e)
+	e.deferralBuffer.release(e)
 }
 
 func (ps *publishStream) append(e entry) {
@@ -274,7 +274,7 @@ func (ps *publishStream) reset() {
 	ps.ackRefusals = 0
 	ps.lastUpload = 0
 	ps.uploadsChanged = false
-	ps.dissolveLanes()
+	ps.requeueAllDeferred()
 	// The uploaded tails are gone with the stream.
 	ps.rejectUnsent(localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter), func(e entry) bool { return e.upload != 0 })
 }

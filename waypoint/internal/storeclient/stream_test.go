@@ -365,7 +365,7 @@ func TestStreamIsBoundedWithoutAdmit(t *testing.T) {
 	})
 }
 
-func TestTopicRefusalsLastUntilClearedOrTheSessionEnds(t *testing.T) {
+func TestAddressRefusalsLastUntilClearedOrTheSessionEnds(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.meta.durable["a"] = true
 		w.meta.lead("b", 1)
@@ -378,7 +378,7 @@ func TestTopicRefusalsLastUntilClearedOrTheSessionEnds(t *testing.T) {
 			l.session.Flush()
 		}
 		w.wait("a session", func() bool { return w.client.Status().Shards[0].Leader == "b" })
-		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a",
+		send(&pb.AddressStatus{Refusing: []*pb.AddressRefusal{{Address: "a",
 			Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit)}}}})
 		synctest.Wait()
 		before := w.admissionChanges.Load()
@@ -386,7 +386,7 @@ func TestTopicRefusalsLastUntilClearedOrTheSessionEnds(t *testing.T) {
 		if a.Kind != store.Reject || a.Err.Info[infoSubscription] != "s" {
 			t.Fatalf("%+v", a)
 		}
-		send(&pb.TopicStatus{Cleared: []string{"a"}})
+		send(&pb.AddressStatus{Cleared: []string{"a"}})
 		synctest.Wait()
 		if a := w.client.Admit("a"); a.Kind != store.Durable || w.admissionChanges.Load() == before {
 			t.Fatalf("%+v, %d changes", a, w.admissionChanges.Load()-before)
@@ -395,7 +395,7 @@ func TestTopicRefusalsLastUntilClearedOrTheSessionEnds(t *testing.T) {
 		send(&pb.SelectorStatus{Address: "a", Selector: "JMSPriority = 4", Refusal: &pb.Refusal{Subscription: "s"}})
 		send(&pb.SelectorStatus{Address: "a", Selector: "JMSPriority = 5", Refusal: &pb.Refusal{Subscription: "t"}})
 		send(&pb.SelectorStatus{Address: "a", Selector: "JMSPriority = 5"})
-		send(&pb.TopicStatus{Cleared: []string{"b"}})
+		send(&pb.AddressStatus{Cleared: []string{"b"}})
 		synctest.Wait()
 		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(0, new(amqp.Sections)) == nil {
 			t.Fatalf("%+v", a)
@@ -406,7 +406,7 @@ func TestTopicRefusalsLastUntilClearedOrTheSessionEnds(t *testing.T) {
 			t.Fatalf("%+v", a)
 		}
 		// A new session starts without refusals.
-		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a"}}})
+		send(&pb.AddressStatus{Refusing: []*pb.AddressRefusal{{Address: "a"}}})
 		synctest.Wait()
 		w.shard.lead("c", 2)
 		w.wait("admitted by the new leader", func() bool { return w.client.Admit("a").Kind == store.Durable })

@@ -42,10 +42,10 @@ type subscription struct {
 	ending detachState
 	timer  *time.Timer // bounds the wait for the shard: first for the attach, then for the detach
 
-	credit    consumerCredit
-	leader    leaderSession
-	usage     linkUsage
-	restraint restraint // at the last send; only the shard's goroutine writes it, and may read it without mu
+	credit         consumerCredit
+	leader         leaderSession
+	usage          linkUsage
+	creditThrottle creditThrottle // at the last send; only the shard's goroutine writes it, and may read it without mu
 
 	deliveries linkDeliveries
 	ackTimeout ackTimeout
@@ -106,17 +106,17 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.deliveries.parked.remove(m.Seq)
 	// On probation, which follows an ack-timeout, the link may hold only one delivery.
 	// A further one was in transit when the credit was withdrawn.
-	exceedsProbation := s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.held)+1
+	exceedsProbation := s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies)+1
 	if s.phase >= deleting || exceedsProbation || s.ackTimeout.isPaused() {
 		// The consumer must not get the message, but the leader needs an outcome to take it back.
 		s.releaseUndelivered(d)
 		s.shard.markDirty(s)
 		return
 	}
-	if s.ackTimeout.isProbing() && slices.Contains(s.ackTimeout.ignored, d.seq) {
+	if s.ackTimeout.isProbing() && slices.Contains(s.ackTimeout.ignoredSeqs, d.seq) {
 		// If the link returned it, the leader would send it again instead of the next message.
 		d.msg = nil
-		s.ackTimeout.held = append(s.ackTimeout.held, d)
+		s.ackTimeout.heldCopies = append(s.ackTimeout.heldCopies, d)
 		s.shard.markDirty(s)
 		return
 	}

@@ -43,7 +43,7 @@ func TestRouterRefusesTheAddressesOfAFullPattern(t *testing.T) {
 	all, _ := selector.Parse("TRUE")
 	s := new(shard)
 	s.updateRefusals(s.pressure, func(r *refusals) {
-		r.topics.update(&refusedView{address: "a.*", err: full})
+		r.addresses.update(&refusedView{address: "a.*", err: full})
 		r.selected.update(&refusedView{address: "b.#", selector: all, err: full})
 	})
 	for address, want := range map[string][2]bool{"a.x": {true, false}, "a.x.y": {}, "b.x.y": {false, true}} {

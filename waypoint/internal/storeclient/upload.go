@@ -119,7 +119,7 @@ func (s *shard) activeUploads() (live []uint64) {
 			live = append(live, u.upload)
 		}
 	}
-	for _, l := range s.stream.lanes {
+	for _, l := range s.stream.deferralBuffers {
 		for i := range l.waiting {
 			if id := l.waiting[i].upload; id != 0 {
 				live = append(live, id)

@@ -375,7 +375,7 @@ func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
 	} else if !c.Destructive && !p.Before.StartsLastValue(p.After) {
 		c.Effects = append(c.Effects, "Drops no messages from the current backlog.")
 	}
-	if erased := loss.OfKeepingLess(p); erased != nil {
+	if erased := loss.OfReducedRetention(p); erased != nil {
 		c.Effects = append(c.Effects, sentences(erased)...)
 		c.Destructive = true
 	}

@@ -17,7 +17,7 @@ import (
 const (
 	// maxPageBytes bounds the compressed pages that scrapers are still reading, apart from the newest two.
 	maxPageBytes = 4 << 20
-	maxRest      = 500 * time.Millisecond
+	maxCooldown  = 500 * time.Millisecond
 )
 
 // scrapes serves the metrics to any number of callers, with bounded memory and CPU time.
@@ -32,9 +32,9 @@ type scrapes struct {
 
 	// rendering has one slot, which guards the next two fields. It is not a sync.Mutex, because its holder may wait for a long
 	// time, and virtual time in the simulation stands still while a goroutine waits for a mutex.
-	rendering chan struct{}
-	latest    *metricsPage
-	restUntil time.Time
+	rendering     chan struct{}
+	latest        *metricsPage
+	cooldownUntil time.Time
 
 	mu      sync.Mutex
 	readers map[*metricsPage]int // of the pages that are being sent
@@ -89,11 +89,11 @@ func (s *scrapes) open() *metricsPage {
 	defer func() { <-s.rendering }()
 	if s.latest == nil || !s.latest.begun.After(arrived) {
 		// Resting for as long as the last page took leaves half of the core to other work.
-		time.Sleep(time.Until(s.restUntil))
+		time.Sleep(time.Until(s.cooldownUntil))
 		page := &metricsPage{begun: time.Now()}
 		page.gzipped, page.err = s.render()
 		page.evicted, page.evict = context.WithCancel(context.Background())
-		s.restUntil = time.Now().Add(min(time.Since(page.begun), maxRest))
+		s.cooldownUntil = time.Now().Add(min(time.Since(page.begun), maxCooldown))
 		s.latest = page
 	}
 	s.mu.Lock()

@@ -39,11 +39,11 @@ func (s *Service) Address(ctx context.Context, cluster *waypoint.Admin, ref admi
 	out.Backlogs = firstRows(out.Backlogs, func(a, b admin.SubscriptionSummary) int {
 		return cmp.Or(trueFirst(a.Queue, b.Queue), cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
-	out.Truncated = listsLessThanItCounts(&out)
+	out.Truncated = hasTruncatedLists(&out)
 	return out, nil
 }
 
-func listsLessThanItCounts(a *admin.Address) bool {
+func hasTruncatedLists(a *admin.Address) bool {
 	var unrouted uint64
 	for _, source := range a.UnroutedFrom {
 		unrouted += source.Messages

@@ -63,7 +63,7 @@ func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
 	}
 	rules := s.ruleWarnings(ctx)
 	wg.Wait()
-	discountSilent(c)
+	subtractUnresponsiveVoters(c)
 	if !c.Degraded { // otherwise the members would repeat the cause
 		c.AddConditions(readinessConditions(c.Nodes)...)
 	}
@@ -89,8 +89,8 @@ func readinessConditions(members []admin.Member) (conditions []admin.Condition) 
 	return conditions
 }
 
-// discountSilent lowers the failures tolerated by the voters whose members have not responded.
-func discountSilent(c *admin.Cluster) {
+// subtractUnresponsiveVoters lowers the failures tolerated by the voters whose members have not responded.
+func subtractUnresponsiveVoters(c *admin.Cluster) {
 	for i, g := range c.Groups {
 		spare := (len(g.Voters) - 1) / 2
 		for _, name := range g.Voters {

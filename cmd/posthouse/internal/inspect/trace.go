@@ -166,7 +166,7 @@ func frameView(f *endpoint.TracedFrame) admin.Frame {
 	decoded := transcript.Decode(amqp.FrameAMQP, f.Body)
 	out := admin.Frame{
 		Time: f.Time.UTC(), From: "client", Channel: f.Channel, Size: f.Size, Performative: decoded.Name, Text: decoded.String(),
-		Payload: f.Payload, PayloadHead: hex.EncodeToString(f.Head), Dropped: f.Missed,
+		Payload: f.Payload, PayloadHead: hex.EncodeToString(f.Head), Dropped: f.Dropped,
 	}
 	if f.Sent {
 		out.From = "node"

@@ -29,14 +29,14 @@ var (
 // KeepCrashes makes the runtime report a crash to a file in dir, besides standard error. It puts the last report in dir at the
 // beginning of Recent. If that is the previous process's report, it returns its path.
 func KeepCrashes(dir string) (newReport string, err error) {
-	pending, kept := filepath.Join(dir, pendingCrashFile), filepath.Join(dir, crashFile)
+	pending, lastCrash := filepath.Join(dir, pendingCrashFile), filepath.Join(dir, crashFile)
 	if info, err := os.Stat(pending); err == nil && info.Size() > 0 {
-		if err := os.Rename(pending, kept); err != nil {
+		if err := os.Rename(pending, lastCrash); err != nil {
 			return "", err
 		}
-		newReport = kept
+		newReport = lastCrash
 	}
-	if report, err := readCrash(kept); err == nil {
+	if report, err := readCrash(lastCrash); err == nil {
 		Recent.setPreface(report)
 	}
 	f, err := os.OpenFile(pending, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)

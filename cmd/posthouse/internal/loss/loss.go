@@ -369,9 +369,9 @@ func AndRecoverable(n uint64) string {
 	return " and " + human.Plural(n, "recoverable drop")
 }
 
-// OfKeepingLess describes a change that lowers keep-dropped or keep-dropped-bytes, or turns last-value on. A preview
+// OfReducedRetention describes a change that lowers keep-dropped or keep-dropped-bytes, or turns last-value on. A preview
 // does not count those messages.
-func OfKeepingLess(p admin.LimitsPreview) (losses []string) {
+func OfReducedRetention(p admin.LimitsPreview) (losses []string) {
 	if p.After.KeepDroppedMS < p.Before.KeepDroppedMS || p.After.KeepDroppedBytes < p.Before.KeepDroppedBytes {
 		losses = append(losses, "erases the recoverable drops of "+p.Name+" beyond the new keep-dropped and keep-dropped-bytes")
 	}

@@ -85,17 +85,17 @@ func TestG15BurstOfPasswordsDoesNotStopTheListener(t *testing.T) {
 	q.enqueue("127.0.0.1", 2*hashes)
 	// The sockets stay silent until they are accepted, and then all send a password.
 	for i := range hashes {
-		socketBeneath(q.started[i]).setBusy(false)
+		unwrapSocket(q.started[i]).setBusy(false)
 		q.accept()
 	}
 	for _, c := range q.started {
-		socketBeneath(c).setBusy(true)
+		unwrapSocket(c).setBusy(true)
 	}
 	begun := 0
 	for _, hashed := range q.started[:hashes] {
-		socketBeneath(hashed).setBusy(false)
+		unwrapSocket(hashed).setBusy(false)
 		for q.next() != nil {
-			c := socketBeneath(q.accept())
+			c := unwrapSocket(q.accept())
 			c.setBusy(false) // its first read
 			c.setBusy(true)  // its password
 			begun++

@@ -124,13 +124,13 @@ func TestG07AdminRequestMemory(t *testing.T) {
 				}
 			}
 			var worst request
-			var most uint64
+			var largest uint64
 			for _, r := range requests {
-				if allocated := operator.allocation(method, r.target, r.body); allocated > most {
-					worst, most = r, allocated
+				if allocated := operator.allocation(method, r.target, r.body); allocated > largest {
+					worst, largest = r, allocated
 				}
 			}
-			if most < 2<<20 {
+			if largest < 2<<20 {
 				continue // it cannot have retained more either, and measuring that is slow
 			}
 			what := fmt.Sprintf("%s %.60s %.60s", method, worst.target, worst.body)

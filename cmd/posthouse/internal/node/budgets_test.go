@@ -30,9 +30,9 @@ func TestG07BudgetsAddUp(t *testing.T) {
 	// Only a member is overcommitted; package memory says why.
 	for total, member := range map[int64]float64{config.MinMemory: 1.65, 256 << 20: 1.55, 1 << 30: 1.45, 8 << 30: 1.3, 1 << 40: 1.3} {
 		b := memory.Divide(total, config.DefaultShards)
-		for kind, most := range map[string]float64{"edge": 1, "router": 1, "member": member} {
-			if ratio := float64(sumOfBudgets(b, kind)) / float64(total); ratio > most {
-				t.Errorf("%s with %s: the budgets add up to %.3f times that, want at most %v", kind, config.FormatSize(total), ratio, most)
+		for kind, maxRatio := range map[string]float64{"edge": 1, "router": 1, "member": member} {
+			if ratio := float64(sumOfBudgets(b, kind)) / float64(total); ratio > maxRatio {
+				t.Errorf("%s with %s: the budgets add up to %.3f times that, want at most %v", kind, config.FormatSize(total), ratio, maxRatio)
 			}
 		}
 	}

@@ -19,18 +19,18 @@ import (
 // learnedMembers persists the member list that a node without replicas receives from the cluster. After a restart the
 // node thus trusts the members that were added, and none that were removed, whatever cluster.members says.
 type learnedMembers struct {
-	path    string
-	guard   *auth.Guard
-	log     *slog.Logger
-	changed chan struct{}
-	saved   *auth.Members
-	misled  bool // as saved
+	path             string
+	guard            *auth.Guard
+	log              *slog.Logger
+	changed          chan struct{}
+	saved            *auth.Members
+	mustDiscardCache bool // as saved
 }
 
 // storedMembers is the content of the file.
 type storedMembers struct {
 	auth.Members
-	Misled bool `json:"misled,omitempty"` // the next start must discard the stored users and addresses; see auth.Guard.Misled
+	MustDiscardCache bool `json:"misled,omitempty"` // the next start must discard the stored users and addresses; see auth.Guard.Misled
 }
 
 // ErrReopen is returned by Run on a node without replicas that has followed a removed member. The caller closes the node
@@ -53,7 +53,7 @@ func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembe
 			return nil, fmt.Errorf("%s is damaged: %w; set cluster.members to the current members, and delete the file", l.path, err)
 		}
 		guard.LearnMembers(m.Members)
-		if m.Misled {
+		if m.MustDiscardCache {
 			if err := waypoint.DiscardCache(dir); err != nil {
 				return nil, err
 			}
@@ -82,7 +82,7 @@ func (l *learnedMembers) run(ctx context.Context) error {
 			l.log.Error("cannot store the cluster's member list; after a restart this node would trust the previous members",
 				"path", l.path, "error", WithRemedy(err))
 			retry = time.After(membersRetry)
-		} else if l.misled {
+		} else if l.mustDiscardCache {
 			return ErrReopen
 		}
 	}
@@ -94,14 +94,14 @@ func (l *learnedMembers) save() error {
 	if m == l.saved {
 		return nil
 	}
-	misled := l.guard.Misled() // read second: the Guard sets it before it changes the list
-	text, err := json.Marshal(storedMembers{*m, misled})
+	mustDiscardCache := l.guard.MustDiscardCache() // read second: the Guard sets it before it changes the list
+	text, err := json.Marshal(storedMembers{*m, mustDiscardCache})
 	if err == nil {
 		err = replaceFile(l.path, text)
 	}
 	if err == nil {
 		l.saved = m
-		l.misled = misled
+		l.mustDiscardCache = mustDiscardCache
 		l.log.Info("stored the cluster's member list", "members", m.Names, "removed", m.Removed)
 	}
 	return err

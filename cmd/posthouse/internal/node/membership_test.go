@@ -87,7 +87,7 @@ func TestWrongNumberOfShardsIsRefused(t *testing.T) {
 }
 
 // A router that has followed a removed member discards its users and addresses, also if it has restarted in between.
-func TestG13MisledRouterDiscardsItsCache(t *testing.T) {
+func TestG13RouterThatFollowedARemovedMemberDiscardsItsCache(t *testing.T) {
 	dir := t.TempDir()
 	open := func() (*auth.Guard, *learnedMembers) {
 		guard := auth.NewGuard(auth.Config{Node: "r", Members: []string{"a", "c"}})

@@ -75,7 +75,7 @@ func (r Recovery) Preview(ctx context.Context) (p RecoveryPreview, err error) {
 		err = r.measureImports(store, &p)
 		return p, err
 	}
-	cfg.GiveUp = p.missing()
+	cfg.AllowDataLoss = p.missing()
 	report, err := waypoint.Recover(ctx, cfg)
 	p.Report = &report
 	return p, err
@@ -99,8 +99,8 @@ func (r Recovery) measureImports(store *storage.Store, p *RecoveryPreview) error
 		}
 		freed += size
 	}
-	if err := storage.CheckImport(storageConfig(r.Config, r.Log, r.Fatal), max(p.ImportBytes-freed, 0)); err != nil && p.Objection == "" {
-		p.Objection = fmt.Sprintf("%v; %s", err, spaceRemedy)
+	if err := storage.CheckImport(storageConfig(r.Config, r.Log, r.Fatal), max(p.ImportBytes-freed, 0)); err != nil && p.RefusalReason == "" {
+		p.RefusalReason = fmt.Sprintf("%v; %s", err, spaceRemedy)
 	}
 	return nil
 }
@@ -139,7 +139,7 @@ func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.R
 		return report, err
 	}
 	cfg := r.config(store)
-	cfg.GiveUp = p.missing()
+	cfg.AllowDataLoss = p.missing()
 	imported := r.counter("importing", p.ImportBytes)
 	for _, f := range r.Imports {
 		cfg.Imports = append(cfg.Imports, f.importInto(store, imported))

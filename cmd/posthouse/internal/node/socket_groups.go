@@ -25,7 +25,7 @@ type socketStage uint8
 
 const (
 	stageSilent    socketStage = iota
-	stageTalking               // has sent something
+	stageSentData              // has sent something
 	stageRequested             // has sent the whole header of an HTTP request
 	stageNamed                 // has named a user, and may be waiting for its turn to log in
 	stageLoggedIn
@@ -114,7 +114,7 @@ type socketKey struct{}
 // socketContext returns the context for the logins and requests of a connection. A login reports its progress through
 // it. It also stops waiting when the socket is evicted, so the pools bound the memory of waiting logins.
 func socketContext(ctx context.Context, nc net.Conn) context.Context {
-	c := socketBeneath(nc)
+	c := unwrapSocket(nc)
 	if c == nil {
 		return ctx
 	}

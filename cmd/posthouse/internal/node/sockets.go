@@ -66,13 +66,13 @@ type socketPools struct {
 
 // socketPool is a bounded set of sockets.
 type socketPool struct {
-	name    string // for the log
-	size    int
-	refuses bool          // when full, refuse the new socket instead of closing the oldest
-	open    bool          // anyone can enter, so it sorts its sockets into groups
-	ceiling int           // of a handshake pool: its capacity even if it could borrow more descriptors
-	lender  *socketPool   // of a handshake pool: its unused capacity absorbs bursts of connections
-	queues  []*socketPool // of a handshake pool: the sockets that wait to enter it, which borrow from the same lender
+	name            string // for the log
+	size            int
+	refusesWhenFull bool          // when full, refuse the new socket instead of closing the oldest
+	open            bool          // anyone can enter, so it sorts its sockets into groups
+	ceiling         int           // of a handshake pool: its capacity even if it could borrow more descriptors
+	lender          *socketPool   // of a handshake pool: its unused capacity absorbs bursts of connections
+	queues          []*socketPool // of a handshake pool: the sockets that wait to enter it, which borrow from the same lender
 
 	groups map[socketGroup]*list.List // of *socket, oldest first; none is empty
 	count  int
@@ -101,12 +101,12 @@ func (p *socketPool) full() bool { return p.count >= p.capacity() }
 func newSocketPools(b descriptorBudget, log *slog.Logger) *socketPools {
 	s := &socketPools{
 		log:         log,
-		clients:     socketPool{name: "clients", refuses: true},
-		routers:     socketPool{name: "routers and edges", refuses: true},
+		clients:     socketPool{name: "clients", refusesWhenFull: true},
+		routers:     socketPool{name: "routers and edges", refusesWhenFull: true},
 		members:     socketPool{name: "cluster members"},
 		raft:        socketPool{name: "raft"},
 		adminIdle:   socketPool{name: "idle or waiting admin connections", open: true},
-		adminActive: socketPool{name: "admin requests", refuses: true},
+		adminActive: socketPool{name: "admin requests", refusesWhenFull: true},
 		metrics:     socketPool{name: "metrics connections", open: true},
 	}
 	s.clientHandshakes = socketPool{name: "client handshakes", open: true, lender: &s.clients}
@@ -153,11 +153,11 @@ func (s *socketPools) reserve(cfg *config.Config, nodes int) {
 // socket is an accepted connection. It embeds *net.TCPConn to keep writev, CloseWrite and SyscallConn available.
 type socket struct {
 	*net.TCPConn
-	pools  *socketPools
-	proxy  *proxyHeader // nil unless the peer is a trusted proxy
-	talked atomic.Bool  // Read has returned data
-	queue  *acceptQueue // nil unless a client listener has accepted it
-	busy   atomic.Bool  // it counts in queue.busy
+	pools           *socketPools
+	proxy           *proxyHeader // nil unless the peer is a trusted proxy
+	hasReceivedData atomic.Bool  // Read has returned data
+	queue           *acceptQueue // nil unless a client listener has accepted it
+	busy            atomic.Bool  // it counts in queue.busy
 
 	// These belong to the goroutine that reads.
 	received int           // bytes; it stops counting beyond largeHandshakeBytes
@@ -182,7 +182,7 @@ func (c *socket) Read(p []byte) (int, error) {
 }
 
 func (c *socket) read(p []byte) (n int, err error) {
-	if !c.talked.Load() {
+	if !c.hasReceivedData.Load() {
 		c.setBusy(false)
 	}
 	if c.proxy != nil {
@@ -190,9 +190,9 @@ func (c *socket) read(p []byte) (n int, err error) {
 	} else {
 		n, err = c.TCPConn.Read(p)
 	}
-	if n > 0 && !c.talked.Load() {
-		c.talked.Store(true)
-		c.setStage(stageTalking, "")
+	if n > 0 && !c.hasReceivedData.Load() {
+		c.hasReceivedData.Store(true)
+		c.setStage(stageSentData, "")
 	}
 	if c.received <= largeHandshakeBytes {
 		c.received += n
@@ -236,13 +236,13 @@ func (c *socket) Close() error {
 	return err
 }
 
-// socketBeneath returns the socket that nc is or wraps, or nil if no listener accepted it.
-func socketBeneath(nc net.Conn) *socket {
+// unwrapSocket returns the socket that nc is or wraps, or nil if no listener accepted it.
+func unwrapSocket(nc net.Conn) *socket {
 	switch c := nc.(type) {
 	case *socket:
 		return c
 	case interface{ NetConn() net.Conn }:
-		return socketBeneath(c.NetConn())
+		return unwrapSocket(c.NetConn())
 	}
 	return nil
 }
@@ -250,7 +250,7 @@ func socketBeneath(nc net.Conn) *socket {
 // move transfers the socket beneath nc to the pool to. It returns false if the pool refuses it or the socket is
 // closed. A connection that no listener accepted is in no pool, and move returns true for it.
 func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
-	c := socketBeneath(nc)
+	c := unwrapSocket(nc)
 	if c == nil {
 		return true
 	}
@@ -265,12 +265,12 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 		to.warned = time.Now()
 	}
 	var evicted *socket
-	if full && !to.refuses {
+	if full && !to.refusesWhenFull {
 		evicted, _ = to.victim()
 		evicted.leavePoolLocked()
 		evicted.closed = true
 	}
-	moved := !full || !to.refuses
+	moved := !full || !to.refusesWhenFull
 	if moved {
 		c.leavePoolLocked()
 		c.enterPoolLocked(to)
@@ -282,7 +282,7 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 	}
 	if warn {
 		action := "closing the oldest"
-		if to.refuses {
+		if to.refusesWhenFull {
 			action = "refusing new ones"
 		}
 		s.log.Warn("too many connections, "+action+"; look for a connection leak, or raise the open file limit and memory",
@@ -308,7 +308,7 @@ func (s *socketPools) admitRaft(nc net.Conn) { s.move(nc, &s.raft) }
 // trackHTTP is the http.Server.ConnState of the admin and metrics listeners.
 func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
 	trackHeader(nc, state)
-	c := socketBeneath(nc)
+	c := unwrapSocket(nc)
 	if c == nil {
 		return // it is in no pool
 	}
@@ -317,7 +317,7 @@ func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
 		c.setStage(stageRequested, "")
 		c.received = largeHandshakeBytes + 1 // its handshake is over
 	case http.StateIdle:
-		c.setStage(stageTalking, "")
+		c.setStage(stageSentData, "")
 	case http.StateHijacked: // AMQP over WebSocket
 		c.received = 0 // its handshake begins now
 		s.move(nc, &s.clientHandshakes)

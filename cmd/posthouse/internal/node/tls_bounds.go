@@ -40,7 +40,7 @@ func boundHandshakes(server *tls.Config) *tls.Config {
 	configFor := server.GetConfigForClient
 	turns := make(chan struct{}, runtime.GOMAXPROCS(0))
 	server.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		c := socketBeneath(hello.Conn)
+		c := unwrapSocket(hello.Conn)
 		if c == nil {
 			return configFor(hello) // no TCP listener has accepted the connection
 		}
@@ -147,10 +147,10 @@ func (c *socket) Write(p []byte) (int, error) {
 // VerifyConnection would be too late for this check. In TLS 1.2 it is called only after the peer's next message, which an
 // attacker does not send.
 func checkSpareCertificates(sent [][]byte, verified [][]*x509.Certificate) error {
-	vouchedFor := slices.Concat(verified...)
+	verifiedCerts := slices.Concat(verified...)
 	size := 0
 	for _, der := range sent {
-		if !slices.ContainsFunc(vouchedFor, func(c *x509.Certificate) bool { return bytes.Equal(c.Raw, der) }) {
+		if !slices.ContainsFunc(verifiedCerts, func(c *x509.Certificate) bool { return bytes.Equal(c.Raw, der) }) {
 			size += decodedSize(der)
 		}
 	}

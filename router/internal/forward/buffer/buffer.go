@@ -106,7 +106,7 @@ const minCopies = 8
 func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 	q.lastSeq++
 	size := int64(d.Content.Size())
-	if size > delivery.MaxInline && !q.ForRouter && q.Memory.Held() < q.Memory.Limit()/3 && !q.Memory.Crowded() {
+	if size > delivery.MaxInline && !q.ForRouter && q.Memory.Held() < q.Memory.Limit()/3 && !q.Memory.UnderPressure() {
 		// One more share is left for the small messages in between.
 		size = min(size, q.Window.Bytes/(minCopies+1))
 	}
@@ -116,9 +116,9 @@ func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 // Fits reports whether c can be counted within the given part of the window: 1 for all of it, 2 for half. A single copy may exceed
 // the bytes of the whole window, so that no message is too large to wait.
 func (q *Buffer) Fits(c *Copy, divisor int) bool {
-	isAlone := q.counted.copies == 0 && divisor == 1
-	fitsByNumber := q.counted.copies+int(c.Messages) <= q.Window.Copies/divisor
-	return isAlone || (fitsByNumber && q.counted.bytes+c.size <= q.Window.Bytes/int64(divisor))
+	isOnlyCopy := q.counted.copies == 0 && divisor == 1
+	fitsByCount := q.counted.copies+int(c.Messages) <= q.Window.Copies/divisor
+	return isOnlyCopy || (fitsByCount && q.counted.bytes+c.size <= q.Window.Bytes/int64(divisor))
 }
 
 // Add appends c or drops it. c.Paced asks for pacing, which may have ended already. An idle receiver gets less memory.
@@ -184,9 +184,9 @@ func (q *Buffer) ReplaceFirst(left Copy) {
 	q.stalled = time.Now()
 }
 
-// Trickle returns the credit of the oldest paced copy, if it fits into the given part of the window (see Fits). The owner calls it
+// UnpaceOldest returns the credit of the oldest paced copy, if it fits into the given part of the window (see Fits). The owner calls it
 // for each copy that a client consumes, so that publishers keep moving while the client works through its prefetch.
-func (q *Buffer) Trickle(divisor int, b *endpoint.Batch) {
+func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
 	if q.paced.copies == 0 || q.counted.copies >= q.Window.Copies/divisor {
 		return
 	}
@@ -214,7 +214,7 @@ func (q *Buffer) NeedsSweep() bool {
 
 // Sweep counts the copies that are no longer paced, and drops those that do not fit or have expired.
 func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
-	reclaim := rules.Idle && (q.Memory.Crowded() || q.Memory.SlotsExhausted(false))
+	reclaim := rules.Idle && (q.Memory.UnderPressure() || q.Memory.SlotsExhausted(false))
 	if q.paced.copies == 0 && q.expiring == 0 && !reclaim {
 		return
 	}

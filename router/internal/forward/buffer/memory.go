@@ -41,7 +41,7 @@ type MemoryMonitor struct {
 	budget                 *endpoint.Budget
 	warn, low, full        int64
 	level                  atomic.Uint32
-	slots, posted, delayed portion
+	slots, posted, delayed quota
 	users                  account.Registry[*endpoint.Budget, UserMemory]
 	changed                func()
 }
@@ -51,9 +51,9 @@ func NewMemoryMonitor(b *endpoint.Budget, changed func()) *MemoryMonitor {
 	limit := b.Limit()
 	return &MemoryMonitor{
 		budget: b, warn: limit / 8 * 5, low: limit / 4 * 3, full: limit / 8 * 7, changed: changed,
-		slots:   portion{limit: limit / slotDivisor},
-		posted:  portion{limit: limit / PostingDivisor},
-		delayed: portion{limit: limit / delayDivisor},
+		slots:   quota{limit: limit / slotDivisor},
+		posted:  quota{limit: limit / PostingDivisor},
+		delayed: quota{limit: limit / delayDivisor},
 	}
 }
 
@@ -80,8 +80,8 @@ func (m *MemoryMonitor) Level() store.PressureLevel { return store.PressureLevel
 func (m *MemoryMonitor) Poll() {
 	level := m.update(m.budget.Used())
 	for _, user := range m.Users() {
-		pressed := level != store.PressureNone && user.holdsMajority()
-		if user.pressed.Swap(pressed) != pressed {
+		levelApplies := level != store.PressureNone && user.holdsMajority()
+		if user.levelApplies.Swap(levelApplies) != levelApplies {
 			m.changed()
 		}
 	}

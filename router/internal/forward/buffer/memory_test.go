@@ -48,7 +48,7 @@ func TestG15PressureAppliesOnlyToTheUserWhoHoldsMost(t *testing.T) {
 	}
 }
 
-func TestG15UserCannotTakeTheLastTenthOfAPortion(t *testing.T) {
+func TestG15UserCannotTakeTheLastTenthOfAQuota(t *testing.T) {
 	budget := endpoint.NewBudget(limit)
 	m := NewMemoryMonitor(budget, func() {})
 	alice, bob := m.Of(budget.For("alice")), m.Of(budget.For("bob"))

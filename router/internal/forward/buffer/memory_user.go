@@ -11,8 +11,8 @@ import (
 // UserMemory is one user's view of the message memory. Without logins, all clients have the same one.
 type UserMemory struct {
 	*endpoint.Budget
-	monitor *MemoryMonitor
-	pressed atomic.Bool // the monitor's level applied to the user at the last poll
+	monitor      *MemoryMonitor
+	levelApplies atomic.Bool // the monitor's level applied to the user at the last poll
 
 	Posted  Share // the messages of open transactions
 	Delayed Share // delayed messages for non-durable subscribers
@@ -27,7 +27,7 @@ func (u *UserMemory) holdsMajority() bool { return u.Held() > u.Limit()/2 }
 
 // Level returns the memory pressure on the user.
 func (u *UserMemory) Level() store.PressureLevel {
-	if !u.pressed.Load() {
+	if !u.levelApplies.Load() {
 		return store.PressureNone
 	}
 	return u.monitor.Level()
@@ -73,15 +73,15 @@ func (u *UserMemory) ReserveCommit(n int64) bool {
 // ReleaseCommit undoes ReserveCommit.
 func (u *UserMemory) ReleaseCommit(n int64) { u.committing.Add(-n) }
 
-// portion bounds one use of the message memory whose duration clients decide.
-type portion struct {
+// quota bounds one use of the message memory whose duration clients decide.
+type quota struct {
 	limit int64
 	used  atomic.Int64
 }
 
 // Share is what one user holds of a portion.
 type Share struct {
-	of   *portion
+	of   *quota
 	user string
 	held atomic.Int64
 }

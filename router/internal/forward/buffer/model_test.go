@@ -29,7 +29,7 @@ func TestG07RandomOperationsKeepOrderAndAccounts(t *testing.T) {
 	for seed := range uint64(30) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			m := &bufferModel{q: newFixture(), rng: rand.New(rand.NewPCG(seed, 0))}
-			operations := []func(){m.add, m.add, m.add, m.send, m.send, m.giveBack, m.accept, m.takeElsewhere, m.trickle, m.sweep, m.q.Shrink}
+			operations := []func(){m.add, m.add, m.add, m.send, m.send, m.giveBack, m.accept, m.takeElsewhere, m.unpaceOldest, m.sweep, m.q.Shrink}
 			for range 1000 {
 				operations[m.rng.IntN(len(operations))]()
 				m.check(t)
@@ -113,8 +113,8 @@ func (m *bufferModel) takeElsewhere() {
 	}
 }
 
-func (m *bufferModel) trickle() {
-	m.q.Trickle(1, nil)
+func (m *bufferModel) unpaceOldest() {
+	m.q.UnpaceOldest(1, nil)
 	if i := slices.IndexFunc(m.waiting, isPaced); i >= 0 && m.fits(m.waiting[i]) {
 		m.waiting[i].Paced = false
 	}

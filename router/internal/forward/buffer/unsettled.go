@@ -17,7 +17,7 @@ type Unsettled struct {
 // Retain keeps the bytes of a copy that has been sent unsettled, up to Window.Bytes for all such copies. The caller holds a reference.
 func (q *Buffer) Retain(c Copy) Unsettled {
 	c.Paced = false
-	hasRoom := q.unsettled < q.Window.Bytes && !q.Memory.Crowded()
+	hasRoom := q.unsettled < q.Window.Bytes && !q.Memory.UnderPressure()
 	u := Unsettled{Copy: c, retained: hasRoom && !c.Delivery.IsStream()}
 	if u.retained {
 		q.unsettled += c.size

@@ -95,7 +95,7 @@ func (d *Delivery) RevokeIfAbandoned(b *endpoint.Batch) {
 		return // the copies are independent of the sender
 	case how == Canceled:
 		state = amqp.Released{}
-	case balancer != nil && balancer.IsLent(d):
+	case balancer != nil && balancer.IsTentative(d):
 		return // the other router may still send the copy back, so it stays unsettled until it is placed
 	}
 	for _, c := range copies {

@@ -51,9 +51,9 @@ func CallPartOf(s *amqp.Sections) CallPart {
 //
 // The methods are safe for concurrent use. Those that count do nothing on a nil *CallCounter.
 type CallCounter struct {
-	owed    openCalls // requests that the client has received
-	awaited openCalls // requests that the client has sent
-	refused atomic.Bool
+	incoming openCalls // requests that the client has received
+	outgoing openCalls // requests that the client has sent
+	refused  atomic.Bool
 }
 
 // Received counts a message that the client has been sent.
@@ -61,9 +61,9 @@ func (c *CallCounter) Received(part CallPart) {
 	switch {
 	case c == nil:
 	case part == CallRequest:
-		c.owed.begin()
+		c.incoming.begin()
 	case part == CallReply:
-		c.awaited.end()
+		c.outgoing.end()
 	}
 }
 
@@ -72,24 +72,24 @@ func (c *CallCounter) Published(part CallPart) {
 	switch {
 	case c == nil:
 	case part == CallRequest:
-		c.awaited.begin()
+		c.outgoing.begin()
 	case part == CallReply:
-		c.owed.end()
+		c.incoming.end()
 	}
 }
 
 // Failed counts a message from the client that was not accepted. Such a request gets no reply.
 func (c *CallCounter) Failed(part CallPart) {
 	if c != nil && part == CallRequest {
-		c.awaited.end()
+		c.outgoing.end()
 	}
 }
 
 // OwesReplies reports whether the client has not answered all requests that it has received.
-func (c *CallCounter) OwesReplies() bool { return c.owed.any() }
+func (c *CallCounter) OwesReplies() bool { return c.incoming.any() }
 
 // AwaitsReplies reports whether the client has sent requests that are not answered.
-func (c *CallCounter) AwaitsReplies() bool { return c.awaited.any() }
+func (c *CallCounter) AwaitsReplies() bool { return c.outgoing.any() }
 
 // Refuse stops or resumes giving the client jobs from balanced and closest addresses. Replies are not jobs.
 func (c *CallCounter) Refuse(refused bool) { c.refused.Store(refused) }
@@ -100,12 +100,12 @@ func (c *CallCounter) Refuses(part CallPart) bool {
 		return false
 	}
 	// A job may have a correlation-id too, for tracing. It is no reply if the client has never sent a request.
-	mayBeReply := part == CallReply && c.awaited.wasUsed()
+	mayBeReply := part == CallReply && c.outgoing.wasUsed()
 	return !mayBeReply
 }
 
 // RefusesAll is like Refuses for any message. A client that has ever sent a request may need its credit for replies.
-func (c *CallCounter) RefusesAll() bool { return c != nil && c.refused.Load() && !c.awaited.wasUsed() }
+func (c *CallCounter) RefusesAll() bool { return c != nil && c.refused.Load() && !c.outgoing.wasUsed() }
 
 const (
 	// callPeriod is how long an unanswered request is counted as open at least. It is in doubt after twice that.

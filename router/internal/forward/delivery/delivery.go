@@ -41,8 +41,8 @@ type Delivery struct {
 	pins atomic.Int32 // see reuse.go
 
 	// These belong to the balancer, and are guarded by its lock.
-	Lent bool   // the copy is at another router, which may send it back
-	Seq  uint64 // the order of arrival
+	Tentative bool   // the copy is at another router, which may send it back
+	Seq       uint64 // the order of arrival
 }
 
 // Envelope is what receivers need to know about a message besides its bytes.
@@ -53,7 +53,7 @@ type Envelope struct {
 	Publisher uint32 // see wire.Label.Publisher
 	Priority  endpoint.Priority
 	CallPart  CallPart
-	Run       uint8 // the number of messages in a run (run.go); 0 for a single message
+	BundleLen uint8 // the number of messages in a run (bundle.go); 0 for a single message
 
 	Presettled bool // the publisher sent it settled, whatever the last hop did
 	OnEnqueue  bool // it is accepted when a copy is enqueued, and receivers' outcomes do not count (pacing.go)
@@ -102,8 +102,8 @@ type Receiver interface {
 
 // Balancer has chosen the one receiver of an anycast message, and follows its copy. Callers hold no lock.
 type Balancer interface {
-	// IsLent reports whether d is at another router that may send it back.
-	IsLent(d *Delivery) bool
+	// IsTentative reports whether d is at another router that may send it back.
+	IsTentative(d *Delivery) bool
 	// Placed reports that a consumer at another router has d.
 	Placed(router Receiver, d *Delivery, b *endpoint.Batch)
 	// TakeBack requeues d, which no consumer at another router took. It returns false if the copy must end instead.
@@ -128,7 +128,7 @@ type source struct {
 // New returns the delivery of a message that a client or an edge has published. It has one part and one reference, which the caller
 // ends with Distributed or Refuse.
 func New(from Origin, in *endpoint.Delivery) *Delivery {
-	d := unusedDeliveries.Get().(*Delivery)
+	d := deliveryPool.Get().(*Delivery)
 	d.source = source{origin: from, ref: in.Ref, settled: in.Settled}
 	d.Presettled = in.Settled
 	d.Content = content.New(in.Message.Retain(), in.Format)

@@ -56,8 +56,8 @@ func (m *Metrics) Dropped(cause Cause, copies int) {
 	m.dropped.WithLabelValues(string(cause)).Add(float64(copies))
 }
 
-// Lose counts copies of d that cannot be sent. They count as released, so the message is not treated as having no receivers.
-func (m *Metrics) Lose(d *Delivery, cause Cause, copies int, b *endpoint.Batch) {
+// DropUnsendable counts copies of d that cannot be sent. They count as released, so the message is not treated as having no receivers.
+func (m *Metrics) DropUnsendable(d *Delivery, cause Cause, copies int, b *endpoint.Batch) {
 	if copies == 0 {
 		return
 	}

@@ -41,7 +41,7 @@ type pacing struct {
 	on    atomic.Bool // the message holds its publisher's credit
 	taken atomic.Bool // a subscriber has taken it
 
-	lateTakers atomic.Int32 // see AddLateTaker
+	trackedUnsettledCopies atomic.Int32 // see TryTrackUnsettledCopy
 
 	charged  bool  // pacer counts the message
 	withheld bool  // its outcome has not returned its credit
@@ -95,11 +95,11 @@ func (d *Delivery) RemoveWaiter(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// AddLateTaker reports whether one more unsettled copy may keep d in memory, to call MarkTaken at its outcome. Without a bound, a
+// TryTrackUnsettledCopy reports whether one more unsettled copy may keep d in memory, to call MarkTaken at its outcome. Without a bound, a
 // large audience would be charged many times for the same Delivery.
-func (d *Delivery) AddLateTaker() bool {
-	const maxLateTakers = 8
-	return d.IsPaced() && d.pacing.lateTakers.Add(1) <= maxLateTakers
+func (d *Delivery) TryTrackUnsettledCopy() bool {
+	const maxTrackedUnsettledCopies = 8
+	return d.IsPaced() && d.pacing.trackedUnsettledCopies.Add(1) <= maxTrackedUnsettledCopies
 }
 
 // MarkTaken ends pacing because a subscriber has taken the message, which also accepts it.

@@ -12,7 +12,7 @@ import "sync"
 //
 // A delivery that stays pinned is left to the garbage collector, so error paths need not unpin it.
 
-var unusedDeliveries = sync.Pool{New: func() any { return new(Delivery) }}
+var deliveryPool = sync.Pool{New: func() any { return new(Delivery) }}
 
 // Pin keeps d from being reused until a matching Unpin, if there is one. d must be pinned already.
 func (d *Delivery) Pin() { d.pins.Add(1) }
@@ -26,6 +26,6 @@ func (d *Delivery) Unpin() {
 	// No lock is needed after the last pin.
 	if finished := d.refs.count == 0 && d.outcome.pending == 0 && d.source.origin == nil; finished {
 		*d = Delivery{}
-		unusedDeliveries.Put(d)
+		deliveryPool.Put(d)
 	}
 }

@@ -57,7 +57,7 @@ func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (e
 		return endpoint.SendRef{}, Withdrawn
 	}
 	out.Message = d.Content.Buffer()
-	out.Messages = d.Run
+	out.Messages = d.BundleLen
 	if d.stream != nil {
 		out.Tap = d.stream.in.Tap(int64(len(out.Message.Bytes())-len(out.Tail)), 0)
 		if out.Tap == nil {

@@ -45,16 +45,16 @@ func (r *Router) NewMessage(name string, size int) *Message {
 	return m
 }
 
-// NewRun is like NewMessage for a run of small, presettled messages.
-func (r *Router) NewRun(names ...string) *Message {
+// NewBundle is like NewMessage for a run of small, presettled messages.
+func (r *Router) NewBundle(names ...string) *Message {
 	payload := endpoint.NewGrowingMessage(r.Budget)
 	for _, name := range names {
 		message := Encode(name, 0)
-		header := wire.RunHeader(message)
+		header := wire.BundleHeader(message)
 		payload = payload.Append(header[:], message)
 	}
 	m := &Message{t: r.t}
-	envelope := delivery.Envelope{Address: "news", Priority: endpoint.PriorityNormal, Presettled: true, Run: uint8(len(names))}
+	envelope := delivery.Envelope{Address: "news", Priority: endpoint.PriorityNormal, Presettled: true, BundleLen: uint8(len(names))}
 	m.Delivery = delivery.NewLocal(m, envelope, content.New(payload, wire.FormatAMQP))
 	return m
 }

@@ -211,7 +211,7 @@ func (p *Paths) Reachable(to Audience, class endpoint.Priority) int {
 func (p *Paths) sendAlong(t *tree, d *delivery.Delivery, b *endpoint.Batch) {
 	for _, h := range t.hops {
 		if h.restricted && !d.Marker && !p.cfg.Guard.Grant(h.link.Node).AllowsAddress(d.Address) {
-			p.cfg.Metrics.Lose(d, delivery.DropGrant, 1, b)
+			p.cfg.Metrics.DropUnsendable(d, delivery.DropGrant, 1, b)
 		} else {
 			h.link.Offer(d, h.path, b)
 		}
@@ -219,7 +219,7 @@ func (p *Paths) sendAlong(t *tree, d *delivery.Delivery, b *endpoint.Batch) {
 	for _, sw := range t.held {
 		sw.hold(d, b)
 	}
-	p.cfg.Metrics.Lose(d, delivery.DropNoPath, t.unreachable, b)
+	p.cfg.Metrics.DropUnsendable(d, delivery.DropNoPath, t.unreachable, b)
 }
 
 func (p *Paths) treeTo(to Audience, class endpoint.Priority) *tree {

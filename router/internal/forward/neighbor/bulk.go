@@ -30,18 +30,18 @@ import (
 const (
 	// maxSharedSize is the largest message on a shared lane, in bytes.
 	maxSharedSize = 2 << 20
-	// commonBulkLanes is how many lanes may be busy before a party that has one gets no further one.
-	commonBulkLanes = 8
+	// softMaxBulkLanes is how many lanes may be busy before a party that has one gets no further one.
+	softMaxBulkLanes = 8
 	// maxBulkLanes bounds the lanes to one router. Beyond it, parties share lanes.
 	maxBulkLanes = 32
 )
 
 // bulkLanes is the state of a Link for large messages.
 type bulkLanes struct {
-	all         []*lane
-	opened      int // numbers the names of the AMQP links
-	diverted    map[route]diversion
-	awaitsFlush map[*delivery.Delivery]bool
+	all           []*lane
+	opened        int // numbers the names of the AMQP links
+	lastPositions map[route]bulkPosition
+	awaitsFlush   map[*delivery.Delivery]bool
 }
 
 // route identifies copies that must stay in order.
@@ -54,29 +54,29 @@ type route struct {
 
 func routeOf(d *delivery.Delivery) route { return route{d.Address, d.User, d.Publisher, d.Priority} }
 
-// diversion is the place of a route's last copy on a bulk lane.
-type diversion struct {
+// bulkPosition is the place of a route's last copy on a bulk lane.
+type bulkPosition struct {
 	lane   *lane
 	number uint64 // lane.taken with that copy
 }
 
-func (v diversion) isOver() bool { return uint64(v.lane.unwritten()) <= v.lane.taken-v.number }
+func (v bulkPosition) isWritten() bool { return uint64(v.lane.unwritten()) <= v.lane.enqueued-v.number }
 
-// party is the user who has published a message. Without one, the first segment of the address stands in, because permissions
+// fairnessKey is the user who has published a message. Without one, the first segment of the address stands in, because permissions
 // usually divide addresses by it.
-type party struct {
+type fairnessKey struct {
 	user    delivery.UserID
 	segment string
 }
 
-func partyOf(d *delivery.Delivery) party {
+func fairnessKeyOf(d *delivery.Delivery) fairnessKey {
 	if d.User != delivery.NoUser {
-		return party{user: d.User}
+		return fairnessKey{user: d.User}
 	}
 	if i := strings.IndexAny(d.Address, "/."); i >= 0 {
-		return party{segment: d.Address[:i]}
+		return fairnessKey{segment: d.Address[:i]}
 	}
-	return party{segment: d.Address}
+	return fairnessKey{segment: d.Address}
 }
 
 // laneForLocked returns the lane for a copy, or nil if there is none. isFirst reports that its route now leaves the shared lane.
@@ -84,25 +84,25 @@ func (l *Link) laneForLocked(d *delivery.Delivery) (x *lane, isFirst bool) {
 	if l.closed || l.successor != nil {
 		return nil, false
 	}
-	if len(l.bulk.diverted) > 0 {
-		if v, ok := l.bulk.diverted[routeOf(d)]; ok && !v.isOver() {
+	if len(l.bulk.lastPositions) > 0 {
+		if v, ok := l.bulk.lastPositions[routeOf(d)]; ok && !v.isWritten() {
 			return v.lane, false
 		}
-		delete(l.bulk.diverted, routeOf(d))
+		delete(l.bulk.lastPositions, routeOf(d))
 	}
 	if !d.IsStream() && d.Content.Size() <= maxSharedSize {
 		return l.sharedLane(d.Priority), false
 	}
-	return l.pickBulkLocked(partyOf(d)), true
+	return l.pickBulkLocked(fairnessKeyOf(d)), true
 }
 
-// divertLocked records that a bulk lane has taken a copy.
-func (l *Link) divertLocked(d *delivery.Delivery, x *lane) {
-	if l.bulk.diverted == nil {
-		l.bulk.diverted = map[route]diversion{}
+// recordBulkCopyLocked records that a bulk lane has taken a copy.
+func (l *Link) recordBulkCopyLocked(d *delivery.Delivery, x *lane) {
+	if l.bulk.lastPositions == nil {
+		l.bulk.lastPositions = map[route]bulkPosition{}
 	}
-	x.taken++
-	l.bulk.diverted[routeOf(d)] = diversion{x, x.taken}
+	x.enqueued++
+	l.bulk.lastPositions[routeOf(d)] = bulkPosition{x, x.enqueued}
 	l.watchLocked()
 }
 
@@ -143,19 +143,19 @@ func (f flushed) Settle(delivery.Result, *endpoint.Batch) {
 }
 
 // pickBulkLocked returns an idle lane, a new one, or else a busy one. It returns nil if there is none and none can be opened.
-func (l *Link) pickBulkLocked(p party) *lane {
+func (l *Link) pickBulkLocked(p fairnessKey) *lane {
 	var idle, own, others []*lane
 	for _, x := range l.bulk.all {
 		switch {
 		case x.unwritten() == 0:
 			idle = append(idle, x)
-		case x.party == p:
+		case x.fairnessKey == p:
 			own = append(own, x)
 		default:
 			others = append(others, x)
 		}
 	}
-	if len(own) > 0 && len(own)+len(others) >= commonBulkLanes {
+	if len(own) > 0 && len(own)+len(others) >= softMaxBulkLanes {
 		// The remaining lanes are kept for the parties that have none (G15).
 		return leastBusy(own)
 	}
@@ -166,7 +166,7 @@ func (l *Link) pickBulkLocked(p party) *lane {
 	if x == nil {
 		return cmp.Or(leastBusy(own), leastBusy(others))
 	}
-	x.party = p
+	x.fairnessKey = p
 	return x
 }
 
@@ -204,8 +204,8 @@ func (l *Link) tickBulkLocked(now time.Time) (busy bool) {
 		l.set.Metrics.Dropped(delivery.DropTime, x.writer.AbortStalled(now, 2*l.set.Window.Timeout))
 		busy = busy || len(x.writer.Streams()) > 0
 	}
-	maps.DeleteFunc(l.bulk.diverted, func(_ route, v diversion) bool { return v.isOver() })
-	return busy || len(l.bulk.diverted) > 0
+	maps.DeleteFunc(l.bulk.lastPositions, func(_ route, v bulkPosition) bool { return v.isWritten() })
+	return busy || len(l.bulk.lastPositions) > 0
 }
 
 // IsBulk reports whether an AMQP link is a bulk lane. The connection works without those.

@@ -44,10 +44,10 @@ type Link struct {
 	Node string // the receiving router
 	Edge bool   // it is an edge that is attached to this router
 
-	set       *Set
-	conn      *endpoint.Conn
-	takesRuns bool
-	shared    []*lane // by wire.ClassIndex, or one for an edge
+	set          *Set
+	conn         *endpoint.Conn
+	takesBundles bool
+	shared       []*lane // by wire.ClassIndex, or one for an edge
 
 	mu        sync.Mutex
 	bulk      bulkLanes
@@ -64,8 +64,8 @@ type lane struct {
 	paused bool // another connection is about to take over
 
 	// Only for a bulk lane.
-	party party  // that used it last
-	taken uint64 // copies that it has sent or buffered so far
+	fairnessKey fairnessKey // that used it last
+	enqueued    uint64      // copies that it has sent or buffered so far
 }
 
 func (set *Set) newLane(link *endpoint.Sender) *lane {
@@ -95,7 +95,7 @@ func (set *Set) dropMessages(d *delivery.Delivery, messages int, cause delivery.
 // Open attaches the shared lanes to another interior router. The one with normal priority uses the given session. version is the
 // protocol version of the connection. Open must be called on the connection's reader goroutine.
 func (set *Set) Open(session *endpoint.Session, node string, version uint8) (*Link, error) {
-	l := &Link{Node: node, set: set, conn: session.Conn(), takesRuns: version >= wire.RunsVersion}
+	l := &Link{Node: node, set: set, conn: session.Conn(), takesBundles: version >= wire.BundlesVersion}
 	for class := endpoint.PriorityLow; class <= endpoint.PriorityHigh; class++ {
 		s := session
 		if class != endpoint.PriorityNormal {
@@ -159,7 +159,7 @@ func (l *Link) lanesLocked(yield func(*lane) bool) {
 
 // Offer sends, buffers or drops a copy. The caller holds a reference to d. path is wire.Label.Path.
 func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
-	if d.IsRun() && !l.takesRuns {
+	if d.IsBundle() && !l.takesBundles {
 		d.Split(b, func(m *delivery.Delivery) {
 			l.Offer(m, path, b)
 			m.Distributed(b)
@@ -190,7 +190,7 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 			return
 		}
 		if l.offerLocked(x, d, path, b) {
-			l.divertLocked(d, x)
+			l.recordBulkCopyLocked(d, x)
 		}
 	}
 }
@@ -226,7 +226,7 @@ func (l *Link) TrySend(d *delivery.Delivery, b *endpoint.Batch) (sent, unsettled
 	}
 	sent, unsettled = l.sendLocked(x, d, wire.NoPath, b)
 	if sent && x != l.sharedLane(d.Priority) {
-		l.divertLocked(d, x)
+		l.recordBulkCopyLocked(d, x)
 	}
 	return sent, unsettled
 }

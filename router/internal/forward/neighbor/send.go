@@ -21,7 +21,7 @@ func (l *Link) sendLocked(x *lane, d *delivery.Delivery, path string, b *endpoin
 	if x.paused || l.bulk.awaitsFlush[d] {
 		return false, false
 	}
-	if d.IsRun() && !l.takesRuns {
+	if d.IsBundle() && !l.takesBundles {
 		// It was buffered before HandOver, and the other router has been rolled back since.
 		l.set.drop(d, delivery.DropNoPath, b)
 		return true, false
@@ -54,7 +54,7 @@ const maxCachedPrefix = 1024
 func (l *Link) prefixLocked(d *delivery.Delivery, path string, head []byte) []byte {
 	label := wire.Label{
 		Address: d.Address, Path: path, User: uint64(d.User), Publisher: d.Publisher, Format: d.Content.Format(),
-		Priority: d.Priority, ToQueue: d.ToQueue, OnEnqueue: d.OnEnqueue, Presettled: d.Presettled, Run: d.IsRun(),
+		Priority: d.Priority, ToQueue: d.ToQueue, OnEnqueue: d.OnEnqueue, Presettled: d.Presettled, Bundle: d.IsBundle(),
 	}
 	prefix := append(label.Append(l.prefix[:0]), head...)
 	if cap(prefix) <= maxCachedPrefix {

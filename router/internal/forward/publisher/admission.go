@@ -23,9 +23,9 @@ type admissionQueue struct {
 	// sent, and the turn that would end first goes first. So small messages pass large ones. It is owned by Manager.Run.
 	clock uint64
 
-	// entering is the size of the messages that the store has admitted but not yet got. Readers ask concurrently, so
+	// admittedBytes is the size of the messages that the store has admitted but not yet got. Readers ask concurrently, so
 	// without a bound all of them could be admitted to the same free space.
-	entering atomic.Int64
+	admittedBytes atomic.Int64
 }
 
 const (
@@ -41,8 +41,8 @@ func (q *admissionQueue) enter(size int64) bool {
 		return true
 	}
 	// The message's own size does not count, so a message of any size can enter alone.
-	if others := q.entering.Add(size) - size; others >= delivery.MaxInline/2 {
-		q.entering.Add(-size)
+	if others := q.admittedBytes.Add(size) - size; others >= delivery.MaxInline/2 {
+		q.admittedBytes.Add(-size)
 		return false
 	}
 	return true
@@ -50,7 +50,7 @@ func (q *admissionQueue) enter(size int64) bool {
 
 func (q *admissionQueue) leave(size int64) {
 	if size > smallMessage {
-		q.entering.Add(-size)
+		q.admittedBytes.Add(-size)
 	}
 }
 

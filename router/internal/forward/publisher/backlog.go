@@ -41,7 +41,7 @@ func (m *message) EnterBacklog() (leave func()) {
 	p.retained.Add(1)
 	payer.Charge(overhead)
 	payer.Hold(payload)
-	holdsBack := payer.Crowded()
+	holdsBack := payer.UnderPressure()
 	if holdsBack {
 		p.link.HoldBack(true)
 	}

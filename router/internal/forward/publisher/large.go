@@ -49,7 +49,7 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	}
 	m.storedInParts = true
 	m.AwaitStore()
-	m.exemptStored()
+	m.skipPacingIfStored()
 	publish := r.storePublish(m, head)
 	publish.Tail = tail
 	publish.Receipt = m

@@ -75,7 +75,7 @@ type Manager struct {
 
 	publishers syncutil.Set[*Publisher]
 	relays     syncutil.Set[*Publisher] // the anonymous publishers
-	departed   syncutil.Set[*Publisher] // see departed.go
+	lingering  syncutil.Set[*Publisher] // see lingering.go
 	admission  admissionQueue
 	incoming   incomingStreams
 	delayed    delayedMessages
@@ -152,18 +152,18 @@ func (mgr *Manager) Tick(now time.Time) {
 	mgr.ticks.Add(1)
 	mgr.boundHeldMessages(now)
 	mgr.incoming.detachStalled(now, mgr.cfg.SubscriberWindow.Timeout)
-	mgr.incoming.relieveEdges()
+	mgr.incoming.freeEdgeMemory()
 	for _, p := range mgr.relays.List() {
 		p.refundStuck(now)
 	}
 	mgr.Unrouted.Expire(now)
 	mgr.Refused.Expire(now)
-	mgr.sweepDeparted()
+	mgr.sweepLingering()
 }
 
 // Close frees the waiting messages. It must be called after Run has returned and all connections are closed.
 func (mgr *Manager) Close() {
 	mgr.discardBlocked()
 	mgr.delayed.dropUser(nil)
-	mgr.sweepDeparted()
+	mgr.sweepLingering()
 }

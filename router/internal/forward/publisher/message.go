@@ -58,10 +58,10 @@ type message struct {
 	blockedAt      time.Time      // when it began to wait for admission
 }
 
-var unusedMessages = sync.Pool{New: func() any { return new(message) }}
+var messagePool = sync.Pool{New: func() any { return new(message) }}
 
 func (p *Publisher) newMessage(in *endpoint.Delivery) *message {
-	m := unusedMessages.Get().(*message)
+	m := messagePool.Get().(*message)
 	m.Delivery = delivery.New(m, in)
 	m.publisher = p
 	m.read = in.Read
@@ -95,7 +95,7 @@ func (m *message) endRead() {
 func (m *message) release() {
 	if m.released.Swap(true) {
 		*m = message{}
-		unusedMessages.Put(m)
+		messagePool.Put(m)
 	}
 }
 
@@ -123,9 +123,9 @@ func (m *message) rejectMalformed(err error, b *endpoint.Batch) {
 	m.Refuse(delivery.Rejected, delivery.ErrMalformed(err), b)
 }
 
-// exemptStored keeps non-durable subscribers from pacing a message that is about to be stored: the store takes it. An edge
+// skipPacingIfStored keeps non-durable subscribers from pacing a message that is about to be stored: the store takes it. An edge
 // passes every message to its store, the uplink, and learns from the result whether the message was taken.
-func (m *message) exemptStored() {
+func (m *message) skipPacingIfStored() {
 	if m.publisher.manager.uplink == nil && !m.IsStream() {
 		m.SkipPacing()
 	}

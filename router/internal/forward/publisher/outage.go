@@ -142,12 +142,12 @@ func (r *route) maySkip(m *message) bool {
 	return mgr.store.Unrouted(r.address.Name) == store.UnroutedAccept
 }
 
-// skipsStranded is like skipsUnselected, for a message that the uplink took before it noticed its loss, and has never sent.
+// skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink took before it noticed its loss, and has never sent.
 // The uplink has counted it for the gaps, unless the address needs an interior router.
-func (r *route) skipsStranded(m *message, result *delivery.Result) bool {
+func (r *route) skipsUnsentAtUplink(m *message, result *delivery.Result) bool {
 	uplink := r.p.manager.uplink
-	isStranded := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
-	isCounted := isStranded && !uplink.NeedsInterior(r.address.Name)
+	isUnsentAtUplink := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
+	isCounted := isUnsentAtUplink && !uplink.NeedsInterior(r.address.Name)
 	return isCounted && waitsForRecovery(m) && r.maySkip(m) && r.address.HasSubscriber(nil)
 }
 

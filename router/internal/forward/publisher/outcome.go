@@ -61,7 +61,7 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 		r.p.sendOutcome(m, outcomeForEdge(m, result), result.Kind, r.releaseSlot(), b)
 		return
 	}
-	if r.skipsStranded(m, result) {
+	if r.skipsUnsentAtUplink(m, result) {
 		result.Kind = delivery.NoReceiver
 		result.Err = nil
 	}
@@ -211,5 +211,5 @@ func (p *Publisher) endUnknown(address string) {
 func (r *route) countUnrouted() {
 	r.p.manager.metrics.unrouted.Inc()
 	address, _ := model.CutWaypointOutput(r.address.Name)
-	r.p.manager.Unrouted.Add(naming.UserOf(r.p.link.Conn()), naming.Listed(address), r.p.containerID, "", time.Now())
+	r.p.manager.Unrouted.Add(naming.UserOf(r.p.link.Conn()), naming.ListingName(address), r.p.containerID, "", time.Now())
 }

@@ -304,7 +304,7 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 			return false, a.Err
 		case a.Kind == store.Durable:
 			m.ChargeStoring(r.p.memory.Budget)
-			m.exemptStored()
+			m.skipPacingIfStored()
 			m.storedByCommit = true
 			c.stored = append(c.stored, m)
 		case m.wouldBeReleased():

@@ -20,12 +20,12 @@ import (
 // Publisher is a link on which a [Sender] publishes: to one address, or, on an anonymous link, to the address
 // in each message. It has a window of Config.LinkCredit messages, and regains a credit with each outcome.
 type Publisher struct {
-	manager    *Manager
-	link       *endpoint.Receiver
-	route      *route            // nil for an anonymous link
-	relay      map[string]*route // set for an anonymous link; its entries are guarded by mu
-	paidRoutes int               // idle routes that relay may keep besides the first; guarded by mu
-	sender     Sender
+	manager       *Manager
+	link          *endpoint.Receiver
+	route         *route            // nil for an anonymous link
+	relay         map[string]*route // set for an anonymous link; its entries are guarded by mu
+	chargedRoutes int               // idle routes that relay may keep besides the first; guarded by mu
+	sender        Sender
 
 	memory  *buffer.UserMemory
 	expects store.AddressType // from the target's capabilities
@@ -61,7 +61,7 @@ type Publisher struct {
 
 	loggedRefusal atomic.Bool // see recordRefusal
 
-	run      openRun
+	bundle   openBundle
 	open     delivery.Index
 	pacer    delivery.Pacer
 	retained atomic.Int32 // messages in open transactions and anycast backlogs, and streamed ones whose bytes are needed
@@ -126,7 +126,7 @@ func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 		mgr.relays.Add(p)
 	} else {
 		p.route = &route{p: p, address: mgr.cfg.Table.Acquire(opts.Address)}
-		p.route.wasQueue = p.keepsToQueue() && mgr.store.Distribution(opts.Address) == store.Queue
+		p.route.wasQueue = p.detectsRemovedQueue() && mgr.store.Distribution(opts.Address) == store.Queue
 		if p.sender.followsAdmission() {
 			p.route.admitAddress()
 		}
@@ -171,7 +171,7 @@ func (p *Publisher) Close(how endpoint.Detached) {
 		p.sender.detached(name)
 	}
 	p.discardBlocked(how.Orderly, p.link.Conn().Batch())
-	p.depart()
+	p.releaseOrLinger()
 }
 
 // endedByBadMessage reports whether package endpoint has ended a link because a message exceeded max-message-size, or because a
@@ -198,8 +198,8 @@ func (p *Publisher) StreamEnded(st *endpoint.Stream, complete bool, b *endpoint.
 	delivery.StreamEnded(st, complete, b)
 }
 
-// SurviveDeletion implements temporary.Survivor.
-func (p *Publisher) SurviveDeletion() bool {
+// HandleAddressDeleted implements temporary.Survivor.
+func (p *Publisher) HandleAddressDeleted() bool {
 	if p.orphaned != nil {
 		p.orphaned(p.link)
 	}
@@ -217,10 +217,10 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 // Delivered validates and routes a message. posting is that of its transaction, or nil. It runs on the connection's reader goroutine.
 // A new check of a message must also be added to isPlain.
 func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
-	if p.joinRun(in, b) {
+	if p.joinBundle(in, b) {
 		return
 	}
-	p.sendRun(b) // this message must not overtake it
+	p.sendBundle(b) // this message must not overtake it
 	m := p.newMessage(in)
 	m.posting = posting
 	defer m.endRead()

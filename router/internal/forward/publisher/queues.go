@@ -22,9 +22,9 @@ func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 		"use it as a topic, detach its subscribers, or set type: queue in the policy", address)
 }
 
-// isSurelyNoQueue reports whether this router knows that the address has no queue. An edge leaves that to its interior router,
+// knowsQueueIsMissing reports whether this router knows that the address has no queue. An edge leaves that to its interior router,
 // and a router without a lease to the admission, which waits for the cluster.
-func (r *route) isSurelyNoQueue() bool {
+func (r *route) knowsQueueIsMissing() bool {
 	mgr := r.p.manager
 	return mgr.uplink == nil && mgr.store.PartitionedFor() == 0 && mgr.store.Distribution(r.address.Name) != store.Queue
 }
@@ -71,17 +71,17 @@ func (mgr *Manager) admitQueue(request store.QueueRequest) store.Admission {
 // reasonRemoved is the reason in the rejection of a message whose queue has been removed.
 var reasonRemoved = model.ReasonRemoved.String()
 
-// keepsToQueue reports whether route.keepToQueue applies to the link. The link of an edge serves all its clients, an
+// detectsRemovedQueue reports whether route.rejectIfQueueRemoved applies to the link. The link of an edge serves all its clients, an
 // edge does not know the queues, and a bridge's messages are never accepted and discarded.
-func (p *Publisher) keepsToQueue() bool {
+func (p *Publisher) detectsRemovedQueue() bool {
 	return p.relay == nil && !p.sender.sharesLink && p.manager.uplink == nil && !p.sender.needsReceiver
 }
 
-// keepToQueue returns a, or a rejection if the link's target was a queue and has become a topic that stores nothing. The
+// rejectIfQueueRemoved returns a, or a rejection if the link's target was a queue and has become a topic that stores nothing. The
 // store rejects publishes to a removed queue only for a while, and a publisher can be idle for longer. p.mu is held.
-func (r *route) keepToQueue(a store.Admission) store.Admission {
+func (r *route) rejectIfQueueRemoved(a store.Admission) store.Admission {
 	if a.Queue {
-		r.wasQueue = r.p.keepsToQueue()
+		r.wasQueue = r.p.detectsRemovedQueue()
 		return a
 	}
 	// The publishers of a topic with a durable subscription must outlast a queue that was created there by mistake.

@@ -40,7 +40,7 @@ func (p *Publisher) recordRefusal(address string, err *amqp.Error) {
 	if p.route != nil {
 		address = p.route.address.Name
 	}
-	user, listed := naming.UserOf(p.link.Conn()), naming.Listed(address)
+	user, listed := naming.UserOf(p.link.Conn()), naming.ListingName(address)
 	reason := strings.ReplaceAll(err.Error(), address, listed) // the full name of a temporary address is a secret
 	p.manager.Refused.Add(user, listed, p.containerID, reason, time.Now())
 	if !p.loggedRefusal.Swap(true) {

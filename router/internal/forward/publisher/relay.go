@@ -110,7 +110,7 @@ func (p *Publisher) routeTo(address string) (r *route, created, taken bool) {
 	if created {
 		// The first route is free. If the link cannot pay for another, it drops its idle routes and still creates this
 		// one.
-		if len(p.relay) > p.paidRoutes && !p.payForRouteLocked() {
+		if len(p.relay) > p.chargedRoutes && !p.chargeForRouteLocked() {
 			p.forgetRoutesLocked()
 		}
 		r = &route{p: p, address: p.manager.cfg.Table.Acquire(address)}
@@ -127,12 +127,12 @@ func (p *Publisher) RelayedAddresses() []string {
 	return slices.Collect(maps.Keys(p.relay))
 }
 
-// payForRouteLocked reports whether the link may keep one more idle route.
-func (p *Publisher) payForRouteLocked() bool {
-	if p.paidRoutes+1 >= maxRoutes || !p.link.BorrowCache(routeSize) {
+// chargeForRouteLocked reports whether the link may keep one more idle route.
+func (p *Publisher) chargeForRouteLocked() bool {
+	if p.chargedRoutes+1 >= maxRoutes || !p.link.BorrowCache(routeSize) {
 		return false
 	}
-	p.paidRoutes++
+	p.chargedRoutes++
 	return true
 }
 
@@ -226,7 +226,7 @@ func (p *Publisher) refundStuck(now time.Time) {
 			more += r.share.refundIfStuck(p.quarter(), now)
 		}
 	}
-	if len(p.relay) > p.paidRoutes+1 {
+	if len(p.relay) > p.chargedRoutes+1 {
 		p.forgetRoutesLocked() // left over from a burst
 	}
 	p.mu.Unlock()

@@ -21,7 +21,7 @@ type route struct {
 	address *table.Address
 
 	atUplink          atomic.Int32 // messages that count in buffer.UserMemory.AtUplink
-	uncopied          atomic.Int32 // messages whose copies await the store (rule.go)
+	awaitingStore     atomic.Int32 // messages whose copies await the store (rule.go)
 	nextTurn, turnEnd uint64       // see admissionQueue.clock
 
 	// Guarded by p.mu.
@@ -32,13 +32,13 @@ type route struct {
 	keepsReading    bool // the waiting messages must not hold back their connection, because the store is not just busy
 	backlogged      bool // as last reported to the link
 	addressReleased bool
-	wasQueue        bool        // the link has had a queue at its target; see keepToQueue
+	wasQueue        bool        // the link has had a queue at its target; see rejectIfQueueRemoved
 	large           *message    // a large message that is being stored; later messages wait
 	largeHead       int64       // what is charged for the copy of its head
 	share           windowShare // used only on an anonymous link
 
-	// directRead is the message.read of the last message if that was direct, and otherwise 0. Owned by the reader goroutine.
-	directRead uint64
+	// lastDirectRead is the message.read of the last message if that was direct, and otherwise 0. Owned by the reader goroutine.
+	lastDirectRead uint64
 
 	// The address's cached policy. Owned by the reader goroutine.
 	dedup              store.Deduplication
@@ -60,7 +60,7 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	m.noCreate = m.noCreate || r.p.access.mustDeclare
 	needsExistingQueue := m.noCreate && m.toQueue()
-	if needsExistingQueue && r.isSurelyNoQueue() {
+	if needsExistingQueue && r.knowsQueueIsMissing() {
 		r.refuseMissingQueue(m, b)
 		return
 	}
@@ -93,13 +93,13 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 		m.passedThrough = true
 		return
 	}
-	r.directRead = 0
+	r.lastDirectRead = 0
 	r.sendOrBlock(m, b)
 }
 
 // isAdmitted reports whether a message came with the same read of the socket as the previous one, which was direct. It had then
 // arrived before that admission, so a subscription that was created since has no claim to it (G2).
-func (r *route) isAdmitted(read uint64) bool { return read != 0 && read == r.directRead }
+func (r *route) isAdmitted(read uint64) bool { return read != 0 && read == r.lastDirectRead }
 
 // sendOrBlock asks for the admission of a new message, and acts on it.
 func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
@@ -151,7 +151,7 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 	r.send(m, admission, b)
 	m.passedThrough = admission.Kind == store.Direct
 	if m.passedThrough && !admission.Partitioned {
-		r.directRead = m.read
+		r.lastDirectRead = m.read
 	}
 }
 
@@ -202,7 +202,7 @@ func (r *route) admit(m *message) store.Admission {
 		return store.Admission{Kind: store.Reject, Err: err}
 	}
 	switch {
-	case r.uncopied.Load() > 0 && (m.IsStream() || a.Kind == store.Direct):
+	case r.awaitingStore.Load() > 0 && (m.IsStream() || a.Kind == store.Direct):
 		return store.Admission{Kind: store.Wait} // its copies would be made at once, and overtake the earlier ones (G3)
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(m, a)
@@ -250,7 +250,7 @@ func (r *route) expect(m *message) store.Admission {
 	if a.Queue && m.expects == store.TopicType {
 		return store.Admission{Kind: store.Reject, Err: ErrNotTopic(r.address.Name)}
 	}
-	return r.keepToQueue(a)
+	return r.rejectIfQueueRemoved(a)
 }
 
 // admitPartitioned decides on a topic publish while the store cannot tell whether the address has a durable
@@ -370,7 +370,7 @@ func (r *route) send(m *message, admission store.Admission, b *endpoint.Batch) {
 		m.AwaitStore()
 		m.Retain() // for the payload, until Done
 		m.ChargeStoring(p.memory.Budget)
-		m.exemptStored()
+		m.skipPacingIfStored()
 		r.distributeStored(m, b)
 		p.manager.store.Publish(publish)
 	default:

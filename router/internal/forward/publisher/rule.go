@@ -20,11 +20,11 @@ import (
 // ruleLink is the additional state of a publisher that is a forwarding rule, and brings messages from another cluster.
 // ../bridge/DESIGN.md describes the protocol. It is owned by the connection's reader goroutine.
 type ruleLink struct {
-	cluster   [16]byte // scoped to the link's user, so that no other user can make its messages look like duplicates
-	user      [16]byte // likewise for the name of its backlog, which outlasts the cluster
-	pattern   string
-	permitted []string // model.Origin.Patterns
-	returns   []string
+	cluster         [16]byte // scoped to the link's user, so that no other user can make its messages look like duplicates
+	user            [16]byte // likewise for the name of its backlog, which outlasts the cluster
+	pattern         string
+	permitted       []string // model.Origin.Patterns
+	reverseBacklogs []string
 
 	// The subscription of the last message, and its model.Origin.Source.
 	subscription uint64
@@ -33,10 +33,10 @@ type ruleLink struct {
 	watches []func() bool // a store.Store.WatchPattern for each of permitted; guarded by Publisher.mu instead
 }
 
-// These bound wire.PropForwardReturns, which goes to the store with every message.
+// These bound wire.PropForwardReverseBacklogs, which goes to the store with every message.
 const (
-	maxReturns      = 32
-	maxReturnsBytes = 2 << 10
+	maxReverseBacklogs      = 32
+	maxReverseBacklogsBytes = 2 << 10
 )
 
 var errNotStored = &amqp.Error{
@@ -47,12 +47,13 @@ var errNotStored = &amqp.Error{
 // SenderOf returns the sender of a client's link: a forwarding rule if the link's properties say so, and otherwise an ordinary client.
 func (mgr *Manager) SenderOf(l *endpoint.Receiver, target *amqp.Target) (Sender, *amqp.Error) {
 	properties := l.Remote().Properties
-	if properties[wire.PropForwardSource] == nil && properties[wire.PropForwardPattern] == nil && properties[wire.PropForwardReturns] == nil {
+	if properties[wire.PropForwardSource] == nil && properties[wire.PropForwardPattern] == nil &&
+		properties[wire.PropForwardReverseBacklogs] == nil {
 		return Sender{}, nil
 	}
 	cluster, _ := properties[wire.PropForwardSource].(string)
 	pattern, _ := properties[wire.PropForwardPattern].(string)
-	returns, _ := properties[wire.PropForwardReturns].(string)
+	reverseBacklogs, _ := properties[wire.PropForwardReverseBacklogs].(string)
 	_, patternErr := model.ParsePattern(pattern)
 	switch {
 	case mgr.uplink != nil:
@@ -61,17 +62,17 @@ func (mgr *Manager) SenderOf(l *endpoint.Receiver, target *amqp.Target) (Sender,
 		return Sender{}, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: must be a name, on an anonymous link", wire.PropForwardSource)
 	case patternErr != nil:
 		return Sender{}, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %v", wire.PropForwardPattern, patternErr)
-	case strings.Count(returns, "\n") >= maxReturns:
+	case strings.Count(reverseBacklogs, "\n") >= maxReverseBacklogs:
 		return Sender{}, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has more than %d names; "+
-			"forward the pattern back with fewer rules", wire.PropForwardReturns, maxReturns)
-	case len(returns) > maxReturnsBytes:
+			"forward the pattern back with fewer rules", wire.PropForwardReverseBacklogs, maxReverseBacklogs)
+	case len(reverseBacklogs) > maxReverseBacklogsBytes:
 		return Sender{}, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has %d bytes, but at most %d are allowed; "+
-			"forward the pattern back with fewer rules", wire.PropForwardReturns, len(returns), maxReturnsBytes)
+			"forward the pattern back with fewer rules", wire.PropForwardReverseBacklogs, len(reverseBacklogs), maxReverseBacklogsBytes)
 	}
-	names := strings.FieldsFunc(returns, func(c rune) bool { return c == '\n' })
+	names := strings.FieldsFunc(reverseBacklogs, func(c rune) bool { return c == '\n' })
 	return ruleSender(&ruleLink{
 		cluster: *mgr.producerDigest(l.Conn(), "cluster", cluster), user: *mgr.producerDigest(l.Conn(), "backlog", ""),
-		pattern: pattern, returns: names,
+		pattern: pattern, reverseBacklogs: names,
 	}), nil
 }
 
@@ -84,7 +85,7 @@ func (l *ruleLink) setPermissions(permissions *auth.Permissions) {
 func (l *ruleLink) watchSubscriptions(st store.Store) {
 	l.watches = nil
 	for _, pattern := range l.permitted {
-		l.watches = append(l.watches, st.WatchPattern(pattern, l.returns))
+		l.watches = append(l.watches, st.WatchPattern(pattern, l.reverseBacklogs))
 	}
 }
 
@@ -141,7 +142,7 @@ func (l *ruleLink) read(m *message, s *amqp.Sections) (address string, _ error) 
 		l.subscription = stamp.Subscription
 		l.source = model.Digest(wire.DigestOf(string(l.cluster[:]), strconv.FormatUint(stamp.Subscription, 10)))
 	}
-	m.origin = &model.Origin{Stamp: stamp, Source: l.source, Patterns: l.permitted, Returns: l.returns}
+	m.origin = &model.Origin{Stamp: stamp, Source: l.source, Patterns: l.permitted, ReverseBacklogs: l.reverseBacklogs}
 	value, err := s.DeliveryAnnotation(wire.AnnotationAddress)
 	text, _ := value.Text()
 	return string(text), err
@@ -180,7 +181,7 @@ func (m *message) copiesAwaitStore() bool { return m.origin != nil && !m.IsStrea
 // distributeStored distributes a message that is about to be stored, or leaves that to distributeAfter.
 func (r *route) distributeStored(m *message, b *endpoint.Batch) {
 	if m.copiesAwaitStore() {
-		r.uncopied.Add(1)
+		r.awaitingStore.Add(1)
 	} else {
 		r.distribute(m, b)
 	}
@@ -192,7 +193,7 @@ func (r *route) distributeAfter(m *message, result store.Result) {
 		m.plan = copyNever
 	}
 	r.distribute(m, nil)
-	if r.uncopied.Add(-1) == 0 {
+	if r.awaitingStore.Add(-1) == 0 {
 		r.p.manager.AdmissionChanged()
 	}
 }

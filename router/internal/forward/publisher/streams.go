@@ -14,7 +14,7 @@ type incomingStreams struct {
 	mu  sync.Mutex
 	all map[*endpoint.Stream]progress
 
-	fullEdges map[*endpoint.Budget]bool // those that had no memory at the last tick; see relieveEdges
+	fullEdges map[*endpoint.Budget]bool // those that had no memory at the last tick; see freeEdgeMemory
 }
 
 type progress struct {
@@ -50,9 +50,9 @@ func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 	}
 }
 
-// relieveEdges frees memory for each edge that has had none for two ticks in a row. All users of an edge share its
+// freeEdgeMemory frees memory for each edge that has had none for two ticks in a row. All users of an edge share its
 // connection, which is not read meanwhile (G15). The user with the most unfinished messages loses all of them but one.
-func (s *incomingStreams) relieveEdges() {
+func (s *incomingStreams) freeEdgeMemory() {
 	type edgeUser struct {
 		edge *endpoint.Budget
 		user string

@@ -26,7 +26,7 @@ func (f *messageFilter) passes(s *Subscriber) (passes bool, work time.Duration) 
 	if s.opts.NoLocal != 0 && s.opts.NoLocal == f.d.Conn {
 		return false, visitWork
 	}
-	if f.d.IsRun() && !s.takesRuns {
+	if f.d.IsBundle() && !s.takesBundles {
 		// The run would have been split for this client, so that has attached since the run's messages arrived.
 		return false, visitWork
 	}

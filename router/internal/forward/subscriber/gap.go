@@ -14,8 +14,8 @@ import (
 type gap struct {
 	messages uint64
 	causes   map[delivery.Cause]uint64
-	// certain is how many of the messages are known to be accepted and not received. The others make the gap an upper bound.
-	certain uint64
+	// knownLost is how many of the messages are known to be accepted and not received. The others make the gap an upper bound.
+	knownLost uint64
 }
 
 func (s *Subscriber) addToGapLocked(cause delivery.Cause, copies uint64) {
@@ -68,7 +68,7 @@ func (g *gap) annotation(address string, total uint64) amqp.Map {
 		{Key: "messages", Value: g.messages}, {Key: "total", Value: total},
 		{Key: "address", Value: address}, {Key: "causes", Value: causes},
 	}
-	if g.certain < g.messages {
+	if g.knownLost < g.messages {
 		m = append(m, amqp.MapEntry{Key: "upper-bound", Value: true})
 	}
 	return m

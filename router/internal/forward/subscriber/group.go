@@ -27,16 +27,16 @@ import (
 
 // The estimated times to give one subscriber a copy, and each further message of a run.
 const (
-	copyWork       = time.Microsecond
-	runMessageWork = copyWork / 10
+	copyWork          = time.Microsecond
+	bundleMessageWork = copyWork / 10
 )
 
 // Allowances for the subscribers of one user.
 const (
-	ownAllowance    = 10 * time.Millisecond  // per message, on the same user's connection
-	guestAllowance  = 500 * time.Microsecond // per message, on another user's connection; enough for 250 plain selectors
-	sharedAllowance = TickInterval / 5       // per tick, on all goroutines that serve several users
-	freeAllowance   = 8 * copyWork           // per message; so little work is not recorded
+	sameUserAllowance  = 10 * time.Millisecond  // per message, on the same user's connection
+	otherUserAllowance = 500 * time.Microsecond // per message, on another user's connection; enough for 250 plain selectors
+	sharedAllowance    = TickInterval / 5       // per tick, on all goroutines that serve several users
+	unmeteredAllowance = 8 * copyWork           // per message; so little work is not recorded
 )
 
 // User is what the subscribers of one user share.
@@ -57,9 +57,9 @@ func (u *User) RenewAllowance() { u.meter.shared.Store(0) }
 
 // Group is the subscribers of one user to one address or pattern. Calls of Add and Remove must not be concurrent.
 type Group struct {
-	user     *User
-	observer bool // see Subscriber.observer
-	wildcard bool
+	user             *User
+	exemptFromPacing bool // see Subscriber.observer
+	wildcard         bool
 
 	lastJoined uint64
 	members    atomic.Pointer[[]*Subscriber] // ordered by membership.joined
@@ -81,7 +81,7 @@ type membership struct {
 
 // NewGroup returns an empty group for an address or pattern.
 func (u *User) NewGroup(address string) *Group {
-	g := &Group{user: u, wildcard: model.IsPattern(address), observer: model.BeginsWithWildcard(address)}
+	g := &Group{user: u, wildcard: model.IsPattern(address), exemptFromPacing: model.BeginsWithWildcard(address)}
 	g.members.Store(new([]*Subscriber))
 	return g
 }
@@ -134,16 +134,16 @@ func (f *Fanout) Offer(g *Group, b *endpoint.Batch) {
 	spent := f.Spent[user]
 	allowed := user.allowance(f.Reader) - spent
 	tooCostly := time.Duration(g.lastWork.Load()) > allowed
-	if tooCostly || user.worker.holds(g, f.Delivery.Conn) {
+	if tooCostly || user.worker.hasJobFrom(g, f.Delivery.Conn) {
 		// The worker gets all members: the last message exceeded the allowance, or this one must not overtake an earlier one.
 		allowed = 0
 	}
 	left, work := offerWithin(g.list(), allowed, f.Delivery, b)
-	if work >= guestAllowance {
+	if work >= otherUserAllowance {
 		// Remember the cost, so that a distributor with a smaller allowance passes the next message on without trying.
 		g.lastWork.Store(int64(work))
 	}
-	if spent+work > freeAllowance {
+	if spent+work > unmeteredAllowance {
 		user.meter.record(work, f.Reader == "", b)
 	}
 	if f.Spent != nil {
@@ -163,14 +163,14 @@ func offerWithin(all []*Subscriber, allowed time.Duration, d *delivery.Delivery,
 	for left = all; len(left) > 0; left = left[1:] {
 		s := left[0]
 		// The work of a selector is known only afterwards, and a single one can far exceed the free allowance.
-		mayOverrun := s.HasSelector() && allowed <= freeAllowance
+		mayOverrun := s.HasSelector() && allowed <= unmeteredAllowance
 		if work >= allowed || mayOverrun {
 			break
 		}
 		selected, selectorWork := filter.passes(s)
 		work += selectorWork
 		if selected {
-			work += copyWork + runMessageWork*time.Duration(d.Messages()-1)
+			work += copyWork + bundleMessageWork*time.Duration(d.Messages()-1)
 			offered = true
 			s.offer(d, b)
 		} else {
@@ -209,12 +209,12 @@ func (u *User) allowance(reader string) time.Duration {
 	switch {
 	case reader == "" && u.meter.exhausted():
 		// The user has had its share of the shared goroutines for this tick.
-		return freeAllowance
+		return unmeteredAllowance
 	case reader == "" || reader == u.name:
 		// The meter bounds the work on a shared goroutine. On the user's own connection, the work delays only that user.
-		return ownAllowance
+		return sameUserAllowance
 	}
-	return guestAllowance
+	return otherUserAllowance
 }
 
 // workMeter adds up the work that is done for one user's subscribers.

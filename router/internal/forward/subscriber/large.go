@@ -24,17 +24,17 @@ const maxSlowTicks = 4
 // slowStreams is what a subscriber knows about slow publishers.
 type slowStreams struct {
 	ticks int // for which other users have waited behind a stream that had nothing to send
-	// barredUntil holds the users whose stream was aborted. For a while their unfinished streams are not started, because
+	// cooldownUntil holds the users whose stream was aborted. For a while their unfinished streams are not started, because
 	// each would hold up the others again.
-	barredUntil map[delivery.UserID]time.Time
+	cooldownUntil map[delivery.UserID]time.Time
 }
 
-// bars reports whether d is an unfinished stream of a user whose last one was too slow.
-func (s *slowStreams) bars(d *delivery.Delivery) bool {
-	if !d.IsStream() || len(s.barredUntil) == 0 {
+// isInCooldown reports whether d is an unfinished stream of a user whose last one was too slow.
+func (s *slowStreams) isInCooldown(d *delivery.Delivery) bool {
+	if !d.IsStream() || len(s.cooldownUntil) == 0 {
 		return false
 	}
-	return time.Now().Before(s.barredUntil[d.User]) && !d.Stream().Complete()
+	return time.Now().Before(s.cooldownUntil[d.User]) && !d.Stream().Complete()
 }
 
 // checkLargeLocked follows the large messages that the link is writing. It is called once per tick.
@@ -70,11 +70,11 @@ func (s *Subscriber) abortIfSlowLocked(streams []delivery.StreamCopy, now time.T
 	}
 	user := streams[0].User
 	s.slow.ticks = 0
-	if s.slow.barredUntil == nil {
-		s.slow.barredUntil = map[delivery.UserID]time.Time{}
+	if s.slow.cooldownUntil == nil {
+		s.slow.cooldownUntil = map[delivery.UserID]time.Time{}
 	}
-	maps.DeleteFunc(s.slow.barredUntil, func(_ delivery.UserID, end time.Time) bool { return end.Before(now) })
-	s.slow.barredUntil[user] = now.Add(s.buffer.Window.Timeout)
+	maps.DeleteFunc(s.slow.cooldownUntil, func(_ delivery.UserID, end time.Time) bool { return end.Before(now) })
+	s.slow.cooldownUntil[user] = now.Add(s.buffer.Window.Timeout)
 	// The last copy goes first, or the link would start on it when the current one is aborted.
 	for _, c := range slices.Backward(streams) {
 		if unfinished := c.User == user && !c.In.Complete(); unfinished && s.writer.Abort(c) {

@@ -21,7 +21,7 @@ func (s *Subscriber) EnableRedelivery() {
 
 // sendOwnLocked is sendLocked for a copy that returns to the subscriber's own buffer, if it returns at all.
 func (s *Subscriber) sendOwnLocked(c *buffer.Copy, b *endpoint.Batch) bool {
-	if !s.redelivers || !c.Delivery.OnEnqueue || c.Delivery.IsRun() {
+	if !s.redelivers || !c.Delivery.OnEnqueue || c.Delivery.IsBundle() {
 		done, _ := s.sendLocked(c, nil, b)
 		return done
 	}

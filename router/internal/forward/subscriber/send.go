@@ -50,10 +50,10 @@ func (s *Subscriber) presettles(d *delivery.Delivery) bool {
 // sendLocked sends a copy. done is false if the copy must wait, and true if it was sent or has ended unsent.
 func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Batch) (done, unsettled bool) {
 	d := c.Delivery
-	if d.IsRun() {
-		return s.sendRunLocked(c, b), false
+	if d.IsBundle() {
+		return s.sendBundleLocked(c, b), false
 	}
-	if s.slow.bars(d) {
+	if s.slow.isInCooldown(d) {
 		s.drop(d, 1, delivery.DropSlowPublisher, b)
 		return true, false
 	}
@@ -139,7 +139,7 @@ func (s *Subscriber) setCookieLocked(out *endpoint.Outgoing, d *delivery.Deliver
 	switch {
 	case receipt != nil:
 		out.Cookie = receipt
-	case !d.OnEnqueue, prefetches && !s.observer && d.AddLateTaker():
+	case !d.OnEnqueue, prefetches && !s.exemptFromPacing && d.TryTrackUnsettledCopy():
 		out.Cookie = d
 	default:
 		return
@@ -160,7 +160,7 @@ func (s *Subscriber) paceLocked(d *delivery.Delivery, unsettled bool, b *endpoin
 }
 
 func (s *Subscriber) markTaken(d *delivery.Delivery, b *endpoint.Batch) {
-	if !s.observer {
+	if !s.exemptFromPacing {
 		d.MarkTaken(b)
 	}
 }
@@ -190,7 +190,7 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	if !out.Lost && !endToEnd {
 		s.sinceOutcome = 0
 		s.touchLocked()
-		s.buffer.Trickle(trickleDivisor, b)
+		s.buffer.UnpaceOldest(unpaceWindowDivisor, b)
 	}
 	s.mu.Unlock()
 

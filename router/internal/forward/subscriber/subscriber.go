@@ -37,13 +37,13 @@ type Options struct {
 type Subscriber struct {
 	Link *endpoint.Sender
 
-	set       *Set
-	opts      Options
-	mode      amqp.SenderSettleMode
-	wildcard  bool // the client has subscribed to a pattern, so each copy names its address
-	observer  bool // the pattern begins with a wildcard, so the client has no part in pacing
-	takesRuns bool
-	activity  Activity
+	set              *Set
+	opts             Options
+	mode             amqp.SenderSettleMode
+	wildcard         bool // the client has subscribed to a pattern, so each copy names its address
+	exemptFromPacing bool // the pattern begins with a wildcard, so the client has no part in pacing
+	takesBundles     bool
+	activity         Activity
 
 	mu           sync.Mutex
 	membership   // set by Group.Add
@@ -64,10 +64,10 @@ type Subscriber struct {
 func (set *Set) New(link *endpoint.Sender, opts Options) *Subscriber {
 	s := &Subscriber{
 		Link: link, set: set, opts: opts, mode: link.Remote().SndSettleMode,
-		wildcard: model.IsPattern(opts.Source.Address), observer: model.BeginsWithWildcard(opts.Source.Address),
+		wildcard: model.IsPattern(opts.Source.Address), exemptFromPacing: model.BeginsWithWildcard(opts.Source.Address),
 		writer: delivery.Writer{Link: link, Metrics: set.Metrics},
 	}
-	s.takesRuns = takesRuns(s)
+	s.takesBundles = takesBundles(s)
 	s.buffer.Config = buffer.Config{Window: set.Window, Memory: set.Memory.Of(link.Conn().Budget()), Dropped: s.drop}
 	return s
 }
@@ -104,14 +104,14 @@ func (s *Subscriber) enqueueLocked(c buffer.Copy, b *endpoint.Batch) {
 	active := s.set.IsActive(&s.activity)
 	idle := !active && d.OnEnqueue // end-to-end messages do not make a subscriber active
 	switch {
-	case idle && s.buffer.Memory.Crowded():
+	case idle && s.buffer.Memory.UnderPressure():
 		// An idle subscriber stops buffering early, which leaves the memory to the active ones.
 		s.drop(d, int(c.Messages), delivery.DropMemory, b)
 	case idle && d.IsStream() && !s.buffer.IsMoving(time.Now()):
 		// The client has taken nothing for a whole timeout. Each stream would cost its publisher another.
 		s.drop(d, 1, delivery.DropTime, b)
 	default:
-		c.Paced = active && !s.observer
+		c.Paced = active && !s.exemptFromPacing
 		c.Expires = !d.OnEnqueue || d.IsStream()
 		s.buffer.Add(c, idle, b)
 		s.watchLocked()
@@ -125,9 +125,9 @@ func (s *Subscriber) Flush(b *endpoint.Batch) {
 	s.flushLocked(b)
 }
 
-// trickleDivisor lets buffer.Buffer.Trickle fill half of the window. The rest is for the copies that another subscriber takes
+// unpaceWindowDivisor lets buffer.Buffer.Trickle fill half of the window. The rest is for the copies that another subscriber takes
 // first, which one with a selector does even if this subscriber is the fastest for all other messages.
-const trickleDivisor = 2
+const unpaceWindowDivisor = 2
 
 func (s *Subscriber) flushLocked(b *endpoint.Batch) {
 	for s.buffer.Len() > 0 {
@@ -142,7 +142,7 @@ func (s *Subscriber) flushLocked(b *endpoint.Batch) {
 		s.buffer.Remove(0, b)
 		// The copy has freed room in the window. An outcome lets a paced copy use such room, but a settled copy has none.
 		if !c.Paced && s.presettles(c.Delivery) {
-			s.buffer.Trickle(trickleDivisor, b)
+			s.buffer.UnpaceOldest(unpaceWindowDivisor, b)
 		}
 	}
 }
@@ -211,7 +211,7 @@ func (s *Subscriber) countUnsent(d *delivery.Delivery, messages int, cause deliv
 	}
 	s.countDropped(cause, messages)
 	if d.OnEnqueue {
-		s.gap.certain += uint64(messages)
+		s.gap.knownLost += uint64(messages)
 	}
 }
 

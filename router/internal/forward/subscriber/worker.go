@@ -45,8 +45,8 @@ const (
 	workSlice = time.Millisecond
 )
 
-// holds reports whether the worker has a message from a connection for a group.
-func (w *worker) holds(g *Group, conn uint64) bool {
+// hasJobFrom reports whether the worker has a message from a connection for a group.
+func (w *worker) hasJobFrom(g *Group, conn uint64) bool {
 	if g.jobs.Load() == 0 {
 		return false
 	}
@@ -195,14 +195,14 @@ func (job *fanoutJob) mayPace(now int64) bool {
 	set := g.user.worker.set
 	// A worker that finishes no job for the group is like an idle subscriber, which must not block a publisher (G9).
 	stuck := now-max(job.added, g.servedAt.Load()) >= set.ActiveTicks
-	if g.observer || stuck {
+	if g.exemptFromPacing || stuck {
 		return false
 	}
 	if set.IsActive(&g.activity) {
 		return true
 	}
 	// Plain selectors that rarely match look idle, but must not lose their few messages in a flood of others.
-	return time.Duration(g.lastWork.Load()) < guestAllowance
+	return time.Duration(g.lastWork.Load()) < otherUserAllowance
 }
 
 func (job *fanoutJob) unpace(b *endpoint.Batch) {

@@ -138,7 +138,7 @@ func (t *Table) routeAnycastLocked(a *Address, targets *Targets) {
 	}
 	// The consumers at leaving routers get messages only if no router that stays has one, including this router.
 	targets.Peers = staying
-	targets.LocalYields = t.leaving && len(staying) > 0
+	targets.SkipLocal = t.leaving && len(staying) > 0
 	if localStays := a.localConsumers() > 0 && !t.leaving; len(staying) == 0 && !localStays {
 		targets.Peers = leaving
 	}

@@ -29,7 +29,7 @@ func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Add
 		return nil, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "cannot receive from %.200q: %v", name, err)
 	}
 	a.count(s, 1)
-	if !s.TakesRuns() && a.withoutRuns == 1 {
+	if !s.TakesBundles() && a.withoutBundles == 1 {
 		t.routeLocked(a) // before the group has the subscriber, which could otherwise get one message and then miss a run
 	}
 	g.Add(s)
@@ -42,8 +42,8 @@ func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Add
 
 // count adds a subscriber to the counts of an address (1) or removes it (-1). Table.mu is held.
 func (a *Address) count(s *subscriber.Subscriber, delta int) {
-	if !s.TakesRuns() {
-		a.withoutRuns += delta
+	if !s.TakesBundles() {
+		a.withoutBundles += delta
 	}
 	if s.HasSelector() {
 		a.selective += delta

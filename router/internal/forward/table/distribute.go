@@ -42,7 +42,7 @@ type Source struct {
 func (t *Table) Distribute(d *delivery.Delivery, a *Address, from Source, b *endpoint.Batch) {
 	d.Address = a.Name
 	targets := a.Targets().of(d) // one snapshot, because the policy may change concurrently
-	if targets.balancer != nil && d.IsRun() {
+	if targets.balancer != nil && d.IsBundle() {
 		// The address has become anycast since the run began.
 		d.Split(b, func(m *delivery.Delivery) { targets.balancer.Offer(m, b) })
 		d.Distributed(b)
@@ -99,7 +99,7 @@ func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.B
 		if from.Bulk {
 			offer()
 		} else if !transit.InOrder(d.Priority, offer) && targets.hasLocal() {
-			t.cfg.Metrics.Lose(d, delivery.DropLate, 1, b)
+			t.cfg.Metrics.DropUnsendable(d, delivery.DropLate, 1, b)
 		}
 	}
 	t.cfg.Paths.Forward(d, transit, b)
@@ -132,10 +132,10 @@ func (t *Targets) of(d *delivery.Delivery) *Targets {
 
 func (t *Targets) hasLocal() bool { return len(t.Subscribers)+len(t.Edges)+len(t.patterns()) > 0 }
 
-// TakesRuns reports whether all local receivers take a run as it is, and no other router objects to runs.
-func (t *Targets) TakesRuns() bool {
+// TakesBundles reports whether all local receivers take a run as it is, and no other router objects to runs.
+func (t *Targets) TakesBundles() bool {
 	isTopic := t.balancer == nil && t.queue == nil
-	return isTopic && !t.avoidsRuns && len(t.Edges)+len(t.patterns()) == 0
+	return isTopic && !t.avoidsBundles && len(t.Edges)+len(t.patterns()) == 0
 }
 
 // all yields t, and then the targets of its patterns.
@@ -152,7 +152,7 @@ func (t *Targets) all(yield func(*Targets) bool) {
 
 // offerLocally gives a copy to the subscribers and attached edges.
 func (t *Targets) offerLocally(d *delivery.Delivery, from Source, b *endpoint.Batch) {
-	if d.IsRun() && !t.TakesRuns() {
+	if d.IsBundle() && !t.TakesBundles() {
 		d.Split(b, func(m *delivery.Delivery) {
 			t.offerLocally(m, from, b)
 			m.Distributed(b)

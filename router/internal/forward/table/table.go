@@ -80,7 +80,7 @@ type Address struct {
 	// Guarded by Table.mu.
 	refs            int // publishers, consumers and interested routers
 	subscribers     []*subscriber.Subscriber
-	withoutRuns     int // subscribers that take no runs
+	withoutBundles  int // subscribers that take no runs
 	selective       int // subscribers with a selector
 	groups          []*subscriber.Group
 	edges           []*neighbor.Link
@@ -100,9 +100,9 @@ type Targets struct {
 	Peers []*neighbor.Link
 	// Locations is parallel to Peers, for an anycast address.
 	Locations []Location
-	// LocalYields is set if the local consumers of an anycast address get nothing, because this router is leaving and
+	// SkipLocal is set if the local consumers of an anycast address get nothing, because this router is leaving and
 	// another has consumers.
-	LocalYields bool
+	SkipLocal bool
 
 	balancer Balancer            // nil for multicast
 	queue    Queue               // set for a temporary address of this router
@@ -110,7 +110,7 @@ type Targets struct {
 	audience multicast.Audience  // the other routers, for multicast
 	matches  *matches            // nil in Address.exact
 
-	avoidsRuns bool // one of Subscribers takes no runs, or another router has announced interestSelective
+	avoidsBundles bool // one of Subscribers takes no runs, or another router has announced interestSelective
 }
 
 // New returns an empty table. Connect must be called next.
@@ -205,7 +205,7 @@ func (t *Table) releaseLocked(a *Address) {
 // routeLocked recomputes the exact targets of an address.
 func (t *Table) routeLocked(a *Address) {
 	targets := &Targets{Subscribers: slices.Clip(a.subscribers), Edges: slices.Clip(a.edges), groups: a.groups, balancer: a.balancer, queue: a.queue}
-	targets.avoidsRuns = a.withoutRuns > 0 || a.hasSelectiveRouter()
+	targets.avoidsBundles = a.withoutBundles > 0 || a.hasSelectiveRouter()
 	switch {
 	case a.balancer != nil:
 		t.routeAnycastLocked(a, targets)

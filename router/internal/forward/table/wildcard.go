@@ -100,10 +100,10 @@ func (a *Address) Targets() *Targets {
 func (t *Table) withMatches(address string, exact *Targets) *Targets {
 	m := &matches{exact: exact, version: t.wildcards.version.Load()} // first, so that a concurrent change leaves the result stale
 	var nodes []string
-	avoidsRuns := exact.avoidsRuns
+	avoidsBundles := exact.avoidsBundles
 	for _, p := range t.match(make([]*Address, 0, 8), address) {
 		targets := p.exact.Load()
-		avoidsRuns = avoidsRuns || targets.avoidsRuns
+		avoidsBundles = avoidsBundles || targets.avoidsBundles
 		if targets.hasLocal() {
 			m.patterns = append(m.patterns, p)
 		}
@@ -116,7 +116,7 @@ func (t *Table) withMatches(address string, exact *Targets) *Targets {
 	}
 	targets := *exact
 	targets.matches = m
-	targets.avoidsRuns = avoidsRuns
+	targets.avoidsBundles = avoidsBundles
 	if len(nodes) > 0 {
 		m.audience = multicast.AudienceOf(nodes)
 		targets.audience = multicast.AudienceOf(append(nodes, exact.audience.Nodes()...))
@@ -147,7 +147,7 @@ func changesMatches(old, next *Targets) bool {
 	if old == nil {
 		return false
 	}
-	return old.audience != next.audience || old.hasLocal() != next.hasLocal() || old.avoidsRuns != next.avoidsRuns
+	return old.audience != next.audience || old.hasLocal() != next.hasLocal() || old.avoidsBundles != next.avoidsBundles
 }
 
 // HasWildcardConsumers reports whether a local consumer's pattern matches an address.

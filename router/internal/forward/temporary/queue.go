@@ -28,10 +28,10 @@ const (
 	queueFactor = 10
 	// maxInlineConsumers is how many consumers are served without a goroutine.
 	maxInlineConsumers = 16
-	// maxPromptReturns is how often a message that its consumer gives back comes again at once. Applications expect a rollback to
+	// maxImmediateRetries is how often a message that its consumer gives back comes again at once. Applications expect a rollback to
 	// keep the order. After that the message waits for the next tick, and goes to the end. So one that always fails causes no
 	// busy loop, and does not block the queue.
-	maxPromptReturns = 5
+	maxImmediateRetries = 5
 )
 
 // Queue holds the messages of a temporary queue at the router that created it. Each message goes to one local consumer. Consumers
@@ -43,7 +43,7 @@ type Queue struct {
 
 	mu        sync.Mutex
 	messages  buffer.Buffer      // charged to the queue's creator
-	postponed []buffer.Unsettled // see maxPromptReturns
+	postponed []buffer.Unsettled // see maxImmediateRetries
 	skipped   uint64             // the newest buffer.Copy.Seq that a consumer has skipped
 	returns   uint64             // counts the messages that have returned to the list
 	dropped   uint64
@@ -61,11 +61,11 @@ type Consumer struct {
 	subscriber *subscriber.Subscriber
 
 	// Guarded by Queue.mu.
-	passed    uint64 // it does not select the messages up to this buffer.Copy.Seq
-	selective bool   // it has a selector, or has skipped a message because of its size
-	returns   uint64 // Queue.returns when passed was last reset
-	draining  bool
-	flows     uint32 // endpoint.Sender.Flows at the drain request
+	skippedUpTo uint64 // it does not select the messages up to this buffer.Copy.Seq
+	selective   bool   // it has a selector, or has skipped a message because of its size
+	returns     uint64 // Queue.returns when passed was last reset
+	draining    bool
+	flows       uint32 // endpoint.Sender.Flows at the drain request
 }
 
 func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endpoint.Budget) *Queue {
@@ -93,7 +93,7 @@ func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 		return true
 	}
 	d.Record(delivery.Accepted, b)
-	if q.yieldLocked(b) {
+	if q.forwardIfOnlyRemoteLocked(b) {
 		return true // the caller sends the other routers their copies
 	}
 	m := q.messages.NewCopy(d)
@@ -113,7 +113,7 @@ func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 
 func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 	active := q.subscribers.IsActive(&q.activity)
-	if !active && q.dispatchesInlineLocked() && q.messages.Memory.Crowded() {
+	if !active && q.dispatchesInlineLocked() && q.messages.Memory.UnderPressure() {
 		// No consumer takes messages, so the memory is left to active receivers.
 		q.countDroppedLocked(delivery.DropMemory)
 		return
@@ -139,8 +139,8 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 
 func hasRemoteConsumers(t *table.Targets) bool { return len(t.Edges)+len(t.Peers) > 0 }
 
-// yieldLocked reports whether only other routers have consumers, and then sends them the waiting messages.
-func (q *Queue) yieldLocked(b *endpoint.Batch) bool {
+// forwardIfOnlyRemoteLocked reports whether only other routers have consumers, and then sends them the waiting messages.
+func (q *Queue) forwardIfOnlyRemoteLocked(b *endpoint.Batch) bool {
 	targets := q.address.Targets()
 	if len(targets.Subscribers) > 0 || !hasRemoteConsumers(targets) {
 		return false
@@ -161,7 +161,7 @@ func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	rules := buffer.Rules{UnpaceUpTo: math.MaxUint64}
 	for _, c := range q.consumers {
 		if c.subscriber.IsActive() {
-			rules.UnpaceUpTo = min(rules.UnpaceUpTo, c.passed)
+			rules.UnpaceUpTo = min(rules.UnpaceUpTo, c.skippedUpTo)
 		}
 	}
 	if betweenConsumers := rules.UnpaceUpTo == math.MaxUint64 && q.subscribers.IsActive(&q.activity); betweenConsumers {
@@ -182,7 +182,7 @@ func (q *Queue) tick(now time.Time) {
 	if slices.ContainsFunc(q.consumers, func(c *Consumer) bool { return c.subscriber.ReadsLarge() }) {
 		q.subscribers.Touch(&q.activity)
 	}
-	if q.messages.Len() > 0 && !q.yieldLocked(nil) {
+	if q.messages.Len() > 0 && !q.forwardIfOnlyRemoteLocked(nil) {
 		q.sweepLocked(now, nil)
 		q.dispatchLocked(nil) // a consumer may have been waiting for memory, which sends no notification
 	}
@@ -318,9 +318,9 @@ func (c *Consumer) pullLocked(b *endpoint.Batch) bool {
 	if c.returns != q.returns {
 		// A message may have returned behind the consumer's position.
 		c.returns = q.returns
-		c.passed = 0
+		c.skippedUpTo = 0
 	}
-	i := q.messages.Search(c.passed + 1)
+	i := q.messages.Search(c.skippedUpTo + 1)
 	if i == q.messages.Len() || !c.hasCredit() {
 		return false
 	}
@@ -328,7 +328,7 @@ func (c *Consumer) pullLocked(b *endpoint.Batch) bool {
 	selected := c.fits(m.Delivery)
 	if selected && c.subscriber.HasSelector() {
 		selected = c.selectsUnlocking(m.Delivery)
-		i = q.messages.Search(c.passed + 1)
+		i = q.messages.Search(c.skippedUpTo + 1)
 		if changed := i == q.messages.Len() || q.messages.Copies()[i].Seq != m.Seq || c.returns != q.returns; changed {
 			return true // the next turn looks again
 		}
@@ -338,7 +338,7 @@ func (c *Consumer) pullLocked(b *endpoint.Batch) bool {
 		c.skipLocked(i, b)
 	case c.sendLocked(m, b):
 		q.messages.Remove(i, b)
-		q.messages.Trickle(1, b)
+		q.messages.UnpaceOldest(1, b)
 	default:
 		return false
 	}
@@ -350,9 +350,9 @@ func (c *Consumer) skipLocked(i int, b *endpoint.Batch) {
 	q := c.queue
 	m := q.messages.Copies()[i]
 	c.markSelectiveLocked()
-	c.passed = m.Seq
+	c.skippedUpTo = m.Seq
 	q.skipped = max(q.skipped, m.Seq)
-	mayTake := func(other *Consumer) bool { return other.passed < m.Seq }
+	mayTake := func(other *Consumer) bool { return other.skippedUpTo < m.Seq }
 	if m.Delivery.IsStream() && !slices.ContainsFunc(q.consumers, mayTake) {
 		// Its publisher must not wait for a consumer that has yet to attach.
 		q.countDroppedLocked(delivery.DropWindow)
@@ -411,14 +411,14 @@ func (r *receipt) Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Bat
 	switch givenBack := m.Settle(outcome); {
 	case !givenBack || q.closed:
 		q.messages.Forget(*m)
-	case m.Returns > maxPromptReturns && !lost:
+	case m.Returns > maxImmediateRetries && !lost:
 		q.postponed = append(q.postponed, *m)
 	default:
 		q.returnLocked(*m, b)
 	}
 	if !lost {
 		q.subscribers.Touch(&q.activity)
-		q.messages.Trickle(1, b)
+		q.messages.UnpaceOldest(1, b)
 	}
 	if q.messages.Len() > 0 {
 		q.dispatchLocked(b)

@@ -32,10 +32,10 @@ type Edges interface {
 	SetTemporaryLinked(edge, address string, linked bool) bool
 }
 
-// Survivor is the data of a link that may outlive its address.
-type Survivor interface {
-	// SurviveDeletion is called on the link's reader goroutine. If it returns false, the link is detached.
-	SurviveDeletion() bool
+// DeletionHandler is the data of a link that may outlive its address.
+type DeletionHandler interface {
+	// HandleAddressDeleted is called on the link's reader goroutine. If it returns false, the link is detached.
+	HandleAddressDeleted() bool
 }
 
 // Registry implements the lifetime of temporary addresses (3.5.10 to 3.5.13). It tracks the addresses that this
@@ -285,7 +285,7 @@ func (r *Registry) deleteLocked(name string, x *entry, force bool) map[endpoint.
 func detachDeleted(name string, links map[endpoint.Link]struct{}) {
 	for l := range links {
 		l.Post(func() {
-			if s, ok := l.Data().(Survivor); ok && s.SurviveDeletion() {
+			if s, ok := l.Data().(DeletionHandler); ok && s.HandleAddressDeleted() {
 				return
 			}
 			l.Detach(true, amqp.Errorf(amqp.ErrCondResourceDeleted, "temporary address %q no longer exists", name))

@@ -29,8 +29,8 @@ const (
 	dropReportInterval = 10 * time.Second
 	// maxEvents bounds the events of one check, because one message may take thousands of subscriptions to their limits.
 	maxEvents = 200
-	// minAgeQuiet is the least time without a max-age drop after which that alarm clears.
-	minAgeQuiet = 10 * time.Minute
+	// minAgeAlarmClearDelay is the least time without a max-age drop after which that alarm clears.
+	minAgeAlarmClearDelay = 10 * time.Minute
 )
 
 // Config is what the alarms of one epoch need. All fields are required.
@@ -108,7 +108,7 @@ func New(cfg Config) *Alarms {
 	a.age = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
 		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
-			return limits.MaxAge() == 0 || cfg.Now().Sub(lastRaised) >= max(limits.MaxAge()/10, minAgeQuiet)
+			return limits.MaxAge() == 0 || cfg.Now().Sub(lastRaised) >= max(limits.MaxAge()/10, minAgeAlarmClearDelay)
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
 			return model.CauseMaxAge.String(), uint64(cur.Limits.MaxAge() / time.Second), 0, ""
@@ -146,7 +146,7 @@ func (a *Alarms) LimitReached(sub uint64) {
 }
 
 // RaiseIfFull calls LimitReached if a subscription of t is suspended or has no room for another message.
-func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Topic) {
+func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Feed) {
 	counted, isExact := a.cfg.Counted(cur)
 	over := shard.Excess(cur.SizeLimits(), counted.Add(t.AverageMessage()))
 	isFull := over.Bytes > 0 || (over.Messages > 0 && isExact)
@@ -169,8 +169,8 @@ func (a *Alarms) AtLimit(sub uint64) bool {
 	return ok
 }
 
-// TopicGrew schedules a check of the topic's subscriptions.
-func (a *Alarms) TopicGrew(topic uint64) { a.grown[topic] = struct{}{} }
+// FeedGrew schedules a check of the topic's subscriptions.
+func (a *Alarms) FeedGrew(feed uint64) { a.grown[feed] = struct{}{} }
 
 // CountDropped records that a subscription has dropped n messages.
 func (a *Alarms) CountDropped(sub uint64, cause model.Cause, n uint64) {
@@ -199,7 +199,7 @@ func (a *Alarms) Tick() {
 	budget := maxEvents
 	a.forgetDrainedQueues()
 	for _, id := range slices.Sorted(maps.Keys(a.grown)) {
-		if t, ok := a.cfg.Machine.Topic(id); ok {
+		if t, ok := a.cfg.Machine.Feed(id); ok {
 			// This warning applies only to a drop-oldest queue.
 			if budget > 0 && a.warnNearLimit(&t) {
 				budget--
@@ -292,14 +292,14 @@ func (a *Alarms) reportDropped() {
 		if cur, ok := a.cfg.Machine.Cursor(sub); ok && Reportable(&cur) {
 			e := a.cfg.newEvent(rpc.EventDropped, &cur)
 			e.Messages = total(sub)
-			e.Total = cur.Dropped.Messages
+			e.TotalDropped = cur.Dropped.Messages
 			e.Causes = map[string]uint64{}
 			for cause, n := range a.dropped[sub] {
 				e.Causes[cause.String()] = n
 			}
 			a.cfg.Log.InfoContext(loglimit.Keep(), "a subscription has dropped messages",
 				"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
-				"messages", e.Messages, "causes", e.Causes, "total", e.Total)
+				"messages", e.Messages, "causes", e.Causes, "total", e.TotalDropped)
 			// Like a gap, the event leaves out the messages that the subscriber itself has rejected.
 			e.Causes = maps.Clone(e.Causes)
 			delete(e.Causes, model.CauseRejected.String())

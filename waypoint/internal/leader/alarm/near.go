@@ -16,7 +16,7 @@ const (
 
 // warnNearLimit emits an event if the topic has a drop-oldest queue that has newly filled up. It reports whether it
 // did.
-func (a *Alarms) warnNearLimit(t *shard.Topic) bool {
+func (a *Alarms) warnNearLimit(t *shard.Feed) bool {
 	if t.View != shard.Unfiltered(t.Address) {
 		return false // a queue has no selector
 	}
@@ -25,8 +25,8 @@ func (a *Alarms) warnNearLimit(t *shard.Topic) bool {
 		return false
 	}
 	cur, ok := a.cfg.Machine.Cursor(sub)
-	dropsWork := ok && cur.Limits.Overflow == model.OverflowDropOldest
-	if !dropsWork || !Reportable(&cur) || a.fill(&cur) < nearLimitFill {
+	dropsOldest := ok && cur.Limits.Overflow == model.OverflowDropOldest
+	if !dropsOldest || !Reportable(&cur) || a.fill(&cur) < nearLimitFill {
 		return false
 	}
 	a.nearLimit[sub] = struct{}{}

@@ -52,9 +52,9 @@ func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
 	if !loop.Due(&a.nextCheck, a.cfg.Now(), stallAlarmInterval) {
 		return
 	}
-	// lasting replaces a.raised, so an alarm that is not raised again ends. One that finds no room among the events is
+	// stillRaised replaces a.raised, so an alarm that is not raised again ends. One that finds no room among the events is
 	// left out, and the next check reports it.
-	lasting := map[stallAlarm]struct{}{}
+	stillRaised := map[stallAlarm]struct{}{}
 	events := 0
 	raise := func(alarm stallAlarm, report func(*shard.Cursor)) {
 		if _, known := a.raised[alarm]; !known {
@@ -65,19 +65,19 @@ func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
 			events++
 			report(&cur)
 		}
-		lasting[alarm] = struct{}{}
+		stillRaised[alarm] = struct{}{}
 	}
 	for c := range cursors {
 		if h := c.Hold; h.Waiting > 0 && clustertime.Age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
 			raise(stallAlarm{c.Sub, h.Seq}, func(cur *shard.Cursor) { a.reportHold(cur, h) })
 		}
 		// WaitsForMemory turns false whenever the consumers run out of credit, although the shortage lasts.
-		_, wasShort := a.raised[stallAlarm{sub: c.Sub}]
-		if c.WaitsForMemory || (wasShort && !c.MayGrow) {
+		_, hadMemoryAlarm := a.raised[stallAlarm{sub: c.Sub}]
+		if c.WaitsForMemory || (hadMemoryAlarm && !c.MayGrow) {
 			raise(stallAlarm{sub: c.Sub}, func(cur *shard.Cursor) { a.reportMemory(cur, c) })
 		}
 	}
-	a.raised = lasting
+	a.raised = stillRaised
 }
 
 func (a *Stalls) reportHold(cur *shard.Cursor, h dispatch.Hold) {

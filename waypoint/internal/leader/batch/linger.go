@@ -62,7 +62,7 @@ func (l *Linger) Remaining(now time.Time) time.Duration {
 		return l.deadline.Sub(now)
 	}
 	l.deadline = time.Time{}
-	if mostReturned := 3*l.arrived > 2*l.answered; mostReturned {
+	if enoughArrived := 3*l.arrived > 2*l.answered; enoughArrived {
 		l.backoff = 0
 	} else {
 		// The first futile wait skips nothing, because a brief pause of one router can cause it.

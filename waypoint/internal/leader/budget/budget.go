@@ -102,21 +102,21 @@ func (b *Budget) Update(c *Charge, payer string, entries int64) {
 	user := b.chargeLocked(c, payer, entries, entries+c.Tracked)
 	used := b.tracked + b.entries
 	share := b.shareLocked(user)
-	holdsMuch := user.bytes > b.limit/16
-	holdsLittle := user.bytes < b.limit/16/int64(max(len(b.users), 1))
+	isLargeUser := user.bytes > b.limit/16
+	isSmallUser := user.bytes < b.limit/16/int64(max(len(b.users), 1))
 	switch {
-	case !b.isSpentLocked():
+	case !b.enforcesSharesLocked():
 		c.MayGrow = true
-	case !b.isTightLocked():
+	case !b.needsSheddingLocked():
 		// Between three quarters and seven eighths of the limit are in use.
 		c.MayGrow = c.Total < share-share/4
-	case used >= b.limit && holdsMuch:
+	case used >= b.limit && isLargeUser:
 		// Shedding has not kept the sum within the limit. Only this user's small cursors may still grow.
 		c.MayGrow = c.Total < share/32 && used < b.limit+b.limit/8
 	default:
 		// The budget is tight. A user who holds very little is exempt from the bound on the sum, which others can
 		// exceed.
-		c.MayGrow = c.Total < share/4 && (holdsLittle || used < b.limit+b.limit/4)
+		c.MayGrow = c.Total < share/4 && (isSmallUser || used < b.limit+b.limit/4)
 	}
 	// An urgent message leaves a settled range, which only the messages before it can free. So overtaking stops well before
 	// the scan does, and those go out at full speed.
@@ -128,14 +128,14 @@ func (b *Budget) shareLocked(user userCharge) int64 {
 	return b.limit / int64(max(len(b.users), 1)) / max(user.cursors, 1)
 }
 
-// IsTight reports whether large cursors should shed messages.
-func (b *Budget) IsTight() bool {
+// NeedsShedding reports whether large cursors should shed messages.
+func (b *Budget) NeedsShedding() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.isTightLocked()
+	return b.needsSheddingLocked()
 }
 
-func (b *Budget) isTightLocked() bool { return b.tracked+b.entries > b.limit-b.limit/8 }
+func (b *Budget) needsSheddingLocked() bool { return b.tracked+b.entries > b.limit-b.limit/8 }
 
 // Excess returns how many bytes a cursor should shed while the budget is tight. It may be negative.
 func (b *Budget) Excess(c *Charge, payer string) int64 {
@@ -181,11 +181,11 @@ func (b *Budget) chargeLocked(c *Charge, payer string, entries, total int64) use
 	return user
 }
 
-// IsSpent reports whether cursors are held to their shares.
-func (b *Budget) IsSpent() bool {
+// EnforcesShares reports whether cursors are held to their shares.
+func (b *Budget) EnforcesShares() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.isSpentLocked()
+	return b.enforcesSharesLocked()
 }
 
-func (b *Budget) isSpentLocked() bool { return b.tracked+b.entries >= b.limit-b.limit/4 }
+func (b *Budget) enforcesSharesLocked() bool { return b.tracked+b.entries >= b.limit-b.limit/4 }

@@ -2,11 +2,11 @@ package budget
 
 import "testing"
 
-func TestG15SpentBudgetStopsOnlyCursorsAboveTheirShare(t *testing.T) {
+func TestG15EnforcedSharesStopOnlyCursorsAboveTheirShare(t *testing.T) {
 	b := New(1000)
 	var large, small Charge
 	b.Update(&large, "bob", 700)
-	if !large.MayGrow || b.IsSpent() {
+	if !large.MayGrow || b.EnforcesShares() {
 		t.Error("a cursor is stopped below three quarters of the limit")
 	}
 	b.Update(&small, "alice", 60)
@@ -16,12 +16,12 @@ func TestG15SpentBudgetStopsOnlyCursorsAboveTheirShare(t *testing.T) {
 	}
 }
 
-func TestTightBudgetShedsToSevenEighthsOfAShare(t *testing.T) {
+func TestNearlyFullBudgetShedsToSevenEighthsOfAShare(t *testing.T) {
 	b := New(1600)
 	var large, small Charge
 	b.Update(&large, "bob", 1400)
 	b.Update(&small, "alice", 100)
-	if !b.IsTight() {
+	if !b.NeedsShedding() {
 		t.Fatal("the budget is not tight above seven eighths of the limit")
 	}
 	if got := b.Excess(&large, "bob"); got != 700 {

@@ -49,7 +49,7 @@ type Limits struct {
 	cfg LimitsConfig
 
 	limited  map[uint64]uint64 // the topic of each subscription that has a disk limit
-	topics   map[uint64]int    // the number of such subscriptions, by topic
+	feeds    map[uint64]int    // the number of such subscriptions, by topic
 	survey   *Survey           // the latest
 	pending  []uint64          // subscriptions to compare with it
 	proposed []uint64
@@ -59,42 +59,42 @@ type Limits struct {
 
 // NewLimits starts with the limits that earlier leaders have set.
 func NewLimits(cfg LimitsConfig) *Limits {
-	d := &Limits{cfg: cfg, limited: map[uint64]uint64{}, topics: map[uint64]int{}}
+	d := &Limits{cfg: cfg, limited: map[uint64]uint64{}, feeds: map[uint64]int{}}
 	for _, sub := range cfg.Machine.DiskLimited() {
-		topic, _ := cfg.Machine.TopicOf(sub)
-		d.add(sub, topic)
+		feed, _ := cfg.Machine.FeedOf(sub)
+		d.add(sub, feed)
 	}
 	return d
 }
 
-func (d *Limits) add(sub, topic uint64) {
-	d.limited[sub] = topic
-	d.topics[topic]++
+func (d *Limits) add(sub, feed uint64) {
+	d.limited[sub] = feed
+	d.feeds[feed]++
 }
 
 // Update records that the disk limit or the topic of a subscription has changed.
 func (d *Limits) Update(cur *shard.Cursor) {
 	d.Remove(cur.Sub)
 	if cur.Status.DiskLimit != 0 {
-		d.add(cur.Sub, cur.Topic)
+		d.add(cur.Sub, cur.Feed)
 	}
 }
 
 // Remove forgets the limit of a subscription, if it has one. Call it when a subscription is deleted.
 func (d *Limits) Remove(sub uint64) {
-	topic, ok := d.limited[sub]
+	feed, ok := d.limited[sub]
 	if !ok {
 		return
 	}
 	delete(d.limited, sub)
-	d.topics[topic]--
-	if d.topics[topic] == 0 {
-		delete(d.topics, topic)
+	d.feeds[feed]--
+	if d.feeds[feed] == 0 {
+		delete(d.feeds, feed)
 	}
 }
 
 // Affects reports whether a subscription of the topic has a disk limit.
-func (d *Limits) Affects(topic uint64) bool { return d.topics[topic] > 0 }
+func (d *Limits) Affects(feed uint64) bool { return d.feeds[feed] > 0 }
 
 // poll finds the subscriptions whose disk limit a new survey changes.
 func (d *Limits) poll() {
@@ -111,15 +111,15 @@ func (d *Limits) poll() {
 		d.pending = d.cfg.Machine.WithoutDiskLimit(survey.Threshold)
 	}
 	for sub := range d.limited {
-		if cur, _ := d.cfg.Machine.Cursor(sub); survey.lifts(&cur) {
+		if cur, _ := d.cfg.Machine.Cursor(sub); survey.canRemoveLimit(&cur) {
 			d.pending = append(d.pending, sub)
 		}
 	}
 }
 
-// lifts reports whether a backlog no longer needs its limit: the shortage is over, or the backlog has mostly been
+// canRemoveLimit reports whether a backlog no longer needs its limit: the shortage is over, or the backlog has mostly been
 // consumed and is not among the largest.
-func (s *Survey) lifts(cur *shard.Cursor) bool {
+func (s *Survey) canRemoveLimit(cur *shard.Cursor) bool {
 	return s.Threshold == 0 || cur.DiskBytes < min(s.Threshold, cur.SizeLimits().MaxBytes/2)
 }
 

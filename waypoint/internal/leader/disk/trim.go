@@ -15,8 +15,8 @@ const (
 	TrimDelay = 2 * time.Second
 	// The delay is longer if a shard has many topics to sweep, or if a sweep takes many steps. That limits the timed
 	// sweeps to 5,000 per second, and those of one topic to a few percent of the loop's time.
-	trimDelayPerTopic = 200 * time.Microsecond
-	trimDelayPerStep  = 10 * time.Microsecond
+	trimDelayPerFeed = 200 * time.Microsecond
+	trimDelayPerStep = 10 * time.Microsecond
 
 	// minSweepSteps is how far the sweeps may advance in one batch. It takes one or two milliseconds.
 	minSweepSteps = 8192
@@ -29,10 +29,10 @@ const (
 // TrimConfig is what the trimmer of one epoch needs. All fields are required.
 type TrimConfig struct {
 	Machine      *shard.Machine
-	CommandBytes int                     // the usual bound on the size of a command
-	TrimBytes    int64                   // how much a topic must grow to be swept before the usual delay
-	HasDiskLimit func(topic uint64) bool // reports whether a subscription of the topic has a disk limit
-	Now          func() time.Time        // the loop's time
+	CommandBytes int                    // the usual bound on the size of a command
+	TrimBytes    int64                  // how much a topic must grow to be swept before the usual delay
+	HasDiskLimit func(feed uint64) bool // reports whether a subscription of the topic has a disk limit
+	Now          func() time.Time       // the loop's time
 	Log          *slog.Logger
 }
 
@@ -74,18 +74,18 @@ type trimState struct {
 // NewTrimmer returns a trimmer that watches all topics, because the previous leader may have left unneeded messages.
 func NewTrimmer(cfg TrimConfig) *Trimmer {
 	t := &Trimmer{cfg: cfg, watched: map[uint64]*trimState{}}
-	for _, topic := range cfg.Machine.Topics() {
-		t.Watch(topic.ID)
+	for _, feed := range cfg.Machine.Feeds() {
+		t.Watch(feed.ID)
 	}
 	return t
 }
 
 // Watch records that some messages of a topic may have become unneeded.
-func (t *Trimmer) Watch(topic uint64) {
-	state := t.watched[topic]
+func (t *Trimmer) Watch(feed uint64) {
+	state := t.watched[feed]
 	if state == nil {
 		state = &trimState{ended: t.cfg.Now()}
-		t.watched[topic] = state
+		t.watched[feed] = state
 	}
 	state.changed = true
 }
@@ -93,34 +93,34 @@ func (t *Trimmer) Watch(topic uint64) {
 // Tick starts the sweeps that are due, and forgets the topics that have nothing left to delete.
 func (t *Trimmer) Tick() {
 	now := t.cfg.Now()
-	delay := max(TrimDelay, time.Duration(len(t.watched))*trimDelayPerTopic)
+	delay := max(TrimDelay, time.Duration(len(t.watched))*trimDelayPerFeed)
 	for id, state := range t.watched {
 		if state.sweeping {
 			continue
 		}
 		waited := now.Sub(state.ended) >= max(delay, time.Duration(state.steps)*trimDelayPerStep)
-		diskIsShort := t.cfg.HasDiskLimit(id) || t.cfg.HasDiskLimit(state.history)
-		if waited || diskIsShort || t.isPilingUp(id, state) {
+		isDiskLow := t.cfg.HasDiskLimit(id) || t.cfg.HasDiskLimit(state.history)
+		if waited || isDiskLow || t.needsEarlySweep(id, state) {
 			t.startSweep(id, state)
 		}
 	}
 }
 
-// isPilingUp reports whether a topic must be swept before its delay has passed.
-func (t *Trimmer) isPilingUp(id uint64, state *trimState) bool {
+// needsEarlySweep reports whether a topic must be swept before its delay has passed.
+func (t *Trimmer) needsEarlySweep(id uint64, state *trimState) bool {
 	if !state.changed {
 		return false
 	}
-	topic, _ := t.cfg.Machine.Topic(id)
-	hasGrown := topic.Stored.Bytes >= state.remaining+max(uint64(t.cfg.TrimBytes), state.remaining/4)
+	feed, _ := t.cfg.Machine.Feed(id)
+	hasGrown := feed.Stored.Bytes >= state.remaining+max(uint64(t.cfg.TrimBytes), state.remaining/4)
 	// G14 allows twice the backlog. Below that, an early sweep would only slow the consumers that work on the backlog.
-	return hasGrown && topic.Stored.Bytes > 2*t.cfg.Machine.Needed(id).Bytes
+	return hasGrown && feed.Stored.Bytes > 2*t.cfg.Machine.Needed(id).Bytes
 }
 
 // startSweep starts a sweep of a topic, unless it cannot find anything.
 func (t *Trimmer) startSweep(id uint64, state *trimState) {
-	topic, exists := t.cfg.Machine.Topic(id)
-	if !exists || topic.Stored.Messages == 0 {
+	feed, exists := t.cfg.Machine.Feed(id)
+	if !exists || feed.Stored.Messages == 0 {
 		delete(t.watched, id)
 		return
 	}
@@ -130,12 +130,12 @@ func (t *Trimmer) startSweep(id uint64, state *trimState) {
 		return
 	}
 	// The sweep ends at the head, or earlier where the messages that are retained for replay (the history) begin.
-	through := topic.Head.Seq
+	through := feed.Head.Seq
 	state.history = 0
-	if history, ok := t.cfg.Machine.History(topic.View); ok && history.Floor < through {
+	if history, ok := t.cfg.Machine.History(feed.View); ok && history.Floor < through {
 		// No event reports that the history has moved on, so the topic stays watched until the history has passed it.
 		through = history.Floor
-		state.history = history.Sources[0].Topic
+		state.history = history.Sources[0].Feed
 	}
 	if !state.changed && through == state.sweep.Through {
 		// The history has not moved since the last sweep. Look again after another delay.
@@ -143,7 +143,7 @@ func (t *Trimmer) startSweep(id uint64, state *trimState) {
 		return
 	}
 	*state = trimState{
-		sweeping: true, sweep: shard.Sweep{Topic: id, Through: through}, remaining: topic.Stored.Bytes, history: state.history,
+		sweeping: true, sweep: shard.Sweep{Feed: id, Through: through}, remaining: feed.Stored.Bytes, history: state.history,
 	}
 	t.sweeping = append(t.sweeping, state)
 }
@@ -160,7 +160,7 @@ func (t *Trimmer) Collect(b *batch.Batch) {
 		t.sweeping = t.sweeping[1:]
 		budget -= t.advance(b, state)
 		if s := &state.sweep; s.Done && state.history != 0 && !s.OnlyCopies {
-			*s = shard.Sweep{Topic: s.Topic, Through: s.Through, OnlyCopies: true}
+			*s = shard.Sweep{Feed: s.Feed, Through: s.Through, OnlyCopies: true}
 		}
 		if state.sweep.Done {
 			state.sweeping = false
@@ -184,29 +184,29 @@ func settledRanges(cmd *shard.Command) (n int) {
 
 // advance gives a sweep one turn, and returns the number of steps that it took.
 func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
-	id := state.sweep.Topic
+	id := state.sweep.Feed
 	t.found, steps = t.cfg.Machine.Unneeded(&state.sweep, sweepTurn, t.found[:0])
 	state.steps += steps
 	if len(t.found) == 0 {
 		return steps
 	}
 	// The last range may extend beyond the end of the sweep, and so into the history.
-	topic, _ := t.cfg.Machine.Topic(id)
+	feed, _ := t.cfg.Machine.Feed(id)
 	limit := uint64(math.MaxUint64)
-	if history, ok := t.cfg.Machine.History(topic.View); ok && !state.sweep.OnlyCopies {
+	if history, ok := t.cfg.Machine.History(feed.View); ok && !state.sweep.OnlyCopies {
 		limit = history.Floor
 	}
 	for _, x := range t.found {
 		if x.Through > limit {
 			var err error
 			if x, err = t.shorten(id, x, limit); err != nil {
-				t.cfg.Log.Error("cannot read the start of a history to trim up to it", "address", topic.Address, "error", err)
+				t.cfg.Log.Error("cannot read the start of a history to trim up to it", "address", feed.Address, "error", err)
 				state.changed = true // so that the next sweep tries again
 				continue
 			}
 		}
 		if size := x.Totals(); size.Messages > 0 {
-			b.Cmd.Trim = append(b.Cmd.Trim, shard.Trim{Topic: id, Range: x})
+			b.Cmd.Trim = append(b.Cmd.Trim, shard.Trim{Feed: id, Range: x})
 			b.Size += batch.RangesBytes(1)
 			state.remaining -= min(state.remaining, size.Bytes)
 		}
@@ -215,11 +215,11 @@ func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 }
 
 // shorten returns the part of x up to a seq, which may be empty. x has no holes.
-func (t *Trimmer) shorten(topic uint64, x shard.Range, through uint64) (shard.Range, error) {
+func (t *Trimmer) shorten(feed uint64, x shard.Range, through uint64) (shard.Range, error) {
 	if x.From > through {
 		return shard.Range{}, nil
 	}
-	end, err := t.cfg.Machine.PositionAt(topic, through)
+	end, err := t.cfg.Machine.PositionAt(feed, through)
 	x.Through = through
 	// If x has no message after that seq, the position may be beyond a hole that follows x.
 	if end.Totals.Messages < x.After.Messages {

@@ -58,8 +58,8 @@ func (l *UploadLimiter) smallPart() uint64 {
 
 // Admit charges a user for a part of an upload, or returns a refusal.
 func (l *UploadLimiter) Admit(id shard.UploadID, user string, size int) *pb.Refusal {
-	isShort := l.space != nil && l.space.Used > l.space.Free
-	if isShort && uint64(l.held.Held(user))+uint64(size) > l.smallPart() {
+	isSpaceLow := l.space != nil && l.space.Used > l.space.Free
+	if isSpaceLow && uint64(l.held.Held(user))+uint64(size) > l.smallPart() {
 		return &pb.Refusal{
 			Condition: rpc.OverLimit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitUploadSpace,
 			Used: l.space.Used, Limit: l.space.Free, RetryAfterMs: rpc.RetryAfterMs,

@@ -39,9 +39,9 @@ type Config struct {
 	CommandBytes int              // the usual bound on the size of a command
 	Log          *slog.Logger
 
-	Allowance func() *Allowance               // nil for no bound
-	Quota     func(user string) uint64        // the bytes that each subscription of a user may keep
-	Reserved  func(topic uint64) shard.Totals // what prepared transactions will store
+	Allowance func() *Allowance              // nil for no bound
+	Quota     func(user string) uint64       // the bytes that each subscription of a user may keep
+	Reserved  func(feed uint64) shard.Totals // what prepared transactions will store
 
 	// ReadVerified runs read off the loop once a quorum has confirmed the leadership, and passes any error to reply.
 	ReadVerified func(reply func(proto.Message, error), read func() error)
@@ -53,13 +53,13 @@ type Config struct {
 
 // Allowance is what all drop logs of a shard may take. It is immutable.
 type Allowance struct {
-	Bytes                       uint64 // of kept messages on disk
-	RecoverableRuns, ClosedRuns uint64 // in memory; see shard.DropUsage
-	SpareRuns                   uint64 // how many recoverable runs can be added before any log of the node has to fold one
-	DiskIsTight                 bool   // copies could make a quorum short of disk, which would limit the backlogs of others
+	Bytes                             uint64 // of kept messages on disk
+	RecoverableExtents, ClosedExtents uint64 // in memory; see shard.DropUsage
+	SpareExtents                      uint64 // how many recoverable runs can be added before any log of the node has to fold one
+	DiskIsLow                         bool   // copies could make a quorum short of disk, which would limit the backlogs of others
 }
 
-var unbounded = &Allowance{Bytes: math.MaxUint64, RecoverableRuns: math.MaxUint64, ClosedRuns: math.MaxUint64, SpareRuns: math.MaxUint64}
+var unbounded = &Allowance{Bytes: math.MaxUint64, RecoverableExtents: math.MaxUint64, ClosedExtents: math.MaxUint64, SpareExtents: math.MaxUint64}
 
 func (c *Config) allowance() *Allowance { return cmp.Or(c.Allowance(), unbounded) }
 
@@ -78,18 +78,18 @@ func Erase(m *shard.Machine, b *batch.Batch, cur *shard.Cursor, req *pb.DropMess
 	}
 	b.EditDrops(shard.EditDrops{Sub: cur.Sub, Ranges: []shard.Range{x}})
 	drops := m.DropLog(cur.Sub)
-	for run, ok := drops.NextRecoverable(x.From); ok && run.From <= x.Through; run, ok = drops.NextRecoverable(run.Through + 1) {
-		earlier += min(run.After.Messages, x.After.Messages) - max(run.Before.Messages, x.Before.Messages)
+	for extent, ok := drops.NextRecoverable(x.From); ok && extent.From <= x.Through; extent, ok = drops.NextRecoverable(extent.Through + 1) {
+		earlier += min(extent.After.Messages, x.After.Messages) - max(extent.Before.Messages, x.Before.Messages)
 	}
 	return earlier, nil
 }
 
 func requestedRange(m *shard.Machine, cur *shard.Cursor, req *pb.DropMessagesRequest) (shard.Range, error) {
 	if req.Seq != 0 {
-		stored, err := m.Message(cur.Topic, req.Seq)
+		stored, err := m.Message(cur.Feed, req.Seq)
 		return stored.Range(), err
 	}
-	topic, _ := m.Topic(cur.Topic)
-	end, err := m.PositionAt(cur.Topic, min(max(req.Through, topic.Trimmed.Seq), topic.Head.Seq))
+	feed, _ := m.Feed(cur.Feed)
+	end, err := m.PositionAt(cur.Feed, min(max(req.Through, feed.Trimmed.Seq), feed.Head.Seq))
 	return shard.Range{From: 1, Through: end.Seq, After: end.Totals}, err
 }

@@ -72,8 +72,8 @@ func (p *Pruner) Tick() {
 
 	allowance := p.cfg.allowance()
 	maxBytes := fairShares(logs, allowance.Bytes, func(u *shard.DropUsage) uint64 { return u.DiskBytes })
-	maxRecoverable := fairShares(logs, allowance.RecoverableRuns, func(u *shard.DropUsage) uint64 { return u.RecoverableRuns })
-	maxClosed := fairShares(logs, allowance.ClosedRuns, func(u *shard.DropUsage) uint64 { return u.ClosedRuns })
+	maxRecoverable := fairShares(logs, allowance.RecoverableExtents, func(u *shard.DropUsage) uint64 { return u.RecoverableExtents })
+	maxClosed := fairShares(logs, allowance.ClosedExtents, func(u *shard.DropUsage) uint64 { return u.ClosedExtents })
 	for _, u := range logs {
 		p.diskBytes += u.DiskBytes
 		quota := p.cfg.Quota(u.Payer)
@@ -82,9 +82,9 @@ func (p *Pruner) Tick() {
 			fraction := float64(share) / float64(u.DiskBytes)
 			t.keepBytes = min(t.keepBytes, uint64(fraction*float64(u.RecoverableBytes)))
 		}
-		t.shrink = excessRuns(u.ClosedRuns, maxClosed[u.Payer])
-		if excess := excessRuns(u.RecoverableRuns, maxRecoverable[u.Payer]); excess > 0 {
-			t.shrink = u.ClosedRuns + excess // a log folds all of its closed runs first
+		t.shrink = excessExtents(u.ClosedExtents, maxClosed[u.Payer])
+		if excess := excessExtents(u.RecoverableExtents, maxRecoverable[u.Payer]); excess > 0 {
+			t.shrink = u.ClosedExtents + excess // a log folds all of its closed runs first
 			p.warn(&u, "memory")
 		}
 		switch erasesEarly := u.RecoverableBytes > t.keepBytes && t.keepBytes < u.LimitBytes; {
@@ -114,12 +114,12 @@ func (p *Pruner) warn(u *shard.DropUsage, shortage string) {
 	}
 }
 
-// excessRuns returns how many runs a log must give up. Shrinking visits the whole log, so it makes room for many more.
-func excessRuns(runs, share uint64) uint64 {
-	if runs <= share {
+// excessExtents returns how many runs a log must give up. Shrinking visits the whole log, so it makes room for many more.
+func excessExtents(extents, share uint64) uint64 {
+	if extents <= share {
 		return 0
 	}
-	return runs - share + share/16
+	return extents - share + share/16
 }
 
 // fairShares returns, for each user, the size to which its logs must shrink so that all fit into total. The user who holds
@@ -186,13 +186,13 @@ func (p *Pruner) Collect(b *batch.Batch) {
 // findErasable returns the kept messages that exceed keepBytes or are too old, as far as the budget lasts.
 func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *shard.Cursor, keepBytes uint64) (ranges []shard.Range) {
 	drops := message.NewDrops(p.cfg.Machine, p.cfg.Raft, cur, nil)
-	finder := &message.Finder{Machine: p.cfg.Machine, Log: p.cfg.Log, Cache: &b.Searches, Topic: cur.Topic, Applied: math.MaxUint64}
+	finder := &message.Finder{Machine: p.cfg.Machine, Log: p.cfg.Log, Cache: &b.Searches, Feed: cur.Feed, Applied: math.MaxUint64}
 	excess := drops.Recoverable.Bytes - min(drops.Recoverable.Bytes, keepBytes)
 	for _, tier := range drops.RecoverableTiers() {
-		for run := range tier {
-			x := run.Range
+		for extent := range tier {
+			x := extent.Range
 			switch {
-			case !drops.Keeps(&run), excess >= x.Totals().Bytes:
+			case !drops.IsRetained(&extent), excess >= x.Totals().Bytes:
 				// All of the run goes.
 			case excess > 0:
 				last, _ := finder.First(x, message.Target{Bytes: x.Before.Bytes + excess})
@@ -209,7 +209,7 @@ func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 			if budget.Exhausted() {
 				return ranges
 			}
-			if x.After != run.After {
+			if x.After != extent.After {
 				break // the later messages of the tier are newer than one that stays
 			}
 		}
@@ -221,12 +221,12 @@ func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 func (p *Pruner) outdatedPrefix(finder *message.Finder, cur *shard.Cursor, x shard.Range) shard.Range {
 	now := p.cfg.Raft.Now()
 	if maxAge := cur.Limits.MaxAge().Milliseconds(); maxAge > 0 {
-		young, found := finder.First(x, message.Target{StoredAfter: p.cfg.Raft.Timeline().Cutoff(now, maxAge)})
+		firstUnexpired, found := finder.First(x, message.Target{StoredAfter: p.cfg.Raft.Timeline().Cutoff(now, maxAge)})
 		if !found {
 			return x
 		}
-		if young.Before != x.Before {
-			return shard.Range{From: x.From, Through: young.Seq - 1, Before: x.Before, After: young.Before}
+		if firstUnexpired.Before != x.Before {
+			return shard.Range{From: x.From, Through: firstUnexpired.Seq - 1, Before: x.Before, After: firstUnexpired.Before}
 		}
 	}
 	expired := finder.ExpiredPrefix(x, now, p.cfg.Raft, p.cfg.Clock)
@@ -250,8 +250,8 @@ func prefixThrough(x shard.Range, last *message.Message) shard.Range {
 // Applied has the messages trimmed that any component of the batch has stopped keeping.
 func (p *Pruner) Applied(b *batch.Batch) {
 	for i := range b.Cmd.EditDrops {
-		if topic, ok := p.cfg.Machine.TopicOf(b.Cmd.EditDrops[i].Sub); ok {
-			p.cfg.Trimmer.Watch(topic)
+		if feed, ok := p.cfg.Machine.FeedOf(b.Cmd.EditDrops[i].Sub); ok {
+			p.cfg.Trimmer.Watch(feed)
 		}
 	}
 }

@@ -42,8 +42,8 @@ type page struct {
 	originals []shard.Message
 
 	// Set when it joins a batch.
-	copies limiter.TopicAppend
-	topic  ingest.Topic
+	copies limiter.FeedAppend
+	feed   ingest.Feed
 }
 
 // NewRedeliverer returns a redeliverer without requests.
@@ -56,7 +56,7 @@ func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Messa
 	if !ok {
 		return
 	}
-	if req.DryRun && r.cfg.allowance().DiskIsTight {
+	if req.DryRun && r.cfg.allowance().DiskIsLow {
 		p.response.Full = model.CauseDisk.String() // as in propose
 	}
 	epoch := r.cfg.Epoch
@@ -64,7 +64,7 @@ func (r *Redeliverer) Redeliver(req *pb.RedeliverRequest, reply func(proto.Messa
 		switch err := r.read(p, &cur); {
 		case err != nil:
 			return err
-		case r.cfg.Machine.HasMoved(cur.Sub, cur.Topic):
+		case r.cfg.Machine.HasMoved(cur.Sub, cur.Feed):
 			return &rpc.UnavailableError{Text: "the subscription has just been edited; repeat the request"}
 		case len(p.originals) == 0:
 			r.respond(p)
@@ -96,7 +96,7 @@ func (r *Redeliverer) read(p *page, cur *shard.Cursor) error {
 	size := 0
 	needsPayload := !p.req.DryRun || p.req.Selector != ""
 	drops := message.NewDrops(r.cfg.Machine, r.cfg.Raft, cur, p.req.Filter)
-	next, err := drops.ScanRecoverable(p.req.From, func(m *shard.Message, _ *shard.DropRun) bool {
+	next, err := drops.ScanRecoverable(p.req.From, func(m *shard.Message, _ *shard.DropExtent) bool {
 		totals := m.Range().Totals()
 		switch {
 		case m.Seq > p.req.Through, size >= r.cfg.CommandBytes, search.Exhausted():
@@ -180,27 +180,27 @@ func (r *Redeliverer) Collect(b *batch.Batch, publishesWait bool) bool {
 
 // propose adds the copies of a page to the batch, or responds if there are none.
 func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
-	if r.cfg.allowance().DiskIsTight {
+	if r.cfg.allowance().DiskIsLow {
 		p.response.Full = model.CauseDisk.String()
 		p.response.Next = p.originals[0].Seq
 		r.respond(p)
 		return
 	}
-	topic, _ := r.cfg.Machine.Topic(cur.Topic)
+	feed, _ := r.cfg.Machine.Feed(cur.Feed)
 	drops := message.NewDrops(r.cfg.Machine, r.cfg.Raft, cur, nil)
 	seq := r.cfg.Machine.LastSeq()
-	backlog := cur.Backlog.Add(r.cfg.Reserved(topic.ID))
+	backlog := cur.Backlog.Add(r.cfg.Reserved(feed.ID))
 	erased := erasedBy(b, cur.Sub)
 	var previous shard.Range // the last original that was copied
 	a := &p.copies
-	*a = limiter.TopicAppend{ID: topic.ID, Head: topic.Head}
+	*a = limiter.FeedAppend{ID: feed.ID, Head: feed.Head}
 	for i := range p.originals {
 		original := &p.originals[i]
 		size := original.Range().Totals()
 		// The log and the backlog may have changed since the page was read.
 		isErased := slices.ContainsFunc(erased, func(x shard.Range) bool { return x.From <= original.Seq && original.Seq <= x.Through })
-		run, found := drops.NextRecoverable(original.Seq)
-		isRecoverable := found && run.From <= original.Seq
+		extent, found := drops.NextRecoverable(original.Seq)
+		isRecoverable := found && extent.From <= original.Seq
 		if isErased || !isRecoverable || !drops.IsReadable(original) {
 			continue
 		}
@@ -208,11 +208,11 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 			p.response.Next = original.Seq
 			break
 		}
-		if splitsRun(original.Range(), run.Range, previous) {
-			hasSpareRun := r.takeSpareRun()
+		if splitsExtent(original.Range(), extent.Range, previous) {
+			hasSpareExtent := r.takeSpareExtent()
 			// The first copy is always allowed, so that a single message or range can be recovered from a full log.
 			isFirstCopy := len(a.Messages) == 0
-			if !hasSpareRun && !isFirstCopy {
+			if !hasSpareExtent && !isFirstCopy {
 				p.response.Full = "memory"
 				p.response.Next = original.Seq
 				break
@@ -224,7 +224,7 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 		b.Size += batch.RangesBytes(1) + len(op.Address) + len(op.Payload)
 
 		seq++
-		before := topic.Head.Totals.Add(a.Added)
+		before := feed.Head.Totals.Add(a.Added)
 		a.Added = a.Added.Add(size)
 		a.Messages = append(a.Messages, message.Message{
 			Seq: seq, Before: before, After: before.Add(size), Copy: new(op.Copy), TailSize: original.TailSize,
@@ -236,14 +236,14 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 		r.respond(p)
 		return
 	}
-	all := shard.Range{From: a.Messages[0].Seq, Through: seq, Before: topic.Head.Totals, After: topic.Head.Totals.Add(a.Added)}
+	all := shard.Range{From: a.Messages[0].Seq, Through: seq, Before: feed.Head.Totals, After: feed.Head.Totals.Add(a.Added)}
 	a.Targeted = []limiter.TargetedMessage{{Sub: cur.Sub, At: all}}
 	r.cfg.Limiter.Enforce(b, a, new(limiter.Near)) // the copies take no subscription over a limit
-	p.topic = r.cfg.Dispatch.Appending(b, topic.ID, seq)
+	p.feed = r.cfg.Dispatch.Appending(b, feed.ID, seq)
 	r.proposed = p
 }
 
-// splitsRun reports whether redelivering a message leaves recoverable messages on both sides of it in its run. The drop
+// splitsExtent reports whether redelivering a message leaves recoverable messages on both sides of it in its run. The drop
 // log then needs memory for one more recoverable run. previous is the last message that the same command redelivers, if any.
 //
 //	run         1 2 3 4 5
@@ -252,22 +252,22 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 //	then              4     only shortens 4-5
 //
 // It compares totals, because neighbors in a topic need not have consecutive seqs.
-func splitsRun(original, run, previous shard.Range) bool {
-	isFirst := original.Before == run.Before
-	isLast := original.After == run.After
+func splitsExtent(original, extent, previous shard.Range) bool {
+	isFirst := original.Before == extent.Before
+	isLast := original.After == extent.After
 	// The log does not show this command yet. Once it does, what is left of the run starts after previous.
 	becomesFirst := original.Before == previous.After
 	return !isFirst && !isLast && !becomesFirst
 }
 
-// takeSpareRun counts a run that is split, and reports whether that is possible without folding kept messages anywhere.
-func (r *Redeliverer) takeSpareRun() bool {
+// takeSpareExtent counts a run that is split, and reports whether that is possible without folding kept messages anywhere.
+func (r *Redeliverer) takeSpareExtent() bool {
 	if latest := r.cfg.allowance(); latest != r.allowance {
 		r.allowance = latest
 		r.splits = 0
 	}
 	r.splits++
-	return r.splits <= r.allowance.SpareRuns
+	return r.splits <= r.allowance.SpareExtents
 }
 
 // erasedBy returns the ranges that a batch erases from a drop log.
@@ -283,7 +283,7 @@ func erasedBy(b *batch.Batch, sub uint64) (ranges []shard.Range) {
 // copyOf returns the operation that copies a message. The copy has what remains of its TTL and its delivery delay.
 func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
 	// Unconfirmed downtime must count now, because it will not count for a message that is stored after it.
-	age := r.cfg.Raft.Timeline().Presumed().Age(m.Time, r.cfg.Raft.Now())
+	age := r.cfg.Raft.Timeline().AssumeConfirmed().Age(m.Time, r.cfg.Raft.Now())
 	op := shard.Redeliver{
 		Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload,
 		Priority: m.Priority,
@@ -309,7 +309,7 @@ func (r *Redeliverer) Applied(res *shard.Result) {
 	r.proposed = nil
 	for _, m := range p.copies.Messages {
 		m.Time = res.Time
-		p.topic.Append(m)
+		p.feed.Append(m)
 	}
 	r.cfg.Dispatch.Grew(p.copies.ID)
 	r.cfg.Trimmer.Watch(p.copies.ID) // for the originals

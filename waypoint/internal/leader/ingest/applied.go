@@ -71,10 +71,10 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			s.SendPublishAck(ack)
 		}
 	}
-	for _, t := range in.proposedTopics {
-		if t.topic != nil {
+	for _, t := range in.proposedFeeds {
+		if t.feed != nil {
 			in.dispatch.Grew(t.ID)
-			in.alarms.TopicGrew(t.ID)
+			in.alarms.FeedGrew(t.ID)
 		}
 		in.reportQuotas(t)
 	}
@@ -82,16 +82,16 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 
 // cacheStored appends a stored message to the cache of each of its topics.
 func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *message.Arena) {
-	// result.FilteredTopics is p.into without the unfiltered topic, in the same order.
-	selected := result.FilteredTopics
+	// result.FilteredFeeds is p.into without the unfiltered topic, in the same order.
+	selected := result.FilteredFeeds
 	var payload []byte
 	for _, t := range p.into {
 		location := result.Location
-		if t != p.topic {
+		if t != p.feed {
 			location = selected[0]
 			selected = selected[1:]
 		}
-		if t.topic == nil || location.Topic == 0 {
+		if t.feed == nil || location.Feed == 0 {
 			continue
 		}
 		at := location.At
@@ -101,13 +101,13 @@ func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		}
 		m.Shared = len(p.into) > 1
 		m.Address = t.view.Recorded(op.Address)
-		if t.topic.HasLinks() {
+		if t.feed.HasLinks() {
 			// Only a topic with links caches payloads. All topics of the message share one copy.
 			if payload == nil {
 				payload = payloads.Copy(p.item.Payload)
 			}
 			m.Payload = payload
 		}
-		t.topic.Append(m)
+		t.feed.Append(m)
 	}
 }

@@ -76,7 +76,7 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 		return work.DeferredRefusal(roomRetryDelay)
 	case tooLarge != nil:
 		return tooLarge
-	case p.item.DiscardUnmatched && in.hasLastingOrHistory(p.topic):
+	case p.item.DiscardUnmatched && in.hasDurableOrHistory(p.feed):
 		// No lasting subscription selects the message, and the rule is set to take such messages anyway.
 		return nil
 	case p.item.HasReceiver:
@@ -88,9 +88,9 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 	return &pb.Refusal{Condition: string(amqp.ErrCondNotFound), Reason: uint32(model.ReasonUnwanted), Subscription: removed}
 }
 
-// hasLastingOrHistory reports whether the address of t has a history or a lasting subscription, with any selector.
-func (in *Ingest) hasLastingOrHistory(t *batchTopic) bool {
-	hasOne := func(t *batchTopic) bool {
+// hasDurableOrHistory reports whether the address of t has a history or a lasting subscription, with any selector.
+func (in *Ingest) hasDurableOrHistory(t *batchFeed) bool {
+	hasDurable := func(t *batchFeed) bool {
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
 			if cur, ok := in.cfg.Machine.Cursor(sub); ok && !cur.Status.Removed && !model.IsReaderName(cur.Name) {
 				return true
@@ -98,7 +98,7 @@ func (in *Ingest) hasLastingOrHistory(t *batchTopic) bool {
 		}
 		return false
 	}
-	return slices.ContainsFunc(t.asSlice(), hasOne) || slices.ContainsFunc(t.selected, hasOne)
+	return slices.ContainsFunc(t.asSlice(), hasDurable) || slices.ContainsFunc(t.selected, hasDurable)
 }
 
 // isUnmatched reports whether the router must leave the outcome of an admitted publish to the non-durable receivers.
@@ -110,7 +110,7 @@ func (p *publish) isUnmatched(stored bool) bool {
 }
 
 // hasRoom reports whether a subscription of t would store a further message of the batch without losing one.
-func (in *Ingest) hasRoom(b *batch.Batch, t *batchTopic, cur *shard.Cursor, p *publish) bool {
+func (in *Ingest) hasRoom(b *batch.Batch, t *batchFeed, cur *shard.Cursor, p *publish) bool {
 	if cur.Limits.Overflow == model.OverflowReject {
 		return true // checkLimits has admitted the message
 	}

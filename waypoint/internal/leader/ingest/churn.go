@@ -34,12 +34,12 @@ func (c *churnPacer) tick() {
 	c.exhausted = false
 }
 
-func (c *churnPacer) paces(t *batchTopic) bool { return c.limits.Affects(t.ID) }
+func (c *churnPacer) paces(t *batchFeed) bool { return c.limits.Affects(t.ID) }
 
 // charge counts what a batch stores in the paced ones among its topics.
-func (c *churnPacer) charge(b *batch.Batch, topics []*batchTopic) {
+func (c *churnPacer) charge(b *batch.Batch, feeds []*batchFeed) {
 	var bytes, records uint64
-	for _, t := range topics {
+	for _, t := range feeds {
 		if c.paces(t) {
 			bytes += t.Added.Bytes
 			records += t.recordBytes
@@ -55,13 +55,13 @@ func (c *churnPacer) charge(b *batch.Batch, topics []*batchTopic) {
 }
 
 // waitsForChurn reports whether a stream's next item has to wait for the next tick.
-func (in *Ingest) waitsForChurn(item *rpc.PublishItem, topics batchTopics) bool {
+func (in *Ingest) waitsForChurn(item *rpc.PublishItem, feeds batchFeeds) bool {
 	if !in.churn.exhausted {
 		return false
 	}
 	if item.Transaction {
 		return true // its addresses are not decoded yet
 	}
-	t := in.topicsOn(topics, item.Address)
+	t := in.feedsOn(feeds, item.Address)
 	return in.churn.paces(t) || slices.ContainsFunc(t.selected, in.churn.paces)
 }

@@ -48,13 +48,13 @@ type Config struct {
 // Dispatch is the side of the leader that sends the stored messages to subscribers.
 type Dispatch interface {
 	// Appending reports that the batch stores messages up to the seq last in a topic. It may add to the batch.
-	Appending(b *batch.Batch, topic, last uint64) Topic
+	Appending(b *batch.Batch, feed, last uint64) Feed
 	// Grew reports that the batch is applied, and that all of its messages have been appended to the topic.
-	Grew(topic uint64)
+	Grew(feed uint64)
 }
 
-// Topic receives the messages of one topic when their batch is applied.
-type Topic interface {
+// Feed receives the messages of one topic when their batch is applied.
+type Feed interface {
 	// HasLinks reports whether a subscriber is attached, in which case the payloads are worth caching.
 	HasLinks() bool
 	// Append takes ownership of the topic's next message.

@@ -36,7 +36,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	}
 	if p.deferred || p.followsDeferredBrokerMessage() {
 		// The router sends the publish again later. It must not overtake a deferred one of its publisher (G3).
-		p.refuse(&op, work.DeferredRefusal(in.rests.Remaining(item)))
+		p.refuse(&op, work.DeferredRefusal(in.cooldowns.Remaining(item)))
 		return op
 	}
 	if p.denied {
@@ -53,7 +53,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		// A moved message is a dead letter or a requeued message.
 		refusal = in.checkMovedSize(p, targetSub)
 	}
-	op.FilteredTopics = p.filteredTopics()
+	op.FilteredFeeds = p.filteredFeeds()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	if p.isForwarded() && refusal == nil {
 		duplicate, refusal = in.checkOrigin(p, &op)
@@ -63,7 +63,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		tooLarge = in.checkSize(p, p.into, targetSub)
 	}
 	switch {
-	case !p.decided && ((item.ToQueue && in.queueOn(p.topic) == 0) || (item.NoLease && !p.topic.hasSubscription())):
+	case !p.decided && ((item.ToQueue && in.queueOn(p.feed) == 0) || (item.NoLease && !p.feed.hasSubscription())):
 		// The router relied on a queue that no longer exists. Or it has no lease, so its table may be stale, and only a
 		// subscription here shows that this is the right shard. "No subscribers" could lose the message (G1).
 		refusal = removedRefusal()
@@ -95,7 +95,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		// Its first part was admitted, but selectors could not be evaluated then. A transaction's messages get the full check
 		// below, because their first parts were admitted without counting each other.
 		// The slice leaves out the unfiltered topic, which comes first if it is present.
-		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredTopics):], targetSub)
+		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredFeeds):], targetSub)
 	case nodeRefusal != nil:
 		refusal = nodeRefusal
 	default:
@@ -118,7 +118,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	in.noteOrigin(&op, lastSeq)
 	if op.Decision != shard.DecisionStore {
 		op.Payload = nil
-		op.FilteredTopics = nil
+		op.FilteredFeeds = nil
 		p.into = nil
 		if !duplicate {
 			// A refused or unmatched message is not remembered, so its producer can send it again. A duplicate keeps
@@ -147,7 +147,7 @@ func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
 // project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
 // that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
 func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
-	if p.into[0] != p.topic {
+	if p.into[0] != p.feed {
 		// The unfiltered topic would come first in p.into. It is absent, so it does not store this message.
 		op.Decision = shard.DecisionStoreSelected
 	}
@@ -187,15 +187,15 @@ func (p *publish) exceedsShare(s *disk.Share) bool {
 	if s == nil || p.payer != s.User {
 		return false
 	}
-	return slices.ContainsFunc(p.into, func(t *batchTopic) bool {
+	return slices.ContainsFunc(p.into, func(t *batchFeed) bool {
 		return t.hasShare && t.shareUsed+t.Added.Bytes+p.sizeIn(t).Bytes > s.BacklogBytes
 	})
 }
 
 // checkSize returns a refusal if p alone exceeds the max-bytes of a recipient with overflow reject, and otherwise nil.
 // Unlike the refusals of checkLimits, this one is final, and does not make the topic refuse other messages.
-func (in *Ingest) checkSize(p *publish, topics []*batchTopic, targetSub uint64) *pb.Refusal {
-	for _, t := range topics {
+func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
+	for _, t := range feeds {
 		size := p.sizeIn(t).Bytes
 		for _, q := range t.quotas {
 			if q.cur.Limits.MaxBytes == 0 || size <= q.cur.Limits.MaxBytes {
@@ -212,8 +212,8 @@ func (in *Ingest) checkSize(p *publish, topics []*batchTopic, targetSub uint64) 
 
 // checkLimits returns the refusal of the first of topics that cannot take p, or nil. If targetSub is not 0, only
 // that subscription's quota applies.
-func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64) *pb.Refusal {
-	for _, t := range topics {
+func (in *Ingest) checkLimits(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
+	for _, t := range feeds {
 		// The topic may refuse on behalf of a subscription that does not get this message. Then the quotas decide alone.
 		isForAll := targetSub == 0 && !p.isDeadLetterCopy(t)
 		if t.refusal != nil && isForAll {
@@ -256,13 +256,13 @@ func checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
 // Storing it would drop it at once. Refused, it stays where it is until an operator raises the limit.
 func (in *Ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 	if targetSub == 0 {
-		targetSub = in.queueOn(p.topic)
+		targetSub = in.queueOn(p.feed)
 	}
 	cur, ok := in.cfg.Machine.Cursor(targetSub)
 	if !ok || cur.Limits.MaxBytes == 0 {
 		return nil
 	}
-	size := p.sizeIn(p.topic.find(cur.Topic)).Bytes
+	size := p.sizeIn(p.feed.find(cur.Feed)).Bytes
 	if size <= cur.Limits.MaxBytes {
 		return nil
 	}
@@ -291,13 +291,13 @@ func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal
 	if ok && cur.BindingVersion != 0 && !model.Subscribes(cur.Address, p.item.Address) {
 		ok = false // an operator has removed the address, and must say where its messages go now
 	} else if !ok || !model.Subscribes(cur.Address, p.item.Address) {
-		cur, ok = in.cfg.Machine.Cursor(in.queueOn(p.topic))
+		cur, ok = in.cfg.Machine.Cursor(in.queueOn(p.feed))
 	}
 	if !ok || cur.Status.Removed {
 		return 0, &pb.Refusal{Condition: string(amqp.ErrCondNotFound), Reason: uint32(model.ReasonRemoved)}
 	}
-	t := p.topic.find(cur.Topic)
-	p.into = []*batchTopic{t} // whether or not its selector matches
+	t := p.feed.find(cur.Feed)
+	p.into = []*batchFeed{t} // whether or not its selector matches
 	if !shard.SuspendsAtLimit(cur.Limits) {
 		return cur.Sub, nil
 	}

@@ -36,10 +36,10 @@ func (k *batchKeys) add(key *shard.DedupKey) {
 // checkDuplicate sets the operation's key and its page in each topic, and reports whether the publish is a duplicate.
 func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
 	key := p.item.Key
-	op.Key = &shard.DedupKey{Producer: p.topic.scopeProducer(key.Producer), ID: key.ID}
-	// op.FilteredTopics is p.into without the unfiltered topic, in the same order. The loop does not stop at a
+	op.Key = &shard.DedupKey{Producer: p.feed.scopeProducer(key.Producer), ID: key.ID}
+	// op.FilteredFeeds is p.into without the unfiltered topic, in the same order. The loop does not stop at a
 	// duplicate.
-	selected := op.FilteredTopics
+	selected := op.FilteredFeeds
 	for _, t := range p.into {
 		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
 		duplicate = duplicate || found
@@ -47,7 +47,7 @@ func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPub
 			// A new page is charged to the user whose key starts it.
 			op.Key.User = p.payer
 		}
-		if t == p.topic {
+		if t == p.feed {
 			op.Key.Page = newPage
 		} else {
 			selected[0].Page = newPage
@@ -59,7 +59,7 @@ func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPub
 
 // scopeProducer returns the digest of a producer at t's address. Message IDs are unique only within an address, and the
 // topic of a pattern has many addresses.
-func (t *batchTopic) scopeProducer(producer model.Digest) model.Digest {
+func (t *batchFeed) scopeProducer(producer model.Digest) model.Digest {
 	if producer != t.producer || t.scoped == (model.Digest{}) {
 		sum := sha256.Sum256(append(producer[:], t.view.Address...))
 		t.producer = producer
@@ -70,7 +70,7 @@ func (t *batchTopic) scopeProducer(producer model.Digest) model.Digest {
 
 // findKey looks a key up in one topic. If the key is new and has to start a page, newPage is window; otherwise it is zero.
 func (in *Ingest) findKey(
-	b *batch.Batch, t *batchTopic, key *shard.DedupKey, window shard.DedupWindow,
+	b *batch.Batch, t *batchFeed, key *shard.DedupKey, window shard.DedupWindow,
 ) (newPage shard.DedupWindow, found bool) {
 	producer := t.keys[key.Producer]
 	if producer != nil {
@@ -88,9 +88,9 @@ func (in *Ingest) findKey(
 
 // superseded reports whether a key is numbered and one of topics has stored a later message of its producer. Storing
 // the message now would reorder it.
-func (in *Ingest) superseded(topics []*batchTopic, key *shard.DedupKey) bool {
+func (in *Ingest) superseded(feeds []*batchFeed, key *shard.DedupKey) bool {
 	n := shard.Ordinal(key.ID)
-	return n != 0 && slices.ContainsFunc(topics, func(t *batchTopic) bool {
+	return n != 0 && slices.ContainsFunc(feeds, func(t *batchFeed) bool {
 		producer := t.keys[key.Producer]
 		return (producer != nil && producer.highest > n) || in.cfg.Machine.Dedup.Superseded(t.ID, key)
 	})

@@ -14,8 +14,8 @@ import (
 type subscriptionName struct{ owner, name string }
 
 // offerEcho prepares t for echoesIn.
-func (in *Ingest) offerEcho(p *publish, t *batchTopic) {
-	if !p.isForwarded() || len(p.item.Origin.Returns) == 0 {
+func (in *Ingest) offerEcho(p *publish, t *batchFeed) {
+	if !p.isForwarded() || len(p.item.Origin.ReverseBacklogs) == 0 {
 		return
 	}
 	if t.byName == nil {
@@ -34,12 +34,12 @@ func (in *Ingest) offerEcho(p *publish, t *batchTopic) {
 
 // echoesIn returns the subscriptions of t in which p is an echo. The publisher supplies their names, so only its own
 // count. Otherwise it could hide its messages from any subscriber (G13).
-func (p *publish) echoesIn(t *batchTopic) (subs []uint64) {
+func (p *publish) echoesIn(t *batchFeed) (subs []uint64) {
 	if !p.isForwarded() {
 		return nil
 	}
 	owner := cmp.Or(p.item.User, model.BridgeUser) // at its own cluster, a bridge publishes without a user
-	for _, name := range p.item.Origin.Returns {
+	for _, name := range p.item.Origin.ReverseBacklogs {
 		if sub, ok := t.byName[subscriptionName{owner, name}]; ok {
 			subs = append(subs, sub)
 		}

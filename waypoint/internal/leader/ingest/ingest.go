@@ -43,7 +43,7 @@ type Ingest struct {
 
 	churn         churnPacer
 	sources       batchSources
-	rests         work.Rests
+	cooldowns     work.Cooldowns
 	wide          work.WideSlots
 	uploadLimiter *disk.UploadLimiter
 
@@ -57,20 +57,20 @@ type Ingest struct {
 	streamsDue  bool // look for idle streams
 	pagesDue    bool // look for obsolete deduplication pages
 
-	open         map[*Stream]struct{}      // those whose session is open
-	disconnected map[uint64]time.Time      // by stream, when its last session of this epoch ended
-	selectors    map[uint64]*topicSelector // by topic
-	reported     int64                     // this leader's share of Config.Memory
+	open         map[*Stream]struct{}     // those whose session is open
+	disconnected map[uint64]time.Time     // by stream, when its last session of this epoch ended
+	selectors    map[uint64]*feedSelector // by topic
+	reported     int64                    // this leader's share of Config.Memory
 
 	nextStreamScan, nextPageScan time.Time
 	nextSourceScan               time.Time
-	foundFullAt                  map[uint64]int64 // by subscription; see isWorking
+	foundFullAt                  map[uint64]int64 // by subscription; see isConsumerProgressing
 	overflows                    overflowWatch
 	lastStored                   time.Time // when a batch with publishes or parts was last applied
 
 	proposedOpens     []*Stream // parallel to the command's OpenStream
 	proposedPublishes []publish // in the order of the command's Publish, where a part is followed by its own publishes
-	proposedTopics    []*batchTopic
+	proposedFeeds     []*batchFeed
 	proposedUploads   []*upload
 	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
 	work              time.Duration               // of the batch; see package work
@@ -164,7 +164,7 @@ func New(cfg *Config, d Dispatch, a *alarm.Alarms, p *pressure.Backpressure, dl 
 		foundFullAt:   map[uint64]int64{},
 		open:          map[*Stream]struct{}{},
 		disconnected:  map[uint64]time.Time{},
-		selectors:     map[uint64]*topicSelector{},
+		selectors:     map[uint64]*feedSelector{},
 		endedUploads:  map[shard.UploadID]struct{}{},
 	}
 	if cfg.Memory != nil {
@@ -378,12 +378,12 @@ func (in *Ingest) Applied(b *batch.Batch, res *shard.Result) {
 	}
 	if len(in.proposedPublishes) > 0 {
 		in.publishesApplied(b, res)
-		in.rests.Applied(in.cfg.Epoch.Now())
+		in.cooldowns.Applied(in.cfg.Epoch.Now())
 	}
 	in.wide.Release()
 	in.partsApplied()
 	in.proposedPublishes = queue.Emptied(in.proposedPublishes)
-	in.proposedTopics = queue.Emptied(in.proposedTopics)
+	in.proposedFeeds = queue.Emptied(in.proposedFeeds)
 	in.work = 0
 	in.keys = 0
 	in.sources = batchSources{}

@@ -23,8 +23,8 @@ const (
 	sourceScanInterval = time.Hour
 	// checksumWork is the work of comparing a checksum, in offerOrigin, checkOrigin and Apply together.
 	checksumWork = 2 * time.Nanosecond
-	// workingTime is for how long after an acknowledgement a full subscription makes a rule wait.
-	workingTime = 30 * time.Second
+	// consumerProgressTimeout is for how long after an acknowledgement a full subscription makes a rule wait.
+	consumerProgressTimeout = 30 * time.Second
 )
 
 // batchSources holds what a batch adds to the SourceTable.
@@ -43,7 +43,7 @@ func (p *publish) isForwarded() bool { return p.stream != nil && p.item.Origin !
 
 // returnsThrough reports whether a subscription forwards to the cluster that p comes from.
 func (p *publish) returnsThrough(cur *shard.Cursor) bool {
-	return p.isForwarded() && slices.Contains(p.item.Origin.Returns, cur.Name)
+	return p.isForwarded() && slices.Contains(p.item.Origin.ReverseBacklogs, cur.Name)
 }
 
 // offerOrigin counts the work of looking a forwarded message up, and of adding its new drops to gaps, which may visit
@@ -61,12 +61,12 @@ func (in *Ingest) offerOrigin(p *publish) {
 		p.item.Origin = o
 		o.Patterns = slices.DeleteFunc(slices.Clone(o.Patterns), func(pattern string) bool { return !p.stream.MayPublish(pattern, nil) })
 	}
-	hasNews := known.CatchesUp || o.Drops != known.Drops
+	hasGapUpdate := known.CatchesUp || o.Drops != known.Drops
 	if previous := in.sources.drops[o.Source]; previous != nil {
-		hasNews = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
+		hasGapUpdate = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
 	}
 	// A notice may also show that its backlog is a new one.
-	if !hasNews && !o.IsNotice() {
+	if !hasGapUpdate && !o.IsNotice() {
 		return
 	}
 	if in.sources.drops == nil {
@@ -103,7 +103,7 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 // admitForwarded returns a refusal if the rule of a message has to wait. Deferring the message instead would let the
 // waiting rules of many sites fill their router's stream.
 func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
-	var flooded *pb.Refusal
+	var fullRefusal *pb.Refusal
 	for _, t := range p.into {
 		size := p.sizeIn(t)
 		// The subscription that took the previous message probably takes this one too, which saves the search.
@@ -112,23 +112,23 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 		}
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
 			switch cur, ok := in.cfg.Machine.Cursor(sub); {
-			case !ok || !isLasting(&cur) || p.returnsThrough(&cur):
+			case !ok || !isDurable(&cur) || p.returnsThrough(&cur):
 			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
 				// The message would not fit into an empty backlog, so waiting for this subscription cannot help.
 			case in.hasRoom(b, t, &cur, p):
 				// A full backlog must cost other subscribers nothing (G6).
 				t.withRoom = &cur
 				return nil
-			case in.isWorking(&cur) && !in.overflows.isOverflowing(&cur, in.cfg.Raft.Now()):
-				flooded = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonLimit), Subscription: cur.Name}
+			case in.isConsumerProgressing(&cur) && !in.overflows.isOverflowing(&cur, in.cfg.Raft.Now()):
+				fullRefusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonLimit), Subscription: cur.Name}
 			}
 		}
 	}
-	return flooded
+	return fullRefusal
 }
 
-// isWorking reports whether the consumer of a full subscription can be expected to make room.
-func (in *Ingest) isWorking(cur *shard.Cursor) bool {
+// isConsumerProgressing reports whether the consumer of a full subscription can be expected to make room.
+func (in *Ingest) isConsumerProgressing(cur *shard.Cursor) bool {
 	now := in.cfg.Raft.Now()
 	since := cur.AckedAt
 	if in.cfg.HasSubscriber(cur.Sub) {
@@ -138,10 +138,10 @@ func (in *Ingest) isWorking(cur *shard.Cursor) bool {
 		}
 		since = in.foundFullAt[cur.Sub]
 	}
-	return since != 0 && now-since < workingTime.Milliseconds()
+	return since != 0 && now-since < consumerProgressTimeout.Milliseconds()
 }
 
-func isLasting(cur *shard.Cursor) bool {
+func isDurable(cur *shard.Cursor) bool {
 	return !cur.IsHistory() && !model.IsReaderName(cur.Name) && !cur.Status.Removed
 }
 

@@ -45,8 +45,8 @@ func (w *overflowWatch) isOverflowing(cur *shard.Cursor, now int64) bool {
 	if exists && age < overflowSampleTime {
 		return sample.overflowing >= overflowSamples
 	}
-	drops := cur.ByCause[model.CauseMaxMessages].Add(cur.ByCause[model.CauseMaxBytes]).Add(cur.ByCause[model.CauseDisk])
-	next := overflowSample{began: now, excess: int64(drops.Messages) - int64(w.forwarded[cur.Topic])}
+	drops := cur.Causes[model.CauseMaxMessages].Add(cur.Causes[model.CauseMaxBytes]).Add(cur.Causes[model.CauseDisk])
+	next := overflowSample{began: now, excess: int64(drops.Messages) - int64(w.forwarded[cur.Feed])}
 	if exists && age <= maxOverflowSampleTime && next.excess > sample.excess {
 		next.overflowing = sample.overflowing + 1
 	}

@@ -65,7 +65,7 @@ func (in *Ingest) partIsReady(s *Stream, item *rpc.PublishItem) bool {
 
 // takePart adds a part to the batch and matches its publishes to topics. s is nil for a prepared part. It returns
 // false, and adds nothing, if a new part has to wait for its publisher's slot in work.WideSlots.
-func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, topics batchTopics) (taken bool) {
+func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, feeds batchFeeds) (taken bool) {
 	workBefore := in.work
 	if part.prepared != nil {
 		part.payer = part.prepared.Transaction.User
@@ -78,15 +78,15 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, top
 			part.items = nil // their sizes are unverified, and must not count toward any total
 		}
 	}
-	switch fit := in.matchPart(s, part, topics, in.work+work.MaxTransaction); {
+	switch fit := in.matchPart(s, part, feeds, in.work+work.MaxTransaction); {
 	case fit == len(part.items):
 		// The whole part is within work.MaxTransaction.
 	case part.prepared != nil && in.cfg.Machine.ReboundSince(part.prepared.PreparedPart):
 		// The topics of the prepare may no longer include every subscription that existed then (G1).
-		in.matchPart(s, part, topics, math.MaxInt64)
+		in.matchPart(s, part, feeds, math.MaxInt64)
 	case part.prepared != nil:
 		// New views have made the part too wide, but its transaction has committed and cannot be refused.
-		in.matchAsPrepared(part, topics)
+		in.matchAsPrepared(part, feeds)
 	default:
 		part.refusal = tooWideRefusal(fit, len(part.items))
 		part.publishes = nil
@@ -129,10 +129,10 @@ func hasKeys(publishes []publish) bool {
 }
 
 // matchPart matches a part's publishes to topics, and returns how many of them fit until the batch's work exceeds limit.
-func (in *Ingest) matchPart(s *Stream, part *batchPart, topics batchTopics, limit time.Duration) (fit int) {
+func (in *Ingest) matchPart(s *Stream, part *batchPart, feeds batchFeeds, limit time.Duration) (fit int) {
 	part.publishes = make([]publish, 0, len(part.items))
 	for _, item := range part.items {
-		p := publish{item: item, payer: part.payer, topic: in.topicsOn(topics, item.Address), complete: true, decided: part.prepared != nil}
+		p := publish{item: item, payer: part.payer, feed: in.feedsOn(feeds, item.Address), complete: true, decided: part.prepared != nil}
 		// A prepared part has no session. Its publishes were authorized when it was prepared.
 		p.denied = s != nil && !s.MayPublish(item.Address, item.Payload)
 		if !p.denied {
@@ -148,20 +148,20 @@ func (in *Ingest) matchPart(s *Stream, part *batchPart, topics batchTopics, limi
 
 // matchAsPrepared matches a decided part that new views have made too wide. It can no longer be refused, so it leaves those
 // views out. G2 allows that, because the commit was requested before they were created.
-func (in *Ingest) matchAsPrepared(part *batchPart, topics batchTopics) {
+func (in *Ingest) matchAsPrepared(part *batchPart, feeds batchFeeds) {
 	part.publishes = part.publishes[:0]
 	for _, item := range part.items {
-		t := in.unfilteredTopic(topics, item.Address)
-		p := publish{item: item, payer: part.payer, topic: t, into: t.asSlice(), complete: true, decided: true}
+		t := in.unfilteredFeed(feeds, item.Address)
+		p := publish{item: item, payer: part.payer, feed: t, into: t.asSlice(), complete: true, decided: true}
 		part.publishes = append(part.publishes, p)
 	}
 	// The reservations say which publishes each other view selected at the prepare.
 	for _, r := range part.prepared.Transaction.Reservations {
-		stored, ok := in.cfg.Machine.Topic(r.Topic)
+		stored, ok := in.cfg.Machine.Feed(r.Feed)
 		if !ok {
 			continue
 		}
-		t := in.addTopic(topics, &stored)
+		t := in.addFeed(feeds, &stored)
 		for _, i := range r.Publishes {
 			part.publishes[i].into = append(part.publishes[i].into, t)
 		}
@@ -169,7 +169,7 @@ func (in *Ingest) matchAsPrepared(part *batchPart, topics batchTopics) {
 }
 
 // takeDecidedParts adds the prepared parts that are to commit to the batch.
-func (in *Ingest) takeDecidedParts(b *batch.Batch, topics batchTopics) {
+func (in *Ingest) takeDecidedParts(b *batch.Batch, feeds batchFeeds) {
 	var waiting []*preparedPart
 	for !in.batchFull(b) {
 		p := in.transactions.nextCommit()
@@ -183,9 +183,9 @@ func (in *Ingest) takeDecidedParts(b *batch.Batch, topics batchTopics) {
 		}
 		b.Size += int(p.PayloadBytes) + batch.OpBytes
 		workBefore := in.work
-		in.takePart(nil, item, &batchPart{items: p.publishes, prepared: p}, topics)
+		in.takePart(nil, item, &batchPart{items: p.publishes, prepared: p}, feeds)
 		if in.work-workBefore >= work.LongCommand {
-			in.rests.Add(item.Publisher())
+			in.cooldowns.Add(item.Publisher())
 		}
 		if in.batchFull(b) {
 			// This user has filled the batch, so the parts of others go first in the next one.
@@ -294,25 +294,25 @@ func (in *Ingest) decidePublishes(b *batch.Batch, part *batchPart, lastSeq *uint
 // projections is a copy of what decide changes, for the topics of a part.
 type projections struct {
 	lastSeq uint64
-	topics  []*batchTopic
-	saved   map[*batchTopic]savedTopic
+	feeds   []*batchFeed
+	saved   map[*batchFeed]savedFeed
 }
 
-type savedTopic struct {
-	limiter.TopicAppend
+type savedFeed struct {
+	limiter.FeedAppend
 	quotas []quota
 	keys   batchKeys
 }
 
 func saveProjections(publishes []publish, lastSeq uint64) *projections {
-	p := &projections{lastSeq: lastSeq, saved: map[*batchTopic]savedTopic{}}
+	p := &projections{lastSeq: lastSeq, saved: map[*batchFeed]savedFeed{}}
 	copyKeys := hasKeys(publishes)
 	for i := range publishes {
 		for _, t := range publishes[i].into {
 			if _, ok := p.saved[t]; ok {
 				continue
 			}
-			saved := savedTopic{t.TopicAppend, slices.Clone(t.quotas), t.keys}
+			saved := savedFeed{t.FeedAppend, slices.Clone(t.quotas), t.keys}
 			// The keys are maps, which decide changes in place. A part without keys leaves them alone.
 			if copyKeys {
 				saved.keys = batchKeys{}
@@ -320,7 +320,7 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 					saved.keys[producer] = &producerKeys{ids: maps.Clone(k.ids), highest: k.highest}
 				}
 			}
-			p.topics = append(p.topics, t)
+			p.feeds = append(p.feeds, t)
 			p.saved[t] = saved
 		}
 	}
@@ -330,7 +330,7 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 // oversized returns a refusal if publishes would exceed a limit with overflow reject even in an empty backlog, so that a
 // retry cannot help. Call it before they are decided.
 func (p *projections) oversized(publishes []publish) *pb.Refusal {
-	sizes := map[*batchTopic]shard.Totals{}
+	sizes := map[*batchFeed]shard.Totals{}
 	for i := range publishes {
 		for _, t := range publishes[i].into {
 			if len(t.quotas) > 0 {
@@ -338,7 +338,7 @@ func (p *projections) oversized(publishes []publish) *pb.Refusal {
 			}
 		}
 	}
-	for _, t := range p.topics {
+	for _, t := range p.feeds {
 		size := sizes[t]
 		for _, q := range t.quotas {
 			r := &pb.Refusal{Condition: rpc.OverLimit, Subscription: q.cur.Name, Reason: uint32(model.ReasonTransactionSize)}
@@ -362,18 +362,18 @@ func (p *projections) oversized(publishes []publish) *pb.Refusal {
 // added returns what publishes have projected into each topic since the copy was made. The list is sorted by topic, as a
 // publish's topics must be.
 func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
-	selected := map[*batchTopic][]uint32{}
+	selected := map[*batchFeed][]uint32{}
 	for i := range publishes {
 		for _, t := range publishes[i].into {
-			if t != publishes[i].topic {
+			if t != publishes[i].feed {
 				selected[t] = append(selected[t], uint32(i))
 			}
 		}
 	}
-	slices.SortFunc(p.topics, func(a, b *batchTopic) int { return cmp.Compare(a.ID, b.ID) })
-	for _, t := range p.topics {
+	slices.SortFunc(p.feeds, func(a, b *batchFeed) int { return cmp.Compare(a.ID, b.ID) })
+	for _, t := range p.feeds {
 		if added := t.Added.Sub(p.saved[t].Added); added.Messages > 0 {
-			list = append(list, &pb.ShardReservation{Topic: t.ID, Messages: added.Messages, Bytes: added.Bytes, Publishes: selected[t]})
+			list = append(list, &pb.ShardReservation{Feed: t.ID, Messages: added.Messages, Bytes: added.Bytes, Publishes: selected[t]})
 		}
 	}
 	return list
@@ -383,7 +383,7 @@ func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
 // limits.
 func (p *projections) restore(quotas bool) (lastSeq uint64) {
 	for t, saved := range p.saved {
-		t.TopicAppend = saved.TopicAppend
+		t.FeedAppend = saved.FeedAppend
 		t.keys = saved.keys
 		if quotas {
 			t.quotas = saved.quotas

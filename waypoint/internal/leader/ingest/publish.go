@@ -16,19 +16,19 @@ type publish struct {
 	stream   *Stream    // nil unless it is an item of a publish stream
 	part     *batchPart // set, instead of the fields after item, if it is a transaction's part
 	item     rpc.PublishItem
-	topic    *batchTopic   // the address's topic without a selector
-	into     []*batchTopic // the topics that store it
-	payer    string        // the user that is charged for it
-	deferred bool          // its publisher has used up its turn; it has no topic
-	complete bool          // false if it refers to an upload that is not completely stored
-	denied   bool          // its router may not publish it
-	decided  bool          // its transaction has committed, so nothing refuses it
+	feed     *batchFeed   // the address's topic without a selector
+	into     []*batchFeed // the topics that store it
+	payer    string       // the user that is charged for it
+	deferred bool         // its publisher has used up its turn; it has no topic
+	complete bool         // false if it refers to an upload that is not completely stored
+	denied   bool         // its router may not publish it
+	decided  bool         // its transaction has committed, so nothing refuses it
 
 	receiversDecide bool // it is from a broker, and only a non-durable receiver can justify taking it
 }
 
 // sizeIn returns what a publish adds to the totals of one of its topics.
-func (p *publish) sizeIn(t *batchTopic) shard.Totals {
+func (p *publish) sizeIn(t *batchFeed) shard.Totals {
 	size := shard.Size(len(p.item.Payload) + int(p.item.TailSize))
 	return size.WithAddress(t.view.Recorded(p.item.Address))
 }
@@ -52,11 +52,11 @@ func (in *Ingest) batchFull(b *batch.Batch) bool {
 }
 
 // takeFromSessions takes publishes round-robin over the sessions, until the batch is full.
-func (in *Ingest) takeFromSessions(b *batch.Batch, topics batchTopics) {
+func (in *Ingest) takeFromSessions(b *batch.Batch, feeds batchFeeds) {
 	var waiting []*Stream
 	for in.senders.Len() > 0 && !in.batchFull(b) {
 		s := in.senders.Pop()
-		switch waits := in.takeFrom(b, s, topics); {
+		switch waits := in.takeFrom(b, s, feeds); {
 		case len(s.queue) == 0 || s.Closed:
 			s.queue = nil
 			s.sending = false
@@ -78,18 +78,18 @@ func (in *Ingest) takeFromSessions(b *batch.Batch, topics batchTopics) {
 // on its growth. The second finds the subscriptions that this growth may take to a limit, and decides on the publishes
 // in order. The third evicts what the admitted messages push over a limit, in the same command (G6).
 func (in *Ingest) CollectPublishes(b *batch.Batch) {
-	topics := batchTopics{}
-	in.rests.StartBatch(in.cfg.Epoch.Now())
+	feeds := batchFeeds{}
+	in.cooldowns.StartBatch(in.cfg.Epoch.Now())
 	// Either source can fill every batch, so they go first in turn.
 	in.decidedFirst = !in.decidedFirst
 	if in.decidedFirst {
-		in.takeDecidedParts(b, topics)
+		in.takeDecidedParts(b, feeds)
 	}
-	in.takeFromSessions(b, topics)
-	in.takeDecidedParts(b, topics)
+	in.takeFromSessions(b, feeds)
+	in.takeDecidedParts(b, feeds)
 	if len(in.proposedPublishes) == 0 {
 		// Items that wait may have looked up topics, and no command may follow to reset this.
-		in.proposedTopics = queue.Emptied(in.proposedTopics)
+		in.proposedFeeds = queue.Emptied(in.proposedFeeds)
 		in.work = 0
 		return
 	}
@@ -99,7 +99,7 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	nodeRefusal := in.backpressure.NodeRefusal()
 	publishRefusal := in.backpressure.PublishRefusal()
 	in.diskShare = in.cfg.DiskShare()
-	for _, t := range in.proposedTopics {
+	for _, t := range in.proposedFeeds {
 		in.loadLimits(b, t)
 	}
 	in.chargeLimits()
@@ -110,11 +110,11 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 			b.Cmd.Publish = append(b.Cmd.Publish, in.decide(b, p, &lastSeq, publishRefusal))
 		}
 	}
-	in.churn.charge(b, in.proposedTopics)
-	for _, t := range in.proposedTopics {
+	in.churn.charge(b, in.proposedFeeds)
+	for _, t := range in.proposedFeeds {
 		if len(t.Messages) > 0 {
-			in.limiter.Enforce(b, &t.TopicAppend, &t.near)
-			t.topic = in.dispatch.Appending(b, t.ID, t.Messages[len(t.Messages)-1].Seq)
+			in.limiter.Enforce(b, &t.FeedAppend, &t.near)
+			t.feed = in.dispatch.Appending(b, t.ID, t.Messages[len(t.Messages)-1].Seq)
 		}
 	}
 }
@@ -124,7 +124,7 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 //
 // Every item with the stream's next number joins the batch, even a deferred or canceled one, because the state machine
 // accepts only consecutive numbers.
-func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, topics batchTopics) (waits bool) {
+func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (waits bool) {
 	firstRepeated := uint64(0)
 	taken := 0
 	stream.turns.StartQuantum()
@@ -132,12 +132,12 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, topics batchTopics) (
 	for len(stream.queue) > 0 && !stream.Closed && hasQuantum() && !in.batchFull(b) {
 		item := &stream.queue[0][0]
 		// Topics with a disk limit share a rate. Once it is used up, their publishes and all transaction parts wait.
-		if waits = in.waitsForChurn(item, topics); waits {
+		if waits = in.waitsForChurn(item, feeds); waits {
 			break
 		}
 		// Only the next item is examined. The switch below deals with repeats and gaps.
 		isNext := item.StreamSeq == stream.next
-		deferred := isNext && stream.turns.Defers(item, stream.lastQueued(), in.rests.Remaining(item) > 0)
+		deferred := isNext && stream.turns.Defers(item, stream.lastQueued(), in.cooldowns.Remaining(item) > 0)
 		isPart := isNext && item.Transaction && !item.Canceled && !deferred
 		// A part waits while the links of its outcomes are attaching. partIsReady also decodes it into stream.part,
 		// and resets the session if it is malformed.
@@ -162,11 +162,11 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, topics batchTopics) (
 		}
 		stream.next++
 		workBefore := in.work
-		if isPart && !in.takePart(stream, *item, stream.part, topics) {
+		if isPart && !in.takePart(stream, *item, stream.part, feeds) {
 			// Another leader on this node has a wide transaction of the same publisher in progress.
 			deferred = true
 			stream.turns.StartDeferring(item.Publisher())
-			in.rests.Begin(item.Publisher(), work.WideRetryDelay)
+			in.cooldowns.Begin(item.Publisher(), work.WideRetryDelay)
 		}
 		switch {
 		case deferred:
@@ -178,13 +178,13 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, topics batchTopics) (
 		case !isPart && isNotice(item):
 			in.takeNotice(stream, item)
 		case !isPart:
-			in.takePublish(stream, item, topics)
+			in.takePublish(stream, item, feeds)
 		}
 		stream.part = nil
 		stream.turns.Charge(item, in.work-workBefore)
 		// This item alone makes the command long, so its publisher rests afterwards; see work.Rests.
 		if in.work-workBefore >= work.LongCommand && !deferred {
-			in.rests.Add(item.Publisher())
+			in.cooldowns.Add(item.Publisher())
 		}
 		taken += int(size)
 		b.Size += int(size)
@@ -196,8 +196,8 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, topics batchTopics) (
 }
 
 // takePublish adds a single publish to the batch.
-func (in *Ingest) takePublish(s *Stream, item *rpc.PublishItem, topics batchTopics) {
-	p := publish{stream: s, item: *item, payer: s.Payer(item.User), topic: in.topicsOn(topics, item.Address)}
+func (in *Ingest) takePublish(s *Stream, item *rpc.PublishItem, feeds batchFeeds) {
+	p := publish{stream: s, item: *item, payer: s.Payer(item.User), feed: in.feedsOn(feeds, item.Address)}
 	p.complete = in.completeUpload(s, item)
 	if !p.complete {
 		p.item.TailSize = 0 // it is unverified, and must not count toward any total

@@ -89,7 +89,7 @@ func splitQuotas(all []quota) (tight, slack []quota) {
 }
 
 // reportQuotas makes t refuse on behalf of the subscriptions that have reached their limit.
-func (in *Ingest) reportQuotas(t *batchTopic) {
+func (in *Ingest) reportQuotas(t *batchFeed) {
 	for i := range t.slackQuotas {
 		// project has updated only the tight quotas.
 		t.slackQuotas[i].add(t.Added)

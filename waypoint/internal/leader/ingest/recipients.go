@@ -18,12 +18,12 @@ import (
 // a dead letter is never dead-lettered again.
 
 // isDeadLetterCopy reports whether p is a dead letter, and t the topic of a pattern.
-func (p *publish) isDeadLetterCopy(t *batchTopic) bool {
+func (p *publish) isDeadLetterCopy(t *batchFeed) bool {
 	return p.item.DeadLetterOf != 0 && t.view.Address != p.item.Address
 }
 
 // tooSmallFor returns the subscriptions of t that drop p because it can never fit their backlogs, with the causes.
-func (in *Ingest) tooSmallFor(p *publish, t *batchTopic) map[uint64]model.Cause {
+func (in *Ingest) tooSmallFor(p *publish, t *batchFeed) map[uint64]model.Cause {
 	size := p.sizeIn(t).Bytes
 	if t.largestMessage == 0 || size <= t.largestMessage {
 		return nil
@@ -32,7 +32,7 @@ func (in *Ingest) tooSmallFor(p *publish, t *batchTopic) map[uint64]model.Cause 
 }
 
 // recipients returns which subscriptions of t get p, if it is the next message there. The result has no position.
-func (in *Ingest) recipients(p *publish, t *batchTopic, targetSub uint64) limiter.TargetedMessage {
+func (in *Ingest) recipients(p *publish, t *batchFeed, targetSub uint64) limiter.TargetedMessage {
 	target := limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t), NoRoom: in.tooSmallFor(p, t)}
 	if !p.isDeadLetterCopy(t) {
 		return target

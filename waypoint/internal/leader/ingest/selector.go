@@ -11,17 +11,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// topicSelector is the parsed selector of a topic. All subscriptions with the same address and selector share one topic,
+// feedSelector is the parsed selector of a topic. All subscriptions with the same address and selector share one topic,
 // so each selector is evaluated once per message.
-type topicSelector struct {
+type feedSelector struct {
 	parsed    *selector.Selector // nil if it cannot be parsed; it then matches everything
 	unmatched uint64             // messages that it has rejected in this epoch
 }
 
 // match sets the topics that would store a publish: the unfiltered one, and then the others that select it.
 func (in *Ingest) match(p *publish) {
-	p.into = p.topic.asSlice()
-	if len(p.topic.selected) > 0 {
+	p.into = p.feed.asSlice()
+	if len(p.feed.selected) > 0 {
 		p.into = in.appendSelected(slices.Clone(p.into), p)
 		in.work += p.storeWork()
 	}
@@ -65,12 +65,12 @@ func (in *Ingest) offer(p *publish) {
 
 // appendSelected appends the topics whose selector matches a publish. A malformed message matches all, because storing
 // it is safer than losing it. So does a targeted message, which resolveTarget narrows down later.
-func (in *Ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
+func (in *Ingest) appendSelected(into []*batchFeed, p *publish) []*batchFeed {
 	var head amqp.Sections
 	var message selector.Message
 	var err error
 	scanned := false
-	for _, t := range p.topic.selected {
+	for _, t := range p.feed.selected {
 		if t.view.Selector == "" {
 			// This is the topic of a pattern that has no selector.
 			into = append(into, t)
@@ -96,12 +96,12 @@ func (in *Ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
 
 // selectorOf parses a topic's selector once per epoch. Meta has validated it, so it fails only for the syntax of a newer
 // version.
-func (in *Ingest) selectorOf(t *batchTopic) *topicSelector {
+func (in *Ingest) selectorOf(t *batchFeed) *feedSelector {
 	s := in.selectors[t.ID]
 	if s != nil {
 		return s
 	}
-	s = new(topicSelector)
+	s = new(feedSelector)
 	if parsed, err := selector.Parse(t.view.Selector); err == nil {
 		s.parsed = parsed
 	} else {
@@ -113,24 +113,24 @@ func (in *Ingest) selectorOf(t *batchTopic) *topicSelector {
 }
 
 // Unmatched returns how many messages a topic's selector has rejected in this epoch.
-func (in *Ingest) Unmatched(topic uint64) uint64 {
-	if s := in.selectors[topic]; s != nil {
+func (in *Ingest) Unmatched(feed uint64) uint64 {
+	if s := in.selectors[feed]; s != nil {
 		return s.unmatched
 	}
 	return 0
 }
 
 // ForgetSelector must be called when a topic is deleted, or gets another selector.
-func (in *Ingest) ForgetSelector(topic uint64) { delete(in.selectors, topic) }
+func (in *Ingest) ForgetSelector(feed uint64) { delete(in.selectors, feed) }
 
-// filteredTopics lists the topics, except for the unfiltered one, that store the publish.
-func (p *publish) filteredTopics() (topics []shard.FilteredTopic) {
+// filteredFeeds lists the topics, except for the unfiltered one, that store the publish.
+func (p *publish) filteredFeeds() (feeds []shard.FilteredFeed) {
 	for _, t := range p.into {
-		if t != p.topic {
-			topics = append(topics, shard.FilteredTopic{Topic: t.ID})
+		if t != p.feed {
+			feeds = append(feeds, shard.FilteredFeed{Feed: t.ID})
 		}
 	}
-	return topics
+	return feeds
 }
 
 // storeWork returns the work of storing a matched publish in all but the first of its topics.

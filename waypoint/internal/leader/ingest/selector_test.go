@@ -10,7 +10,7 @@ import (
 
 func TestG15LongListCountsAsWork(t *testing.T) {
 	list := strings.Repeat("sales.refund.europe.west.#,", 63) + "sales.sent"
-	p := publish{into: []*batchTopic{{view: shard.View{Address: list}}}}
+	p := publish{into: []*batchFeed{{view: shard.View{Address: list}}}}
 	if got, least := p.storeWork(), work.Times(64, work.Segment); got < least {
 		t.Errorf("got %v, want at least %v", got, least)
 	}

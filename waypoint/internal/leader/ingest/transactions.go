@@ -49,9 +49,9 @@ type Transactions struct {
 	Decisions     account.Tally           // that the participants have yet to confirm
 	reserved      map[uint64]shard.Totals // by topic, what the prepared parts will add
 
-	undriven   []*pb.ShardDecisionRecord // decisions whose participants this leader is not calling yet
-	committing queue.Ring[*preparedPart] // are decided and read; ingest adds them to a batch
-	ends       []transactionEnd          // for the next batch
+	unfinishedDecisions []*pb.ShardDecisionRecord // decisions whose participants this leader is not calling yet
+	committing          queue.Ring[*preparedPart] // are decided and read; ingest adds them to a batch
+	ends                []transactionEnd          // for the next batch
 
 	proposedEnds    []transactionEnd
 	proposedIDs     map[shard.TransactionID]bool // of the batch's prepares and decisions
@@ -72,7 +72,7 @@ type preparedPart struct {
 	shard.PreparedPart
 	id        shard.TransactionID
 	since     time.Time // when this leader learned of it
-	asking    bool      // a ResolveTransactionRequest is under way
+	resolving bool      // a ResolveTransactionRequest is under way
 	decided   bool      // it is being read, or is in transactions.committing or in a batch
 	publishes []rpc.PublishItem
 	waiters   []replyFunc // requests to commit it
@@ -126,14 +126,14 @@ func (t *Transactions) add(stored shard.PreparedPart) {
 // setReservations replaces what a part counts toward the limits of its topics.
 func (t *Transactions) setReservations(p *preparedPart, reservations []*pb.ShardReservation) {
 	for _, r := range p.reservations {
-		t.reserved[r.Topic] = t.reserved[r.Topic].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
-		if t.Reserved(r.Topic).Messages == 0 {
-			delete(t.reserved, r.Topic)
+		t.reserved[r.Feed] = t.reserved[r.Feed].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
+		if t.Reserved(r.Feed).Messages == 0 {
+			delete(t.reserved, r.Feed)
 		}
 	}
 	p.reservations = reservations
 	for _, r := range p.reservations {
-		t.reserved[r.Topic] = t.reserved[r.Topic].Add(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
+		t.reserved[r.Feed] = t.reserved[r.Feed].Add(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
 	}
 }
 
@@ -165,7 +165,7 @@ func (p *preparedPart) answer(err error) {
 }
 
 // Reserved returns the messages that prepared parts will store in a topic.
-func (t *Transactions) Reserved(topic uint64) shard.Totals { return t.reserved[topic] }
+func (t *Transactions) Reserved(feed uint64) shard.Totals { return t.reserved[feed] }
 
 // admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
 func (t *Transactions) admit(s *Stream, x *shard.Transaction) *pb.Refusal {
@@ -200,7 +200,7 @@ func noRoomRefusal() *pb.Refusal {
 
 // decided schedules the participants of a transaction that this shard has committed to be driven.
 func (t *Transactions) decided(d *pb.ShardDecisionRecord) {
-	t.undriven = append(t.undriven, d)
+	t.unfinishedDecisions = append(t.unfinishedDecisions, d)
 	t.Decisions.Add(d.User, 1)
 }
 
@@ -309,20 +309,20 @@ func (t *Transactions) Tick() {
 	if t.cfg.Shards == nil {
 		return
 	}
-	undriven := t.undriven
-	t.undriven = nil
-	for _, d := range undriven {
-		t.cfg.Epoch.Go(func() { t.drive(d) })
+	unfinishedDecisions := t.unfinishedDecisions
+	t.unfinishedDecisions = nil
+	for _, d := range unfinishedDecisions {
+		t.cfg.Epoch.Go(func() { t.finishDecision(d) })
 	}
 	for _, p := range t.prepared {
 		held := time.Since(p.since)
-		if p.asking || p.decided {
+		if p.resolving || p.decided {
 			continue
 		}
 		// Asking aborts a transaction that is not decided yet, so a router that is connected gets more time.
 		isOverdue := held >= PrepareTimeout || (held >= OrphanTimeout && !t.routerIsConnected(p))
 		if isOverdue {
-			p.asking = true
+			p.resolving = true
 			t.cfg.Epoch.Go(func() { t.ask(p) })
 		}
 	}
@@ -334,13 +334,13 @@ func (t *Transactions) routerIsConnected(p *preparedPart) bool {
 	return s != nil && s.Incarnation == p.Incarnation
 }
 
-// drive makes the participants of a decision commit, and then has the decision forgotten. It runs off the loop.
-func (t *Transactions) drive(d *pb.ShardDecisionRecord) {
+// finishDecision makes the participants of a decision commit, and then has the decision forgotten. It runs off the loop.
+func (t *Transactions) finishDecision(d *pb.ShardDecisionRecord) {
 	err := rpc.FinishTransaction(t.cfg.Epoch.Context(), t.cfg.Shards, d.Id, d.Participants, true)
 	t.cfg.Epoch.Post(func() {
 		if err != nil {
 			t.cfg.Log.Debug("cannot finish a transaction in another shard", "router", d.Id.Router, "error", err)
-			t.undriven = append(t.undriven, d) // the next tick tries again
+			t.unfinishedDecisions = append(t.unfinishedDecisions, d) // the next tick tries again
 			return
 		}
 		// Every participant has confirmed its commit, so none needs the decision any more.
@@ -356,11 +356,11 @@ func (t *Transactions) ask(p *preparedPart) {
 	t.cfg.Epoch.Post(func() {
 		if err != nil {
 			t.cfg.Log.Debug("cannot ask for the decision of a transaction", "router", p.id.Router, "decider", p.id.Decider, "error", err)
-			p.asking = false
+			p.resolving = false
 			return
 		}
 		t.cfg.Log.Info("finishing a transaction that its router has not finished", "router", p.id.Router, "committed", resp.Committed)
-		t.Finish(&pb.FinishTransactionRequest{Id: req.Id, Commit: resp.Committed}, func(proto.Message, error) { p.asking = false })
+		t.Finish(&pb.FinishTransactionRequest{Id: req.Id, Commit: resp.Committed}, func(proto.Message, error) { p.resolving = false })
 	})
 }
 

@@ -207,9 +207,9 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 		return unauthorizedRefusal()
 	}
 	// The final size is unknown, so only this part has to fit. The other topics are checked with the head, which comes last.
-	stored, _ := in.cfg.Machine.FindTopic(shard.Unfiltered(part.Address))
+	stored, _ := in.cfg.Machine.FindFeed(shard.Unfiltered(part.Address))
 	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
-	t := &batchTopic{TopicAppend: limiter.TopicAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}
+	t := &batchFeed{FeedAppend: limiter.FeedAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}
 	t.offered = p.sizeIn(t)
 	in.loadLimits(b, t)
 	if refusal := in.checkSize(p, t.asSlice(), 0); refusal != nil {

@@ -20,7 +20,7 @@ func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.Brows
 	response := &pb.BrowseResponse{Next: req.From}
 	now := r.clock.Now()
 	timeline := r.clock.Timeline()
-	presumed := timeline.Presumed() // no consumer gets a message that has expired during unconfirmed downtime
+	presumed := timeline.AssumeConfirmed() // no consumer gets a message that has expired during unconfirmed downtime
 	count := int(min(max(req.Count, 1), message.MaxRead))
 	scanned := 0
 	chunk := message.NewChunk(r.machine, cur.Sub)
@@ -53,7 +53,7 @@ func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.Brows
 
 // BrowseTail reads a chunk of a large message's tail. The response is empty if the message has been deleted.
 func (r *Reader) BrowseTail(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
-	chunk, _, err := message.ReadTail(r.machine, cur.Topic, req.From, req.Offset)
+	chunk, _, err := message.ReadTail(r.machine, cur.Feed, req.From, req.Offset)
 	if errors.Is(err, storage.ErrNotFound) {
 		return new(pb.BrowseResponse), nil
 	}

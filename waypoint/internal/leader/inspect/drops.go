@@ -18,12 +18,12 @@ const groupPeriod = 10 * time.Minute
 // ListDrops summarizes the drop log of a subscription.
 func (r *Reader) ListDrops(cur *shard.Cursor, filter *pb.DropFilter) *pb.ListDropsResponse {
 	drops := message.NewDrops(r.machine, r.clock, cur, filter)
-	groups := groupRuns(drops)
+	groups := groupExtents(drops)
 	for _, f := range drops.Folded {
 		if drops.Selects(f.Cause, f.First, f.Last) {
 			groups = append(groups, &pb.DropGroup{
 				Cause: f.Cause.String(), First: f.First, Last: f.Last, From: f.From, Through: f.Through,
-				Messages: f.Totals.Messages, Bytes: f.Totals.Bytes, Redelivered: f.Redelivered, Moved: f.Moved, Folded: true,
+				Messages: f.Totals.Messages, Bytes: f.Totals.Bytes, Redelivered: f.Redelivered, Moved: f.Moved, TotalsOnly: true,
 			})
 		}
 	}
@@ -40,31 +40,34 @@ func (r *Reader) ListDrops(cur *shard.Cursor, filter *pb.DropFilter) *pb.ListDro
 	return &pb.ListDropsResponse{Groups: groups[omitted:], Omitted: uint64(omitted), Total: total}
 }
 
-// groupRuns sums up the selected runs by cause and period. The times of the result are elapsed times.
-func groupRuns(drops *message.Drops) (groups []*pb.DropGroup) {
+// groupExtents sums up the selected runs by cause and period. The times of the result are elapsed times.
+func groupExtents(drops *message.Drops) (groups []*pb.DropGroup) {
 	type key struct {
 		cause  model.Cause
 		period int64
 	}
 	byKey := map[key]*pb.DropGroup{}
-	for run := range drops.Runs {
-		if !drops.Selects(run.Cause, run.First, run.Last) {
+	for extent := range drops.Extents {
+		if !drops.Selects(extent.Cause, extent.First, extent.Last) {
 			continue
 		}
-		size := run.Totals()
-		part := pb.DropGroup{First: run.First, Last: run.Last, From: run.From, Through: run.Through, Messages: size.Messages, Bytes: size.Bytes}
+		size := extent.Totals()
+		part := pb.DropGroup{
+			First: extent.First, Last: extent.Last, From: extent.From, Through: extent.Through,
+			Messages: size.Messages, Bytes: size.Bytes,
+		}
 		switch {
-		case drops.Keeps(&run):
+		case drops.IsRetained(&extent):
 			part.Recoverable = size.Messages
 			part.RecoverableBytes = size.Bytes
-		case run.State == shard.DropRedelivered:
+		case extent.State == shard.DropRedelivered:
 			part.Redelivered = size.Messages
-		case run.State == shard.DropMoved:
+		case extent.State == shard.DropMoved:
 			part.Moved = size.Messages
 		}
-		k := key{run.Cause, run.First / groupPeriod.Milliseconds()}
+		k := key{extent.Cause, extent.First / groupPeriod.Milliseconds()}
 		if byKey[k] == nil {
-			byKey[k] = &pb.DropGroup{Cause: run.Cause.String()}
+			byKey[k] = &pb.DropGroup{Cause: extent.Cause.String()}
 			groups = append(groups, byKey[k])
 		}
 		addGroup(byKey[k], &part)

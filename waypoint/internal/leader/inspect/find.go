@@ -18,16 +18,16 @@ import (
 // Find searches a page of an address's stored messages, and looks the first match up in each subscription. It runs off the
 // loop, so like Peek it leaves the state of a message in a backlog empty.
 func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
-	topics, _ := r.machine.FilteredTopics(req.Address)
-	if t, ok := r.machine.FindTopic(shard.Unfiltered(req.Address)); ok {
-		topics = append(topics, t)
+	feeds, _ := r.machine.FilteredFeeds(req.Address)
+	if t, ok := r.machine.FindFeed(shard.Unfiltered(req.Address)); ok {
+		feeds = append(feeds, t)
 	}
-	subs := r.visibleSubs(topics, req)
+	subs := r.visibleSubs(feeds, req)
 	response := new(pb.FindResponse)
 	if len(subs) == 0 || req.Seq > r.machine.LastSeq() {
 		return response, nil
 	}
-	m, err := r.findMessage(topics, req, response)
+	m, err := r.findMessage(feeds, req, response)
 	if m == nil || err != nil {
 		return response, err
 	}
@@ -42,7 +42,7 @@ func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
 	}
 	for _, sub := range subs {
 		if cur, ok := r.machine.Cursor(sub); ok {
-			f, err := r.lookUp(&cur, m)
+			f, err := r.findInSubscription(&cur, m)
 			if err != nil {
 				return nil, err
 			}
@@ -53,8 +53,8 @@ func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
 }
 
 // visibleSubs returns the sorted IDs of the subscriptions that the response may name.
-func (r *Reader) visibleSubs(topics []shard.Topic, req *pb.FindRequest) (subs []uint64) {
-	for _, t := range topics {
+func (r *Reader) visibleSubs(feeds []shard.Feed, req *pb.FindRequest) (subs []uint64) {
+	for _, t := range feeds {
 		for _, sub := range r.machine.Subscribers(t.ID) {
 			cur, ok := r.machine.Cursor(sub)
 			isQueue := cur.Owner == model.QueueOwner && cur.Address == req.Address
@@ -69,14 +69,14 @@ func (r *Reader) visibleSubs(topics []shard.Topic, req *pb.FindRequest) (subs []
 }
 
 // findMessage returns the requested message, or nil, and notes the progress in page. A deleted message has only its Seq.
-func (r *Reader) findMessage(topics []shard.Topic, req *pb.FindRequest, page *pb.FindResponse) (found *shard.Message, err error) {
+func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.FindResponse) (found *shard.Message, err error) {
 	search, err := message.NewSearch(r.machine, req.Selector)
 	if err != nil {
 		return nil, err
 	}
 	bySeq := req.Selector == ""
 	var last uint64
-	err = r.scanTopics(topics, req.Seq, func(m shard.Message) bool {
+	err = r.scanFeeds(feeds, req.Seq, func(m shard.Message) bool {
 		switch {
 		case bySeq && m.Seq != req.Seq:
 			return false
@@ -106,30 +106,30 @@ const (
 	maxScanRecords  = 4096 // in the batches of all topics together, but each has at least one
 )
 
-// topicBatch holds the next records of a topic.
-type topicBatch struct {
-	topic   *shard.Topic
+// feedBatch holds the next records of a topic.
+type feedBatch struct {
+	feed    *shard.Feed
 	records []shard.Message
 }
 
-// scanTopics calls fn for the records of several topics in the order of their seqs, until fn returns false. Each has its
+// scanFeeds calls fn for the records of several topics in the order of their seqs, until fn returns false. Each has its
 // address.
-func (r *Reader) scanTopics(topics []shard.Topic, from uint64, fn func(shard.Message) bool) error {
-	batchSize := min(max(maxScanRecords/len(topics), 1), maxBatchRecords)
-	var queue []*topicBatch // sorted by the seq of their first records
+func (r *Reader) scanFeeds(feeds []shard.Feed, from uint64, fn func(shard.Message) bool) error {
+	batchSize := min(max(maxScanRecords/len(feeds), 1), maxBatchRecords)
+	var queue []*feedBatch // sorted by the seq of their first records
 	// enqueue puts a topic into its place, unless it has no record from a seq on.
-	enqueue := func(b *topicBatch, from uint64) (err error) {
+	enqueue := func(b *feedBatch, from uint64) (err error) {
 		if len(b.records) == 0 {
-			b.records, err = r.readRecords(b.topic, from, batchSize)
+			b.records, err = r.readRecords(b.feed, from, batchSize)
 		}
 		if len(b.records) > 0 {
-			i, _ := slices.BinarySearchFunc(queue, b, func(a, b *topicBatch) int { return cmp.Compare(a.records[0].Seq, b.records[0].Seq) })
+			i, _ := slices.BinarySearchFunc(queue, b, func(a, b *feedBatch) int { return cmp.Compare(a.records[0].Seq, b.records[0].Seq) })
 			queue = slices.Insert(queue, i, b)
 		}
 		return err
 	}
-	for i := range topics {
-		if err := enqueue(&topicBatch{topic: &topics[i]}, from); err != nil {
+	for i := range feeds {
+		if err := enqueue(&feedBatch{feed: &feeds[i]}, from); err != nil {
 			return err
 		}
 	}
@@ -149,7 +149,7 @@ func (r *Reader) scanTopics(topics []shard.Topic, from uint64, fn func(shard.Mes
 }
 
 // readRecords reads up to n records of a topic from a seq on, with their addresses.
-func (r *Reader) readRecords(t *shard.Topic, from uint64, n int) ([]shard.Message, error) {
+func (r *Reader) readRecords(t *shard.Feed, from uint64, n int) ([]shard.Message, error) {
 	it, err := r.machine.Messages(t.ID, from)
 	if err != nil {
 		return nil, err
@@ -163,25 +163,25 @@ func (r *Reader) readRecords(t *shard.Topic, from uint64, n int) ([]shard.Messag
 	return records, it.Close()
 }
 
-// lookUp returns the state of a message in a subscription.
+// findInSubscription returns the state of a message in a subscription.
 //
 // Nothing records an acknowledgement: it is inferred from a settled seq that is not in the drop log. But seqs belong to the
 // shard, so settled ranges and runs of drops also span messages that were never in the subscription's topic.
-func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error) {
+func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error) {
 	// A message is settled and logged in one step, and deleted later. The order of these reads allows for either happening now.
-	_, err := r.machine.Message(cur.Topic, m.Seq)
+	_, err := r.machine.Message(cur.Feed, m.Seq)
 	if err != nil && !errors.Is(err, storage.ErrNotFound) {
 		return nil, err
 	}
-	inTopic := err == nil
-	topic, _ := r.machine.Topic(cur.Topic)
+	inFeed := err == nil
+	feed, _ := r.machine.Feed(cur.Feed)
 	isSettled := r.machine.IsSettled(cur.Sub, m.Seq)
 	drops := message.NewDrops(r.machine, r.clock, cur, nil)
 
-	run, ok := drops.Next(m.Seq)
-	isDropped := ok && run.From <= m.Seq
+	extent, ok := drops.Next(m.Seq)
+	isDropped := ok && extent.From <= m.Seq
 	isFolded := slices.ContainsFunc(drops.Folded, func(f shard.FoldedDrops) bool { return f.From <= m.Seq && m.Seq <= f.Through })
-	wouldBeStored := !isSettled || m.Seq > topic.LastHole || drops.IsRecoverable(m.Seq)
+	isKnownUntrimmed := !isSettled || m.Seq > feed.LastHole || drops.IsRecoverable(m.Seq)
 
 	f := &pb.Finding{Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Message: r.peeked(cur, m, nil)}
 	switch {
@@ -190,14 +190,14 @@ func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error
 	case m.Payload == nil && m.Seq <= r.machine.Recovery():
 		// The seq may belong to the history that the recovery has lost.
 		f.Message.State = rpc.MessageUnknown
-	case !inTopic && (wouldBeStored || isUnselected(cur, m)):
+	case !inFeed && (isKnownUntrimmed || isUnselected(cur, m)):
 		f.Message.State = rpc.MessageNotForIt
 	case isDropped:
 		f.Message.State = rpc.MessageDropped
-		f.Message.Cause = run.Cause.String()
-		f.Message.Since = r.clock.Timeline().Wall(run.Last)
-		f.DropState = dropState(drops, &run, m)
-		f.Conditional = !inTopic
+		f.Message.Cause = extent.Cause.String()
+		f.Message.Since = r.clock.Timeline().Wall(extent.Last)
+		f.DropState = dropState(drops, &extent, m)
+		f.Conditional = !inFeed
 	case isSettled && isFolded:
 		f.Message.State = rpc.MessageUnknown
 	case isSettled:
@@ -205,7 +205,7 @@ func (r *Reader) lookUp(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error
 		if cur.Superseded > 0 {
 			f.Message.State = rpc.MessageMaybeSuperseded
 		}
-		f.Conditional = !inTopic || (m.Copy == nil && r.machine.MayHavePassedOver(cur.Sub, m.Seq))
+		f.Conditional = !inFeed || (m.Copy == nil && r.machine.MayHaveSettledForOthers(cur.Sub, m.Seq))
 	}
 	return f, nil
 }
@@ -221,15 +221,15 @@ func isUnselected(cur *shard.Cursor, m *shard.Message) bool {
 }
 
 // dropState returns the value of admin.Finding.DropState for a message of a run.
-func dropState(drops *message.Drops, run *shard.DropRun, m *shard.Message) string {
+func dropState(drops *message.Drops, extent *shard.DropExtent, m *shard.Message) string {
 	switch {
-	case run.Cause == model.CauseRequeued:
+	case extent.Cause == model.CauseRequeued:
 		return "requeued"
-	case run.State == shard.DropMoved:
+	case extent.State == shard.DropMoved:
 		return "dead-lettered"
-	case run.State == shard.DropRedelivered:
+	case extent.State == shard.DropRedelivered:
 		return "redelivered"
-	case drops.Keeps(run) && drops.IsReadable(m):
+	case drops.IsRetained(extent) && drops.IsReadable(m):
 		return "recoverable"
 	}
 	return "erased"

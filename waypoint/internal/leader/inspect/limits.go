@@ -36,7 +36,10 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	switch {
 	case cur.AwaitsResume():
 		since := clock.Timeline().Wall(cur.SuspendedAt)
-		return []*pb.Stall{{Reason: rpc.StallSuspended, Detail: limitName(cur.SuspendCause, nearest), Since: since, Count: cur.Missed.Messages}}
+		return []*pb.Stall{{
+			Reason: rpc.StallSuspended, Detail: limitName(cur.SuspendCause, nearest), Since: since,
+			Count: cur.DroppedWhileSuspended.Messages,
+		}}
 	case IsRejecting(cur, admission.IsRefusing):
 		// Rejected publishes affect every user of the address, so they matter more than drops at max-age.
 		return []*pb.Stall{rejectingStall(cur, counted, admission.RoomNeeded)}

@@ -48,7 +48,7 @@ type peekPage struct {
 }
 
 // add adds a message if it matches, and returns false if the page ends before it. run is nil unless the message is dropped.
-func (p *peekPage) add(m *shard.Message, run *shard.DropRun) bool {
+func (p *peekPage) add(m *shard.Message, extent *shard.DropExtent) bool {
 	if len(p.messages) == pageSize(p.req) || p.room == 0 || p.search.Exhausted() {
 		return false
 	}
@@ -68,10 +68,10 @@ func (p *peekPage) add(m *shard.Message, run *shard.DropRun) bool {
 	if !p.req.Whole {
 		peeked.Annotations = annotationsOf(m.Payload)
 	}
-	if run != nil {
+	if extent != nil {
 		peeked.State = rpc.MessageDropped
-		peeked.Cause = run.Cause.String()
-		peeked.Since = p.reader.clock.Timeline().Wall(run.Last)
+		peeked.Cause = extent.Cause.String()
+		peeked.Since = p.reader.clock.Timeline().Wall(extent.Last)
 	}
 	p.messages = append(p.messages, peeked)
 	return true
@@ -100,7 +100,7 @@ func (p *peekPage) shownPart(m *shard.Message) ([]byte, error) {
 		// The request may continue within its first message, where the previous response ran out of room.
 		offset = p.req.Offset
 	}
-	part, err := readRange(p.reader.machine, p.cur.Topic, m, offset, p.room)
+	part, err := readRange(p.reader.machine, p.cur.Feed, m, offset, p.room)
 	p.room -= uint64(len(part))
 	return part, err
 }
@@ -126,14 +126,14 @@ func (r *Reader) peeked(cur *shard.Cursor, m *shard.Message, shown []byte) *pb.P
 }
 
 // readRange reads up to limit bytes of a message from an offset on, across its payload and its tail.
-func readRange(machine *shard.Machine, topic uint64, m *shard.Message, offset, limit uint64) ([]byte, error) {
+func readRange(machine *shard.Machine, feed uint64, m *shard.Message, offset, limit uint64) ([]byte, error) {
 	head := uint64(len(m.Payload))
 	size := head + m.TailSize
 	offset = min(offset, size)
 	end := min(offset+limit, size)
 	data := slices.Clip(m.Payload[min(offset, head):min(end, head)])
 	for at := max(offset, head); at < end; at = offset + uint64(len(data)) {
-		chunk, _, err := message.ReadTail(machine, topic, m.Seq, at-head)
+		chunk, _, err := message.ReadTail(machine, feed, m.Seq, at-head)
 		if len(chunk) == 0 {
 			return nil, cmp.Or(err, storage.ErrNotFound)
 		}

@@ -109,7 +109,7 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 	stuck := oldest >= window && cur.Throughput.Through == since.Through
 	if limit, remaining := nextLimit(cur, f, oldest, stuck); limit != 0 {
 		f.Limit = limit.String()
-		f.RemainingMs = uint64(remaining.Milliseconds())
+		f.TimeToLimitMs = uint64(remaining.Milliseconds())
 	}
 	return f
 }
@@ -126,17 +126,17 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 		return 0, 0
 	}
 	best := forecastHorizon.Seconds()
-	reaches := func(cause model.Cause, remaining, speed float64) {
+	considerLimit := func(cause model.Cause, remaining, speed float64) {
 		if remaining = max(remaining, 0); speed > 0 && remaining/speed < best {
 			limit = cause
 			best = remaining / speed
 		}
 	}
 	if l := cur.Limits.MaxMessages; l > 0 {
-		reaches(model.CauseMaxMessages, float64(l)-float64(cur.Backlog.Messages), f.In.Messages-f.Out.Messages)
+		considerLimit(model.CauseMaxMessages, float64(l)-float64(cur.Backlog.Messages), f.In.Messages-f.Out.Messages)
 	}
 	if l := cur.SizeLimits().MaxBytes; l > 0 {
-		reaches(cur.BytesCause(), float64(l)-float64(cur.Backlog.Bytes), f.In.Bytes-f.Out.Bytes)
+		considerLimit(cur.BytesCause(), float64(l)-float64(cur.Backlog.Bytes), f.In.Bytes-f.Out.Bytes)
 	}
 	if l := cur.Limits.MaxAge(); l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
 		// The age of the oldest message grows by one second per second, minus what consuming the backlog takes off.
@@ -144,7 +144,7 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 		if stuck {
 			speed = 1
 		}
-		reaches(model.CauseMaxAge, (l - oldest).Seconds(), speed)
+		considerLimit(model.CauseMaxAge, (l - oldest).Seconds(), speed)
 	}
 	if limit == 0 {
 		return 0, 0

@@ -48,7 +48,7 @@ func poisonStalls(m *shard.Machine, cur *shard.Cursor) []*pb.Stall {
 // emptyStall distinguishes a subscription that has consumed everything from one that has never had a message, whose
 // address or selector may be wrong. unmatched is how many messages its selector has rejected lately.
 func emptyStall(cur *shard.Cursor, unmatched uint64) *pb.Stall {
-	if cur.Acked.Messages == 0 && cur.Dropped.Messages == 0 {
+	if cur.Acknowledged.Messages == 0 && cur.Dropped.Messages == 0 {
 		return &pb.Stall{Reason: rpc.StallNoMessagesYet, Count: unmatched}
 	}
 	return &pb.Stall{Reason: rpc.StallEmpty}

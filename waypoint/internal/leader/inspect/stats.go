@@ -33,19 +33,19 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	clock := r.clock
 	s.Messages = cur.Backlog.Messages
 	s.Bytes = cur.Backlog.Bytes
-	s.Acked = cur.Acked.Messages
+	s.Acknowledged = cur.Acknowledged.Messages
 	s.Dropped = cur.Dropped.Messages
 	s.Superseded = cur.Superseded
-	s.Stored = s.Acked + s.Dropped + s.Superseded + s.Messages
+	s.Enqueued = s.Acknowledged + s.Dropped + s.Superseded + s.Messages
 	// Missed counts the messages that were skipped during a suspension, which are not in Gap yet.
-	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
+	s.Unreported = cur.Gap.Messages + cur.DroppedWhileSuspended.Messages
 	if cause := cur.Gap.UnknownCause; cause != 0 {
 		s.UnknownGap = cause.String()
 	}
 	if cur.SuspendCause != 0 {
 		s.SuspendCause = cur.SuspendCause.String()
 		s.SuspendedAt = clock.Timeline().Wall(cur.SuspendedAt)
-		s.Skipped = cur.Missed.Messages
+		s.DroppedWhileSuspended = cur.DroppedWhileSuspended.Messages
 	}
 	if cur.BytesCause() == model.CauseDisk {
 		s.DiskLimit = cur.Status.DiskLimit
@@ -56,7 +56,7 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	s.Recoverable = &pb.Amount{Messages: cur.Recoverable.Messages, Bytes: cur.Recoverable.Bytes}
 	s.Redelivered = drops.Redelivered
 	s.DroppedFrom, s.DroppedThrough = drops.Bounds()
-	for cause, dropped := range cur.ByCause {
+	for cause, dropped := range cur.Causes {
 		if dropped.Messages > 0 {
 			if s.Causes == nil {
 				s.Causes = map[string]uint64{}
@@ -64,31 +64,31 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 			s.Causes[model.Cause(cause).String()] = dropped.Messages
 		}
 	}
-	s.StoredAddresses = cur.ReadableAddresses
-	if t, ok := r.machine.Topic(cur.Topic); ok {
-		s.Head = t.Head.Seq
-		s.Pinned = PinnedBytes(t, *cur)
+	s.StoredAddresses = cur.StoredAddresses
+	if t, ok := r.machine.Feed(cur.Feed); ok {
+		s.LastSeq = t.Head.Seq
+		s.PinnedBytes = PinnedBytes(t, *cur)
 	}
 	old, err := message.ReadOldest(r.machine, cur.Sub)
 	if old.OK {
-		s.OldestMs = uint64(clustertime.Age(clock, old.Time))
+		s.OldestAgeMs = uint64(clustertime.Age(clock, old.Time))
 	}
-	s.LostSince = clock.Timeline().Wall(cur.LostSince)
-	lost := LostToLimits(cur)
-	s.Lost = &pb.Amount{Messages: lost.Messages, Bytes: lost.Bytes}
-	s.Forecast = r.rates.Forecast(cur, time.Now(), time.Duration(s.OldestMs)*time.Millisecond)
+	s.LimitDropsSince = clock.Timeline().Wall(cur.LimitDropsSince)
+	limitDrops := LimitDrops(cur)
+	s.LimitDrops = &pb.Amount{Messages: limitDrops.Messages, Bytes: limitDrops.Bytes}
+	s.Forecast = r.rates.Forecast(cur, time.Now(), time.Duration(s.OldestAgeMs)*time.Millisecond)
 	if limit := rpc.ReachedLimit(s.Stalls); limit != "" {
 		// The rates cannot show this, because a backlog at its limit does not grow.
 		s.Forecast = cmp.Or(s.Forecast, new(pb.Forecast))
 		s.Forecast.Limit = limit
-		s.Forecast.RemainingMs = 0
+		s.Forecast.TimeToLimitMs = 0
 	}
 	return err
 }
 
-// LostToLimits returns the totals of the messages that a subscription's limits have dropped.
-func LostToLimits(cur *shard.Cursor) (t shard.Totals) {
-	for cause, x := range cur.ByCause {
+// LimitDrops returns the totals of the messages that a subscription's limits have dropped.
+func LimitDrops(cur *shard.Cursor) (t shard.Totals) {
+	for cause, x := range cur.Causes {
 		if model.Cause(cause).IsLimit() {
 			t = t.Add(x)
 		}
@@ -97,7 +97,7 @@ func LostToLimits(cur *shard.Cursor) (t shard.Totals) {
 }
 
 // PinnedBytes returns how many of the topic's stored bytes lie above the cursor's floor, or are kept after it has dropped them.
-func PinnedBytes(t shard.Topic, cur shard.Cursor) uint64 {
+func PinnedBytes(t shard.Feed, cur shard.Cursor) uint64 {
 	if !t.Head.Totals.Covers(cur.Floor.Totals) {
 		return 0
 	}

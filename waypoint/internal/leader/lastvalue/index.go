@@ -19,9 +19,9 @@ type entry struct {
 
 // index has the keys of one backlog.
 type index struct {
-	sub, topic, seeks uint64
-	payer             string
-	isLoading         bool
+	sub, feed, seeks uint64
+	payer            string
+	isLoading        bool
 
 	// Both may have messages that were settled since.
 	newest  map[model.Digest]entry
@@ -40,7 +40,7 @@ type index struct {
 
 func newIndex(cur *shard.Cursor) *index {
 	return &index{
-		sub: cur.Sub, topic: cur.Topic, seeks: cur.Seeks, payer: cur.Payer, isLoading: cur.Backlog.Messages > 0,
+		sub: cur.Sub, feed: cur.Feed, seeks: cur.Seeks, payer: cur.Payer, isLoading: cur.Backlog.Messages > 0,
 		newest: map[model.Digest]entry{}, flagged: map[uint64]entry{},
 	}
 }

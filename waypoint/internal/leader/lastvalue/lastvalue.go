@@ -51,10 +51,10 @@ type Config struct {
 
 // Table has the indexes of one shard.
 type Table struct {
-	cfg     Config
-	bySub   map[uint64]*index
-	byTopic map[uint64]map[uint64]*index // by topic and subscription
-	loader  loader
+	cfg    Config
+	bySub  map[uint64]*index
+	byFeed map[uint64]map[uint64]*index // by topic and subscription
+	loader loader
 
 	withFlags map[*index]struct{} // may have flagged messages
 	flagsDue  bool                // the next batch looks for flagged messages that have returned
@@ -65,7 +65,7 @@ type Table struct {
 // New returns a table that loads the indexes of all subscriptions with last-value.
 func New(cfg Config) *Table {
 	t := &Table{
-		cfg: cfg, bySub: map[uint64]*index{}, byTopic: map[uint64]map[uint64]*index{},
+		cfg: cfg, bySub: map[uint64]*index{}, byFeed: map[uint64]map[uint64]*index{},
 		withFlags: map[*index]struct{}{}, proposedHeads: map[uint64]shard.Position{},
 	}
 	for _, sub := range cfg.Machine.WithLastValue() {
@@ -79,7 +79,7 @@ func (t *Table) Update(sub uint64) {
 	cur, exists := t.cfg.Machine.Cursor(sub)
 	needsIndex := exists && cur.Limits.LastValue == model.On
 	if x := t.bySub[sub]; x != nil {
-		if needsIndex && x.topic == cur.Topic && x.seeks == cur.Seeks {
+		if needsIndex && x.feed == cur.Feed && x.seeks == cur.Seeks {
 			return
 		}
 		t.remove(x)
@@ -92,10 +92,10 @@ func (t *Table) Update(sub uint64) {
 func (t *Table) add(cur *shard.Cursor) {
 	x := newIndex(cur)
 	t.bySub[x.sub] = x
-	if t.byTopic[x.topic] == nil {
-		t.byTopic[x.topic] = map[uint64]*index{}
+	if t.byFeed[x.feed] == nil {
+		t.byFeed[x.feed] = map[uint64]*index{}
 	}
-	t.byTopic[x.topic][x.sub] = x
+	t.byFeed[x.feed][x.sub] = x
 	t.account(x)
 	if x.isLoading {
 		t.loader.waiting.Push(&page{index: x, from: cur.Floor.Seq + 1, through: cur.End.Seq})
@@ -106,9 +106,9 @@ func (t *Table) remove(x *index) {
 	t.cfg.Budget.Release(&x.charge, x.payer)
 	delete(t.bySub, x.sub)
 	delete(t.withFlags, x)
-	delete(t.byTopic[x.topic], x.sub)
-	if len(t.byTopic[x.topic]) == 0 {
-		delete(t.byTopic, x.topic)
+	delete(t.byFeed[x.feed], x.sub)
+	if len(t.byFeed[x.feed]) == 0 {
+		delete(t.byFeed, x.feed)
 	}
 }
 
@@ -120,7 +120,7 @@ func (t *Table) End() {
 }
 
 // Subscribers returns how many subscriptions of a topic have last-value.
-func (t *Table) Subscribers(topic uint64) int { return len(t.byTopic[topic]) }
+func (t *Table) Subscribers(feed uint64) int { return len(t.byFeed[feed]) }
 
 // IsSuperseded reports whether a message is flagged, and must be dropped instead of sent.
 func (t *Table) IsSuperseded(sub, seq uint64) bool {
@@ -130,7 +130,7 @@ func (t *Table) IsSuperseded(sub, seq uint64) bool {
 
 // Append adds to the batch what the projected messages of a topic supersede. enters reports
 // whether one of them enters a subscription's backlog.
-func (t *Table) Append(b *batch.Batch, topic uint64, messages []message.Message, enters func(sub, seq uint64) bool) {
+func (t *Table) Append(b *batch.Batch, feed uint64, messages []message.Message, enters func(sub, seq uint64) bool) {
 	var keyed []*message.Message
 	for i := range messages {
 		if m := &messages[i]; m.ValueKey != (model.Digest{}) {
@@ -141,8 +141,8 @@ func (t *Table) Append(b *batch.Batch, topic uint64, messages []message.Message,
 		return
 	}
 	last := &messages[len(messages)-1]
-	t.proposedHeads[topic] = shard.Position{Seq: last.Seq, Totals: last.After}
-	for _, sub := range slices.Sorted(maps.Keys(t.byTopic[topic])) {
+	t.proposedHeads[feed] = shard.Position{Seq: last.Seq, Totals: last.After}
+	for _, sub := range slices.Sorted(maps.Keys(t.byFeed[feed])) {
 		x := t.bySub[sub]
 		cur, _ := t.cfg.Machine.Cursor(sub)
 		var older []entry
@@ -191,7 +191,7 @@ func (t *Table) dropOrFlag(b *batch.Batch, x *index, outdated []entry) (drops []
 	for _, m := range outdated {
 		seq := m.From
 		// A spared message stays only for a consumer that is attached. One that was away catches up with one message for each key.
-		keepsItsTurn := x.maySend(m) && hasConsumer
+		staysForConsumer := x.maySend(m) && hasConsumer
 		switch {
 		case seq > lastStored:
 			// The same batch stores it, so no consumer can have it.
@@ -199,7 +199,7 @@ func (t *Table) dropOrFlag(b *batch.Batch, x *index, outdated []entry) (drops []
 		case t.isGone(b, x, seq):
 			// Nothing is left to drop, and it cannot return.
 			delete(x.flagged, seq)
-		case !keepsItsTurn && t.cfg.IsFree(&cur, seq, m.priority):
+		case !staysForConsumer && t.cfg.IsFree(&cur, seq, m.priority):
 			drops = append(drops, m.Range)
 		case !x.isFlagged(seq):
 			// A consumer may be working on it, or is still to get it. It is dropped if it returns.
@@ -270,10 +270,10 @@ func (t *Table) Applied(b *batch.Batch) {
 		t.Update(b.Cmd.CreateCursor[i].Sub)
 	}
 	for id, head := range t.proposedHeads {
-		topic, _ := t.cfg.Machine.Topic(id)
-		for _, x := range slices.Collect(maps.Values(t.byTopic[id])) {
+		feed, _ := t.cfg.Machine.Feed(id)
+		for _, x := range slices.Collect(maps.Values(t.byFeed[id])) {
 			t.account(x)
-			if topic.Head != head {
+			if feed.Head != head {
 				// The state machine has refused a publish, so the index has positions that belong to other messages.
 				t.remove(x)
 				t.Update(x.sub)
@@ -282,8 +282,8 @@ func (t *Table) Applied(b *batch.Batch) {
 	}
 	clear(t.proposedHeads)
 	for i, trim := range b.Cmd.Trim {
-		if isNextTopic := i == 0 || b.Cmd.Trim[i-1].Topic != trim.Topic; isNextTopic {
-			for _, x := range t.byTopic[trim.Topic] {
+		if isNextFeed := i == 0 || b.Cmd.Trim[i-1].Feed != trim.Feed; isNextFeed {
+			for _, x := range t.byFeed[trim.Feed] {
 				t.account(x)
 			}
 		}
@@ -299,8 +299,8 @@ func (t *Table) Applied(b *batch.Batch) {
 func (t *Table) account(x *index) {
 	cur, _ := t.cfg.Machine.Cursor(x.sub)
 	x.prune(t.cfg.Machine, cur.Backlog.Messages)
-	topic, _ := t.cfg.Machine.Topic(x.topic)
-	x.updateCharge(t.cfg.Budget, cur.Ranges, topic.Holes)
+	feed, _ := t.cfg.Machine.Feed(x.feed)
+	x.updateCharge(t.cfg.Budget, cur.Ranges, feed.Holes)
 	if x.unindexed == 0 {
 		return
 	}

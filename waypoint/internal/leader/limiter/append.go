@@ -11,7 +11,7 @@ import (
 )
 
 // Enforce adds the suspensions and drops that the appended messages cause to the batch.
-func (r *Limiter) Enforce(b *batch.Batch, a *TopicAppend, near *Near) {
+func (r *Limiter) Enforce(b *batch.Batch, a *FeedAppend, near *Near) {
 	// Suspensions come first, because the next steps must know where each backlog will end. Evictions come last, so that
 	// they count neither superseded messages nor those for other subscriptions.
 	for i := range near.Suspend {
@@ -34,7 +34,7 @@ func (r *Limiter) Enforce(b *batch.Batch, a *TopicAppend, near *Near) {
 
 // suspendIfFull suspends a cursor before the first appended message that exceeds its limits, if there is one.
 // forecast is nil without last-value.
-func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor, exempt uint64, forecast *lastvalue.Forecast) {
+func suspendIfFull(b *batch.Batch, a *FeedAppend, cur *shard.Cursor, exempt uint64, forecast *lastvalue.Forecast) {
 	before := b.Remaining(cur.Sub, cur.Backlog)
 	l := cur.SizeLimits()
 	backlogWith := func(i int) shard.Totals {
@@ -67,7 +67,7 @@ func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor, exempt uin
 }
 
 // peaks returns, for each appended message, the largest size that a backlog with last-value has up to that message.
-func (a *TopicAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalue.Forecast) []shard.Totals {
+func (a *FeedAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalue.Forecast) []shard.Totals {
 	peaks := make([]shard.Totals, len(a.Messages))
 	var peak shard.Totals
 	for i := range a.Messages {
@@ -82,14 +82,14 @@ func (a *TopicAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalu
 }
 
 // isFor reports whether a subscription gets the appended message at seq, unless it is suspended.
-func (a *TopicAppend) isFor(sub, seq uint64) bool {
+func (a *FeedAppend) isFor(sub, seq uint64) bool {
 	i := sort.Search(len(a.Targeted), func(i int) bool { return a.Targeted[i].At.Through >= seq })
 	isTargeted := i < len(a.Targeted) && a.Targeted[i].At.From <= seq
 	return !isTargeted || a.Targeted[i].IsFor(sub)
 }
 
 // backlogEnds returns a function that gives the seq at which a backlog of the topic ends after the batch.
-func (r *Limiter) backlogEnds(b *batch.Batch, a *TopicAppend) func(sub uint64) uint64 {
+func (r *Limiter) backlogEnds(b *batch.Batch, a *FeedAppend) func(sub uint64) uint64 {
 	ends := make(map[uint64]uint64, len(b.Cmd.SuspendCursor))
 	for _, op := range b.Cmd.SuspendCursor {
 		ends[op.Sub] = op.At.Seq
@@ -106,14 +106,14 @@ func (r *Limiter) backlogEnds(b *batch.Batch, a *TopicAppend) func(sub uint64) u
 }
 
 // supersede applies last-value. A message replaces an older one only in the backlogs that it enters.
-func (r *Limiter) supersede(b *batch.Batch, a *TopicAppend) {
+func (r *Limiter) supersede(b *batch.Batch, a *FeedAppend) {
 	endOf := r.backlogEnds(b, a)
 	r.cfg.LastValues.Append(b, a.ID, a.Messages, func(sub, seq uint64) bool { return seq <= endOf(sub) && a.isFor(sub, seq) })
 }
 
 // dropTargeted drops each targeted message from the other subscriptions. A suspended one would not store it, but
 // would count it as missed, and could have it redelivered.
-func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
+func (r *Limiter) dropTargeted(b *batch.Batch, a *FeedAppend) {
 	endOf := r.backlogEnds(b, a)
 	for _, sub := range r.cfg.Machine.Subscribers(a.ID) {
 		end := endOf(sub)

@@ -41,7 +41,7 @@ func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Posit
 		sub: cur.Sub, cursor: cur, core: view.Core, change: b.Change(cur.Sub), locked: view.Locked, inDoubt: view.InDoubt,
 		finder: message.Finder{
 			Machine: r.cfg.Machine, Log: r.cfg.Log, Cache: &b.Searches,
-			Topic: cur.Topic, Recent: view.Recent, Appended: appended, Applied: end.Seq,
+			Feed: cur.Feed, Recent: view.Recent, Appended: appended, Applied: end.Seq,
 		},
 		free: freeRanges{machine: r.cfg.Machine, sub: cur.Sub, core: view.Core, at: cur.Floor, end: end},
 	}
@@ -96,16 +96,16 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	// A router that has not reattached may hold the messages up to inDoubt. If x extends
 	// beyond that seq, it is split there. A failed search leaves all of x in doubt.
 	if x.From <= e.inDoubt {
-		doubtful := x
+		inDoubtRange := x
 		if x.Through > e.inDoubt {
 			if m, ok := e.finder.First(x, message.Target{SeqAbove: e.inDoubt}); ok {
-				doubtful.Through = m.Seq - 1
-				doubtful.After = m.Before
+				inDoubtRange.Through = m.Seq - 1
+				inDoubtRange.After = m.Before
 			}
 		}
-		e.dropInDoubt(cause, doubtful)
-		x.From = doubtful.Through + 1
-		x.Before = doubtful.After
+		e.dropInDoubt(cause, inDoubtRange)
+		x.From = inDoubtRange.Through + 1
+		x.Before = inDoubtRange.After
 	}
 	e.drop(cause, x)
 }
@@ -135,8 +135,8 @@ func (e *eviction) dropInDoubt(cause model.Cause, x shard.Range) {
 	e.drop(model.CauseInFlight, x)
 }
 
-// outWhere returns, in order, the messages that are out, that the batch may drop, and that match.
-func (e *eviction) outWhere(match func(*dispatch.Entry) bool) (found []shard.Range) {
+// droppableOutRanges returns, in order, the messages that are out, that the batch may drop, and that match.
+func (e *eviction) droppableOutRanges(match func(*dispatch.Entry) bool) (found []shard.Range) {
 	if e.core == nil {
 		return nil
 	}
@@ -182,7 +182,7 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 		return dropped
 	}
 	// No free message is left, and a limit on bytes also counts those in flight (G6).
-	return e.dropInFlight(e.outWhere(isSent), dropped, need)
+	return e.dropInFlight(e.droppableOutRanges(isSent), dropped, need)
 }
 
 // dropInFlight drops the first of the given messages until dropped covers need, and returns the new totals.
@@ -234,7 +234,7 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 		return dropped
 	}
 	// No free message is left, and a limit on bytes also counts those in flight (G6).
-	inFlight := e.outWhere(isSent)
+	inFlight := e.droppableOutRanges(isSent)
 	slices.Reverse(inFlight)
 	return e.dropInFlight(inFlight, dropped, need)
 }
@@ -281,7 +281,7 @@ func (e *eviction) dropOlder(cutoff int64) {
 		return true
 	})
 	// Unlike a TTL, max-age is a limit of the backlog, so it also drops messages in flight.
-	for _, x := range e.outWhere(func(entry *dispatch.Entry) bool { return isSent(entry) && entry.Time <= cutoff }) {
+	for _, x := range e.droppableOutRanges(func(entry *dispatch.Entry) bool { return isSent(entry) && entry.Time <= cutoff }) {
 		e.drop(model.CauseInFlight, x)
 	}
 }
@@ -302,7 +302,7 @@ func (e *eviction) dropThrough(seq uint64, spareInFlight bool) {
 	if spareInFlight {
 		e.spareInDoubt()
 	} else {
-		ranges = e.outWhere(func(entry *dispatch.Entry) bool { return entry.Seq <= seq && staysInBacklog(entry) })
+		ranges = e.droppableOutRanges(func(entry *dispatch.Entry) bool { return entry.Seq <= seq && staysInBacklog(entry) })
 	}
 	e.takeUpTo(message.Target{SeqAbove: seq}, func(x shard.Range) bool {
 		e.free.consume(x)

@@ -75,28 +75,28 @@ func (f *freeRanges) extend() bool {
 	return false
 }
 
-// maxWaitingRun bounds the waiting messages that extendScanned merges into one range.
-const maxWaitingRun = 1024
+// maxMergedWaiting bounds the waiting messages that extendScanned merges into one range.
+const maxMergedWaiting = 1024
 
 // extendScanned is extend for the part that dispatch has scanned. The free messages there are exactly the waiting ones.
 func (f *freeRanges) extendScanned() bool {
-	// run has at most one element, because only adjacent messages are appended.
-	var run []shard.Range
+	// merged has at most one element, because only adjacent messages are appended.
+	var merged []shard.Range
 	f.core.WaitingAfter(f.at.Seq, func(e *dispatch.Entry) bool {
 		if x, ok := batch.FirstEndingAfter(f.taken, e.Seq-1); ok && x.From <= e.Seq {
 			return true // locked or dropped; this leaves a hole, which ends the run at the next message
 		}
-		if len(run) > 0 && (run[0].After != e.Before || run[0].Totals().Messages == maxWaitingRun) {
+		if len(merged) > 0 && (merged[0].After != e.Before || merged[0].Totals().Messages == maxMergedWaiting) {
 			return false
 		}
-		run = shard.AppendRange(run, e.Range())
+		merged = shard.AppendRange(merged, e.Range())
 		return true
 	})
-	if len(run) == 0 {
+	if len(merged) == 0 {
 		return false
 	}
-	f.list = append(f.list, run[0])
-	f.at = shard.Position{Seq: run[0].Through, Totals: run[0].After}
+	f.list = append(f.list, merged[0])
+	f.at = shard.Position{Seq: merged[0].Through, Totals: merged[0].After}
 	return true
 }
 

@@ -105,8 +105,8 @@ type Limiter struct {
 	proposedResumes []shard.Cursor // as they were before the batch
 }
 
-// TopicAppend is what a batch appends to one topic.
-type TopicAppend struct {
+// FeedAppend is what a batch appends to one topic.
+type FeedAppend struct {
 	ID       uint64
 	Head     shard.Position // before the batch
 	Added    shard.Totals
@@ -138,7 +138,7 @@ func (m *TargetedMessage) isAddressedTo(sub uint64) bool {
 }
 
 // ForOthers returns the totals of the messages up to seq that are targeted at subscriptions other than sub.
-func (a *TopicAppend) ForOthers(sub, seq uint64) (sum shard.Totals) {
+func (a *FeedAppend) ForOthers(sub, seq uint64) (sum shard.Totals) {
 	for _, m := range a.Targeted {
 		if !m.IsFor(sub) && m.At.From <= seq {
 			sum = sum.Add(m.At.Totals())
@@ -153,12 +153,12 @@ type Near struct{ DropOldest, Suspend, Reject []shard.Cursor }
 // New schedules a check of all topics, because the previous leader may have left limits exceeded.
 func New(cfg Config) *Limiter {
 	r := &Limiter{cfg: cfg, suspended: map[uint64]uint64{}, mayResume: map[uint64]struct{}{}, exempted: map[uint64]struct{}{}}
-	for _, topic := range cfg.Machine.Topics() {
-		r.recheck = append(r.recheck, topic.ID)
+	for _, feed := range cfg.Machine.Feeds() {
+		r.recheck = append(r.recheck, feed.ID)
 	}
 	for _, sub := range cfg.Machine.Suspended() {
-		if topic, ok := cfg.Machine.TopicOf(sub); ok {
-			r.suspended[sub] = topic
+		if feed, ok := cfg.Machine.FeedOf(sub); ok {
+			r.suspended[sub] = feed
 			r.MaybeResume(sub)
 		}
 	}
@@ -168,9 +168,9 @@ func New(cfg Config) *Limiter {
 // LimitsChanged makes the next batch enforce a subscription's new limits, or resume it if they allow that.
 func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
 	if _, ok := r.suspended[cur.Sub]; ok {
-		r.suspended[cur.Sub] = cur.Topic // it may have been rebound
+		r.suspended[cur.Sub] = cur.Feed // it may have been rebound
 	}
-	r.recheck = append(r.recheck, cur.Topic)
+	r.recheck = append(r.recheck, cur.Feed)
 	r.MaybeResume(cur.Sub)
 }
 
@@ -181,19 +181,19 @@ func (r *Limiter) CursorDeleted(sub uint64) { delete(r.suspended, sub) }
 // It also schedules a check of the exemptions.
 func (r *Limiter) Tick() {
 	r.exemptedDue = true
-	for _, topic := range r.suspended {
-		r.cfg.Trimmer.Watch(topic)
+	for _, feed := range r.suspended {
+		r.cfg.Trimmer.Watch(feed)
 	}
 }
 
 // FindNearLimit returns the subscriptions that would reach a limit if the topic's totals grew to head. It does not
 // visit the others. It leaves out those that would lose messages while their keys load, which are checked afterwards.
-func (r *Limiter) FindNearLimit(topic uint64, head shard.Totals) (near Near) {
+func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 	// One more message also finds the subscriptions that end exactly at the limit.
-	subs := r.cfg.Machine.Overflowing(topic, head.Add(shard.Size(0)))
+	subs := r.cfg.Machine.Overflowing(feed, head.Add(shard.Size(0)))
 	// The state machine still has these cursors as suspended, but they will store the messages of this batch.
 	for i := range r.proposedResumes {
-		if r.proposedResumes[i].Topic == topic {
+		if r.proposedResumes[i].Feed == feed {
 			subs = append(subs, r.proposedResumes[i].Sub)
 		}
 	}
@@ -246,7 +246,7 @@ func (r *Limiter) shrink(
 // CollectDrops adds the drops that no publish causes: for ended exemptions, for changed limits, and for age and expiry.
 func (r *Limiter) CollectDrops(b *batch.Batch) {
 	r.recheckExempted(b)
-	r.recheckTopics(b)
+	r.recheckFeeds(b)
 	r.collectExpired(b)
 }
 
@@ -281,41 +281,41 @@ func (r *Limiter) restoreLimits(b *batch.Batch, cur *shard.Cursor, head shard.Po
 	}
 }
 
-// recheckTopics checks the scheduled topics. It visits each subscription at most once, however many have changed.
-func (r *Limiter) recheckTopics(b *batch.Batch) {
+// recheckFeeds checks the scheduled topics. It visits each subscription at most once, however many have changed.
+func (r *Limiter) recheckFeeds(b *batch.Batch) {
 	if len(r.recheck) == 0 {
 		return
 	}
 	suspended := map[uint64][]uint64{} // by topic
-	for sub, topic := range r.suspended {
-		suspended[topic] = append(suspended[topic], sub)
+	for sub, feed := range r.suspended {
+		suspended[feed] = append(suspended[feed], sub)
 	}
 	slices.Sort(r.recheck)
-	for _, topic := range slices.Compact(r.recheck) {
-		r.recheckTopic(b, topic, suspended[topic])
+	for _, feed := range slices.Compact(r.recheck) {
+		r.recheckFeed(b, feed, suspended[feed])
 	}
 	r.recheck = r.recheck[:0]
 }
 
-// recheckTopic brings the backlogs of a topic down to their limits. It also makes the topic refuse if its next message
+// recheckFeed brings the backlogs of a topic down to their limits. It also makes the topic refuse if its next message
 // would be refused, because the previous leader may have failed before it persisted the alarm.
-func (r *Limiter) recheckTopic(b *batch.Batch, id uint64, suspended []uint64) {
-	topic, ok := r.cfg.Machine.Topic(id)
+func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
+	feed, ok := r.cfg.Machine.Feed(id)
 	if !ok {
 		return
 	}
 	slices.Sort(suspended)
-	for _, sub := range append(r.cfg.Machine.FullSubscriptions(&topic), suspended...) {
+	for _, sub := range append(r.cfg.Machine.FullSubscriptions(&feed), suspended...) {
 		cur, ok := r.cfg.Machine.Cursor(sub)
 		if !ok {
 			continue
 		}
-		r.cfg.Alarms.RaiseIfFull(&cur, &topic)
+		r.cfg.Alarms.RaiseIfFull(&cur, &feed)
 		if cur.Limits.Overflow == model.OverflowReject {
 			r.cfg.Backpressure.LimitReached(sub) // it never drops what it has accepted
 			continue
 		}
-		r.restoreLimits(b, &cur, topic.Head)
+		r.restoreLimits(b, &cur, feed.Head)
 	}
 }
 
@@ -366,8 +366,8 @@ func (r *Limiter) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Positi
 	if cur, ok = r.cfg.Machine.Cursor(sub); !ok {
 		return cur, head, false
 	}
-	topic, ok := r.cfg.Machine.Topic(cur.Topic)
-	return cur, topic.Head, ok
+	feed, ok := r.cfg.Machine.Feed(cur.Feed)
+	return cur, feed.Head, ok
 }
 
 // Applied passes the batch's suspensions, resumptions and backlog changes on to the other components.
@@ -382,8 +382,8 @@ func (r *Limiter) Applied(b *batch.Batch) {
 	for sub, change := range b.Changes {
 		if change.Settled != (shard.Totals{}) {
 			// The backlog has shrunk, so messages may be unneeded now, and it may have reached the low mark.
-			if topic, ok := r.cfg.Machine.TopicOf(sub); ok {
-				r.cfg.Trimmer.Watch(topic)
+			if feed, ok := r.cfg.Machine.FeedOf(sub); ok {
+				r.cfg.Trimmer.Watch(feed)
 			}
 			r.MaybeResume(sub)
 		}
@@ -401,9 +401,10 @@ func (r *Limiter) Applied(b *batch.Batch) {
 
 func (r *Limiter) resumeApplied(x *shard.Cursor) {
 	delete(r.suspended, x.Sub)
-	r.cfg.Alarms.CountDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
+	r.cfg.Alarms.CountDropped(x.Sub, x.SuspendCause, x.DroppedWhileSuspended.Messages)
 	if x.AwaitsResume() {
-		r.cfg.Log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
+		r.cfg.Log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address,
+			"dropped", x.DroppedWhileSuspended.Messages)
 	}
 	r.cfg.Cursors.Resumed(x.Sub)
 }
@@ -413,7 +414,7 @@ func (r *Limiter) suspendApplied(sub uint64) {
 	if !ok || cur.SuspendCause == 0 {
 		return
 	}
-	r.suspended[sub] = cur.Topic
+	r.suspended[sub] = cur.Feed
 	r.cfg.Alarms.LimitReached(sub)
 	r.cfg.Cursors.Suspended(sub, cur.End.Seq)
 	if cur.AwaitsResume() {
@@ -426,11 +427,11 @@ func (r *Limiter) suspendApplied(sub uint64) {
 // DropRequested returns the drops for a skip or a purge. They may include messages in flight, whose outcomes are then
 // acknowledged and ignored. missing reports that the request names one message and it is not in the backlog.
 func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
-	topic, ok := r.cfg.Machine.Topic(cur.Topic)
+	feed, ok := r.cfg.Machine.Feed(cur.Feed)
 	if !ok {
 		return nil, false
 	}
-	e := r.newEviction(b, cur, topic.Head, nil)
+	e := r.newEviction(b, cur, feed.Head, nil)
 	if req.Seq != 0 {
 		m, found := e.findForOperator(req.Seq)
 		if found {
@@ -438,7 +439,7 @@ func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropM
 		}
 		missing = !found
 	} else {
-		e.dropThrough(min(req.Through, topic.Head.Seq), req.SpareInFlight)
+		e.dropThrough(min(req.Through, feed.Head.Seq), req.SpareInFlight)
 	}
 	return e.drops, missing
 }
@@ -472,7 +473,7 @@ func (r *Limiter) DryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
 			if !e.isFree(seq) {
 				continue
 			}
-			if m, err := r.cfg.Machine.Message(cur.Topic, seq); err == nil {
+			if m, err := r.cfg.Machine.Message(cur.Feed, seq); err == nil {
 				exhausted = append(exhausted, m.Range())
 			}
 		}

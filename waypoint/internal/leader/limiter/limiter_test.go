@@ -12,7 +12,7 @@ import (
 
 func TestG06SuspensionBeginsBeforeTheFirstMessageThatDoesNotFit(t *testing.T) {
 	// The batch appends the messages 1 to 5, of 10 bytes each, to an empty topic.
-	var appended TopicAppend
+	var appended FeedAppend
 	for seq := uint64(1); seq <= 5; seq++ {
 		before := appended.Added
 		appended.Added = before.Add(shard.Totals{Messages: 1, Bytes: 10})

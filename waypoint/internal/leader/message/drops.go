@@ -27,7 +27,7 @@ func NewDrops(m *shard.Machine, clock clustertime.Clock, cur *shard.Cursor, filt
 	timeline := clock.Timeline()
 	return &Drops{
 		DropLog: m.DropLog(cur.Sub), machine: m, cur: cur, filter: filter,
-		timeline: timeline, presumed: timeline.Presumed(), now: clock.Now(),
+		timeline: timeline, presumed: timeline.AssumeConfirmed(), now: clock.Now(),
 	}
 }
 
@@ -43,10 +43,10 @@ func (d *Drops) Selects(cause model.Cause, first, last int64) bool {
 	return hasCause && !tooEarly && !tooLate
 }
 
-// Keeps reports whether a run is kept, and within keep-dropped.
-func (d *Drops) Keeps(run *shard.DropRun) bool {
+// IsRetained reports whether a run is kept, and within keep-dropped.
+func (d *Drops) IsRetained(extent *shard.DropExtent) bool {
 	l := &d.cur.Limits
-	return run.State == shard.DropRecoverable && l.KeepsDropped() && d.timeline.Age(run.Last, d.now) < l.KeepDropped().Milliseconds()
+	return extent.State == shard.DropRecoverable && l.KeepsDropped() && d.timeline.Age(extent.Last, d.now) < l.KeepDropped().Milliseconds()
 }
 
 // IsReadable reports whether a message of a kept run is within its TTL and max-age.
@@ -60,21 +60,21 @@ func (d *Drops) IsReadable(m *shard.Message) bool {
 
 // ScanRecoverable calls fn for each selected message that can be recovered, from a seq on and without its payload. It stops when
 // fn returns false, or after a page's worth of records. next is the seq of the message at which it stopped, or 0 at the end.
-func (d *Drops) ScanRecoverable(from uint64, fn func(*shard.Message, *shard.DropRun) bool) (next uint64, err error) {
-	it, err := d.machine.Messages(d.cur.Topic, from)
+func (d *Drops) ScanRecoverable(from uint64, fn func(*shard.Message, *shard.DropExtent) bool) (next uint64, err error) {
+	it, err := d.machine.Messages(d.cur.Feed, from)
 	if err != nil {
 		return 0, err
 	}
 	var m shard.Message
 	read := 0
-	for run, ok := d.NextRecoverable(from); ok; run, ok = d.NextRecoverable(run.Through + 1) {
-		if !d.Keeps(&run) || !d.Selects(run.Cause, run.First, run.Last) {
+	for extent, ok := d.NextRecoverable(from); ok; extent, ok = d.NextRecoverable(extent.Through + 1) {
+		if !d.IsRetained(&extent) || !d.Selects(extent.Cause, extent.First, extent.Last) {
 			continue
 		}
-		for found := it.SkipTo(max(from, run.From)); found && it.Message().Seq <= run.Through; found = it.Next() {
+		for found := it.SkipTo(max(from, extent.From)); found && it.Message().Seq <= extent.Through; found = it.Next() {
 			m = it.Message()
 			read += Overhead
-			if read > maxSearchBytes || (d.IsReadable(&m) && !fn(&m, &run)) {
+			if read > maxSearchBytes || (d.IsReadable(&m) && !fn(&m, &extent)) {
 				return m.Seq, it.Close()
 			}
 		}

@@ -30,7 +30,7 @@ type Finder struct {
 	Machine  *shard.Machine
 	Log      *slog.Logger
 	Cache    *SearchCache
-	Topic    uint64
+	Feed     uint64
 	Recent   *Recent // may be nil
 	Applied  uint64  // messages above this seq are only in Appended
 	Appended []Message
@@ -44,8 +44,8 @@ type SearchCache struct {
 }
 
 type search struct {
-	topic, from, through uint64
-	target               Target
+	feed, from, through uint64
+	target              Target
 }
 
 // Reset forgets the results, which an applied command may have changed.
@@ -97,7 +97,7 @@ func (f *Finder) firstApplied(from, through uint64, t *Target) (Message, bool) {
 const linearSteps = 32
 
 func (f *Finder) firstOnDisk(from, through uint64, t *Target) (Message, bool) {
-	key := search{f.Topic, from, through, *t}
+	key := search{f.Feed, from, through, *t}
 	if m, ok := f.Cache.found[key]; ok {
 		return m, m.Seq != 0
 	}
@@ -148,7 +148,7 @@ func (f *Finder) bisect(low, high uint64, t *Target) (found Message, ok bool) {
 // scan reads up to n messages from disk and returns the first that matches. If it stops after n messages, next is the
 // seq at which to continue; at the end of the range it is 0.
 func (f *Finder) scan(from, through uint64, n int, match func(*Message) bool) (found Message, ok bool, next uint64) {
-	it, err := f.Machine.Messages(f.Topic, from)
+	it, err := f.Machine.Messages(f.Feed, from)
 	if err == nil {
 		for range n {
 			if !it.Next() || it.Message().Seq > through {
@@ -185,7 +185,7 @@ const MaxExpiryScan = 4096
 // ExpiredPrefix finds the expired messages at the start of x, which must be applied. Each message has its own TTL, so
 // unlike First it cannot bisect. now is by clock, and stopwatch measures the time that the search takes.
 func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock clustertime.Clock, stopwatch func() time.Time) (prefix ExpiredPrefix) {
-	key := search{topic: f.Topic, from: x.From, through: x.Through}
+	key := search{feed: f.Feed, from: x.From, through: x.Through}
 	if cached, ok := f.Cache.prefixes[key]; ok {
 		return cached
 	}

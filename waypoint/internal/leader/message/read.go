@@ -24,8 +24,8 @@ const (
 )
 
 // Read reads one message. It returns storage.ErrNotFound if the message has been deleted.
-func Read(m *shard.Machine, topic, seq uint64) (shard.Message, error) {
-	msg, err := m.Message(topic, seq)
+func Read(m *shard.Machine, feed, seq uint64) (shard.Message, error) {
+	msg, err := m.Message(feed, seq)
 	if err == nil {
 		msg.Payload, err = ReadPayload(m, &msg)
 	}
@@ -42,8 +42,8 @@ func ReadPayload(m *shard.Machine, msg *shard.Message) ([]byte, error) {
 }
 
 // ReadTail reads a chunk of a large message's tail, starting at offset. last is true if the chunk ends the message.
-func ReadTail(m *shard.Machine, topic, seq, offset uint64) (chunk []byte, last bool, err error) {
-	return m.ReadTail(topic, seq, offset)
+func ReadTail(m *shard.Machine, feed, seq, offset uint64) (chunk []byte, last bool, err error) {
+	return m.ReadTail(feed, seq, offset)
 }
 
 // ScanBacklog calls fn for each message of a backlog from a seq on, without its payload, until fn returns false. The
@@ -77,8 +77,8 @@ func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message,
 
 // ReadAt reads the messages at seqs, which must be sorted, with their annotations. After ChunkBytes it omits
 // all but the one at wanted. deleted lists the seqs that have no message.
-func ReadAt(m *shard.Machine, sub, topic uint64, seqs []uint64, wanted uint64) (messages []Message, deleted []uint64, err error) {
-	found, err := m.MessagesAt(topic, seqs)
+func ReadAt(m *shard.Machine, sub, feed uint64, seqs []uint64, wanted uint64) (messages []Message, deleted []uint64, err error) {
+	found, err := m.MessagesAt(feed, seqs)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -161,9 +161,9 @@ func (c *Chunk) Finish() ([]Message, error) {
 }
 
 // ReadPositions reads the messages at seqs without their payloads. It omits deleted messages.
-func ReadPositions(m *shard.Machine, topic uint64, seqs []uint64) (messages []Message, err error) {
+func ReadPositions(m *shard.Machine, feed uint64, seqs []uint64) (messages []Message, err error) {
 	for _, seq := range seqs {
-		stored, err := m.Message(topic, seq)
+		stored, err := m.Message(feed, seq)
 		if errors.Is(err, storage.ErrNotFound) {
 			continue
 		}
@@ -189,16 +189,16 @@ func ReadOldest(m *shard.Machine, sub uint64) (Oldest, error) {
 
 // storedTail implements store.Tail for a large message on disk.
 type storedTail struct {
-	machine    *shard.Machine
-	topic, seq uint64
-	offset     uint64 // of the next chunk
-	chunk      []byte // read from disk and not yet returned
-	last       bool   // chunk ends the message
+	machine   *shard.Machine
+	feed, seq uint64
+	offset    uint64 // of the next chunk
+	chunk     []byte // read from disk and not yet returned
+	last      bool   // chunk ends the message
 }
 
 // OpenTail returns a reader of the tail of a large message. It reads from disk only when it is read.
-func OpenTail(m *shard.Machine, topic, seq uint64) store.Tail {
-	return &storedTail{machine: m, topic: topic, seq: seq}
+func OpenTail(m *shard.Machine, feed, seq uint64) store.Tail {
+	return &storedTail{machine: m, feed: feed, seq: seq}
 }
 
 // Read fills b unless the message ends, because a short read would mean that more data is still to arrive.
@@ -208,7 +208,7 @@ func (t *storedTail) Read(b []byte) (n int, err error) {
 			if t.last {
 				return n, io.EOF
 			}
-			if t.chunk, t.last, err = ReadTail(t.machine, t.topic, t.seq, t.offset); err != nil {
+			if t.chunk, t.last, err = ReadTail(t.machine, t.feed, t.seq, t.offset); err != nil {
 				return n, err
 			}
 			t.offset += uint64(len(t.chunk))

@@ -45,21 +45,21 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return b.oldestAge.Seconds(), b.hasAge }},
 	{"pinned_bytes",
 		"Disk space used by all messages since the oldest unacknowledged message, plus the recoverable messages.", prometheus.GaugeValue,
-		func(b *backlog) (float64, bool) { return always(b.pinned) }},
+		func(b *backlog) (float64, bool) { return always(b.pinnedBytes) }},
 	{"recoverable_bytes", "Size of the dropped messages that can be redelivered; absent if there are none.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Recoverable.Bytes)) }},
 	{"enqueued_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) }},
 	{"acknowledged_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue,
-		func(b *backlog) (float64, bool) { return always(b.Acked.Messages) }},
+		func(b *backlog) (float64, bool) { return always(b.Acknowledged.Messages) }},
 	{"superseded_messages_total", "Messages that last-value replaced with newer ones; absent if there are none.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Superseded)) }},
 	{"limit_drops_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue,
-		func(b *backlog) (float64, bool) { return always(b.lost) }},
+		func(b *backlog) (float64, bool) { return always(b.limitDrops) }},
 	{"last_limit_drop_timestamp_seconds",
 		"Unix time at which a limit last dropped messages, accurate to one scrape interval; absent if that has never happened.",
 		prometheus.GaugeValue,
-		func(b *backlog) (float64, bool) { return ifSet(float64(b.lastLoss) / 1000) }},
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.lastLimitDrop) / 1000) }},
 	{"time_to_limit_seconds",
 		"Estimated time until the backlog reaches a limit, at the rates of the last minute; absent if it is not approaching a limit.",
 		prometheus.GaugeValue,
@@ -129,7 +129,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 		for _, u := range b.machine.DropUsages() {
 			recoverable += u.DiskBytes
 		}
-		onlyCount := func(sub uint64, hasAcked bool) bool {
+		countWithoutSeries := func(sub uint64, hasAcked bool) bool {
 			// It gets series only if it is among the first.
 			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < IdleSeries {
 				return false
@@ -141,7 +141,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			}
 			return true
 		}
-		for cur := range b.machine.CursorsExcept(onlyCount) {
+		for cur := range b.machine.CursorsExcept(countWithoutSeries) {
 			cur.Gap.Ranges = nil // no metric needs them, and they can be as large as the rest of the cursor
 			if cur.IsHistory() {
 				// The cursor holds a history and has no subscriber, so it does not count as a backlog.
@@ -153,8 +153,8 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 				blocked[stall.Reason]++
 			}
 			if !cur.Status.Removed { // a deleted subscription must not raise alerts while it can still be restored
-				topic, _ := b.machine.Topic(cur.Topic)
-				all = append(all, backlog{Cursor: cur, pinned: inspect.PinnedBytes(topic, cur)})
+				feed, _ := b.machine.Feed(cur.Feed)
+				all = append(all, backlog{Cursor: cur, pinnedBytes: inspect.PinnedBytes(feed, cur)})
 			}
 		}
 	}
@@ -188,7 +188,7 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 			ch <- prometheus.MustNewConstMetric(b.perSubscription[i], m.kind, v, labels...)
 		}
 	}
-	for cause, dropped := range x.ByCause {
+	for cause, dropped := range x.Causes {
 		if dropped.Messages > 0 {
 			ch <- prometheus.MustNewConstMetric(b.subscriptionDropped, prometheus.CounterValue, float64(dropped.Messages),
 				append(labels, model.Cause(cause).String())...)

@@ -17,8 +17,8 @@ const (
 	IdleSeries = 100
 	// defaultMaxSeries is the default of Config.MaxSeries.
 	defaultMaxSeries = 1000
-	// recentLoss is how long an empty backlog keeps its series after a loss. It outlasts the window of the alert.
-	recentLoss = time.Hour
+	// recentLimitDrop is how long an empty backlog keeps its series after a loss. It outlasts the window of the alert.
+	recentLimitDrop = time.Hour
 )
 
 // seriesSelector chooses the subscriptions that have their own series: the first IdleSeries; every other non-empty backlog up
@@ -37,17 +37,17 @@ type seriesSelector struct {
 
 // observation is what a scrape has learned about a subscription.
 type observation struct {
-	seeks, floor uint64 // of the cursor
-	oldest       int64  // elapsed time at which the oldest message was stored; 0 if there is none, or it was not read
-	lost         uint64 // messages dropped by limits
-	lastLoss     int64  // Unix milliseconds of the scrape that saw lost grow, or else of the first loss; 0 if none
+	seeks, floor  uint64 // of the cursor
+	oldest        int64  // elapsed time at which the oldest message was stored; 0 if there is none, or it was not read
+	limitDrops    uint64 // messages dropped by limits
+	lastLimitDrop int64  // Unix milliseconds of the scrape that saw lost grow, or else of the first loss; 0 if none
 }
 
 // backlog is the data of one subscription in a scrape.
 type backlog struct {
 	shard.Cursor
 	observation
-	pinned      uint64
+	pinnedBytes uint64
 	isWorkQueue bool          // it is a queue, but not a dead-letter queue
 	oldestAge   time.Duration // valid if hasAge is set
 	hasAge      bool
@@ -60,25 +60,25 @@ type backlog struct {
 func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var waiting, losing []*backlog
-	lossCutoff := clustertime.WallNow(s.clock) - recentLoss.Milliseconds()
+	var waiting, dropping []*backlog
+	dropCutoff := clustertime.WallNow(s.clock) - recentLimitDrop.Milliseconds()
 	for i := range all {
 		b := &all[i]
 		s.observe(b)
 		if b.Backlog.Messages > 0 && i >= IdleSeries {
 			waiting = append(waiting, b)
 		}
-		if b.lastLoss > lossCutoff {
-			losing = append(losing, b)
+		if b.lastLimitDrop > dropCutoff {
+			dropping = append(dropping, b)
 		}
 	}
 	slices.SortStableFunc(waiting, func(a, b *backlog) int {
 		return cmp.Or(cmp.Compare(fullness(b), fullness(a)), cmp.Compare(b.Backlog.Messages, a.Backlog.Messages))
 	})
-	slices.SortStableFunc(losing, func(a, b *backlog) int { return cmp.Compare(b.lastLoss, a.lastLoss) })
+	slices.SortStableFunc(dropping, func(a, b *backlog) int { return cmp.Compare(b.lastLimitDrop, a.lastLimitDrop) })
 
 	isChosen := map[uint64]bool{}
-	for _, b := range slices.Concat(waiting[:min(s.maxSeries, len(waiting))], losing[:min(s.maxSeries, len(losing))]) {
+	for _, b := range slices.Concat(waiting[:min(s.maxSeries, len(waiting))], dropping[:min(s.maxSeries, len(dropping))]) {
 		isChosen[b.Sub] = true
 	}
 	s.previous = make(map[uint64]observation, len(all))
@@ -95,9 +95,9 @@ func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) 
 
 // observe sets b's observation from its cursor and the previous scrape, without reading storage.
 func (s *seriesSelector) observe(b *backlog) {
-	b.observation = observation{seeks: b.Seeks, floor: b.Floor.Seq, lost: inspect.LostToLimits(&b.Cursor).Messages}
-	if b.LostSince != 0 {
-		b.lastLoss = s.clock.Timeline().Wall(b.LostSince)
+	b.observation = observation{seeks: b.Seeks, floor: b.Floor.Seq, limitDrops: inspect.LimitDrops(&b.Cursor).Messages}
+	if b.LimitDropsSince != 0 {
+		b.lastLimitDrop = s.clock.Timeline().Wall(b.LimitDropsSince)
 	}
 	before, ok := s.previous[b.Sub]
 	if !ok || before.seeks != b.seeks {
@@ -106,9 +106,9 @@ func (s *seriesSelector) observe(b *backlog) {
 	if before.floor == b.floor && b.Backlog.Messages > 0 {
 		b.oldest = before.oldest
 	}
-	b.lastLoss = max(b.lastLoss, before.lastLoss)
-	if b.lost > before.lost {
-		b.lastLoss = clustertime.WallNow(s.clock)
+	b.lastLimitDrop = max(b.lastLimitDrop, before.lastLimitDrop)
+	if b.limitDrops > before.limitDrops {
+		b.lastLimitDrop = clustertime.WallNow(s.clock)
 	}
 }
 
@@ -129,7 +129,7 @@ func (s *seriesSelector) readAge(b *backlog) {
 	}
 	if f := s.rates.Forecast(&b.Cursor, time.Now(), b.oldestAge); f != nil && f.Limit != "" {
 		b.approaching = true
-		b.timeToLimit = time.Duration(f.RemainingMs) * time.Millisecond
+		b.timeToLimit = time.Duration(f.TimeToLimitMs) * time.Millisecond
 	}
 }
 

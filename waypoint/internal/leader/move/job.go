@@ -83,7 +83,7 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 
 // build reads a message and adds or removes its dead-letter annotation.
 func (j *Job) build(m *Item, mover Mover) (Message, error) {
-	stored, err := message.Read(j.Machine, j.Cursor.Topic, m.Seq)
+	stored, err := message.Read(j.Machine, j.Cursor.Feed, m.Seq)
 	if err != nil {
 		return Message{}, err
 	}
@@ -111,7 +111,7 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 		out.DeadLetterOf = j.Cursor.Sub
 	}
 	if stored.TailSize > 0 {
-		out.Tail = message.OpenTail(j.Machine, j.Cursor.Topic, m.Seq)
+		out.Tail = message.OpenTail(j.Machine, j.Cursor.Feed, m.Seq)
 	}
 	var head, body []byte
 	if m.Cause == model.CauseRequeued {

@@ -54,7 +54,7 @@ func (s *Session) CheckAttach(sub uint64) error {
 	if s.denied(cmp.Or(err, p.Check(auth.Receive, cur.Address))) != nil {
 		return errLinkDenied
 	}
-	return s.denied(p.CheckBacklog(cur.ReadableAddresses))
+	return s.denied(p.CheckBacklog(cur.StoredAddresses))
 }
 
 // denied counts err if it is not nil, records at most one per second in the audit log, and returns it.

@@ -62,10 +62,10 @@ func TestClientThatHasSeenALaterLeaderIsRefused(t *testing.T) {
 func TestBroadcastsFollowTheWelcomeAndShareAFlush(t *testing.T) {
 	table := newTestTable()
 	s, conn := connect(table, 1, term)
-	table.Broadcast(&pb.TopicStatus{})
+	table.Broadcast(&pb.AddressStatus{})
 	conn.want(t)
 	s.SendWelcome(&pb.Welcome{})
-	table.Broadcast(&pb.TopicStatus{})
+	table.Broadcast(&pb.AddressStatus{})
 	table.Flush()
 	conn.want(t, "send", "send", "flush")
 }

@@ -40,8 +40,8 @@ type Backpressure struct {
 
 	pressure  rpc.Pressure // as last sent to the routers
 	fullSince time.Time    // when that last became rpc.LevelFull
-	refusing  []*refusingTopic
-	byTopic   map[uint64]*refusingTopic
+	refusing  []*refusingFeed
+	byFeed    map[uint64]*refusingFeed
 
 	// rejections has an entry for each subscription that still has no room for what it rejected. The topic of such
 	// a subscription may accept other publishes: the subscription has last-value, or the rejected message or transaction
@@ -59,15 +59,15 @@ type rejection struct {
 // this bound, a single oversized message would be reported forever.
 const rejectionPeriod = time.Minute
 
-// refusingTopic is a topic that refuses publishes.
-type refusingTopic struct {
+// refusingFeed is a topic that refuses publishes.
+type refusingFeed struct {
 	id       uint64
 	view     shard.View
 	refusals map[uint64]*pb.Refusal // by subscription; never empty
 }
 
 // refusal returns the refusal of the subscription with the lowest ID, so that publishers see a stable reason.
-func (t *refusingTopic) refusal() *pb.Refusal {
+func (t *refusingFeed) refusal() *pb.Refusal {
 	lowest := uint64(math.MaxUint64)
 	for sub := range t.refusals {
 		lowest = min(lowest, sub)
@@ -78,7 +78,7 @@ func (t *refusingTopic) refusal() *pb.Refusal {
 // New resumes the refusals of the previous leader. They follow the persisted alarm and not the backlog,
 // because a subscription between the low mark and the limit refuses only if it has reached the limit.
 func New(cfg Config, alarms *alarm.Alarms) *Backpressure {
-	p := &Backpressure{cfg: cfg, alarms: alarms, byTopic: map[uint64]*refusingTopic{}, rejections: map[uint64]rejection{}}
+	p := &Backpressure{cfg: cfg, alarms: alarms, byFeed: map[uint64]*refusingFeed{}, rejections: map[uint64]rejection{}}
 	for _, sub := range cfg.Machine.AtLimit() {
 		p.LimitReached(sub)
 	}
@@ -103,7 +103,7 @@ func (p *Backpressure) Poll() {
 	}
 	p.cfg.Level.Set(float64(current.Level))
 	current.Log(p.cfg.Log, previous)
-	p.cfg.Broadcast(p.newTopicStatus())
+	p.cfg.Broadcast(p.newAddressStatus())
 }
 
 // NodeRefusal returns the refusal for all publishes if the node's disk or memory is full, and otherwise nil.
@@ -129,9 +129,9 @@ func (p *Backpressure) PublishRefusal() *pb.Refusal {
 	return p.NodeRefusal()
 }
 
-// TopicRefusal returns the refusal for publishes to a topic, or nil.
-func (p *Backpressure) TopicRefusal(topic uint64) *pb.Refusal {
-	t := p.byTopic[topic]
+// FeedRefusal returns the refusal for publishes to a topic, or nil.
+func (p *Backpressure) FeedRefusal(feed uint64) *pb.Refusal {
+	t := p.byFeed[feed]
 	if t == nil {
 		return nil
 	}
@@ -168,25 +168,25 @@ func (p *Backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
 	return nil
 }
 
-// takesUpdates reports whether a subscription has last-value.
-func (p *Backpressure) takesUpdates(sub uint64) bool {
+// hasLastValue reports whether a subscription has last-value.
+func (p *Backpressure) hasLastValue(sub uint64) bool {
 	_, limits, _ := p.cfg.Machine.Usage(sub)
 	return limits.LastValue == model.On
 }
 
 // LimitReached makes a subscription's topic refuse, if its overflow is reject and its backlog is above the low mark.
 func (p *Backpressure) LimitReached(sub uint64) {
-	id, _ := p.cfg.Machine.TopicOf(sub)
-	stored, ok := p.cfg.Machine.Topic(id)
+	id, _ := p.cfg.Machine.FeedOf(sub)
+	stored, ok := p.cfg.Machine.Feed(id)
 	refusal := p.ongoingRefusal(sub)
 	if !ok || refusal == nil {
 		return
 	}
-	if p.takesUpdates(sub) {
+	if p.hasLastValue(sub) {
 		p.alarms.LimitReached(sub)
 		return
 	}
-	if t := p.byTopic[id]; t != nil {
+	if t := p.byFeed[id]; t != nil {
 		// The routers know already that the topic refuses, so only this subscription has to be recorded.
 		if _, refusing := t.refusals[sub]; !refusing {
 			t.refusals[sub] = refusal
@@ -194,9 +194,9 @@ func (p *Backpressure) LimitReached(sub uint64) {
 		}
 		return
 	}
-	t := &refusingTopic{id: id, view: stored.View, refusals: map[uint64]*pb.Refusal{sub: refusal}}
+	t := &refusingFeed{id: id, view: stored.View, refusals: map[uint64]*pb.Refusal{sub: refusal}}
 	p.refusing = append(p.refusing, t)
-	p.byTopic[id] = t
+	p.byFeed[id] = t
 	p.alarms.LimitReached(sub)
 
 	p.cfg.Log.Warn("rejecting publishes", "address", t.view.Address, "selector", t.view.Selector,
@@ -218,8 +218,8 @@ func (p *Backpressure) Rejected(sub uint64, needed shard.Totals) {
 func (p *Backpressure) ForgetResolvedRejections() {
 	for sub, last := range p.rejections {
 		cur, exists := p.cfg.Machine.Cursor(sub)
-		wouldFitNow := shard.Excess(cur.SizeLimits(), cur.Backlog.Add(last.needed)) == shard.Totals{}
-		isResolved := cur.HasRoom(cur.Backlog) && (wouldFitNow || time.Since(last.at) >= rejectionPeriod)
+		rejectedSizeFits := shard.Excess(cur.SizeLimits(), cur.Backlog.Add(last.needed)) == shard.Totals{}
+		isResolved := cur.HasRoom(cur.Backlog) && (rejectedSizeFits || time.Since(last.at) >= rejectionPeriod)
 		if !exists || isResolved {
 			delete(p.rejections, sub)
 		}
@@ -239,7 +239,7 @@ func (p *Backpressure) Update() {
 	for i := 0; i < len(p.refusing); {
 		t := p.refusing[i]
 		for sub := range t.refusals {
-			if refusal := p.ongoingRefusal(sub); refusal != nil && !p.takesUpdates(sub) {
+			if refusal := p.ongoingRefusal(sub); refusal != nil && !p.hasLastValue(sub) {
 				t.refusals[sub] = refusal // with the current usage
 				continue
 			}
@@ -258,27 +258,27 @@ func (p *Backpressure) Update() {
 
 // Rebound ends the refusal of a subscription's earlier view. LimitsChanged starts that of the new one.
 func (p *Backpressure) Rebound(before, after *shard.Cursor) {
-	t := p.byTopic[before.Topic]
+	t := p.byFeed[before.Feed]
 	if t == nil {
 		return
 	}
 	delete(t.refusals, before.Sub)
 	// A topic that has changed its view has no other subscription.
-	if len(t.refusals) == 0 || after.Topic == before.Topic {
+	if len(t.refusals) == 0 || after.Feed == before.Feed {
 		p.stopRefusing(t)
 	}
 }
 
-// TopicDeleted ends a topic's refusal, if it has one.
-func (p *Backpressure) TopicDeleted(id uint64) {
-	if t := p.byTopic[id]; t != nil {
+// FeedDeleted ends a topic's refusal, if it has one.
+func (p *Backpressure) FeedDeleted(id uint64) {
+	if t := p.byFeed[id]; t != nil {
 		p.stopRefusing(t)
 	}
 }
 
-func (p *Backpressure) stopRefusing(t *refusingTopic) {
-	delete(p.byTopic, t.id)
-	p.refusing = slices.DeleteFunc(p.refusing, func(other *refusingTopic) bool { return other == t })
+func (p *Backpressure) stopRefusing(t *refusingFeed) {
+	delete(p.byFeed, t.id)
+	p.refusing = slices.DeleteFunc(p.refusing, func(other *refusingFeed) bool { return other == t })
 	for _, other := range p.refusing {
 		if other.view.Address == t.view.Address && other.view.Selector == t.view.Selector {
 			// One of the two belongs to a rebound subscription. To the routers they are the same topic, which still refuses.
@@ -286,27 +286,27 @@ func (p *Backpressure) stopRefusing(t *refusingTopic) {
 			return
 		}
 	}
-	p.cfg.Log.Info("topic accepts publishes again", "address", t.view.Address, "selector", t.view.Selector)
+	p.cfg.Log.Info("an address accepts publishes again", "address", t.view.Address, "selector", t.view.Selector)
 	p.announce(t, nil)
 }
 
 // announce broadcasts a topic's refusal, or its end if refusal is nil.
-func (p *Backpressure) announce(t *refusingTopic, refusal *pb.Refusal) {
+func (p *Backpressure) announce(t *refusingFeed, refusal *pb.Refusal) {
 	if t.view.Selector != "" {
 		p.cfg.Broadcast(&pb.SelectorStatus{Address: t.view.Address, Selector: t.view.Selector, Refusal: refusal})
 		return
 	}
-	status := p.newTopicStatus()
+	status := p.newAddressStatus()
 	if refusal == nil {
 		status.Cleared = []string{t.view.Address}
 	} else {
-		status.Refusing = []*pb.TopicRefusal{{Address: t.view.Address, Refusal: refusal}}
+		status.Refusing = []*pb.AddressRefusal{{Address: t.view.Address, Refusal: refusal}}
 	}
 	p.cfg.Broadcast(status)
 }
 
-func (p *Backpressure) newTopicStatus() *pb.TopicStatus {
-	return &pb.TopicStatus{Pressure: p.pressure.Proto()}
+func (p *Backpressure) newAddressStatus() *pb.AddressStatus {
+	return &pb.AddressStatus{Pressure: p.pressure.Proto()}
 }
 
 // Current returns the node's pressure as it was last sent to the routers.
@@ -314,7 +314,7 @@ func (p *Backpressure) Current() rpc.Pressure { return p.pressure }
 
 // SendRefusing sends all refusing topics to a new session, in as many messages as they need.
 func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
-	status := p.newTopicStatus()
+	status := p.newAddressStatus()
 	size := 0
 	for _, t := range p.refusing {
 		address := t.view.Address
@@ -322,12 +322,12 @@ func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 			send(&pb.SelectorStatus{Address: address, Selector: t.view.Selector, Refusal: t.refusal()})
 			continue
 		}
-		entry := &pb.TopicRefusal{Address: address, Refusal: t.refusal()}
+		entry := &pb.AddressRefusal{Address: address, Refusal: t.refusal()}
 		entrySize := len(address) + RefusalBytes(entry.Refusal)
 		size += entrySize
 		if size > rpc.BatchBytes && len(status.Refusing) > 0 {
 			send(status)
-			status = p.newTopicStatus()
+			status = p.newAddressStatus()
 			size = entrySize
 		}
 		status.Refusing = append(status.Refusing, entry)
@@ -339,7 +339,7 @@ func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 
 // IsRefusing reports whether a subscription makes its topic refuse, or has rejected a publish and still has no room.
 func (p *Backpressure) IsRefusing(cur *shard.Cursor) bool {
-	t := p.byTopic[cur.Topic]
+	t := p.byFeed[cur.Feed]
 	_, hasRejected := p.rejections[cur.Sub]
 	return hasRejected || (t != nil && t.refusals[cur.Sub] != nil)
 }

@@ -35,9 +35,9 @@ func NewBackfill(m *shard.Machine, epoch *loop.Epoch, pacer *Pacer) *Backfill {
 
 // backfillRequest asks for one chunk of the messages after a seq.
 type backfillRequest struct {
-	topic, after uint64
-	sources      []shard.HistorySource
-	done         func(error)
+	feed, after uint64
+	sources     []shard.HistorySource
+	done        func(error)
 }
 
 // MaxBackfillMessages bounds the source records of one chunk. With a selector, message.ChunkBytes also bounds their
@@ -47,7 +47,7 @@ const MaxBackfillMessages = 512
 // Extend extends the topic of t toward the position after a seq. It calls done when one more chunk has been applied or has
 // turned out to be stale.
 func (f *Backfill) Extend(t *Target, after uint64, done func(error)) {
-	f.waiting.Push(t.cursor.Payer, &backfillRequest{t.topic.ID, after, t.history.Sources, done})
+	f.waiting.Push(t.cursor.Payer, &backfillRequest{t.feed.ID, after, t.history.Sources, done})
 	// Behind other requests, finish starts the read.
 	if f.current == nil {
 		f.read()
@@ -58,8 +58,8 @@ func (f *Backfill) Extend(t *Target, after uint64, done func(error)) {
 func (f *Backfill) read() {
 	f.current = f.waiting.Pop()
 	req := *f.current
-	topic, ok := f.machine.Topic(req.topic)
-	if !ok || topic.Trimmed.Seq <= req.after {
+	feed, ok := f.machine.Feed(req.feed)
+	if !ok || feed.Trimmed.Seq <= req.after {
 		// The topic is gone, or an earlier request has extended it far enough.
 		f.epoch.Post(func() { f.finish(nil) })
 		return
@@ -70,7 +70,7 @@ func (f *Backfill) read() {
 		n = pacedBackfillMessages
 	}
 	f.pacer.readForBackfill(paced, func(m *shard.Machine) {
-		chunk, err := readBackfill(m, &topic, req, n)
+		chunk, err := readBackfill(m, &feed, req, n)
 		f.epoch.Post(func() {
 			f.chunk = chunk
 			if err != nil {
@@ -117,22 +117,22 @@ func (f *Backfill) FailAll(err error) {
 	}
 }
 
-// sourced is a message of a backfill, and the index of the source that it was read from.
-type sourced struct {
+// sourcedMessage is a message of a backfill, and the index of the source that it was read from.
+type sourcedMessage struct {
 	shard.Message
 	source int
 }
 
 // readBackfill reads the sources' newest messages before the start of a topic, about n in all, and returns those that
 // belong to its view. If a source is trimmed meanwhile, the result lacks messages, but is then ignored as stale.
-func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n int) (*shard.Prepend, error) {
-	chunk := &shard.Prepend{Topic: topic.ID, After: req.after, Through: topic.Trimmed.Seq}
-	var all []sourced
+func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int) (*shard.Prepend, error) {
+	chunk := &shard.Prepend{Feed: feed.ID, After: req.after, Through: feed.Trimmed.Seq}
+	var all []sourcedMessage
 	for _, source := range req.sources {
 		if source.Floor >= chunk.Through {
 			continue // it retains nothing from before the start of the topic
 		}
-		messages, after, err := readSource(m, topic, source, max(chunk.After, source.Floor), max(n/len(req.sources), 1))
+		messages, after, err := readSource(m, feed, source, max(chunk.After, source.Floor), max(n/len(req.sources), 1))
 		if err != nil {
 			return nil, err
 		}
@@ -140,14 +140,14 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n i
 			chunk.After = after // the source has more, so the chunk must end here for the others too
 		}
 		for _, msg := range messages {
-			all = append(all, sourced{msg, len(chunk.Sources)})
+			all = append(all, sourcedMessage{msg, len(chunk.Sources)})
 		}
-		chunk.Sources = append(chunk.Sources, &pb.ShardPrepend_Source{Topic: source.Topic, Floor: source.Floor})
+		chunk.Sources = append(chunk.Sources, &pb.ShardPrepend_Source{Feed: source.Feed, Floor: source.Floor})
 	}
 
 	// Nested histories have messages in common.
-	slices.SortFunc(all, func(a, b sourced) int { return cmp.Compare(b.Seq, a.Seq) })
-	all = slices.CompactFunc(all, func(a, b sourced) bool { return a.Seq == b.Seq })
+	slices.SortFunc(all, func(a, b sourcedMessage) int { return cmp.Compare(b.Seq, a.Seq) })
+	all = slices.CompactFunc(all, func(a, b sourcedMessage) bool { return a.Seq == b.Seq })
 	var size shard.Totals
 	for _, msg := range all {
 		if msg.Seq <= chunk.After {
@@ -161,7 +161,7 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n i
 	// The running totals of the new messages count down from the start of the topic, and must not go below zero.
 	// A new topic's totals start at the size of all histories to leave room for this (shard/history.go), so the chunk
 	// should fit. If it does not, the state machine would not apply it.
-	if !topic.Trimmed.Totals.Covers(size) {
+	if !feed.Trimmed.Totals.Covers(size) {
 		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)
 	}
@@ -170,8 +170,8 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n i
 
 // readSource reads up to n messages of a source between the seq after and the start of a topic, newest first. It returns
 // those that belong to the topic's view, and the seq after which it has read all.
-func readSource(m *shard.Machine, topic *shard.Topic, source shard.HistorySource, after uint64, n int) ([]shard.Message, uint64, error) {
-	messages, err := m.MessagesBefore(source.Topic, after, topic.Trimmed.Seq, n)
+func readSource(m *shard.Machine, feed *shard.Feed, source shard.HistorySource, after uint64, n int) ([]shard.Message, uint64, error) {
+	messages, err := m.MessagesBefore(source.Feed, after, feed.Trimmed.Seq, n)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -184,9 +184,9 @@ func readSource(m *shard.Machine, topic *shard.Topic, source shard.HistorySource
 	}
 	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool {
 		// A redelivered copy was not published, so it is not part of a history.
-		return msg.Copy != nil || !model.Subscribes(topic.Address, msg.Address)
+		return msg.Copy != nil || !model.Subscribes(feed.Address, msg.Address)
 	})
-	if topic.Selector == "" {
+	if feed.Selector == "" {
 		return messages, after, nil
 	}
 	// A selector needs the payloads, so their size bounds the chunk too.
@@ -199,6 +199,6 @@ func readSource(m *shard.Machine, topic *shard.Topic, source shard.HistorySource
 			break
 		}
 	}
-	messages, err = message.Select(m, topic.Selector, messages)
+	messages, err = message.Select(m, feed.Selector, messages)
 	return messages, after, err
 }

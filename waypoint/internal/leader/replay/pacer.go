@@ -17,8 +17,8 @@ const (
 	replayInterval        = 8 * time.Millisecond
 	PacedReadMessages     = 64
 	pacedBackfillMessages = 96 // a chunk also goes into a command, where live publishes wait for it
-	// LiveFor is how long after its last live message a shard counts as having live traffic.
-	LiveFor = time.Second
+	// LiveTrafficWindow is how long after its last live message a shard counts as having live traffic.
+	LiveTrafficWindow = time.Second
 )
 
 // Pacer keeps replays from delaying live subscribers. An unpaced replay saturates the leader, the subscriber's
@@ -32,12 +32,12 @@ type Pacer struct {
 
 	liveUntil time.Time
 	nextRead  time.Time
-	waiters   queue.Fair[party, waiter] // a timer is set unless it is empty
+	waiters   queue.Fair[fairnessKey, waiter] // a timer is set unless it is empty
 }
 
-// party is a user, or the backfill. The turns rotate among parties, so that one user's many replays do not stall
+// fairnessKey is a user, or the backfill. The turns rotate among parties, so that one user's many replays do not stall
 // another user (G15).
-type party struct {
+type fairnessKey struct {
 	user     string
 	backfill bool
 }
@@ -50,8 +50,8 @@ func NewPacer(epoch *loop.Epoch, r *message.Reader) *Pacer {
 	return &Pacer{epoch: epoch, reader: r}
 }
 
-// SawLive records that a new message has woken a subscriber that had received everything.
-func (p *Pacer) SawLive() { p.liveUntil = p.epoch.Now().Add(LiveFor) }
+// RecordLiveTraffic records that a new message has woken a subscriber that had received everything.
+func (p *Pacer) RecordLiveTraffic() { p.liveUntil = p.epoch.Now().Add(LiveTrafficWindow) }
 
 // Active reports whether replays are paced now.
 func (p *Pacer) Active() bool { return p.epoch.Now().Before(p.liveUntil) }
@@ -67,7 +67,7 @@ type Turn struct {
 func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 	if !t.due && !t.queued {
 		t.queued = true
-		p.enqueue(party{user: user}, func() bool {
+		p.enqueue(fairnessKey{user: user}, func() bool {
 			*t = Turn{due: wake()}
 			return t.due
 		})
@@ -84,17 +84,17 @@ func (p *Pacer) readForBackfill(paced bool, f func(*shard.Machine)) {
 		p.reader.Do(message.NoUser, f)
 		return
 	}
-	p.enqueue(party{backfill: true}, func() bool {
+	p.enqueue(fairnessKey{backfill: true}, func() bool {
 		p.reader.Do(message.NoUser, f)
 		return true
 	})
 }
 
-func (p *Pacer) enqueue(who party, w waiter) {
+func (p *Pacer) enqueue(key fairnessKey, w waiter) {
 	if p.waiters.IsEmpty() {
 		p.setTimer()
 	}
-	p.waiters.Push(who, w)
+	p.waiters.Push(key, w)
 }
 
 func (p *Pacer) setTimer() {

@@ -31,7 +31,7 @@ type Target struct {
 	log     *slog.Logger
 
 	cursor   *shard.Cursor
-	topic    *shard.Topic
+	feed     *shard.Feed
 	history  shard.History
 	retained bool           // history, whole and parts are valid
 	whole    shard.Coverage // see Machine.Coverage
@@ -45,8 +45,8 @@ type Target struct {
 
 // NewTarget prepares a seek of cur. mayAdjust is pb.SeekRequest.Adjust.
 func NewTarget(m *shard.Machine, clock clustertime.Clock, log *slog.Logger, cur *shard.Cursor, mayAdjust bool) *Target {
-	topic, _ := m.Topic(cur.Topic)
-	t := &Target{machine: m, clock: clock, log: log, cursor: cur, topic: &topic, mayAdjust: mayAdjust}
+	feed, _ := m.Feed(cur.Feed)
+	t := &Target{machine: m, clock: clock, log: log, cursor: cur, feed: &feed, mayAdjust: mayAdjust}
 	if !t.isNoLocal() {
 		t.history, t.retained = m.History(cur.View)
 		t.whole, t.parts = m.Coverage(cur.View)
@@ -58,7 +58,7 @@ func NewTarget(m *shard.Machine, clock clustertime.Clock, log *slog.Logger, cur 
 const maxClockSkew = time.Minute
 
 // backlogStart returns the seq after which the cursor's topic stores everything for the cursor's own sake.
-func (t *Target) backlogStart() uint64 { return max(t.cursor.Floor.Seq, t.topic.Contiguous) }
+func (t *Target) backlogStart() uint64 { return max(t.cursor.Floor.Seq, t.feed.Contiguous) }
 
 // earliest returns the lowest seq after which the cursor can continue.
 func (t *Target) earliest() uint64 {
@@ -66,9 +66,9 @@ func (t *Target) earliest() uint64 {
 		return t.backlogStart()
 	}
 	// Before a rebind, the topic lacks messages of the present view.
-	floor := max(t.history.Floor, t.topic.Since)
-	if t.topic.Contiguous > t.topic.Trimmed.Seq { // a hole cannot be filled
-		floor = max(floor, t.topic.Contiguous)
+	floor := max(t.history.Floor, t.feed.Since)
+	if t.feed.Contiguous > t.feed.Trimmed.Seq { // a hole cannot be filled
+		floor = max(floor, t.feed.Contiguous)
 	}
 	return min(floor, t.backlogStart())
 }
@@ -131,18 +131,18 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 	cutoff := int64(sort.Search(int(now), func(i int) bool { return timeline.Wall(int64(i)+1) >= at.UnixMilli() }))
 
 	type candidate struct {
-		topic, after uint64
-		complete     int64 // the topic has every message that was stored after this elapsed time
+		feed, after uint64
+		complete    int64 // the topic has every message that was stored after this elapsed time
 	}
-	candidates := []candidate{{t.topic.ID, t.backlogStart(), t.completeSince(t.topic.ID, t.backlogStart(), math.MaxInt64)}}
+	candidates := []candidate{{t.feed.ID, t.backlogStart(), t.completeSince(t.feed.ID, t.backlogStart(), math.MaxInt64)}}
 	if t.retained {
 		source := t.history.Sources[0]
-		candidates = append(candidates, candidate{source.Topic, source.Floor, t.coveredSince(t.whole)})
+		candidates = append(candidates, candidate{source.Feed, source.Floor, t.coveredSince(t.whole)})
 	}
 	oldest := now
 	for _, c := range candidates {
 		after = t.machine.LastSeq() // if no message is that new, the backlog starts empty
-		if m, ok := t.first(c.topic, c.after, message.Target{StoredAfter: cutoff}); ok {
+		if m, ok := t.first(c.feed, c.after, message.Target{StoredAfter: cutoff}); ok {
 			after = m.Seq - 1
 		}
 		// The candidate must have every wanted message, and the cursor must be able to reach the position.
@@ -165,21 +165,21 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 // coveredSince returns the elapsed time after which the history has every message of a part.
 func (t *Target) coveredSince(part shard.Coverage) int64 {
 	known := min(part.Time, t.clock.Timeline().Cutoff(part.Time, part.Age))
-	return t.completeSince(t.history.Sources[0].Topic, part.Floor, known)
+	return t.completeSince(t.history.Sources[0].Feed, part.Floor, known)
 }
 
 // completeSince turns a seq after which no message is missing from a topic into an elapsed time, which is at most
 // known.
-func (t *Target) completeSince(topic, after uint64, known int64) int64 {
-	if first, ok := t.first(topic, after, message.Target{}); ok {
+func (t *Target) completeSince(feed, after uint64, known int64) int64 {
+	if first, ok := t.first(feed, after, message.Target{}); ok {
 		return min(known, first.Time-1)
 	}
 	return known
 }
 
 // first returns a topic's first message after a seq that reaches want. It sets readFailed if it cannot tell.
-func (t *Target) first(topic, after uint64, want message.Target) (message.Message, bool) {
-	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Topic: topic, Applied: t.machine.LastSeq()}
+func (t *Target) first(feed, after uint64, want message.Target) (message.Message, bool) {
+	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Feed: feed, Applied: t.machine.LastSeq()}
 	m, ok := f.First(shard.Range{From: after + 1, Through: f.Applied}, want)
 	t.readFailed = t.readFailed || f.Failed
 	return m, ok
@@ -216,7 +216,7 @@ func (t *Target) errTooOld(target, earliest string) error {
 }
 
 // isCutByRebind reports whether the history has messages from before the cursor got its present view.
-func (t *Target) isCutByRebind() bool { return t.retained && t.topic.Since > t.history.Floor }
+func (t *Target) isCutByRebind() bool { return t.retained && t.feed.Since > t.history.Floor }
 
 // isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name
 // theirs.
@@ -243,7 +243,7 @@ func (t *Target) remedy() string {
 
 // NeedsBackfill reports whether the position after a seq is in the history, but before the first message of the cursor's
 // own topic.
-func (t *Target) NeedsBackfill(after uint64) bool { return after < t.topic.Trimmed.Seq }
+func (t *Target) NeedsBackfill(after uint64) bool { return after < t.feed.Trimmed.Seq }
 
 // CheckBackfill returns an error if further backfill would be wasted. The new backlog includes all that the topic has so
 // far, which may be too much already. A history is exempt, as in Plan.
@@ -251,15 +251,15 @@ func (t *Target) CheckBackfill() error {
 	if t.cursor.IsHistory() {
 		return nil
 	}
-	return t.checkSize(t.machine.BacklogAfter(t.cursor.Sub, t.topic.Trimmed), "at least ")
+	return t.checkSize(t.machine.BacklogAfter(t.cursor.Sub, t.feed.Trimmed), "at least ")
 }
 
 // Plan returns the position after a seq that the topic has reached, and the effect of moving there. It refuses a
 // backlog that the subscription's limits would cut at once.
 func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, response *pb.SeekResponse, err error) {
 	cur := t.cursor
-	to, err = t.machine.PositionAt(t.topic.ID, after)
-	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Topic: t.topic.ID, Applied: t.topic.Head.Seq}
+	to, err = t.machine.PositionAt(t.feed.ID, after)
+	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Feed: t.feed.ID, Applied: t.feed.Head.Seq}
 	// Every message reaches the empty target, so this finds the first message of the new backlog.
 	first, found := f.First(shard.Range{From: to.Seq + 1, Through: f.Applied}, message.Target{})
 	if err != nil || f.Failed {
@@ -284,7 +284,7 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	}
 	if found {
 		response.FirstSeq = first.Seq
-		response.FirstTime = t.clock.Timeline().Wall(first.Time)
+		response.FirstStored = t.clock.Timeline().Wall(first.Time)
 	}
 	if response.Replayed.Messages == 0 {
 		return to, response, nil // the backlog does not grow
@@ -332,7 +332,7 @@ func (t *Target) checkAge(stored int64) error {
 // Result completes a response from the cursor as the seek has left it.
 func Result(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
 	response.Backlog = amount(cur.Backlog)
-	response.Skipped = amount(cur.ByCause[model.CauseSeek])
+	response.Skipped = amount(cur.Causes[model.CauseSeek])
 	return response
 }
 

@@ -75,13 +75,13 @@ func (t *Turns) StartQuantum() { t.debt = max(t.debt-quantum, 0) }
 func (t *Turns) HasQuantum() bool { return t.debt < quantum }
 
 // Defers reports whether the stream's next item has to wait for a later turn. lastQueued is the number of its last one.
-func (t *Turns) Defers(item *rpc.PublishItem, lastQueued uint64, resting bool) bool {
+func (t *Turns) Defers(item *rpc.PublishItem, lastQueued uint64, inCooldown bool) bool {
 	if item.StreamSeq > t.roundEnd {
 		// A new round begins, in which every publisher has a new turn.
 		t.roundEnd = lastQueued
 		clear(t.work)
 	}
-	if len(t.work)+len(t.deferred) == 0 && !resting {
+	if len(t.work)+len(t.deferred) == 0 && !inCooldown {
 		// This is the usual case, in which no publisher has done any work beyond storing its messages.
 		return false
 	}
@@ -93,7 +93,7 @@ func (t *Turns) Defers(item *rpc.PublishItem, lastQueued uint64, resting bool) b
 	if item.Canceled {
 		return false // it costs nothing, and the router would not send it again
 	}
-	if t.work[publisher] >= maxTurn || resting {
+	if t.work[publisher] >= maxTurn || inCooldown {
 		t.StartDeferring(publisher)
 	}
 	return t.deferred[publisher]
@@ -123,7 +123,7 @@ func (t *Turns) Charge(item *rpc.PublishItem, work time.Duration) {
 }
 
 // DeferredRefusal asks the router to send an item again after the publisher's rest, which may be 0.
-func DeferredRefusal(rest time.Duration) *pb.Refusal {
-	roundedUp := rest + time.Millisecond - 1
+func DeferredRefusal(cooldown time.Duration) *pb.Refusal {
+	roundedUp := cooldown + time.Millisecond - 1
 	return &pb.Refusal{Reason: uint32(model.ReasonDeferred), RetryAfterMs: uint32(roundedUp.Milliseconds())}
 }

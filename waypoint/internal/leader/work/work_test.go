@@ -29,16 +29,16 @@ func TestG15DeferralLastsUntilTheRouterResumes(t *testing.T) {
 	}
 }
 
-func TestG15RestLastsTwiceAsLongAsTheCommandTook(t *testing.T) {
+func TestG15CooldownLastsTwiceAsLongAsTheCommandTook(t *testing.T) {
 	bob := &rpc.PublishItem{User: "bob"}
-	for took, want := range map[time.Duration]time.Duration{300 * time.Millisecond: 600 * time.Millisecond, time.Minute: maxRest} {
-		var rests Rests
+	for took, want := range map[time.Duration]time.Duration{300 * time.Millisecond: 600 * time.Millisecond, time.Minute: maxCooldown} {
+		var cooldowns Cooldowns
 		start := time.Now()
-		rests.StartBatch(start)
-		rests.Add(bob.Publisher())
-		rests.Applied(start.Add(took))
-		rests.StartBatch(start.Add(took))
-		if got := rests.Remaining(bob); got != want {
+		cooldowns.StartBatch(start)
+		cooldowns.Add(bob.Publisher())
+		cooldowns.Applied(start.Add(took))
+		cooldowns.StartBatch(start.Add(took))
+		if got := cooldowns.Remaining(bob); got != want {
 			t.Errorf("after a command of %v, bob rests for %v, want %v", took, got, want)
 		}
 	}

@@ -182,7 +182,7 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.Ch
 
 // await watches the cluster until the change has finished, and returns the last view.
 func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin.Cluster, error) {
-	moves := moveProgress{planned: change.Moves, unheard: peerNames(r.change.Add), removed: r.change.Remove}
+	moves := moveProgress{planned: change.Moves, notYetLive: peerNames(r.change.Add), removed: r.change.Remove}
 	leaving := r.change.Remove
 	view, err := r.watcher.watch(ctx, r.wait, change.Version, func(view admin.Cluster) ([]string, error) {
 		leaving = stillMembers(view, r.change.Remove)

@@ -73,7 +73,7 @@ whether the cluster can tolerate the loss of a whole zone.`,
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			env.Target.Roam(env.Admin)
+			env.Target.EnableFailover(env.Admin)
 			s, err := awaitHealth(cmd.Context(), env.Admin, wait)
 			if err != nil {
 				return err

@@ -40,7 +40,7 @@ any difference as a bug, with a support bundle. Then:
 	}
 	last := cmd.Flags().Bool("last", false, "show the last result instead of starting a new comparison")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		env.Target.Roam(env.Admin)
+		env.Target.EnableFailover(env.Admin)
 		view, err := env.Admin.ClusterDetails(cmd.Context())
 		if err == nil && !*last {
 			view, err = compareReplicas(cmd.Context(), newClusterWatcher(env, view, cmd.ErrOrStderr()))

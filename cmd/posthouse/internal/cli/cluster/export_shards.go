@@ -71,7 +71,7 @@ type shardExport struct {
 func newShardExport(h backup.Header) shardExport {
 	e := shardExport{Cluster: h.Cluster, Node: h.Node, Groups: []string{}}
 	for id := range h.Shards + 1 {
-		if c := h.Export.Inventory.Held(id); c.Usable() {
+		if c := h.Export.Inventory.CurrentCopy(id); c.Usable() {
 			e.Groups = append(e.Groups, groupName(id))
 		} else if c.Damage != "" {
 			e.Warnings = append(e.Warnings, fmt.Sprintf("%s is damaged, and was left out: %s", groupName(id), c.Damage))

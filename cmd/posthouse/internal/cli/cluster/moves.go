@@ -70,10 +70,10 @@ func moveState(view admin.Cluster, m admin.ReplicaMove) string {
 // moveProgress counts the moves that one command follows. The cluster knows only those that remain, so a repeated
 // command starts again at 1.
 type moveProgress struct {
-	planned []admin.ReplicaMove // as of the change
-	total   int                 // the most moves seen; another command may add some
-	unheard []string            // the added members that no view has shown as live yet
-	removed []string            // the members that the command removes
+	planned    []admin.ReplicaMove // as of the change
+	total      int                 // the most moves seen; another command may add some
+	notYetLive []string            // the added members that no view has shown as live yet
+	removed    []string            // the members that the command removes
 }
 
 // pending returns the lines that describe the unfinished moves in a view.
@@ -85,14 +85,14 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 		return p.unreported(view)
 	}
 	p.total = max(p.total, len(p.planned), len(view.Moves))
-	p.unheard = slices.DeleteFunc(p.unheard, func(name string) bool {
+	p.notYetLive = slices.DeleteFunc(p.notYetLive, func(name string) bool {
 		member, _ := view.Member(name)
 		return member.Live
 	})
 	finished := p.total - len(view.Moves)
 	shown := map[string]bool{} // a member that is down blocks many moves for the same reason
 	for i, m := range view.Moves {
-		if slices.ContainsFunc(p.unheard, func(name string) bool { return isMovingTo(view, m.Shard, name) }) {
+		if slices.ContainsFunc(p.notYetLive, func(name string) bool { return isMovingTo(view, m.Shard, name) }) {
 			m.Blocked = "" // a new member seems to be down until it is first polled; pendingArrival reports that wait
 		}
 		hasNewObstacle := m.Blocked != "" && !shown[m.Blocked]

@@ -31,7 +31,7 @@ type recoveryResult struct {
 	Recovered   bool                     `json:"recovered"`
 	Commands    []recoveryCommand        `json:"commands,omitempty"` // that supply the missing exports
 
-	unheard []string // the members of which an export is needed, sorted
+	needExport []string // the members of which an export is needed, sorted
 }
 
 type recoveryCommand struct {
@@ -86,7 +86,7 @@ func newRecoveryResult(n offline.Node, p node.RecoveryPreview, flags recoveryFla
 			"messages. Start or reconnect it instead. Recover only if the data of a quorum is lost for good.", strings.Join(unreachable, ", "))
 	}
 	// The flags that accept a loss are suggested last, once every survivor has been consulted.
-	r.Refused = cmp.Or(p.Objection, r.checkFlags(flags))
+	r.Refused = cmp.Or(p.RefusalReason, r.checkFlags(flags))
 	if r.Refused == "" && p.Merged {
 		r.Refused = r.checkExports(p)
 	}
@@ -120,28 +120,28 @@ func (r *recoveryResult) checkFlags(flags recoveryFlags) string {
 
 // checkExports refuses while a member that is not accounted for may have a better copy of a group. It sets r.unheard.
 func (r *recoveryResult) checkExports(p node.RecoveryPreview) string {
-	var doubts []string
+	var groupProblems []string
 	for i, a := range p.Replicas {
 		// A member that runs with an empty directory must be named too, because its volume may only be unmounted.
-		unheard := slices.DeleteFunc(slices.Clone(a.Unheard), func(name string) bool { return r.memberState(name) == "lost" })
-		if len(unheard) == 0 {
+		needExport := slices.DeleteFunc(slices.Clone(a.Unchecked), func(name string) bool { return r.memberState(name) == "lost" })
+		if len(needExport) == 0 {
 			continue
 		}
-		r.unheard = append(r.unheard, unheard...)
+		r.needExport = append(r.needExport, needExport...)
 		g := r.Groups[i]
 		state := "is " + g.State
 		if g.State == "intact" {
 			state = "may be behind"
 		}
-		doubts = append(doubts, fmt.Sprintf("%s %s (stored on %s)", g.Name, state, strings.Join(g.Holders, ", ")))
+		groupProblems = append(groupProblems, fmt.Sprintf("%s %s (stored on %s)", g.Name, state, strings.Join(g.Holders, ", ")))
 	}
-	if len(doubts) == 0 {
+	if len(groupProblems) == 0 {
 		return ""
 	}
-	slices.Sort(r.unheard)
-	r.unheard = slices.Compact(r.unheard)
+	slices.Sort(r.needExport)
+	r.needExport = slices.Compact(r.needExport)
 	return fmt.Sprintf("%s; run `posthouse cluster export-shards` on %s and pass the files with --import, "+
-		"or name the nodes whose data is gone with --lost", strings.Join(doubts, ", "), strings.Join(r.unheard, ", "))
+		"or name the nodes whose data is gone with --lost", strings.Join(groupProblems, ", "), strings.Join(r.needExport, ", "))
 }
 
 func (r *recoveryResult) checkStale(p node.RecoveryPreview, flags recoveryFlags) string {
@@ -204,7 +204,7 @@ func (r *recoveryResult) checkIncomplete(flags recoveryFlags) string {
 
 // addCommands adds the commands that export the shards of the unheard members, and that repeat the recovery with them.
 func (r *recoveryResult) addCommands(cmd *cobra.Command, flags recoveryFlags) {
-	if len(r.unheard) == 0 {
+	if len(r.needExport) == 0 {
 		return
 	}
 	option := func(name string) string {
@@ -216,7 +216,7 @@ func (r *recoveryResult) addCommands(cmd *cobra.Command, flags recoveryFlags) {
 	// The other nodes probably use the same path, except where it has the node's name, as in node-a.yaml or a/posthouse.yaml.
 	namedAfterNode := regexp.MustCompile(`([ /-])` + regexp.QuoteMeta(r.Node) + `([./])`)
 	files := slices.Clone(flags.imports)
-	for _, name := range r.unheard {
+	for _, name := range r.needExport {
 		file := name + ".shards"
 		files = append(files, file)
 		config := namedAfterNode.ReplaceAllString(option("config"), "${1}"+name+"${2}")
@@ -294,7 +294,7 @@ func (r *recoveryResult) addMember(a raft.MemberAssessment, flags recoveryFlags)
 		m.State = "lost"
 	case a.Err != nil:
 		m.State, m.Error = "unreachable", a.Err.Error()
-	case a.Foreign:
+	case a.OtherFormation:
 		m.State = "other-cluster"
 	case a.Removed:
 		m.State = "running"

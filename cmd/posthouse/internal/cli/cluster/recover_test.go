@@ -51,7 +51,7 @@ func TestEachLossNeedsItsOwnFlag(t *testing.T) {
 	} {
 		tc.shard.Group = 1
 		tc.shard.Holders = lost
-		tc.shard.Unheard = lost
+		tc.shard.Unchecked = lost
 		p := node.RecoveryPreview{Assessment: raft.Assessment{Merged: true, Replicas: []raft.ReplicaAssessment{intact, tc.shard},
 			Members: []raft.MemberAssessment{{Name: "b", Err: errors.New("timeout")}}}}
 		r := newRecoveryResult(offline.Node{Config: &config.Config{}}, p, tc.flags)

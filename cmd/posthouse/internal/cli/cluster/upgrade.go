@@ -31,7 +31,7 @@ this command.`,
 	}
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		env.Target.Roam(env.Admin)
+		env.Target.EnableFailover(env.Admin)
 		view, err := env.Admin.ClusterDetails(cmd.Context())
 		if err != nil {
 			return err

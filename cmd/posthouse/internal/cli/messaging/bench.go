@@ -154,7 +154,7 @@ func (b *benchmark) losses(cmd *cobra.Command) []string {
 
 // prefixIsMatched reports whether an unused topic under the prefix has receivers. checked is false if the admin API could not tell.
 func (b *benchmark) prefixIsMatched(ctx context.Context) (matched, checked bool) {
-	node := b.Server.AdminBeside(b.Target)
+	node := b.Server.AdminTargetFor(b.Target)
 	if node == nil {
 		return false, false
 	}

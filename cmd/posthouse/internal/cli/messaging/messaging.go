@@ -37,7 +37,7 @@ func (c *connector) connect(cmd *cobra.Command, name string, wantsHints bool) (*
 		return nil, err
 	}
 	if wantsHints && c.Out.Format == "text" {
-		if api := c.Server.AdminBeside(c.Target); api != nil {
+		if api := c.Server.AdminTargetFor(c.Target); api != nil {
 			c.hints = startHints(cmd.Context(), api, c.Timeout)
 		}
 	}

@@ -33,7 +33,7 @@ func (p *pub) inspectDestination(ctx context.Context, address, containerID strin
 		address, _ = url.PathUnescape(encodedName) // the node has already refused an invalid name
 	}
 	d := &destination{address: address}
-	if target := p.Server.AdminBeside(p.Target); target != nil {
+	if target := p.Server.AdminTargetFor(p.Target); target != nil {
 		d.api = openAsMonitor(ctx, target, p.Timeout)
 	}
 	hasReceiver, err := d.hasReceiver(ctx, containerID)

@@ -44,7 +44,7 @@ The exit code is 1 if part of the report is unavailable.`,
 			if interval <= 0 {
 				return exit.Usagef("--interval: must be positive, got %v", interval)
 			}
-			env.Target.Roam(env.Admin)
+			env.Target.EnableFailover(env.Admin)
 			t := &top{Env: env, interval: interval, showsTraffic: showsTraffic, changed: make(chan struct{}, 1), errors: map[string]string{}}
 			if once {
 				if !cmd.Flags().Changed("interval") {

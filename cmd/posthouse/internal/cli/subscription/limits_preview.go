@@ -54,7 +54,7 @@ func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
 		dropped := p.Drops[cause]
 		fmt.Fprintf(w, "would drop %s, %s: %s\n", human.Plural(dropped.Messages, "message"), config.FormatSize(int64(dropped.Bytes)), cause)
 	}
-	for _, text := range loss.OfKeepingLess(p) {
+	for _, text := range loss.OfReducedRetention(p) {
 		fmt.Fprintln(w, "warning: this", human.Escape(text))
 	}
 }

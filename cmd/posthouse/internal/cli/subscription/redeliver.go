@@ -52,7 +52,7 @@ room. It then fills the backlog only to half of its retention limits, to leave r
 }
 
 func redeliver(env *command.Env, cmd *cobra.Command, req admin.RedeliverRequest) error {
-	env.Target.Roam(env.Admin)
+	env.Target.EnableFailover(env.Admin)
 	bar := output.Progress(cmd.ErrOrStderr(), -1, "counting")
 	done, err := env.Admin.RedeliverAll(cmd.Context(), req, func(p admin.Redelivery) {
 		label := "redelivering " + human.Plural(p.Selected.Messages, "message")

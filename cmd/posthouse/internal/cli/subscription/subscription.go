@@ -261,7 +261,7 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			p, err := env.Admin.PreviewLimits(cmd.Context(), change)
 			return command.Preview{
-				Losses: append(limitsLosses(p), loss.OfKeepingLess(p)...),
+				Losses: append(limitsLosses(p), loss.OfReducedRetention(p)...),
 				Print:  func() error { return output.Print(env.Out, p, printLimitsPreview) },
 				Drops:  totalDrops(p).Messages,
 				Recount: func() (uint64, error) {

@@ -69,27 +69,27 @@ func checkReady(ctx context.Context, client *admin.Client) error {
 	return client.Ready(ctx)
 }
 
-// Roam makes client, which is from t.OpenAdmin, choose another node after a request has got no response. Only a command
+// EnableFailover makes client, which is from t.OpenAdmin, choose another node after a request has got no response. Only a command
 // whose requests are safe to repeat may call it.
-func (t *Target) Roam(client *admin.Client) {
+func (t *Target) EnableFailover(client *admin.Client) {
 	if len(t.nodes) < 2 {
 		return
 	}
-	transport := &roamingTransport{direct: *client, nodes: t.nodes}
+	transport := &failoverTransport{direct: *client, nodes: t.nodes}
 	transport.current.Store(t.URL)
-	roaming := *client.HTTPClient
-	roaming.Transport = transport
-	client.HTTPClient = &roaming
+	httpClient := *client.HTTPClient
+	httpClient.Transport = transport
+	client.HTTPClient = &httpClient
 }
 
-// roamingTransport sends each request to the current node. The caller polls, so a request that fails is not repeated.
-type roamingTransport struct {
+// failoverTransport sends each request to the current node. The caller polls, so a request that fails is not repeated.
+type failoverTransport struct {
 	direct  admin.Client
 	nodes   []*url.URL
 	current atomic.Pointer[url.URL] // nil if the last request has failed
 }
 
-func (t *roamingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+func (t *failoverTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	node := t.current.Load()
 	if node == nil {
 		if node = chooseNode(r.Context(), t.direct, t.nodes); node == nil {

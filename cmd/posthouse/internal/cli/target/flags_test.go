@@ -251,7 +251,7 @@ contexts:
 	}
 }
 
-func TestAdminBesideKeepsALoginWithheld(t *testing.T) {
+func TestAdminTargetForKeepsALoginWithheld(t *testing.T) {
 	clitest.InTempDir(t, map[string]string{"contexts.yaml": `
 current: prod
 contexts:
@@ -267,7 +267,7 @@ contexts:
 		if err != nil {
 			t.Fatal(err)
 		}
-		if api := flags.AdminBeside(node); (api != nil) != wantsAPI {
+		if api := flags.AdminTargetFor(node); (api != nil) != wantsAPI {
 			t.Errorf("%s: got %+v", args, api)
 		}
 	}

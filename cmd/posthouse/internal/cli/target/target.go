@@ -75,9 +75,9 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	return t, nil
 }
 
-// AdminBeside returns the admin API that is configured together with node, a selected AMQP target, with the same login.
+// AdminTargetFor returns the admin API that is configured together with node, a selected AMQP target, with the same login.
 // It never prompts. It returns nil if there is no such API, or if using it would expose the login.
-func (f *Flags) AdminBeside(node *Target) *Target {
+func (f *Flags) AdminTargetFor(node *Target) *Target {
 	flags := *f
 	flags.PasswordFile, flags.tokenFile = "", "" // they may be pipes, which Select has emptied
 	t, err := flags.Resolve(AdminAPI)

@@ -18,7 +18,7 @@ type crashingPool struct {
 	crashesLate bool // at the end of the job, and not at its start
 }
 
-func trialLimits(prefetch uint64) model.Limits {
+func isolationLimits(prefetch uint64) model.Limits {
 	return model.Limits{MaxInFlight: prefetch, MaxDeliveries: 5, RedeliveryDelayMS: 1000, MaxRedeliveryDelayMS: 60_000}
 }
 
@@ -31,11 +31,11 @@ func (p crashingPool) run(w *world, poison *stored) (crashes int) {
 			w.t.Fatalf("the message is still there after %d crashes", crashes)
 		}
 		w.Now += p.jobMillis / ticksPerJob
-		w.settleDown(w.step)
+		w.stepUntilIdle(w.step)
 		for len(w.clients) < p.workers {
 			progress[w.join("worker", "", 1<<40)] = map[*stored]int{}
 		}
-		w.settleDown(w.step)
+		w.stepUntilIdle(w.step)
 		for _, worker := range slices.Clone(w.clients) {
 			held := w.unsettled(worker)
 			for _, m := range held[:min(len(held), concurrency)] {
@@ -69,7 +69,7 @@ func TestG16CrashesCountOnlyAgainstTheirCause(t *testing.T) {
 		{workers: 4, prefetch: 1000, jobMillis: 300, groups: 3},
 	} {
 		t.Run(fmt.Sprintf("%+v", p), func(t *testing.T) {
-			w := newWorld(t, p.exclusive, trialLimits(p.prefetch))
+			w := newWorld(t, p.exclusive, isolationLimits(p.prefetch))
 			for i := range 3000 {
 				group := ""
 				if p.groups > 0 {
@@ -95,18 +95,18 @@ func TestG16CrashesCountOnlyAgainstTheirCause(t *testing.T) {
 func TestG14SuspectsDelayABatchConsumerOnlyOnce(t *testing.T) {
 	const prefetch, batch = 1000, 100
 	for _, flushesEachSecond := range []bool{false, true} {
-		w := newWorld(t, false, trialLimits(prefetch))
+		w := newWorld(t, false, isolationLimits(prefetch))
 		for range prefetch {
 			w.publish("", "", 0, 0)
 		}
 		for range suspectLosses {
 			worker := w.join("worker", "", 1<<40)
-			w.settleDown(w.step)
+			w.stepUntilIdle(w.step)
 			w.crash(worker)
 		}
 		worker := w.join("worker", "", 1<<40)
-		for end := w.Now + firstTrial; w.Now <= end; w.Now += 1000 {
-			w.settleDown(w.step)
+		for end := w.Now + firstIsolationMillis; w.Now <= end; w.Now += 1000 {
+			w.stepUntilIdle(w.step)
 			if worker.held >= batch || flushesEachSecond {
 				for _, m := range w.unsettled(worker) {
 					w.settle(m, scriptOutcomes["accept"])
@@ -128,23 +128,23 @@ func newBatchWorld(t *testing.T, limits model.Limits, crashes int) *world {
 	}
 	for range crashes {
 		worker := w.join("worker", "", 1<<40)
-		w.settleDown(w.step)
+		w.stepUntilIdle(w.step)
 		for worker.held < 100 {
 			w.Now += 1000
-			w.settleDown(w.step)
+			w.stepUntilIdle(w.step)
 		}
 		w.crash(worker)
-		w.settleDown(w.step)
+		w.stepUntilIdle(w.step)
 	}
 	return w
 }
 
 func TestG14CrashesWithProgressBetweenThemMakeNoSuspects(t *testing.T) {
 	const batch = 10
-	w := newBatchWorld(t, trialLimits(1000), 0)
+	w := newBatchWorld(t, isolationLimits(1000), 0)
 	for left := 100; left > 0; left -= batch {
 		worker := w.join("worker", "", 1<<40)
-		w.settleDown(w.step)
+		w.stepUntilIdle(w.step)
 		held := w.unsettled(worker)
 		if len(held) != left {
 			t.Fatalf("the worker gets %d of %d messages", len(held), left)
@@ -156,13 +156,13 @@ func TestG14CrashesWithProgressBetweenThemMakeNoSuspects(t *testing.T) {
 	}
 }
 
-func TestG16TrialLeavesHalfOfTheAckTimeout(t *testing.T) {
-	limits := trialLimits(1000)
+func TestG16IsolationLeavesHalfOfTheAckTimeout(t *testing.T) {
+	limits := isolationLimits(1000)
 	limits.AckTimeoutMS = 2000
 	w := newBatchWorld(t, limits, suspectLosses)
 	worker := w.join("worker", "", 1<<40)
 	for _, want := range []int{1, 100} {
-		w.settleDown(w.step)
+		w.stepUntilIdle(w.step)
 		if got := len(w.unsettled(worker)); got != want {
 			t.Fatalf("the worker has %d messages, want %d", got, want)
 		}
@@ -170,15 +170,15 @@ func TestG16TrialLeavesHalfOfTheAckTimeout(t *testing.T) {
 	}
 }
 
-func TestCrashCountsAfterTheLongestTrial(t *testing.T) {
-	w := newBatchWorld(t, trialLimits(1000), mostLosses+1)
+func TestCrashCountsAfterTheLongestIsolation(t *testing.T) {
+	w := newBatchWorld(t, isolationLimits(1000), maxLosses+1)
 	if oldest, next := w.message(1).Failures, w.message(2).Failures; oldest != 1 || next != 0 {
 		t.Errorf("the first two messages have %d and %d failures, want 1 and 0", oldest, next)
 	}
 }
 
 func TestOnlyTheFrontOfAPrefetchIsSuspected(t *testing.T) {
-	w := newBatchWorld(t, trialLimits(1000), suspectLosses)
+	w := newBatchWorld(t, isolationLimits(1000), suspectLosses)
 	if front, back := w.cursor.Find(1).isSuspect(), w.cursor.Find(100).isSuspect(); !front || back {
 		t.Errorf("suspected: the first message %v, the last %v; want only the first", front, back)
 	}

@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// topic is the in-memory state of the stored messages of one View.
-type topic struct {
+// feed is the in-memory state of the stored messages of one View.
+type feed struct {
 	id         uint64
 	view       View
 	pattern    bool // the view may cover several addresses, so each new record has its own
@@ -36,12 +36,12 @@ type topic struct {
 	parked       [numExpiryRules]parkedCursors
 	lastExpiring uint64 // no message after this seq expires
 
-	change topicChange
+	change feedChange
 	dirty  bool // in applyContext.topics
 }
 
-func newTopic(id uint64, view View, begin Position) *topic {
-	t := &topic{id: id, head: begin, trimmed: begin, keys: &keySet{id: id, topics: 1}}
+func newFeed(id uint64, view View, begin Position) *feed {
+	t := &feed{id: id, head: begin, trimmed: begin, keys: &keySet{id: id, feeds: 1}}
 	t.setView(view)
 	for o := range t.heaps {
 		t.heaps[o].order = heapOrder(o)
@@ -53,12 +53,12 @@ func newTopic(id uint64, view View, begin Position) *topic {
 }
 
 // setView sets the view of a topic that is not in the Machine's indexes.
-func (t *topic) setView(view View) {
+func (t *feed) setView(view View) {
 	t.view = view
 	t.pattern = view.Sub != 0 || model.IsPattern(view.Address)
 }
 
-func (t *topic) addCursor(c *cursor) {
+func (t *feed) addCursor(c *cursor) {
 	if len(t.cursors) == 0 || c.start.Seq < t.firstStart {
 		t.firstStart = c.start.Seq
 	}
@@ -67,7 +67,7 @@ func (t *topic) addCursor(c *cursor) {
 	t.updateHeaps(c)
 }
 
-func (t *topic) removeCursor(c *cursor) {
+func (t *feed) removeCursor(c *cursor) {
 	if i, ok := t.find(c.sub); ok {
 		t.cursors = slices.Delete(t.cursors, i, i+1)
 	}
@@ -80,7 +80,7 @@ func (t *topic) removeCursor(c *cursor) {
 }
 
 // updateFirstStart recomputes firstStart after a cursor that started there was removed.
-func (t *topic) updateFirstStart() {
+func (t *feed) updateFirstStart() {
 	first := ^uint64(0)
 	for _, c := range t.cursors {
 		if first = min(first, c.start.Seq); first == t.firstStart {
@@ -91,12 +91,12 @@ func (t *topic) updateFirstStart() {
 	t.firstStart = first
 }
 
-func (t *topic) find(sub uint64) (int, bool) {
+func (t *feed) find(sub uint64) (int, bool) {
 	return slices.BinarySearchFunc(t.cursors, sub, func(c *cursor, sub uint64) int { return cmp.Compare(c.sub, sub) })
 }
 
 // updateHeaps repositions c in the topic's heaps after its progress or limits have changed.
-func (t *topic) updateHeaps(c *cursor) {
+func (t *feed) updateHeaps(c *cursor) {
 	if c.needsNothing() {
 		// Its floor does not advance while it is suspended, and must not hold back trimming.
 		t.heaps[byFloor].remove(c)
@@ -113,7 +113,7 @@ func (t *topic) updateHeaps(c *cursor) {
 }
 
 // setThreshold keys c by the topic total above which it exceeds a limit: its settled total plus the limit.
-func (t *topic) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
+func (t *feed) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 	if limit == 0 || c.suspension.cause != 0 {
 		// No publish can push the cursor over this limit.
 		t.heaps[o].remove(c)
@@ -129,7 +129,7 @@ func (t *topic) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 
 // floor returns the lowest floor of the cursors that need messages. Apply may use only its Seq, because replicas may
 // break ties in the heap differently.
-func (t *topic) floor() Position {
+func (t *feed) floor() Position {
 	if c := t.heaps[byFloor].top(); c != nil {
 		return c.floor
 	}
@@ -137,4 +137,4 @@ func (t *topic) floor() Position {
 }
 
 // stored returns the totals of the messages on disk.
-func (t *topic) stored() Totals { return t.head.Totals.Sub(t.trimmed.Totals).Sub(t.holes.totals) }
+func (t *feed) stored() Totals { return t.head.Totals.Sub(t.trimmed.Totals).Sub(t.holes.totals) }

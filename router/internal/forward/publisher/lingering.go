@@ -12,24 +12,24 @@ import "github.com/posthouse/posthouse/router/common/account"
 //
 // Tick polls the departed publishers. Counting each publisher's deliveries instead would slow down every message.
 
-// departedOverhead estimates the bytes of a Publisher with its route.
-const departedOverhead = 3 << 10
+// lingeringOverhead estimates the bytes of a Publisher with its route.
+const lingeringOverhead = 3 << 10
 
-// depart ends the charges for a link that is gone, or leaves that to sweepDeparted.
-func (p *Publisher) depart() {
+// releaseOrLinger ends the charges for a link that is gone, or leaves that to sweepLingering.
+func (p *Publisher) releaseOrLinger() {
 	if !p.isReferenced() {
 		p.link.Unpin()
 		return
 	}
-	p.link.Conn().Account().Charge(account.ConnectionMemory, departedOverhead)
-	p.manager.departed.Add(p)
+	p.link.Conn().Account().Charge(account.ConnectionMemory, lingeringOverhead)
+	p.manager.lingering.Add(p)
 }
 
-func (mgr *Manager) sweepDeparted() {
-	for _, p := range mgr.departed.List() {
+func (mgr *Manager) sweepLingering() {
+	for _, p := range mgr.lingering.List() {
 		if !p.isReferenced() {
-			mgr.departed.Remove(p)
-			p.link.Conn().Account().Release(account.ConnectionMemory, departedOverhead)
+			mgr.lingering.Remove(p)
+			p.link.Conn().Account().Release(account.ConnectionMemory, lingeringOverhead)
 			p.link.Unpin()
 		}
 	}

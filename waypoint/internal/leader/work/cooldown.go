@@ -16,14 +16,14 @@ const (
 	LongCommand       = MaxBatch // of one item
 	LongCommandVisits = 2500     // of subscriptions at their limits
 
-	// restFactor leaves a publisher a third of a shard's time. Half is too much, because a node also applies the long
+	// cooldownFactor leaves a publisher a third of a shard's time. Half is too much, because a node also applies the long
 	// commands of the leaders on two other nodes.
-	restFactor = 2
-	maxRest    = 2 * time.Second // a slow disk may have prolonged the command
+	cooldownFactor = 2
+	maxCooldown    = 2 * time.Second // a slow disk may have prolonged the command
 )
 
-// Rests holds the publishers that have caused a long command. The zero value is ready for use.
-type Rests struct {
+// Cooldowns holds the publishers that have caused a long command. The zero value is ready for use.
+type Cooldowns struct {
 	until map[rpc.Publisher]time.Time
 
 	started  time.Time       // when the batch was begun
@@ -31,10 +31,10 @@ type Rests struct {
 }
 
 // StartBatch must be called when a batch is begun.
-func (r *Rests) StartBatch(now time.Time) { r.started = now }
+func (r *Cooldowns) StartBatch(now time.Time) { r.started = now }
 
 // Remaining returns how long a publisher still rests, as of the start of the batch.
-func (r *Rests) Remaining(item *rpc.PublishItem) time.Duration {
+func (r *Cooldowns) Remaining(item *rpc.PublishItem) time.Duration {
 	if len(r.until) == 0 {
 		return 0
 	}
@@ -42,10 +42,10 @@ func (r *Rests) Remaining(item *rpc.PublishItem) time.Duration {
 }
 
 // Add makes a publisher rest after the batch.
-func (r *Rests) Add(publisher rpc.Publisher) { r.proposed = append(r.proposed, publisher) }
+func (r *Cooldowns) Add(publisher rpc.Publisher) { r.proposed = append(r.proposed, publisher) }
 
 // Begin makes a publisher rest from the start of the batch on.
-func (r *Rests) Begin(publisher rpc.Publisher, length time.Duration) {
+func (r *Cooldowns) Begin(publisher rpc.Publisher, length time.Duration) {
 	if r.until == nil {
 		r.until = map[rpc.Publisher]time.Time{}
 	}
@@ -53,13 +53,13 @@ func (r *Rests) Begin(publisher rpc.Publisher, length time.Duration) {
 }
 
 // Applied starts the rests that the batch has caused, and forgets those that are over.
-func (r *Rests) Applied(now time.Time) {
+func (r *Cooldowns) Applied(now time.Time) {
 	maps.DeleteFunc(r.until, func(_ rpc.Publisher, until time.Time) bool { return !until.After(now) })
 	if r.until == nil {
 		r.until = map[rpc.Publisher]time.Time{}
 	}
 	for _, publisher := range r.proposed {
-		r.until[publisher] = now.Add(min(restFactor*now.Sub(r.started), maxRest))
+		r.until[publisher] = now.Add(min(cooldownFactor*now.Sub(r.started), maxCooldown))
 	}
 	r.proposed = queue.Emptied(r.proposed)
 }

@@ -21,10 +21,10 @@ import (
 // settle, edges, older routers, and the checks of a router that is not trusted.
 
 // Messages returns the number of messages that a delivery stands for.
-func (e *Envelope) Messages() int { return max(int(e.Run), 1) }
+func (e *Envelope) Messages() int { return max(int(e.BundleLen), 1) }
 
-// IsRun reports whether the content is a run, and not one message.
-func (e *Envelope) IsRun() bool { return e.Run > 0 }
+// IsBundle reports whether the content is a run, and not one message.
+func (e *Envelope) IsBundle() bool { return e.BundleLen > 0 }
 
 // Split calls distribute with a new delivery for each message of a run, in order. distribute must end the distributor's part of that.
 // The caller holds a reference to the run, and a part of it.
@@ -32,13 +32,13 @@ func (e *Envelope) IsRun() bool { return e.Run > 0 }
 // Together the messages are one more part of the run, much like a copy at another router. They are paced while the run is, and the
 // run is taken if all of them are.
 func (d *Delivery) Split(b *endpoint.Batch, distribute func(*Delivery)) {
-	s := &split{run: d, open: d.Messages(), allTaken: true}
+	s := &split{bundle: d, open: d.Messages(), allTaken: true}
 	d.Pin()
 	d.AddPart()
 	var paced []*Delivery
 	for rest := d.Content.Encoded(); len(rest) > 0; {
 		var message []byte
-		message, rest = wire.CutRun(rest)
+		message, rest = wire.CutBundle(rest)
 		m := s.newMessage(message)
 		var sections amqp.Sections
 		if err := m.Scan(&sections); err != nil {
@@ -59,7 +59,7 @@ func (d *Delivery) Split(b *endpoint.Batch, distribute func(*Delivery)) {
 
 // split is the origin of the messages of a run.
 type split struct {
-	run *Delivery
+	bundle *Delivery
 
 	mu       sync.Mutex
 	open     int // messages without their last result
@@ -68,18 +68,18 @@ type split struct {
 }
 
 func (s *split) newMessage(message []byte) *Delivery {
-	isPaced := s.run.IsPaced()
-	m := unusedDeliveries.Get().(*Delivery)
-	m.Envelope = s.run.Envelope
-	m.Run = 0
-	m.Content = s.run.Content.CopyPart(message)
+	isPaced := s.bundle.IsPaced()
+	m := deliveryPool.Get().(*Delivery)
+	m.Envelope = s.bundle.Envelope
+	m.BundleLen = 0
+	m.Content = s.bundle.Content.CopyPart(message)
 	// Like a router, the split gets the last result of a paced message only when the pacing ends.
 	m.source = source{origin: s, settled: !isPaced, fromRouter: true}
 	m.refs.count = 1
 	m.outcome.pending = 1
 	if isPaced {
 		m.Pace(nil)
-	} else if s.run.Taken() {
+	} else if s.bundle.Taken() {
 		m.SkipPacing()
 	}
 	return m
@@ -100,11 +100,11 @@ func (s *split) Settle(result Result, b *endpoint.Batch) {
 		return
 	}
 	if s.allTaken {
-		s.run.FinishTaken(nil, b)
+		s.bundle.FinishTaken(nil, b)
 	} else {
-		s.run.Finish(s.best, nil, b)
+		s.bundle.Finish(s.best, nil, b)
 	}
-	s.run.Unpin()
+	s.bundle.Unpin()
 }
 
 // pacedMessages holds those messages of one split that wait for active receivers. They stay pinned.

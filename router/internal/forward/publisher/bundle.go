@@ -8,24 +8,24 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxRunBytes is the size at which a run is full. With its last message and its label, it still fits into half a read buffer.
-const maxRunBytes = 28 << 10
+// maxBundleBytes is the size at which a run is full. With its last message and its label, it still fits into half a read buffer.
+const maxBundleBytes = 28 << 10
 
-// openRun is the run that a link's next message may join (see package delivery). It is owned by the connection's reader goroutine.
+// openBundle is the run that a link's next message may join (see package delivery). It is owned by the connection's reader goroutine.
 // No message waits in it: it exists only while a further message of the link has already been read.
-type openRun struct {
+type openBundle struct {
 	payload  *endpoint.Message // nil if there is no run
 	messages uint8
 	priority endpoint.Priority
 }
 
-// joinRun adds a message to the link's run, and sends that unless more may join. If it returns false, it has done nothing.
-func (p *Publisher) joinRun(in *endpoint.Delivery, b *endpoint.Batch) bool {
-	run, message := &p.run, in.Message.Bytes()
+// joinBundle adds a message to the link's run, and sends that unless more may join. If it returns false, it has done nothing.
+func (p *Publisher) joinBundle(in *endpoint.Delivery, b *endpoint.Batch) bool {
+	bundle, message := &p.bundle, in.Message.Bytes()
 	// A delivery state means that the message may belong to a transaction.
-	isSimple := in.Settled && in.Stream == nil && in.State == nil && in.Format == wire.FormatAMQP && len(message) <= wire.MaxRunMessageLen
-	isOpen := run.payload != nil
-	if !isSimple || !(isOpen || p.mayBeginRun(in)) {
+	isSimple := in.Settled && in.Stream == nil && in.State == nil && in.Format == wire.FormatAMQP && len(message) <= wire.MaxBundleMessageLen
+	isOpen := bundle.payload != nil
+	if !isSimple || !(isOpen || p.mayBeginBundle(in)) {
 		return false
 	}
 	var s amqp.Sections
@@ -37,46 +37,46 @@ func (p *Publisher) joinRun(in *endpoint.Delivery, b *endpoint.Batch) bool {
 		header, _ := s.Header() // isPlain has checked it
 		priority = header.Priority
 	}
-	if class := priorityClass(priority); class != run.priority {
-		p.sendRun(b)
-		run.priority = class
+	if class := priorityClass(priority); class != bundle.priority {
+		p.sendBundle(b)
+		bundle.priority = class
 	}
-	if run.payload == nil {
-		run.payload = endpoint.NewGrowingMessage(p.memory.Budget)
+	if bundle.payload == nil {
+		bundle.payload = endpoint.NewGrowingMessage(p.memory.Budget)
 	}
-	header := wire.RunHeader(message)
-	run.payload = run.payload.Append(header[:], message)
-	run.messages++
-	isFull := run.messages == wire.MaxRunMessages || len(run.payload.Bytes()) >= maxRunBytes
+	header := wire.BundleHeader(message)
+	bundle.payload = bundle.payload.Append(header[:], message)
+	bundle.messages++
+	isFull := bundle.messages == wire.MaxBundleMessages || len(bundle.payload.Bytes()) >= maxBundleBytes
 	if isFull || !in.More {
-		p.sendRun(b)
+		p.sendBundle(b)
 	}
 	return true
 }
 
-// mayBeginRun reports whether the link, its address and its receivers allow a run that begins with a message.
-func (p *Publisher) mayBeginRun(in *endpoint.Delivery) bool {
+// mayBeginBundle reports whether the link, its address and its receivers allow a run that begins with a message.
+func (p *Publisher) mayBeginBundle(in *endpoint.Delivery) bool {
 	r := p.route
 	if !in.More || r == nil || !r.isAdmitted(in.Read) {
 		return false
 	}
 	needsOwnDelivery := p.sender.tagsMessages || p.producer != nil || r.dedup.All || r.endToEnd
 	// A temporary or anycast address has no type. A run that this router would split at once saves nothing.
-	return !needsOwnDelivery && r.typed && r.address.Targets().TakesRuns()
+	return !needsOwnDelivery && r.typed && r.address.Targets().TakesBundles()
 }
 
-// sendRun distributes the link's run, if it has one.
-func (p *Publisher) sendRun(b *endpoint.Batch) {
-	run := p.run
-	if run.payload == nil {
+// sendBundle distributes the link's run, if it has one.
+func (p *Publisher) sendBundle(b *endpoint.Batch) {
+	bundle := p.bundle
+	if bundle.payload == nil {
 		return
 	}
-	p.run = openRun{priority: run.priority}
-	m := p.newMessage(&endpoint.Delivery{Message: run.payload, Settled: true})
-	run.payload.Release()
+	p.bundle = openBundle{priority: bundle.priority}
+	m := p.newMessage(&endpoint.Delivery{Message: bundle.payload, Settled: true})
+	bundle.payload.Release()
 	m.route = p.route
-	m.Run = run.messages
-	m.Priority = run.priority
+	m.BundleLen = bundle.messages
+	m.Priority = bundle.priority
 	m.OnEnqueue = true
 	m.admitted(false)
 	p.route.distribute(m, b)

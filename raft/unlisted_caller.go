@@ -30,23 +30,23 @@ var ErrUnlisted = errors.New("not in this node's member list")
 // node before the handshake because it is not a member.
 var ErrNotAdded = peerset.ErrNotAdded
 
-// strangerExpiry is how long a node that has formed a cluster reports a stranger after its last call.
-const strangerExpiry = 10 * time.Second
+// unlistedCallExpiry is how long a node that has formed a cluster reports a stranger after its last call.
+const unlistedCallExpiry = 10 * time.Second
 
-// strangerWatch records the latest call of a stranger.
-type strangerWatch struct {
+// unlistedCallers records the latest call of a stranger.
+type unlistedCallers struct {
 	node   *Node
 	opened time.Time
 
-	mu     sync.Mutex
-	name   string
-	called time.Time
+	mu       sync.Mutex
+	name     string
+	lastCall time.Time
 }
 
-// notice handles a call from a possible stranger. If the call reveals a problem with this node, notice returns the
+// handleCall handles a call from a possible stranger. If the call reveals a problem with this node, notice returns the
 // explanation for the caller, and otherwise "". It then also records the call or, if this directory is an old copy,
 // stops all replicas.
-func (w *strangerWatch) notice(from, formation string) string {
+func (w *unlistedCallers) handleCall(from, formation string) string {
 	n := w.node
 	name := membership.NodeOf(from)
 	rec := n.record()
@@ -79,7 +79,7 @@ func (w *strangerWatch) notice(from, formation string) string {
 		// Other members agreed to this cluster, so this node did not form it alone by mistake.
 		return ""
 	}
-	// This node has either not formed a cluster yet, which mayFound now keeps it from doing alone, or has formed one
+	// This node has either not formed a cluster yet, which mayFormCluster now keeps it from doing alone, or has formed one
 	// alone before the stranger's first call.
 	first := w.record(name)
 	if !own.Member() {
@@ -92,26 +92,26 @@ func (w *strangerWatch) notice(from, formation string) string {
 		"move its data directory away, and start it with a cluster.nodes that lists the members"
 }
 
-// record stores a call, and reports whether it is the first one within strangerExpiry.
-func (w *strangerWatch) record(name string) (first bool) {
+// record stores a call, and reports whether it is the first one within unlistedCallExpiry.
+func (w *unlistedCallers) record(name string) (first bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	first = time.Since(w.called) > strangerExpiry
-	if name == w.name || time.Since(w.called) > strangerExpiry/2 { // several callers must not flood the log in turn
+	first = time.Since(w.lastCall) > unlistedCallExpiry
+	if name == w.name || time.Since(w.lastCall) > unlistedCallExpiry/2 { // several callers must not flood the log in turn
 		w.name = name
-		w.called = time.Now()
+		w.lastCall = time.Now()
 	}
 	return first
 }
 
-func (w *strangerWatch) latest() (name string, called time.Time) {
+func (w *unlistedCallers) latest() (name string, called time.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.name, w.called
+	return w.name, w.lastCall
 }
 
-// mayFound reports whether this node, which is empty, may begin to form a cluster. An error names the remedy.
-func (w *strangerWatch) mayFound() (bool, error) {
+// mayFormCluster reports whether this node, which is empty, may begin to form a cluster. An error names the remedy.
+func (w *unlistedCallers) mayFormCluster() (bool, error) {
 	n := w.node
 	if len(n.names) > 1 || n.cfg.Listener == nil {
 		// A node with configured peers needs their agreement anyway, and no stranger can call a node without a
@@ -123,33 +123,33 @@ func (w *strangerWatch) mayFound() (bool, error) {
 		return false, fmt.Errorf("cluster.nodes lists only this node, but node %s of an existing cluster with the same name has "+
 			"contacted it; list that cluster's members in cluster.nodes and restart, or set another cluster.id for a new cluster", name)
 	}
-	return w.listened(), nil
+	return w.hasListenedLongEnough(), nil
 }
 
-// listened reports whether this node has listened for long enough that any running member would have called. A
+// hasListenedLongEnough reports whether this node has listened for long enough that any running member would have called. A
 // member's last attempt may have to time out, and it then pauses for up to a second.
-func (w *strangerWatch) listened() bool {
+func (w *unlistedCallers) hasListenedLongEnough() bool {
 	cfg := &w.node.cfg
 	return cfg.Listener == nil || time.Since(w.opened) >= cfg.RPCTimeout+time.Second/time.Duration(max(cfg.TimeScale, 1))
 }
 
 // mayConfirm reports whether strangers allow this node, which is recovered, to end its pending state.
-func (w *strangerWatch) mayConfirm() bool {
-	if name, called := w.latest(); time.Since(called) <= strangerExpiry {
+func (w *unlistedCallers) mayConfirm() bool {
+	if name, called := w.latest(); time.Since(called) <= unlistedCallExpiry {
 		w.node.setProblem(fmt.Sprintf("this node was recovered from an outdated data directory: node %s of the original cluster "+
 			"is running, and was added later; this node waits; if the original cluster has a quorum, move this directory away "+
 			"and rejoin it; otherwise recover %[1]s instead, or stop %[1]s to discard its data", name))
 		return false
 	}
-	return w.listened()
+	return w.hasListenedLongEnough()
 }
 
 // SecondCluster returns a description, with the remedy, if this node has formed a cluster alone, and a member of another
 // cluster with the same name has just contacted it. Otherwise it returns "". It does not block.
 func (n *Node) SecondCluster() string {
-	name, called := n.strangers.latest()
+	name, called := n.unlistedCallers.latest()
 	own := n.record().Membership
-	if time.Since(called) > strangerExpiry || !own.Member() || own.Generation > 0 || !n.roster.singleMember() {
+	if time.Since(called) > unlistedCallExpiry || !own.Member() || own.Generation > 0 || !n.roster.singleMember() {
 		return ""
 	}
 	return fmt.Sprintf("node %s of another cluster with the same name expects a member at this address, but this node has formed "+

@@ -22,54 +22,56 @@ package dispatch
 // Nothing is replicated. A new leader needs two further crashes to find the suspects again.
 
 const (
-	suspectLosses = 2    // the lost links that make a message a suspect
-	firstTrial    = 5000 // in milliseconds
-	mostLosses    = 5    // bounds a trial to 320 s
-	mostAhead     = 32   // behind more deliveries than this, a message was presumably only prefetched
+	suspectLosses        = 2    // the lost links that make a message a suspect
+	firstIsolationMillis = 5000 // in milliseconds
+	maxLosses            = 5    // bounds a trial to 320 s
+	maxDeliveriesAhead   = 32   // behind more deliveries than this, a message was presumably only prefetched
 )
 
 // suspicion is what lost links say about a message.
 type suspicion struct {
-	lostAt int64
-	ahead  int32 // the older unsettled deliveries of the link that was lost last
-	losses uint8
-	isLost bool // its latest delivery counts in losses already
+	lostAt       int64
+	ahead        int32 // the older unsettled deliveries of the link that was lost last
+	losses       uint8
+	lossRecorded bool // its latest delivery counts in losses already
 }
 
 // noteLoss records the loss of a link that had several deliveries.
 func (s *suspicion) noteLoss(now int64, ahead int32) {
 	// A suspect also moves up through a trial that is too short, so that does not speak for it.
 	hasMovedUp := ahead < s.ahead && s.losses < suspectLosses
-	if ahead <= mostAhead && !hasMovedUp {
-		s.losses = min(s.losses+1, mostLosses)
+	if ahead <= maxDeliveriesAhead && !hasMovedUp {
+		s.losses = min(s.losses+1, maxLosses)
 	}
 	s.lostAt = now
 	s.ahead = ahead
-	s.isLost = true
+	s.lossRecorded = true
 }
 
-// hasOutlastedTrials reports whether the message was due for the longest trial, as the first of its link.
-func (s *suspicion) hasOutlastedTrials() bool { return s.losses == mostLosses && s.ahead == 0 }
+// hasExhaustedIsolation reports whether the message was due for the longest trial, as the first of its link.
+func (s *suspicion) hasExhaustedIsolation() bool { return s.losses == maxLosses && s.ahead == 0 }
 
 func (e *Entry) isSuspect() bool {
 	return e.returned != nil && e.returned.suspicion.losses >= suspectLosses
 }
 
-// acquit records that a consumer has handled e and survived.
-func (e *Entry) acquit() {
+// clearSuspicion records that a consumer has handled e and survived.
+func (e *Entry) clearSuspicion() {
 	if e.returned != nil {
 		e.returned.suspicion = suspicion{}
 	}
 }
 
-// trialLength returns the milliseconds that a consumer spends on a trial before it gets this suspect in company.
-func (s *suspicion) trialLength() int64 { return firstTrial << (2 * (s.losses - suspectLosses)) }
+// isolationLength returns the milliseconds that a consumer spends on a trial before it gets this suspect in company.
+func (s *suspicion) isolationLength() int64 {
+	return firstIsolationMillis << (2 * (s.losses - suspectLosses))
+}
 
-// blame records that the consumer of e has abandoned its deliveries. It reports whether that counts a failure for e.
-func (c *Cursor) blame(e *Entry) bool {
+// recordAbandoned records that the consumer of e has abandoned its deliveries. It reports whether that counts a failure for e.
+func (c *Cursor) recordAbandoned(e *Entry) bool {
 	s := &e.ensureReturned().suspicion
 	switch {
-	case s.isLost:
+	case s.lossRecorded:
 		// Each open transaction of the link reports the loss.
 		return false
 	case e.consumer.unsettled == 1:
@@ -78,7 +80,7 @@ func (c *Cursor) blame(e *Entry) bool {
 		s.lostAt = c.now
 		return true
 	}
-	isBlamed := s.hasOutlastedTrials()
+	countsAsFailure := s.hasExhaustedIsolation()
 	var ahead int32
 	for other := range e.consumer.Deliveries {
 		c.visits++
@@ -87,21 +89,21 @@ func (c *Cursor) blame(e *Entry) bool {
 			ahead++
 		}
 	}
-	return isBlamed
+	return countsAsFailure
 }
 
-// trial is the latest trial of a consumer.
-type trial struct {
-	began    int64 // 0 if it has had none; moves with each outcome until hasTried
-	length   int64 // for the suspect that it has or waits for; 0 while it has its usual window
-	hasTried bool  // it has got a suspect alone
+// isolation is the latest trial of a consumer.
+type isolation struct {
+	began          int64 // 0 if it has had none; moves with each outcome until hasTried
+	length         int64 // for the suspect that it has or waits for; 0 while it has its usual window
+	hasSentSuspect bool  // it has got a suspect alone
 }
 
-func (t *trial) isOn() bool { return t.length != 0 }
+func (t *isolation) isOn() bool { return t.length != 0 }
 
-// trialEnd returns when x gets its usual window again, unless it settles something first.
-func (c *Cursor) trialEnd(x *Consumer) int64 {
-	end := x.trial.began + x.trial.length
+// isolationEnd returns when x gets its usual window again, unless it settles something first.
+func (c *Cursor) isolationEnd(x *Consumer) int64 {
+	end := x.isolation.began + x.isolation.length
 	timeout := c.limits.AckTimeout().Milliseconds()
 	if timeout == 0 {
 		return end
@@ -115,18 +117,18 @@ func (c *Cursor) trialEnd(x *Consumer) int64 {
 }
 
 // noteOutcome gives a consumer that is still working off its earlier deliveries more time.
-func (t *trial) noteOutcome(now int64) {
-	if t.isOn() && !t.hasTried {
+func (t *isolation) noteOutcome(now int64) {
+	if t.isOn() && !t.hasSentSuspect {
 		t.began = now
 	}
 }
 
-// isHeldByTrial reports whether x gets nothing until it has settled its deliveries.
-func (x *Consumer) isHeldByTrial() bool { return x.trial.isOn() && x.unsettled > 0 }
+// isBlockedByIsolation reports whether x gets nothing until it has settled its deliveries.
+func (x *Consumer) isBlockedByIsolation() bool { return x.isolation.isOn() && x.unsettled > 0 }
 
-// updateTrial begins, continues or ends the trial of x, whose next message is e. The caller must call consumerSet.update.
-func (c *Cursor) updateTrial(x *Consumer, e *Entry) {
-	t := &x.trial
+// updateIsolation begins, continues or ends the trial of x, whose next message is e. The caller must call consumerSet.update.
+func (c *Cursor) updateIsolation(x *Consumer, e *Entry) {
+	t := &x.isolation
 	t.length = 0
 	if !e.isSuspect() {
 		return
@@ -134,27 +136,27 @@ func (c *Cursor) updateTrial(x *Consumer, e *Entry) {
 	s := &e.returned.suspicion
 	if dueAt := max(s.lostAt, e.RetryAt); t.began == 0 || dueAt > t.began {
 		// Only the suspects that were waiting when a trial began share its time.
-		*t = trial{began: c.now}
+		*t = isolation{began: c.now}
 	}
-	t.length = s.trialLength()
-	if c.trialEnd(x) <= c.now {
+	t.length = s.isolationLength()
+	if c.isolationEnd(x) <= c.now {
 		t.length = 0
 		return
 	}
-	t.hasTried = t.hasTried || x.unsettled == 0
-	c.nextTrialEnd = earliest(c.nextTrialEnd, c.trialEnd(x))
+	t.hasSentSuspect = t.hasSentSuspect || x.unsettled == 0
+	c.nextIsolationEnd = earliest(c.nextIsolationEnd, c.isolationEnd(x))
 }
 
-// endTrials ends the trials whose time is up.
-func (c *Cursor) endTrials() {
-	c.nextTrialEnd = 0
+// endDueIsolations ends the trials whose time is up.
+func (c *Cursor) endDueIsolations() {
+	c.nextIsolationEnd = 0
 	for _, x := range c.consumers.all {
 		switch {
-		case !x.trial.isOn():
-		case c.trialEnd(x) > c.now:
-			c.nextTrialEnd = earliest(c.nextTrialEnd, c.trialEnd(x))
+		case !x.isolation.isOn():
+		case c.isolationEnd(x) > c.now:
+			c.nextIsolationEnd = earliest(c.nextIsolationEnd, c.isolationEnd(x))
 		default:
-			x.trial.length = 0
+			x.isolation.length = 0
 			c.consumers.update(x)
 		}
 	}

@@ -9,7 +9,7 @@ import (
 )
 
 // Raft's connections work throughout, but the routers' do not. At first a, b and c each lead one group.
-func TestG08StrandedNodeTransfersLeadership(t *testing.T) {
+func TestG08IsolatedNodeTransfersLeadership(t *testing.T) {
 	for _, x := range []struct {
 		name    string
 		noRoute string // "ab" means that a has no route to b

@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
-// verifier confirms with a quorum that this node is still the leader. One check is in flight at a time, and callers that
+// leadershipVerifier confirms with a quorum that this node is still the leader. One check is in flight at a time, and callers that
 // arrive meanwhile share the next one.
-type verifier struct {
+type leadershipVerifier struct {
 	loop  *loop.Epoch
 	group Group
 
@@ -22,12 +22,12 @@ const verifyRetryDelay = 50 * time.Millisecond
 
 // whenVerified calls fn after a check that started later than this call has succeeded. The state that fn reads is
 // therefore at least as recent as this call.
-func (v *verifier) whenVerified(fn func()) {
+func (v *leadershipVerifier) whenVerified(fn func()) {
 	v.waiting = append(v.waiting, fn)
 	v.start()
 }
 
-func (v *verifier) start() {
+func (v *leadershipVerifier) start() {
 	if v.inFlight || len(v.waiting) == 0 {
 		return
 	}
@@ -47,7 +47,7 @@ func (v *verifier) start() {
 	})
 }
 
-func (v *verifier) finished(batch []func(), err error) {
+func (v *leadershipVerifier) finished(batch []func(), err error) {
 	v.inFlight = false
 	if err != nil {
 		// The callers wait for the next check, ahead of those that arrived meanwhile.

@@ -68,24 +68,24 @@ func wantNumbers(t *testing.T, rcv *endpointtest.Receiver, end, step int) {
 }
 
 // The only subscriber sets the publisher's pace, however its messages are split on the way.
-func TestG05RunsReachEveryKindOfSubscriberOnceAndInOrder(t *testing.T) {
+func TestG05BundlesReachEveryKindOfSubscriberOnceAndInOrder(t *testing.T) {
 	const published = 3000 // more than the credit and the buffer together
 	unsettled, small := source("news"), source("news")
 	unsettled.SndSettleMode = amqp.SenderUnsettled
 	small.MaxMessageSize = 500
 	for name, c := range map[string]struct {
-		attach amqp.Attach
-		step   int
-		atEdge bool
-		noRuns bool
+		attach    amqp.Attach
+		step      int
+		atEdge    bool
+		noBundles bool
 	}{
 		"plain":                {attach: source("news"), step: 1},
-		"selector":             {attach: endpointtest.Selecting(source("news"), "even = TRUE"), step: 2, noRuns: true},
-		"pattern and selector": {attach: endpointtest.Selecting(source("news/#"), "even = TRUE"), step: 2, noRuns: true},
+		"selector":             {attach: endpointtest.WithSelector(source("news"), "even = TRUE"), step: 2, noBundles: true},
+		"pattern and selector": {attach: endpointtest.WithSelector(source("news/#"), "even = TRUE"), step: 2, noBundles: true},
 		"pattern":              {attach: source("news/#"), step: 1},
 		"unsettled":            {attach: unsettled, step: 1},
 		"small":                {attach: small, step: 1},
-		"edge":                 {attach: source("news"), step: 1, atEdge: true, noRuns: true},
+		"edge":                 {attach: source("news"), step: 1, atEdge: true, noBundles: true},
 	} {
 		SimulateSubtest(t, name, func(t *testing.T) {
 			routers, _ := Network(t, 3, [][2]int{{0, 1}, {1, 2}}, NeverIdle)
@@ -100,7 +100,7 @@ func TestG05RunsReachEveryKindOfSubscriberOnceAndInOrder(t *testing.T) {
 			wantNumbers(t, rcv, published, c.step)
 
 			synctest.Wait()
-			if transfers := LanesTo(routers[1], "c", wire.LinkDirect)[0].Deliveries; (transfers == published) != c.noRuns {
+			if transfers := LanesTo(routers[1], "c", wire.LinkDirect)[0].Deliveries; (transfers == published) != c.noBundles {
 				t.Errorf("the router in transit has made %d transfers for %d messages", transfers, published)
 			}
 			for _, name := range [][]string{{"outcomes_total", "accepted"}, {"delivered_direct_total"}} {
@@ -115,7 +115,7 @@ func TestG05RunsReachEveryKindOfSubscriberOnceAndInOrder(t *testing.T) {
 	}
 }
 
-func TestG06BuffersAndGapsCountTheMessagesOfRuns(t *testing.T) {
+func TestG06BuffersAndGapsCountTheMessagesOfBundles(t *testing.T) {
 	const published, window = 1000, 100
 	small := func(c *router.Config) {
 		c.SubscriberWindow = router.Window{Copies: window, Bytes: 1 << 20, Timeout: Timeout}
@@ -137,7 +137,7 @@ func TestG06BuffersAndGapsCountTheMessagesOfRuns(t *testing.T) {
 	}
 }
 
-func TestG06ARunReportsAGap(t *testing.T) {
+func TestG06ABundleReportsAGap(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		r := Start(t, func(c *router.Config) {
 			c.SubscriberWindow = router.Window{Copies: 10, Bytes: 1 << 20, Timeout: Timeout}
@@ -158,7 +158,7 @@ func TestG06ARunReportsAGap(t *testing.T) {
 }
 
 // A message that cannot join a run must not overtake it.
-func TestG03OtherMessagesKeepTheirPlaceAmongRuns(t *testing.T) {
+func TestG03OtherMessagesKeepTheirPlaceAmongBundles(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		routers := Start(t, NeverIdle, NeverIdle)
 		rcv := subscribe(t, routers[1], source("news"), 1000)
@@ -170,7 +170,7 @@ func TestG03OtherMessagesKeepTheirPlaceAmongRuns(t *testing.T) {
 			case 5:
 				m.MessageAnnotations = amqp.Map{{Key: AnnotationGap, Value: "forged"}}
 			case 15:
-				m.Properties = &amqp.Properties{Subject: string(make([]byte, wire.MaxRunMessageLen))}
+				m.Properties = &amqp.Properties{Subject: string(make([]byte, wire.MaxBundleMessageLen))}
 			}
 			return m
 		})
@@ -183,7 +183,7 @@ func TestG03OtherMessagesKeepTheirPlaceAmongRuns(t *testing.T) {
 	})
 }
 
-func TestG13EachMessageOfARunFromALimitedRouterIsChecked(t *testing.T) {
+func TestG13EachMessageOfABundleFromALimitedRouterIsChecked(t *testing.T) {
 	Simulate(t, func(t *testing.T) {
 		state, guard := auth.NewState(), auth.NewGuard(auth.Config{Node: "b", Members: []string{"b"}})
 		state.Routers["a"] = &auth.Grant{Interior: true, Users: []string{"alice"}, Addresses: []string{"#"}}

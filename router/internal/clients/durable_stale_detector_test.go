@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-func TestG04OnlyDeliveriesAroundAnAbsenceAreStale(t *testing.T) {
+func TestG04OnlyDeliveriesAroundAFreezeOrPartitionAreStale(t *testing.T) {
 	var partitionedFor time.Duration
-	w := absenceWatch{peerTimeout: 3 * time.Second, partitionedFor: func() time.Duration { return partitionedFor }}
+	w := staleDetector{peerTimeout: 3 * time.Second, partitionedFor: func() time.Duration { return partitionedFor }}
 	now := time.Now()
 	runFor := func(seconds int) {
 		for range seconds {

@@ -10,18 +10,18 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// NeedsUpkeep reports whether Upkeep may change r. It is cheap, because an idle leader calls it several times a second.
+// NeedsReconcile reports whether Upkeep may change r. It is cheap, because an idle leader calls it several times a second.
 // groups holds the IDs of all groups. Of nodes it reads only Self and Zone.
-func NeedsUpkeep(r Roster, groups []uint32, nodes []*NodeStatus) bool {
+func NeedsReconcile(r Roster, groups []uint32, nodes []*NodeStatus) bool {
 	hasMoves := len(r.Moving)+len(r.Planned) > 0
 	hasRemovals := len(r.staying()) < len(r.Nodes)
 	hasNewZones := !slices.Equal(r.Nodes, withZones(r.Nodes, nodes))
 	return hasMoves || hasRemovals || hasNewZones || r.lacksPlacement(groups)
 }
 
-// Upkeep returns the Roster that the leader of RosterGroup should commit without a request, or r itself if there is
+// Reconcile returns the Roster that the leader of RosterGroup should commit without a request, or r itself if there is
 // none. nodes holds the statuses of the live members, the leader's first.
-func Upkeep(r Roster, nodes []*NodeStatus) Roster {
+func Reconcile(r Roster, nodes []*NodeStatus) Roster {
 	next := r.next()
 	next.Nodes = withZones(next.Nodes, nodes)
 	if groups := nodes[0].groupIDs(); r.lacksPlacement(groups) && allHaveOpened(groups, r, nodes) {
@@ -137,14 +137,14 @@ func canOvertake(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 
 // cannotCopy reports whether a node needs a copy of a group to become a voter, and cannot take it now. name may be "".
 func cannotCopy(group uint32, name string, nodes []*NodeStatus) bool {
-	leader := bestInformed(group, nodes)
+	leader := leaderOrLongestLog(group, nodes)
 	needsCopy := name != "" && leader != nil && !includesNode(leader.Voters, name)
 	return needsCopy && hostProblem(name, leader, nodes, 0) != ""
 }
 
 // obstacle describes why a move cannot proceed, or returns "".
 func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
-	leader := bestInformed(m.Group, nodes)
+	leader := leaderOrLongestLog(m.Group, nodes)
 	if leader == nil {
 		return "no replica of the shard is running"
 	}
@@ -177,7 +177,7 @@ func (r Roster) otherIncomingBytes(name string, except uint32, nodes []*NodeStat
 		if m.To != name || m.Group == except {
 			continue
 		}
-		if leader := bestInformed(m.Group, nodes); leader != nil {
+		if leader := leaderOrLongestLog(m.Group, nodes); leader != nil {
 			bytes += leader.Size
 		}
 	}
@@ -205,7 +205,7 @@ func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus, otherByt
 // hasRoom reports whether a node has the disk space to start or continue a copy of the leader's replica.
 func hasRoom(s *NodeStatus, leader *GroupStatus) bool {
 	replica := s.Group(leader.ID)
-	if hasPart := replica.Applied > 0 || replica.Transfer.Received > 0; hasPart {
+	if hasPartialCopy := replica.Applied > 0 || replica.Transfer.Received > 0; hasPartialCopy {
 		// The node's free space already reflects an unknown part of the copy.
 		return s.Level < storage.SpaceFull
 	}
@@ -235,7 +235,7 @@ func DescribeMoves(r Roster, nodes []*NodeStatus) (moves []MoveStatus) {
 		case status.Obstacle == "":
 			status.Obstacle = "an earlier move of the shard is blocked: " + earlier
 		}
-		if leader := bestInformed(m.Group, nodes); leader != nil {
+		if leader := leaderOrLongestLog(m.Group, nodes); leader != nil {
 			status.Size = leader.Size
 		}
 		moves = append(moves, status)

@@ -10,19 +10,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// batchTopic is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
-type batchTopic struct {
-	limiter.TopicAppend
+// batchFeed is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
+type batchFeed struct {
+	limiter.FeedAppend
 	view           shard.View
 	cursors        int
-	largestMessage uint64         // see shard.Topic.LargestMessage
-	topic          Topic          // nil until the batch stores something in it
-	selector       *topicSelector // nil until it is needed
-	offered        shard.Totals   // of all publishes that match it, whether or not they are admitted
-	recordBytes    uint64         // the part of added that is not payload
-	refusal        *pb.Refusal    // of all publishes, because a subscription has reached its limit
-	shareUsed      uint64         // the largest backlog to which ingest.diskShare applies, in bytes
-	hasShare       bool           // there is such a backlog
+	largestMessage uint64        // see shard.Topic.LargestMessage
+	feed           Feed          // nil until the batch stores something in it
+	selector       *feedSelector // nil until it is needed
+	offered        shard.Totals  // of all publishes that match it, whether or not they are admitted
+	recordBytes    uint64        // the part of added that is not payload
+	refusal        *pb.Refusal   // of all publishes, because a subscription has reached its limit
+	shareUsed      uint64        // the largest backlog to which ingest.diskShare applies, in bytes
+	hasShare       bool          // there is such a backlog
 	near           limiter.Near
 	quotas         []quota // for near.Reject
 	slackQuotas    []quota // the rest of near.Reject; see splitQuotas
@@ -36,16 +36,16 @@ type batchTopic struct {
 	ruleQuotas map[uint64]*quota           // by subscription with last-value; nil until hasRoom needs them
 
 	// Only for the topic without a selector.
-	selected         []*batchTopic  // the address's topics with a selector or a matching pattern
-	producer, scoped model.Digest   // the last argument and result of scopeProducer
-	self             [1]*batchTopic // backs asSlice
+	selected         []*batchFeed  // the address's topics with a selector or a matching pattern
+	producer, scoped model.Digest  // the last argument and result of scopeProducer
+	self             [1]*batchFeed // backs asSlice
 	selectedLoaded   bool
 	queueLoaded      bool
 	queue            uint64 // see queueOn
 }
 
 // asSlice returns a slice of only t, without allocating, or nil if t has no subscription.
-func (t *batchTopic) asSlice() []*batchTopic {
+func (t *batchFeed) asSlice() []*batchFeed {
 	if t.ID == 0 {
 		return nil
 	}
@@ -54,10 +54,10 @@ func (t *batchTopic) asSlice() []*batchTopic {
 }
 
 // hasSubscription reports whether t's address has any subscription, with or without a selector or a pattern.
-func (t *batchTopic) hasSubscription() bool { return t.ID != 0 || len(t.selected) > 0 }
+func (t *batchFeed) hasSubscription() bool { return t.ID != 0 || len(t.selected) > 0 }
 
 // find returns the address's topic with the given ID, which must exist.
-func (t *batchTopic) find(id uint64) *batchTopic {
+func (t *batchFeed) find(id uint64) *batchFeed {
 	for _, s := range t.selected {
 		if s.ID == id {
 			return s
@@ -66,17 +66,17 @@ func (t *batchTopic) find(id uint64) *batchTopic {
 	return t
 }
 
-// batchTopics holds the topics of one batch. Several addresses can share the topic of a pattern.
-type batchTopics map[shard.View]*batchTopic
+// batchFeeds holds the topics of one batch. Several addresses can share the topic of a pattern.
+type batchFeeds map[shard.View]*batchFeed
 
-// topicsOn returns an address's unfiltered topic, which refers to its other topics. It adds them to the batch.
-func (in *Ingest) topicsOn(topics batchTopics, address string) *batchTopic {
-	t := in.unfilteredTopic(topics, address)
+// feedsOn returns an address's unfiltered topic, which refers to its other topics. It adds them to the batch.
+func (in *Ingest) feedsOn(feeds batchFeeds, address string) *batchFeed {
+	t := in.unfilteredFeed(feeds, address)
 	if !t.selectedLoaded {
 		t.selectedLoaded = true
-		filtered, compared := in.cfg.Machine.FilteredTopics(address)
+		filtered, compared := in.cfg.Machine.FilteredFeeds(address)
 		for i := range filtered {
-			t.selected = append(t.selected, in.addTopic(topics, &filtered[i]))
+			t.selected = append(t.selected, in.addFeed(feeds, &filtered[i]))
 			in.work += work.List(filtered[i].Address) + work.List(filtered[i].AllAddresses)
 		}
 		in.work += work.Times(compared, work.Segment) // also for the patterns that do not match
@@ -85,35 +85,35 @@ func (in *Ingest) topicsOn(topics batchTopics, address string) *batchTopic {
 	return t
 }
 
-// unfilteredTopic is topicsOn without looking for the other topics.
-func (in *Ingest) unfilteredTopic(topics batchTopics, address string) *batchTopic {
+// unfilteredFeed is feedsOn without looking for the other topics.
+func (in *Ingest) unfilteredFeed(feeds batchFeeds, address string) *batchFeed {
 	view := shard.Unfiltered(address)
-	if t := topics[view]; t != nil {
+	if t := feeds[view]; t != nil {
 		return t
 	}
-	stored, _ := in.cfg.Machine.FindTopic(view)
+	stored, _ := in.cfg.Machine.FindFeed(view)
 	stored.View = view // even if it does not exist
-	return in.addTopic(topics, &stored)
+	return in.addFeed(feeds, &stored)
 }
 
-// addTopic adds a topic to the batch, unless it is there already.
-func (in *Ingest) addTopic(topics batchTopics, stored *shard.Topic) *batchTopic {
-	t := topics[stored.View]
+// addFeed adds a topic to the batch, unless it is there already.
+func (in *Ingest) addFeed(feeds batchFeeds, stored *shard.Feed) *batchFeed {
+	t := feeds[stored.View]
 	if t == nil {
-		t = &batchTopic{TopicAppend: limiter.TopicAppend{ID: stored.ID, Head: stored.Head}, view: stored.View, cursors: stored.Cursors}
+		t = &batchFeed{FeedAppend: limiter.FeedAppend{ID: stored.ID, Head: stored.Head}, view: stored.View, cursors: stored.Cursors}
 		t.largestMessage = stored.LargestMessage
-		topics[stored.View] = t
-		in.proposedTopics = append(in.proposedTopics, t)
+		feeds[stored.View] = t
+		in.proposedFeeds = append(in.proposedFeeds, t)
 	}
 	return t
 }
 
 // loadLimits finds the subscriptions that the offered publishes may take to a limit.
-func (in *Ingest) loadLimits(b *batch.Batch, t *batchTopic) {
+func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 	if t.offered == (shard.Totals{}) {
 		return
 	}
-	t.refusal = in.backpressure.TopicRefusal(t.ID)
+	t.refusal = in.backpressure.FeedRefusal(t.ID)
 	if in.diskShare != nil {
 		t.shareUsed, t.hasShare = in.cfg.Machine.LargestUnlimited(t.ID, in.diskShare.User)
 	}
@@ -139,7 +139,7 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchTopic) {
 // toward the batch: it visits them once, however many messages it has.
 func (in *Ingest) chargeLimits() {
 	visits := map[rpc.Publisher]int{}
-	for _, t := range in.proposedTopics {
+	for _, t := range in.proposedFeeds {
 		visited := len(t.near.DropOldest) + len(t.near.Suspend) + len(t.near.Reject)
 		if visited == 0 {
 			continue
@@ -152,13 +152,13 @@ func (in *Ingest) chargeLimits() {
 	}
 	for publisher, visited := range visits {
 		if visited >= work.LongCommandVisits {
-			in.rests.Add(publisher)
+			in.cooldowns.Add(publisher)
 		}
 	}
 }
 
 // queueOn returns the queue of an address, or 0. The search visits all of its subscriptions, so a batch does it only once.
-func (in *Ingest) queueOn(t *batchTopic) uint64 {
+func (in *Ingest) queueOn(t *batchFeed) uint64 {
 	if !t.queueLoaded {
 		t.queueLoaded = true
 		t.queue, _ = in.cfg.Machine.QueueOn(t.view.Address)

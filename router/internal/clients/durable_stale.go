@@ -8,34 +8,34 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// absenceWatch finds the stored deliveries that may be stale (G4). While a router is frozen or cut off, the cluster gives its
+// staleDetector finds the stored deliveries that may be stale (G4). While a router is frozen or cut off, the cluster gives its
 // deliveries to other consumers. The router still has its copies, and must not send them as first deliveries.
 //
 // The copies are marked, not discarded. The cluster may not have declared the router lost, and would then wait for their
 // outcomes. Returning them instead would let later messages overtake them (G3).
-type absenceWatch struct {
+type staleDetector struct {
 	peerTimeout    time.Duration
 	partitionedFor func() time.Duration
-	last           atomic.Pointer[absenceCheck] // nil before the first check
+	last           atomic.Pointer[staleCheck] // nil before the first check
 }
 
-// absenceCheck is the immutable result of absenceWatch.check.
-type absenceCheck struct {
+// staleCheck is the immutable result of staleDetector.check.
+type staleCheck struct {
 	at          time.Time
 	staleBefore time.Time // a delivery that reaches the router before this time may be stale
 }
 
-func (w *absenceWatch) run(ctx context.Context) {
+func (w *staleDetector) run(ctx context.Context) {
 	w.check(time.Now())
 	tick.Every(ctx, w.tolerance()/10, func() { w.check(time.Now()) })
 }
 
 // tolerance is the shortest absence after which a peer can time out. The last keepalive may precede the absence by a third
 // of the timeout.
-func (w *absenceWatch) tolerance() time.Duration { return w.peerTimeout * 2 / 3 }
+func (w *staleDetector) tolerance() time.Duration { return w.peerTimeout * 2 / 3 }
 
-func (w *absenceWatch) check(now time.Time) {
-	next := absenceCheck{at: now}
+func (w *staleDetector) check(now time.Time) {
+	next := staleCheck{at: now}
 	last := w.last.Load()
 	switch {
 	case last == nil:
@@ -52,14 +52,14 @@ func (w *absenceWatch) check(now time.Time) {
 	w.last.Store(&next)
 }
 
-func (w *absenceWatch) wasFrozen(last *absenceCheck, now time.Time) bool {
+func (w *staleDetector) wasFrozen(last *staleCheck, now time.Time) bool {
 	// The monotonic clock stands still while the machine sleeps.
 	onWallClock := time.Duration(now.UnixNano() - last.at.UnixNano())
 	return max(now.Sub(last.at), onWallClock) > w.tolerance()
 }
 
 // mayBeStale reports whether another consumer may have got a message since its delivery reached the router.
-func (w *absenceWatch) mayBeStale(arrived, now time.Time) bool {
+func (w *staleDetector) mayBeStale(arrived, now time.Time) bool {
 	last := w.last.Load()
 	if last == nil || arrived.IsZero() {
 		return false

@@ -11,37 +11,37 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-func TestOlderRouterGetsTheMessagesOfARunOneByOne(t *testing.T) {
+func TestOlderRouterGetsTheMessagesOfABundleOneByOne(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		r := forwardtest.New(t)
-		old := r.NewNeighborWithVersion("b", wire.RunsVersion-1).Open()
-		run := old.Offer(r.NewRun("1", "2").Paced())
+		old := r.NewNeighborWithVersion("b", wire.BundlesVersion-1).Open()
+		bundle := old.Offer(r.NewBundle("1", "2").Paced())
 		copies := old.Want("1", "2")
 		copies[0].Settle(amqp.Accepted{})
-		forwardtest.Equal(t, "paced while one message waits", run.IsPaced(), true)
+		forwardtest.Equal(t, "paced while one message waits", bundle.IsPaced(), true)
 		copies[1].Settle(amqp.Accepted{})
-		forwardtest.Equal(t, "taken with its last message", run.Taken(), true)
-		run.WantResults(delivery.Accepted)
+		forwardtest.Equal(t, "taken with its last message", bundle.Taken(), true)
+		bundle.WantResults(delivery.Accepted)
 	})
 }
 
-func TestMessagesOfARunAreNotPacedOnceThatIsTaken(t *testing.T) {
+func TestMessagesOfABundleAreNotPacedOnceThatIsTaken(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		r := forwardtest.New(t)
-		old := r.NewNeighborWithVersion("b", wire.RunsVersion-1).Open()
-		run := old.Offer(r.NewRun("1", "2").Paced())
+		old := r.NewNeighborWithVersion("b", wire.BundlesVersion-1).Open()
+		bundle := old.Offer(r.NewBundle("1", "2").Paced())
 		forwardtest.Equal(t, "has unsettled copies", old.Link.IsBusy(), true)
-		run.MarkTaken(nil)
+		bundle.MarkTaken(nil)
 		synctest.Wait()
 		forwardtest.Equal(t, "has unsettled copies after another subscriber took the run", old.Link.IsBusy(), false)
 	})
 }
 
-func TestDroppedRunCountsItsMessages(t *testing.T) {
+func TestDroppedBundleCountsItsMessages(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		r := forwardtest.New(t)
 		n := r.NewNeighbor("b")
-		n.Offer(r.NewRun("1", "2", "3").Paced())
+		n.Offer(r.NewBundle("1", "2", "3").Paced())
 		n.Disconnect()
 		r.WantDropped(delivery.DropNoPath, 3)
 	})

@@ -8,22 +8,22 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// TakesRuns reports whether the client gets each message of a run, settled and unchanged. The result never changes.
-func (s *Subscriber) TakesRuns() bool { return s.takesRuns }
+// TakesBundles reports whether the client gets each message of a run, settled and unchanged. The result never changes.
+func (s *Subscriber) TakesBundles() bool { return s.takesBundles }
 
-func takesRuns(s *Subscriber) bool {
+func takesBundles(s *Subscriber) bool {
 	attach := s.Link.Remote()
-	mayBeTooLarge := attach.MaxMessageSize != 0 && attach.MaxMessageSize < wire.MaxRunMessageLen
+	mayBeTooLarge := attach.MaxMessageSize != 0 && attach.MaxMessageSize < wire.MaxBundleMessageLen
 	return s.mode != amqp.SenderUnsettled && !s.HasSelector() && !s.wildcard && !mayBeTooLarge
 }
 
-// sendRunLocked sends the messages of a run for as long as the link takes them. It updates c, and reports whether none is left.
-func (s *Subscriber) sendRunLocked(c *buffer.Copy, b *endpoint.Batch) (done bool) {
+// sendBundleLocked sends the messages of a run for as long as the link takes them. It updates c, and reports whether none is left.
+func (s *Subscriber) sendBundleLocked(c *buffer.Copy, b *endpoint.Batch) (done bool) {
 	d := c.Delivery
-	var payloads [wire.MaxRunMessages][]byte
+	var payloads [wire.MaxBundleMessages][]byte
 	rest := d.Content.Encoded()
 	for i := range c.Sent + c.Messages {
-		payloads[i], rest = wire.CutRun(rest)
+		payloads[i], rest = wire.CutBundle(rest)
 	}
 	messages := payloads[c.Sent:][:c.Messages]
 	sent := 0
@@ -38,19 +38,19 @@ func (s *Subscriber) sendRunLocked(c *buffer.Copy, b *endpoint.Batch) (done bool
 	c.Messages -= uint8(sent)
 	s.set.Metrics.Sent.Add(float64(sent))
 	s.touchLocked()
-	if c.Sent == d.Run { // the buffer may have dropped the last messages
+	if c.Sent == d.BundleLen { // the buffer may have dropped the last messages
 		s.markTaken(d, b)
 	}
 	return c.Messages == 0
 }
 
 // sendWithGapLocked sends one message of a run with the report of the gap. If it returns false, it has sent nothing.
-func (s *Subscriber) sendWithGapLocked(run *endpoint.Message, message []byte, b *endpoint.Batch) bool {
+func (s *Subscriber) sendWithGapLocked(bundle *endpoint.Message, message []byte, b *endpoint.Batch) bool {
 	if s.Link.Credit() == 0 {
 		return false // the head would be encoded in vain
 	}
-	out := endpoint.Outgoing{Message: run, Settled: true}
-	head, tail := content.RunMessageWithGap(message, s.gap.annotation(s.opts.Source.Address, s.dropped))
+	out := endpoint.Outgoing{Message: bundle, Settled: true}
+	head, tail := content.BundledMessageWithGap(message, s.gap.annotation(s.opts.Source.Address, s.dropped))
 	if !s.replaceHead(&out, head, tail) {
 		return false
 	}
